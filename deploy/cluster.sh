@@ -68,21 +68,14 @@ wait_until_ready() { # NAME
     fi
 }
 
-# Succeeds if every range has three voters, so that one node may fail.
-replicated() {
-    local ranges
-    ranges=$(cli --endpoints "$(address gateway-1)" --output json admin ranges list 2>/dev/null) || return 1
-    [ "$(grep -o '"range_id"' <<<"$ranges" | wc -l)" -gt 0 ] || return 1
-    [ "$(grep -o '"role":"voter"' <<<"$ranges" | wc -l)" -eq $((3 * $(grep -o '"range_id"' <<<"$ranges" | wc -l))) ]
-}
-
 start() {
     build
     mkdir -p "$folder"
     local name
     for name in "${names[@]}"; do run "$name"; done
     for name in "${names[@]}"; do wait_until_ready "$name"; done
-    wait_for 60 replicated || die "ranges do not reach three replicas; see 'rangedb-cli admin cluster status'"
+    wait_for 60 replicated "$(address gateway-1)" ||
+        die "ranges do not reach three replicas; see 'rangedb-cli admin cluster status'"
     show
     echo "gateways: $(address gateway-1) $(address gateway-2)"
     echo "data, logs and pids: $folder"

@@ -84,6 +84,14 @@ ready() { # PORT
     [[ $line == *' 200 '* ]]
 }
 
+# Succeeds if every range has three voters, so that one node may fail.
+replicated() { # GATEWAY
+    local ranges count
+    ranges=$(cli --endpoints "$1" --output json admin ranges list 2>/dev/null) || return 1
+    count=$(grep -o '"range_id"' <<<"$ranges" | wc -l)
+    [ "$count" -gt 0 ] && [ "$(grep -o '"role":"voter"' <<<"$ranges" | wc -l)" -eq $((3 * count)) ]
+}
+
 # The total CPU seconds used by the processes so far.
 cpu_seconds() { # PID…
     local pid ticks=0 fields

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Installs missing packages for a build (and with "test" or "python", for a test run). Prints nothing and takes a
-# moment if nothing is missing. Supports apt (Debian, Ubuntu); on other systems it names the packages to install.
+# Installs missing packages for a build (and with "test" or "python" for a test run, with "compose" for container
+# images). Prints nothing and takes a moment if nothing is missing. Supports apt (Debian, Ubuntu); on other systems it
+# names the packages to install.
 set -euo pipefail
 purpose=${1:-build}
 
@@ -27,12 +28,20 @@ missing=()
 command -v g++ >/dev/null 2>&1 || missing+=(g++)
 command -v git >/dev/null 2>&1 || missing+=(git)
 [ "$purpose" != python ] || python3 -c 'import ensurepip, venv' 2>/dev/null || missing+=(python3-venv)
+if [ "$purpose" = compose ] && [ -z "${RANGEDB_HAPROXY_IMAGE:-}" ]; then
+    PATH=$PATH:/usr/sbin command -v haproxy >/dev/null || missing+=(haproxy)
+fi
+need_prometheus=no
+if [ "$purpose" = test ] && ! command -v prometheus >/dev/null 2>&1; then
+    need_prometheus=yes
+    missing+=(prometheus)
+fi
 need_clang=no
 have_libclang && have_clang_headers || need_clang=yes
 
 if [ ${#missing[@]} -gt 0 ] || [ "$need_clang" = yes ]; then
     command -v apt-get >/dev/null 2>&1 ||
-        die "please install a C++ compiler, libclang with its headers, git, and for 'make python-test' Python with venv (apt is not available)"
+        die "please install a C++ compiler, libclang with its headers, git, for 'make test' Prometheus, and for 'make python-test' Python with venv (apt is not available)"
     as_root=()
     if [ "$(id -u)" -ne 0 ]; then
         command -v sudo >/dev/null 2>&1 ||
@@ -50,6 +59,12 @@ if [ ${#missing[@]} -gt 0 ] || [ "$need_clang" = yes ]; then
         missing+=("libclang1-$version" "libclang-common-$version-dev")
     fi
     apt install -y -qq --no-install-recommends "${missing[@]}" >&2
+    if [ "$need_prometheus" = yes ]; then
+        # Tests start servers of their own. The package starts one that listens on all addresses, now and at each boot.
+        "${as_root[@]}" invoke-rc.d prometheus stop >/dev/null 2>&1 || true
+        "${as_root[@]}" update-rc.d prometheus disable >/dev/null 2>&1 ||
+            echo "setup: could not disable the service prometheus, which the tests do not need" >&2
+    fi
     # A compiler cache is optional.
     if ! command -v sccache >/dev/null 2>&1 && apt-cache show sccache >/dev/null 2>&1; then
         apt install -y -qq --no-install-recommends sccache >&2 || true
@@ -60,4 +75,11 @@ if [ "$purpose" = test ] && ! cargo nextest --version >/dev/null 2>&1; then
     echo "setup: installing cargo-nextest" >&2
     cargo install --locked cargo-nextest </dev/null >&2 ||
         echo "setup: cargo-nextest could not be installed; cargo test is used instead" >&2
+fi
+
+# The test of backups in S3 starts MinIO, which Debian does not have. Without it that test is skipped.
+minio=${XDG_CACHE_HOME:-$HOME/.cache}/rangedb/minio
+if [ "$purpose" = test ] && ! PATH=$PATH:$minio/bin command -v minio >/dev/null 2>&1; then
+    { command -v micromamba >/dev/null 2>&1 && micromamba create -q -y -p "$minio" -c conda-forge minio-server </dev/null >&2; } ||
+        echo "setup: minio is not installed, so backups are not tested with S3; install it, or micromamba" >&2
 fi

@@ -5,12 +5,17 @@ use prost::Message as _;
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let public = [
         "rangedb/v1/errors.proto",
+        "rangedb/v1/diagnostics.proto",
         "rangedb/v1/key_value.proto",
         "rangedb/v1/transactions.proto",
         "rangedb/v1/admin.proto",
+        "rangedb/v1/backup.proto",
+        "rangedb/v1/auth.proto",
     ];
     let internal = [
+        "rangedb/internal/v1/backup.proto",
         "rangedb/internal/v1/range.proto",
+        "rangedb/internal/v1/inspection.proto",
         "rangedb/internal/v1/node.proto",
         "rangedb/internal/v1/placement.proto",
         "rangedb/internal/v1/raft_command.proto",
@@ -20,9 +25,25 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let out = std::env::var("OUT_DIR")?;
     std::fs::write(format!("{out}/public.bin"), public_set.encode_to_vec())?;
     let all = protox::compile(public.iter().chain(&internal), ["."])?;
+    std::fs::write(format!("{out}/internal.bin"), all.encode_to_vec())?;
     let mut config = tonic_prost_build::Config::new();
     // The codec looks up its limits by message name.
     config.enable_type_names();
+    // They contain secrets; `src/secrets.rs` implements Debug without them.
+    config.skip_debug([
+        "rangedb.v1.LoginRequest",
+        "rangedb.v1.LoginResponse",
+        "rangedb.v1.PutUserRequest",
+        "rangedb.v1.CreateApiKeyResponse",
+        "rangedb.v1.BackupLocation",
+        "rangedb.internal.v1.ChangeJobRequest",
+        "rangedb.internal.v1.ChangeJobResponse",
+        "rangedb.internal.v1.MetadataBytes",
+        "rangedb.internal.v1.ImportMetadataRequest",
+        "rangedb.internal.v1.AuthRecord",
+        "rangedb.internal.v1.ChangeAuthRequest",
+        "rangedb.internal.v1.TokenKeyResponse",
+    ]);
     tonic_prost_build::configure()
         .bytes(".")
         .codec_path("crate::codec::BoundedCodec")

@@ -1,8 +1,10 @@
 //! The command line. Owns: the global options and the list of commands. The arguments of a command are beside its code.
 
 use crate::output::OutputFormat;
-use crate::{admin, batch, bench, data, dev, import, txn};
+use crate::{admin, auth, batch, bench, cert, data, dev, health, import, login, txn, watch};
 use rangedb_service::Period;
+use std::ffi::OsString;
+use std::path::Path;
 use std::time::Duration;
 
 /// The default gateway.
@@ -10,14 +12,25 @@ pub const DEFAULT_ENDPOINT: &str = "127.0.0.1:8081";
 /// The default timeout of a call.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
+const HELP: &str = "\
+Exit codes:
+  0 done
+  1 not found, a condition that does not hold, or a conflict
+  2 usage or invalid argument
+  3 unavailable or timed out, surely not applied
+  4 not logged in, no permission, or a reserved key
+  5 anything else
+  6 a write whose outcome is unknown
+
+Credentials, with --certs-dir only: RANGEDB_API_KEY, else the file
+RANGEDB_API_KEY_FILE, else the last `login`, else the client certificate.";
+
 /// Command-line client for RangeDB
 #[derive(Debug, clap::Parser)]
 #[command(
     name = "rangedb-cli",
     version,
-    after_help = "Exit codes: 0 done · 1 not found, a condition that does not hold, or a conflict · 2 usage or invalid argument · \
-                  3 unavailable or timed out, surely not applied · 4 refused · 5 anything else · \
-                  6 a write whose outcome is unknown"
+    after_help = HELP
 )]
 pub struct Arguments {
     #[command(flatten)]
@@ -53,6 +66,10 @@ pub struct Options {
     /// Timeout of a call, for example 500ms or 10s [default: 10s]
     #[arg(long, global = true, value_name = "TIME", value_parser = timeout)]
     pub timeout: Option<Duration>,
+
+    /// Use TLS with the certificates in this folder: ca.crt, and client.crt and client.key if they exist
+    #[arg(long, global = true, env = "RANGEDB_CERTS_DIR", value_name = "FOLDER")]
+    pub certs_dir: Option<OsString>,
 }
 
 impl Options {
@@ -72,6 +89,12 @@ impl Options {
             .filter(|endpoint| !endpoint.is_empty())
             .collect();
         if given.is_empty() { vec![default.to_owned()] } else { given }
+    }
+
+    /// The folder with certificates. An empty variable means that there is none.
+    #[must_use]
+    pub fn certs_dir(&self) -> Option<&Path> {
+        self.certs_dir.as_deref().filter(|dir| !dir.is_empty()).map(Path::new)
     }
 
     /// The timeout of a call.
@@ -101,6 +124,8 @@ pub enum Command {
     Delete(data::DeleteArguments),
     /// Read the keys of a range in order
     Range(data::RangeArguments),
+    /// Print the changes of keys as they are committed
+    Watch(watch::WatchArguments),
     /// Write or delete several keys atomically
     Batch(batch::BatchArguments),
     /// Run a transaction step by step
@@ -111,6 +136,16 @@ pub enum Command {
     Bench(bench::BenchArguments),
     /// Inspect and administer the cluster
     Admin(admin::AdminArguments),
+    /// Log in with a password, for 12 hours
+    Login(login::LoginArguments),
+    /// Forget the last login
+    Logout(login::LogoutArguments),
+    /// Administer users, roles and API keys
+    Auth(auth::AuthArguments),
+    /// Create certificates for TLS
+    Cert(cert::CertArguments),
+    /// Check whether a server is ready, for example in a container
+    Health(health::HealthArguments),
 }
 
 #[cfg(test)]
@@ -127,6 +162,7 @@ mod tests {
         Arguments::command().debug_assert();
     }
 
+    // tidy: long because it is one list.
     #[test]
     fn every_command_is_parsed() {
         for line in [
@@ -174,6 +210,10 @@ mod tests {
             "x admin holds create --at 7 --ttl 5m --purpose backup",
             "x admin holds renew 3",
             "x admin holds release 3",
+            "x admin keyspaces set cache/ --bytes-max 1GiB --evict lru --ttl-default 1h",
+            "x admin keyspaces set sessions/ --ttl-default 1d",
+            "x admin keyspaces list",
+            "x admin keyspaces remove cache/",
             "x admin ranges move 1 --from 2 --to 3",
             "x admin ranges transfer-leader 1 --to 2",
             "x admin ranges scatter",
@@ -200,6 +240,71 @@ mod tests {
     }
 
     #[test]
+    fn commands_for_tls_and_identity_are_parsed() {
+        for line in [
+            "x dev --listen 0.0.0.0:8081 --insecure",
+            "x --certs-dir certs get k",
+            "x login --user alice --certs-dir certs",
+            "x logout",
+            "x logout --everywhere",
+            "x auth whoami",
+            "x auth can alice write /orders/1",
+            "x auth can api-key:0123456789 read -5",
+            "x auth user password",
+            "x auth user create alice --role reader --role orders --rate-limit 100",
+            "x auth user create alice --no-password",
+            "x auth user set alice --password",
+            "x auth user set alice --role writer --rate-limit 0",
+            "x auth user set alice --no-roles",
+            "x auth user delete alice",
+            "x auth user revoke alice",
+            "x auth user list",
+            "x auth role create orders --grant write:/orders/ --grant read:",
+            "x auth role set orders --grant read:/orders/",
+            "x auth role delete orders",
+            "x auth role list",
+            "x auth api-key create --role reader",
+            "x auth api-key create --role orders --expires 30d --description backup --rate-limit 5",
+            "x auth api-key delete 0123456789",
+            "x auth api-key list",
+            "x cert create-ca --certs-dir certs",
+            "x cert create-ca --cluster production --certs-dir certs",
+            "x cert create-ca --add",
+            "x cert retire-ca",
+            "x cert create-node",
+            "x cert create-node db.example 10.0.0.1 ::1 --kind placement,storage-node --out node-1",
+            "x cert create-client alice --out alice --days 30",
+            "x cert show",
+            "x health",
+            "x health localhost:8180 --certs-dir certs",
+        ] {
+            assert!(parse(line).is_ok(), "{line}: {}", parse(line).unwrap_err());
+        }
+    }
+
+    #[test]
+    fn commands_for_live_data_are_parsed() {
+        for line in [
+            "x put k v --ttl 30s",
+            "x put k v --ttl 500ms --if-absent",
+            "x put k --keep-value --ttl 30s",
+            "x put k --keep-value --ttl 30s --if-version 7",
+            "x batch put a b --ttl 1h",
+            "x txn put k v --ttl 30s --id 7",
+            "x range a b --count",
+            "x range --prefix a/ --count --at 7",
+            "x watch a/",
+            "x watch ''",
+            "x watch a/ --from 7 --previous --output json",
+            "x watch --start a --end b",
+            "x watch --start -5",
+            "x watch --end b",
+        ] {
+            assert!(parse(line).is_ok(), "{line}: {}", parse(line).unwrap_err());
+        }
+    }
+
+    #[test]
     fn ranges_are_selected_by_a_key_or_prefix() {
         for line in [
             "x range --prefix a/ --limit 3",
@@ -212,6 +317,7 @@ mod tests {
         }
     }
 
+    // tidy: long because it is one list.
     #[test]
     fn wrong_usage_has_code_2() {
         for line in [
@@ -228,6 +334,14 @@ mod tests {
             "x range a b --prefix c",
             "x range a --prefix c",
             "x range a b --limit -1",
+            "x range a b --count --keys-only",
+            "x put k v --ttl 0s",
+            "x put k --keep-value",
+            "x put k v --keep-value --ttl 30s",
+            "x put k --keep-value --ttl 30s --if-absent",
+            "x watch",
+            "x watch a --start b",
+            "x watch a --from 0",
             "x get k --max-age 0s",
             "x get k --max-age 5s --at 7",
             "x range a b --max-age 5s --follower",
@@ -243,14 +357,32 @@ mod tests {
             "x admin ranges verify",
             "x admin ranges verify 1 --all",
             "x dev --nodes 0",
+            "x login",
+            "x auth can alice write",
+            "x auth can alice own k",
+            "x auth user create",
+            "x auth user set alice --role reader --no-roles",
+            "x auth role create orders",
+            "x auth role create orders --grant /orders/",
+            "x auth api-key create",
+            "x auth api-key create --role reader --expires soon",
+            "x cert create-ca --add --cluster production",
+            "x cert create-ca --cluster a/b",
+            "x cert create-node db.example:8081",
+            "x cert create-node --kind client",
+            "x cert create-client",
+            "x cert create-client a/b",
+            "x cert create-client alice --days 0",
             // Not implemented.
             "x txn begin --isolation strict",
             "x txn put k",
             "x batch put a",
             "x batch apply",
-            "x watch a",
             "x shell",
             "x admin reclaim",
+            "x admin keyspaces set",
+            "x admin keyspaces set cache/ --evict fifo",
+            "x admin keyspaces set cache/ --bytes-max much",
             "x admin nodes drain",
             "x admin nodes drain 1 --force",
             "x admin nodes drain 1 --wait --dry-run",
@@ -269,9 +401,16 @@ mod tests {
     fn endpoints_have_a_default_and_are_trimmed() {
         let of = |line| parse(line).unwrap().options;
         assert_eq!(of("x get k --endpoints a:1,,b:2").gateways(), ["a:1", "b:2"]);
-        let none = Options { endpoints: Vec::new(), output: OutputFormat::Table, timeout: None };
+        let none = Options {
+            endpoints: Vec::new(),
+            output: OutputFormat::Table,
+            timeout: None,
+            certs_dir: None,
+        };
         assert_eq!(none.gateways(), [DEFAULT_ENDPOINT]);
         assert_eq!(none.timeout(), DEFAULT_TIMEOUT);
+        assert_eq!(none.certs_dir(), None);
+        assert_eq!(of("x get k --certs-dir c").certs_dir(), Some(Path::new("c")));
         assert_eq!(of("x get k --timeout 250ms").timeout(), Duration::from_millis(250));
     }
 }

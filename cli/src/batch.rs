@@ -3,16 +3,18 @@
 //! Owns: the arguments, and the file format of `batch apply`. Must not know: how writes are committed.
 
 use crate::arguments::Options;
-use crate::data::{Encoding, client, print_version};
+use crate::data::{Encoding, client, print_version, ttl};
 use crate::exit::Failure;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
+use rangedb_client::{Client, Conditional, Error, Operations, Version};
 use serde::Deserialize;
 use std::collections::HashMap;
 use std::ffi::OsString;
 use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
+use std::time::Duration;
 
 #[derive(Debug, clap::Args)]
 pub struct BatchArguments {
@@ -26,6 +28,9 @@ enum BatchCommand {
     Put {
         #[arg(required = true, num_args = 2.., value_names = ["KEY", "VALUE"])]
         pairs: Vec<OsString>,
+        /// Let the keys expire after this time, for example 30s
+        #[arg(long, value_name = "TIME", value_parser = ttl)]
+        ttl: Option<Duration>,
         #[command(flatten)]
         encoding: Encoding,
     },
@@ -37,7 +42,7 @@ enum BatchCommand {
         encoding: Encoding,
     },
     /// Apply the writes of a file: one JSON object a line, {"op":"put","key":"k","value":"v"} or
-    /// {"op":"delete","key":"k"}; use key_base64 and value_base64 for binary data
+    /// {"op":"delete","key":"k"}; use key_base64 and value_base64 for binary data, and ttl_ms for keys that expire
     Apply {
         /// File to read; - means stdin
         #[arg(value_name = "FILE")]
@@ -45,23 +50,50 @@ enum BatchCommand {
     },
 }
 
-type Write = (Bytes, Option<Bytes>);
+/// A write of one key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Write {
+    key: Bytes,
+    /// `None` deletes the key.
+    value: Option<Bytes>,
+    /// Only for a put.
+    ttl: Option<Duration>,
+}
 
 pub async fn run(arguments: BatchArguments, options: &Options) -> Result<(), Failure> {
     let writes = match arguments.command {
-        BatchCommand::Put { pairs, encoding } => puts(pairs, encoding)?,
+        BatchCommand::Put { pairs, ttl, encoding } => puts(pairs, ttl, encoding)?,
         BatchCommand::Delete { keys, encoding } => keys
             .into_iter()
-            .map(|key| Ok((encoding.bytes(key)?, None)))
+            .map(|key| Ok(Write { key: encoding.bytes(key)?, value: None, ttl: None }))
             .collect::<Result<_, Failure>>()?,
         BatchCommand::Apply { file } => read(file).await?,
     };
     check_duplicates(&writes, "argument")?;
-    let version = client(options).await?.batch(writes).await?;
+    let version = commit(&client(options).await?, writes).await?;
     print_version(options, version)
 }
 
-fn puts(pairs: Vec<OsString>, encoding: Encoding) -> Result<Vec<Write>, Failure> {
+async fn commit(client: &Client, writes: Vec<Write>) -> Result<Version, Error> {
+    if writes.iter().all(|write| write.ttl.is_none()) {
+        return client.batch(writes.into_iter().map(|write| (write.key, write.value))).await;
+    }
+    // `Client::batch` sets no times to live.
+    let operations = writes.into_iter().fold(Operations::new(), |operations, write| {
+        match (write.value, write.ttl) {
+            (Some(value), Some(ttl)) => operations.put_with_ttl(write.key, value, ttl),
+            (Some(value), None) => operations.put(write.key, value),
+            (None, _) => operations.delete(write.key),
+        }
+    });
+    Ok(client.conditional(Conditional::new().then(operations)).await?.version)
+}
+
+fn puts(
+    pairs: Vec<OsString>,
+    ttl: Option<Duration>,
+    encoding: Encoding,
+) -> Result<Vec<Write>, Failure> {
     if !pairs.len().is_multiple_of(2) {
         return Err(Failure::usage(
             "the last key has no value; give a KEY and a VALUE for each write",
@@ -70,7 +102,8 @@ fn puts(pairs: Vec<OsString>, encoding: Encoding) -> Result<Vec<Write>, Failure>
     let mut words = pairs.into_iter();
     let mut writes = Vec::new();
     while let Some((key, value)) = words.next().zip(words.next()) {
-        writes.push((encoding.bytes(key)?, Some(encoding.bytes(value)?)));
+        let (key, value) = (encoding.bytes(key)?, Some(encoding.bytes(value)?));
+        writes.push(Write { key, value, ttl });
     }
     Ok(writes)
 }
@@ -78,7 +111,7 @@ fn puts(pairs: Vec<OsString>, encoding: Encoding) -> Result<Vec<Write>, Failure>
 /// Finds keys that are written twice. The server refuses them, too, but its error does not contain their positions.
 fn check_duplicates(writes: &[Write], what: &str) -> Result<(), Failure> {
     let mut first = HashMap::new();
-    for (at, (key, _)) in writes.iter().enumerate() {
+    for (at, Write { key, .. }) in writes.iter().enumerate() {
         if let Some(before) = first.insert(key, at) {
             let (key, before, at) = (key.escape_ascii(), before + 1, at + 1);
             let words = format!("the key `{key}` is written twice, in {what} {before} and {at}");
@@ -113,6 +146,7 @@ struct Line {
     key_base64: Option<String>,
     value: Option<String>,
     value_base64: Option<String>,
+    ttl_ms: Option<u64>,
 }
 
 #[derive(Clone, Copy, Deserialize, PartialEq, Eq)]
@@ -148,11 +182,15 @@ fn write_of(line: &str) -> Result<Write, String> {
     let key =
         one("key", line.key, line.key_base64)?.ok_or("either `key` or `key_base64` is required")?;
     let value = one("value", line.value, line.value_base64)?;
+    let ttl = line.ttl_ms.map(Duration::from_millis);
     match (line.op, value) {
-        (Op::Put, Some(value)) => Ok((key, Some(value))),
+        _ if ttl.is_some_and(|ttl| ttl.is_zero()) => {
+            Err("`ttl_ms` must be positive; leave it out for a key that does not expire".to_owned())
+        }
+        (Op::Put, Some(value)) => Ok(Write { key, value: Some(value), ttl }),
         (Op::Put, None) => Err("a put needs `value` or `value_base64`".to_owned()),
-        (Op::Delete, None) => Ok((key, None)),
-        (Op::Delete, Some(_)) => Err("a delete has no value".to_owned()),
+        (Op::Delete, None) if ttl.is_none() => Ok(Write { key, value: None, ttl: None }),
+        (Op::Delete, _) => Err("a delete has no value and no `ttl_ms`".to_owned()),
     }
 }
 
@@ -176,12 +214,22 @@ mod tests {
         parse(text.as_bytes()).map_err(|failure| failure.message)
     }
 
+    fn write(key: &'static [u8], value: Option<&'static str>, ttl_ms: Option<u64>) -> Write {
+        let (key, value) = (Bytes::from_static(key), value.map(Bytes::from));
+        Write { key, value, ttl: ttl_ms.map(Duration::from_millis) }
+    }
+
     #[test]
     fn lines_are_parsed_as_writes() {
         let text = r#"{"op":"put","key":"k","value":"v"}
 
-{"op":"delete","key_base64":"/w=="}"#;
-        let expected = vec![("k".into(), Some("v".into())), (Bytes::from_static(b"\xff"), None)];
+{"op":"delete","key_base64":"/w=="}
+{"op":"put","key":"l","value":"","ttl_ms":1500}"#;
+        let expected = vec![
+            write(b"k", Some("v"), None),
+            write(b"\xff", None, None),
+            write(b"l", Some(""), Some(1500)),
+        ];
         assert_eq!(parsed(text).unwrap(), expected);
     }
 
@@ -190,6 +238,8 @@ mod tests {
         for (line, words) in [
             (r#"{"op":"put","key":"k"}"#, "line 2: a put needs `value`"),
             (r#"{"op":"delete","key":"k","value":"v"}"#, "line 2: a delete has no value"),
+            (r#"{"op":"delete","key":"k","ttl_ms":1}"#, "line 2: a delete has no value"),
+            (r#"{"op":"put","key":"k","value":"v","ttl_ms":0}"#, "line 2: `ttl_ms` must be"),
             (r#"{"op":"move","key":"k"}"#, "line 2: unknown variant"),
             (r#"{"op":"delete"}"#, "line 2: either `key`"),
             (r#"{"op":"delete","key":"k","key_base64":"aw=="}"#, "line 2: use either `key`"),
@@ -205,7 +255,8 @@ mod tests {
 
     #[test]
     fn a_key_is_written_once() {
-        let twice = vec![("k".into(), None), ("l".into(), None), ("k".into(), Some("v".into()))];
+        let twice =
+            [write(b"k", None, None), write(b"l", None, None), write(b"k", Some("v"), None)];
         let words = check_duplicates(&twice, "write").unwrap_err().message;
         assert!(words.contains("in write 1 and 3"), "{words}");
     }

@@ -1,13 +1,16 @@
-//! Connections to gateways for calls that the SDK does not wrap. Owns: the choice of the gateway. Must not know: what
-//! is called.
+//! Connections to gateways, and the credentials for them.
+//!
+//! Owns: the choice of the gateway for calls that the SDK does not wrap, and the order in which credentials are looked
+//! up. Must not know: what is called.
 
 use crate::arguments::Options;
-use crate::exit::{ENDPOINTS_HINT, Exit, Failure};
-use rangedb_service::grpc::{self, Endpoint};
+use crate::exit::{ENDPOINTS_HINT, Effect, Exit, Failure};
+use crate::login;
+use rangedb_client::{AuthenticatedChannel, Credentials};
+use rangedb_service::grpc::{self, Endpoint, ProcessKind};
 use rangedb_types::limits::MESSAGE_BYTES_MAX;
 use std::time::Duration;
-use tonic::Request;
-use tonic::transport::Channel;
+use tonic::{Request, Response, Status};
 
 /// Maximum size of a response.
 pub const RESPONSE_BYTES_MAX: usize = MESSAGE_BYTES_MAX;
@@ -20,11 +23,53 @@ pub fn endpoint(address: &str) -> Result<Endpoint, Failure> {
     grpc::endpoint(address).map_err(|error| Failure::usage(format!("endpoint {error}")))
 }
 
+/// The certificates of `--certs-dir`, without an API key or token.
+///
+/// # Errors
+/// `Usage` if a certificate is missing or malformed.
+pub fn certificates(options: &Options) -> Result<Credentials, Failure> {
+    match options.certs_dir() {
+        Some(dir) => Ok(Credentials::default().with_certs_dir(dir)?),
+        None => Ok(Credentials::default()),
+    }
+}
+
+/// The certificates, and the API key of the environment or the token of the last login.
+///
+/// # Errors
+/// `Usage` if something is malformed, `Refused` if the login has expired.
+pub fn credentials(options: &Options) -> Result<Credentials, Failure> {
+    let credentials = certificates(options)?;
+    // Gateways without TLS require no identity, and secrets are not sent to them.
+    if !credentials.security().is_enabled() {
+        return Ok(credentials);
+    }
+    let key = match Credentials::api_key_from_environment()? {
+        Some(key) => Some(key),
+        None => login::token(&options.gateways())?,
+    };
+    match key {
+        Some(key) => Ok(credentials.with_api_key(&key)?),
+        None => Ok(credentials),
+    }
+}
+
 /// Connects to the first gateway that responds.
 ///
 /// # Errors
-/// `Unavailable` if none responds; nothing was sent.
-pub async fn any(options: &Options) -> Result<Channel, Failure> {
+/// `Unavailable` if none responds; nothing was sent. Those of [`credentials`].
+pub async fn any(options: &Options) -> Result<AuthenticatedChannel, Failure> {
+    any_as(options, &credentials(options)?).await
+}
+
+/// Like [`any`], with the given credentials.
+///
+/// # Errors
+/// `Unavailable` if no gateway responds; nothing was sent.
+pub async fn any_as(
+    options: &Options,
+    credentials: &Credentials,
+) -> Result<AuthenticatedChannel, Failure> {
     let gateways = options.gateways();
     // An invalid address is an error even if another gateway responds.
     let endpoints =
@@ -32,8 +77,9 @@ pub async fn any(options: &Options) -> Result<Channel, Failure> {
     let mut why = Vec::new();
     let deadline = tokio::time::Instant::now() + options.timeout();
     for (address, endpoint) in gateways.iter().zip(endpoints) {
+        let endpoint = endpoint.with_security(credentials.security(), ProcessKind::Gateway);
         match tokio::time::timeout_at(deadline, endpoint.connect()).await {
-            Ok(Ok(channel)) => return Ok(channel),
+            Ok(Ok(channel)) => return Ok(credentials.authenticate(channel)),
             Ok(Err(error)) => why.push(format!("{address}: {}", cause(&error))),
             Err(_) => why.push(format!("{address}: connection timed out")),
         }
@@ -49,8 +95,24 @@ pub fn request<T>(message: T, timeout: Duration) -> Request<T> {
     request
 }
 
+/// The response of a call that does not change anything.
+///
+/// # Errors
+/// The status of the call.
+pub fn read<T>(response: Result<Response<T>, Status>) -> Result<T, Failure> {
+    response.map(Response::into_inner).map_err(|status| Failure::of_status(&status, Effect::Read))
+}
+
+/// The response of a call that changes something.
+///
+/// # Errors
+/// The status of the call.
+pub fn written<T>(response: Result<Response<T>, Status>) -> Result<T, Failure> {
+    response.map(Response::into_inner).map_err(|status| Failure::of_status(&status, Effect::Write))
+}
+
 /// The innermost source. The errors above it only say that the connection failed.
-fn cause(error: &dyn std::error::Error) -> String {
+pub fn cause(error: &dyn std::error::Error) -> String {
     let mut last = error;
     while let Some(source) = last.source() {
         last = source;
@@ -68,6 +130,7 @@ mod tests {
             endpoints: endpoints.iter().map(|&address| address.to_owned()).collect(),
             output: OutputFormat::Table,
             timeout: Some(Duration::from_secs(5)),
+            certs_dir: None,
         }
     }
 

@@ -3,21 +3,26 @@
 //! Owns: their arguments and output. Must not know: retries and failover, which belong to the SDK.
 
 use crate::arguments::{Options, timeout};
+use crate::connect;
 use crate::exit::Failure;
-use crate::output::{self, EntryJson, Output, OutputFormat, VersionJson, escape};
+use crate::output::{self, CountJson, EntryJson, Output, OutputFormat, VersionJson, escape};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use futures::StreamExt as _;
-use rangedb_client::{Client, Condition, Consistency, Entry, Pipeline, RangeQuery, Version};
+use rangedb_client::{Client, Condition, Consistency, Entry, Error, Pipeline, RangeQuery, Version};
+use rangedb_service::Period;
 use std::ffi::OsString;
 use std::io::Read as _;
 use std::os::unix::ffi::OsStringExt as _;
 use std::path::PathBuf;
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// Number of entries after which a range read flushes its output.
 const ENTRIES_PER_FLUSH: usize = 1024;
+/// Time after which a bulk write that is always refused for overload fails.
+const REFUSED_MAX: Duration = Duration::from_secs(300);
 
 #[derive(Debug, clap::Args)]
 pub struct PutArguments {
@@ -26,13 +31,19 @@ pub struct PutArguments {
     #[arg(
         value_name = "VALUE",
         allow_negative_numbers = true,
-        required_unless_present = "value_file",
-        conflicts_with = "value_file"
+        required_unless_present_any = ["value_file", "keep_value"],
+        conflicts_with_all = ["value_file", "keep_value"]
     )]
     value: Option<OsString>,
     /// Read the value from this file, without changes; - means stdin
     #[arg(long, value_name = "FILE")]
     value_file: Option<PathBuf>,
+    /// Let the key expire after this time, for example 30s
+    #[arg(long, value_name = "TIME", value_parser = ttl)]
+    ttl: Option<Duration>,
+    /// Only change the time to live, and keep the present value
+    #[arg(long, requires = "ttl", conflicts_with_all = ["value_file", "if_absent"])]
+    keep_value: bool,
     /// Write only if the key does not exist
     #[arg(long, conflicts_with = "if_version")]
     if_absent: bool,
@@ -98,6 +109,9 @@ pub struct RangeArguments {
     /// Omit the values
     #[arg(long)]
     keys_only: bool,
+    /// Print only the number of keys
+    #[arg(long, conflicts_with_all = ["limit", "reverse", "keys_only"])]
+    count: bool,
     /// Read at this version
     #[arg(long, value_name = "VERSION", value_parser = clap::value_parser!(u64).range(1..))]
     at: Option<u64>,
@@ -196,13 +210,30 @@ impl Database {
         Ok(Self { pipeline: client.pipeline(), client })
     }
 
-    /// Writes a key through the pipeline.
+    /// Writes a key through the pipeline. Waits while the cluster refuses writes because there are too many.
     ///
     /// # Errors
     /// Those of the client.
-    pub async fn put_pipelined(&self, key: Bytes, value: Bytes) -> Result<(), Failure> {
-        self.pipeline.put(key, value).await?;
-        Ok(())
+    pub async fn put_pipelined(
+        &self,
+        key: Bytes,
+        value: Bytes,
+        ttl: Option<Duration>,
+    ) -> Result<(), Failure> {
+        let end = Instant::now() + REFUSED_MAX;
+        loop {
+            let (key, value) = (key.clone(), value.clone());
+            let written = match ttl {
+                Some(ttl) => self.pipeline.put_with_ttl(key, value, ttl).await,
+                None => self.pipeline.put(key, value).await,
+            };
+            match written {
+                Ok(_) => return Ok(()),
+                Err(Error::Overloaded { .. } | Error::QuotaExceeded { .. })
+                    if Instant::now() < end => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
     }
 
     /// Reads several keys. Values are in the order of the keys.
@@ -219,25 +250,61 @@ impl Database {
 pub(crate) async fn client(options: &Options) -> Result<Client, Failure> {
     let client_options =
         rangedb_client::Options { timeout: options.timeout(), ..Default::default() };
-    Ok(Client::connect_with(options.gateways(), client_options).await?)
+    let credentials = connect::credentials(options)?;
+    Ok(Client::connect_as(options.gateways(), &credentials, client_options).await?)
+}
+
+/// Parses a time to live.
+pub(crate) fn ttl(text: &str) -> Result<Duration, String> {
+    let period: Period = text.parse().map_err(|error| format!("{error}"))?;
+    if period.get().is_zero() {
+        return Err("the time to live must be positive, for example 30s".to_owned());
+    }
+    Ok(period.get())
 }
 
 pub async fn put(arguments: PutArguments, options: &Options) -> Result<(), Failure> {
     let key = arguments.encoding.bytes(arguments.key)?;
+    let condition = match (arguments.if_absent, arguments.if_version) {
+        (true, _) => Some(Condition::Absent),
+        (false, version) => version.map(|version| Condition::VersionIs(Version(version))),
+    };
+    if arguments.keep_value {
+        let ttl = arguments.ttl.ok_or_else(|| Failure::usage("--keep-value needs --ttl"))?;
+        return set_ttl(key, ttl, condition, options).await;
+    }
     let value = match (arguments.value, arguments.value_file) {
         (Some(value), _) => arguments.encoding.bytes(value)?,
         (None, Some(path)) => read_value(path).await?,
         (None, None) => return Err(Failure::usage("give a value or --value-file")),
     };
     let client = client(options).await?;
-    let version = match (arguments.if_absent, arguments.if_version) {
-        (true, _) => client.put_if(key, value, Condition::Absent).await?,
-        (false, Some(version)) => {
-            client.put_if(key, value, Condition::VersionIs(Version(version))).await?
-        }
-        (false, None) => client.put(key, value).await?,
+    let version = match (arguments.ttl, condition) {
+        (None, None) => client.put(key, value).await?,
+        (None, Some(condition)) => client.put_if(key, value, condition).await?,
+        (Some(ttl), None) => client.put_with_ttl(key, value, ttl).await?,
+        (Some(ttl), Some(condition)) => client.put_with_ttl_if(key, value, ttl, condition).await?,
     };
     print_version(options, version)
+}
+
+async fn set_ttl(
+    key: Bytes,
+    ttl: Duration,
+    condition: Option<Condition>,
+    options: &Options,
+) -> Result<(), Failure> {
+    let client = client(options).await?;
+    let set = match condition {
+        Some(condition) => client.set_ttl_if(key, ttl, condition).await,
+        None => client.set_ttl(key, ttl).await,
+    };
+    match set {
+        Err(Error::ConditionFailed { current: None }) => {
+            Err(Failure::not_met("the key does not exist"))
+        }
+        set => print_version(options, set?),
+    }
 }
 
 async fn read_value(path: PathBuf) -> Result<Bytes, Failure> {
@@ -271,7 +338,8 @@ pub async fn get(arguments: GetArguments, options: &Options) -> Result<(), Failu
     let mut output = Output::default();
     match options.output {
         OutputFormat::Json => {
-            output.json(&EntryJson::new(&key, Some(&found.value), found.version.0))?;
+            let json = EntryJson::new(&key, Some(&found.value), found.version.0);
+            output.json(&json.expires_in(found.expires_in))?;
         }
         OutputFormat::Table => output.line(&found.value)?,
     }
@@ -311,6 +379,10 @@ pub async fn range(arguments: RangeArguments, options: &Options) -> Result<(), F
         query = query.at(Version(version));
     }
     let client = client(options).await?;
+    if arguments.count {
+        let json = CountJson { count: client.count(query).await? };
+        return output::print(options.output, &json, |json| json.count.to_string());
+    }
     let entries = client.range(query).await?;
     let mut chunks = entries.ready_chunks(ENTRIES_PER_FLUSH);
     let mut output = Output::default();
@@ -333,7 +405,8 @@ pub(crate) fn write_entry(
     let value = (!keys_only).then_some(&entry.value[..]);
     match (format, value) {
         (OutputFormat::Json, value) => {
-            output.json(&EntryJson::new(&entry.key, value, entry.version.0))
+            let json = EntryJson::new(&entry.key, value, entry.version.0);
+            output.json(&json.expires_in(entry.expires_in))
         }
         (OutputFormat::Table, None) => output.line(escape(&entry.key).as_bytes()),
         (OutputFormat::Table, Some(value)) => {

@@ -6,10 +6,15 @@
 use rangedb_proto::error::detail_of;
 use rangedb_proto::v1::RetryAdvice;
 use rangedb_proto::v1::error_detail::Kind;
-use tonic::{Code, Status};
+use tonic::{Code, Status, TimeoutExpired};
 
 /// Appended to errors if no gateway responds.
 pub const ENDPOINTS_HINT: &str = "set gateway addresses with --endpoints or RANGEDB_ENDPOINTS, or start a database with `rangedb-cli dev`";
+
+/// Appended to errors if the credentials are missing or invalid.
+const LOGIN_HINT: &str = "log in with `rangedb-cli login --user NAME`, or set RANGEDB_API_KEY";
+/// Appended to errors if a connection ended without a response.
+const TLS_HINT: &str = "if the gateway uses TLS, set --certs-dir";
 
 /// The exit code of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,7 +28,7 @@ pub enum Exit {
     Usage = 2,
     /// Unavailable or timed out. Nothing was applied.
     Unavailable = 3,
-    /// No permission, or the key is reserved for the system.
+    /// Not authenticated, no permission, or the key is reserved for the system.
     Refused = 4,
     /// Any other error.
     Other = 5,
@@ -94,10 +99,18 @@ impl From<rangedb_client::Error> for Failure {
         use rangedb_client::Error;
         let exit = match &error {
             Error::Invalid { .. } | Error::InvalidEndpoint(_) => Exit::Usage,
-            Error::Refused { .. } => Exit::Refused,
+            Error::Refused { .. } | Error::PermissionDenied { .. } => Exit::Refused,
+            Error::NotAuthenticated { message, .. } => {
+                return Self::new(Exit::Refused, format!("{message} ({LOGIN_HINT})"));
+            }
             Error::ConditionFailed { .. } | Error::Conflict { .. } => Exit::NotMet,
-            Error::Unavailable { .. } | Error::Overloaded { .. } | Error::StorageFull { .. } => {
-                Exit::Unavailable
+            Error::Unavailable { .. }
+            | Error::Overloaded { .. }
+            | Error::QuotaExceeded { .. }
+            | Error::StorageFull { .. }
+            | Error::KeyspaceFull { .. } => Exit::Unavailable,
+            Error::VersionTooOld { oldest } => {
+                return Self::usage(format!("too old: versions are kept only from {oldest} on"));
             }
             Error::NoGateway { message, .. } => {
                 return Self::new(Exit::Unavailable, format!("{message} ({ENDPOINTS_HINT})"));
@@ -118,7 +131,7 @@ pub fn exit_of(status: &Status, effect: Effect) -> Exit {
     if let Some(exit) = detail.as_ref().and_then(|detail| {
         Some(match detail.kind.as_ref()? {
             Kind::OutcomeUnknown(_) => Exit::OutcomeUnknown,
-            Kind::InvalidRequest(_) => Exit::Usage,
+            Kind::InvalidRequest(_) | Kind::VersionTooOld(_) => Exit::Usage,
             Kind::ConditionFailed(_)
             | Kind::WriteConflict(_)
             | Kind::KeyLocked(_)
@@ -128,9 +141,14 @@ pub fn exit_of(status: &Status, effect: Effect) -> Exit {
             | Kind::Deadlock(_) => Exit::NotMet,
             Kind::RangeUnavailable(_)
             | Kind::Overloaded(_)
+            | Kind::QuotaExceeded(_)
             | Kind::StorageFull(_)
+            | Kind::KeyspaceFull(_)
+            | Kind::WatchTooSlow(_)
             | Kind::PlacementUnavailable(_) => Exit::Unavailable,
-            Kind::SystemKeyRefused(_) => Exit::Refused,
+            Kind::SystemKeyRefused(_) | Kind::NotAuthenticated(_) | Kind::PermissionDenied(_) => {
+                Exit::Refused
+            }
             Kind::NotImplemented(_) => Exit::Other,
         })
     }) {
@@ -179,7 +197,20 @@ fn describe(status: &Status) -> String {
         }
         source = error.source();
     }
+    if status.code() == Code::Unauthenticated {
+        words.push_str(&format!(" ({LOGIN_HINT})"));
+    } else if is_connection_broken(status) {
+        words.push_str(&format!(" ({TLS_HINT})"));
+    }
     words.replace('\n', " ")
+}
+
+/// True if the connection was established, and ended before there was a response.
+fn is_connection_broken(status: &Status) -> bool {
+    let first = std::error::Error::source(status);
+    let mut sources = std::iter::successors(first, |error| (**error).source()).peekable();
+    sources.peek().is_some()
+        && !sources.any(|error| error.is::<tonic::ConnectError>() || error.is::<TimeoutExpired>())
 }
 
 #[cfg(test)]
@@ -202,9 +233,15 @@ mod tests {
             (Code::Unavailable, Kind::RangeUnavailable(v1::RangeUnavailable::default()), 3),
             (Code::ResourceExhausted, Kind::Overloaded(v1::Overloaded::default()), 3),
             (Code::ResourceExhausted, Kind::StorageFull(v1::StorageFull {}), 3),
+            (Code::ResourceExhausted, Kind::KeyspaceFull(v1::KeyspaceFull {}), 3),
+            (Code::ResourceExhausted, Kind::WatchTooSlow(v1::WatchTooSlow {}), 3),
+            (Code::OutOfRange, Kind::VersionTooOld(v1::VersionTooOld::default()), 2),
             (Code::Unavailable, Kind::PlacementUnavailable(v1::PlacementUnavailable {}), 3),
             (Code::Unimplemented, Kind::NotImplemented(v1::NotImplemented::default()), 5),
             (Code::PermissionDenied, Kind::SystemKeyRefused(v1::SystemKeyRefused {}), 4),
+            (Code::PermissionDenied, Kind::PermissionDenied(v1::PermissionDenied::default()), 4),
+            (Code::Unauthenticated, Kind::NotAuthenticated(v1::NotAuthenticated::default()), 4),
+            (Code::ResourceExhausted, Kind::QuotaExceeded(v1::QuotaExceeded::default()), 3),
         ];
         for (code, kind, exit) in table {
             let status = with(code, never, Some(kind));
@@ -250,10 +287,14 @@ mod tests {
             (Error::Invalid { field: id, message: message.clone() }, 2),
             (Error::InvalidEndpoint(message.clone()), 2),
             (Error::Refused { message: message.clone() }, 4),
+            (Error::NotAuthenticated { message: message.clone(), expired: false }, 4),
+            (Error::QuotaExceeded { message: message.clone(), retry_after: Default::default() }, 3),
             (Error::ConditionFailed { current: None }, 1),
             (Error::Unavailable { message: message.clone() }, 3),
             (Error::NoGateway { message: message.clone(), refused: true }, 3),
             (Error::Overloaded { message: message.clone(), retry_after: Default::default() }, 3),
+            (Error::KeyspaceFull { message: message.clone() }, 3),
+            (Error::VersionTooOld { oldest: rangedb_client::Version(7) }, 2),
             (Error::NotImplemented { message }, 5),
             (Error::Protocol("x"), 5),
             (Error::Other(Box::new(Status::aborted("fenced"))), 1),
@@ -262,6 +303,14 @@ mod tests {
         for (error, exit) in table {
             assert_eq!(Failure::from(error.clone()).exit as u8, exit, "{error:?}");
         }
+    }
+
+    #[test]
+    fn missing_credentials_have_a_hint() {
+        let status = Status::unauthenticated("no credentials");
+        assert!(Failure::of_status(&status, Effect::Read).message.contains("rangedb-cli login"));
+        let error = rangedb_client::Error::NotAuthenticated { message: "x".into(), expired: true };
+        assert!(Failure::from(error).message.contains("rangedb-cli login"));
     }
 
     #[test]

@@ -1,24 +1,33 @@
 //! The command-line client, for administrators and scripts.
 //!
-//! Owns: arguments, output, exit codes, and the composition of a complete database in one process (`dev`). Must not
-//! know: the internals of servers; all commands except `dev` use a gateway like any other client. Invariants: stdout
-//! contains only data, all messages go to stderr; exit codes are those of [`exit::Exit`].
+//! Owns: arguments, output, exit codes, certificates, and the composition of a complete database in one process
+//! (`dev`). Must not know: the internals of servers; all commands except `dev` use a server like any other client.
+//! Invariants: stdout contains only data, all messages go to stderr; exit codes are those of [`exit::Exit`].
 
 mod admin;
 mod arguments;
+mod auth;
 mod batch;
 mod bench;
+mod cert;
+mod clock;
 mod connect;
 mod data;
 mod dev;
 pub mod exit;
+mod files;
+mod health;
 mod import;
+mod login;
 mod output;
+mod password;
 mod txn;
+mod watch;
 
 pub use arguments::Arguments;
 
 use arguments::{Command, Options};
+use dev::DevArguments;
 use exit::Failure;
 
 /// Runs one command.
@@ -37,23 +46,31 @@ pub fn run(arguments: Arguments) -> Result<(), Failure> {
 }
 
 async fn dispatch(Arguments { options, command }: Arguments) -> Result<(), Failure> {
+    let options = &options;
     match command {
-        Command::Dev(arguments) => dev::run(arguments).await,
-        command => run_with_gateway(command, &options).await,
-    }
-}
-
-async fn run_with_gateway(command: Command, options: &Options) -> Result<(), Failure> {
-    match command {
+        Command::Dev(arguments) => run_dev(arguments, options).await,
         Command::Put(arguments) => data::put(arguments, options).await,
         Command::Get(arguments) => data::get(arguments, options).await,
         Command::Delete(arguments) => data::delete(arguments, options).await,
         Command::Range(arguments) => data::range(arguments, options).await,
+        Command::Watch(arguments) => watch::run(arguments, options).await,
         Command::Batch(arguments) => batch::run(arguments, options).await,
         Command::Txn(arguments) => txn::run(arguments, options).await,
         Command::Import(arguments) => import::run(arguments, options).await,
         Command::Bench(arguments) => bench::run(arguments, options).await,
         Command::Admin(arguments) => admin::run(arguments, options).await,
-        Command::Dev(arguments) => dev::run(arguments).await,
+        Command::Login(arguments) => login::login(arguments, options).await,
+        Command::Logout(arguments) => login::logout(arguments, options).await,
+        Command::Auth(arguments) => auth::run(arguments, options).await,
+        Command::Cert(arguments) => cert::run(arguments, options),
+        Command::Health(arguments) => health::run(arguments, options).await,
     }
+}
+
+async fn run_dev(arguments: DevArguments, options: &Options) -> Result<(), Failure> {
+    if options.certs_dir().is_some() {
+        let message = "`dev` has no TLS and no users; leave out --certs-dir and RANGEDB_CERTS_DIR";
+        return Err(Failure::usage(message));
+    }
+    dev::run(arguments).await
 }

@@ -8,6 +8,10 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use serde::Serialize;
 use std::io::{self, BufWriter, StdoutLock, Write};
+use std::os::fd::AsFd as _;
+use std::time::Duration;
+use tokio::io::Interest;
+use tokio::net::unix::pipe;
 
 /// The output format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
@@ -58,6 +62,19 @@ impl Output {
     pub fn flush(&mut self) -> Result<(), Failure> {
         Ok(self.stdout.flush()?)
     }
+}
+
+/// Waits until the reader of stdout has closed it. Never returns if stdout is a file.
+pub async fn closed() {
+    let stdout = io::stdout().as_fd().try_clone_to_owned();
+    // Unchecked, because the check would make stdout non-blocking. Nothing is written here, so it can stay as it is.
+    let stdout = stdout.and_then(pipe::Sender::from_owned_fd_unchecked);
+    if let Ok(stdout) = stdout
+        && stdout.ready(Interest::ERROR).await.is_ok()
+    {
+        return;
+    }
+    std::future::pending().await
 }
 
 /// Writes one value, as JSON or as the text that `table` returns.
@@ -134,6 +151,8 @@ pub struct EntryJson {
     #[serde(skip_serializing_if = "Option::is_none")]
     value_base64: Option<String>,
     version: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    expires_in_ms: Option<u64>,
 }
 
 impl EntryJson {
@@ -142,8 +161,28 @@ impl EntryJson {
     pub fn new(key: &[u8], value: Option<&[u8]>, version: u64) -> Self {
         let (key, key_base64) = text_or_base64(key);
         let (value, value_base64) = value.map_or((None, None), text_or_base64);
-        Self { key, key_base64, value, value_base64, version: version.to_string() }
+        let version = version.to_string();
+        Self { key, key_base64, value, value_base64, version, expires_in_ms: None }
     }
+
+    /// Adds the time that is left until the key expires.
+    #[must_use]
+    pub fn expires_in(mut self, left: Option<Duration>) -> Self {
+        self.expires_in_ms = left.map(milliseconds);
+        self
+    }
+}
+
+/// A duration as a number in JSON.
+#[must_use]
+pub fn milliseconds(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// A number of keys as JSON.
+#[derive(Debug, Serialize)]
+pub struct CountJson {
+    pub count: u64,
 }
 
 /// The version of a write as JSON.
@@ -177,6 +216,11 @@ mod tests {
             r#"{"key_base64":"/w==","value_base64":"/go=","version":"1152921504606846976"}"#
         );
         assert_eq!(json(b"k", None), r#"{"key":"k","version":"1152921504606846976"}"#);
+        let expiring = EntryJson::new(b"k", None, 7).expires_in(Some(Duration::from_secs(30)));
+        assert_eq!(
+            serde_json::to_string(&expiring).unwrap(),
+            r#"{"key":"k","version":"7","expires_in_ms":30000}"#
+        );
         assert_eq!(serde_json::to_string(&VersionJson::new(7)).unwrap(), r#"{"version":"7"}"#);
     }
 

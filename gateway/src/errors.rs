@@ -4,9 +4,12 @@
 //! clients (`api/error_details`).
 
 use bytes::Bytes;
+use rangedb_auth::Action;
 use rangedb_proto::internal::v1::Intent;
+use rangedb_proto::v1::not_authenticated::Reason;
 use rangedb_service::calls::CallMemoryExhausted;
 use rangedb_types::{RangeId, Timestamp, TransactionId};
+use std::time::Duration;
 
 /// The final failure of an operation.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -18,6 +21,20 @@ pub enum Failure {
     NotFound(String),
     #[error("{0}")]
     SystemKey(String),
+    /// The call has no valid credentials.
+    #[error("{message}")]
+    NotAuthenticated { reason: Reason, message: String },
+    /// `key` is one of the keys for which the permission is missing.
+    #[error("you may not {action} the key `{}`; an administrator can grant it with a role", .key.escape_ascii())]
+    PermissionDenied { action: Action, key: Bytes },
+    #[error("your rate limit is used up; nothing was done, try again after a pause")]
+    QuotaExceeded { retry_after: Duration },
+    /// The gateway was started without this feature.
+    #[error("{message}")]
+    NotAvailable { feature: &'static str, message: String },
+    /// An administrative change was refused by its own rules.
+    #[error("{message}")]
+    ChangeRefused { code: tonic::Code, message: String },
     /// `current` is the key's value and version, if it exists. The value is empty if it is too large for an error.
     #[error("the condition does not hold")]
     ConditionFailed { current: Option<(Bytes, Timestamp)> },
@@ -70,6 +87,22 @@ pub enum Failure {
     Corrupt { message: String },
     #[error("{message}")]
     TooLarge { message: String },
+    #[error(
+        "this version is older than those that are kept, the oldest of which is {oldest} (gc_retention); read the keys at a newer one"
+    )]
+    VersionTooOld { oldest: Timestamp },
+    /// The client of a watch reads more slowly than keys change.
+    #[error(
+        "the watch ended because its client reads more slowly than keys change; begin another one after the version of the last response"
+    )]
+    WatchTooSlow,
+    /// Nothing was written.
+    #[error("{message}")]
+    KeyspaceFull { message: String },
+    #[error(
+        "these keys are closed while job {job_id} restores or rewinds them; `admin backup status` shows its progress"
+    )]
+    PrefixClosed { job_id: u64 },
     #[error("internal error: {message}")]
     Internal { message: String },
 }

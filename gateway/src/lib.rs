@@ -7,13 +7,20 @@
 //! The layers, from the client to the storage nodes. Each uses only those below it:
 //! * `server` starts and stops everything, and reports readiness;
 //! * `api` translates public messages, and serves them over gRPC and HTTP;
+//! * `backup` executes backups, restores and rewinds;
+//! * `auth` recognises callers, and checks what they may do;
+//! * `watch` follows the changes of keys for all clients that watch them;
 //! * `transaction` coordinates transactions;
 //! * `operations` divides operations that concern several ranges;
 //! * `dispatch` executes one operation on one range, with retries;
-//! * `routing` finds the range and its leader, `nodes` sends requests to storage nodes.
+//! * `routing` finds the range and its leader, `nodes` sends requests to storage nodes;
+//! * `admission` determines how many requests a storage node or a user may have.
 
+mod admission;
 mod api;
+mod auth;
 mod backoff;
+mod backup;
 mod dispatch;
 mod errors;
 mod metrics;
@@ -24,6 +31,7 @@ mod routing;
 mod server;
 mod settings;
 mod transaction;
+mod watch;
 
 pub use api::grpc::SEEN_VERSION_METADATA;
 pub use server::{Server, ShutdownError, StartError, start, start_at, start_within};

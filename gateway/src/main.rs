@@ -2,8 +2,9 @@
 
 use clap::Parser;
 use rangedb_gateway::{Settings, start};
-use rangedb_service::{CommonArgs, logging, process, settings, shutdown};
+use rangedb_service::{CommonArgs, SecurityArgs, logging, process, settings, shutdown};
 use serde::Serialize;
+use std::path::PathBuf;
 
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
@@ -17,6 +18,10 @@ struct Args {
     #[serde(flatten)]
     common: CommonArgs,
 
+    #[command(flatten)]
+    #[serde(flatten)]
+    security: SecurityArgs,
+
     /// Address of the gRPC server [default: 127.0.0.1:8081]
     #[arg(long, value_name = "HOST:PORT")]
     listen: Option<String>,
@@ -24,6 +29,10 @@ struct Args {
     /// Address of the HTTP server for REST, metrics and health [default: 127.0.0.1:8080]
     #[arg(long, value_name = "HOST:PORT")]
     http_listen: Option<String>,
+
+    /// File for the audit log [default: the log of the process]
+    #[arg(long, value_name = "FILE")]
+    audit_log: Option<PathBuf>,
 
     /// Address that clients connect to, if it differs from the one listened on
     #[arg(long, value_name = "HOST:PORT")]

@@ -1,5 +1,6 @@
 //! The gateway's metrics: one set per process, in the default registry.
 
+use crate::admission::Priority;
 use prometheus::core::Collector;
 use prometheus::{
     Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, Opts,
@@ -27,10 +28,11 @@ pub enum Method {
     TakeSnapshot,
     Renew,
     Conditional,
+    Watch,
 }
 
 impl Method {
-    const ALL: [Self; 15] = [
+    const ALL: [Self; 16] = [
         Self::Get,
         Self::BatchGet,
         Self::Put,
@@ -46,9 +48,12 @@ impl Method {
         Self::TakeSnapshot,
         Self::Renew,
         Self::Conditional,
+        Self::Watch,
     ];
 
-    const fn name(self) -> &'static str {
+    /// Label of metrics.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
         match self {
             Self::Get => "get",
             Self::BatchGet => "batch_get",
@@ -65,6 +70,7 @@ impl Method {
             Self::TakeSnapshot => "take_snapshot",
             Self::Renew => "renew",
             Self::Conditional => "conditional",
+            Self::Watch => "watch",
         }
     }
 }
@@ -79,6 +85,8 @@ pub struct Metrics {
     pub route_hits: IntCounter,
     pub route_misses: IntCounter,
     pub abandoned_resolved: IntCounter,
+    pub audit_dropped: IntCounter,
+    pub audit_failing: IntGauge,
     pub route_fetches: IntCounterVec,
     pub route_updates: IntCounter,
     pub routes_cached: IntGauge,
@@ -86,12 +94,21 @@ pub struct Metrics {
     pub node_streams_broken: IntCounter,
     pub node_messages: IntCounter,
     pub in_flight: IntGauge,
+    /// By [`Priority`].
+    pub refused: [IntCounter; Priority::ALL.len()],
+    pub window_requests: IntGauge,
+    pub held_back: IntGauge,
     pub queue_bytes: IntGauge,
     pub pipeline_streams: IntGauge,
     pub pipeline_operations: IntCounter,
     pub pipeline_messages: IntCounterVec,
     pub range_pages: IntCounter,
     pub recent_timestamp: IntGauge,
+    pub watches: IntGauge,
+    pub watch_feeds: IntGauge,
+    pub watch_changes: IntCounter,
+    pub watch_queue_bytes: IntGauge,
+    pub watches_too_slow: IntCounter,
 }
 
 static SHARED: LazyLock<Arc<Metrics>> = LazyLock::new(|| Arc::new(Metrics::register()));
@@ -125,18 +142,51 @@ impl Metrics {
             "From receipt to answer; a Range counts until its last page.",
             &["method"],
         );
+        let retries = counters("rangedb_gateway_retries_total", "Repeated attempts.", &["reason"]);
+        // An alert uses this series, so it exists before its first event.
+        retries.with_label_values(&["overloaded"]);
+        let refused = counters(
+            "rangedb_gateway_refused_total",
+            "Requests that were refused because a storage node is overloaded.",
+            &["priority"],
+        );
         Self {
             requests_ok: Method::ALL
                 .map(|method| requests.with_label_values(&[method.name(), code_name(Code::Ok)])),
             requests,
             durations: Method::ALL.map(|method| durations.with_label_values(&[method.name()])),
-            retries: counters("rangedb_gateway_retries_total", "Repeated attempts.", &["reason"]),
+            retries,
             replica_reads: counters(
                 "rangedb_gateway_replica_reads_total",
                 "Stale and follower reads, by the kind of replica that answered.",
                 &["answered_by"],
             ),
+            watches: gauge("rangedb_gateway_watches", "Open watches."),
+            watch_feeds: gauge(
+                "rangedb_gateway_watch_feeds",
+                "Spans whose changes the gateway follows for all watches together.",
+            ),
+            watch_changes: counter(
+                "rangedb_gateway_watch_changes_total",
+                "Changes that were sent to clients of watches.",
+            ),
+            watch_queue_bytes: gauge(
+                "rangedb_gateway_watch_queue_bytes",
+                "Size of the changes that wait for clients of watches.",
+            ),
+            watches_too_slow: counter(
+                "rangedb_gateway_watches_too_slow_total",
+                "Watches that ended because their clients read more slowly than keys change.",
+            ),
             route_hits: counter("rangedb_gateway_route_hits_total", "Routes found in the cache."),
+            audit_dropped: counter(
+                "rangedb_gateway_audit_dropped_total",
+                "Refusals that were not written to the audit log, because the disk is slow.",
+            ),
+            audit_failing: gauge(
+                "rangedb_gateway_audit_failing",
+                "1 while the audit log cannot be written; changes of the cluster are refused.",
+            ),
             abandoned_resolved: counter(
                 "rangedb_gateway_abandoned_resolved_total",
                 "Intents and primaries of abandoned transactions that this gateway resolved.",
@@ -170,6 +220,15 @@ impl Metrics {
             in_flight: gauge(
                 "rangedb_gateway_node_requests_in_flight",
                 "Requests queued for or sent to storage nodes.",
+            ),
+            refused: Priority::ALL.map(|priority| refused.with_label_values(&[priority.label()])),
+            window_requests: gauge(
+                "rangedb_gateway_node_window_requests",
+                "How many requests may be sent to storage nodes at a time.",
+            ),
+            held_back: gauge(
+                "rangedb_gateway_node_requests_held_back",
+                "Requests that wait because a storage node is overloaded.",
             ),
             queue_bytes: gauge(
                 "rangedb_gateway_node_queue_bytes",
@@ -258,16 +317,21 @@ mod tests {
         names.sort();
         let expected = [
             "rangedb_gateway_abandoned_resolved_total",
+            "rangedb_gateway_audit_dropped_total",
+            "rangedb_gateway_audit_failing",
             "rangedb_gateway_node_messages_total",
             "rangedb_gateway_node_queue_bytes",
+            "rangedb_gateway_node_requests_held_back",
             "rangedb_gateway_node_requests_in_flight",
             "rangedb_gateway_node_streams_broken_total",
             "rangedb_gateway_node_streams_up",
+            "rangedb_gateway_node_window_requests",
             "rangedb_gateway_pipeline_messages_total",
             "rangedb_gateway_pipeline_operations_total",
             "rangedb_gateway_pipeline_streams",
             "rangedb_gateway_range_pages_total",
             "rangedb_gateway_recent_timestamp_seconds",
+            "rangedb_gateway_refused_total",
             "rangedb_gateway_request_seconds",
             "rangedb_gateway_requests_total",
             "rangedb_gateway_retries_total",
@@ -276,6 +340,11 @@ mod tests {
             "rangedb_gateway_route_misses_total",
             "rangedb_gateway_route_updates_total",
             "rangedb_gateway_routes_cached",
+            "rangedb_gateway_watch_changes_total",
+            "rangedb_gateway_watch_feeds",
+            "rangedb_gateway_watch_queue_bytes",
+            "rangedb_gateway_watches",
+            "rangedb_gateway_watches_too_slow_total",
         ];
         assert_eq!(names, expected);
     }

@@ -20,6 +20,9 @@ pub trait Watch {
     type Message;
 
     const NAME: &'static str;
+    /// After this time without a message, the leader counts as hung, and the next one is searched for. `None` if the
+    /// stream may be silent.
+    const SILENCE_MAX: Option<Duration> = None;
 
     /// Opens the stream, starting after the last received message.
     fn open(
@@ -81,10 +84,26 @@ async fn follow<W: Watch>(watch: &mut W, placement: &PlacementClient) -> bool {
         }
     };
     let mut received = false;
-    while let Ok(Some(message)) = messages.message().await {
+    while let Ok(Some(message)) = next_message::<W>(&mut messages).await {
         received = true;
         watch.receive(message);
     }
     placement.invalidate_leader();
     received
+}
+
+async fn next_message<W: Watch>(
+    messages: &mut Streaming<W::Message>,
+) -> Result<Option<W::Message>, Status> {
+    let Some(silence_max) = W::SILENCE_MAX else { return messages.message().await };
+    match tokio::time::timeout(silence_max, messages.message()).await {
+        Ok(message) => message,
+        Err(_) => {
+            tracing::info!(
+                watch = W::NAME,
+                "the leader of placement is silent; searching for another one"
+            );
+            Ok(None)
+        }
+    }
 }

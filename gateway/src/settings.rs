@@ -5,6 +5,7 @@ use rangedb_service::logging::LogSettings;
 use rangedb_service::settings::{Bytes, Period, comma_list};
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::time::Duration;
 
 /// `drain_delay` of a gateway that other machines can reach.
@@ -23,6 +24,10 @@ pub struct Settings {
     pub http_listen: String,
     /// Address that clients connect to, if it differs from `listen`.
     pub advertise: Option<String>,
+    /// Folder with the certificates of this process. Switches on TLS, and callers must prove who they are.
+    pub certs_dir: Option<PathBuf>,
+    /// Permits addresses that other machines can reach without certificates.
+    pub insecure: bool,
     /// Addresses of placement members, `HOST:PORT`.
     #[serde(deserialize_with = "comma_list")]
     pub placement: Vec<String>,
@@ -52,6 +57,11 @@ pub struct Settings {
     /// How long the gateway still accepts calls after a stop signal, while it reports that it is not ready, so that
     /// load balancers can redirect clients. The default is 5s, or 0s if it listens on a loopback address only.
     pub drain_delay: Option<Period>,
+    /// Users and API keys that placement has not confirmed for this time are no longer accepted, so that a gateway that
+    /// is cut off does not accept revoked ones for ever.
+    pub auth_staleness_max: Period,
+    /// File for the audit log. Without it, events go to the log of the process.
+    pub audit_log: Option<PathBuf>,
     /// Threads of the async runtime; 0 means half the number of processors.
     pub async_threads: usize,
     pub log: LogSettings,
@@ -63,6 +73,8 @@ impl Default for Settings {
             listen: "127.0.0.1:8081".to_owned(),
             http_listen: "127.0.0.1:8080".to_owned(),
             advertise: None,
+            certs_dir: None,
+            insecure: false,
             placement: vec!["127.0.0.1:8281".to_owned()],
             request_timeout: Period(Duration::from_secs(5)),
             attempt_timeout: Period(Duration::from_secs(2)),
@@ -76,6 +88,8 @@ impl Default for Settings {
             routes_max: 100_000,
             page_bytes: Bytes(1 << 20),
             drain_delay: None,
+            auth_staleness_max: Period(Duration::from_secs(600)),
+            audit_log: None,
             async_threads: 0,
             log: LogSettings::default(),
         }
@@ -123,6 +137,7 @@ impl Settings {
             ("request_timeout", self.request_timeout),
             ("attempt_timeout", self.attempt_timeout),
             ("stall_timeout", self.stall_timeout),
+            ("auth_staleness_max", self.auth_staleness_max),
         ] {
             if period.get().is_zero() {
                 return refuse(name, "must be greater than 0, for example 5s");

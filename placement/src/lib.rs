@@ -6,14 +6,17 @@
 //! `rangedb-planner` into commands, and `server` holds the gRPC services. Must not know: how nodes execute commands, or
 //! the contents of ranges.
 
+mod auth;
 pub mod consensus;
 mod disk;
+mod inspection;
 mod leader;
 mod metrics;
 mod operator;
 mod process;
 mod range_jobs;
 mod readiness;
+pub mod recovery;
 mod server;
 pub mod settings;
 pub mod state;

@@ -2,7 +2,7 @@
 
 use clap::Parser;
 use rangedb_placement::Settings;
-use rangedb_service::{CommonArgs, logging, process, settings, shutdown};
+use rangedb_service::{CommonArgs, SecurityArgs, logging, process, settings, shutdown};
 use serde::Serialize;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -44,6 +44,10 @@ struct Args {
     #[command(flatten)]
     #[serde(flatten)]
     common: CommonArgs,
+
+    #[command(flatten)]
+    #[serde(flatten)]
+    security: SecurityArgs,
 }
 
 fn main() {

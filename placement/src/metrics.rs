@@ -42,6 +42,20 @@ fn seconds(name: &str, help: &str) -> Histogram {
 pub(crate) static IS_LEADER: LazyLock<IntGauge> =
     LazyLock::new(|| gauge("rangedb_placement_is_leader", "1 while this member leads and serves."));
 
+pub(crate) static BACKUP_OVERDUE: LazyLock<IntGauge> = LazyLock::new(|| {
+    gauge(
+        "rangedb_placement_backup_overdue_seconds",
+        "How much older backups are than their schedule allows.",
+    )
+});
+
+pub(crate) static BACKUP_RESTORABLE_AGE: LazyLock<IntGauge> = LazyLock::new(|| {
+    gauge(
+        "rangedb_placement_backup_restorable_age_seconds",
+        "Age of the last restorable moment; 0 if there is none.",
+    )
+});
+
 pub(crate) static LEADER_TERMS: LazyLock<IntCounter> = LazyLock::new(|| {
     counter("rangedb_placement_leader_terms_total", "Leadership terms that this member began.")
 });
@@ -139,6 +153,8 @@ pub(crate) static REVISION: LazyLock<IntGauge> = LazyLock::new(|| {
 /// Registers every metric at the start, so that dashboards have values before the first event.
 pub(crate) fn show_all() {
     let gauges = [
+        &BACKUP_OVERDUE,
+        &BACKUP_RESTORABLE_AGE,
         &IS_LEADER,
         &RANGES,
         &RANGES_WITHOUT_LEADER,

@@ -5,10 +5,14 @@ use crate::disk::Disk;
 use crate::server::Services;
 use crate::settings::{InvalidSettings, Settings};
 use crate::tso::TimestampService;
-use crate::{leader, readiness};
+use crate::{auth, inspection, leader, readiness};
 use rangedb_service::calls::{self, CallLimits, CallMemory};
 use rangedb_service::data_dir::{DataDir, DataDirError, IDENTITY_FILE};
+use rangedb_service::grpc::{ClientKind, ProcessKind, Security};
+use rangedb_service::inspection::Inspector;
 use rangedb_service::net::{BindError, bind_for};
+use rangedb_service::security::{self, SecurityError, restrict_callers};
+use rangedb_service::traces::continue_traces;
 use rangedb_service::{Health, MemoryUsage, grpc, http};
 use rangedb_types::{FeatureGate, SupportedLevels, SystemClock, WallClock};
 use std::net::SocketAddr;
@@ -28,8 +32,8 @@ const NAME: &str = "placement";
 /// Streaming calls whose clients may pause between messages for any time.
 const STREAMS: [&str; 2] =
     ["/rangedb.internal.v1.Placement/NodeSession", "/rangedb.internal.v1.Placement/Timestamps"];
-const DATA_DIR_KIND: &str = "placement";
-const DATA_DIR_FORMAT: u32 = 1;
+pub(crate) const DATA_DIR_KIND: &str = "placement";
+pub(crate) const DATA_DIR_FORMAT: u32 = 1;
 /// How long connections and streams may take to end at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -42,6 +46,8 @@ pub enum StartError {
     DataDir(#[from] DataDirError),
     #[error(transparent)]
     Bind(#[from] BindError),
+    #[error(transparent)]
+    Security(#[from] SecurityError),
     #[error(transparent)]
     Consensus(#[from] consensus::StartError),
     #[error("the socket has no address: {0}")]
@@ -140,18 +146,25 @@ async fn start_member(
     let grpc_listener = bind_for(&settings.listen, "--listen")?;
     let http_listener = bind_for(&settings.http_listen, "--http-listen")?;
     let (grpc_address, http_address) = (grpc_listener.local_addr()?, http_listener.local_addr()?);
+    let (certs_dir, insecure) = (settings.certs_dir.as_deref(), settings.insecure);
+    let addresses = [grpc_address, http_address];
+    let security = security::open(certs_dir, insecure, ProcessKind::Placement, &addresses)?;
     let advertise = settings.advertised(peers.get(&id), grpc_address)?;
     if peers.is_empty() {
         peers.insert(id, advertise.clone());
     }
     let levels = data_dir.levels().clone();
+    let folder = data_dir.path().to_owned();
     let serving = CancellationToken::new();
     let listening = CancellationToken::new();
+    let health = Health::new();
+    let inspector = Inspector::new(advertise.clone(), &settings, health.clone());
     let tuning = settings.tuning();
     let options = Options {
         id,
         peers,
         advertise,
+        security: security.clone(),
         data_dir,
         tuning,
         wall: Arc::clone(&wall),
@@ -172,11 +185,17 @@ async fn start_member(
     streams.spawn(disk.watch(serving.clone()));
     let services =
         Services::new(id, consensus.clone(), timestamps.clone(), current_leader, streams.clone());
-    let health = Health::new();
+    if security.is_enabled() {
+        streams.spawn(auth::maintain(Arc::clone(&consensus), folder, serving.clone()));
+    }
     let memory = CallMemory::new(limit, usage);
     streams.spawn(memory.clone().watch(NAME, serving.clone()));
-    let grpc = serve_grpc(grpc_listener, &services, &consensus, memory, listening.clone());
-    let http = http::serve(http_listener, http::router(health.clone()), listening.clone());
+    let (routes, secured, stop) =
+        (grpc_services(&services, &consensus, memory), security.clone(), listening.clone());
+    let routes = routes.add_service(inspection::server(inspector, Arc::clone(&consensus)));
+    let grpc = serve_grpc(grpc_listener, routes, secured, stop);
+    let (routes, clients) = (http::router(health.clone()), ClientKind::Servers);
+    let http = http::serve_clients(http_listener, routes, clients, security, listening.clone());
     let watching =
         tokio::spawn(readiness::watch(consensus.clone(), health.clone(), serving.clone()));
     tracing::info!(%id, grpc = %grpc_address, http = %http_address, "placement member started");
@@ -197,26 +216,30 @@ async fn start_member(
     })
 }
 
-fn serve_grpc(
-    listener: TcpListener,
-    services: &Services,
-    consensus: &Consensus,
-    memory: CallMemory,
-    stop: CancellationToken,
-) -> JoinHandle<()> {
+fn grpc_services(services: &Services, consensus: &Consensus, memory: CallMemory) -> Routes {
     let limits = CallLimits {
         server: NAME,
         memory,
         streams: &STREAMS,
         refusal: |exhausted| Status::resource_exhausted(exhausted.to_string()),
     };
-    let limited = Routes::new(services.placement_server()).add_service(services.admin_server());
+    let limited = Routes::new(services.placement_server())
+        .add_service(services.admin_server())
+        .add_service(services.backups_server());
     // Messages between members are not limited, so that other calls cannot block them.
-    let server = grpc::server_builder()
-        .add_routes(calls::limit(limited, limits))
-        .add_service(consensus.grpc_service());
+    continue_traces(calls::limit(limited, limits)).add_service(consensus.grpc_service())
+}
+
+fn serve_grpc(
+    listener: TcpListener,
+    services: Routes,
+    security: Security,
+    stop: CancellationToken,
+) -> JoinHandle<()> {
+    let server = grpc::server_builder().add_routes(restrict_callers(services, &security));
     tokio::spawn(async move {
-        if let Err(error) = grpc::serve(server, listener, stop).await {
+        let serving = grpc::serve_clients(server, listener, ClientKind::Servers, security, stop);
+        if let Err(error) = serving.await {
             tracing::error!(%error, "gRPC server stopped");
         }
     })

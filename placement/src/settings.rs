@@ -27,6 +27,10 @@ pub struct Settings {
     pub peers: Vec<String>,
     /// The address at which others reach this member, if it differs from `listen`.
     pub advertise: Option<String>,
+    /// Folder with the certificates of this process. Switches on TLS, and callers must prove who they are.
+    pub certs_dir: Option<PathBuf>,
+    /// Permits addresses that other machines can reach without certificates.
+    pub insecure: bool,
     pub heartbeat_interval: Period,
     pub election_timeout_min: Period,
     pub election_timeout_max: Period,
@@ -48,6 +52,8 @@ impl Default for Settings {
             http_listen: "127.0.0.1:8280".to_owned(),
             peers: Vec::new(),
             advertise: None,
+            certs_dir: None,
+            insecure: false,
             heartbeat_interval: Period(tuning.heartbeat),
             election_timeout_min: Period(tuning.election_timeout_min),
             election_timeout_max: Period(tuning.election_timeout_max),

@@ -7,8 +7,10 @@
 
 pub mod codec;
 pub mod convert;
+pub mod coverage;
 pub mod destination;
 pub mod error;
+mod secrets;
 
 /// The public API.
 pub mod v1 {
@@ -22,5 +24,9 @@ pub mod v1 {
 pub mod internal {
     pub mod v1 {
         tonic::include_proto!("rangedb.internal.v1");
+
+        /// Descriptors of the internal services, and of the messages of the public ones.
+        pub const FILE_DESCRIPTOR_SET: &[u8] =
+            include_bytes!(concat!(env!("OUT_DIR"), "/internal.bin"));
     }
 }

@@ -1,9 +1,10 @@
 //! `rangedb-storage-node`: stores replicas of ranges and executes requests on them.
 
 use clap::Parser;
-use rangedb_service::{CommonArgs, logging, process, settings, shutdown};
+use rangedb_service::{CommonArgs, SecurityArgs, logging, process, settings, shutdown};
 use rangedb_storage_node::{Settings, start};
 use serde::Serialize;
+use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 
 #[global_allocator]
@@ -45,6 +46,10 @@ struct Args {
     #[command(flatten)]
     #[serde(flatten)]
     common: CommonArgs,
+
+    #[command(flatten)]
+    #[serde(flatten)]
+    security: SecurityArgs,
 }
 
 fn main() {
@@ -68,7 +73,7 @@ fn serve() -> u8 {
 }
 
 async fn run(settings: Settings) -> u8 {
-    let _logging = match logging::init_from(&settings.log) {
+    let logging = match logging::init_from(&settings.log) {
         Ok(guard) => guard,
         Err(error) => return process::report_failure(&error),
     };
@@ -82,10 +87,27 @@ async fn run(settings: Settings) -> u8 {
         () = signals.cancelled() => None,
         reason = server.failed() => Some(reason),
     };
+    let needs_restart = server.needs_restart();
     let stopped = server.shutdown().await;
-    match (reason, stopped) {
+    if needs_restart && !signals.is_cancelled() {
+        tracing::info!("the node restarts to repair damaged data");
+        drop(logging);
+        let error = replace_process();
+        process::fatal(&format!(
+            "the node could not restart to repair damaged data ({error}): start it again"
+        ));
+    }
+    match (reason.filter(|_| !needs_restart), stopped) {
         (Some(reason), _) => process::fatal(&reason),
         (None, Ok(())) => process::EXIT_CODE_DONE,
         (None, Err(error)) => process::report_failure(&error),
+    }
+}
+
+/// Starts the program again under the same process id, so that no supervisor is needed. Returns only if that fails.
+fn replace_process() -> std::io::Error {
+    match std::env::current_exe() {
+        Ok(program) => std::process::Command::new(program).args(std::env::args_os().skip(1)).exec(),
+        Err(error) => error,
     }
 }

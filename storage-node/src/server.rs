@@ -3,12 +3,14 @@
 //! Owns: the order in which the parts start and stop. Must not know: what they do. Invariants: no part of Raft runs
 //! before the node has its id; a store that has failed serves nothing; the engine is always closed at the end.
 
+mod inspection;
 mod metrics;
 mod open;
 mod readiness;
 mod running;
 
 use crate::background::heartbeat::{NodeInfo, PlacementLink, register_first};
+use crate::background::recovery::generation;
 use crate::settings::ClusterSettings;
 use crate::settings::{InvalidSettings, Settings};
 use open::{Opened, open};
@@ -18,7 +20,9 @@ use rangedb_multiraft::store::StoreError;
 use rangedb_placement_client::PlacementClient;
 use rangedb_raft_log::{EngineLog, LogError, RaftLog, RaftLogSettings};
 use rangedb_service::data_dir::DataDirError;
+use rangedb_service::grpc::{ClientKind, ProcessKind, Security};
 use rangedb_service::net::BindError;
+use rangedb_service::security::{self, SecurityError};
 use rangedb_service::{Health, http, net};
 use rangedb_types::{FeatureGate, SupportedLevels};
 use running::{RunningNode, start_parts};
@@ -34,6 +38,9 @@ use tokio_util::sync::CancellationToken;
 
 /// Maximum duration of a clean shutdown. What is not finished by then is aborted.
 const SHUTDOWN_LIMIT: Duration = Duration::from_secs(9);
+/// The failure of a node that [needs a restart](Server::needs_restart).
+const RESTART_REASON: &str =
+    "the node has found damaged data, which it repairs when it starts: start it again";
 
 /// Opens the Raft log in a folder. Tests pass one that runs on a failing disk.
 pub type OpenLog =
@@ -46,6 +53,8 @@ pub enum StartError {
     Settings(#[from] InvalidSettings),
     #[error(transparent)]
     Bind(#[from] BindError),
+    #[error(transparent)]
+    Security(#[from] SecurityError),
     #[error("could not read the address of a listener: {0}")]
     Address(#[source] std::io::Error),
     #[error(transparent)]
@@ -75,6 +84,7 @@ pub struct Server {
     cluster_settings: watch::Receiver<ClusterSettings>,
     levels: FeatureGate,
     failure: watch::Receiver<Option<String>>,
+    restart: CancellationToken,
     stop: CancellationToken,
     running_task: JoinHandle<()>,
     http: JoinHandle<()>,
@@ -84,10 +94,13 @@ pub struct Server {
 /// What all parts share from the start.
 struct Context {
     settings: Settings,
+    security: Security,
     health: Health,
     placement: Arc<PlacementClient>,
     info: NodeInfo,
     cluster_settings: watch::Sender<ClusterSettings>,
+    /// Cancelled when damage can only be repaired by a restart.
+    restart: CancellationToken,
     stop: CancellationToken,
 }
 
@@ -133,6 +146,9 @@ pub async fn start_at(
     let http_listener = net::bind_for(&settings.http_listen, "--http-listen")?;
     let grpc_address = grpc_listener.local_addr().map_err(StartError::Address)?;
     let http_address = http_listener.local_addr().map_err(StartError::Address)?;
+    let (certs_dir, insecure) = (settings.certs_dir.as_deref(), settings.insecure);
+    let addresses = [grpc_address, http_address];
+    let security = security::open(certs_dir, insecure, ProcessKind::StorageNode, &addresses)?;
     let locality = settings.locality()?;
     let info = NodeInfo {
         address: settings.advertised(grpc_address)?,
@@ -142,21 +158,25 @@ pub async fn start_at(
     };
     let opened = open(&settings, supported, open_log).await?;
     let cluster_id = opened.data_dir.cluster_id();
-    let placement = PlacementClient::of_cluster(settings.placement.clone(), cluster_id);
+    let placement =
+        PlacementClient::with_security(settings.placement.clone(), cluster_id, security.clone());
     placement.set_fallback_members(&opened.addresses.placement);
+    placement.raise_placement_generation(generation::load(opened.data_dir.path()));
 
     let (cluster_settings, settings_receiver) = watch::channel(ClusterSettings::default());
     let (failed, failure) = watch::channel(None);
     let context = Context {
         placement,
         health: Health::new(),
+        restart: CancellationToken::new(),
         stop: CancellationToken::new(),
         settings,
+        security: security.clone(),
         info,
         cluster_settings,
     };
     let (health, stop) = (context.health.clone(), context.stop.clone());
-    let levels = opened.data_dir.levels().clone();
+    let (levels, restart) = (opened.data_dir.levels().clone(), context.restart.clone());
     let http_stop = CancellationToken::new();
     let running_task = match opened.data_dir.node_id() {
         // Started here, so that `start` returns every error in the data on disk.
@@ -166,7 +186,8 @@ pub async fn start_at(
         }
         None => tokio::spawn(register_and_run(context, opened, grpc_listener, failed)),
     };
-    let http = http::serve(http_listener, http::router(&health), http_stop.clone());
+    let (routes, clients) = (http::router(&health), ClientKind::Servers);
+    let http = http::serve_clients(http_listener, routes, clients, security, http_stop.clone());
     tracing::info!(grpc = %grpc_address, http = %http_address, "the storage node listens");
     Ok(Server {
         grpc_address,
@@ -175,6 +196,7 @@ pub async fn start_at(
         cluster_settings: settings_receiver,
         levels,
         failure,
+        restart,
         stop,
         running_task,
         http,
@@ -215,9 +237,18 @@ async fn run_until_stopped(
 ) {
     let reason = tokio::select! {
         () = context.stop.cancelled() => None,
+        () = context.restart.cancelled() => {
+            failed.send_replace(Some(RESTART_REASON.to_owned()));
+            context.stop.cancelled().await;
+            None
+        }
         reason = running.failed() => Some(reason),
     };
     if let Some(reason) = reason {
+        // At most once for each file, because the next start knows it.
+        if running.has_new_damaged_file() {
+            context.restart.cancel();
+        }
         context.health.set_not_ready(reason.clone());
         failed.send_replace(Some(reason));
         context.stop.cancelled().await;
@@ -273,6 +304,12 @@ impl Server {
             // The node has ended without a failure.
             Err(_) => std::future::pending().await,
         }
+    }
+
+    /// True if the node has [failed](Self::failed) because of damage that the next start handles (`docs/damage.md`).
+    #[must_use]
+    pub fn needs_restart(&self) -> bool {
+        self.restart.is_cancelled()
     }
 
     /// Stops the node: transfers its leaderships, finishes the requests in flight, and closes the store.

@@ -33,6 +33,10 @@ pub struct Settings {
     pub http_listen: String,
     /// Address at which others reach this node, if it differs from `listen`.
     pub advertise: Option<String>,
+    /// Folder with the certificates of this process. Switches on TLS, and callers must prove who they are.
+    pub certs_dir: Option<PathBuf>,
+    /// Permits addresses that other machines can reach without certificates.
+    pub insecure: bool,
     /// Members of placement, `HOST:PORT`.
     #[serde(deserialize_with = "comma_list")]
     pub placement: Vec<String>,
@@ -73,6 +77,8 @@ pub struct Settings {
     /// How much more the logs of all ranges together may keep for unavailable followers, so that these need no snapshot
     /// later. Default: a twentieth of the disk.
     pub raft_retain_total: Option<Bytes>,
+    /// How often the replicas of each range that this node leads are compared; `0s`: never (`docs/damage.md`).
+    pub comparison_interval: Period,
     pub raft_log: RaftLogSettings,
     pub snapshots: SnapshotSettings,
     pub transport: TransportSettings,
@@ -90,6 +96,8 @@ impl Default for Settings {
             listen: "127.0.0.1:8181".to_owned(),
             http_listen: "127.0.0.1:8180".to_owned(),
             advertise: None,
+            certs_dir: None,
+            insecure: false,
             placement: vec!["127.0.0.1:8281".to_owned()],
             locality: String::new(),
             engine: EngineKind::default().to_string(),
@@ -107,6 +115,7 @@ impl Default for Settings {
             raft_retain: Bytes(store.replica.log_budget.retain_bytes),
             raft_retain_entries: store.replica.log_budget.retain_entries,
             raft_retain_total: None,
+            comparison_interval: Period(Duration::from_secs(24 * 3600)),
             raft_log: RaftLogSettings::default(),
             snapshots: SnapshotSettings::default(),
             transport: TransportSettings::default(),
@@ -190,6 +199,11 @@ impl Settings {
                 "from 5ms to 10s",
             ),
             ("raft_retain_entries", self.raft_retain_entries > 0, "at least 1"),
+            (
+                "comparison_interval",
+                self.comparison_interval.0.is_zero() || self.comparison_interval.0.as_secs() >= 1,
+                "at least 1s, or 0s for no comparisons",
+            ),
         ];
         match bounds.iter().find(|(_, holds, _)| !holds) {
             Some((name, _, bounds)) => Err(InvalidSettings::Bounds { name, bounds }),

@@ -314,6 +314,7 @@ impl TimestampSource for FakeOracle {
 
 /// All parts of a storage node between the wire and consensus.
 pub struct TestNode {
+    pub engine: Arc<dyn Engine>,
     pub replica: Arc<FakeReplica>,
     pub oracle: Arc<FakeOracle>,
     pub replicas: Arc<dyn LocalReplicas>,
@@ -345,7 +346,7 @@ impl TestNode {
         let pool = Arc::new(ReadPool::start(2).expect("threads"));
         let timestamps = Arc::clone(&oracle) as Arc<dyn TimestampSource>;
         let tasks = TaskTracker::new();
-        let reader = Reader::new(engine, pool, Arc::clone(&timestamps), tasks.clone());
+        let reader = Reader::new(Arc::clone(&engine), pool, Arc::clone(&timestamps), tasks.clone());
         let writer = Writer::new(Arc::clone(&reader), Arc::clone(&timestamps));
         let executor = TransactionExecutor::new(
             Arc::clone(&reader),
@@ -361,7 +362,18 @@ impl TestNode {
             (tasks, CancellationToken::new()),
             Admission::unlimited(),
         );
-        Self { replica, oracle, replicas, states, reader, writer, executor, dispatcher, _dir: dir }
+        Self {
+            engine,
+            replica,
+            oracle,
+            replicas,
+            states,
+            reader,
+            writer,
+            executor,
+            dispatcher,
+            _dir: dir,
+        }
     }
 
     /// The execution state of the range.

@@ -1,12 +1,15 @@
 //! Clusters without faults: they form, serve, grow, restart, and refuse wrong input and settings.
 
+mod cli_live_data;
 mod forged_messages;
 mod formation;
 mod growth;
 mod idempotence;
 mod input;
+mod live_data_examples;
 mod operations;
 mod refusals;
 mod rest;
+mod rest_live_data;
 mod reused_address;
 mod settings;

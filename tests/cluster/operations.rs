@@ -6,7 +6,7 @@ use rangedb_tests::{ProcessCluster, ServerProcess, Topology, http, wait};
 use std::time::Duration;
 
 const SMALL: Topology =
-    Topology { placement: 1, nodes: 1, gateways: 1, node_settings: String::new() };
+    Topology { placement: 1, nodes: 1, gateways: 1, node_settings: String::new(), secure: false };
 const LIMIT: Duration = Duration::from_secs(30);
 
 fn log_of(server: &ServerProcess) -> Result<String> {

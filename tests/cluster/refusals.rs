@@ -13,7 +13,7 @@ const FILES_LIMIT: Duration = Duration::from_secs(30);
 
 const SERVERS: [&str; 3] = ["rangedb-placement", "rangedb-storage-node", "rangedb-gateway"];
 const SMALL: Topology =
-    Topology { placement: 1, nodes: 1, gateways: 1, node_settings: String::new() };
+    Topology { placement: 1, nodes: 1, gateways: 1, node_settings: String::new(), secure: false };
 
 fn to_strings(text: &[&str]) -> Vec<String> {
     text.iter().map(|word| (*word).to_owned()).collect()

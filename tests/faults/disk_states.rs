@@ -64,7 +64,7 @@ struct SmallCluster {
 /// Starts a replicated cluster whose nodes, and placement if `with_placement`, have small disks.
 async fn start(with_placement: bool) -> Result<Option<SmallCluster>> {
     let node_settings = NODE_SETTINGS.to_owned();
-    let topology = Topology { placement: 1, nodes: 3, gateways: 1, node_settings };
+    let topology = Topology { placement: 1, nodes: 3, gateways: 1, node_settings, secure: false };
     let mut cluster = ProcessCluster::prepare(&topology)?;
     let placement = cluster.placement.iter().filter(|_| with_placement);
     let folders: Vec<PathBuf> =

@@ -11,7 +11,7 @@ use rangedb_tests::{ProcessCluster, Topology, wait};
 use std::time::Duration;
 
 const SHAPE: Topology =
-    Topology { placement: 1, nodes: 1, gateways: 1, node_settings: String::new() };
+    Topology { placement: 1, nodes: 1, gateways: 1, node_settings: String::new(), secure: false };
 /// The Raft log reaches it first, because it also holds all data.
 const SPACE_BYTES: u64 = 4 << 20;
 const VALUE_BYTES: usize = 64 << 10;

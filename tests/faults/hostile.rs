@@ -117,7 +117,7 @@ async fn run_attack<F: Future<Output = Result<()>>>(
 async fn hostile_clients_do_not_slow_down_other_clients() -> Result<()> {
     rangedb_service::open_files::raise_limit();
     let node_settings = format!("memory_limit = \"{MEMORY_LIMIT_BYTES}\"\n");
-    let topology = Topology { placement: 1, nodes: 1, gateways: 1, node_settings };
+    let topology = Topology { placement: 1, nodes: 1, gateways: 1, node_settings, secure: false };
     let mut cluster = ProcessCluster::prepare(&topology)?;
     for server in cluster.servers() {
         server.open_files_max = Some(OPEN_FILES_MAX);

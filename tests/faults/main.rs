@@ -5,6 +5,8 @@
 
 mod catch_up;
 mod clocks;
+mod damage;
+mod damage_cluster;
 mod disk_states;
 mod full_disk;
 mod hostile;
@@ -12,9 +14,12 @@ mod isolated_leader;
 mod kills;
 mod memory;
 mod one_key;
+mod overload;
 mod placement;
 mod power;
 mod raw;
+mod recover;
+mod recover_placement;
 mod replica_reads;
 mod slow_disk;
 mod unreachable;

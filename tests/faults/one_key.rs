@@ -62,12 +62,16 @@ struct Record {
 
 /// Writes unique values; every other writer only if the newest version is still the one it read.
 async fn write(gateways: Arc<Gateways>, number: usize, shared: Arc<Shared>) -> Result<Record> {
-    let mut record = Record::default();
+    let (mut record, started) = (Record::default(), Instant::now());
     while !shared.stop.load(Ordering::Relaxed) {
         let value = Bytes::from(shared.next.fetch_add(1, Ordering::Relaxed).to_string());
         // The writers without a condition pause longer, so that conditional writes succeed sometimes.
         let pause_ms = if number.is_multiple_of(2) { 3 } else { 12 };
         wait::let_run(Duration::from_millis(pause_ms * number as u64)).await;
+        // They also skip every fourth second: on a slow machine one of their writes is always under way.
+        if !number.is_multiple_of(2) && started.elapsed().as_secs().is_multiple_of(4) {
+            continue;
+        }
         let client = gateways.client(number).await;
         let (mut kind, mut condition) = (Kind::Put, None);
         if number.is_multiple_of(2) {

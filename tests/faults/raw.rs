@@ -2,7 +2,7 @@
 //! default windows of HTTP/2, so that unread responses stay at the server.
 
 use anyhow::Result;
-use bytes::{Buf as _, BufMut as _, Bytes};
+use bytes::Bytes;
 use futures::stream::{self, StreamExt as _};
 use prost::Message as _;
 use rangedb_client::proto::pipeline_operation::Operation;
@@ -10,9 +10,9 @@ use rangedb_client::proto::transaction_write::WriteOp;
 use rangedb_client::proto::{
     CommitRequest, GetRequest, PipelineOperation, PipelineRequest, TransactionWrite,
 };
+use rangedb_tests::bytes_codec::BytesCodec;
 use std::time::Duration;
 use tonic::client::Grpc;
-use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status, Streaming};
@@ -22,44 +22,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The client.
 #[derive(Clone)]
 pub struct Raw(Grpc<Channel>);
-
-/// A codec that passes messages unchanged.
-#[derive(Default)]
-struct BytesCodec;
-
-impl Codec for BytesCodec {
-    type Encode = Bytes;
-    type Decode = Bytes;
-    type Encoder = Self;
-    type Decoder = Self;
-
-    fn encoder(&mut self) -> Self {
-        Self
-    }
-
-    fn decoder(&mut self) -> Self {
-        Self
-    }
-}
-
-impl Encoder for BytesCodec {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn encode(&mut self, message: Bytes, into: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        into.put(message);
-        Ok(())
-    }
-}
-
-impl Decoder for BytesCodec {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn decode(&mut self, from: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
-        Ok(Some(from.copy_to_bytes(from.remaining())))
-    }
-}
 
 impl Raw {
     /// # Errors
@@ -101,6 +63,7 @@ impl Raw {
         let write = TransactionWrite {
             key: "k".into(),
             write_op: Some(WriteOp::Put(vec![7; bytes].into())),
+            ttl_ms: 0,
         };
         let message = CommitRequest { writes: vec![write], ..CommitRequest::default() };
         let messages = stream::iter([message.encode_to_vec().into()]).chain(stream::pending());

@@ -112,6 +112,50 @@ class Node(Process):
         super().__init__(folder, f"node-{number}-log", "rangedb-storage-node", *listen, *data)
 
 
+class SecureDatabase:
+    """One server of each kind, with TLS and identity."""
+
+    def __init__(self, folder: Path):
+        self.authority, self.certs, self.processes = folder / "authority", folder / "certs", []
+        self._cli("cert", "create-ca", "--certs-dir", str(self.authority))
+        self._cli("cert", "create-node", "--certs-dir", str(self.authority), "--out", str(self.certs))
+        placement, node, self.address = (f"127.0.0.1:{free_port()}" for _ in range(3))
+        try:
+            self._start(folder, "placement", placement, "--data-dir", str(folder / "placement"))
+            members = ("--placement", placement)
+            self._start(folder, "storage-node", node, "--data-dir", str(folder / "node"), *members)
+            self._start(folder, "gateway", self.address, *members)
+            key = folder / "placement" / "first-admin-key"
+            wait_until(key.exists, START_SECONDS, "the first administrator's key")
+            self.admin_key = key.read_text()
+        except BaseException:
+            self.stop()
+            raise
+
+    def _start(self, folder: Path, kind: str, address: str, *arguments: str):
+        http_address = f"127.0.0.1:{free_port()}"
+        listen = ("--listen", address, "--http-listen", http_address, "--certs-dir", str(self.certs))
+        process = Process(folder, f"{kind}-log", f"rangedb-{kind}", *listen, *arguments)
+        self.processes.insert(0, process)
+
+        def is_ready():
+            process.check_alive()
+            return self._cli("health", http_address, "--certs-dir", str(self.certs), check=False).returncode == 0
+
+        # Placement and storage nodes become ready when they know each other.
+        if kind == "gateway":
+            wait_until(is_ready, START_SECONDS, "the start of a gateway with TLS")
+
+    @staticmethod
+    def _cli(*arguments: str, check: bool = True):
+        program = Path(os.environ["RANGEDB_BIN_DIR"]) / "rangedb-cli"
+        return subprocess.run([program, *arguments], check=check, stderr=subprocess.DEVNULL)
+
+    def stop(self):
+        for process in self.processes:
+            process.stop()
+
+
 class Cluster:
     """One placement member, three storage nodes and two gateways; the first range has three replicas."""
 

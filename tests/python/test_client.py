@@ -5,7 +5,7 @@ import pickle
 import time
 
 import pytest
-from processes import free_port
+from processes import free_port, wait_until
 from rangedb import (
     Client,
     ConditionFailed,
@@ -13,6 +13,7 @@ from rangedb import (
     PermissionDenied,
     RangeDBError,
     Unavailable,
+    VersionTooOld,
 )
 
 MEBIBYTE = 1 << 20
@@ -34,7 +35,7 @@ def test_what_is_written_is_read_until_it_is_deleted(client, prefix):
     second = client.put(prefix.encode() + b"a", b"\x00\xff")
     assert 0 < first < second
     entry = client.get_entry(prefix + "a")
-    assert entry == (prefix.encode() + b"a", b"\x00\xff", second)
+    assert entry == (prefix.encode() + b"a", b"\x00\xff", second, None)
     assert client.put(prefix + "empty", "") > second
     assert client.get(prefix + "empty") == b"" and client.get_entry(prefix + "empty").value == b""
     assert client.delete(prefix + "a") > second
@@ -73,6 +74,8 @@ def test_ranges_have_bounds_order_and_limits(client, prefix):
     assert list(client.range(prefix=prefix, limit=0)) == []
     assert list(client.range(prefix=prefix + "x")) == []
     assert len(list(client.range(keys[0], limit=3))) == 3
+    assert client.count(prefix=prefix) == 20 and client.count(keys[3], keys[6]) == 3
+    assert client.count(prefix=prefix + "x") == 0
     for wrong in (dict(limit=-1), dict(start="a")):
         with pytest.raises(InvalidArgument):
             client.range(prefix=prefix, **wrong)
@@ -121,15 +124,38 @@ def test_a_batch_writes_at_one_version(client, prefix):
     assert client.get(prefix + "a") == b"1"
 
 
+def test_keys_expire_unless_their_time_is_extended(client, prefix):
+    short, extended, plain = (prefix + name for name in ("short", "extended", "plain"))
+    client.put(short, "v", ttl=0.5)
+    client.put(extended, "v", ttl=5)
+    assert client.set_ttl(extended, 60) > 0
+    client.batch({plain: "v", prefix + "batch": "v"}, ttl=60)
+    client.put(plain, "v")
+    wait_until(lambda: client.get(short) is None, 30, "the end of a time to live")
+    left = {entry.key.decode().removeprefix(prefix): entry.ttl for entry in client.range(prefix=prefix)}
+    assert sorted(left) == ["batch", "extended", "plain"] and client.count(prefix=prefix) == 3
+    assert left["plain"] is None
+    assert 0 < left["batch"] <= 60 and 5 < left["extended"] <= 60
+    version = client.set_ttl(extended, None)
+    assert client.get_entry(extended) == (extended.encode(), b"v", version, None)
+    with pytest.raises(ConditionFailed) as absent:
+        client.set_ttl(short, 60)
+    assert (absent.value.value, absent.value.version) == (None, 0)
+
+
 def test_refusals_are_typed(client, prefix):
     wrong = [
         (lambda: client.put("", "v"), "key"),
         (lambda: client.get("k" * 8193), "key"),
         (lambda: client.put(prefix, 3), "value"),
         (lambda: client.put(prefix, "v", if_absent=True, if_version=3), "condition"),
+        (lambda: client.put(prefix, "v", ttl=0), "ttl"),
+        (lambda: client.set_ttl(prefix, float("inf")), "ttl"),
+        (lambda: client.watch(prefix, after_version=-1), "after_version"),
         # Errors that the server detects.
         (lambda: client.put(prefix, "v", if_version=0), "condition.version_is"),
         (lambda: list(client.range("b", "a")), "start"),
+        (lambda: client.watch(prefix, after_version=1 << 63), "after_version"),
     ]
     for call, field in wrong:
         with pytest.raises(InvalidArgument) as refused:
@@ -145,6 +171,8 @@ def test_errors_can_be_sent_to_another_process():
     assert (failed.value, failed.version) == (b"v", 7)
     refused = pickle.loads(pickle.dumps(InvalidArgument("no", "key")))
     assert (str(refused), refused.field) == ("no", "key")
+    too_old = pickle.loads(pickle.dumps(VersionTooOld("gone", 7)))
+    assert (str(too_old), too_old.oldest_version) == ("gone", 7)
 
 
 def test_refused_connections_fail_at_once():

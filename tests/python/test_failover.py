@@ -24,7 +24,7 @@ def test_a_write_whose_answer_is_lost_is_applied_once(lossy, client, prefix):
         lossy.responses_lost["Put"] = 2
         # A second application would fail: the key would exist.
         version = through.put(prefix + "a", "1", if_absent=True)
-    assert client.get_entry(prefix + "a") == (prefix.encode() + b"a", b"1", version)
+    assert client.get_entry(prefix + "a") == (prefix.encode() + b"a", b"1", version, None)
     contexts = [request.context for request in lossy.requests_of("Put", PutRequest)]
     assert [context.retry for context in contexts] == [False, True, True]
     assert len({context.request_id for context in contexts}) == 1 and len(contexts[0].request_id) == 16

@@ -21,11 +21,12 @@ def test_a_transaction_sees_what_it_wrote(client, prefix):
     def run(txn):
         txn.delete(prefix + "b")
         txn.put(prefix + "c", "3")
-        txn.put(prefix + "d", "5")
+        txn.put(prefix + "d", "5", ttl=60)
         assert [txn.get(prefix + name) for name in "abcde"] == [b"1", None, b"3", b"5", None]
         entries = txn.range(prefix=prefix)
         assert [entry.value for entry in entries] == [b"1", b"3", b"5"]
         assert entries[1].version == 0
+        assert [entry.ttl for entry in entries] == [None, None, 60]
         assert keys(txn.range(prefix=prefix, limit=2), prefix) == ["a", "c"]
         assert keys(txn.range(prefix=prefix, limit=2, reverse=True), prefix) == ["d", "c"]
         assert txn.range(prefix=prefix, limit=0) == []
@@ -36,6 +37,7 @@ def test_a_transaction_sees_what_it_wrote(client, prefix):
     assert client.transact(run) == "result"
     assert [entry.value for entry in client.range(prefix=prefix)] == [b"1", b"3", b"5"]
     assert len({entry.version for entry in client.range(prefix + "c", prefix + "e")}) == 1
+    assert client.get_entry(prefix + "c").ttl is None and 0 < client.get_entry(prefix + "d").ttl <= 60
 
 
 # The key that another client writes while the transaction runs, and the earlier read of the transaction.

@@ -222,6 +222,24 @@ pub async fn run_in_new_session(
     run_command(command, program_name, limit).await
 }
 
+/// Runs a program of the system, such as `curl`, until it exits. `None` if it is not installed.
+///
+/// # Errors
+/// It does not exit in time.
+pub async fn run_installed(
+    name: &str,
+    arguments: &[&str],
+    limit: Duration,
+) -> Result<Option<Output>> {
+    let mut command = clean_command(name);
+    if command.arg("--version").stdout(Stdio::null()).status().is_err() {
+        return Ok(None);
+    }
+    let mut command = clean_command(name);
+    command.args(arguments);
+    run_command(command, name, limit).await.map(Some)
+}
+
 async fn run_command(mut command: Command, name: &str, limit: Duration) -> Result<Output> {
     let folder = tempfile::tempdir()?;
     let (out, err) = (folder.path().join("out"), folder.path().join("err"));

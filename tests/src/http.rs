@@ -1,9 +1,17 @@
 //! Calls the HTTP interface of a process: readiness, metrics, and the REST interface of gateways.
 
+use crate::certificates::Issued;
 use anyhow::{Context as _, Result, ensure};
+use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+use tokio_rustls::rustls::crypto::ring;
+use tokio_rustls::rustls::pki_types::pem::PemObject as _;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 const HEAD_END: &[u8] = b"\r\n\r\n";
@@ -53,19 +61,109 @@ pub async fn send(
     headers: &[(&str, &str)],
     body: &[u8],
 ) -> Result<Response> {
-    // With HTTP/1.0 the end of the connection is the end of a stream.
-    let length = body.len();
-    let mut head = format!("{request} HTTP/1.0\r\nHost: {address}\r\nContent-Length: {length}\r\n");
-    for (name, value) in headers {
-        head.push_str(&format!("{name}: {value}\r\n"));
-    }
-    let exchange = exchange(address, [head.as_bytes(), b"\r\n", body].concat());
-    tokio::time::timeout(TIMEOUT, exchange).await.context("no response in time")?
+    HttpClient::default().send(address, request, headers, body).await
 }
 
-async fn exchange(address: &str, request: Vec<u8>) -> Result<Response> {
-    let mut stream = TcpStream::connect(address).await?;
-    stream.write_all(&request).await?;
+/// A client of HTTP interfaces, encrypted or not.
+#[derive(Clone, Default)]
+pub struct HttpClient {
+    tls: Option<TlsConnector>,
+}
+
+impl HttpClient {
+    /// A client for HTTPS that trusts the authorities in a PEM text, and shows a certificate if it has one.
+    ///
+    /// # Errors
+    /// A certificate or a key cannot be used.
+    pub fn encrypted(authorities: &str, identity: Option<&Issued>) -> Result<Self> {
+        let mut roots = RootCertStore::empty();
+        for certificate in CertificateDer::pem_slice_iter(authorities.as_bytes()) {
+            roots.add(certificate?)?;
+        }
+        let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+            .with_safe_default_protocol_versions()?
+            .with_root_certificates(roots);
+        let config = match identity {
+            Some(Issued { certificate, key }) => {
+                let chain = CertificateDer::pem_slice_iter(certificate.as_bytes());
+                let key = PrivateKeyDer::from_pem_slice(key.as_bytes())?;
+                config.with_client_auth_cert(chain.collect::<Result<_, _>>()?, key)?
+            }
+            None => config.with_no_client_auth(),
+        };
+        Ok(Self { tls: Some(Arc::new(config).into()) })
+    }
+
+    /// As the function [`send`].
+    ///
+    /// # Errors
+    /// As for [`get`].
+    pub async fn send(
+        &self,
+        address: &str,
+        request: &str,
+        headers: &[(&str, &str)],
+        body: &[u8],
+    ) -> Result<Response> {
+        // With HTTP/1.0 the end of the connection is the end of a stream.
+        let length = body.len();
+        let mut head =
+            format!("{request} HTTP/1.0\r\nHost: {address}\r\nContent-Length: {length}\r\n");
+        for (name, value) in headers {
+            head.push_str(&format!("{name}: {value}\r\n"));
+        }
+        self.exchange(address, &[head.as_bytes(), b"\r\n", body].concat()).await
+    }
+
+    /// Sends any bytes and receives the response.
+    ///
+    /// # Errors
+    /// As for [`get`].
+    pub async fn exchange(&self, address: &str, request: &[u8]) -> Result<Response> {
+        let response = async {
+            match &self.tls {
+                None => exchange(TcpStream::connect(address).await?, request).await,
+                Some(tls) => exchange(encrypt(tls, address).await?, request).await,
+            }
+        };
+        tokio::time::timeout(TIMEOUT, response).await.context("no response in time")?
+    }
+
+    /// The certificate that a server shows, in DER.
+    ///
+    /// # Errors
+    /// The server does not respond, or this client does not trust it.
+    pub async fn certificate_of(&self, address: &str) -> Result<Vec<u8>> {
+        let tls = self.tls.as_ref().context("the connection is not encrypted")?;
+        let connected = tokio::time::timeout(TIMEOUT, encrypt(tls, address)).await;
+        let stream = connected.context("no handshake in time")??;
+        let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        Ok(shown.context("no certificate")?.to_vec())
+    }
+
+    /// Succeeds if the process reports that it is ready.
+    ///
+    /// # Errors
+    /// The reason why it is not ready.
+    pub async fn check_ready(&self, address: &str) -> Result<()> {
+        let response = self.send(address, "GET /health/ready", &[], b"").await?;
+        ensure!(response.status == 200, "{}", String::from_utf8_lossy(&response.body).trim());
+        Ok(())
+    }
+}
+
+async fn encrypt(tls: &TlsConnector, address: &str) -> Result<TlsStream<TcpStream>> {
+    let host = address.split(':').next().unwrap_or_default().to_owned();
+    let stream = TcpStream::connect(address).await?;
+    Ok(tls.connect(ServerName::try_from(host)?, stream).await?)
+}
+
+async fn exchange(
+    mut stream: impl AsyncRead + AsyncWrite + Unpin,
+    request: &[u8],
+) -> Result<Response> {
+    stream.write_all(request).await?;
+    stream.flush().await?;
     let mut answer = Vec::new();
     stream.read_to_end(&mut answer).await?;
     let end = answer.windows(HEAD_END.len()).position(|bytes| bytes == HEAD_END);
@@ -74,16 +172,6 @@ async fn exchange(address: &str, request: Vec<u8>) -> Result<Response> {
     let status = head.split(' ').nth(1).and_then(|code| code.parse().ok());
     let body = answer[end + HEAD_END.len()..].to_vec();
     Ok(Response { status: status.context("no HTTP status")?, head, body })
-}
-
-/// Succeeds if the process reports that it is ready.
-///
-/// # Errors
-/// The reason why it is not ready.
-pub async fn check_ready(address: &str) -> Result<()> {
-    let (status, body) = get(address, "/health/ready").await?;
-    ensure!(status == 200, "{}", body.trim());
-    Ok(())
 }
 
 /// The sum of a metric over its labels.

@@ -7,6 +7,8 @@
 //! [`finish`](ProcessCluster::finish) keeps its folder and prints unexpected log lines.
 
 pub mod admin;
+pub mod bytes_codec;
+pub mod certificates;
 pub mod chaos;
 pub mod child;
 pub mod flags;
@@ -17,10 +19,12 @@ pub mod logs;
 pub mod network;
 pub mod ports;
 pub mod processes;
+pub mod secured;
 pub mod small_disk;
 pub mod spread;
 pub mod usage;
 pub mod wait;
+pub mod watch_history;
 pub mod workload;
 
 pub use in_process::InProcessCluster;

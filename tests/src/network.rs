@@ -42,6 +42,7 @@ struct Shared {
     /// Process ids, for the identification of peers.
     running: Mutex<HashMap<Process, u32>>,
     cut: watch::Sender<HashSet<Link>>,
+    delays: Mutex<HashMap<Link, Duration>>,
     end: CancellationToken,
 }
 
@@ -75,7 +76,15 @@ impl Default for Network {
         let end = CancellationToken::new();
         let guard = Arc::new(end.clone().drop_guard());
         let cut = watch::Sender::new(HashSet::new());
-        Self { shared: Arc::new(Shared { running: Mutex::default(), cut, end }), _ends: guard }
+        Self {
+            shared: Arc::new(Shared {
+                running: Mutex::default(),
+                cut,
+                delays: Mutex::default(),
+                end,
+            }),
+            _ends: guard,
+        }
     }
 }
 
@@ -101,6 +110,11 @@ impl Network {
     /// Registers the id of a process that was started or restarted.
     pub fn register(&self, process: Process, id: u32) {
         self.shared.running.lock().insert(process, id);
+    }
+
+    /// Delays everything that is sent over links by at least this time; zero ends the delay.
+    pub fn set_delay(&self, links: impl IntoIterator<Item = Link>, delay: Duration) {
+        self.shared.delays.lock().extend(links.into_iter().map(|link| (link, delay)));
     }
 
     /// Cuts links. None of them may already be cut.
@@ -141,8 +155,8 @@ impl Proxy {
         let (from_dialler, to_dialler) = dialler.into_split();
         let (from_server, to_server) = server.into_split();
         tokio::try_join!(
-            forward(from_dialler, to_server, self.shared.cut.subscribe(), there),
-            forward(from_server, to_dialler, self.shared.cut.subscribe(), back),
+            forward(from_dialler, to_server, &self.shared, there),
+            forward(from_server, to_dialler, &self.shared, back),
         )?;
         Ok(())
     }
@@ -156,12 +170,17 @@ async fn healed(cut: &mut watch::Receiver<HashSet<Link>>, link: Link) {
 async fn forward(
     mut from: OwnedReadHalf,
     mut to: OwnedWriteHalf,
-    mut cut: watch::Receiver<HashSet<Link>>,
+    shared: &Shared,
     link: Link,
 ) -> io::Result<()> {
+    let mut cut = shared.cut.subscribe();
     let mut buffer = vec![0; BUFFER_BYTES];
     loop {
         let read = from.read(&mut buffer).await;
+        let delay = shared.delays.lock().get(&link).copied().unwrap_or_default();
+        if !delay.is_zero() {
+            wait::let_run(delay).await;
+        }
         // The end of a connection does not cross a cut link either.
         healed(&mut cut, link).await;
         match read? {

@@ -1,9 +1,11 @@
 //! A cluster of separate processes on loopback, which can be killed.
 
 use crate::child::Child;
+use crate::http::HttpClient;
 use crate::logs::Threshold;
 use crate::network::Network;
-use crate::{admin, http, logs, ports, wait};
+use crate::secured::{Caller, Secured};
+use crate::{admin, logs, ports, wait};
 use anyhow::{Context as _, Result, ensure};
 use rangedb_client::{Client, Options};
 use std::fmt;
@@ -32,11 +34,23 @@ pub enum Kind {
 }
 
 impl Kind {
-    const fn program(self) -> &'static str {
+    /// The name of its program.
+    #[must_use]
+    pub const fn program(self) -> &'static str {
         match self {
             Self::Placement => "rangedb-placement",
             Self::Node => "rangedb-storage-node",
             Self::Gateway => "rangedb-gateway",
+        }
+    }
+
+    /// The name in certificates.
+    #[must_use]
+    pub const fn certified_name(self) -> &'static str {
+        match self {
+            Self::Placement => "placement",
+            Self::Node => "storage-node",
+            Self::Gateway => "gateway",
         }
     }
 }
@@ -60,7 +74,8 @@ const FAULTY_NODE: &str = "rangedb-faulty-node";
 /// All programs, built as a release with the next feature level.
 const NEXT_RELEASE: &str = "rangedb-next";
 
-/// The number of processes of each kind, and additional settings of the storage nodes.
+/// The number of processes of each kind, additional settings of the storage nodes, and whether all connections are
+/// encrypted and need an identity.
 #[derive(Clone, Debug)]
 pub struct Topology {
     pub placement: usize,
@@ -68,11 +83,13 @@ pub struct Topology {
     pub gateways: usize,
     /// Content of the settings file of the storage nodes (TOML).
     pub node_settings: String,
+    /// Tests use [`ProcessCluster::caller`] for connections with other identities than the administrator's.
+    pub secure: bool,
 }
 
 impl Default for Topology {
     fn default() -> Self {
-        Self { placement: 3, nodes: 3, gateways: 2, node_settings: String::new() }
+        Self { placement: 3, nodes: 3, gateways: 2, node_settings: String::new(), secure: false }
     }
 }
 
@@ -89,6 +106,8 @@ pub struct ServerProcess {
     pub arguments: Vec<String>,
     /// RangeDB variables in its environment.
     pub environment: Vec<(String, String)>,
+    /// Calls its HTTP address.
+    pub http_client: HttpClient,
     /// True if it is started as the next release.
     pub is_next: bool,
     /// Limit of open files; `None`: the limit of the test itself.
@@ -200,10 +219,10 @@ impl ServerProcess {
     pub async fn wait_until_ready(&mut self) -> Result<()> {
         let name = self.name();
         let child = self.child.as_mut().with_context(|| format!("{name} does not run"))?;
-        let http = &self.http;
+        let (http, client) = (&self.http, &self.http_client);
         wait::until(&format!("{name} is ready"), READY_LIMIT, async || {
             child.is_running()?;
-            http::check_ready(http).await
+            client.check_ready(http).await
         })
         .await
     }
@@ -217,6 +236,7 @@ pub struct ProcessCluster {
     pub gateways: Vec<ServerProcess>,
     node_settings: PathBuf,
     network: Option<Network>,
+    secured: Option<Secured>,
     finished: bool,
 }
 
@@ -246,6 +266,9 @@ impl ProcessCluster {
             server.start()?;
         }
         self.wait_until_ready().await?;
+        if let Some(secured) = &self.secured {
+            secured.create_admin(&self.placement[0].data_dir, &self.gateways[0].grpc).await?;
+        }
         Ok(self)
     }
 
@@ -262,6 +285,7 @@ impl ProcessCluster {
         let node_settings = folder.path().join("node.toml");
         let settings = format!("{DISK_CAPACITY}\n{}", topology.node_settings);
         std::fs::write(&node_settings, settings)?;
+        let secured = topology.secure.then(|| Secured::prepare(folder.path())).transpose()?;
         let mut cluster = Self {
             folder: Some(folder),
             placement: Vec::new(),
@@ -269,6 +293,7 @@ impl ProcessCluster {
             gateways: Vec::new(),
             node_settings,
             network,
+            secured,
             finished: false,
         };
         for _ in 0..topology.placement {
@@ -348,6 +373,12 @@ impl ProcessCluster {
             std::fs::write(&settings, format!("memory_limit = \"{MEMORY_LIMIT_BYTES}\"\n"))?;
             arguments.extend(["--config".to_owned(), settings.display().to_string()]);
         }
+        let mut http_client = HttpClient::default();
+        if let Some(secured) = &self.secured {
+            let certificates = secured.certificates.folder_of(kind.certified_name());
+            arguments.extend(["--certs-dir".to_owned(), certificates.display().to_string()]);
+            http_client = secured.https()?;
+        }
         let log = self.folder().join(format!("{name}.log"));
         let environment = Vec::new();
         let (is_next, open_files_max, child) = (false, None, None);
@@ -360,6 +391,7 @@ impl ProcessCluster {
             log,
             arguments,
             environment,
+            http_client,
             is_next,
             open_files_max,
             network,
@@ -375,6 +407,24 @@ impl ProcessCluster {
         self.network
             .clone()
             .context("there are no proxies: start the cluster with start_with_faults")
+    }
+
+    /// What tests know about a secured cluster.
+    ///
+    /// # Errors
+    /// The cluster is not secured.
+    pub fn secured(&self) -> Result<&Secured> {
+        self.secured.as_ref().context("start the cluster with `secure: true`")
+    }
+
+    /// An administrator of a secured cluster, connected to a gateway.
+    ///
+    /// # Errors
+    /// The gateway does not respond.
+    pub async fn caller(&self, gateway: usize) -> Result<Caller> {
+        let secured = self.secured()?;
+        let caller = secured.connect(&self.gateways[gateway].grpc, None).await?;
+        Ok(caller.with(&secured.admin_key()))
     }
 
     /// The folder of this cluster's data and logs.
@@ -423,12 +473,18 @@ impl ProcessCluster {
         self.gateways.iter().map(|server| server.grpc.clone()).collect()
     }
 
-    /// A client of all gateways.
+    /// A client of all gateways; an administrator if the cluster is secured.
     ///
     /// # Errors
     /// No gateway responds.
     pub async fn client(&self) -> Result<Client> {
-        Ok(Client::connect(self.endpoints()).await?)
+        self.connect(self.endpoints()).await
+    }
+
+    async fn connect(&self, endpoints: Vec<String>) -> Result<Client> {
+        let credentials = self.secured.as_ref().map(Secured::credentials).transpose()?;
+        let (credentials, options) = (credentials.unwrap_or_default(), Options::default());
+        Ok(Client::connect_as(endpoints, &credentials, options).await?)
     }
 
     /// A client of one gateway.
@@ -436,12 +492,12 @@ impl ProcessCluster {
     /// # Errors
     /// It does not respond.
     pub async fn client_of(&self, gateway: usize) -> Result<Client> {
-        let endpoint = self.gateways[gateway].grpc.clone();
-        Ok(Client::connect_with([endpoint], Options::default()).await?)
+        self.connect(vec![self.gateways[gateway].grpc.clone()]).await
     }
 
     /// Checks the logs (a WARN or ERROR that contains none of `allowed` fails), then stops all processes; each must
-    /// exit with code 0 and without logging an ERROR.
+    /// exit with code 0 and without logging an ERROR. No secret that a test has used may be in a log or in placement's
+    /// data.
     ///
     /// # Errors
     /// What was found.
@@ -452,6 +508,13 @@ impl ProcessCluster {
             server.stop().await?;
         }
         self.check_logs(Threshold::Error, allowed)?;
+        if let Some(secured) = &self.secured {
+            let servers = self.placement.iter().chain(&self.nodes).chain(&self.gateways);
+            // Placement's records have only hashes.
+            let folders = self.placement.iter().map(|server| &server.data_dir);
+            let mut paths = servers.map(|server| &server.log).chain(folders);
+            paths.try_for_each(|path| secured.secrets.check_files(path))?;
+        }
         self.finished = true;
         Ok(())
     }

@@ -257,5 +257,5 @@ fn primary_key(saved: &SavedTransaction) -> Option<Bytes> {
 /// True if the transaction ran longer than old versions are kept.
 #[must_use]
 pub fn is_too_old(error: &Error) -> bool {
-    matches!(error, Error::Invalid { message, .. } if message.contains("gc_retention"))
+    matches!(error, Error::VersionTooOld { .. })
 }

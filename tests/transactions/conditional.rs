@@ -16,7 +16,7 @@ const STEPS: usize = 5;
 
 fn put(key: &str, value: &str) -> ConditionalOperation {
     let write_op = Some(WriteOp::Put(value.to_owned().into()));
-    let write = TransactionWrite { key: key.to_owned().into(), write_op };
+    let write = TransactionWrite { key: key.to_owned().into(), write_op, ttl_ms: 0 };
     ConditionalOperation { operation: Some(Operation::Write(write)) }
 }
 

@@ -26,7 +26,7 @@ struct Gateway {
 
 fn put(key: &str, value: &str) -> TransactionWrite {
     let write_op = Some(WriteOp::Put(value.to_owned().into()));
-    TransactionWrite { key: key.to_owned().into(), write_op }
+    TransactionWrite { key: key.to_owned().into(), write_op, ttl_ms: 0 }
 }
 
 impl Gateway {
@@ -93,8 +93,11 @@ async fn a_pessimistic_transaction_reads_what_it_has_written() -> Result<()> {
         let (pessimistic, isolation) = (true, isolation.into());
         let begin = BeginRequest { pessimistic, isolation, ..BeginRequest::default() };
         let token = gateway.begin(begin).await?;
-        let delete =
-            TransactionWrite { key: "c".into(), write_op: Some(WriteOp::Delete(Delete {})) };
+        let delete = TransactionWrite {
+            key: "c".into(),
+            write_op: Some(WriteOp::Delete(Delete {})),
+            ttl_ms: 0,
+        };
         let writes = vec![put("a", "new"), delete, put("z", "new")];
         let acquire = AcquireRequest { token, writes, read: true };
         let token = gateway.transactions.clone().acquire(acquire).await?.into_inner().token;

@@ -15,7 +15,7 @@ async fn wait_until_removed(client: &Client, version: Version, other: Version) -
         let kept = client.get_at("k", other).await?.context("the held version exists")?;
         ensure!(&kept.value[..] == b"held", "{kept:?}");
         match client.get_at("k", version).await {
-            Err(Error::Invalid { .. }) => Ok(()),
+            Err(Error::VersionTooOld { .. }) => Ok(()),
             found => anyhow::bail!("{found:?}"),
         }
     })
@@ -45,7 +45,7 @@ async fn a_held_version_is_read_long_after_the_retention() -> Result<()> {
     held.release().await?;
     wait::until("it is removed", REMOVED_LIMIT, async || {
         client.put("k", "again").await?;
-        ensure!(matches!(client.get_at("k", version).await, Err(Error::Invalid { .. })));
+        ensure!(matches!(client.get_at("k", version).await, Err(Error::VersionTooOld { .. })));
         Ok(())
     })
     .await?;

@@ -13,7 +13,7 @@ const LIMIT: Duration = Duration::from_secs(30);
 /// Less than the timeout of one call, also on a busy machine.
 const AT_ONCE: Duration = Duration::from_secs(3);
 const SMALL: Topology =
-    Topology { placement: 1, nodes: 1, gateways: 1, node_settings: String::new() };
+    Topology { placement: 1, nodes: 1, gateways: 1, node_settings: String::new(), secure: false };
 
 async fn run_cli(endpoints: &str, arguments: &[&str]) -> Result<Output> {
     let arguments = ["--endpoints", endpoints].into_iter().chain(arguments.iter().copied());

@@ -49,7 +49,8 @@ impl Txn {
     }
 
     async fn acquire(&mut self, key: &str, write_op: WriteOp) -> Result<AcquiredValue, Status> {
-        let write = TransactionWrite { key: key.to_owned().into(), write_op: Some(write_op) };
+        let write =
+            TransactionWrite { key: key.to_owned().into(), write_op: Some(write_op), ttl_ms: 0 };
         let request = AcquireRequest { token: self.token.clone(), writes: vec![write], read: true };
         let mut locked = self.next().acquire(request).await?.into_inner();
         self.token = locked.token;

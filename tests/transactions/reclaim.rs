@@ -17,7 +17,7 @@ async fn reclaim(client: &Client, prefix: &'static str) -> Result<ReclaimRespons
 
 async fn is_refused(client: &Client, key: &'static str, version: Version) -> Result<()> {
     let found = client.get_at(key, version).await;
-    ensure!(matches!(found, Err(Error::Invalid { .. })), "{key} at {version:?}: {found:?}");
+    ensure!(matches!(found, Err(Error::VersionTooOld { .. })), "{key} at {version:?}: {found:?}");
     Ok(())
 }
 

@@ -37,7 +37,7 @@ async fn start() -> Result<Cluster> {
 
 fn put(key: &'static str, value: &'static str) -> TransactionWrite {
     let write_op = Some(WriteOp::Put(Bytes::from_static(value.as_bytes())));
-    TransactionWrite { key: Bytes::from_static(key.as_bytes()), write_op }
+    TransactionWrite { key: Bytes::from_static(key.as_bytes()), write_op, ttl_ms: 0 }
 }
 
 impl Cluster {
@@ -151,7 +151,8 @@ async fn invalid_commits_are_refused_and_apply_nothing() -> Result<()> {
     let (token, _) = cluster.begin(Level::Snapshot).await?;
     let messages = (0..65).map(move |number| {
         let write_op = Some(WriteOp::Put(value.clone()));
-        let write = TransactionWrite { key: format!("large/{number:02}").into(), write_op };
+        let write =
+            TransactionWrite { key: format!("large/{number:02}").into(), write_op, ttl_ms: 0 };
         CommitRequest { token: token.clone(), writes: vec![write], ..Default::default() }
     });
     let refused = cluster.rpc[0].clone().commit(stream::iter(messages)).await;
@@ -242,7 +243,11 @@ async fn a_key_that_is_only_checked_can_be_the_primary() -> Result<()> {
         [(Level::Snapshot, None), (Level::Serializable, Some(TransactionReads::default()))]
     {
         let (token, id) = cluster.begin(level).await?;
-        let check = TransactionWrite { key: "a".into(), write_op: Some(WriteOp::Check(Check {})) };
+        let check = TransactionWrite {
+            key: "a".into(),
+            write_op: Some(WriteOp::Check(Check {})),
+            ttl_ms: 0,
+        };
         let writes = vec![check, put("z", "1")];
         let version = cluster.commit(0, &token, writes.clone(), reads.clone()).await?;
         ensure!(cluster.commit(1, &token, writes, reads).await? == version, "another result");

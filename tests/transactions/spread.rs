@@ -17,7 +17,7 @@ use rangedb_tests::{ProcessCluster, Topology, admin, rounds};
 
 fn put(key: &str, value: &str) -> TransactionWrite {
     let write_op = Some(WriteOp::Put(value.to_owned().into()));
-    TransactionWrite { key: key.to_owned().into(), write_op }
+    TransactionWrite { key: key.to_owned().into(), write_op, ttl_ms: 0 }
 }
 
 /// The two gRPC clients of one gateway.
@@ -107,7 +107,8 @@ async fn pessimistic(
     let isolation = Isolation::Snapshot.into();
     let request = BeginRequest { pessimistic: true, isolation, ..Default::default() };
     let begun = gateway(cluster, first).await?.transactions.begin(request).await?.into_inner();
-    let lock = TransactionWrite { key: "b".into(), write_op: Some(WriteOp::Check(Check {})) };
+    let lock =
+        TransactionWrite { key: "b".into(), write_op: Some(WriteOp::Check(Check {})), ttl_ms: 0 };
     let steps = [(third, lock), (first, put("b", value)), (second, put("z", value))];
     let mut token: Bytes = begun.token;
     for (number, write) in steps {

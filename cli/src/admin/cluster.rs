@@ -26,6 +26,7 @@ struct StatusJson {
     under_replicated: u64,
     operators: Vec<OperatorJson>,
     pending: Vec<PendingJson>,
+    damage: Vec<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -54,6 +55,7 @@ impl StatusJson {
             nodes_up: status.nodes.iter().filter(|node| node.state == "up").count(),
             ranges: status.ranges,
             under_replicated: status.under_replicated,
+            damage: status.damage.clone(),
             operators: status.operators.iter().map(operator).collect(),
             pending: status
                 .pending
@@ -83,6 +85,9 @@ fn text(json: &StatusJson, status: &ClusterStatusResponse) -> String {
         format!("\n{}", super::placement::text(&json.placement)),
         format!("\n{}", super::nodes::text(&nodes)),
     ];
+    if !status.backup_warnings.is_empty() {
+        parts.push(format!("\nBACKUPS\n{}", status.backup_warnings.join("\n")));
+    }
     if !json.operators.is_empty() {
         let rows = json.operators.iter().map(|operator| {
             vec![
@@ -92,6 +97,9 @@ fn text(json: &StatusJson, status: &ClusterStatusResponse) -> String {
             ]
         });
         parts.push(format!("\n{}", output::table(&["RANGE", "OPERATOR", "REASON"], rows)));
+    }
+    if !json.damage.is_empty() {
+        parts.push(format!("\nDAMAGE\n{}", json.damage.join("\n")));
     }
     if !json.pending.is_empty() {
         parts.push("\nBLOCKED CHANGES".to_owned());
@@ -109,6 +117,7 @@ mod tests {
     fn the_json_fields_of_the_status_are_stable() {
         let status = ClusterStatusResponse {
             cluster_id: "c".into(),
+            backup_warnings: Vec::new(),
             placement: vec![PlacementMember {
                 id: 1,
                 address: "h:1".into(),
@@ -124,6 +133,7 @@ mod tests {
                 reason: "y".into(),
             }],
             pending: vec![PendingWork { reason: "too few nodes".into() }],
+            damage: vec!["d".into()],
         };
         let json = StatusJson::new(&status);
         assert_eq!(
@@ -133,7 +143,7 @@ mod tests {
                 r#""last_contact_ms":null,"lag_entries":null}],"#,
                 r#""nodes":1,"nodes_up":1,"ranges":1,"under_replicated":1,"#,
                 r#""operators":[{"range_id":1,"description":"w","reason":"y"}],"#,
-                r#""pending":[{"reason":"too few nodes"}]}"#
+                r#""pending":[{"reason":"too few nodes"}],"damage":["d"]}"#
             )
         );
         let text = text(&json, &status);

@@ -1,9 +1,12 @@
 //! `admin`: commands for administrators. Owns: their arguments and output. Must not know: placement, to which the
 //! gateways forward the calls.
 
+mod backup;
 mod cluster;
 mod config;
+mod diagnosis;
 mod holds;
+mod keyspaces;
 mod meta;
 mod nodes;
 mod placement;
@@ -11,18 +14,20 @@ mod plans;
 mod range_jobs;
 mod ranges;
 mod reclaim;
+mod recover;
+mod recover_placement;
 mod upgrade;
 mod wait;
 
 use crate::arguments::Options;
-use crate::connect;
-use crate::exit::{Effect, Failure};
+use crate::connect::{self, read, written};
+use crate::exit::Failure;
 use crate::output::OutputFormat;
+use rangedb_client::AuthenticatedChannel;
 use rangedb_proto::v1::admin_client::AdminClient;
 use std::time::Duration;
 use tokio::time::Instant;
-use tonic::transport::Channel;
-use tonic::{Request, Response, Status};
+use tonic::Request;
 
 #[derive(Debug, clap::Args)]
 pub struct AdminArguments {
@@ -35,20 +40,36 @@ enum Subject {
     /// Overview of the cluster
     #[command(subcommand)]
     Cluster(cluster::Command),
+    /// Say what is wrong with the cluster and what to do; the exit code is 1 if something needs attention
+    Doctor,
+    /// Material for bug reports
+    #[command(subcommand)]
+    Debug(diagnosis::bundle::Command),
     /// Storage nodes
     #[command(subcommand)]
     Nodes(nodes::Command),
     /// Ranges and their replicas
     #[command(subcommand)]
     Ranges(ranges::Command),
+    /// Recovery after a majority of storage nodes or placement members is lost for good
+    #[command(subcommand)]
+    Recover(recover::Command),
     /// Runtime settings of the cluster
     #[command(subcommand)]
     Config(config::Command),
     /// Version holds, which keep old versions readable
     #[command(subcommand)]
     Holds(holds::Command),
+    /// Key spaces: byte limits, eviction and times to live for all keys with a prefix
+    #[command(subcommand)]
+    Keyspaces(keyspaces::Command),
     /// Remove old versions of keys with a prefix immediately, to free space on full disks
     Reclaim(reclaim::Arguments),
+    /// Backups, their schedule, and restores
+    #[command(subcommand)]
+    Backup(backup::Command),
+    /// Give all keys with a prefix the values of an earlier moment that the cluster still keeps
+    Rewind(backup::RewindArguments),
     /// Metadata of the system (keys that start with `_/`)
     #[command(subcommand)]
     Meta(meta::Command),
@@ -65,29 +86,34 @@ enum Subject {
 /// # Errors
 /// The error message and the exit code.
 pub async fn run(arguments: AdminArguments, options: &Options) -> Result<(), Failure> {
-    let admin = Admin {
-        client: AdminClient::new(connect::any(options).await?)
-            .max_decoding_message_size(connect::RESPONSE_BYTES_MAX),
-        timeout: options.timeout(),
-        wait_limit: options.timeout,
-        output: options.output,
-    };
+    // Some commands connect by themselves, because they must work while gateways are down or frozen.
+    let admin = Admin::connect(options);
     match arguments.subject {
-        Subject::Cluster(command) => cluster::run(command, admin).await,
-        Subject::Nodes(command) => nodes::run(command, admin).await,
-        Subject::Ranges(command) => ranges::run(command, admin).await,
-        Subject::Config(command) => config::run(command, admin).await,
-        Subject::Holds(command) => holds::run(command, admin).await,
-        Subject::Reclaim(arguments) => reclaim::run(arguments, admin).await,
-        Subject::Meta(command) => meta::run(command, admin).await,
-        Subject::Placement(command) => placement::run(command, admin).await,
-        Subject::Upgrade(command) => upgrade::run(command, admin).await,
+        Subject::Doctor => diagnosis::doctor::run(options).await,
+        Subject::Debug(command) => diagnosis::bundle::run(&command, options).await,
+        Subject::Upgrade(upgrade::Command::Check(check)) => upgrade::check(&check, options).await,
+        Subject::Recover(command) => match command.run_without_gateway(options.output) {
+            Some(result) => result,
+            None => recover::run(command, admin.await?).await,
+        },
+        Subject::Cluster(command) => cluster::run(command, admin.await?).await,
+        Subject::Nodes(command) => nodes::run(command, admin.await?).await,
+        Subject::Ranges(command) => ranges::run(command, admin.await?).await,
+        Subject::Config(command) => config::run(command, admin.await?).await,
+        Subject::Holds(command) => holds::run(command, admin.await?).await,
+        Subject::Keyspaces(command) => keyspaces::run(command, admin.await?).await,
+        Subject::Reclaim(arguments) => reclaim::run(arguments, admin.await?).await,
+        Subject::Backup(command) => backup::run(command, options).await,
+        Subject::Rewind(arguments) => backup::rewind(arguments, options).await,
+        Subject::Meta(command) => meta::run(command, admin.await?).await,
+        Subject::Placement(command) => placement::run(command, admin.await?).await,
+        Subject::Upgrade(command) => upgrade::run(command, admin.await?).await,
     }
 }
 
 /// An open connection and the options for its calls.
 struct Admin {
-    client: AdminClient<Channel>,
+    client: AdminClient<AuthenticatedChannel>,
     timeout: Duration,
     /// The `--timeout` option, which also limits `--wait`.
     wait_limit: Option<Duration>,
@@ -95,6 +121,16 @@ struct Admin {
 }
 
 impl Admin {
+    async fn connect(options: &Options) -> Result<Self, Failure> {
+        Ok(Self {
+            client: AdminClient::new(connect::any(options).await?)
+                .max_decoding_message_size(connect::RESPONSE_BYTES_MAX),
+            timeout: options.timeout(),
+            wait_limit: options.timeout,
+            output: options.output,
+        })
+    }
+
     fn request<T>(&self, message: T) -> Request<T> {
         connect::request(message, self.timeout)
     }
@@ -103,14 +139,4 @@ impl Admin {
     fn wait_until(&self, default_limit: Duration) -> Instant {
         Instant::now() + self.wait_limit.unwrap_or(default_limit)
     }
-}
-
-/// The response of a call that does not change anything.
-fn read<T>(response: Result<Response<T>, Status>) -> Result<T, Failure> {
-    response.map(Response::into_inner).map_err(|status| Failure::of_status(&status, Effect::Read))
-}
-
-/// The response of a call that changes something.
-fn written<T>(response: Result<Response<T>, Status>) -> Result<T, Failure> {
-    response.map(Response::into_inner).map_err(|status| Failure::of_status(&status, Effect::Write))
 }

@@ -1,15 +1,20 @@
 //! `admin upgrade`. Owns: the upgrade status of all processes, and finalising an upgrade. See docs/upgrades.md.
 
+use super::diagnosis::rolling::{self, ProcessName, RollingAction, RollingGoal, RollingStep};
+use super::diagnosis::{Collector, Scope};
 use super::{Admin, read, written};
+use crate::arguments::Options;
 use crate::exit::{Exit, Failure};
 use crate::output;
 use rangedb_proto::v1::{FinaliseUpgradeRequest, GetUpgradeRequest, ProcessStatus, UpgradeStatus};
 use serde::Serialize;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 use tokio::time::{Instant, sleep};
 
 /// Default maximum time to wait for the new level to become active.
 const FINALISE_LIMIT: Duration = Duration::from_secs(60);
+/// Default maximum time to wait until the next step is safe.
+const CHECK_LIMIT: Duration = Duration::from_secs(600);
 /// Polling interval.
 const PAUSE: Duration = Duration::from_millis(250);
 
@@ -17,10 +22,31 @@ const PAUSE: Duration = Duration::from_millis(250);
 pub enum Command {
     /// Show the release and feature levels of all processes, and what prevents finalising the upgrade
     Status,
-    /// Like `status`, but exit with code 1 if the upgrade cannot be finalised
-    Check,
+    /// Name the next step of a rolling upgrade or restart; the exit code is 1 if it is not safe now
+    Check(CheckArguments),
     /// Enable the features of the new release. Afterwards the old release can no longer be used
     Finalise,
+}
+
+#[derive(Debug, clap::Args)]
+pub struct CheckArguments {
+    /// When the upgrade or restart began, such as 2026-01-31T12:00:00Z; all processes that started earlier are to be
+    /// restarted [default: those with an older release than others]
+    #[arg(long, value_name = "TIME", value_parser = humantime::parse_rfc3339)]
+    since: Option<SystemTime>,
+    /// Check whether this process may be stopped now: placement/ID, node/ID or gateway/ADDRESS
+    #[arg(long, value_name = "PROCESS", conflicts_with = "since")]
+    stop: Option<ProcessName>,
+    /// Wait until the step is safe, at most for --timeout [default: 10m]
+    #[arg(long)]
+    wait: bool,
+}
+
+#[derive(Debug, Serialize)]
+struct CheckJson {
+    #[serde(flatten)]
+    status: Option<UpgradeJson>,
+    next: RollingStep,
 }
 
 #[derive(Debug, Serialize)]
@@ -132,15 +158,59 @@ impl UpgradeJson {
 
 pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
     let status = match command {
-        Command::Status | Command::Check => get_status(&mut admin).await?,
+        Command::Status | Command::Check(_) => get_status(&mut admin).await?,
         Command::Finalise => finalise(&mut admin).await?,
     };
     let json = UpgradeJson::new(&status);
-    output::print(admin.output, &json, UpgradeJson::text)?;
-    if matches!(command, Command::Check) && !json.blockers.is_empty() {
-        return Err(Failure::not_met("the upgrade cannot be finalised yet".to_owned()));
+    output::print(admin.output, &json, UpgradeJson::text)
+}
+
+/// Runs `admin upgrade check`.
+pub async fn check(arguments: &CheckArguments, options: &Options) -> Result<(), Failure> {
+    let goal = match (&arguments.stop, arguments.since) {
+        (Some(process), _) => RollingGoal::Stop(process.clone()),
+        (None, Some(since)) if since > SystemTime::now() => {
+            return Err(Failure::usage("--since is in the future; give the time in UTC"));
+        }
+        (None, Some(since)) => RollingGoal::StartedSince(since),
+        (None, None) => RollingGoal::NewestRelease,
+    };
+    let deadline = Instant::now() + options.timeout.unwrap_or(CHECK_LIMIT);
+    let (survey, next) = loop {
+        let began = Instant::now();
+        let survey = Collector::new(options, Scope::Summary)?.survey().await?;
+        let next = rolling::next_step(&survey, &goal).map_err(Failure::usage)?;
+        if next.blockers.is_empty() || !arguments.wait || Instant::now() >= deadline {
+            break (survey, next);
+        }
+        // A large or slow cluster is asked less often.
+        sleep(PAUSE.max(began.elapsed())).await;
+    };
+    survey.require_gateway()?;
+    let status = survey.cluster.as_ref().ok().map(|cluster| UpgradeJson::new(&cluster.upgrade));
+    let json = CheckJson { status, next };
+    output::print(options.output, &json, |json| step_text(&json.next))?;
+    if json.next.blockers.is_empty() {
+        return Ok(());
     }
-    Ok(())
+    Err(Failure::not_met("the next step is not safe now"))
+}
+
+fn step_text(step: &RollingStep) -> String {
+    let action = match &step.action {
+        RollingAction::Restart { name, remaining, .. } => {
+            format!("restart {name} ({remaining} to go)")
+        }
+        RollingAction::Finalise => {
+            "`admin upgrade finalise`; there is no way back after it".to_owned()
+        }
+        RollingAction::Wait => "wait".to_owned(),
+        RollingAction::Done => "nothing, no process is left to restart".to_owned(),
+    };
+    if step.blockers.is_empty() {
+        return format!("next: {action}");
+    }
+    format!("next, but not now: {action}\n\nBLOCKERS\n{}", step.blockers.join("\n"))
 }
 
 async fn get_status(admin: &mut Admin) -> Result<UpgradeStatus, Failure> {

@@ -22,12 +22,12 @@ pub const NODE_LIMIT: Duration = Duration::from_secs(600);
 
 /// Prints progress messages, but not the same one twice.
 #[derive(Default)]
-struct Progress {
+pub struct Progress {
     printed: String,
 }
 
 impl Progress {
-    fn print(&mut self, message: String) {
+    pub fn print(&mut self, message: String) {
         if message != self.printed {
             eprintln!("rangedb-cli: {message}");
             self.printed = message;

@@ -1,12 +1,12 @@
-//! A closed-loop load generator.
+//! Runs a benchmark, by default with a closed loop.
 //!
 //! Owns: the clients, their random keys and values, and the measurement. Must not know: protocols. Invariants: a client
-//! sends its next request after the response to the previous one; operations count if they end within the measured
-//! time.
+//! of a closed loop sends its next request after the response to the previous one; its operations count if they end
+//! within the measured time.
 
-use super::cpu;
 use super::report::Operation;
-use super::target::Target;
+use super::target::{OperationError, Target};
+use super::{cpu, open_loop};
 use crate::exit::Failure;
 use bytes::Bytes;
 use hdrhistogram::Histogram;
@@ -32,6 +32,8 @@ const POOL_BYTES: usize = 1 << 20;
 pub struct Load {
     pub what: Operation,
     pub clients: usize,
+    /// Operations a second of an open loop; `None`: a closed loop.
+    pub rate: Option<u32>,
     pub keys: u64,
     /// Write all keys first.
     pub fill: bool,
@@ -48,6 +50,16 @@ pub struct Measured {
     pub latency: Histogram<u64>,
     pub errors: u64,
     pub first_error: Option<String>,
+    /// The errors by which a server refused an operation of an open loop.
+    pub refused: u64,
+    /// Operations of an open loop that were scheduled.
+    pub offered: u64,
+    /// The answers of an open loop that arrived after its end. Their latencies count, but not for the throughput.
+    pub late: u64,
+    /// Those that were not sent, because too many others were unanswered, or the time was over.
+    pub unsent: u64,
+    /// The longest time that an operation was sent after its scheduled time.
+    pub delay_max: Duration,
     pub cpu_seconds: Option<f64>,
 }
 
@@ -55,19 +67,41 @@ impl Default for Measured {
     fn default() -> Self {
         let latency =
             Histogram::new_with_bounds(1, LATENCY_US_MAX, 3).expect("the bounds are constants");
-        Self { latency, errors: 0, first_error: None, cpu_seconds: None }
+        Self {
+            latency,
+            errors: 0,
+            first_error: None,
+            refused: 0,
+            offered: 0,
+            late: 0,
+            unsent: 0,
+            delay_max: Duration::ZERO,
+            cpu_seconds: None,
+        }
     }
 }
 
 impl Measured {
-    fn error(&mut self, why: String) {
+    pub(super) fn error(&mut self, why: String) {
         self.errors += 1;
         self.first_error.get_or_insert(why);
+    }
+
+    /// Records an operation of an open loop that is due since `delay`.
+    pub(super) fn record_scheduled(&mut self, delay: Duration, is_sent: bool) {
+        self.offered += 1;
+        self.unsent += u64::from(!is_sent);
+        self.delay_max = self.delay_max.max(delay);
     }
 
     fn merge(&mut self, other: Self) {
         self.latency.add(other.latency).expect("all histograms have the same bounds");
         self.errors += other.errors;
+        self.refused += other.refused;
+        self.offered += other.offered;
+        self.late += other.late;
+        self.unsent += other.unsent;
+        self.delay_max = self.delay_max.max(other.delay_max);
         if self.first_error.is_none() {
             self.first_error = other.first_error;
         }
@@ -75,7 +109,7 @@ impl Measured {
 }
 
 /// Random data for values, which cannot be compressed.
-struct Values {
+pub(super) struct Values {
     pool: Bytes,
     bytes: usize,
 }
@@ -87,14 +121,18 @@ impl Values {
         Self { pool: pool.into(), bytes }
     }
 
-    fn next(&self, random: &mut SmallRng) -> Bytes {
+    pub(super) fn next(&self, random: &mut SmallRng) -> Bytes {
         let start = random.random_range(0..=self.pool.len() - self.bytes);
         self.pool.slice(start..start + self.bytes)
     }
 }
 
-fn key(number: u64) -> Bytes {
+pub(super) fn key(number: u64) -> Bytes {
     format!("/bench/{number:010}").into()
+}
+
+pub(super) fn micros(time: Duration) -> u64 {
+    u64::try_from(time.as_micros()).unwrap_or(LATENCY_US_MAX)
 }
 
 /// Runs the benchmark.
@@ -110,6 +148,10 @@ pub async fn run(load: Load, target: Target) -> Result<Measured, Failure> {
     let start = Instant::now() + load.warmup;
     let end = start + load.measured;
     let mut clients = JoinSet::new();
+    if let Some(rate) = load.rate {
+        let (target, values) = (Arc::clone(&target), Arc::clone(&values));
+        clients.spawn(open_loop::run(rate, load.clone(), target, values, start, end));
+    }
     for client in 0..load.clients {
         let (load, target, values) = (load.clone(), Arc::clone(&target), Arc::clone(&values));
         clients.spawn(async move { one_client(client, &load, &target, &values, start, end).await });
@@ -150,10 +192,9 @@ async fn one_client(
         };
         let now = Instant::now();
         if now >= start && now < end {
-            let micros = u64::try_from((now - began).as_micros()).unwrap_or(LATENCY_US_MAX);
             match &result {
-                Ok(()) => measured.latency.saturating_record(micros),
-                Err(why) => measured.error(why.clone()),
+                Ok(()) => measured.latency.saturating_record(micros(now - began)),
+                Err(OperationError { message, .. }) => measured.error(message.clone()),
             }
         }
         if result.is_err() {
@@ -180,7 +221,8 @@ async fn write_keys(
                     return Ok(());
                 }
                 let value = values.next(&mut random);
-                target.put(client, key(number), value, timeout).await?;
+                let written = target.put(client, key(number), value, timeout).await;
+                written.map_err(|error| error.message)?;
             }
         });
     }

@@ -1,14 +1,16 @@
-//! `bench`: a closed-loop benchmark.
+//! `bench`: a benchmark with a closed or an open loop.
 //!
 //! Owns: its arguments and its report. Must not know: protocols. Invariants: the warm-up is not measured; failed
 //! operations count as errors only.
 
 mod cpu;
 mod load;
+mod open_loop;
 mod report;
 mod target;
 
 use crate::arguments::Options;
+use crate::connect;
 use crate::exit::{Exit, Failure};
 use load::Load;
 use rangedb_service::Bytes as Size;
@@ -66,6 +68,12 @@ struct LoadArguments {
     #[arg(long, value_name = "N", default_value_t = 64,
           value_parser = clap::value_parser!(u32).range(1..=100_000))]
     clients: u32,
+
+    /// Send this many operations a second, whether earlier ones are answered or not (an open loop). Latencies count
+    /// from the scheduled time
+    #[arg(long, value_name = "N", conflicts_with = "clients",
+          value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
+    rate: Option<u32>,
 
     /// Duration of the measurement in seconds
     #[arg(long, value_name = "S", default_value = "10", value_parser = seconds)]
@@ -137,10 +145,13 @@ pub async fn run(arguments: BenchArguments, options: &Options) -> Result<(), Fai
         TargetSystem::Etcd => options.endpoints_or(DEFAULT_ETCD_ENDPOINT),
     };
     let (channels, streams) = (arguments.channels as usize, arguments.streams as usize);
+    let credentials = connect::credentials(options)?;
     let target = match (arguments.target, arguments.api) {
-        (TargetSystem::Rangedb, Api::Unary) => Target::unary(&endpoints, channels).await?,
+        (TargetSystem::Rangedb, Api::Unary) => {
+            Target::unary(&endpoints, channels, &credentials).await?
+        }
         (TargetSystem::Rangedb, Api::Stream) => {
-            Target::stream(&endpoints, streams, options.timeout()).await?
+            Target::stream(&endpoints, streams, options.timeout(), &credentials).await?
         }
         (TargetSystem::Etcd, Api::Unary) => Target::etcd(&endpoints, channels).await?,
         (TargetSystem::Etcd, Api::Stream) => {
@@ -149,7 +160,8 @@ pub async fn run(arguments: BenchArguments, options: &Options) -> Result<(), Fai
     };
     let load = Load {
         what,
-        clients: arguments.clients as usize,
+        clients: if arguments.rate.is_some() { 0 } else { arguments.clients as usize },
+        rate: arguments.rate,
         keys: arguments.keys,
         fill: what == Operation::Get && !arguments.no_fill,
         value_bytes: arguments.value_size,

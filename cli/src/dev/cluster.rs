@@ -64,6 +64,7 @@ impl Cluster {
         let gateway = rangedb_gateway::Settings {
             listen: settings.listen.clone(),
             http_listen: settings.http_listen.clone(),
+            insecure: settings.insecure,
             placement: vec![placement_address],
             advertise: None,
             // A development database has no load balancer that must be drained.

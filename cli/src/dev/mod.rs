@@ -48,6 +48,11 @@ pub struct DevArguments {
     /// HTTP address for REST, metrics and health [default: 127.0.0.1:8080]
     #[arg(long, value_name = "HOST:PORT")]
     http_listen: Option<String>,
+
+    /// Permit addresses that other machines can reach, although the database has no TLS and no users
+    #[arg(long)]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    insecure: bool,
 }
 
 /// Serves until a signal arrives.

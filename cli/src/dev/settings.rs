@@ -14,6 +14,8 @@ pub struct Settings {
     pub nodes: Option<u32>,
     pub listen: String,
     pub http_listen: String,
+    /// Permits addresses that other machines can reach.
+    pub insecure: bool,
     /// Maximum resident memory of the process with all components. The default is half of the memory of the machine or
     /// its container.
     pub memory_limit: Option<Bytes>,
@@ -30,6 +32,7 @@ impl Default for Settings {
             nodes: None,
             listen: "127.0.0.1:8081".to_owned(),
             http_listen: "127.0.0.1:8080".to_owned(),
+            insecure: false,
             memory_limit: None,
             log: LogSettings::default(),
             placement: rangedb_placement::Settings::default(),

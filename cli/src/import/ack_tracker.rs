@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     fn record(key: &str) -> Record {
-        Record { key: key.to_owned().into(), value: Bytes::from_static(b"value") }
+        Record { key: key.to_owned().into(), value: Bytes::from_static(b"value"), ttl: None }
     }
 
     #[test]
@@ -137,6 +137,7 @@ mod tests {
         let large = |key: &str| Record {
             key: key.to_owned().into(),
             value: Bytes::from(vec![0; BYTES_MAX / 2 + 1]),
+            ttl: None,
         };
         ack_tracker.sent(&large("a"));
         assert!(!ack_tracker.admits(&large("b")));

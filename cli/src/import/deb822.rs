@@ -42,7 +42,7 @@ pub fn next<R: BufRead>(
         return Err(RecordError::Bad { line: first_line, why });
     };
     let key = [&b"/packages/"[..], &name, b"/", &version].concat();
-    Ok(Some(Record { key: key.into(), value: Bytes::copy_from_slice(buffer) }))
+    Ok(Some(Record { key: key.into(), value: Bytes::copy_from_slice(buffer), ttl: None }))
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use serde::Deserialize;
+use std::time::Duration;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -16,6 +17,8 @@ struct Line {
     /// In the output of `range`. Ignored, because the importing cluster assigns new versions.
     #[serde(rename = "version")]
     _version: Option<serde::de::IgnoredAny>,
+    /// In the output of `range`, for keys that expire. The time begins again with the import.
+    expires_in_ms: Option<u64>,
 }
 
 /// Parses a line.
@@ -29,6 +32,7 @@ pub fn parse(line: &[u8]) -> Result<Record, String> {
     Ok(Record {
         key: one("key", line.key, line.key_base64)?,
         value: one("value", line.value, line.value_base64)?,
+        ttl: line.expires_in_ms.map(Duration::from_millis),
     })
 }
 
@@ -54,7 +58,9 @@ mod tests {
         assert_eq!(&record.key[..], "é".as_bytes());
         assert_eq!(&record.value[..], b"\xff\0");
         let empty = parse(br#"{"key":"k","value":""}"#).unwrap();
-        assert!(empty.value.is_empty());
+        assert!(empty.value.is_empty() && empty.ttl.is_none());
+        let expiring = parse(br#"{"key":"k","value":"v","version":"7","expires_in_ms":1500}"#);
+        assert_eq!(expiring.unwrap().ttl, Some(Duration::from_millis(1500)));
     }
 
     #[test]

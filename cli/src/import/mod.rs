@@ -19,7 +19,7 @@ use crate::exit::Failure;
 use crate::output::{Output, OutputFormat};
 use ack_tracker::AckTracker;
 use indicatif::{ProgressBar, ProgressStyle};
-use records::Format;
+use records::{Format, Record};
 use resume::StateFile;
 use serde::Serialize;
 use source::Source;
@@ -115,7 +115,7 @@ async fn write(
     let batches = source.read(done)?;
     let database = Database::open(options).await?;
     let ack_tracker = AckTracker::new(resumed_at, arguments.in_flight as usize);
-    let put = |record: records::Record| database.put_pipelined(record.key, record.value);
+    let put = |Record { key, value, ttl }: Record| database.put_pipelined(key, value, ttl);
     let show = |bytes| bar.set_position(bytes);
     let (records, result) = write::write_all(batches, ack_tracker, state.as_ref(), put, show).await;
     bar.finish_and_clear();

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use rangedb_types::limits;
 use std::io::{BufRead, Read as _};
 use std::path::Path;
+use std::time::Duration;
 
 /// Maximum length of a line: a value of the maximum size as JSON, with most of its bytes escaped.
 pub const LINE_BYTES_MAX: usize = 64 << 20;
@@ -42,6 +43,8 @@ impl Format {
 pub struct Record {
     pub key: Bytes,
     pub value: Bytes,
+    /// The key expires this long after it was imported.
+    pub ttl: Option<Duration>,
 }
 
 /// Why a file cannot be read.

@@ -14,7 +14,7 @@ pub fn parse(line: &[u8]) -> Result<Record, String> {
     if value.contains(&b'\t') {
         return Err("there is more than one tab; write \\t for a tab in a value".to_owned());
     }
-    Ok(Record { key: unescape(key)?, value: unescape(value)? })
+    Ok(Record { key: unescape(key)?, value: unescape(value)?, ttl: None })
 }
 
 fn unescape(text: &[u8]) -> Result<Bytes, String> {

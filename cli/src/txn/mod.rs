@@ -7,7 +7,7 @@ mod shell;
 mod store;
 
 use crate::arguments::Options;
-use crate::data::{Encoding, Span, client, print_version, write_entry};
+use crate::data::{Encoding, Span, client, print_version, ttl, write_entry};
 use crate::exit::{Effect, Exit, Failure};
 use crate::output::{self, EntryJson, Output, OutputFormat};
 use bytes::Bytes;
@@ -18,7 +18,9 @@ use rangedb_client::{
 };
 use serde::{Deserialize, Serialize};
 use std::ffi::OsString;
+use std::time::Duration;
 use store::Store;
+use tonic::Code;
 
 #[derive(Debug, clap::Args)]
 pub struct TxnArguments {
@@ -44,6 +46,9 @@ enum TxnCommand {
         key: OsString,
         #[arg(value_name = "VALUE", allow_negative_numbers = true)]
         value: OsString,
+        /// Let the key expire this long after the commit, for example 30s
+        #[arg(long, value_name = "TIME", value_parser = ttl)]
+        ttl: Option<Duration>,
         #[command(flatten)]
         args: TransactionArgs,
     },
@@ -140,9 +145,9 @@ pub async fn run(arguments: TxnArguments, options: &Options) -> Result<(), Failu
         Session { store: Store::open(&cluster_id(&client, options).await?)?, client, options };
     match arguments.command {
         TxnCommand::Begin { isolation, pessimistic } => session.begin(isolation, pessimistic).await,
-        TxnCommand::Put { key, value, args } => {
+        TxnCommand::Put { key, value, ttl, args } => {
             let (key, value) = (args.encoding.bytes(key)?, args.encoding.bytes(value)?);
-            session.write(args.id, key, Some(value)).await
+            session.write(args.id, key, Some((value, ttl))).await
         }
         TxnCommand::Delete { key, args } => {
             session.write(args.id, args.encoding.bytes(key)?, None).await
@@ -169,6 +174,11 @@ async fn cluster_id(client: &Client, options: &Options) -> Result<String, Failur
     let request = crate::connect::request(ClusterStatusRequest {}, options.timeout());
     match client.admin().cluster_status(request).await {
         Ok(status) => Ok(status.into_inner().cluster_id),
+        // Only administrators may request it. For others, the address of a gateway takes its place.
+        Err(status) if status.code() == Code::PermissionDenied => {
+            let address = options.gateways().into_iter().min().unwrap_or_default();
+            Ok(address.replace(|character: char| !character.is_ascii_alphanumeric(), "-"))
+        }
         Err(status) => Err(Failure::of_status(&status, Effect::Read)),
     }
 }
@@ -220,27 +230,18 @@ impl Session<'_> {
         Ok(transaction)
     }
 
-    /// Writes a key. Pessimistic transactions lock it now; optimistic ones buffer the write until the commit.
+    /// Writes a key with its time to live, or deletes it. Pessimistic transactions lock it now; optimistic ones buffer
+    /// the write until the commit.
     async fn write(
         &self,
         id: Option<u64>,
         key: Bytes,
-        value: Option<Bytes>,
+        value: Option<(Bytes, Option<Duration>)>,
     ) -> Result<(), Failure> {
         let transaction = self.open(id).await?;
-        let written = match (&transaction, value) {
-            (OpenTransaction::Optimistic(transaction), Some(value)) => {
-                transaction.put(key, value);
-                Ok(())
-            }
-            (OpenTransaction::Optimistic(transaction), None) => {
-                transaction.delete(key);
-                Ok(())
-            }
-            (OpenTransaction::Pessimistic(transaction), Some(value)) => {
-                transaction.put(key, value).await
-            }
-            (OpenTransaction::Pessimistic(transaction), None) => transaction.delete(key).await,
+        let written = match value {
+            Some((value, ttl)) => transaction.put(key, value, ttl).await,
+            None => transaction.delete(key).await,
         };
         // Also after an error, because the key may be locked.
         self.store.store(&transaction.save())?;
@@ -316,6 +317,28 @@ impl OpenTransaction {
         match self {
             Self::Optimistic(transaction) => transaction.get(key).await,
             Self::Pessimistic(transaction) => transaction.get_for_update(key).await,
+        }
+    }
+
+    async fn put(&self, key: Bytes, value: Bytes, ttl: Option<Duration>) -> Result<(), Error> {
+        match (self, ttl) {
+            (Self::Optimistic(transaction), Some(ttl)) => transaction.put_with_ttl(key, value, ttl),
+            (Self::Optimistic(transaction), None) => transaction.put(key, value),
+            (Self::Pessimistic(transaction), Some(ttl)) => {
+                transaction.put_with_ttl(key, value, ttl).await?;
+            }
+            (Self::Pessimistic(transaction), None) => transaction.put(key, value).await?,
+        }
+        Ok(())
+    }
+
+    async fn delete(&self, key: Bytes) -> Result<(), Error> {
+        match self {
+            Self::Optimistic(transaction) => {
+                transaction.delete(key);
+                Ok(())
+            }
+            Self::Pessimistic(transaction) => transaction.delete(key).await,
         }
     }
 

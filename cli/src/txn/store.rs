@@ -6,6 +6,7 @@
 
 use super::{IsolationLevel, shell};
 use crate::exit::Failure;
+use crate::output::milliseconds;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
@@ -34,6 +35,9 @@ struct FileJson {
     token: String,
     isolation: IsolationLevel,
     writes: Vec<(String, Option<String>)>,
+    /// Keys with their times to live in milliseconds.
+    #[serde(default)]
+    ttls: Vec<(String, u64)>,
     keys_read: Vec<String>,
     spans_read: Vec<(String, String)>,
     locks: Option<LocksJson>,
@@ -209,13 +213,14 @@ impl FileJson {
             token: text(&saved.token),
             isolation: saved.isolation.into(),
             writes: saved.writes.iter().map(|(k, v)| (text(k), v.as_ref().map(text))).collect(),
+            ttls: saved.ttls.iter().map(|(key, ttl)| (text(key), milliseconds(*ttl))).collect(),
             keys_read: saved.keys_read.iter().map(text).collect(),
             spans_read: saved.spans_read.iter().map(|(a, b)| (text(a), text(b))).collect(),
             locks: saved.locks.as_ref().map(|locks| LocksJson {
                 has_snapshot: locks.has_snapshot,
                 primary_key: locks.primary_key.as_ref().map(text),
                 unfinished: locks.unfinished.as_ref().map(text),
-                wait_ms: u64::try_from(locks.wait.as_millis()).unwrap_or(u64::MAX),
+                wait_ms: milliseconds(locks.wait),
             }),
         }
     }
@@ -225,6 +230,8 @@ impl FileJson {
         let writes = self.writes.iter();
         let writes =
             writes.map(|(key, value)| Some((bytes(key)?, optional_bytes(value.as_ref())?)));
+        let ttls = self.ttls.iter();
+        let ttls = ttls.map(|(key, ttl)| Some((bytes(key)?, Duration::from_millis(*ttl))));
         let spans = self.spans_read.iter().map(|(start, end)| Some((bytes(start)?, bytes(end)?)));
         let locks = match &self.locks {
             Some(locks) => Some(SavedLocks {
@@ -240,6 +247,7 @@ impl FileJson {
             id,
             isolation: self.isolation.into(),
             writes: writes.collect::<Option<_>>()?,
+            ttls: ttls.collect::<Option<_>>()?,
             checks: Vec::new(),
             keys_read: self.keys_read.iter().map(bytes).collect::<Option<_>>()?,
             spans_read: spans.collect::<Option<_>>()?,
@@ -260,6 +268,7 @@ mod tests {
             id: Version(id),
             isolation: Isolation::Serializable,
             writes: vec![("k".into(), Some("v".into())), ("l".into(), None)],
+            ttls: vec![("k".into(), Duration::from_secs(30))],
             checks: Vec::new(),
             keys_read: vec![Bytes::from_static(b"\xff")],
             spans_read: vec![("a".into(), Bytes::new())],

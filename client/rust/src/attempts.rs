@@ -3,6 +3,7 @@
 //! Owns: when the call is retried, and the error it ends with. Must not know: how attempts are made.
 
 use crate::error::{AttemptError, Error};
+use crate::retry_budget::RetryBudget;
 use crate::write::WriteId;
 use rangedb_types::{Random as _, SystemRandom};
 use std::time::Duration;
@@ -41,6 +42,9 @@ pub struct Attempts {
     /// The id of the write; `None` for reads.
     write: Option<WriteId>,
     maybe_applied: bool,
+    /// False for calls that release locks or keep them: refusing these prolongs an overload.
+    needs_budget: bool,
+    has_used_budget: bool,
     pause: Duration,
     attempt_began: Instant,
     /// The last error that was not caused by a lack of time.
@@ -59,6 +63,8 @@ impl Attempts {
             time_share,
             write,
             maybe_applied: false,
+            needs_budget: true,
+            has_used_budget: false,
             pause: PAUSE_FIRST,
             attempt_began,
             failed: None,
@@ -69,6 +75,20 @@ impl Attempts {
     pub const fn with_time_share(mut self, time_share: TimeShare) -> Self {
         self.time_share = time_share;
         self
+    }
+
+    /// For calls that end or renew a transaction.
+    #[must_use]
+    pub const fn without_budget(mut self) -> Self {
+        self.needs_budget = false;
+        self
+    }
+
+    /// Records that a server has accepted the call.
+    pub fn accepted(&self, budget: &RetryBudget) {
+        if self.has_used_budget {
+            budget.accepted_retry();
+        }
     }
 
     /// True if an earlier attempt may have been applied. The next attempt must then be marked as a retry.
@@ -90,26 +110,65 @@ impl Attempts {
         if gateways < 2 { left } else { left.min(left.mul_f64(share).max(ATTEMPT_SHORTEST)) }
     }
 
-    /// Handles a failed attempt. Returns after a pause if the call is to be retried.
+    /// Handles a failed attempt. Returns after a pause if the call is to be retried. After a refusal for overload, the
+    /// pause lasts until the budget has a retry.
     ///
     /// # Errors
     /// The final error of the call.
-    pub async fn failed(&mut self, attempt_error: AttemptError) -> Result<(), Error> {
+    pub async fn failed(
+        &mut self,
+        attempt_error: AttemptError,
+        budget: &RetryBudget,
+    ) -> Result<(), Error> {
         let error = match attempt_error {
             // Final also for writes: before a server refuses a retried write, it checks whether an earlier attempt was
-            // applied.
-            AttemptError::Final(error) => return Err(error),
+            // applied. Only without access to the key it cannot tell.
+            AttemptError::Final(error) => {
+                self.accepted(budget);
+                return Err(match self.write {
+                    Some(id) if self.maybe_applied && error.is_access_denied() => {
+                        Error::OutcomeUnknown { id }
+                    }
+                    _ => error,
+                });
+            }
             AttemptError::NotApplied(error) => error,
             AttemptError::MaybeApplied(message) => {
                 self.maybe_applied = true;
                 Error::Unavailable { message }
             }
         };
-        let requested = match &error {
-            Error::Overloaded { retry_after, .. } => (*retry_after).min(RETRY_AFTER_LONGEST),
-            _ => Duration::ZERO,
+        let refused_for = match &error {
+            Error::Overloaded { retry_after, .. } | Error::QuotaExceeded { retry_after, .. } => {
+                Some((*retry_after).min(RETRY_AFTER_LONGEST))
+            }
+            _ => None,
         };
+        // A write that may have been applied needs its retry to find out.
+        let needs_budget = self.needs_budget && refused_for.is_some() && !self.maybe_applied;
         let error = self.last_reason(error);
+        self.pause(refused_for.unwrap_or_default(), &error).await?;
+        if needs_budget {
+            if !budget.take_retry(self.end()).await {
+                return Err(error);
+            }
+            self.has_used_budget = true;
+            self.attempt_began = Instant::now();
+        }
+        Ok(())
+    }
+
+    /// No attempt begins after this time.
+    const fn end(&self) -> Instant {
+        let nothing_applied = self.write.is_some() && !self.maybe_applied;
+        if nothing_applied { self.unapplied_deadline } else { self.deadline }
+    }
+
+    /// Pauses before the next attempt, at least for the time that the server requested.
+    ///
+    /// # Errors
+    /// The final error of the call if there is no time for another attempt, or it is not possible.
+    async fn pause(&mut self, requested: Duration, error: &Error) -> Result<(), Error> {
         let pause = self.pause.max(requested);
         let until = Instant::now() + (pause / 2).max(requested) + SystemRandom.jitter(pause / 2);
         self.pause = (self.pause * 2).min(PAUSE_LONGEST);
@@ -118,12 +177,10 @@ impl Attempts {
             Some(write) => !self.maybe_applied || !write.seen.is_zero(),
             None => true,
         };
-        let nothing_applied = self.write.is_some() && !self.maybe_applied;
-        let end = if nothing_applied { self.unapplied_deadline } else { self.deadline };
-        if until >= end || !can_repeat {
+        if until >= self.end() || !can_repeat {
             return Err(match self.write {
                 Some(id) if self.maybe_applied => Error::OutcomeUnknown { id },
-                _ => error,
+                _ => error.clone(),
             });
         }
         sleep_until(until).await;
@@ -148,6 +205,10 @@ mod tests {
     use super::*;
     use crate::Version;
 
+    fn budget() -> RetryBudget {
+        RetryBudget::default()
+    }
+
     fn lost() -> AttemptError {
         AttemptError::MaybeApplied("gone".to_owned())
     }
@@ -167,14 +228,26 @@ mod tests {
     async fn a_write_that_may_be_applied_ends_unknown() {
         let id = WriteId::new(Version(1));
         let mut attempts = Attempts::new(Duration::from_millis(30), Some(id));
-        attempts.failed(lost()).await.unwrap();
+        attempts.failed(lost(), &budget()).await.unwrap();
         assert!(attempts.maybe_applied());
         let refused = AttemptError::NotApplied(Error::Unavailable { message: "later".to_owned() });
         let mut end = Ok(());
         while end.is_ok() {
-            end = attempts.failed(refused.clone()).await;
+            end = attempts.failed(refused.clone(), &budget()).await;
         }
         assert!(matches!(end, Err(Error::OutcomeUnknown { id: known }) if known == id));
+    }
+
+    #[tokio::test]
+    async fn a_write_that_may_be_applied_is_unknown_after_its_credentials_expired() {
+        let expired = Error::NotAuthenticated { message: "expired".to_owned(), expired: true };
+        let expired = AttemptError::Final(expired);
+        let mut attempts = Attempts::new(Duration::from_secs(5), Some(WriteId::new(Version(1))));
+        let known = attempts.failed(expired.clone(), &budget()).await.unwrap_err();
+        assert!(matches!(known, Error::NotAuthenticated { .. }), "{known}");
+        attempts.failed(lost(), &budget()).await.unwrap();
+        let unknown = attempts.failed(expired, &budget()).await.unwrap_err();
+        assert!(matches!(unknown, Error::OutcomeUnknown { .. }), "{unknown}");
     }
 
     #[tokio::test(start_paused = true)]
@@ -184,19 +257,42 @@ mod tests {
             let began = Instant::now();
             let retry_after = Duration::from_millis(asked);
             let error = Error::Overloaded { message: String::new(), retry_after };
-            attempts.failed(AttemptError::NotApplied(error)).await.unwrap();
+            attempts.failed(AttemptError::NotApplied(error), &budget()).await.unwrap();
             let took = began.elapsed();
             let (least, most) = (Duration::from_millis(waited), PAUSE_LONGEST);
             assert!(took >= least && took <= (least * 3 / 2).max(most), "{took:?}");
         }
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn refused_calls_without_a_budget_wait_for_it() {
+        let budget = RetryBudget::default();
+        while budget.take_retry(Instant::now()).await {}
+        let refused = |retry_after| {
+            AttemptError::NotApplied(Error::QuotaExceeded { message: String::new(), retry_after })
+        };
+        let mut attempts = Attempts::new(Duration::from_secs(60), None);
+        let began = Instant::now();
+        attempts.failed(refused(Duration::ZERO), &budget).await.unwrap();
+        assert!(began.elapsed() >= Duration::from_millis(200), "{:?}", began.elapsed());
+        let mut attempts = Attempts::new(Duration::from_millis(150), None);
+        let end = attempts.failed(refused(Duration::ZERO), &budget).await.unwrap_err();
+        assert!(matches!(end, Error::QuotaExceeded { .. }), "{end}");
+        let mut commit = Attempts::new(Duration::from_millis(150), None).without_budget();
+        commit.failed(refused(Duration::ZERO), &budget).await.unwrap();
+        // Other errors need no budget.
+        Attempts::new(Duration::from_secs(1), None).failed(lost(), &budget).await.unwrap();
+    }
+
     #[tokio::test]
     async fn without_a_seen_version_an_unknown_write_is_not_repeated() {
         let mut attempts = Attempts::new(Duration::from_secs(5), Some(WriteId::new(Version::ZERO)));
-        assert!(matches!(attempts.failed(lost()).await, Err(Error::OutcomeUnknown { .. })));
+        assert!(matches!(
+            attempts.failed(lost(), &budget()).await,
+            Err(Error::OutcomeUnknown { .. })
+        ));
         let mut read = Attempts::new(Duration::from_secs(5), None);
-        read.failed(lost()).await.unwrap();
+        read.failed(lost(), &budget()).await.unwrap();
     }
 
     #[tokio::test]
@@ -207,15 +303,15 @@ mod tests {
         for (seen_lost, ended) in [(false, true), (true, false)] {
             let mut attempts = Attempts::new(timeout, Some(write));
             if seen_lost {
-                attempts.failed(lost()).await.unwrap();
+                attempts.failed(lost(), &budget()).await.unwrap();
             }
             // There is time for a pause before the deadline, but not before the last part.
             attempts.unapplied_deadline = Instant::now();
-            assert_eq!(attempts.failed(refused.clone()).await.is_err(), ended);
+            assert_eq!(attempts.failed(refused.clone(), &budget()).await.is_err(), ended);
         }
         let mut read = Attempts::new(timeout, None);
         read.unapplied_deadline = Instant::now();
-        read.failed(refused).await.unwrap();
+        read.failed(refused, &budget()).await.unwrap();
     }
 
     #[tokio::test]
@@ -223,12 +319,15 @@ mod tests {
         let locked = Error::Conflict { message: "another transaction holds the key".to_owned() };
         let away = Error::Unavailable { message: "no response in time".to_owned() };
         let mut attempts = Attempts::new(Duration::from_secs(60), None);
-        attempts.failed(AttemptError::NotApplied(locked)).await.unwrap();
+        attempts.failed(AttemptError::NotApplied(locked), &budget()).await.unwrap();
         let began = attempts.attempt_began;
         for (last, named) in [(began, "holds the key"), (attempts.deadline, "no response")] {
             (attempts.attempt_began, attempts.unapplied_deadline) = (began, last);
             attempts.deadline = Instant::now();
-            let end = attempts.failed(AttemptError::NotApplied(away.clone())).await.unwrap_err();
+            let end = attempts
+                .failed(AttemptError::NotApplied(away.clone()), &budget())
+                .await
+                .unwrap_err();
             assert!(end.to_string().contains(named), "{end}");
         }
     }

@@ -1,10 +1,13 @@
 //! The client: single calls with failover and retries.
 
-use crate::attempts::{Attempts, TimeShare};
+use crate::attempts::Attempts;
+use crate::credentials::{AuthenticatedChannel, Credentials};
 use crate::endpoints::{Endpoints, Gateway};
 use crate::error::{AttemptError, Error, classify_status};
 use crate::limits;
 use crate::pipeline::Pipeline;
+use crate::retry_budget::RetryBudget;
+use crate::ttl::expires_in;
 use crate::version_tracker::VersionTracker;
 use crate::write::{Condition, WriteId};
 use crate::{Value, Version};
@@ -12,15 +15,14 @@ use bytes::Bytes;
 use rangedb_proto::v1::admin_client::AdminClient;
 use rangedb_proto::v1::key_value_client::KeyValueClient;
 use rangedb_proto::v1::{
-    BatchGetRequest, CommitStatusRequest, DeleteRangeRequest, DeleteRequest, GetRequest,
-    GetResponse, PutRequest, RequestContext,
+    BatchGetRequest, DeleteRangeRequest, DeleteRequest, GetRequest, GetResponse, PutRequest,
+    RequestContext,
 };
 use rangedb_types::SystemRandom;
 use rangedb_types::limits::MESSAGE_BYTES_MAX;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
-use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 /// Metadata of a BatchGet response: a version below that of any write that starts later.
@@ -32,7 +34,7 @@ const RENEW_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum size of a response. A page may contain an entry of the maximum size beside 4 MiB of others.
 pub(crate) const RESPONSE_BYTES_MAX: usize = 2 * MESSAGE_BYTES_MAX;
 
-pub(crate) type KeyValueRpc = KeyValueClient<Channel>;
+pub(crate) type KeyValueRpc = KeyValueClient<AuthenticatedChannel>;
 
 /// Options of a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,6 +70,7 @@ pub(crate) struct CallFailure {
 pub(crate) struct Shared {
     pub(crate) endpoints: Endpoints,
     pub(crate) versions: VersionTracker,
+    pub(crate) retry_budget: RetryBudget,
 }
 
 impl Client {
@@ -99,11 +102,30 @@ impl Client {
         E: IntoIterator,
         E::Item: Into<String>,
     {
+        Self::connect_as(endpoints, &Credentials::default(), options).await
+    }
+
+    /// Like [`Self::connect_with`], for clusters with TLS and identity.
+    ///
+    /// # Errors
+    /// As for [`Self::connect`], and [`Error::NotAuthenticated`].
+    pub async fn connect_as<E>(
+        endpoints: E,
+        credentials: &Credentials,
+        options: Options,
+    ) -> Result<Self, Error>
+    where
+        E: IntoIterator,
+        E::Item: Into<String>,
+    {
         let addresses: Vec<String> = endpoints.into_iter().map(Into::into).collect();
-        let endpoints = Endpoints::new(addresses, options.prefer_first, &mut SystemRandom)?;
-        let shared = Arc::new(Shared { endpoints, versions: VersionTracker::default() });
-        let client = Self { shared, options };
-        client.batch_get(Vec::<Bytes>::new()).await?;
+        let prefer_first = options.prefer_first;
+        let endpoints = Endpoints::new(addresses, prefer_first, credentials, &mut SystemRandom)?;
+        let (versions, retry_budget) = (VersionTracker::default(), RetryBudget::default());
+        let client =
+            Self { shared: Arc::new(Shared { endpoints, versions, retry_budget }), options };
+        let reached = client.batch_get(Vec::<Bytes>::new()).await;
+        reached.map_err(|error| error.with_tls_hint(credentials.security().is_enabled()))?;
         Ok(client)
     }
 
@@ -220,7 +242,8 @@ impl Client {
         Ok(values.into_iter().map(value_of).collect())
     }
 
-    /// Writes a key. Returns the version of the write.
+    /// Writes a key. Returns the version of the write. An earlier time to live of the key ends; see
+    /// [`Self::put_with_ttl`].
     ///
     /// # Errors
     /// See [`Error`], especially [`Error::OutcomeUnknown`].
@@ -229,7 +252,8 @@ impl Client {
         key: impl Into<Bytes>,
         value: impl Into<Bytes>,
     ) -> Result<Version, Error> {
-        self.put_with(key.into(), value.into(), None).await
+        let (key, value) = (key.into(), value.into());
+        self.send_put(PutRequest { key, value, ..PutRequest::default() }).await
     }
 
     /// Writes a key if a condition holds.
@@ -253,19 +277,14 @@ impl Client {
         value: impl Into<Bytes>,
         condition: Condition,
     ) -> Result<Version, Error> {
-        self.put_with(key.into(), value.into(), Some(condition)).await
+        let (key, value, condition) = (key.into(), value.into(), Some(condition.into()));
+        self.send_put(PutRequest { key, value, condition, ..PutRequest::default() }).await
     }
 
-    async fn put_with(
-        &self,
-        key: Bytes,
-        value: Bytes,
-        condition: Option<Condition>,
-    ) -> Result<Version, Error> {
-        limits::entry(&key, &value)?;
+    /// Sends a put. Its context is added here.
+    pub(crate) async fn send_put(&self, request: PutRequest) -> Result<Version, Error> {
+        limits::entry(&request.key, &request.value)?;
         let began = Instant::now();
-        let request =
-            PutRequest { key, value, condition: condition.map(Into::into), context: None };
         let written = self.write(|mut rpc, write, repeated, time| {
             let context = Some(write.context(repeated));
             let call = timed(PutRequest { context, ..request.clone() }, time);
@@ -310,11 +329,11 @@ impl Client {
         self.with_current_value(request.key.clone(), began, written.await).await
     }
 
-    /// Deletes all keys from `start` (inclusive) to `end` (exclusive; unbounded if empty). Each range of the cluster is
-    /// processed atomically, one after the other in key order.
+    /// Deletes all keys from `start` (inclusive) to `end` (exclusive; unbounded if empty), atomically and at one
+    /// version.
     ///
     /// # Errors
-    /// See [`Error`]. After an error some of the keys may be deleted; repeat the call.
+    /// See [`Error`], especially [`Error::OutcomeUnknown`].
     pub async fn delete_range(
         &self,
         start: impl Into<Bytes>,
@@ -329,39 +348,6 @@ impl Client {
             async move { rpc.delete_range(call).await.map(|response| response.into_inner().version) }
         })
         .await
-    }
-
-    /// Returns the final outcome of a write: its version, or `None` if it was not applied and never will be.
-    ///
-    /// ```no_run
-    /// # async fn run(client: rangedb_client::Client) -> Result<(), rangedb_client::Error> {
-    /// use rangedb_client::Error;
-    ///
-    /// if let Err(Error::OutcomeUnknown { id }) = client.put("k", "v").await {
-    ///     match client.commit_status("k", id).await? {
-    ///         Some(version) => println!("written at {version}"),
-    ///         None => println!("not written"),
-    ///     }
-    /// }
-    /// # Ok(()) }
-    /// ```
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn commit_status(
-        &self,
-        key: impl Into<Bytes>,
-        write: WriteId,
-    ) -> Result<Option<Version>, Error> {
-        let request = CommitStatusRequest {
-            key: key.into(),
-            request_id: Bytes::copy_from_slice(&write.request_id.to_bytes()),
-            seen_version: write.seen.0,
-            transaction_id: 0,
-        };
-        let call = |mut rpc: KeyValueRpc, call| async move { rpc.commit_status(call).await };
-        let status = self.read_unary(call, &request).await?.into_inner();
-        Ok(status.committed.then_some(Version(status.version)))
     }
 
     /// Opens a stream for many concurrent operations.
@@ -380,19 +366,23 @@ impl Client {
     /// # let _ = nodes; Ok(()) }
     /// ```
     #[must_use]
-    pub fn admin(&self) -> AdminClient<Channel> {
+    pub fn admin(&self) -> AdminClient<AuthenticatedChannel> {
         AdminClient::new(self.shared.endpoints.current().channel)
             .max_decoding_message_size(RESPONSE_BYTES_MAX)
     }
 
     /// The generated client for the data interface of the gateway in use, without retries or failover.
     #[must_use]
-    pub fn key_value(&self) -> KeyValueClient<Channel> {
+    pub fn key_value(&self) -> KeyValueClient<AuthenticatedChannel> {
         key_value(&self.shared.endpoints.current())
     }
 
     pub(crate) fn shared(&self) -> Arc<Shared> {
         Arc::clone(&self.shared)
+    }
+
+    pub(crate) fn retry_budget(&self) -> &RetryBudget {
+        &self.shared.retry_budget
     }
 
     pub(crate) fn record_version(&self, version: Version) {
@@ -431,13 +421,18 @@ impl Client {
         F: Fn(&Gateway, Duration) -> A,
         A: Future<Output = Result<T, AttemptError>>,
     {
-        self.repeat_with(TimeShare::Short, attempt).await
+        self.repeat_with(self.attempts(), attempt).await
     }
 
-    /// Like [`Self::repeat`], with the given time for each attempt.
+    /// The retry policy of an idempotent call.
+    pub(crate) fn attempts(&self) -> Attempts {
+        Attempts::new(self.options.timeout, None)
+    }
+
+    /// Like [`Self::repeat`], with another retry policy.
     pub(crate) async fn repeat_with<T, F, A>(
         &self,
-        time_share: TimeShare,
+        mut attempts: Attempts,
         attempt: F,
     ) -> Result<T, CallFailure>
     where
@@ -445,13 +440,14 @@ impl Client {
         A: Future<Output = Result<T, AttemptError>>,
     {
         let endpoints = &self.shared.endpoints;
-        let mut attempts = Attempts::new(self.options.timeout, None).with_time_share(time_share);
+        let _open = self.shared.retry_budget.begin_call();
         loop {
             let gateway = endpoints.current();
             let time = attempts.attempt_time(endpoints.len());
             match attempt(&gateway, time).await {
                 Ok(response) => {
                     gateway.mark_reached();
+                    attempts.accepted(&self.shared.retry_budget);
                     return Ok(response);
                 }
                 Err(attempt_error) => {
@@ -473,12 +469,14 @@ impl Client {
         let endpoints = &self.shared.endpoints;
         let write = self.new_write().await;
         let mut attempts = Attempts::new(self.options.timeout, Some(write));
+        let _open = self.shared.retry_budget.begin_call();
         loop {
             let gateway = endpoints.current();
             let time = attempts.attempt_time(endpoints.len());
             match attempt(key_value(&gateway), write, attempts.maybe_applied(), time).await {
                 Ok(version) => {
                     gateway.mark_reached();
+                    attempts.accepted(&self.shared.retry_budget);
                     self.record_version(Version(version));
                     self.record_session_version(Version(version));
                     return Ok(Version(version));
@@ -514,7 +512,7 @@ impl Client {
         if !matches!(attempt_error, AttemptError::Final(_)) {
             self.shared.endpoints.switch_from(gateway);
         }
-        attempts.failed(attempt_error).await
+        attempts.failed(attempt_error, &self.shared.retry_budget).await
     }
 
     /// Creates the id for all attempts of a new write.
@@ -555,12 +553,17 @@ fn version_in<T>(response: &tonic::Response<T>, name: &str) -> Option<Version> {
 }
 
 pub(crate) fn value_of(response: GetResponse) -> Option<Value> {
-    response.found.then(|| Value { value: response.value, version: Version(response.version) })
+    response.found.then(|| Value {
+        value: response.value,
+        version: Version(response.version),
+        expires_in: expires_in(response.ttl_ms),
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use futures::StreamExt as _;
 
     fn sent<F: Future + Send + 'static>(_: F) {}
 
@@ -576,6 +579,11 @@ mod tests {
                 let _ = client.delete("k").await;
                 let _ = client.delete_range("k", "l").await;
                 let _ = client.range(crate::RangeQuery::all()).await;
+                let _ = client.count(crate::RangeQuery::all()).await;
+                let _ = client.set_ttl("k", Duration::from_secs(1)).await;
+                if let Ok(mut changes) = client.watch(crate::WatchQuery::all()).await {
+                    let _ = changes.next().await;
+                }
                 let _ = Client::connect(["h:1"]).await;
                 let _ = pipeline.put("k", "v").await;
                 let _ = pipeline.get("k").await;

@@ -38,10 +38,13 @@ impl CommitMessages {
         Self { messages: vec![first], bytes: 0, keys: 0, is_first }
     }
 
-    pub fn write(&mut self, key: &Bytes, write_op: &WriteOp) {
-        let write = TransactionWrite { key: key.clone(), write_op: Some(write_op.clone()) };
+    /// Adds a write. `ttl_ms` is 0 without a time to live.
+    pub fn write(&mut self, key: &Bytes, write_op: &WriteOp, ttl_ms: u64) {
+        let (key, write_op) = (key.clone(), write_op.clone());
+        let size = write_size(&key, &write_op);
+        let write = TransactionWrite { key, write_op: Some(write_op), ttl_ms };
         self.keys += 1;
-        self.message_for(write_size(key, write_op)).writes.push(write);
+        self.message_for(size).writes.push(write);
     }
 
     /// Adds the reads of a serializable transaction. Must be called even if there are none.
@@ -93,7 +96,8 @@ impl Client {
         (id, key): (Version, Bytes),
     ) -> Result<Version, Error> {
         let is_first = AtomicBool::new(commit.is_first);
-        let committed = self.repeat_with(commit.time_share(), |gateway, time| {
+        let attempts = self.attempts().with_time_share(commit.time_share()).without_budget();
+        let committed = self.repeat_with(attempts, |gateway, time| {
             let mut rpc = transactions(gateway);
             let mut messages = commit.messages.clone();
             messages[0].first_attempt = is_first.swap(false, Ordering::Relaxed);
@@ -132,7 +136,7 @@ mod tests {
     fn messages_are_bounded_and_all_is_sent() {
         let mut commit = CommitMessages::new("token".into(), true);
         let value = WriteOp::Put(vec![7; 300 << 10].into());
-        (0..10).for_each(|number| commit.write(&key(number), &value));
+        (0..10).for_each(|number| commit.write(&key(number), &value, 0));
         commit.reads((0..200_000).map(key), (0..100_000).map(|at| (key(at), key(at + 1))));
         let sizes = commit.messages.iter().map(|message| {
             let writes = message.writes.iter();
@@ -156,15 +160,16 @@ mod tests {
     fn small_commits_and_single_writes_are_one_message() {
         let mut commit = CommitMessages::new("token".into(), true);
         commit.reads([], []);
-        commit.write(&key(1), &WriteOp::Put("v".into()));
+        commit.write(&key(1), &WriteOp::Put("v".into()), 9);
         assert!(matches!(commit.messages.as_slice(), [all] if all.reads.is_some()));
+        assert_eq!(commit.messages[0].writes[0].ttl_ms, 9);
         assert_eq!(commit.time_share(), TimeShare::Short);
         let mut commit = CommitMessages::new("token".into(), true);
-        commit.write(&key(1), &WriteOp::Put(vec![7; 2 << 20].into()));
+        commit.write(&key(1), &WriteOp::Put(vec![7; 2 << 20].into()), 0);
         assert!(matches!(commit.messages.as_slice(), [all] if all.writes.len() == 1));
         assert_eq!(commit.time_share(), TimeShare::Short);
         let delete = WriteOp::Delete(transaction_write::Delete {});
-        (2..=LONG_KEYS + 1).for_each(|number| commit.write(&key(number), &delete));
+        (2..=LONG_KEYS + 1).for_each(|number| commit.write(&key(number), &delete, 0));
         assert_eq!(commit.time_share(), TimeShare::Long);
     }
 }

@@ -3,10 +3,12 @@
 use crate::transaction::{Transaction, TransactionOptions};
 use crate::{Client, Error, Value, Version};
 use bytes::Bytes;
+use std::time::Duration;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Operation {
-    Put(Bytes, Bytes),
+    /// Key, value, and time to live.
+    Put(Bytes, Bytes, Option<Duration>),
     Delete(Bytes),
     Get(Bytes),
 }
@@ -27,7 +29,19 @@ impl Operations {
     /// Writes a key.
     #[must_use]
     pub fn put(mut self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
-        self.operations.push(Operation::Put(key.into(), value.into()));
+        self.operations.push(Operation::Put(key.into(), value.into(), None));
+        self
+    }
+
+    /// Writes a key that expires after `ttl`.
+    #[must_use]
+    pub fn put_with_ttl(
+        mut self,
+        key: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+        ttl: Duration,
+    ) -> Self {
+        self.operations.push(Operation::Put(key.into(), value.into(), Some(ttl)));
         self
     }
 
@@ -148,7 +162,7 @@ impl Conditional {
         let mut writes = 0;
         for operation in &branch.operations {
             match operation {
-                Operation::Put(key, value) => txn.put(key.clone(), value.clone()),
+                Operation::Put(key, value, ttl) => txn.write(key.clone(), value.clone(), *ttl),
                 Operation::Delete(key) => txn.delete(key.clone()),
                 Operation::Get(_) => continue,
             }
@@ -201,7 +215,8 @@ mod tests {
 
     #[test]
     fn predicates_are_evaluated() {
-        let value = Value { value: Bytes::from_static(b"x"), version: Version(3) };
+        let value =
+            Value { value: Bytes::from_static(b"x"), version: Version(3), expires_in: None };
         assert!(Predicate::Absent.holds(None) && !Predicate::Absent.holds(Some(&value)));
         assert!(Predicate::Present.holds(Some(&value)) && !Predicate::Present.holds(None));
         assert!(Predicate::ValueIs("x".into()).holds(Some(&value)));

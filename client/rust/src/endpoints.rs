@@ -1,18 +1,18 @@
 //! The gateways, and the one in use.
 
-use crate::Error;
+use crate::credentials::AuthenticatedChannel;
+use crate::{Credentials, Error};
 use parking_lot::Mutex;
 use rangedb_grpc as grpc;
 use rangedb_types::Random;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use tonic::transport::Channel;
 
 /// A gateway. The channel connects on first use and reconnects after failures.
 #[derive(Clone, Debug)]
 pub struct Gateway {
     pub address: String,
-    pub channel: Channel,
+    pub channel: AuthenticatedChannel,
     index: usize,
     health: Arc<GatewayHealth>,
 }
@@ -56,6 +56,7 @@ impl Endpoints {
     pub fn new(
         addresses: Vec<String>,
         prefer_first: bool,
+        credentials: &Credentials,
         random: &mut impl Random,
     ) -> Result<Self, Error> {
         let gateways = addresses
@@ -66,7 +67,9 @@ impl Endpoints {
             .map(|(index, address)| {
                 let endpoint = grpc::endpoint(&address)
                     .map_err(|grpc::InvalidAddress(text)| Error::InvalidEndpoint(text))?;
-                let channel = endpoint.connect_lazy();
+                let endpoint =
+                    endpoint.with_security(credentials.security(), grpc::ProcessKind::Gateway);
+                let channel = credentials.authenticate(endpoint.connect_lazy());
                 Ok(Gateway { address, channel, index, health: Arc::default() })
             })
             .collect::<Result<Vec<_>, Error>>()?;
@@ -120,16 +123,16 @@ mod tests {
 
     fn begun_at_first(addresses: &[&str]) -> Result<Endpoints, Error> {
         let addresses = addresses.iter().map(|&address| address.to_owned()).collect();
-        Endpoints::new(addresses, true, &mut SeededRandom::new(1))
+        Endpoints::new(addresses, true, &Credentials::default(), &mut SeededRandom::new(1))
     }
 
     #[tokio::test]
     async fn clients_start_at_random_gateways() {
         let mut random = SeededRandom::new(7);
         let addresses = || ["a:1", "b:2", "c:3"].map(str::to_owned).to_vec();
-        let begun: BTreeSet<_> = (0..50)
-            .map(|_| Endpoints::new(addresses(), false, &mut random).unwrap().current().address)
-            .collect();
+        let credentials = Credentials::default();
+        let mut begin = || Endpoints::new(addresses(), false, &credentials, &mut random).unwrap();
+        let begun: BTreeSet<_> = (0..50).map(|_| begin().current().address).collect();
         assert_eq!(begun.into_iter().collect::<Vec<_>>(), addresses());
     }
 

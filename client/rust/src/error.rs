@@ -1,12 +1,16 @@
 //! Errors of the client, and how to handle them.
 
 use crate::{Value, Version, WriteId};
+use bytes::Bytes;
 use rangedb_proto::error::detail_of;
 use rangedb_proto::v1::error_detail::Kind;
-use rangedb_proto::v1::{ErrorDetail, PipelineError, RetryAdvice as WireAdvice};
+use rangedb_proto::v1::{ErrorDetail, PipelineError, RetryAdvice as WireAdvice, not_authenticated};
 use std::error::Error as _;
 use std::time::Duration;
 use tonic::{Code, Status};
+
+/// Start of the message if the connection failed during a call.
+const CONNECTION_BROKE: &str = "the connection broke";
 
 /// How to handle an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,11 +43,27 @@ pub enum Error {
     /// The request is invalid. `field` is the invalid part, if known.
     #[error("{message}")]
     Invalid { field: String, message: String },
-    /// The caller has no permission. Keys that start with `_/` are reserved for the system.
+    /// The keys are reserved for the system: they start with `_/`.
     #[error("{message}")]
     Refused { message: String },
+    /// The credentials are missing, invalid or expired. Nothing was applied.
+    #[error("{message}")]
+    NotAuthenticated {
+        message: String,
+        /// The credentials were valid before. Log in again.
+        expired: bool,
+    },
+    /// The caller may not do this. Nothing was applied.
+    #[error("{message}")]
+    PermissionDenied {
+        /// The missing permission: `read`, `write` or `admin`.
+        action: String,
+        /// One of the keys for which it is missing.
+        key: Bytes,
+        message: String,
+    },
     /// The condition of a write does not hold. Contains the current value of the key. Values above 4 KiB are not part
-    /// of the error response and are read afterwards.
+    /// of the error response and are read afterwards. `expires_in` is not part of it.
     #[error("the condition does not hold")]
     ConditionFailed { current: Option<Value> },
     /// A concurrent transaction conflicts with this one. Nothing was applied; run the transaction again.
@@ -66,16 +86,35 @@ pub enum Error {
         /// The minimum time before the next call, as requested by the server. Retries of this client wait as long.
         retry_after: Duration,
     },
+    /// The caller has used up its rate limit. Nothing was applied.
+    #[error("{message}")]
+    QuotaExceeded {
+        message: String,
+        /// The minimum time before the next call. Retries of this client wait as long.
+        retry_after: Duration,
+    },
     /// The disks of the cluster are full. Writes are refused; reads and deletes are still possible. Nothing was
     /// applied.
     #[error("{message}")]
     StorageFull { message: String },
+    /// The key belongs to a key space with a byte limit that evicts nothing, and it is full. Nothing was applied.
+    #[error("{message}")]
+    KeyspaceFull { message: String },
+    /// The changes after the requested version are no longer kept. To miss nothing, read the keys, and watch after the
+    /// version of this read.
+    #[error(
+        "old versions are kept only from version {oldest} on; read the present values, and go on from their version"
+    )]
+    VersionTooOld {
+        /// A watch can begin after this version or a later one.
+        oldest: Version,
+    },
     /// The write may or may not have been applied.
     #[error("the outcome of the write is unknown (request id {id})")]
     OutcomeUnknown { id: WriteId },
     /// The transaction may or may not have been committed. Find out with [`crate::Client::transaction_status`].
     #[error("the outcome of the transaction {id} is unknown")]
-    TransactionUnknown { id: Version, key: bytes::Bytes },
+    TransactionUnknown { id: Version, key: Bytes },
     /// The server does not support this call.
     #[error("not implemented: {message}")]
     NotImplemented { message: String },
@@ -98,6 +137,7 @@ impl Error {
             Self::Unavailable { .. }
             | Self::NoGateway { .. }
             | Self::Overloaded { .. }
+            | Self::QuotaExceeded { .. }
             | Self::Conflict { .. } => RetryAdvice::Safe,
             Self::OutcomeUnknown { .. } | Self::TransactionUnknown { .. } => {
                 RetryAdvice::OutcomeUnknown
@@ -111,15 +151,36 @@ impl Error {
     pub fn code(&self) -> Code {
         match self {
             Self::Invalid { .. } | Self::InvalidEndpoint(_) => Code::InvalidArgument,
-            Self::Refused { .. } => Code::PermissionDenied,
+            Self::Refused { .. } | Self::PermissionDenied { .. } => Code::PermissionDenied,
+            Self::NotAuthenticated { .. } => Code::Unauthenticated,
             Self::ConditionFailed { .. } => Code::FailedPrecondition,
             Self::Conflict { .. } => Code::Aborted,
             Self::Unavailable { .. } | Self::NoGateway { .. } => Code::Unavailable,
-            Self::Overloaded { .. } | Self::StorageFull { .. } => Code::ResourceExhausted,
+            Self::Overloaded { .. }
+            | Self::QuotaExceeded { .. }
+            | Self::StorageFull { .. }
+            | Self::KeyspaceFull { .. } => Code::ResourceExhausted,
+            Self::VersionTooOld { .. } => Code::OutOfRange,
             Self::OutcomeUnknown { .. } | Self::TransactionUnknown { .. } => Code::Unknown,
             Self::NotImplemented { .. } => Code::Unimplemented,
             Self::Protocol(_) => Code::Internal,
             Self::Other(status) => status.code(),
+        }
+    }
+
+    /// True if the server refused the call because of the caller, before it looked at the data.
+    pub(crate) const fn is_access_denied(&self) -> bool {
+        matches!(self, Self::NotAuthenticated { .. } | Self::PermissionDenied { .. })
+    }
+
+    /// Completes the error of a first call. A gateway with TLS closes plain connections without a response.
+    pub(crate) fn with_tls_hint(self, uses_tls: bool) -> Self {
+        match self {
+            Self::Unavailable { message } if !uses_tls && message.starts_with(CONNECTION_BROKE) => {
+                let hint = "if the gateway uses TLS, set the folder of its certificates";
+                Self::Unavailable { message: format!("{message}; {hint}") }
+            }
+            error => error,
         }
     }
 }
@@ -148,6 +209,11 @@ pub(crate) fn classify_status(status: Status) -> AttemptError {
         });
     }
     let message = status.message().to_owned();
+    let message = if is_connection_broken(&status) {
+        format!("{CONNECTION_BROKE}: {message}")
+    } else {
+        message
+    };
     match status.code() {
         // A proxy or the transport may have generated the status after the request was delivered.
         Code::Unavailable
@@ -178,9 +244,11 @@ fn classify_detail(code: Code, message: &str, detail: &ErrorDetail) -> Option<At
             AttemptError::Final(Error::Invalid { field: request.field, message })
         }
         Some(Kind::ConditionFailed(failed)) => {
-            let current = failed
-                .found
-                .then(|| Value { value: failed.value, version: Version(failed.version) });
+            let current = failed.found.then(|| Value {
+                value: failed.value,
+                version: Version(failed.version),
+                expires_in: None,
+            });
             AttemptError::Final(Error::ConditionFailed { current })
         }
         Some(Kind::RangeUnavailable(_) | Kind::PlacementUnavailable(_)) => {
@@ -190,8 +258,28 @@ fn classify_detail(code: Code, message: &str, detail: &ErrorDetail) -> Option<At
             let retry_after = Duration::from_millis(overloaded.retry_after_ms.into());
             AttemptError::NotApplied(Error::Overloaded { message, retry_after })
         }
+        Some(Kind::QuotaExceeded(quota)) => {
+            let retry_after = Duration::from_millis(quota.retry_after_ms.into());
+            AttemptError::NotApplied(Error::QuotaExceeded { message, retry_after })
+        }
+        Some(Kind::NotAuthenticated(refused)) => {
+            let expired = refused.reason() == not_authenticated::Reason::Expired;
+            AttemptError::Final(Error::NotAuthenticated { message, expired })
+        }
+        Some(Kind::PermissionDenied(denied)) => {
+            let (action, key) = (denied.action, denied.key);
+            AttemptError::Final(Error::PermissionDenied { action, key, message })
+        }
         // The condition does not resolve itself, so there is no retry.
         Some(Kind::StorageFull(_)) => AttemptError::Final(Error::StorageFull { message }),
+        Some(Kind::KeyspaceFull(_)) => AttemptError::Final(Error::KeyspaceFull { message }),
+        Some(Kind::VersionTooOld(gone)) => {
+            AttemptError::Final(Error::VersionTooOld { oldest: Version(gone.oldest_version) })
+        }
+        // The queue of the watch is full. It goes on after the last version.
+        Some(Kind::WatchTooSlow(_)) => {
+            AttemptError::NotApplied(Error::Overloaded { message, retry_after: Duration::ZERO })
+        }
         Some(Kind::OutcomeUnknown(_)) => AttemptError::MaybeApplied(message),
         Some(
             Kind::WriteConflict(_)
@@ -223,7 +311,8 @@ fn error_of_code(status: Status) -> Error {
         Code::InvalidArgument | Code::OutOfRange => {
             Error::Invalid { field: String::new(), message }
         }
-        Code::PermissionDenied | Code::Unauthenticated => Error::Refused { message },
+        Code::PermissionDenied => Error::Refused { message },
+        Code::Unauthenticated => Error::NotAuthenticated { message, expired: false },
         Code::Unimplemented => Error::NotImplemented { message },
         _ => Error::Other(Box::new(status)),
     }
@@ -232,6 +321,12 @@ fn error_of_code(status: Status) -> Error {
 /// Returns the connection error if the connection was never established. The request was then not sent.
 fn connect_error(status: &Status) -> Option<&(dyn std::error::Error + 'static)> {
     causes(status.source()).find(|error| error.is::<tonic::ConnectError>())
+}
+
+/// True if the transport generated the status, for another reason than a timeout.
+fn is_connection_broken(status: &Status) -> bool {
+    let mut sources = causes(status.source()).peekable();
+    sources.peek().is_some() && !sources.any(|error| error.is::<tonic::TimeoutExpired>())
 }
 
 /// True if the connection was refused, which means that no process listens at the port.
@@ -296,6 +391,58 @@ mod tests {
         assert_eq!(
             (error.retry_advice(), error.code()),
             (RetryAdvice::Never, Code::ResourceExhausted)
+        );
+    }
+
+    #[test]
+    fn errors_of_live_data_are_typed() {
+        let kind = Kind::VersionTooOld(wire::VersionTooOld { oldest_version: 7 });
+        let gone = classify_status(status(Code::OutOfRange, WireAdvice::Never, Some(kind)));
+        assert!(matches!(gone, AttemptError::Final(Error::VersionTooOld { oldest: Version(7) })));
+        let kind = Kind::KeyspaceFull(wire::KeyspaceFull {});
+        let full = classify_status(status(Code::ResourceExhausted, WireAdvice::Never, Some(kind)));
+        assert!(matches!(full, AttemptError::Final(Error::KeyspaceFull { .. })));
+        // A watch goes on after this one.
+        let kind = Kind::WatchTooSlow(wire::WatchTooSlow {});
+        let slow = classify_status(status(Code::ResourceExhausted, WireAdvice::Safe, Some(kind)));
+        assert!(matches!(slow, AttemptError::NotApplied(Error::Overloaded { .. })));
+    }
+
+    #[test]
+    fn refusals_of_access_control_are_typed() {
+        let reason = not_authenticated::Reason::Expired.into();
+        let kind = Kind::NotAuthenticated(wire::NotAuthenticated { reason });
+        let expired = status(Code::Unauthenticated, WireAdvice::Never, Some(kind));
+        assert!(matches!(
+            classify_status(expired),
+            AttemptError::Final(Error::NotAuthenticated { expired: true, .. })
+        ));
+        let (action, key) = ("write".to_owned(), Bytes::from("/a"));
+        let kind = Kind::PermissionDenied(wire::PermissionDenied { action, key });
+        let denied = status(Code::PermissionDenied, WireAdvice::Never, Some(kind));
+        assert!(matches!(
+            classify_status(denied),
+            AttemptError::Final(Error::PermissionDenied { action, key, .. })
+                if action == "write" && key == "/a"
+        ));
+        let kind = Kind::QuotaExceeded(wire::QuotaExceeded { retry_after_ms: 70 });
+        let limited = status(Code::ResourceExhausted, WireAdvice::Safe, Some(kind));
+        assert!(matches!(
+            classify_status(limited),
+            AttemptError::NotApplied(Error::QuotaExceeded { retry_after, .. })
+                if retry_after == Duration::from_millis(70)
+        ));
+    }
+
+    #[test]
+    fn a_broken_first_connection_has_a_hint_about_tls() {
+        let error = || Error::Unavailable { message: format!("{CONNECTION_BROKE}: reset") };
+        assert!(error().with_tls_hint(false).to_string().contains("certificates"));
+        assert!(!error().with_tls_hint(true).to_string().contains("certificates"));
+        let typed = Error::Unavailable { message: "no leader".to_owned() };
+        assert_eq!(
+            typed.with_tls_hint(false).to_string(),
+            "unavailable, nothing was applied: no leader"
         );
     }
 

@@ -16,6 +16,11 @@
 //! # Ok(()) }
 //! ```
 //!
+//! Keys can expire ([`Client::put_with_ttl`]), and [`Client::watch`] returns every change of a span of keys as it is
+//! committed. The examples reload a configuration, elect a leader, and keep a cache current with them.
+//!
+//! For a cluster with TLS and identity, pass [`Credentials`] to [`Client::connect_as`].
+//!
 //! Owns: failover, retries, request ids. Must not know: ranges, nodes, placement. Invariant: all attempts of a write
 //! have the same request id, and are marked as retries once an earlier attempt may have been applied.
 
@@ -24,6 +29,7 @@ mod client;
 mod commit;
 mod conditional;
 mod consistency;
+mod credentials;
 mod endpoints;
 mod error;
 mod hold;
@@ -32,22 +38,29 @@ mod overlay;
 mod pessimistic;
 mod pipeline;
 mod range;
+mod retry_budget;
 mod scope;
+mod trace;
 mod transact;
 mod transaction;
+mod ttl;
 mod version_tracker;
+mod watch;
 mod write;
 
 pub use client::{Client, Options};
 pub use conditional::{Conditional, ConditionalOutcome, Operations};
 pub use consistency::Consistency;
+pub use credentials::{AuthenticatedChannel, Authorization, Credentials};
 pub use error::{Error, RetryAdvice};
 pub use hold::HeldVersion;
 pub use pessimistic::PessimisticTransaction;
 pub use pipeline::Pipeline;
 pub use range::{Entries, Entry, RangeQuery};
 pub use scope::TransactionScope;
+pub use trace::with_traceparent;
 pub use transaction::{Isolation, SavedLocks, SavedTransaction, Transaction, TransactionOptions};
+pub use watch::{Change, ChangeKind, Changes, CommittedVersion, CommittedVersions, WatchQuery};
 pub use write::{Condition, WriteId};
 
 /// The commit timestamp of a value. It increases with every write of a key.
@@ -57,12 +70,15 @@ pub use rangedb_types::Timestamp as Version;
 pub use rangedb_proto::v1 as proto;
 
 use bytes::Bytes;
+use std::time::Duration;
 
 /// A value and the version of its write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Value {
     pub value: Bytes,
     pub version: Version,
+    /// The time that was left when it was read; then the database removes the key. `None`: it does not expire.
+    pub expires_in: Option<Duration>,
 }
 
 /// Compiles the example of the README.

@@ -26,7 +26,8 @@ pub(crate) fn overlay(
     for (key, value) in own {
         match value {
             Some(value) => {
-                let entry = Entry { key: key.clone(), value, version: Version::ZERO };
+                let entry =
+                    Entry { key: key.clone(), value, version: Version::ZERO, expires_in: None };
                 entries.insert(key, entry);
             }
             None => drop(entries.remove(&key)),
@@ -56,7 +57,12 @@ mod tests {
     use super::*;
 
     fn entry(key: &str, value: &str) -> Entry {
-        Entry { key: key.to_owned().into(), value: value.to_owned().into(), version: Version(7) }
+        Entry {
+            key: key.to_owned().into(),
+            value: value.to_owned().into(),
+            version: Version(7),
+            expires_in: None,
+        }
     }
 
     fn keys(entries: &[Entry]) -> Vec<String> {

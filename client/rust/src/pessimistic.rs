@@ -6,6 +6,7 @@ use crate::error::{AttemptError, Error, classify_status};
 use crate::overlay::{OwnWrites, overlay, read_span, widen_limit};
 use crate::range::{Entry, RangeQuery};
 use crate::transaction::{SavedLocks, SavedTransaction, TransactionOptions, transactions};
+use crate::ttl::ttl_ms;
 use crate::{Client, Isolation, Version, limits};
 use bytes::Bytes;
 use futures::TryStreamExt as _;
@@ -201,7 +202,7 @@ async fn renew(client: &Client, shared: &Mutex<State>) -> Result<(), Error> {
         }
         RenewRequest { token: state.token.clone() }
     };
-    let renewed = client.repeat(|gateway, time| {
+    let renewed = client.repeat_with(client.attempts().without_budget(), |gateway, time| {
         let (mut rpc, request) = (transactions(gateway), timed(request.clone(), time));
         async move { rpc.renew(request).await.map_err(classify_status) }
     });
@@ -255,7 +256,8 @@ impl PessimisticTransaction {
     /// [`Error`].
     pub async fn get_for_update(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>, Error> {
         let key = key.into();
-        let found = self.acquire(key.clone(), WriteOp::Check(transaction_write::Check {})).await?;
+        let found =
+            self.acquire(key.clone(), WriteOp::Check(transaction_write::Check {}), 0).await?;
         Ok(self.shared.lock().writes.get(&key).cloned().unwrap_or(found))
     }
 
@@ -264,8 +266,24 @@ impl PessimisticTransaction {
     /// # Errors
     /// As for [`Self::get_for_update`].
     pub async fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<(), Error> {
-        let (key, value) = (key.into(), value.into());
-        self.acquire(key.clone(), WriteOp::Put(value.clone())).await?;
+        self.write(key.into(), value.into(), 0).await
+    }
+
+    /// Like [`Self::put`], for a key that expires: `ttl` after the commit.
+    ///
+    /// # Errors
+    /// As for [`Self::get_for_update`].
+    pub async fn put_with_ttl(
+        &self,
+        key: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+        ttl: Duration,
+    ) -> Result<(), Error> {
+        self.write(key.into(), value.into(), ttl_ms(ttl)).await
+    }
+
+    async fn write(&self, key: Bytes, value: Bytes, ttl_ms: u64) -> Result<(), Error> {
+        self.acquire(key.clone(), WriteOp::Put(value.clone()), ttl_ms).await?;
         self.shared.lock().writes.insert(key, Some(value));
         Ok(())
     }
@@ -276,16 +294,21 @@ impl PessimisticTransaction {
     /// As for [`Self::get_for_update`].
     pub async fn delete(&self, key: impl Into<Bytes>) -> Result<(), Error> {
         let key = key.into();
-        self.acquire(key.clone(), WriteOp::Delete(transaction_write::Delete {})).await?;
+        self.acquire(key.clone(), WriteOp::Delete(transaction_write::Delete {}), 0).await?;
         self.shared.lock().writes.insert(key, None);
         Ok(())
     }
 
-    async fn acquire(&self, key: Bytes, write_op: WriteOp) -> Result<Option<Bytes>, Error> {
+    async fn acquire(
+        &self,
+        key: Bytes,
+        write_op: WriteOp,
+        ttl_ms: u64,
+    ) -> Result<Option<Bytes>, Error> {
         let value: &[u8] = if let WriteOp::Put(value) = &write_op { value } else { &[] };
         limits::entry(&key, value)?;
         let read = matches!(write_op, WriteOp::Check(_));
-        let write = TransactionWrite { key: key.clone(), write_op: Some(write_op) };
+        let write = TransactionWrite { key: key.clone(), write_op: Some(write_op), ttl_ms };
         let _token = self.token_lock.lock().await;
         let token = self.shared.lock().begin(&write)?;
         // A retry with the same token is idempotent.
@@ -372,6 +395,8 @@ impl PessimisticTransaction {
             id: self.id,
             isolation: self.isolation,
             writes: state.writes.iter().map(|(key, value)| (key.clone(), value.clone())).collect(),
+            // The locks contain them.
+            ttls: Vec::new(),
             checks: Vec::new(),
             keys_read: state.keys_read.iter().cloned().collect(),
             spans_read: state.spans_read.clone(),
@@ -463,7 +488,8 @@ impl PessimisticTransaction {
             let key = state.unfinished.take().map(|write| write.key).unwrap_or_default();
             RollbackRequest { token: state.token.clone(), key }
         };
-        let rolled_back = self.client.repeat(|gateway, time| {
+        let attempts = self.client.attempts().without_budget();
+        let rolled_back = self.client.repeat_with(attempts, |gateway, time| {
             let (mut rpc, request) = (transactions(gateway), timed(request.clone(), time));
             async move { rpc.rollback(request).await.map_err(classify_status) }
         });

@@ -1,6 +1,9 @@
 //! Range reads.
 
+use crate::attempts::TimeShare;
+use crate::client::{key_value, timed};
 use crate::error::{AttemptError, Error, classify_status};
+use crate::ttl::expires_in;
 use crate::{Client, Consistency, Version, limits};
 use bytes::Bytes;
 use futures::stream::{self, Stream, StreamExt as _};
@@ -8,7 +11,7 @@ use rangedb_proto::v1::{KeyValueEntry, RangeRequest, RangeResponse, RequestConte
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
-use tonic::Streaming;
+use tonic::{Response, Status, Streaming};
 
 /// The keys to read, and how to read them.
 ///
@@ -114,6 +117,7 @@ impl RangeQuery {
             reverse: self.reverse,
             keys_only: self.keys_only,
             context,
+            count_only: false,
         }
     }
 }
@@ -125,11 +129,19 @@ pub struct Entry {
     /// Empty for keys-only reads.
     pub value: Bytes,
     pub version: Version,
+    /// The time that was left at the version of the read. `None`: the key does not expire, or the transaction that
+    /// reads has written it.
+    pub expires_in: Option<Duration>,
 }
 
 impl From<KeyValueEntry> for Entry {
     fn from(entry: KeyValueEntry) -> Self {
-        Self { key: entry.key, value: entry.value, version: Version(entry.version) }
+        Self {
+            key: entry.key,
+            value: entry.value,
+            version: Version(entry.version),
+            expires_in: expires_in(entry.ttl_ms),
+        }
     }
 }
 
@@ -195,17 +207,7 @@ impl Client {
         let opened = self.read(move |mut rpc, time| {
             let request = request.clone();
             // Without a `grpc-timeout` header, because the whole read may take longer than one page.
-            let open = async move {
-                let mut pages = rpc.range(request).await?.into_inner();
-                let first = pages.message().await?;
-                Ok::<_, tonic::Status>((first, pages))
-            };
-            async move {
-                match tokio::time::timeout(time, open).await {
-                    Ok(opened) => opened.map_err(classify_status),
-                    Err(_) => Err(AttemptError::MaybeApplied("no first page in time".to_owned())),
-                }
-            }
+            async move { first_message(rpc.range(request), time).await }
         });
         let (first, pages) = opened.await?;
         let first = first.ok_or(Error::Protocol("a range read returned no page"))?;
@@ -221,6 +223,48 @@ impl Client {
             stream::iter(entries)
         });
         Ok(Entries { version, entries: Box::pin(entries) })
+    }
+
+    /// Counts the keys of a span at one version, without transferring them. The time that it takes depends on their
+    /// number: set the timeout of the client accordingly.
+    ///
+    /// ```no_run
+    /// # async fn run(client: rangedb_client::Client) -> Result<(), rangedb_client::Error> {
+    /// let users = client.count(rangedb_client::RangeQuery::prefix("user/")).await?;
+    /// # let _ = users; Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// `Invalid` if the query has a limit. See [`Error`].
+    pub async fn count(&self, query: RangeQuery) -> Result<u64, Error> {
+        limits::bounds(&query.start, &query.end)?;
+        let request = RangeRequest { count_only: true, ..query.into_request(self) };
+        let attempts = self.attempts().with_time_share(TimeShare::Long);
+        let counted = self.repeat_with(attempts, |gateway, time| {
+            let (mut rpc, request) = (key_value(gateway), timed(request.clone(), time));
+            async move { first_message(rpc.range(request), time).await }
+        });
+        let (counted, _) = counted.await.map_err(|end| end.error)?;
+        let counted = counted.ok_or(Error::Protocol("a range read returned no page"))?;
+        self.record_version(Version(counted.version));
+        self.record_session_version(Version(counted.version));
+        Ok(counted.count)
+    }
+}
+
+/// Opens a stream and reads its first message, both in the given time.
+pub(crate) async fn first_message<T>(
+    open: impl Future<Output = Result<Response<Streaming<T>>, Status>>,
+    time: Duration,
+) -> Result<(Option<T>, Streaming<T>), AttemptError> {
+    let first = async {
+        let mut messages = open.await?.into_inner();
+        let first = messages.message().await?;
+        Ok::<_, Status>((first, messages))
+    };
+    match tokio::time::timeout(time, first).await {
+        Ok(opened) => opened.map_err(classify_status),
+        Err(_) => Err(AttemptError::MaybeApplied("no first response in time".to_owned())),
     }
 }
 

@@ -8,6 +8,7 @@ use crate::error::Error;
 use crate::overlay::{OwnWrites, overlay, read_span, widen_limit};
 use crate::range::{Entry, RangeQuery};
 use crate::transaction::{Isolation, SavedTransaction};
+use crate::ttl::ttl_ms;
 use crate::{Client, Value, Version, limits};
 use bytes::Bytes;
 use futures::TryStreamExt as _;
@@ -17,6 +18,7 @@ use rangedb_proto::v1::transaction_write::{self, WriteOp};
 use rangedb_types::limits::BATCH_BYTES_MAX;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 /// The reads and writes of a transaction. [`Client::transact`] passes one to its closure. A [`crate::Transaction`]
 /// dereferences to one, so functions that take `&TransactionScope` work with both.
@@ -40,6 +42,8 @@ struct Shared {
 #[derive(Debug, Default)]
 struct State {
     writes: BTreeMap<Bytes, WriteOp>,
+    /// The times to live of keys in `writes`. Only puts have one.
+    ttls: BTreeMap<Bytes, Duration>,
     keys_read: BTreeSet<Bytes>,
     spans_read: Vec<(Bytes, Bytes)>,
     /// A call failed because of a conflict, so the transaction must be run again.
@@ -57,9 +61,11 @@ impl TransactionScope {
     /// Continues a saved transaction.
     pub(crate) fn resume(client: Client, saved: SavedTransaction) -> Self {
         let scope = Self::new(client, saved.token, saved.id, saved.isolation);
+        let mut ttls: BTreeMap<_, _> = saved.ttls.into_iter().collect();
         for (key, value) in saved.writes {
+            let ttl = ttls.remove(&key);
             match value {
-                Some(value) => scope.put(key, value),
+                Some(value) => scope.write(key, value, ttl),
                 None => scope.delete(key),
             }
         }
@@ -178,13 +184,29 @@ impl TransactionScope {
 
     /// Writes a key at commit.
     pub fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) {
-        self.shared.state.lock().writes.insert(key.into(), WriteOp::Put(value.into()));
+        self.write(key.into(), value.into(), None);
+    }
+
+    /// Like [`Self::put`], for a key that expires: `ttl` after the commit.
+    pub fn put_with_ttl(&self, key: impl Into<Bytes>, value: impl Into<Bytes>, ttl: Duration) {
+        self.write(key.into(), value.into(), Some(ttl));
+    }
+
+    pub(crate) fn write(&self, key: Bytes, value: Bytes, ttl: Option<Duration>) {
+        let mut state = self.shared.state.lock();
+        match ttl {
+            Some(ttl) => state.ttls.insert(key.clone(), ttl),
+            None => state.ttls.remove(&key),
+        };
+        state.writes.insert(key, WriteOp::Put(value));
     }
 
     /// Deletes a key at commit.
     pub fn delete(&self, key: impl Into<Bytes>) {
-        let delete = WriteOp::Delete(transaction_write::Delete {});
-        self.shared.state.lock().writes.insert(key.into(), delete);
+        let (key, delete) = (key.into(), WriteOp::Delete(transaction_write::Delete {}));
+        let mut state = self.shared.state.lock();
+        state.ttls.remove(&key);
+        state.writes.insert(key, delete);
     }
 
     /// Adds a key to the conflict detection although it is only read: if another transaction writes it, this one fails.
@@ -200,6 +222,7 @@ impl TransactionScope {
             token: self.shared.token.clone(),
             id: self.shared.id,
             isolation: self.shared.isolation,
+            ttls: state.ttls.iter().map(|(key, ttl)| (key.clone(), *ttl)).collect(),
             keys_read: state.keys_read.iter().cloned().collect(),
             spans_read: state.spans_read.clone(),
             ..SavedTransaction::default()
@@ -251,7 +274,7 @@ impl ClosedScope {
     /// # Errors
     /// `Invalid` or `Refused` if a limit is exceeded.
     pub(crate) fn messages(&self) -> Result<CommitMessages, Error> {
-        let State { writes, keys_read, spans_read, .. } = &self.state;
+        let State { writes, ttls, keys_read, spans_read, .. } = &self.state;
         for (key, write_op) in writes {
             let value: &[u8] = if let WriteOp::Put(value) = write_op { value } else { &[] };
             limits::entry(key, value)?;
@@ -264,7 +287,9 @@ impl ClosedScope {
             return Err(invalid("writes", message));
         }
         let mut commit = CommitMessages::new(self.token.clone(), !self.state.resumed);
-        writes.iter().for_each(|(key, write_op)| commit.write(key, write_op));
+        for (key, write_op) in writes {
+            commit.write(key, write_op, ttls.get(key).copied().map_or(0, ttl_ms));
+        }
         if self.isolation == Isolation::Serializable {
             commit.reads(keys_read.iter().cloned(), spans_read.iter().cloned());
         }

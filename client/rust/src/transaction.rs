@@ -1,6 +1,7 @@
 //! Optimistic transactions: consistent reads, and writes that are applied atomically.
 
 use crate::client::{RESPONSE_BYTES_MAX, timed};
+use crate::credentials::AuthenticatedChannel;
 use crate::endpoints::Gateway;
 use crate::error::{Error, classify_status};
 use crate::scope::TransactionScope;
@@ -10,7 +11,6 @@ use rangedb_proto::v1::transactions_client::TransactionsClient;
 use rangedb_proto::v1::{self, BeginRequest, CommitStatusRequest};
 use std::ops::Deref;
 use std::time::Duration;
-use tonic::transport::Channel;
 
 /// Isolation levels of transactions, described in `docs/consistency.md`. Weaker levels are faster but permit anomalies:
 /// two transactions may both count the free seats and both book the last one.
@@ -56,6 +56,8 @@ pub struct SavedTransaction {
     pub isolation: Isolation,
     /// `None` is a delete.
     pub writes: Vec<(Bytes, Option<Bytes>)>,
+    /// The times to live of written keys that have one.
+    pub ttls: Vec<(Bytes, Duration)>,
     pub checks: Vec<Bytes>,
     pub keys_read: Vec<Bytes>,
     /// Start and exclusive end; an empty end is unbounded.
@@ -163,7 +165,7 @@ impl Client {
     }
 }
 
-pub(crate) fn transactions(gateway: &Gateway) -> TransactionsClient<Channel> {
+pub(crate) fn transactions(gateway: &Gateway) -> TransactionsClient<AuthenticatedChannel> {
     TransactionsClient::new(gateway.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX)
 }
 

@@ -1,5 +1,7 @@
-//! Ids and conditions of writes.
+//! Ids, conditions and outcomes of writes.
 
+use crate::client::timed;
+use crate::error::classify_status;
 use crate::{Client, Error, Version};
 use bytes::Bytes;
 use rangedb_proto::v1;
@@ -64,6 +66,42 @@ impl From<Condition> for v1::Condition {
 }
 
 impl Client {
+    /// Returns the final outcome of a write: its version, or `None` if it was not applied and never will be.
+    ///
+    /// ```no_run
+    /// # async fn run(client: rangedb_client::Client) -> Result<(), rangedb_client::Error> {
+    /// use rangedb_client::Error;
+    ///
+    /// if let Err(Error::OutcomeUnknown { id }) = client.put("k", "v").await {
+    ///     match client.commit_status("k", id).await? {
+    ///         Some(version) => println!("written at {version}"),
+    ///         None => println!("not written"),
+    ///     }
+    /// }
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn commit_status(
+        &self,
+        key: impl Into<Bytes>,
+        write: WriteId,
+    ) -> Result<Option<Version>, Error> {
+        let request = v1::CommitStatusRequest {
+            key: key.into(),
+            request_id: Bytes::copy_from_slice(&write.request_id.to_bytes()),
+            seen_version: write.seen.0,
+            transaction_id: 0,
+        };
+        let status = self.read(|mut rpc, time| {
+            let request = timed(request.clone(), time);
+            async move { rpc.commit_status(request).await.map_err(classify_status) }
+        });
+        let status = status.await?.into_inner();
+        Ok(status.committed.then_some(Version(status.version)))
+    }
+
     /// Completes the result of a conditional write that started at `began`. Error responses do not contain large
     /// values, so such a value is read in the remaining time.
     pub(crate) async fn with_current_value<T>(

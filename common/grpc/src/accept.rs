@@ -1,37 +1,52 @@
-//! The stream of connections that a server accepts, up to a limit.
+//! Accepts the connections of a listener, up to a limit.
 //!
-//! Owns: the behaviour when the limit is reached or the process has no free file descriptor. Must not know: the
-//! services.
+//! Owns: the behaviour when a limit is reached or the process has no free file descriptor, and the handshakes in
+//! progress. Must not know: the services. Invariant: no client delays the connections of others.
 
 use crate::connection::{Connection, PREFACE_BYTES};
-use crate::connections::{ConnectionLimiter, Evictable};
+use crate::connections::{ConnectionLimiter, ConnectionSlot, Evictable};
 use crate::corked::Corked;
+use crate::security::{Port, Security};
+use crate::stream::Stream;
 use crate::{ClientKind, TCP_KEEPALIVE};
-use futures::Stream;
-use std::convert::Infallible;
+use futures::StreamExt as _;
 use std::io;
-use std::pin::Pin;
-use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::time::{Sleep, sleep};
+use tokio::sync::mpsc::UnboundedSender;
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::server::TcpIncoming;
 
 /// Pause after a failed accept. Without it the loop would use a whole processor while file descriptors are exhausted.
 pub const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// Maximum number of TLS handshakes in progress. One more aborts a random one, so that a client which begins
+/// many without completing them mostly loses its own.
+const HANDSHAKES_MAX: usize = 1024;
 
-/// The accepted connections, as a stream for the server.
-pub struct Incoming {
+/// A connection that is ready for calls.
+pub type AcceptedConnection = Corked<Connection<Stream>>;
+
+/// Accepts connections for one server after the other.
+pub struct Acceptor {
     incoming: TcpIncoming,
     connections: ConnectionLimiter,
     clients: ClientKind,
+    security: Security,
     stop: CancellationToken,
-    pause: Option<Pin<Box<Sleep>>>,
+    handshakes: JoinSet<Option<AcceptedConnection>>,
+    /// The handshakes in progress, and some that have ended.
+    begun: Vec<AbortHandle>,
 }
 
-impl Incoming {
-    pub fn new(listener: TcpListener, clients: ClientKind, stop: CancellationToken) -> Self {
+impl Acceptor {
+    pub fn new(
+        listener: TcpListener,
+        clients: ClientKind,
+        security: Security,
+        stop: CancellationToken,
+    ) -> Self {
         // The TCP options of tonic's server builder do not apply to listeners that it did not create.
         let incoming = TcpIncoming::from(listener)
             .with_nodelay(Some(true))
@@ -40,42 +55,72 @@ impl Incoming {
             clients.percent_of_open_files(),
             Evictable::Unestablished,
         );
-        Self { incoming, connections, clients, stop, pause: None }
+        let (handshakes, begun) = (JoinSet::new(), Vec::new());
+        Self { incoming, connections, clients, security, stop, handshakes, begun }
+    }
+
+    /// Passes connections to a server until cancelled, which loses none. The number in the queue is limited by that of
+    /// all connections.
+    pub async fn run(&mut self, server: &UnboundedSender<AcceptedConnection>) {
+        loop {
+            let ready = tokio::select! {
+                Some(accepted) = self.incoming.next() => match accepted {
+                    Ok(io) => self.admit(io),
+                    Err(error) if is_connection_error(&error) => None,
+                    Err(error) => {
+                        tracing::warn!(%error, "cannot accept connections; closing the oldest one without a request");
+                        self.connections.evict_oldest();
+                        sleep(ACCEPT_RETRY_INTERVAL).await;
+                        None
+                    }
+                },
+                Some(ended) = self.handshakes.join_next() => ended.ok().flatten(),
+            };
+            if let Some(connection) = ready {
+                // A server that has stopped drops the connection.
+                let _passed = server.send(connection).is_ok();
+            }
+        }
+    }
+
+    /// Returns the connection if it needs no handshake.
+    fn admit(&mut self, io: TcpStream) -> Option<AcceptedConnection> {
+        // A connection without a slot is closed here.
+        let slot = self.connections.admit(&self.stop)?;
+        let clients = self.clients;
+        if !self.security.is_enabled() {
+            return Some(connection(Stream::plain(io), slot, clients));
+        }
+        make_room(&mut self.begun);
+        let security = self.security.clone();
+        self.begun.push(self.handshakes.spawn(async move {
+            let port = match clients {
+                ClientKind::Applications => Port::Applications,
+                ClientKind::Servers => Port::Internal,
+            };
+            let io = security.accept(io, &slot, port).await?;
+            Some(connection(io, slot, clients))
+        }));
+        None
     }
 }
 
-impl Stream for Incoming {
-    type Item = Result<Corked<Connection<TcpStream>>, Infallible>;
-
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let this = &mut *self;
-        loop {
-            if let Some(pause) = &mut this.pause {
-                ready!(pause.as_mut().poll(cx));
-                this.pause = None;
-            }
-            let io = match ready!(Pin::new(&mut this.incoming).poll_next(cx)) {
-                Some(Ok(io)) => io,
-                Some(Err(error)) => {
-                    if !is_connection_error(&error) {
-                        tracing::warn!(%error, "cannot accept connections; closing the oldest one without a request");
-                        this.connections.evict_oldest();
-                        this.pause = Some(Box::pin(sleep(ACCEPT_RETRY_INTERVAL)));
-                    }
-                    continue;
-                }
-                None => return Poll::Ready(None),
-            };
-            // A connection without a slot is closed here.
-            let Some(slot) = this.connections.admit(&this.stop) else { continue };
-            let connection = Connection::new(io, slot, PREFACE_BYTES);
-            let connection = match this.clients {
-                ClientKind::Applications => connection.with_any_authority(),
-                ClientKind::Servers => connection,
-            };
-            return Poll::Ready(Some(Ok(Corked::new(connection))));
-        }
+/// Leaves less than the maximum number of handshakes.
+fn make_room(begun: &mut Vec<AbortHandle>) {
+    if begun.len() >= HANDSHAKES_MAX {
+        begun.retain(|handshake| !handshake.is_finished());
     }
+    if begun.len() >= HANDSHAKES_MAX {
+        begun.swap_remove(rand::random_range(0..begun.len())).abort();
+    }
+}
+
+fn connection(io: Stream, slot: ConnectionSlot, clients: ClientKind) -> AcceptedConnection {
+    let connection = Connection::new(io, slot, PREFACE_BYTES);
+    Corked::new(match clients {
+        ClientKind::Applications => connection.with_any_authority(),
+        ClientKind::Servers => connection,
+    })
 }
 
 /// True if only the connection that is being accepted has failed, because its client closed it.
@@ -88,4 +133,23 @@ pub fn is_connection_error(error: &io::Error) -> bool {
             | io::ErrorKind::ConnectionRefused
             | io::ErrorKind::Interrupted
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_unfinished_handshakes_are_aborted() {
+        let mut handshakes = JoinSet::new();
+        let mut begun = vec![handshakes.spawn(async {})];
+        handshakes.join_next().await.unwrap().unwrap();
+        begun.extend((1..HANDSHAKES_MAX).map(|_| handshakes.spawn(std::future::pending())));
+        make_room(&mut begun);
+        assert_eq!(begun.len(), HANDSHAKES_MAX - 1);
+        begun.push(handshakes.spawn(std::future::pending()));
+        make_room(&mut begun);
+        assert_eq!(begun.len(), HANDSHAKES_MAX - 1);
+        assert!(handshakes.join_next().await.unwrap().unwrap_err().is_cancelled());
+    }
 }

@@ -1,28 +1,35 @@
 //! gRPC transport between the processes of a cluster, and between clients and gateways.
 //!
-//! Owns: connecting, keepalive, flow-control windows, connection limits and timeouts, and when a connection writes.
-//! Must not know: services and messages.
+//! Owns: connecting, TLS, keepalive, flow-control windows, connection limits and timeouts, and when a connection
+//! writes. Must not know: services and messages.
 
 mod accept;
 mod authority;
 mod connection;
 pub mod connections;
+mod connector;
 mod corked;
+mod security;
+mod stream;
 
 pub use accept::{ACCEPT_RETRY_INTERVAL, is_connection_error};
 pub use connection::Connection;
+pub use security::{
+    CertificateError, ConnectionInfo, PeerIdentity, ProcessKind, ProcessKinds, Security,
+};
+pub use stream::Stream;
 
-use accept::Incoming;
-use corked::Corked;
-
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::TokioIo;
+use accept::Acceptor;
+use connector::Connector;
+use futures::stream::{FuturesUnordered, StreamExt as _, poll_fn};
+use std::convert::Infallible;
 use std::time::Duration;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
+use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
+use tonic::codegen::http::uri::Scheme;
 use tonic::transport::server::Router;
-use tonic::transport::{Channel, Error, Server};
-use tower::ServiceExt as _;
+use tonic::transport::{Channel, Error, Server, Uri};
 
 /// Maximum time for connecting, so that an unreachable machine does not block a caller.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -93,8 +100,8 @@ pub fn application_server_builder() -> Server {
         .max_concurrent_streams(APPLICATION_STREAMS_MAX)
 }
 
-/// Serves the processes of the cluster until `stop` is cancelled, then waits for open calls. The caller must limit this
-/// wait.
+/// Serves the processes of the cluster over plain TCP until `stop` is cancelled, then waits for open calls. The caller
+/// must limit this wait.
 ///
 /// # Errors
 /// The server failed.
@@ -103,10 +110,10 @@ pub async fn serve(
     listener: TcpListener,
     stop: CancellationToken,
 ) -> Result<(), Error> {
-    serve_clients(router, listener, ClientKind::Servers, stop).await
+    serve_clients(router, listener, ClientKind::Servers, Security::default(), stop).await
 }
 
-/// Like [`serve`], for the given kind of clients.
+/// Like [`serve`], for the given kind of clients, and with TLS if `security` has certificates.
 ///
 /// # Errors
 /// The server failed.
@@ -114,43 +121,82 @@ pub async fn serve_clients(
     router: Router,
     listener: TcpListener,
     clients: ClientKind,
+    security: Security,
     stop: CancellationToken,
 ) -> Result<(), Error> {
-    let accepted = Incoming::new(listener, clients, stop.clone());
-    router.serve_with_incoming_shutdown(accepted, stop.cancelled_owned()).await
+    let mut removals = security.removals();
+    let mut acceptor = Acceptor::new(listener, clients, security.clone(), stop.clone());
+    let mut servers = FuturesUnordered::new();
+    while !stop.is_cancelled() {
+        let (accepted, mut connections) = mpsc::unbounded_channel();
+        let connections = poll_fn(move |cx| {
+            connections.poll_recv(cx).map(|connection| connection.map(Ok::<_, Infallible>))
+        });
+        let stopped = stop.clone().cancelled_owned();
+        servers.push(router.clone().serve_with_incoming_shutdown(connections, stopped));
+        // After the removal of a certificate authority, all clients must connect again. Without further connections the
+        // present server asks them to, completes the open calls, and ends. The next one serves new connections.
+        loop {
+            tokio::select! {
+                () = acceptor.run(&accepted) => {}
+                () = security.wait_for_removal(&mut removals) => break,
+                () = stop.cancelled() => break,
+                Some(ended) = servers.next() => ended?,
+            }
+        }
+    }
+    drop(acceptor);
+    while let Some(ended) = servers.next().await {
+        ended?;
+    }
+    Ok(())
 }
 
 /// The address of a server, with the connection settings.
 #[derive(Clone, Debug)]
-pub struct Endpoint(tonic::transport::Endpoint);
+pub struct Endpoint {
+    endpoint: tonic::transport::Endpoint,
+    /// The address was given as `https://…`.
+    is_https: bool,
+    security: Security,
+    /// The kinds of process that the server may be.
+    servers: ProcessKinds,
+}
 
 impl Endpoint {
+    /// Uses TLS if `security` has certificates. Then the server must be a process of one of these kinds.
+    #[must_use]
+    pub fn with_security(mut self, security: &Security, servers: impl Into<ProcessKinds>) -> Self {
+        if security.is_enabled() {
+            let mut parts = self.endpoint.uri().clone().into_parts();
+            parts.scheme = Some(Scheme::HTTPS);
+            // Only requests contain the origin. tonic itself would not connect to `https` without its own TLS.
+            if let Ok(origin) = Uri::from_parts(parts) {
+                self.endpoint = self.endpoint.origin(origin);
+            }
+        }
+        self.security = security.clone();
+        self.servers = servers.into();
+        self
+    }
+
     /// Connects now.
     ///
     /// # Errors
     /// The server did not respond within [`CONNECT_TIMEOUT`].
     pub async fn connect(&self) -> Result<Channel, Error> {
-        let Self(endpoint) = self;
-        endpoint.connect_with_connector(connector().map_response(cork)).await
+        self.endpoint.connect_with_connector(self.connector()).await
     }
 
     /// Connects at the first use, and reconnects automatically.
     #[must_use]
     pub fn connect_lazy(&self) -> Channel {
-        self.0.connect_with_connector_lazy(connector().map_response(cork))
+        self.endpoint.connect_with_connector_lazy(self.connector())
     }
-}
 
-fn connector() -> HttpConnector {
-    let mut connector = HttpConnector::new();
-    connector.enforce_http(false);
-    connector.set_nodelay(true);
-    connector.set_keepalive(Some(TCP_KEEPALIVE));
-    connector
-}
-
-fn cork(io: TokioIo<TcpStream>) -> TokioIo<Corked<TcpStream>> {
-    TokioIo::new(Corked::new(io.into_inner()))
+    fn connector(&self) -> Connector {
+        Connector::new(self.security.clone(), self.servers, self.is_https)
+    }
 }
 
 /// Parses the address of a server: `HOST:PORT`, `http://…` or `https://…`.
@@ -159,8 +205,11 @@ fn cork(io: TokioIo<TcpStream>) -> TokioIo<Corked<TcpStream>> {
 /// The text is not an address.
 pub fn endpoint(address: &str) -> Result<Endpoint, InvalidAddress> {
     let refused = || InvalidAddress(address.to_owned());
-    let uri =
-        if address.contains("://") { address.to_owned() } else { format!("http://{address}") };
+    let (is_https, uri) = match address.strip_prefix("https://") {
+        Some(rest) => (true, format!("http://{rest}")),
+        None if address.contains("://") => (false, address.to_owned()),
+        None => (false, format!("http://{address}")),
+    };
     let endpoint = tonic::transport::Endpoint::from_shared(uri).map_err(|_| refused())?;
     let parts = endpoint.uri();
     if parts.host().is_none_or(str::is_empty) || parts.port_u16().is_none_or(|port| port == 0) {
@@ -173,13 +222,15 @@ pub fn endpoint(address: &str) -> Result<Endpoint, InvalidAddress> {
         .keep_alive_while_idle(true)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
-    Ok(Endpoint(endpoint))
+    let (security, servers) = (Security::default(), ProcessKinds::NONE);
+    Ok(Endpoint { endpoint, is_https, security, servers })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::TcpStream;
     use tonic::service::Routes;
 
     #[tokio::test]
@@ -232,8 +283,8 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let stop = CancellationToken::new();
         let server = application_server_builder().add_routes(Routes::default());
-        let serving = serve_clients(server, listener, ClientKind::Applications, stop.clone());
-        let server = tokio::spawn(serving);
+        let (clients, plain) = (ClientKind::Applications, Security::default());
+        let server = tokio::spawn(serve_clients(server, listener, clients, plain, stop.clone()));
         for authority in [
             None,
             Some(&b"gateway.example:8081"[..]),
@@ -251,7 +302,7 @@ mod tests {
     #[test]
     fn host_and_port_make_an_endpoint() {
         for address in ["127.0.0.1:8081", "node-1.example:1", "http://h:2", "[::1]:8081"] {
-            let Endpoint(endpoint) = endpoint(address).unwrap();
+            let Endpoint { endpoint, .. } = endpoint(address).unwrap();
             assert_eq!(endpoint.get_connect_timeout(), Some(CONNECT_TIMEOUT), "{address}");
         }
     }

@@ -7,7 +7,8 @@ use parking_lot::Mutex;
 use rangedb_proto::destination::{Destination, refusing_cluster};
 use rangedb_proto::internal::v1::placement_admin_client::PlacementAdminClient;
 use rangedb_proto::internal::v1::placement_client::PlacementClient as WireClient;
-use rangedb_service::grpc::{MESSAGE_BYTES_MAX, endpoint};
+use rangedb_service::grpc::{MESSAGE_BYTES_MAX, ProcessKind, Security, endpoint};
+use rangedb_service::traces::Propagation;
 use rangedb_types::{ClusterId, Random as _, SystemRandom};
 use std::collections::HashMap;
 use std::future::Future;
@@ -20,7 +21,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
 /// A connection to a placement member. Every call names the destination cluster.
-pub type MemberChannel = InterceptedService<Channel, Destination>;
+pub type MemberChannel = InterceptedService<Channel, Propagation<Destination>>;
 /// The API for storage nodes and gateways.
 pub type PlacementRpc = WireClient<MemberChannel>;
 /// The administration API, which gateways forward.
@@ -55,6 +56,7 @@ pub struct Leader {
 /// and addresses of other clusters are ignored.
 pub struct PlacementClient {
     given: Vec<String>,
+    security: Security,
     state: Mutex<State>,
     /// As the leader last reported them.
     members: watch::Sender<Vec<String>>,
@@ -66,6 +68,8 @@ pub struct PlacementClient {
 struct State {
     /// Never changes once it is set.
     cluster_id: Option<ClusterId>,
+    /// The newest generation of placement that was seen. Members of older ones are ignored.
+    placement_generation: u64,
     /// When a member first responded while the cluster was not known.
     first_answer_at: Option<Instant>,
     /// The last logged reason why no cluster was selected.
@@ -98,8 +102,19 @@ impl PlacementClient {
     /// Like [`Self::new`], for a process that already knows its cluster.
     #[must_use]
     pub fn of_cluster(addresses: Vec<String>, cluster_id: Option<ClusterId>) -> Arc<Self> {
+        Self::with_security(addresses, cluster_id, Security::default())
+    }
+
+    /// Like [`Self::of_cluster`], with TLS if `security` has certificates.
+    #[must_use]
+    pub fn with_security(
+        addresses: Vec<String>,
+        cluster_id: Option<ClusterId>,
+        security: Security,
+    ) -> Arc<Self> {
         Arc::new(Self {
             given: addresses,
+            security,
             state: Mutex::new(State { cluster_id, ..State::default() }),
             members: watch::Sender::default(),
             search: tokio::sync::Mutex::new(()),
@@ -110,6 +125,18 @@ impl PlacementClient {
     #[must_use]
     pub fn cluster_id(&self) -> Option<ClusterId> {
         self.state.lock().cluster_id
+    }
+
+    /// The newest known generation of placement. Each recovery of placement begins a new one.
+    #[must_use]
+    pub fn placement_generation(&self) -> u64 {
+        self.state.lock().placement_generation
+    }
+
+    /// Ignores members of older generations from now on.
+    pub fn raise_placement_generation(&self, generation: u64) {
+        let mut state = self.state.lock();
+        state.placement_generation = state.placement_generation.max(generation);
     }
 
     /// Sets the addresses of all members, as reported by the leader before or after the last restart. They are used in
@@ -146,6 +173,24 @@ impl PlacementClient {
     #[must_use]
     pub fn members(&self) -> Members {
         self.members.subscribe()
+    }
+
+    /// The addresses of all members; before the first report of a leader, those that the search for it uses.
+    #[must_use]
+    pub fn known_members(&self) -> Vec<String> {
+        let reported = self.members.borrow().clone();
+        if reported.is_empty() { self.addresses() } else { reported }
+    }
+
+    /// A connection to one member, whether it leads or not; `None` if the address is not that of a known member.
+    #[must_use]
+    pub fn known_member_channel(
+        &self,
+        address: &str,
+    ) -> Option<InterceptedService<Channel, Destination>> {
+        let address = self.addresses().into_iter().find(|known| known == address)?;
+        let destination = Destination::placement(self.cluster_id());
+        Some(InterceptedService::new(self.channel(&address).ok()?, destination))
     }
 
     /// If all configured addresses belong to other clusters, and this client never reached its own: those addresses
@@ -260,7 +305,11 @@ impl PlacementClient {
         self.call_channel(|channel| attempt(admin_client(channel)), deadline).await
     }
 
-    async fn call_channel<T, F, A>(
+    /// As [`Self::call`], for any service of the leader.
+    ///
+    /// # Errors
+    /// As [`Self::call`].
+    pub async fn call_channel<T, F, A>(
         &self,
         attempt: F,
         deadline: Instant,
@@ -406,7 +455,9 @@ impl PlacementClient {
         if let Some(channel) = state.channels.get(address) {
             return Ok(channel.clone());
         }
-        let channel = endpoint(address).map_err(|error| error.to_string())?.connect_lazy();
+        let endpoint = endpoint(address).map_err(|error| error.to_string())?;
+        let endpoint = endpoint.with_security(&self.security, ProcessKind::Placement);
+        let channel = endpoint.connect_lazy();
         state.channels.insert(address.to_owned(), channel.clone());
         Ok(channel)
     }
@@ -415,7 +466,7 @@ impl PlacementClient {
 /// Adds the destination to a connection: placement of this cluster, or of any cluster if `cluster_id` is `None`.
 #[must_use]
 pub fn member_channel(channel: Channel, cluster_id: Option<ClusterId>) -> MemberChannel {
-    InterceptedService::new(channel, Destination::placement(cluster_id))
+    InterceptedService::new(channel, Propagation(Destination::placement(cluster_id)))
 }
 
 /// A client for the API of storage nodes and gateways, with RangeDB's message limits.

@@ -94,7 +94,10 @@ impl PlacementClient {
         let limit = Instant::now() + FIRST_CONTACT_TIMEOUT;
         let mut answers = Vec::new();
         let mut failures = Vec::new();
+        let mut generations = Vec::new();
         while let Ok(Some((address, answer))) = timeout_at(limit, requests.next()).await {
+            generations
+                .extend(answer.iter().map(|(_, hello)| (cluster_of(hello), hello.generation)));
             match answer {
                 Ok((_, hello)) => answers.push(MemberAnswer {
                     address,
@@ -111,6 +114,9 @@ impl PlacementClient {
         match select_cluster(addresses, &answers, is_early) {
             Ok(cluster_id) => {
                 self.set_cluster(cluster_id);
+                for (_, generation) in generations.iter().filter(|it| it.0 == Some(cluster_id)) {
+                    self.raise_placement_generation(*generation);
+                }
                 Ok(cluster_id)
             }
             Err(why) => {
@@ -133,7 +139,11 @@ impl PlacementClient {
                 Err(format!("{address} belongs to cluster {other}, not to {own}"))
             }
             (Ok(_), None) => Err(format!("{address} belongs to no cluster yet")),
+            (Ok((_, hello)), Some(_)) if hello.generation < self.placement_generation() => {
+                Err(format!("{address} has the state from before a recovery of placement"))
+            }
             (Ok(answered), Some(_)) => {
+                self.raise_placement_generation(answered.1.generation);
                 self.remove_foreign_address(&address);
                 Ok(answered)
             }
@@ -150,7 +160,8 @@ impl PlacementClient {
         let answer = match self.channel(&address) {
             Ok(channel) => {
                 let mut client = placement_client(member_channel(channel.clone(), own));
-                match timeout(HELLO_TIMEOUT, client.hello(HelloRequest {})).await {
+                let request = HelloRequest { generation: self.placement_generation() };
+                match timeout(HELLO_TIMEOUT, client.hello(request)).await {
                     Ok(Ok(response)) => Ok((channel, response.into_inner())),
                     Ok(Err(status)) => Err(status),
                     Err(_) => Err(Status::deadline_exceeded("no answer")),

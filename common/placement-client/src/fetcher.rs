@@ -5,6 +5,7 @@
 use crate::client::{Leader, PlacementClient, pause, placement_client};
 use crate::timestamps::{TimestampClient, Waiter};
 use rangedb_proto::internal::v1::{TimestampBatch, TimestampRequest};
+use rangedb_service::traces::TraceContext;
 use rangedb_types::{MonotonicTime, Timestamp};
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -21,6 +22,8 @@ use tracing::{debug, warn};
 const FETCHES_MAX: usize = 1;
 /// Maximum number of timestamps in one fetch.
 const BATCH_MAX: usize = 10_000;
+/// Maximum number of traces that continue in placement with one fetch.
+const TRACES_MAX: usize = 64;
 /// If a fetch takes longer, the stream is considered broken.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// An idle client fetches one timestamp at this interval.
@@ -137,11 +140,13 @@ impl Session {
             let tag = self.next_tag;
             self.next_tag += 1;
             let count = u32::try_from(waiters.len().max(1)).unwrap_or(u32::MAX);
+            let traces = waiters.iter().filter_map(|waiter| waiter.trace);
+            let traces = traces.take(TRACES_MAX).map(TraceContext::encode).collect();
             let (sent, sent_at) = (Instant::now(), client.clock.now());
             self.fetches.push_back(Fetch { tag, sent, sent_at, waiters });
             // The channel has capacity for every fetch that may be in flight.
             self.requests
-                .try_send(TimestampRequest { tag, count })
+                .try_send(TimestampRequest { tag, count, traces })
                 .map_err(|_| Status::unavailable("the timestamp stream is closed"))?;
         }
         Ok(())
@@ -163,7 +168,7 @@ impl Session {
         let unserved = fetch.waiters.split_off(count);
         for (timestamp, waiter) in (batch.first..).zip(fetch.waiters) {
             // The timestamp of a cancelled request is lost.
-            let _ = waiter.send(Timestamp(timestamp));
+            let _ = waiter.sender.send(Timestamp(timestamp));
         }
         if !unserved.is_empty() {
             client.requeue(unserved);
@@ -184,7 +189,7 @@ impl TimestampClient {
 
     /// Puts waiters without a timestamp back to the front of the queue.
     fn requeue(&self, mut waiters: Vec<Waiter>) {
-        waiters.retain(|waiter| !waiter.is_closed());
+        waiters.retain(|waiter| !waiter.sender.is_closed());
         let mut queue = self.queue.lock();
         waiters.append(&mut queue.waiters);
         queue.waiters = waiters;
@@ -196,6 +201,6 @@ impl TimestampClient {
 
     /// Removes requests whose deadline has passed.
     fn remove_cancelled(&self) {
-        self.queue.lock().waiters.retain(|waiter| !waiter.is_closed());
+        self.queue.lock().waiters.retain(|waiter| !waiter.sender.is_closed());
     }
 }

@@ -4,6 +4,7 @@ use crate::client::PlacementClient;
 use crate::error::PlacementError;
 use crate::fetcher;
 use parking_lot::Mutex;
+use rangedb_service::traces::{TraceContext, TraceSpan};
 use rangedb_types::{MonotonicClock, MonotonicTime, SystemClock, Timestamp};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,7 +17,10 @@ use tokio_util::sync::CancellationToken;
 const WAITERS_MAX: usize = 200_000;
 
 /// Receives the timestamp of one request.
-pub(crate) type Waiter = oneshot::Sender<Timestamp>;
+pub(crate) struct Waiter {
+    pub(crate) sender: oneshot::Sender<Timestamp>,
+    pub(crate) trace: Option<TraceContext>,
+}
 
 /// Provides timestamps of the oracle. A request joins the next fetch, never one that is already in flight, because the
 /// oracle may have allocated those timestamps before the request arrived. One client serves the whole process.
@@ -70,7 +74,7 @@ impl TimestampClient {
 
     /// Takes the waiting requests, in the order of their arrival.
     pub fn take_requests(&self) -> Vec<oneshot::Sender<Timestamp>> {
-        std::mem::take(&mut self.queue.lock().waiters)
+        self.queue.lock().waiters.drain(..).map(|waiter| waiter.sender).collect()
     }
 
     /// Returns a timestamp that the oracle allocated after this call began.
@@ -78,7 +82,8 @@ impl TimestampClient {
     /// # Errors
     /// `NoLeader` at the deadline, `Overloaded` if too many requests are waiting, `Stopped` after shutdown.
     pub async fn get(&self, deadline: Instant) -> Result<Timestamp, PlacementError> {
-        let (waiter, answer) = oneshot::channel();
+        let span = TraceSpan::client("timestamp");
+        let (sender, answer) = oneshot::channel();
         let first = {
             let mut queue = self.queue.lock();
             if queue.stopped {
@@ -87,7 +92,7 @@ impl TimestampClient {
             if queue.waiters.len() >= WAITERS_MAX {
                 return Err(PlacementError::Overloaded);
             }
-            queue.waiters.push(waiter);
+            queue.waiters.push(Waiter { sender, trace: span.context() });
             queue.waiters.len() == 1
         };
         // The background task always takes the whole queue, so only the first waiter must notify it.

@@ -3,11 +3,10 @@
 //! Owns: the process's only subscriber and its filter, which can be changed at run time. Must not know: what is logged.
 //! Invariant: `main` sets the subscriber up at most once; libraries and tests only emit events.
 
+use crate::log_metrics::LineCounter;
+use crate::recent_log::RecentLogLayer;
+use crate::traces::Tracer;
 use crate::{panics, text};
-use opentelemetry::trace::TracerProvider as _;
-use opentelemetry_otlp::WithExportConfig as _;
-use opentelemetry_sdk::Resource;
-use opentelemetry_sdk::trace::SdkTracerProvider;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::sync::OnceLock;
@@ -46,6 +45,8 @@ pub struct LogSettings {
     pub filter: String,
     /// The OTLP/gRPC endpoint of a collector, such as `http://127.0.0.1:4317`.
     pub otlp_endpoint: Option<String>,
+    /// A gateway traces one in this many of the calls without a `traceparent` header; 0: none.
+    pub trace_one_in: u64,
 }
 
 impl Default for LogSettings {
@@ -54,6 +55,7 @@ impl Default for LogSettings {
             format: LogFormat::default(),
             filter: DEFAULT_FILTER.to_owned(),
             otlp_endpoint: None,
+            trace_one_in: 1000,
         }
     }
 }
@@ -84,7 +86,7 @@ pub struct LogControl {
     present: Mutex<String>,
 }
 
-/// The log control of this process, or `None` if `init` was not called.
+/// The log control of this process, or `None` if `init_from` was not called.
 #[must_use]
 pub fn control() -> Option<&'static LogControl> {
     CONTROL.get()
@@ -122,13 +124,13 @@ impl LogControl {
 #[must_use = "traces stop when the guard is dropped"]
 #[derive(Debug)]
 pub struct LoggingGuard {
-    provider: Option<SdkTracerProvider>,
+    tracer: Option<&'static Tracer>,
 }
 
 impl Drop for LoggingGuard {
     fn drop(&mut self) {
-        if let Some(provider) = self.provider.take()
-            && let Err(error) = provider.shutdown()
+        if let Some(tracer) = self.tracer
+            && let Err(error) = tracer.shutdown()
         {
             tracing::warn!(%error, "could not send the last traces");
         }
@@ -140,11 +142,8 @@ impl Drop for LoggingGuard {
 ///
 /// # Errors
 /// The filter or the endpoint is invalid, or logging is already set up.
-pub fn init(
-    format: LogFormat,
-    filter: &str,
-    otlp: Option<&str>,
-) -> Result<LoggingGuard, LoggingError> {
+pub fn init_from(settings: &LogSettings) -> Result<LoggingGuard, LoggingError> {
+    let LogSettings { format, filter, otlp_endpoint, trace_one_in } = settings;
     let first = if filter.trim().is_empty() { DEFAULT_FILTER } else { filter.trim() };
     let (filter, handle) = reload::Layer::new(parse_filter(first)?);
     let lines = match format {
@@ -160,29 +159,19 @@ pub fn init(
             .with_writer(std::io::stderr)
             .boxed(),
     };
-    let provider = otlp.map(trace_provider).transpose()?;
-    let traces = provider
-        .as_ref()
-        .map(|provider| tracing_opentelemetry::layer().with_tracer(provider.tracer("rangedb")));
+    let tracer = otlp_endpoint.as_ref().map(|it| tracer(it, *trace_one_in)).transpose()?;
     Registry::default()
         .with(filter)
         .with(lines)
-        .with(traces)
+        .with(LineCounter::new())
+        .with(RecentLogLayer::new())
         .try_init()
         .map_err(|_| LoggingError::AlreadySet)?;
     let present = Mutex::new(first.to_owned());
     let control = LogControl { handle, first: first.to_owned(), present };
     CONTROL.set(control).map_err(|_| LoggingError::AlreadySet)?;
     panics::install_hook();
-    Ok(LoggingGuard { provider })
-}
-
-/// Like `init`, with the values of the settings.
-///
-/// # Errors
-/// As for `init`.
-pub fn init_from(settings: &LogSettings) -> Result<LoggingGuard, LoggingError> {
-    init(settings.format, &settings.filter, settings.otlp_endpoint.as_deref())
+    Ok(LoggingGuard { tracer: tracer.map(Tracer::install) })
 }
 
 fn parse_filter(filter: &str) -> Result<EnvFilter, LoggingError> {
@@ -193,21 +182,9 @@ fn parse_filter(filter: &str) -> Result<EnvFilter, LoggingError> {
     })
 }
 
-fn trace_provider(endpoint: &str) -> Result<SdkTracerProvider, LoggingError> {
-    let refused = |why: String| LoggingError::Otlp { endpoint: endpoint.to_owned(), why };
-    if !endpoint.starts_with("http://") && !endpoint.starts_with("https://") {
-        return Err(refused("it must begin with http:// or https://".to_owned()));
-    }
-    let exporter = opentelemetry_otlp::SpanExporter::builder()
-        .with_tonic()
-        .with_endpoint(endpoint)
-        .build()
-        .map_err(|error| refused(text::chain(&error)))?;
-    let service = crate::process::program_name();
-    Ok(SdkTracerProvider::builder()
-        .with_batch_exporter(exporter)
-        .with_resource(Resource::builder().with_service_name(service).build())
-        .build())
+fn tracer(endpoint: &str, one_in: u64) -> Result<Tracer, LoggingError> {
+    Tracer::new(endpoint, one_in)
+        .map_err(|why| LoggingError::Otlp { endpoint: endpoint.to_owned(), why })
 }
 
 #[cfg(test)]
@@ -231,22 +208,22 @@ mod tests {
 
     #[tokio::test]
     async fn a_bad_endpoint_is_refused() {
-        let error = trace_provider("collector:4317").unwrap_err().to_string();
+        let error = tracer("collector:4317", 1).unwrap_err().to_string();
         assert!(error.contains("http://127.0.0.1:4317"), "{error}");
     }
 
     #[tokio::test]
     async fn an_unavailable_collector_does_not_prevent_the_start() {
         // No collector is needed: the exporter connects only when it has spans to send.
-        let provider = trace_provider("http://127.0.0.1:9").unwrap();
-        assert!(provider.shutdown_with_timeout(std::time::Duration::from_secs(5)).is_ok());
+        assert!(tracer("http://127.0.0.1:9", 1).is_ok());
     }
 
     /// One test covers set-up, change and reset, because a process has only one subscriber.
     #[test]
     fn the_filter_changes_while_the_process_runs() {
-        let _guard = init(LogFormat::Json, "warn", None).unwrap();
-        assert!(matches!(init(LogFormat::Text, "info", None), Err(LoggingError::AlreadySet)));
+        let settings = LogSettings { filter: "warn".to_owned(), ..LogSettings::default() };
+        let _guard = init_from(&settings).unwrap();
+        assert!(matches!(init_from(&settings), Err(LoggingError::AlreadySet)));
         let control = control().unwrap();
         assert!(!tracing::enabled!(tracing::Level::DEBUG));
         control.change("warn,rangedb_service=debug").unwrap();

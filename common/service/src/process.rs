@@ -1,5 +1,6 @@
 //! Process name, exit codes and runtime. Owns: how a process ends. Must not know: why it ends.
 
+use crate::recent_log;
 use std::io::Write as _;
 
 /// Exit code of a server that was asked to stop.
@@ -21,7 +22,9 @@ pub fn program_name() -> String {
 /// Prints in one line on stderr why the process ends. Returns the exit code for [`exit`].
 #[must_use]
 pub fn report_failure(error: &dyn std::error::Error) -> u8 {
-    eprintln!("{}: {}", program_name(), crate::text::chain(error));
+    let reason = crate::text::chain(error);
+    eprintln!("{}: {reason}", program_name());
+    recent_log::record(tracing::Level::ERROR, serde_json::json!({ "message": reason }));
     EXIT_CODE_FAILED
 }
 
@@ -31,6 +34,7 @@ pub fn report_failure(error: &dyn std::error::Error) -> u8 {
 pub fn exit(code: u8) -> ! {
     // If both streams are closed, there is nowhere to report the error.
     let _flushed = std::io::stdout().flush().and_then(|()| std::io::stderr().flush());
+    recent_log::flush();
     signal_hook::low_level::exit(i32::from(code))
 }
 

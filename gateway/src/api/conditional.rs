@@ -8,6 +8,7 @@ use super::values::get_responses;
 use crate::errors::Failure;
 use crate::transaction::{Branch, Conditional, ConditionalResult, Predicate};
 use bytes::Bytes;
+use rangedb_placement_client::TimestampClient;
 use rangedb_proto::v1::conditional_operation::Operation;
 use rangedb_proto::v1::key_condition::Predicate as WirePredicate;
 use rangedb_proto::v1::{
@@ -76,9 +77,12 @@ fn branch(field: &'static str, operations: Vec<ConditionalOperation>) -> Result<
 
 /// The response, and the memory reserved for it.
 #[must_use]
-pub fn to_wire(outcome: ConditionalResult) -> (ConditionalResponse, CallReservation) {
+pub fn to_wire(
+    outcome: ConditionalResult,
+    timestamps: &TimestampClient,
+) -> (ConditionalResponse, CallReservation) {
     let ConditionalResult { succeeded, version, current, values, reservation } = outcome;
-    let (current, values) = (get_responses(current), get_responses(values));
+    let (current, values) = (get_responses(current, timestamps), get_responses(values, timestamps));
     (ConditionalResponse { succeeded, version: version.0, current, values }, reservation)
 }
 
@@ -94,8 +98,11 @@ mod tests {
     }
 
     fn delete(key: &'static str) -> ConditionalOperation {
-        let write =
-            TransactionWrite { key: key.into(), write_op: Some(WriteOp::Delete(Delete {})) };
+        let write = TransactionWrite {
+            key: key.into(),
+            write_op: Some(WriteOp::Delete(Delete {})),
+            ttl_ms: 0,
+        };
         ConditionalOperation { operation: Some(Operation::Write(write)) }
     }
 

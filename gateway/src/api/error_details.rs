@@ -20,12 +20,20 @@ impl Failure {
         match self {
             Self::Invalid { .. } => Code::InvalidArgument,
             Self::NotFound(_) => Code::NotFound,
-            Self::SystemKey(_) => Code::PermissionDenied,
+            Self::SystemKey(_) | Self::PermissionDenied { .. } => Code::PermissionDenied,
+            Self::NotAuthenticated { .. } => Code::Unauthenticated,
+            Self::NotAvailable { .. } => Code::Unimplemented,
+            Self::ChangeRefused { code, .. } => *code,
             Self::ConditionFailed { .. } => Code::FailedPrecondition,
             Self::RangeUnavailable { .. }
             | Self::PlacementUnavailable { .. }
+            | Self::PrefixClosed { .. }
             | Self::SeveralRanges => Code::Unavailable,
-            Self::Overloaded | Self::StorageFull { .. } => Code::ResourceExhausted,
+            Self::Overloaded
+            | Self::QuotaExceeded { .. }
+            | Self::StorageFull { .. }
+            | Self::WatchTooSlow
+            | Self::KeyspaceFull { .. } => Code::ResourceExhausted,
             Self::OutcomeUnknown { .. } | Self::TransactionOutcomeUnknown { .. } => Code::Unknown,
             Self::Fenced { .. }
             | Self::WriteConflict { .. }
@@ -37,7 +45,7 @@ impl Failure {
             | Self::KeyLocked { .. } => Code::Aborted,
             Self::CommitTooEarly { .. } => Code::Internal,
             Self::Corrupt { .. } => Code::DataLoss,
-            Self::TooLarge { .. } => Code::OutOfRange,
+            Self::TooLarge { .. } | Self::VersionTooOld { .. } => Code::OutOfRange,
             Self::Internal { .. } => Code::Internal,
         }
     }
@@ -55,6 +63,9 @@ impl Failure {
             | Self::TransactionTooOld
             | Self::KeyLocked { .. }
             | Self::SeveralRanges
+            | Self::QuotaExceeded { .. }
+            | Self::WatchTooSlow
+            | Self::PrefixClosed { .. }
             | Self::Overloaded => RetryAdvice::Safe,
             Self::OutcomeUnknown { .. } | Self::TransactionOutcomeUnknown { .. } => {
                 RetryAdvice::OutcomeUnknown
@@ -63,12 +74,27 @@ impl Failure {
         }
     }
 
+    // tidy: long because it is one list: an arm for every failure.
     fn kind(&self) -> Option<Kind> {
         Some(match self {
             Self::Invalid { field, .. } => {
                 Kind::InvalidRequest(v1::InvalidRequest { field: (*field).to_owned() })
             }
             Self::SystemKey(_) => Kind::SystemKeyRefused(v1::SystemKeyRefused {}),
+            Self::NotAuthenticated { reason, .. } => {
+                Kind::NotAuthenticated(v1::NotAuthenticated { reason: (*reason).into() })
+            }
+            Self::PermissionDenied { action, key } => {
+                let (action, key) = (action.name().to_owned(), key.clone());
+                Kind::PermissionDenied(v1::PermissionDenied { action, key })
+            }
+            Self::QuotaExceeded { retry_after } => {
+                let millis = u32::try_from(retry_after.as_millis()).unwrap_or(u32::MAX);
+                Kind::QuotaExceeded(v1::QuotaExceeded { retry_after_ms: millis.max(1) })
+            }
+            Self::NotAvailable { feature, .. } => {
+                Kind::NotImplemented(v1::NotImplemented { feature: (*feature).to_owned() })
+            }
             Self::ConditionFailed { current } => {
                 let (value, version) = current.clone().unwrap_or_default();
                 Kind::ConditionFailed(v1::ConditionFailed {
@@ -77,6 +103,7 @@ impl Failure {
                     version: version.0,
                 })
             }
+            Self::PrefixClosed { .. } => Kind::RangeUnavailable(v1::RangeUnavailable::default()),
             Self::RangeUnavailable { range_id, .. } => {
                 Kind::RangeUnavailable(v1::RangeUnavailable { range_id: range_id.get() })
             }
@@ -85,6 +112,11 @@ impl Failure {
             }
             Self::Overloaded => Kind::Overloaded(v1::Overloaded { retry_after_ms: RETRY_AFTER_MS }),
             Self::StorageFull { .. } => Kind::StorageFull(v1::StorageFull {}),
+            Self::KeyspaceFull { .. } => Kind::KeyspaceFull(v1::KeyspaceFull {}),
+            Self::WatchTooSlow => Kind::WatchTooSlow(v1::WatchTooSlow {}),
+            Self::VersionTooOld { oldest } => {
+                Kind::VersionTooOld(v1::VersionTooOld { oldest_version: oldest.0 })
+            }
             Self::OutcomeUnknown { request_id, seen } => Kind::OutcomeUnknown(v1::OutcomeUnknown {
                 request_id: request_id.clone(),
                 seen_version: seen.0,
@@ -115,6 +147,7 @@ impl Failure {
             }
             Self::CommitTooEarly { .. }
             | Self::SeveralRanges
+            | Self::ChangeRefused { .. }
             | Self::NotFound(_)
             | Self::Fenced { .. }
             | Self::Corrupt { .. }

@@ -2,6 +2,7 @@
 //!
 //! Owns: the meaning of consistency levels and transaction tokens for reads. Must not know: routes, links.
 
+use crate::auth::Caller;
 use crate::dispatch::{Dispatcher, ReadOptions, ReadPolicy};
 use crate::errors::Failure;
 use crate::transaction::{Isolation, TokenSigner};
@@ -10,6 +11,10 @@ use rangedb_proto::v1::{Consistency, RequestContext};
 use rangedb_types::Timestamp;
 use tokio::time::Instant;
 
+/// Below this maximum age, the time must be exact: the estimate may be some milliseconds late, and a version in the
+/// future cannot be read.
+const PRECISE_AGE_MS: u64 = 1000;
+
 /// The options of a read with this context.
 ///
 /// # Errors
@@ -17,13 +22,14 @@ use tokio::time::Instant;
 pub async fn read_options(
     dispatcher: &Dispatcher,
     tokens: &TokenSigner,
+    caller: &Caller,
     context: Option<&RequestContext>,
     deadline: Instant,
 ) -> Result<ReadOptions, Failure> {
     let Some(context) = context else { return Ok(ReadOptions::default()) };
     let level = level(context.consistency.as_ref());
     if !context.transaction.is_empty() {
-        return transaction_read_options(dispatcher, tokens, context, deadline).await;
+        return transaction_read_options(dispatcher, tokens, caller, context, deadline).await;
     }
     let at_version = Timestamp(context.at_version);
     let (version, policy) = match level {
@@ -48,7 +54,7 @@ fn level(consistency: Option<&Consistency>) -> Option<Level> {
     consistency.and_then(|consistency| consistency.level)
 }
 
-/// The oracle's time minus the maximum age. Uses the local estimate, if there is one, instead of a request to
+/// The oracle's time minus the maximum age. For larger ages the local estimate is precise enough, and needs no request to
 /// placement.
 async fn stale_version(
     dispatcher: &Dispatcher,
@@ -60,8 +66,10 @@ async fn stale_version(
             "the maximum age must be at least 1 ms; for the latest state use a linearizable read";
         return Err(Failure::invalid("context.consistency.stale.max_age_ms", message));
     }
-    let now = match dispatcher.timestamps.estimate() {
-        Some(now) => now,
+    let estimate = dispatcher.timestamps.estimate().filter(|_| stale.max_age_ms >= PRECISE_AGE_MS);
+    let now = match estimate {
+        // The oracle's time leaps when the leader of placement changes.
+        Some(now) => now.max(dispatcher.timestamps.latest_seen()),
         None => dispatcher.timestamp(deadline).await?,
     };
     Ok(Timestamp::new(now.physical_ms().saturating_sub(stale.max_age_ms), 0))
@@ -70,6 +78,7 @@ async fn stale_version(
 async fn transaction_read_options(
     dispatcher: &Dispatcher,
     tokens: &TokenSigner,
+    caller: &Caller,
     context: &RequestContext,
     deadline: Instant,
 ) -> Result<ReadOptions, Failure> {
@@ -81,7 +90,7 @@ async fn transaction_read_options(
         let message = "the isolation level of the transaction determines what its reads return";
         return Err(Failure::invalid("context.consistency", message));
     }
-    let token = tokens.read(&context.transaction, deadline).await?;
+    let token = tokens.read(&context.transaction, &caller.owner(), deadline).await?;
     if token.is_expired(dispatcher.timestamps.latest_seen()) {
         return Err(Failure::Expired);
     }

@@ -153,7 +153,11 @@ fn checked_write(write: v1::TransactionWrite) -> Result<Write, Failure> {
             return Err(Failure::invalid("writes.write_op", message));
         }
     };
-    Ok(Write { key: write.key, write_op })
+    let ttl_ms = validation::ttl_ms("writes.ttl_ms", write.ttl_ms)?;
+    if ttl_ms > 0 && !matches!(write_op, WriteOp::Put(_)) {
+        return Err(Failure::invalid("writes.ttl_ms", "only a put has a time to live"));
+    }
+    Ok(Write { key: write.key, write_op, ttl_ms })
 }
 
 #[cfg(test)]
@@ -183,6 +187,7 @@ mod tests {
         let write = |number: usize| v1::TransactionWrite {
             key: number.to_string().into(),
             write_op: Some(WireWriteOp::Put(Bytes::new())),
+            ttl_ms: 0,
         };
         let mut writes = WriteBuffer::default();
         (0..ITEMS_MAX).for_each(|number| writes.add(write(number)).unwrap());

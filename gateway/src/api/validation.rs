@@ -3,7 +3,7 @@
 //! Owns: the limits of the public interface. Must not know: routes, nodes. Invariant: an operation made of checked
 //! values exceeds no limit and touches no system key.
 
-use crate::dispatch::{Condition, WriteIdentity};
+use crate::dispatch::{Condition, PutContent, WriteIdentity};
 use crate::errors::Failure;
 use bytes::Bytes;
 use rangedb_proto::v1::condition::Predicate;
@@ -130,6 +130,42 @@ fn is_too_old(seen: Timestamp, recent: Timestamp) -> bool {
 
 fn new_request_id() -> Bytes {
     Bytes::copy_from_slice(&SystemRandom.next_id().to_be_bytes())
+}
+
+/// The longest time to live.
+const TTL_MS_MAX: u64 = 10 * 366 * 86_400_000;
+
+/// # Errors
+/// `Invalid` if the time to live is too long.
+pub fn ttl_ms(field: &'static str, ttl_ms: u64) -> Result<u64, Failure> {
+    if ttl_ms > TTL_MS_MAX {
+        return Err(Failure::invalid(field, "the time to live may be at most ten years"));
+    }
+    Ok(ttl_ms)
+}
+
+/// The parts of a put; `key_field` names its key in the error.
+///
+/// # Errors
+/// `SystemKey`, or `Invalid` with the field.
+pub fn put(
+    key_field: &'static str,
+    request: &v1::PutRequest,
+) -> Result<(Bytes, PutContent, Option<Condition>), Failure> {
+    key(key_field, &request.key)?;
+    let ttl_ms = ttl_ms("ttl_ms", request.ttl_ms)?;
+    let value = if request.keep_value {
+        if !request.value.is_empty() {
+            let message = "the present value is kept: leave the value out";
+            return Err(Failure::invalid("value", message));
+        }
+        None
+    } else {
+        value(&request.value)?;
+        Some(request.value.clone())
+    };
+    let condition = condition(request.condition)?;
+    Ok((request.key.clone(), PutContent { value, ttl_ms }, condition))
 }
 
 /// # Errors

@@ -2,22 +2,37 @@
 //!
 //! Owns: nothing but the translation. Must not know: where the values come from, or how they are sent.
 
-use crate::operations::RangePage;
+use crate::operations::{RangePage, ttl_ms};
+use rangedb_placement_client::TimestampClient;
 use rangedb_proto::internal::v1::{NodeEntry, NodeValue};
 use rangedb_proto::v1::{GetResponse, KeyValueEntry, RangeResponse};
 
-pub fn get_response(value: NodeValue) -> GetResponse {
-    GetResponse { found: value.found, value: value.value, version: value.version }
+/// The time to live that remains for a value that was just read.
+#[must_use]
+pub fn remaining_ttl_ms(expiry_version: u64, timestamps: &TimestampClient) -> u64 {
+    ttl_ms(expiry_version, || timestamps.estimate().unwrap_or(timestamps.latest_seen()))
 }
 
-pub fn get_responses(values: Vec<NodeValue>) -> Vec<GetResponse> {
-    values.into_iter().map(get_response).collect()
+pub fn get_response(value: NodeValue, timestamps: &TimestampClient) -> GetResponse {
+    let NodeValue { found, value, version, expiry_version } = value;
+    GetResponse { found, value, version, ttl_ms: remaining_ttl_ms(expiry_version, timestamps) }
+}
+
+pub fn get_responses(values: Vec<NodeValue>, timestamps: &TimestampClient) -> Vec<GetResponse> {
+    values.into_iter().map(|value| get_response(value, timestamps)).collect()
 }
 
 pub fn range_response(page: RangePage) -> RangeResponse {
-    let entry = |NodeEntry { key, value, version }| KeyValueEntry { key, value, version };
+    let now = page.version;
+    let entry = |entry: NodeEntry| KeyValueEntry {
+        ttl_ms: ttl_ms(entry.expiry_version, || now),
+        key: entry.key,
+        value: entry.value,
+        version: entry.version,
+    };
     RangeResponse {
         entries: page.entries.into_iter().map(entry).collect(),
         version: page.version.0,
+        count: page.count,
     }
 }

@@ -5,9 +5,10 @@
 
 use super::attempt_failures::{AttemptFailures, final_phase_start};
 use super::operation::Operation;
+use crate::admission::{Origin, Priority};
 use crate::backoff::Backoff;
 use crate::errors::Failure;
-use crate::nodes::SHARED_CALLER;
+use crate::nodes::CallerId;
 use bytes::Bytes;
 use rangedb_proto::internal::v1::Intent;
 use rangedb_service::calls::CallReservation;
@@ -37,6 +38,8 @@ pub enum RetryReason {
     RangeNotFound,
     NotReady,
     Overloaded,
+    /// The node is overloaded, and the request was not sent to it.
+    Refused,
     NoTimestamp,
     /// Placement returned no route.
     NoRoute,
@@ -61,6 +64,7 @@ impl RetryReason {
             Self::RangeNotFound => "range_not_found",
             Self::NotReady => "not_ready",
             Self::Overloaded => "overloaded",
+            Self::Refused => "refused",
             Self::NoTimestamp => "no_timestamp",
             Self::NoRoute => "no_route",
             Self::NotSent => "not_sent",
@@ -77,7 +81,7 @@ impl RetryReason {
             Self::EpochMismatch => "its bounds kept changing",
             Self::RangeNotFound => "its replicas were not found",
             Self::NotReady => "its leader is not ready yet",
-            Self::Overloaded => "its node is overloaded",
+            Self::Overloaded | Self::Refused => "its node is overloaded",
             Self::NoTimestamp => "its node received no timestamp from placement",
             Self::NoRoute => "no route was found",
             Self::NotSent => "its node cannot be reached",
@@ -138,7 +142,9 @@ pub struct Execution {
     attempt_began: Instant,
     failures: AttemptFailures,
     /// See [`crate::nodes::Submission::caller`].
-    pub caller: u64,
+    pub caller: CallerId,
+    /// The priority of the call.
+    pub priority: Priority,
     /// The memory reserved for the answer.
     pub reservation: CallReservation,
     /// Memory for the answer that the caller has reserved.
@@ -167,7 +173,7 @@ impl Retry {
     fn failure(&self) -> Failure {
         let why = self.why.clone().unwrap_or_else(|| self.reason.description().to_owned());
         match self.reason {
-            RetryReason::Overloaded => Failure::Overloaded,
+            RetryReason::Overloaded | RetryReason::Refused => Failure::Overloaded,
             RetryReason::NoTimestamp | RetryReason::NoRoute => {
                 Failure::PlacementUnavailable { why }
             }
@@ -181,6 +187,7 @@ impl Execution {
     #[must_use]
     pub fn new(began: Instant, deadline: Instant, retry_overload: bool) -> Self {
         let final_phase = final_phase_start(began, deadline);
+        let Origin { priority, caller } = Origin::current();
         Self {
             deadline,
             final_phase,
@@ -192,7 +199,8 @@ impl Execution {
             backoff: Backoff::new(PAUSE_FIRST, PAUSE_MAX),
             attempt_began: began,
             failures: AttemptFailures::new(final_phase),
-            caller: SHARED_CALLER,
+            caller: CallerId::Call(caller),
+            priority,
             reservation: CallReservation::default(),
             shared_reservation_bytes: 0,
             answer_permits: None,
@@ -225,9 +233,11 @@ impl Execution {
         self.attempts += 1;
         self.maybe_applied |= retry.reason.may_be_applied();
         self.failures.add(self.attempt_began, retry.failure());
-        if retry.reason == RetryReason::Overloaded && !self.retry_overload && !self.maybe_applied {
+        if let Some(overloads_max) = self.overloads_max(retry.reason)
+            && !self.maybe_applied
+        {
             self.overloads += 1;
-            if self.overloads > OVERLOADS_MAX {
+            if self.overloads > overloads_max {
                 return Err(self.final_failure(operation));
             }
         }
@@ -247,6 +257,16 @@ impl Execution {
             || (retry.reason.is_misrouted() && self.attempts.is_multiple_of(REFRESH_EVERY));
         self.attempt_began = now + pause;
         Ok(NextAttempt { pause, refresh })
+    }
+
+    /// How many attempts may fail for this reason; `None`: any number. After a refusal by this gateway, only callers
+    /// that have done other work already try again.
+    const fn overloads_max(&self, reason: RetryReason) -> Option<u32> {
+        match (reason, self.retry_overload) {
+            (RetryReason::Refused, false) => Some(0),
+            (RetryReason::Refused, true) | (RetryReason::Overloaded, false) => Some(OVERLOADS_MAX),
+            _ => None,
+        }
     }
 
     /// Records that an attempt encountered an intent; nothing was applied by it.
@@ -279,7 +299,9 @@ impl Execution {
     pub fn failure_after_refusal(&self, operation: &Operation, failure: Failure) -> Failure {
         match failure {
             // This does not determine whether an earlier attempt was applied.
-            Failure::Corrupt { .. } | Failure::StorageFull { .. }
+            Failure::Corrupt { .. }
+            | Failure::StorageFull { .. }
+            | Failure::KeyspaceFull { .. }
                 if self.has_unknown_outcome(operation) =>
             {
                 self.final_failure(operation)
@@ -317,14 +339,14 @@ fn may_write(operation: &Operation) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dispatch::operation::WriteIdentity;
+    use crate::dispatch::operation::{PutContent, WriteIdentity};
     use rangedb_types::TransactionId;
     use tonic::Code;
 
     fn put(retry: bool) -> Operation {
         Operation::Put {
             key: Bytes::from_static(b"k"),
-            value: Bytes::new(),
+            content: PutContent { value: Some(Bytes::new()), ttl_ms: 0 },
             condition: None,
             identity: WriteIdentity {
                 request_id: Bytes::from_static(&[1; 16]),
@@ -408,6 +430,14 @@ mod tests {
         for _ in 0..100 {
             persistent.next_attempt(&get(), &retry(RetryReason::Overloaded, false), now).unwrap();
         }
+        let refused = retry(RetryReason::Refused, false);
+        let mut execution = Execution::new(now, far, false);
+        let end = execution.next_attempt(&get(), &refused, now).unwrap_err();
+        assert_eq!(end, Failure::Overloaded);
+        let mut execution = Execution::new(now, far, false);
+        execution.next_attempt(&put(false), &retry(RetryReason::Lost, false), now).unwrap();
+        let next = execution.next_attempt(&put(false), &refused, now);
+        assert!(next.is_ok(), "an earlier attempt may have been applied");
     }
 
     #[test]

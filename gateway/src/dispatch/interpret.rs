@@ -19,6 +19,7 @@ const ERROR_VALUE_BYTES_MAX: usize = 4 << 10;
 
 /// The result of one attempt.
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "nearly all attempts have an answer")]
 pub enum AttemptResult {
     Done(Answer),
     Failed(Failure),
@@ -44,7 +45,7 @@ pub fn interpret(
     };
     match outcome {
         RequestOutcome::Answered(Some(Answer::Error(error))) => {
-            let not_ready = matches!(error.kind, Some(Kind::NotReady(_)));
+            let not_ready = matches!(error.kind, Some(Kind::NotReady(_) | Kind::Corrupt(_)));
             let why = not_ready.then(|| error.message.clone()).filter(|why| !why.is_empty());
             let interpreted = interpret_error(routes, route, node, operation, error);
             interpreted.unwrap_or_else(|(reason, redirected)| {
@@ -60,6 +61,7 @@ pub fn interpret(
         // The result is of a type that this release does not know: a write may have been applied.
         RequestOutcome::Answered(None) => again(RetryReason::OutcomeUnknown, false),
         RequestOutcome::Overloaded => again(RetryReason::Overloaded, false),
+        RequestOutcome::Refused => again(RetryReason::Refused, false),
         RequestOutcome::NotSent => {
             route.leader_failed(node);
             again(RetryReason::NotSent, true)
@@ -81,6 +83,7 @@ fn is_transactional(operation: &Operation) -> bool {
 }
 
 /// Returns the final result, or the reason for a retry and whether it is redirected.
+// tidy: long because it is one table: what each error of a node means.
 fn interpret_error(
     routes: &Routes,
     route: &Arc<Route>,
@@ -133,12 +136,20 @@ fn interpret_error(
             Failure::CommitTooEarly { min_commit_ts: Timestamp(early.min_commit_version) }
         }
         // The snapshot was garbage collected: the transaction took too long, and may be run again.
-        Some(Kind::Invalid(Invalid { too_old: true })) if is_transactional(operation) => {
+        Some(Kind::Invalid(Invalid { too_old: true, .. })) if is_transactional(operation) => {
             Failure::Expired
         }
+        Some(Kind::Invalid(Invalid { too_old: true, oldest_version })) => {
+            Failure::VersionTooOld { oldest: Timestamp(oldest_version) }
+        }
+        Some(Kind::KeyspaceFull(_)) => Failure::KeyspaceFull { message },
         Some(Kind::Invalid(_)) => Failure::Invalid { field: "request", message },
         Some(Kind::Fenced(_)) => Failure::Fenced { message },
         Some(Kind::StorageFull(_)) => Failure::StorageFull { message },
+        // Another replica is about to lead.
+        Some(Kind::Corrupt(corrupt)) if corrupt.is_local && route.descriptor.replicas.len() > 1 => {
+            return Err((RetryReason::NotReady, false));
+        }
         Some(Kind::Corrupt(_)) => {
             tracing::error!(range_id = %route.descriptor.range_id, %node, message, "corrupt data");
             Failure::Corrupt { message }
@@ -221,8 +232,9 @@ mod tests {
 
     #[test]
     fn a_failed_condition_carries_the_current_value_unless_it_is_large() {
-        let current =
-            |value: Vec<u8>| Some(NodeValue { found: true, value: value.into(), version: 4 });
+        let current = |value: Vec<u8>| {
+            Some(NodeValue { found: true, value: value.into(), version: 4, expiry_version: 0 })
+        };
         let large = condition_failed(current(vec![7; ERROR_VALUE_BYTES_MAX + 1]));
         assert_eq!(large, Failure::ConditionFailed { current: Some((Bytes::new(), Timestamp(4))) });
         let failure = condition_failed(current(b"v".to_vec()));

@@ -18,14 +18,15 @@ pub use execution::{Execution, Retry, RetryReason};
 pub use intent_resolver::{IntentResolver, NewIntentResolver};
 pub use interpret::{AttemptResult, interpret};
 pub use operation::{
-    Condition, KeyBound, Operation, ReadOptions, ReadPolicy, Scan, TransactionStep, WriteIdentity,
-    detached,
+    Condition, History, HistoryPosition, KeyBound, LogCursor, Operation, PutContent, ReadOptions,
+    ReadPolicy, Scan, TransactionStep, WriteIdentity, detached,
 };
 
+use crate::admission::{Origin, Priority};
 use crate::errors::Failure;
 use crate::metrics::Metrics;
 use crate::nodes::{
-    Link, Nodes, RequestOutcome, RequestWaiter, SHARED_CALLER, Submission, oneshot_waiter,
+    CallerId, Link, Nodes, RequestOutcome, RequestWaiter, Submission, oneshot_waiter,
 };
 use crate::routing::{KeyPosition, Route, Routes};
 use bytes::Bytes;
@@ -34,9 +35,10 @@ use rangedb_placement_client::{PlacementError, TimestampClient};
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_service::calls::{CALL_BYTES, CallMemory, CallReservation, SMALL_BYTES_MAX};
 use rangedb_service::memory::{ByteBudget, Reservation};
+use rangedb_service::traces;
 use rangedb_types::limits::VALUE_BYTES_MAX;
 use rangedb_types::{NodeId, RangeId, Timestamp};
-use request::{data_request, operation_in_range, out_of_range};
+use request::{attempt_span, data_request, operation_in_range, out_of_range};
 use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
@@ -147,7 +149,7 @@ impl Dispatcher {
 
     /// Runs work in the background, until it is done or the gateway stops.
     pub fn spawn_background(&self, work: impl Future<Output = ()> + Send + 'static) {
-        let end = self.background.cancel.clone();
+        let (end, work) = (self.background.cancel.clone(), traces::follow(work));
         self.background.tasks.spawn(async move { end.run_until_cancelled(work).await });
     }
 
@@ -160,6 +162,7 @@ impl Dispatcher {
         T: Send + 'static,
         F: Future<Output = Result<T, Failure>> + Send + 'static,
     {
+        let work = Origin::current().scope(traces::follow(work));
         let done = self.background.tasks.spawn(work).await;
         done.map_err(|error| Failure::Internal { message: error.to_string() })?
     }
@@ -344,6 +347,7 @@ impl Dispatcher {
         let Some(_admitted) = self.admit_large_answer(execution).await else {
             return again(RetryReason::Overloaded, route.descriptor.range_id);
         };
+        let mut span = attempt_span(&route, node);
         let (waiter, answer) = oneshot_waiter();
         let outcome = match self.nodes.get(node) {
             Some(listed) => {
@@ -355,7 +359,9 @@ impl Dispatcher {
                     waiter,
                 );
                 submission.request.answer_bytes_max = execution.answer_bytes_max();
+                submission.request.trace = span.encoded_context();
                 submission.caller = execution.caller;
+                submission.priority = operation.priority(execution.priority);
                 listed.link().submit([submission]);
                 // The link completes every waiter. If it was dropped because the process is ending, the request may
                 // have been sent.
@@ -363,7 +369,11 @@ impl Dispatcher {
             }
             None => RequestOutcome::NotSent,
         };
-        (interpret(&self.routes, &route, node, operation, outcome), Some(route))
+        let result = interpret(&self.routes, &route, node, operation, outcome);
+        if let AttemptResult::Retry(retry) = &result {
+            span.set_error(retry.reason.label());
+        }
+        (result, Some(route))
     }
 
     /// The request of one attempt, with its time limit.
@@ -379,7 +389,8 @@ impl Dispatcher {
         let now = Instant::now();
         let expires = self.attempt_end(now, deadline);
         Submission {
-            caller: SHARED_CALLER,
+            caller: CallerId::default(),
+            priority: operation.priority(Priority::Normal),
             request: data_request(
                 route,
                 operation_in_range(operation, route, repeated),

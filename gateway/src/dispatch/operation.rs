@@ -3,12 +3,14 @@
 //! Owns: their form, and the translation into requests to storage nodes. Must not know: routes, links, gRPC.
 //! Invariant: cloning an operation copies no key or value, because they are reference-counted slices.
 
+use crate::admission::Priority;
 use crate::routing::KeyPosition;
 use bytes::Bytes;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_service::calls::SMALL_BYTES_MAX;
-use rangedb_types::{Timestamp, TransactionId};
+use rangedb_types::{RangeDescriptor, RangeId, Timestamp, TransactionId};
 use wire::data_request::Operation as WireOperation;
+use wire::transaction_step::Kind;
 use wire::write_condition::Predicate;
 
 /// Size of a request without its keys and values.
@@ -41,7 +43,7 @@ pub enum Operation {
     },
     Put {
         key: Bytes,
-        value: Bytes,
+        content: PutContent,
         condition: Option<Condition>,
         identity: WriteIdentity,
     },
@@ -62,11 +64,27 @@ pub enum Operation {
         seen: Timestamp,
     },
     TransactionStep(TransactionStep),
+    History(History),
     /// Closes a timestamp in the range at this position, for reads from followers.
     CloseTimestamp {
         position: KeyPosition,
         version: Timestamp,
     },
+}
+
+/// What a put writes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PutContent {
+    /// `None`: the present value stays.
+    pub value: Option<Bytes>,
+    /// How long after the write the value expires. Zero: it does not.
+    pub ttl_ms: u64,
+}
+
+impl PutContent {
+    fn byte_size(&self) -> usize {
+        self.value.as_ref().map_or(0, Bytes::len)
+    }
 }
 
 /// What a read returns, and which replicas may answer it.
@@ -123,7 +141,52 @@ pub struct Scan {
     pub bytes_max: u64,
     pub reverse: bool,
     pub keys_only: bool,
+    pub count_only: bool,
     pub at: ReadOptions,
+}
+
+/// One page of the changes between two versions, in one range. The read version is the last one.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct History {
+    /// Start and exclusive end; an empty end is unbounded. Disjoint, in key order, and not empty.
+    pub spans: Vec<(Bytes, Bytes)>,
+    pub position: HistoryPosition,
+    pub previous_values: bool,
+    /// Where the search in the log can begin.
+    pub log: Option<LogCursor>,
+    pub bytes_max: u64,
+    pub at: ReadOptions,
+}
+
+/// An index of a range's log. All changes above a position were written after it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LogCursor {
+    pub range_id: RangeId,
+    /// The version of the bounds. A split or merge brings changes that the log does not tell.
+    pub bounds_version: u64,
+    pub index: u64,
+}
+
+impl LogCursor {
+    #[must_use]
+    pub fn new(range: &RangeDescriptor, index: u64) -> Self {
+        Self { range_id: range.range_id, bounds_version: range.epoch.version, index }
+    }
+
+    /// True if both belong to the same log and the same bounds.
+    #[must_use]
+    pub fn continues(&self, other: &Self) -> bool {
+        (self.range_id, self.bounds_version) == (other.range_id, other.bounds_version)
+    }
+}
+
+/// Where a history begins.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct HistoryPosition {
+    /// Changes above this version follow.
+    pub after: Timestamp,
+    /// Changes at this version from this key on follow, too.
+    pub from_key: Option<Bytes>,
 }
 
 impl Operation {
@@ -140,6 +203,10 @@ impl Operation {
             Self::DeleteRange { start, .. } => KeyPosition::At(start.clone()),
             Self::Scan(scan) if scan.reverse => KeyPosition::Below(scan.end.clone()),
             Self::Scan(scan) => KeyPosition::At(scan.start.clone()),
+            Self::History(history) => {
+                let first = history.spans.first();
+                KeyPosition::At(first.map(|(start, _)| start.clone()).unwrap_or_default())
+            }
         }
     }
 
@@ -154,7 +221,22 @@ impl Operation {
             | Self::Scan(_)
             | Self::CommitStatus { .. }
             | Self::TransactionStep(_)
+            | Self::History(_)
             | Self::CloseTimestamp { .. } => None,
+        }
+    }
+
+    /// The priority of the requests, in an execution with this priority. Others wait for the locks of a transaction.
+    /// Therefore steps that take locks are no batch requests, and those that release them do not wait at all.
+    #[must_use]
+    pub const fn priority(&self, of_execution: Priority) -> Priority {
+        match self {
+            Self::TransactionStep(TransactionStep { kind, .. }) => match (kind, of_execution) {
+                (Kind::Prewrite(_) | Kind::Acquire(_), Priority::Batch) => Priority::Normal,
+                (Kind::Prewrite(_) | Kind::Acquire(_) | Kind::OnePhaseCommit(_), _) => of_execution,
+                _ => Priority::System,
+            },
+            _ => of_execution,
         }
     }
 
@@ -165,10 +247,13 @@ impl Operation {
             + match self {
                 Self::Get { keys, .. } => keys.iter().map(Bytes::len).sum(),
                 Self::TransactionStep(step) => step.kind.encoded_len(),
-                Self::Put { key, value, .. } => key.len() + value.len(),
+                Self::Put { key, content, .. } => key.len() + content.byte_size(),
                 Self::Delete { key, .. } | Self::CommitStatus { key, .. } => key.len(),
                 Self::DeleteRange { start, end, .. } => start.len() + end.len(),
                 Self::Scan(scan) => scan.start.len() + scan.end.len(),
+                Self::History(history) => {
+                    history.spans.iter().map(|(start, end)| start.len() + end.len()).sum()
+                }
                 Self::CloseTimestamp { .. } => 0,
             }
     }
@@ -180,6 +265,7 @@ impl Operation {
         match self {
             Self::Get { .. } => SMALL_BYTES_MAX,
             Self::Scan(scan) => scan.bytes_max,
+            // The caller has its own limit for the changes that it holds.
             _ => 0,
         }
     }
@@ -197,12 +283,15 @@ impl Operation {
             Self::TransactionStep(step) => {
                 WireOperation::TransactionStep(wire::TransactionStep { kind: Some(step.kind) })
             }
-            Self::Put { key, value, condition, identity } => WireOperation::Put(wire::NodePut {
+            Self::Put { key, content, condition, identity } => WireOperation::Put(wire::NodePut {
                 key,
-                value,
+                keep_value: content.value.is_none(),
+                value: content.value.unwrap_or_default(),
+                ttl_ms: content.ttl_ms,
                 condition: condition.map(Into::into),
                 identity: Some(identity.into_wire(repeated)),
             }),
+            Self::History(history) => WireOperation::History(history.into_wire()),
             Self::Delete { key, condition, identity } => WireOperation::Delete(wire::NodeDelete {
                 key,
                 condition: condition.map(Into::into),
@@ -222,6 +311,7 @@ impl Operation {
                 bytes_max: scan.bytes_max,
                 reverse: scan.reverse,
                 keys_only: scan.keys_only,
+                count_only: scan.count_only,
                 read_version: scan.at.version.0,
                 bypass: scan.at.bypass.into_iter().map(Into::into).collect(),
                 reader: scan.at.reader.0,
@@ -236,6 +326,24 @@ impl Operation {
                     seen_version: seen.0,
                 })
             }
+        }
+    }
+}
+
+impl History {
+    fn into_wire(self) -> wire::NodeHistory {
+        let spans = self.spans.into_iter();
+        wire::NodeHistory {
+            spans: spans.map(|(start, end)| wire::transaction_step::Span { start, end }).collect(),
+            after_version: self.position.after.0,
+            from_key: self.position.from_key,
+            read_version: self.at.version.0,
+            bypass: self.at.bypass.into_iter().map(Into::into).collect(),
+            previous_values: self.previous_values,
+            log_index: self.log.map_or(0, |log| log.index),
+            log_range_id: self.log.map_or(0, |log| log.range_id.get()),
+            log_epoch_version: self.log.map_or(0, |log| log.bounds_version),
+            bytes_max: self.bytes_max,
         }
     }
 }
@@ -255,9 +363,10 @@ impl Operation {
     pub fn detached(self) -> Self {
         match self {
             Self::Get { keys, at } => Self::Get { keys: keys.iter().map(detached).collect(), at },
-            Self::Put { key, value, condition, identity } => {
-                let (key, value) = (detached(&key), detached(&value));
-                Self::Put { key, value, condition, identity: identity.detached() }
+            Self::Put { key, content, condition, identity } => {
+                let value = content.value.as_ref().map(detached);
+                let (key, content) = (detached(&key), PutContent { value, ..content });
+                Self::Put { key, content, condition, identity: identity.detached() }
             }
             Self::Delete { key, condition, identity } => {
                 Self::Delete { key: detached(&key), condition, identity: identity.detached() }
@@ -278,6 +387,7 @@ impl Operation {
         match self {
             Self::Get { at, .. } => Some((at.version, at.policy)),
             Self::Scan(scan) => Some((scan.at.version, scan.at.policy)),
+            Self::History(history) => Some((history.at.version, history.at.policy)),
             _ => None,
         }
     }
@@ -287,6 +397,7 @@ impl Operation {
         match self {
             Self::Get { at, .. } => Some(at),
             Self::Scan(scan) => Some(&mut scan.at),
+            Self::History(history) => Some(&mut history.at),
             _ => None,
         }
     }
@@ -329,7 +440,7 @@ mod tests {
         };
         let put = Operation::Put {
             key: Bytes::from_static(b"k"),
-            value: Bytes::from_static(b"v"),
+            content: PutContent { value: Some(Bytes::from_static(b"v")), ttl_ms: 0 },
             condition: Some(Condition::Absent),
             identity,
         };
@@ -342,6 +453,19 @@ mod tests {
     }
 
     #[test]
+    fn steps_that_release_locks_have_priority() {
+        let step = |kind| {
+            let key = Bytes::from_static(b"k");
+            let step = TransactionStep { first: key.clone(), upper: KeyBound::Included(key), kind };
+            Operation::TransactionStep(step).priority(Priority::Batch)
+        };
+        assert_eq!(step(Kind::Rollback(Default::default())), Priority::System);
+        assert_eq!(step(Kind::Prewrite(Default::default())), Priority::Normal);
+        assert_eq!(step(Kind::OnePhaseCommit(Default::default())), Priority::Batch);
+        assert_eq!(Operation::get(Vec::new()).priority(Priority::Normal), Priority::Normal);
+    }
+
+    #[test]
     fn reverse_scans_are_routed_by_their_end() {
         let scan = Scan {
             start: Bytes::from_static(b"a"),
@@ -350,6 +474,7 @@ mod tests {
             bytes_max: 1,
             reverse: true,
             keys_only: false,
+            count_only: false,
             at: ReadOptions::default(),
         };
         assert_eq!(Operation::Scan(scan.clone()).position(), KeyPosition::Below(scan.end.clone()));

@@ -3,7 +3,7 @@
 //! Owns: the choice of replicas, and the fallback to the leader. Must not know: how replicas close timestamps.
 
 use super::operation::{Operation, ReadPolicy};
-use super::request::{data_request, operation_in_range, out_of_range};
+use super::request::{attempt_span, data_request, operation_in_range, out_of_range};
 use super::{Dispatcher, Execution};
 use crate::nodes::{RequestOutcome, Submission, oneshot_waiter};
 use crate::routing::Route;
@@ -114,16 +114,18 @@ impl Dispatcher {
         let expires = self.attempt_end(now, execution.deadline);
         let mut request =
             data_request(route, operation_in_range(operation, route, false), expires - now);
+        let span = attempt_span(route, node);
+        request.trace = span.encoded_context();
         request.replica = Some(ReplicaRead { index });
         request.answer_bytes_max = execution.answer_bytes_max();
         let (waiter, answer) = oneshot_waiter();
         let cost_bytes = operation.cost_bytes();
-        let caller = execution.caller;
-        link.submit([Submission { caller, request, waiter, expires, cost_bytes }]);
+        let Execution { caller, priority, .. } = *execution;
+        link.submit([Submission { caller, priority, request, waiter, expires, cost_bytes }]);
         match answer.await {
-            Ok(RequestOutcome::Answered(Some(answer @ (Answer::Get(_) | Answer::Scan(_))))) => {
-                ReplicaAnswer::Read(Box::new(answer))
-            }
+            Ok(RequestOutcome::Answered(Some(
+                answer @ (Answer::Get(_) | Answer::Scan(_) | Answer::History(_)),
+            ))) => ReplicaAnswer::Read(Box::new(answer)),
             Ok(RequestOutcome::Answered(Some(Answer::Error(error)))) => {
                 if let Some(Kind::AnswerTooLarge(answer)) = error.kind {
                     return ReplicaAnswer::TooLarge(answer.bytes);

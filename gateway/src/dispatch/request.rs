@@ -8,7 +8,8 @@ use crate::routing::Route;
 use bytes::Bytes;
 use rangedb_proto::internal::v1::DataRequest;
 use rangedb_proto::internal::v1::data_request::Operation as WireOperation;
-use rangedb_types::Span;
+use rangedb_service::traces::TraceSpan;
+use rangedb_types::{NodeId, Span};
 use std::time::Duration;
 
 /// The operation as it is sent to a node. A scan is limited to the range of the route: after a split, a node may
@@ -46,7 +47,16 @@ pub(super) fn data_request(
         operation: Some(operation),
         replica: None,
         answer_bytes_max: 0,
+        trace: Bytes::new(),
     }
+}
+
+/// The span of one attempt in the trace of the running task.
+pub(super) fn attempt_span(route: &Route, node: NodeId) -> TraceSpan {
+    let mut span = TraceSpan::client("attempt");
+    span.set("rangedb.range_id", route.descriptor.range_id.get());
+    span.set("rangedb.node_id", node.get());
+    span
 }
 
 /// The failure of an operation that exceeds its range; its caller divides it at the range's end.
@@ -102,6 +112,7 @@ mod tests {
             bytes_max: 1,
             reverse: true,
             keys_only: false,
+            count_only: false,
             at: ReadOptions::default(),
         };
         let cut = |scan: Scan| match operation_in_range(&Operation::Scan(scan), &route, false) {

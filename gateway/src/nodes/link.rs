@@ -1,17 +1,25 @@
 //! One connection to one storage node: a bidirectional stream with many requests in flight.
 //!
-//! Owns: the queue, the table of pending requests, reconnecting, and the circuit breaker. Must not know: routes, or
-//! the meaning of errors. Invariants: every accepted request ends with exactly one [`RequestOutcome`]; one that was
-//! never passed to the stream ends with `NotSent`; callers take turns, and the requests of one caller are sent in
-//! order, except that abandoned ones are dropped; nothing is sent before the node has accepted the stream, so a node
-//! that refuses it has received no request. No lock is held while a waiter is completed.
+//! Owns: the queues, the table of pending requests, reconnecting, and the circuit breaker. Must not know: routes, or
+//! the meaning of errors other than overload. Invariants: every accepted request ends with exactly one
+//! [`RequestOutcome`]; one that was never passed to the stream ends with `NotSent`, `Overloaded` or `Refused`; callers
+//! take turns, and the requests of one caller and priority are sent in order, except that abandoned ones are dropped;
+//! nothing is sent before the node has accepted the stream, so a node that refuses it has received no request. No lock
+//! is held while a waiter is completed.
+//!
+//! While the node is overloaded, requests wait here for a place in its [`Window`]. Those of Pipeline streams wait as
+//! long as they may, because their streams then read no further operations. All others are refused if they would wait
+//! too long.
 
 #[cfg(test)]
 mod manual;
+#[cfg(test)]
+mod tests;
 
-use super::pending::{PendingRequest, PendingTable};
-use super::queue::{FairQueue, SHARED_CALLER};
+use super::pending::{PendingRequest, PendingTable, RoundTrip};
+use super::queue::{CallerId, FairQueue};
 use super::waiter::{RequestOutcome, RequestWaiter, Wakes};
+use crate::admission::{Priority, Window};
 use crate::backoff::Backoff;
 use crate::metrics::Metrics;
 use futures::Stream;
@@ -46,7 +54,7 @@ const HEALTHY_AFTER: Duration = Duration::from_secs(5);
 
 /// One part in this many of a link's capacity is reserved for requests that belong to no Pipeline stream: these fail
 /// when the link is full, while streams wait.
-const SHARED_CALLER_PART: usize = 4;
+const CALLS_PART: usize = 4;
 
 /// Limits of one link.
 #[derive(Clone, Copy, Debug)]
@@ -66,8 +74,8 @@ pub(super) struct LinkTarget {
 
 /// A request to be sent over a link.
 pub struct Submission {
-    /// The id of a Pipeline stream, or [`SHARED_CALLER`] for all other requests.
-    pub caller: u64,
+    pub caller: CallerId,
+    pub priority: Priority,
     pub request: DataRequest,
     pub waiter: Box<dyn RequestWaiter>,
     pub expires: Instant,
@@ -96,7 +104,13 @@ struct State {
     /// The number of the current stream; the output of an older one ends.
     stream: u64,
     table: PendingTable,
-    queue: FairQueue,
+    /// By priority.
+    queues: [FairQueue; Priority::ALL.len()],
+    window: Window,
+    /// Requests wait for a place in the window.
+    is_held_back: bool,
+    /// What this link has added to the gauges of the window's limit and of the requests held back.
+    gauges: (i64, i64),
     queued_bytes: usize,
     /// The part of `queued_bytes` that belongs to Pipeline streams.
     queued_pipelined_bytes: usize,
@@ -122,7 +136,10 @@ impl Link {
             up: false,
             stream: 0,
             table: PendingTable::default(),
-            queue: FairQueue::default(),
+            queues: Default::default(),
+            window: Window::new(limits.requests_max, Instant::now()),
+            is_held_back: false,
+            gauges: (0, 0),
             queued_bytes: 0,
             queued_pipelined_bytes: 0,
             abandoned: Vec::new(),
@@ -140,6 +157,7 @@ impl Link {
     pub fn submit(&self, batch: impl IntoIterator<Item = Submission>) {
         let mut refused = Vec::new();
         let (mut accepted, mut bytes) = (0_i64, 0_usize);
+        let now = Instant::now();
         {
             let mut state = self.state.lock();
             for submission in batch {
@@ -147,10 +165,13 @@ impl Link {
                     RequestOutcome::NotSent
                 } else if self.is_full(&state, &submission) {
                     RequestOutcome::Overloaded
+                } else if would_wait_too_long(&mut state, &submission, now) {
+                    self.metrics.refused[submission.priority as usize].inc();
+                    RequestOutcome::Refused
                 } else {
                     bytes += submission.cost_bytes;
                     accepted += 1;
-                    enqueue(&mut state, submission);
+                    enqueue(&mut state, submission, now);
                     continue;
                 };
                 refused.push((submission.waiter, outcome));
@@ -176,8 +197,8 @@ impl Link {
         if state.table.len() >= requests_max || lacks(state.queued_bytes, bytes_max) {
             return true;
         }
-        let of_streams = |most: usize| most - most / SHARED_CALLER_PART;
-        submission.caller != SHARED_CALLER
+        let of_streams = |most: usize| most - most / CALLS_PART;
+        submission.caller.is_stream()
             && (state.table.pipelined() >= of_streams(requests_max)
                 || lacks(state.queued_pipelined_bytes, of_streams(bytes_max)))
     }
@@ -259,15 +280,24 @@ impl Link {
 
     fn receive(&self, message: DataResponses) {
         let mut ended = Vec::with_capacity(message.responses.len());
-        {
+        let is_held_back = {
             let mut state = self.state.lock();
-            state.last_received = Instant::now();
+            let now = Instant::now();
+            state.last_received = now;
+            if let Some(percent) = message.pressure_percent {
+                state.window.record_pressure(percent);
+            }
             for response in message.responses {
                 // The request may have expired before its answer arrived.
                 if let Some(pending) = state.table.remove(response.tag) {
+                    pending.record_answer(&mut state.window, response.result.as_ref(), now);
                     ended.push((pending, RequestOutcome::Answered(response.result)));
                 }
             }
+            state.is_held_back
+        };
+        if is_held_back {
+            self.output.wake();
         }
         self.complete_all(ended);
     }
@@ -278,19 +308,25 @@ impl Link {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let now = ticks.tick().await;
-            let (expired, last_received, up) = {
+            let (expired, last_received, up, is_held_back) = {
                 let mut state = self.state.lock();
+                remove_ended(&mut state);
+                self.update_gauges(&mut state);
                 if state.table.is_empty() {
                     continue;
                 }
-                (state.table.take_expired(now), state.last_received, state.up)
+                let expired = state.table.take_expired(now);
+                expired.iter().for_each(|it| it.record_timeout(&mut state.window, now));
+                (expired, state.last_received, state.up, state.is_held_back)
             };
             if expired.is_empty() {
                 continue;
             }
             let unanswered = expired.iter().any(|pending| pending.request.is_none());
+            // They have left their places in the window.
+            self.output.wake();
             self.complete_all(expired.into_iter().map(|pending| {
-                let outcome = pending.outcome_if_expired();
+                let outcome = pending.outcome_if_expired(is_held_back);
                 (pending, outcome)
             }));
             if up && unanswered && now.duration_since(last_received) > self.limits.stall_timeout {
@@ -305,8 +341,11 @@ impl Link {
             let mut state = self.state.lock();
             state.accepts = false;
             state.stream += 1;
-            state.queue.clear();
-            (state.table.take_all(), std::mem::take(&mut state.up))
+            state.queues.iter_mut().for_each(FairQueue::clear);
+            state.is_held_back = false;
+            let was_up = std::mem::take(&mut state.up);
+            self.update_gauges(&mut state);
+            (state.table.take_all(), was_up)
         };
         if was_up {
             self.metrics.node_streams_up.dec();
@@ -318,6 +357,15 @@ impl Link {
             let outcome = pending.outcome_if_broken();
             (pending, outcome)
         }));
+    }
+
+    fn update_gauges(&self, state: &mut State) {
+        let queued = || state.queues.iter().map(FairQueue::len).sum::<usize>();
+        let held_back = if state.is_held_back { queued() } else { 0 };
+        let limit = if state.up { state.window.limit() } else { 0 };
+        let old = std::mem::replace(&mut state.gauges, (to_i64(limit), to_i64(held_back)));
+        self.metrics.window_requests.add(state.gauges.0 - old.0);
+        self.metrics.held_back.add(state.gauges.1 - old.1);
     }
 
     fn complete_all(&self, ended: impl IntoIterator<Item = (PendingRequest, RequestOutcome)>) {
@@ -342,23 +390,67 @@ impl Link {
     }
 }
 
-fn enqueue(state: &mut State, submission: Submission) {
+/// True if the request would wait too long, for a place in the window or for the connection to take what is before it.
+fn would_wait_too_long(state: &mut State, submission: &Submission, now: Instant) -> bool {
+    let Submission { caller, priority, expires, .. } = *submission;
+    if caller.is_stream() || priority == Priority::System {
+        return false;
+    }
+    let queue = &state.queues[priority as usize];
+    let (callers, (waiting, first)) = (queue.callers(), queue.of_caller(caller));
+    // The first one may have expired in the queue.
+    let since = first.and_then(|tag| state.table.get_mut(tag).map(|pending| pending.since));
+    let wait = since.map_or(Duration::MAX, |since| now.saturating_duration_since(since));
+    state.window.refuses(waiting, callers, wait, expires.saturating_duration_since(now))
+}
+
+/// Removes the tags of ended requests from the queues, if they are many.
+fn remove_ended(state: &mut State) {
+    let State { queues, table, .. } = state;
+    let tags_max = 2 * table.len();
+    for queue in queues.iter_mut().filter(|queue| queue.len() > tags_max) {
+        queue.retain(|tag| table.get_mut(tag).is_some());
+    }
+}
+
+fn enqueue(state: &mut State, submission: Submission, now: Instant) {
     if state.table.is_empty() {
         // The stall timeout only counts while an answer is due.
-        state.last_received = Instant::now();
+        state.last_received = now;
     }
     state.queued_bytes += submission.cost_bytes;
-    if submission.caller != SHARED_CALLER {
+    if submission.caller.is_stream() {
         state.queued_pipelined_bytes += submission.cost_bytes;
     }
+    let Submission { caller, priority, request, waiter, expires, cost_bytes } = submission;
     let tag = state.table.insert(PendingRequest {
-        caller: submission.caller,
-        request: Some(submission.request),
-        waiter: submission.waiter,
-        expires: submission.expires,
-        cost_bytes: submission.cost_bytes,
+        caller,
+        priority,
+        round_trip: RoundTrip::of_request(&request, priority, cost_bytes),
+        request: Some(request),
+        since: now,
+        waiter,
+        expires,
+        cost_bytes,
     });
-    state.queue.push(submission.caller, tag);
+    state.queues[priority as usize].push(caller, tag);
+}
+
+/// Removes the next request from the queues; `None` if there is none, or no place for it in the window.
+fn next_tag(state: &mut State) -> Option<u64> {
+    let [system, normal, batch] = &mut state.queues;
+    if let Some(tag) = system.pop() {
+        return Some(tag);
+    }
+    let (in_flight, in_flight_batch) = state.table.in_flight();
+    if in_flight >= state.window.limit() {
+        return None;
+    }
+    let next = normal.pop();
+    if next.is_some() || in_flight_batch >= state.window.batch_limit() {
+        return next;
+    }
+    batch.pop()
 }
 
 fn to_i64(bytes: usize) -> i64 {
@@ -401,12 +493,16 @@ impl Stream for LinkOutput {
     }
 }
 
-/// Removes the requests of the next message from the queue. From here on they count as sent.
+/// Removes the requests of the next message from the queues. From here on they count as sent.
 fn drain(state: &mut State) -> (Vec<DataRequest>, usize) {
     let mut requests = Vec::with_capacity(state.table.len().min(MESSAGE_REQUESTS_MAX));
-    let mut bytes = 0;
+    let (mut bytes, now) = (0, Instant::now());
+    state.is_held_back = false;
     while requests.len() < MESSAGE_REQUESTS_MAX && bytes < MESSAGE_BYTES_SOFT_MAX {
-        let Some(tag) = state.queue.pop() else { break };
+        let Some(tag) = next_tag(state) else {
+            state.is_held_back = state.queues.iter().any(|queue| !queue.is_empty());
+            break;
+        };
         // The request may have expired in the queue.
         let Some(pending) = state.table.get_mut(tag) else { continue };
         if pending.waiter.is_abandoned() {
@@ -414,56 +510,17 @@ fn drain(state: &mut State) -> (Vec<DataRequest>, usize) {
             state.abandoned.extend(abandoned);
             continue;
         }
-        let Some(mut request) = pending.request.take() else { continue };
-        bytes += pending.cost_bytes;
-        if pending.is_pipelined() {
-            state.queued_pipelined_bytes -= pending.cost_bytes;
+        let (cost_bytes, is_pipelined) = (pending.cost_bytes, pending.is_pipelined());
+        let Some(mut request) = state.table.send(tag, now) else { continue };
+        bytes += cost_bytes;
+        if is_pipelined {
+            state.queued_pipelined_bytes -= cost_bytes;
         }
         request.tag = tag;
         requests.push(request);
     }
     state.queued_bytes -= bytes;
+    let (in_flight, in_flight_batch) = state.table.in_flight();
+    state.window.record_in_flight(in_flight, in_flight_batch);
     (requests, bytes)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::super::waiter::oneshot_waiter;
-    use super::*;
-    use tokio::sync::oneshot::Receiver;
-
-    /// Submits `count` requests; returns how many were accepted, and their receivers.
-    fn submit(link: &Link, caller: u64, count: usize) -> (usize, Vec<Receiver<RequestOutcome>>) {
-        let expires = Instant::now() + Duration::from_secs(60);
-        let (batch, mut answers): (Vec<_>, Vec<_>) = (0..count)
-            .map(|_| {
-                let (waiter, answer) = oneshot_waiter();
-                let request = DataRequest::default();
-                (Submission { caller, request, waiter, expires, cost_bytes: 1 }, answer)
-            })
-            .unzip();
-        link.submit(batch);
-        answers.retain_mut(|answer| answer.try_recv().is_err());
-        (answers.len(), answers)
-    }
-
-    #[test]
-    fn pipeline_streams_leave_a_part_of_the_link_to_other_calls() {
-        let link = Link::manual();
-        let most = link.limits.requests_max;
-        let (pipelined, _of_stream) = submit(&link, 7, most);
-        assert_eq!(pipelined, most - most / SHARED_CALLER_PART);
-        let (single, _answers) = submit(&link, SHARED_CALLER, most);
-        assert_eq!(single, most / SHARED_CALLER_PART);
-        loop {
-            let sent = link.take_sent();
-            if sent.is_empty() {
-                break;
-            }
-            sent.into_iter().for_each(|request| link.end(request.tag, RequestOutcome::TimedOut));
-        }
-        let state = link.state.lock();
-        assert_eq!((state.queued_bytes, state.queued_pipelined_bytes), (0, 0));
-        assert_eq!((state.table.len(), state.table.pipelined()), (0, 0));
-    }
 }

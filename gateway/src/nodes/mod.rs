@@ -10,7 +10,7 @@ mod queue;
 mod waiter;
 
 pub use link::{Link, LinkLimits, Submission};
-pub use queue::SHARED_CALLER;
+pub use queue::CallerId;
 pub use waiter::{RequestOutcome, RequestWaiter, Wake, Wakes, oneshot_waiter};
 
 use crate::metrics::Metrics;
@@ -20,6 +20,7 @@ use parking_lot::RwLock;
 use rangedb_placement_client::{PlacementClient, PlacementRpc};
 use rangedb_proto::destination::Destination;
 use rangedb_proto::internal::v1::{NodeAddresses, WatchNodesRequest};
+use rangedb_service::grpc::{self, InvalidAddress, ProcessKind, Security};
 use rangedb_types::{ClusterId, NodeId};
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -81,6 +82,11 @@ impl Node {
     }
 
     #[must_use]
+    pub fn address(&self) -> &str {
+        &self.address
+    }
+
+    #[must_use]
     pub fn channel(&self) -> NodeChannel {
         self.channel.clone()
     }
@@ -91,6 +97,7 @@ pub struct Nodes {
     by_id: RwLock<HashMap<NodeId, Arc<Node>>>,
     limits: LinkLimits,
     links_per_node: usize,
+    security: Security,
     metrics: Arc<Metrics>,
     tasks: TaskTracker,
     cancel: CancellationToken,
@@ -101,12 +108,13 @@ impl Nodes {
     pub fn new(
         limits: LinkLimits,
         links_per_node: usize,
+        security: Security,
         metrics: Arc<Metrics>,
         tasks: TaskTracker,
         cancel: CancellationToken,
     ) -> Arc<Self> {
         let by_id = RwLock::new(HashMap::new());
-        Arc::new(Self { by_id, limits, links_per_node, metrics, tasks, cancel })
+        Arc::new(Self { by_id, limits, links_per_node, security, metrics, tasks, cancel })
     }
 
     /// The node, if placement lists it.
@@ -119,6 +127,12 @@ impl Nodes {
     #[must_use]
     pub fn all(&self) -> Vec<Arc<Node>> {
         self.by_id.read().values().cloned().collect()
+    }
+
+    /// The ids of all nodes, in no particular order.
+    #[must_use]
+    pub fn ids(&self) -> Vec<NodeId> {
+        self.by_id.read().keys().copied().collect()
     }
 
     /// True if a stream to the node is open.
@@ -163,12 +177,9 @@ impl Nodes {
         }
     }
 
-    fn start_node(
-        &self,
-        address: &str,
-        destination: Destination,
-    ) -> Result<Node, rangedb_service::grpc::InvalidAddress> {
-        let endpoint = rangedb_service::grpc::endpoint(address)?;
+    fn start_node(&self, address: &str, destination: Destination) -> Result<Node, InvalidAddress> {
+        let endpoint =
+            grpc::endpoint(address)?.with_security(&self.security, ProcessKind::StorageNode);
         let cancel = self.cancel.child_token();
         let links = (0..self.links_per_node)
             .map(|_| {

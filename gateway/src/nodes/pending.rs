@@ -3,17 +3,56 @@
 //! Owns: tags. Must not know: the network. Invariant: a tag is not reused within 2^32 uses of its slot, so a late
 //! answer to an expired request matches nothing.
 
-use super::queue::SHARED_CALLER;
+use super::queue::CallerId;
 use super::waiter::{RequestOutcome, RequestWaiter};
-use rangedb_proto::internal::v1::DataRequest;
+use crate::admission::{Priority, Window, WindowClass};
+use rangedb_proto::internal::v1::data_request::Operation;
+use rangedb_proto::internal::v1::data_response::Result as Answer;
+use rangedb_proto::internal::v1::transaction_step::Kind;
+use rangedb_proto::internal::v1::{DataRequest, NodeError, node_error};
+use rangedb_service::calls::SMALL_BYTES_MAX;
+use std::time::Duration;
 use tokio::time::Instant;
+
+/// What the round trip of a request says about its node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RoundTrip {
+    /// It takes long only if the node is overloaded.
+    Measured(WindowClass),
+    /// The request is large, and takes long by itself.
+    Ignored,
+    /// The request may wait for locks, or must not wait in the gateway. It does not count as in flight.
+    Unlimited,
+}
+
+impl RoundTrip {
+    #[must_use]
+    pub fn of_request(request: &DataRequest, priority: Priority, cost_bytes: usize) -> Self {
+        match &request.operation {
+            _ if priority == Priority::System => Self::Unlimited,
+            Some(Operation::TransactionStep(step))
+                if matches!(step.kind, Some(Kind::Acquire(_))) =>
+            {
+                Self::Unlimited
+            }
+            _ if cost_bytes as u64 > SMALL_BYTES_MAX => Self::Ignored,
+            Some(Operation::Get(_)) => Self::Measured(WindowClass::Read),
+            Some(Operation::Put(_) | Operation::Delete(_)) => Self::Measured(WindowClass::Write),
+            _ => Self::Ignored,
+        }
+    }
+}
 
 /// A request that is queued or in flight.
 pub struct PendingRequest {
     /// See [`super::Submission::caller`].
-    pub caller: u64,
+    pub caller: CallerId,
+    pub priority: Priority,
+    pub round_trip: RoundTrip,
     /// Present until the request is passed to the stream.
     pub request: Option<DataRequest>,
+    /// When the request was passed to the stream, or queued if it has not been.
+    pub since: Instant,
     pub waiter: Box<dyn RequestWaiter>,
     pub expires: Instant,
     pub cost_bytes: usize,
@@ -23,7 +62,7 @@ impl PendingRequest {
     /// True if the request belongs to a Pipeline stream.
     #[must_use]
     pub const fn is_pipelined(&self) -> bool {
-        self.caller != SHARED_CALLER
+        self.caller.is_stream()
     }
 
     /// The outcome if the stream breaks now.
@@ -32,11 +71,59 @@ impl PendingRequest {
         if self.request.is_some() { RequestOutcome::NotSent } else { RequestOutcome::Lost }
     }
 
-    /// The outcome if the request expires now.
+    /// The outcome if the request expires now. `is_held_back`: the queue waits for a place in the window.
     #[must_use]
-    pub const fn outcome_if_expired(&self) -> RequestOutcome {
-        if self.request.is_some() { RequestOutcome::NotSent } else { RequestOutcome::TimedOut }
+    pub const fn outcome_if_expired(&self, is_held_back: bool) -> RequestOutcome {
+        match (&self.request, is_held_back) {
+            (None, _) => RequestOutcome::TimedOut,
+            (Some(_), true) => RequestOutcome::Overloaded,
+            (Some(_), false) => RequestOutcome::NotSent,
+        }
     }
+
+    /// Records what the answer says about the load of the node. Errors are not measured: some are immediate, and others
+    /// take long without any load.
+    pub fn record_answer(&self, window: &mut Window, answer: Option<&Answer>, now: Instant) {
+        let is_comparable = match answer {
+            Some(Answer::Error(error)) => {
+                if is_refused_by_node(error) {
+                    return window.record_refusal(now);
+                }
+                false
+            }
+            Some(Answer::Get(page)) => {
+                let bytes: usize = page.values.iter().map(|value| value.value.len()).sum();
+                bytes as u64 <= SMALL_BYTES_MAX
+            }
+            _ => true,
+        };
+        match self.round_trip {
+            RoundTrip::Measured(class) if is_comparable => {
+                window.record_answer(class, now.saturating_duration_since(self.since), now);
+            }
+            _ => window.record_unmeasured(now),
+        }
+    }
+
+    /// Records that the request expired.
+    pub fn record_timeout(&self, window: &mut Window, now: Instant) {
+        if let (None, RoundTrip::Measured(class)) = (&self.request, self.round_trip) {
+            window.record_answer(class, Duration::MAX, now);
+        }
+    }
+
+    /// True if the request counts as in flight.
+    fn is_in_flight(&self) -> bool {
+        self.request.is_none() && self.round_trip != RoundTrip::Unlimited
+    }
+}
+
+/// True if the whole node is overloaded, and not only a range.
+const fn is_refused_by_node(error: &NodeError) -> bool {
+    matches!(
+        error.kind,
+        Some(node_error::Kind::Overloaded(node_error::Overloaded { whole_node: true }))
+    )
 }
 
 #[derive(Default)]
@@ -52,6 +139,9 @@ pub struct PendingTable {
     free: Vec<u32>,
     /// Number of requests that belong to Pipeline streams.
     pipelined: usize,
+    in_flight: usize,
+    /// The part of `in_flight` with [`Priority::Batch`].
+    in_flight_batch: usize,
 }
 
 impl PendingTable {
@@ -69,6 +159,23 @@ impl PendingTable {
     #[must_use]
     pub const fn pipelined(&self) -> usize {
         self.pipelined
+    }
+
+    /// Number of requests in flight that the window limits, and how many of them are batch requests.
+    #[must_use]
+    pub const fn in_flight(&self) -> (usize, usize) {
+        (self.in_flight, self.in_flight_batch)
+    }
+
+    /// Takes a request out to pass it to the stream.
+    pub fn send(&mut self, tag: u64, now: Instant) -> Option<DataRequest> {
+        let pending = self.get_mut(tag)?;
+        let request = pending.request.take()?;
+        pending.since = now;
+        let (is_counted, is_batch) = (pending.is_in_flight(), pending.priority == Priority::Batch);
+        self.in_flight += usize::from(is_counted);
+        self.in_flight_batch += usize::from(is_counted && is_batch);
+        Some(request)
     }
 
     /// Adds a request, and returns its tag.
@@ -97,7 +204,7 @@ impl PendingTable {
             return None;
         }
         let pending = slot.pending.take()?;
-        self.pipelined -= usize::from(pending.is_pipelined());
+        self.uncount(&pending);
         self.free.push(u32::try_from(index).expect("an index came out of 32 bits"));
         Some(pending)
     }
@@ -116,12 +223,20 @@ impl PendingTable {
         let mut taken = Vec::new();
         for (index, slot) in self.slots.iter_mut().enumerate() {
             if let Some(pending) = slot.pending.take_if(|pending| wanted(pending)) {
-                self.pipelined -= usize::from(pending.is_pipelined());
                 taken.push(pending);
                 self.free.push(u32::try_from(index).expect("an index came out of 32 bits"));
             }
         }
+        taken.iter().for_each(|pending| self.uncount(pending));
         taken
+    }
+
+    fn uncount(&mut self, removed: &PendingRequest) {
+        self.pipelined -= usize::from(removed.is_pipelined());
+        if removed.is_in_flight() {
+            self.in_flight -= 1;
+            self.in_flight_batch -= usize::from(removed.priority == Priority::Batch);
+        }
     }
 }
 
@@ -135,11 +250,19 @@ fn split(tag: u64) -> (usize, u32) {
 mod tests {
     use super::super::waiter::oneshot_waiter;
     use super::*;
-    use std::time::Duration;
 
     fn pending(expires: Instant) -> PendingRequest {
         let (waiter, _) = oneshot_waiter();
-        PendingRequest { caller: 1, request: None, waiter, expires, cost_bytes: 1 }
+        PendingRequest {
+            caller: CallerId::Stream(1),
+            priority: Priority::Batch,
+            round_trip: RoundTrip::Measured(WindowClass::Read),
+            request: Some(DataRequest::default()),
+            since: expires,
+            waiter,
+            expires,
+            cost_bytes: 1,
+        }
     }
 
     #[test]
@@ -164,5 +287,39 @@ mod tests {
         assert!(table.get_mut(old).is_none() && table.get_mut(new).is_some());
         assert_eq!(table.take_all().len(), 1);
         assert!(table.is_empty() && table.pipelined() == 0);
+    }
+
+    #[test]
+    fn requests_are_in_flight_from_their_sending_to_their_end() {
+        let mut table = PendingTable::default();
+        let now = Instant::now();
+        let tags: Vec<_> = (0..3).map(|_| table.insert(pending(now))).collect();
+        assert_eq!(table.in_flight(), (0, 0));
+        assert!(table.send(tags[0], now).is_some() && table.send(tags[0], now).is_none());
+        assert!(table.send(tags[1], now).is_some());
+        assert_eq!(table.in_flight(), (2, 2));
+        table.remove(tags[0]);
+        assert_eq!(table.in_flight(), (1, 1));
+        assert_eq!(table.take_all().len(), 2);
+        assert_eq!(table.in_flight(), (0, 0));
+    }
+
+    #[test]
+    fn only_small_requests_without_locks_are_measured() {
+        use rangedb_proto::internal::v1::{NodeGet, NodeScan, TransactionStep, transaction_step};
+        let of = |operation, priority, bytes| {
+            let request = DataRequest { operation: Some(operation), ..DataRequest::default() };
+            RoundTrip::of_request(&request, priority, bytes)
+        };
+        let get = || Operation::Get(NodeGet::default());
+        let measured = RoundTrip::Measured(WindowClass::Read);
+        assert_eq!(of(get(), Priority::Normal, 100), measured);
+        assert_eq!(of(get(), Priority::Normal, 1 << 20), RoundTrip::Ignored);
+        assert_eq!(of(get(), Priority::System, 100), RoundTrip::Unlimited);
+        let scan = Operation::Scan(NodeScan::default());
+        assert_eq!(of(scan, Priority::Normal, 100), RoundTrip::Ignored);
+        let kind = Some(Kind::Acquire(transaction_step::Acquire::default()));
+        let acquire = Operation::TransactionStep(TransactionStep { kind });
+        assert_eq!(of(acquire, Priority::Normal, 100), RoundTrip::Unlimited);
     }
 }

@@ -14,8 +14,10 @@ pub enum RequestOutcome {
     Answered(Option<data_response::Result>),
     /// The request was never passed to the stream.
     NotSent,
-    /// The link's queue is full; nothing was sent.
+    /// The link's queue is full, or the request waited in it for too long; nothing was sent.
     Overloaded,
+    /// The node is overloaded, and the request would have to wait for too long; nothing was sent.
+    Refused,
     /// The request was sent, and the stream broke before the answer.
     Lost,
     /// The request was sent, and no answer arrived within the attempt's time limit.

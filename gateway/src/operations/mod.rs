@@ -4,13 +4,13 @@
 //! links.
 
 mod batch_get;
-mod delete_range;
 mod range_read;
 mod reclaim;
+mod time_to_live;
 mod verify_range;
 
 pub use batch_get::batch_get;
-pub use delete_range::delete_range;
 pub use range_read::{PageDeadline, RangePage, RangeQuery, RangeReader};
 pub use reclaim::reclaim;
+pub use time_to_live::ttl_ms;
 pub use verify_range::verify_range;

@@ -4,8 +4,10 @@
 //! are read at one version; they follow each other in key order (or reverse), without gaps or duplicates; no page is
 //! read before the caller asks for it.
 
+use crate::admission::Origin;
 use crate::dispatch::{Dispatcher, Execution, Operation, ReadOptions, ReadPolicy, Scan};
 use crate::errors::Failure;
+use crate::nodes::CallerId;
 use crate::routing::KeyPosition;
 use bytes::Bytes;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
@@ -32,6 +34,8 @@ pub struct RangeQuery {
     pub limit: Option<u64>,
     pub reverse: bool,
     pub keys_only: bool,
+    /// The pages have no entries, only their number.
+    pub count_only: bool,
     pub page_bytes: u64,
 }
 
@@ -57,6 +61,8 @@ impl PageDeadline {
 #[derive(Debug)]
 pub struct RangePage {
     pub entries: Vec<NodeEntry>,
+    /// Only for a read that counts.
+    pub count: u64,
     /// The version of the whole read.
     pub version: Timestamp,
 }
@@ -73,7 +79,10 @@ pub struct RangeReader {
     reader: Timestamp,
     finished: bool,
     sent_any: bool,
+    counted: u64,
     next_page_bytes: u64,
+    /// Later pages are read outside of the task of the call.
+    origin: Origin,
 }
 
 impl RangeReader {
@@ -95,7 +104,9 @@ impl RangeReader {
             reader,
             finished: false,
             sent_any: false,
+            counted: 0,
             next_page_bytes,
+            origin: Origin::current(),
         }
     }
 
@@ -105,14 +116,18 @@ impl RangeReader {
     /// # Errors
     /// The failure to read a page.
     pub async fn next_page(&mut self) -> Result<Option<(RangePage, CallReservation)>, Failure> {
-        let deadline = self.page_deadline.deadline();
         while !self.finished {
+            // A read that counts returns only after the last range.
+            let deadline = self.page_deadline.deadline();
             let (page, range, reservation) = self.read(deadline).await?;
             self.version = self.version.max(Timestamp(page.read_version));
+            self.counted += page.count;
             let entries = self.advance(page, &range);
             if !entries.is_empty() || (self.finished && !self.sent_any) {
                 self.sent_any = true;
-                return Ok(Some((RangePage { entries, version: self.version }, reservation)));
+                let count = if self.remaining.count_only { self.counted } else { 0 };
+                let page = RangePage { entries, count, version: self.version };
+                return Ok(Some((page, reservation)));
             }
         }
         Ok(None)
@@ -134,6 +149,7 @@ impl RangeReader {
             bytes_max: self.next_page_bytes,
             reverse: remaining.reverse,
             keys_only: remaining.keys_only,
+            count_only: remaining.count_only,
             at: ReadOptions {
                 version: self.version,
                 policy: self.policy,
@@ -141,7 +157,9 @@ impl RangeReader {
                 ..ReadOptions::default()
             },
         };
-        let execution = Execution::new(Instant::now(), deadline, false);
+        let mut execution = Execution::new(Instant::now(), deadline, false);
+        execution.priority = self.origin.priority;
+        execution.caller = CallerId::Call(self.origin.caller);
         let answered = self.dispatcher.execute(&Operation::Scan(scan), execution).await?;
         let descriptor = answered.route.descriptor.clone();
         let Answer::Scan(page) = answered.answer else { return Err(Failure::unexpected_answer()) };

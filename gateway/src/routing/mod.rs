@@ -22,6 +22,7 @@ use futures::future::{BoxFuture, Shared};
 use parking_lot::{Mutex, RwLock};
 use rangedb_placement_client::{PlacementClient, PlacementError, PlacementRpc};
 use rangedb_proto::internal::v1::{LookupRangesRequest, LookupRangesResponse};
+use rangedb_service::traces::{self, TraceSpan};
 use rangedb_types::{NodeId, RangeDescriptor, RangeId};
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -187,7 +188,8 @@ impl Routes {
         again: bool,
         deadline: Instant,
     ) -> Result<Bytes, PlacementError> {
-        let lookup = self.share_lookup(from, again);
+        let span = TraceSpan::client("route_lookup");
+        let lookup = traces::enter(span.context(), || self.share_lookup(from, again));
         tokio::time::timeout_at(deadline, lookup).await.unwrap_or_else(|_| {
             Err(PlacementError::NoLeader { reason: "no answer to a range lookup in time".into() })
         })
@@ -212,7 +214,7 @@ impl Routes {
         };
         // A task drives the lookup to its end. If only its callers polled it and all of them were cancelled, it would
         // keep the lock of the search for placement's leader.
-        let task = tokio::spawn(lookup);
+        let task = tokio::spawn(traces::follow(lookup));
         let lookup = async move { task.await.unwrap_or(Err(PlacementError::Stopped)) };
         let lookup = lookup.boxed().shared();
         lookups.insert(lookup_key, lookup.clone());

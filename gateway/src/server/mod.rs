@@ -6,26 +6,35 @@ mod feature_levels;
 mod readiness;
 
 use crate::api::grpc::{
-    AdminService, KeyValueService, PipelineLimits, ServiceLimits, TransactionsService,
+    AdminService, AuthService, BackupsService, DiagnosticsService, KeyValueService, PipelineLimits,
+    ServiceLimits, TransactionsService,
 };
 use crate::api::rest::{self, Rest};
+use crate::auth::{AuditLog, Auth, AuthRecords, IdentityLayer, RecordWatch, require_identity};
+use crate::backup::{Jobs, execute_jobs};
 use crate::dispatch::{BackgroundTasks, Dispatcher, OperationLimits};
 use crate::errors::Failure;
 use crate::metrics::Metrics;
 use crate::nodes::{LinkLimits, Nodes};
+use crate::placement_watch;
 use crate::routing::Routes;
 use crate::settings::{InvalidSetting, Settings};
 use crate::transaction::{TokenSigner, intent_resolver, resolve_abandoned};
+use crate::watch::Hub;
 use feature_levels::FeatureLevelSync;
 use futures::future::join;
 use rangedb_placement_client::{PlacementClient, TimestampClient};
 use rangedb_proto::v1::FILE_DESCRIPTOR_SET;
 use rangedb_proto::v1::admin_server::AdminServer;
+use rangedb_proto::v1::auth_server::AuthServer;
+use rangedb_proto::v1::backups_server::BackupsServer;
 use rangedb_proto::v1::key_value_server::KeyValueServer;
 use rangedb_proto::v1::transactions_server::TransactionsServer;
 use rangedb_service::calls::{self, CallLimits, CallMemory, HttpCalls};
-use rangedb_service::grpc::ClientKind;
+use rangedb_service::grpc::{ClientKind, ProcessKind, Security};
+use rangedb_service::inspection::Inspector;
 use rangedb_service::net::BindError;
+use rangedb_service::security::{self, SecurityError};
 use rangedb_service::{Health, MemoryUsage, grpc, http, net};
 use rangedb_types::limits::MESSAGE_BYTES_MAX;
 use rangedb_types::{ClusterLevels, FeatureGate, SupportedLevels};
@@ -45,6 +54,9 @@ const CALLS_DRAIN_TIMEOUT: Duration = Duration::from_secs(6);
 const OPERATIONS_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 const TASKS_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The percentage of the memory limit that changes may use while they wait for clients of watches.
+const WATCH_QUEUES_SHARE: u64 = 10;
+
 /// The server's name in metrics.
 const NAME: &str = "gateway";
 /// Calls with client streams of unlimited length.
@@ -54,6 +66,10 @@ const STREAMS: [&str; 3] = [
     "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
 ];
 
+/// Calls that need no identity.
+const OPEN_PATHS: [&str; 3] =
+    ["/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch", "/rangedb.v1.Auth/Login"];
+
 /// Why a gateway did not start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
@@ -61,8 +77,12 @@ pub enum StartError {
     Setting(#[from] InvalidSetting),
     #[error(transparent)]
     Bind(#[from] BindError),
+    #[error(transparent)]
+    Security(#[from] SecurityError),
     #[error("the address of a listener cannot be read")]
     Address(#[source] std::io::Error),
+    #[error("cannot write the audit log {path}: {source}; correct --audit-log")]
+    AuditLog { path: String, source: std::io::Error },
     #[error("the reflection service could not be built")]
     Reflection(#[source] tonic_reflection::server::Error),
 }
@@ -141,15 +161,24 @@ async fn start_server(
     let http_listener = net::bind_for(&settings.http_listen, "--http-listen")?;
     let grpc_address = grpc_listener.local_addr().map_err(StartError::Address)?;
     let http_address = http_listener.local_addr().map_err(StartError::Address)?;
+    let (certs_dir, insecure) = (settings.certs_dir.as_deref(), settings.insecure);
+    let addresses = [grpc_address, http_address];
+    let security = security::open(certs_dir, insecure, ProcessKind::Gateway, &addresses)?;
 
     let [leaving, stop, background] = std::array::from_fn(|_| CancellationToken::new());
     let (operations, tasks) = (TaskTracker::new(), TaskTracker::new());
-    let placement = PlacementClient::new(settings.placement.clone());
+    let placement =
+        PlacementClient::with_security(settings.placement.clone(), None, security.clone());
     let timestamps = TimestampClient::start(Arc::clone(&placement), background.clone());
     let (owners, ends) = ((&tasks, &operations), &background);
-    let dispatcher = dispatcher(&settings, &placement, &timestamps, owners, ends, &memory);
+    let dispatcher =
+        dispatcher(&settings, &security, &placement, &timestamps, owners, ends, &memory);
 
     let health = Health::new();
+    let address = settings.advertise.clone().unwrap_or_else(|| grpc_address.to_string());
+    let inspector = Inspector::new(address.clone(), &settings, health.clone());
+    let nodes = Arc::clone(&dispatcher.nodes);
+    let diagnostics = DiagnosticsService::server(inspector, Arc::clone(&placement), nodes);
     let (reporter, health_service) = tonic_health::server::health_reporter();
     tasks.spawn(Arc::clone(&dispatcher.nodes).watch(Arc::clone(&placement)));
     tasks.spawn(Arc::clone(&dispatcher.routes).watch(background.clone()));
@@ -157,23 +186,32 @@ async fn start_server(
     tasks.spawn(resolve_abandoned(Arc::clone(&dispatcher), background.clone()));
     tasks.spawn(memory.clone().watch(NAME, background.clone()));
     let (serving, left) = (Arc::clone(&dispatcher), leaving.clone());
-    tasks.spawn(readiness::watch(serving, health.clone(), reporter, left));
+    let auth = open_auth(&settings, &placement, &timestamps, &tasks, &background)?;
+    tasks.spawn(readiness::watch(serving, Arc::clone(&auth), health.clone(), reporter, left));
+    let jobs = Jobs { placement: Arc::clone(&placement), dispatcher: Arc::clone(&dispatcher) };
 
     let request_timeout = settings.request_timeout.get();
     let tokens = Arc::new(TokenSigner::new(Arc::clone(&placement)));
     let transactions =
         TransactionsService::new(Arc::clone(&dispatcher), Arc::clone(&tokens), request_timeout);
     let transactions = Arc::new(transactions);
+    let queue_bytes_max = settings.memory_limit()?.percent(WATCH_QUEUES_SHARE);
+    let watches =
+        Hub::start(Arc::clone(&dispatcher), queue_bytes_max, tasks.clone(), background.clone());
     let key_value = Arc::new(KeyValueService::new(
         Arc::clone(&dispatcher),
         tokens,
         service_limits(&settings),
         operations.clone(),
         stop.clone(),
+        watches,
     ));
+    let users = AuthService::new(Arc::clone(&auth), Arc::clone(&placement), request_timeout);
+    let users = Arc::new(users);
     let rest = Rest {
         key_value: Arc::clone(&key_value),
         transactions: Arc::clone(&transactions),
+        auth: Arc::clone(&users),
         memory: memory.clone(),
     };
     let admin =
@@ -188,24 +226,41 @@ async fn start_server(
             TransactionsServer::from_arc(transactions).max_decoding_message_size(MESSAGE_BYTES_MAX),
         )
         .add_service(AdminServer::new(admin))
+        .add_service(AuthServer::from_arc(users))
+        .add_service(BackupsServer::new(BackupsService(jobs.clone())))
         .add_service(health_service)
+        .add_service(diagnostics)
         .add_service(reflection()?.build_v1().map_err(StartError::Reflection)?)
         .add_service(reflection()?.build_v1alpha().map_err(StartError::Reflection)?);
 
     let http_calls = http_calls(memory.clone(), &stop);
     let services = calls::limit_messages(services, call_limits(memory), MESSAGE_BYTES_MAX);
+    let identity = IdentityLayer {
+        auth: Arc::clone(&auth),
+        open_paths: &OPEN_PATHS,
+        refuse: |status| status.into_http(),
+    };
+    let services = require_identity(services.into_axum_router(), identity).into();
     let (failed, failure) = watch::channel(None);
     let levels = FeatureGate::new(supported, ClusterLevels::default());
-    let address = settings.advertise.clone().unwrap_or_else(|| grpc_address.to_string());
+    tasks.spawn(execute_jobs(
+        jobs,
+        Arc::clone(&auth),
+        address.clone(),
+        tasks.clone(),
+        stop.clone(),
+    ));
     let follower = FeatureLevelSync { levels, address };
     let (followed, cancel) = (failed.clone(), background.clone());
     tasks.spawn(async move { follower.run(&placement, followed, cancel).await });
-    let grpc = tokio::spawn(serve_grpc(grpc_listener, services, stop.clone(), failed));
+    let grpc =
+        tokio::spawn(serve_grpc(grpc_listener, services, security.clone(), stop.clone(), failed));
     let open_http_calls = http_calls.open.clone();
-    let rest_routes = rest::router(rest, http_calls, http_address.ip().is_loopback());
+    let rest_routes = rest::router(rest, http_calls, auth, http_address.ip().is_loopback());
     let http_routes = http::router(&health).merge(rest_routes);
     let http_routes = http::with_grpc_hint(http_routes, grpc_address.port());
-    let http = http::serve_applications(http_listener, http_routes, background.clone());
+    let (clients, stopped) = (ClientKind::Applications, background.clone());
+    let http = http::serve_clients(http_listener, http_routes, clients, security, stopped);
     tracing::info!(grpc = %grpc_address, http = %http_address, "gateway listens");
     Ok(Server {
         grpc_address,
@@ -225,8 +280,37 @@ async fn start_server(
     })
 }
 
+/// Access control. Without certificates the gateway requires no identity.
+fn open_auth(
+    settings: &Settings,
+    placement: &Arc<PlacementClient>,
+    timestamps: &Arc<TimestampClient>,
+    tasks: &TaskTracker,
+    background: &CancellationToken,
+) -> Result<Arc<Auth>, StartError> {
+    let audit = match &settings.audit_log {
+        None => AuditLog::in_process_log(),
+        Some(path) => AuditLog::open(path).map_err(|source| {
+            let path = path.display().to_string();
+            StartError::AuditLog { path, source }
+        })?,
+    };
+    let records = settings.certs_dir.is_some().then(|| {
+        let age_max = settings.auth_staleness_max.get();
+        let records = AuthRecords::new(age_max, Arc::clone(timestamps));
+        let placement = Arc::clone(placement);
+        let watch =
+            RecordWatch { records: Arc::clone(&records), placement: Arc::clone(&placement) };
+        let cancel = background.clone();
+        tasks.spawn(async move { placement_watch::watch(watch, &placement, &cancel).await });
+        records
+    });
+    Ok(Auth::new(records, audit))
+}
+
 fn dispatcher(
     settings: &Settings,
+    security: &Security,
     placement: &Arc<PlacementClient>,
     timestamps: &Arc<TimestampClient>,
     (tasks, operations): (&TaskTracker, &TaskTracker),
@@ -242,6 +326,7 @@ fn dispatcher(
     let nodes = Nodes::new(
         limits,
         settings.links_per_node,
+        security.clone(),
         Arc::clone(&metrics),
         tasks.clone(),
         background.clone(),
@@ -294,11 +379,13 @@ fn reflection() -> Result<tonic_reflection::server::Builder<'static>, StartError
 async fn serve_grpc(
     listener: TcpListener,
     services: TonicRoutes,
+    security: Security,
     stop: CancellationToken,
     failed: watch::Sender<Option<String>>,
 ) {
     let server = grpc::application_server_builder().add_routes(services);
-    let serving = grpc::serve_clients(server, listener, ClientKind::Applications, stop.clone());
+    let (clients, stopped) = (ClientKind::Applications, stop.clone());
+    let serving = grpc::serve_clients(server, listener, clients, security, stopped);
     if let Err(error) = serving.await {
         tracing::error!(%error, "gRPC server stopped");
         failed.send_replace(Some(format!("the gRPC server stopped: {error}")));

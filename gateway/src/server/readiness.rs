@@ -1,12 +1,14 @@
 //! Determines whether the gateway is ready, and keeps its newest timestamp recent.
 //!
-//! Owns: the definition of ready: placement answers, and the leader of at least one range can be reached. Must not
-//! know: who reads the readiness. Invariants: readiness does not depend on any single range; a short failure, such as
+//! Owns: the definition of ready: placement answers, the leader of at least one range can be reached, and callers can be
+//! recognised. Must not know: who reads the readiness. Invariants: readiness does not depend on any single range; a short failure, such as
 //! an election, does not make a ready gateway unready.
 //!
 //! A gateway becomes ready after a successful linearizable read. From then on the probe asks only placement, because
 //! reads would keep idle ranges from becoming quiescent.
 
+use crate::admission::Priority;
+use crate::auth::Auth;
 use crate::dispatch::{Dispatcher, Execution, Operation};
 use crate::routing::Route;
 use bytes::Bytes;
@@ -43,11 +45,12 @@ const READS_MAX: usize = 4;
 /// Updates `health` until cancelled.
 pub async fn watch(
     dispatcher: Arc<Dispatcher>,
+    auth: Arc<Auth>,
     health: Health,
     reporter: HealthReporter,
     cancel: CancellationToken,
 ) {
-    let mut probe = Probe { dispatcher, from: Bytes::new(), newest: Timestamp::ZERO };
+    let mut probe = Probe { dispatcher, auth, from: Bytes::new(), newest: Timestamp::ZERO };
     let mut readiness = Readiness::new(health.clone(), FAILURE_TOLERANCE);
     loop {
         let was_ready = health.is_ready();
@@ -91,6 +94,7 @@ async fn report(reporter: &HealthReporter, status: ServingStatus) {
 /// Checks whether the gateway can serve calls.
 struct Probe {
     dispatcher: Arc<Dispatcher>,
+    auth: Arc<Auth>,
     /// Where the search for a reachable range starts: at the last one found, or where the last search stopped.
     from: Bytes,
     /// The newest timestamp at the last probe.
@@ -100,6 +104,12 @@ struct Probe {
 impl Probe {
     /// With `reads`, a range must also answer a read.
     async fn run(&mut self, reads: bool) -> Result<(), String> {
+        if let Some(records) = &self.auth.records {
+            let (principals, _) = records.current().map_err(|failure| failure.to_string())?;
+            if principals.directory().signing_keys().next().is_none() {
+                return Err("the cluster has no key for logins yet".to_owned());
+            }
+        }
         let deadline = Instant::now() + PROBE_TIMEOUT;
         if reads {
             let timestamp = self.dispatcher.timestamp(deadline).await;
@@ -112,7 +122,11 @@ impl Probe {
             return Ok(());
         }
         let reads = routes.iter().map(|route| self.read(route, deadline));
-        select_ok(reads).await.map(|_| ())
+        select_ok(reads).await?;
+        if !self.auth.closed.is_known() {
+            return Err("placement has not reported the running restores yet".to_owned());
+        }
+        Ok(())
     }
 
     /// Checks that the newest timestamp has advanced. `keep_timestamp_recent` fetches one every second, and each
@@ -169,7 +183,8 @@ impl Probe {
         let dispatcher = Arc::clone(&self.dispatcher);
         async move {
             let operation = Operation::get(vec![key.into()]);
-            let execution = Execution::new(Instant::now(), deadline, false);
+            let mut execution = Execution::new(Instant::now(), deadline, false);
+            execution.priority = Priority::System;
             let answer = dispatcher.execute(&operation, execution).await;
             answer.map(|_| ()).map_err(|failure| failure.to_string())
         }

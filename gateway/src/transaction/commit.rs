@@ -4,16 +4,19 @@
 //! executed.
 
 use super::outcome::resolve_failed_commit;
-use super::range_batches::{Keyed, first_batch, for_each_batch, is_large};
+use super::range_batches::{Keyed, first_batch, for_each_batch, for_each_range, is_large};
 use super::read_set::{ReadCheck, ReadSet};
 use super::status_check::{RollbackPolicy, StatusCheck, TransactionOutcome};
-use super::steps::{commit_primary, execute_step, mark_resolved, resolve, single_key_step};
+use super::steps::{
+    commit_primary, execute_step, mark_resolved, resolve, resolve_span, single_key_step,
+};
 use super::token::Token;
-use super::write::Write;
+use super::write::{Write, WriteOp};
 use crate::backoff::Backoff;
-use crate::dispatch::{AttemptFailures, Dispatcher, KeyBound, TransactionStep};
+use crate::dispatch::{AttemptFailures, Dispatcher, KeyBound, TransactionStep, WriteIdentity};
 use crate::errors::Failure;
 use bytes::Bytes;
+use rangedb_proto::internal::v1::WriteIdentity as WireIdentity;
 use rangedb_proto::internal::v1::transaction_step::{self, Kind};
 use rangedb_types::{Timestamp, TransactionId};
 use std::sync::Arc;
@@ -70,6 +73,7 @@ pub async fn write_all(
             lifetime: INTENT_LIFETIME,
             reads: None,
             writes: Arc::clone(&writes),
+            deletion: None,
             deadline,
         };
         match committer.run().await {
@@ -106,9 +110,48 @@ pub async fn commit_at_snapshot(
         lifetime: INTENT_LIFETIME,
         reads: None,
         writes: Arc::new(writes),
+        deletion: None,
         deadline,
     };
     committer.run().await
+}
+
+/// Deletes every key of a span that lies in several ranges, atomically. Makes a single attempt.
+///
+/// # Errors
+/// `OutcomeUnknown` if the deletion may have been applied; after any other failure it was not.
+pub async fn delete_span(
+    dispatcher: &Arc<Dispatcher>,
+    (start, end): (Bytes, Bytes),
+    identity: WriteIdentity,
+    deadline: Instant,
+) -> Result<Timestamp, Failure> {
+    let id = dispatcher.timestamp(deadline).await?;
+    // The primary must be a key: the smallest one, if the span begins before all keys.
+    let key = if start.is_empty() { Bytes::from_static(&[0]) } else { start.clone() };
+    let committer = Committer {
+        dispatcher: Arc::clone(dispatcher),
+        id: TransactionId::new(id),
+        snapshot: Timestamp::ZERO,
+        lifetime: INTENT_LIFETIME,
+        reads: None,
+        writes: Arc::new(vec![Write { key, write_op: WriteOp::Check, ttl_ms: 0 }]),
+        deletion: Some(Arc::new(SpanDeletion { span: (start, end), identity: identity.clone() })),
+        deadline,
+    };
+    committer.two_phase().await.map_err(|failure| match failure {
+        Failure::TransactionOutcomeUnknown { .. } => {
+            Failure::OutcomeUnknown { request_id: identity.request_id, seen: identity.seen }
+        }
+        failure => failure,
+    })
+}
+
+/// The deletion of a span as a part of a transaction.
+struct SpanDeletion {
+    /// Start and exclusive end.
+    span: (Bytes, Bytes),
+    identity: WriteIdentity,
 }
 
 /// The arguments of a Commit.
@@ -167,6 +210,7 @@ struct Committer {
     /// To be checked at the commit timestamp.
     reads: Option<Arc<ReadSet>>,
     writes: Arc<Vec<Write>>,
+    deletion: Option<Arc<SpanDeletion>>,
     deadline: Instant,
 }
 
@@ -189,6 +233,7 @@ impl Committer {
             lifetime: now.since(token.id) + INTENT_LIFETIME,
             reads: reads.map(Arc::new),
             writes: Arc::new(writes),
+            deletion: None,
             deadline,
         }
     }
@@ -354,6 +399,7 @@ impl Committer {
         };
         self.prewrite(first, None).await.map_err(undecided)?;
         self.prewrite(rest, None).await.map_err(undecided)?;
+        self.prewrite_deletion().await.map_err(undecided)?;
         loop {
             let version = self.dispatcher.timestamp(self.deadline).await?;
             if let Some(reads) = &self.reads {
@@ -376,6 +422,23 @@ impl Committer {
                 done => return done,
             }
         }
+    }
+
+    /// Places the intents of the deletion, one in each range.
+    async fn prewrite_deletion(&self) -> Result<(), Failure> {
+        let Some(deletion) = &self.deletion else { return Ok(()) };
+        let WriteIdentity { request_id, seen, retry } = deletion.identity.clone();
+        let identity = WireIdentity { request_id, seen_version: seen.0, retry };
+        let step = |start: &Bytes, end: &Bytes| {
+            Kind::DeleteSpan(transaction_step::DeleteSpan {
+                transaction: Some(self.transaction()),
+                start: start.clone(),
+                end: end.clone(),
+                identity: Some(identity.clone()),
+            })
+        };
+        let span = std::slice::from_ref(&deletion.span);
+        for_each_range(&self.dispatcher, span, self.deadline, &step).await
     }
 
     /// Renews the primary's intent for as long as the commit takes.
@@ -457,6 +520,10 @@ impl Committer {
         };
         let all = (0..others.len()).collect();
         let done = for_each_batch(&self.dispatcher, &others, all, self.deadline, &step).await;
+        if let Some(deletion) = &self.deletion {
+            let span = deletion.span.clone();
+            resolve_span(&self.dispatcher, self.id, span, version, self.deadline).await?;
+        }
         done.failure.map_or(Ok(()), Err)
     }
 }

@@ -149,11 +149,13 @@ impl Conditional {
 
     /// The writes of a branch, and checks of the keys that it only reads, sorted by key.
     fn with_checks(&self, branch: &Branch) -> Vec<Write> {
-        let mut all: BTreeMap<Bytes, WriteOp> = BTreeMap::new();
+        let mut all: BTreeMap<Bytes, Write> = BTreeMap::new();
         let read = self.conditions.iter().map(|(key, _)| key).chain(&branch.gets);
-        all.extend(read.map(|key| (key.clone(), WriteOp::Check)));
-        all.extend(branch.writes.iter().map(|write| (write.key.clone(), write.write_op.clone())));
-        all.into_iter().map(|(key, write_op)| Write { key, write_op }).collect()
+        let checks =
+            read.map(|key| Write { key: key.clone(), write_op: WriteOp::Check, ttl_ms: 0 });
+        let writes = checks.chain(branch.writes.iter().cloned());
+        all.extend(writes.map(|write| (write.key.clone(), write)));
+        all.into_values().collect()
     }
 }
 
@@ -162,7 +164,7 @@ mod tests {
     use super::*;
 
     fn found(value: &'static [u8], version: u64) -> NodeValue {
-        NodeValue { found: true, value: Bytes::from_static(value), version }
+        NodeValue { found: true, value: Bytes::from_static(value), version, expiry_version: 0 }
     }
 
     #[test]
@@ -181,7 +183,8 @@ mod tests {
 
     #[test]
     fn keys_that_are_only_read_are_checked() {
-        let write = |key: &'static str, write_op| Write { key: Bytes::from(key), write_op };
+        let write =
+            |key: &'static str, write_op| Write { key: Bytes::from(key), write_op, ttl_ms: 0 };
         let conditional = Conditional {
             conditions: vec![("b".into(), Predicate::Absent), ("d".into(), Predicate::Present)],
             then: Branch {

@@ -8,7 +8,7 @@ use super::write::{Write, WriteOp};
 /// The digest of sorted writes and of the reads that they depend on; never zero.
 pub fn digest(writes: &[Write], reads: Option<&ReadSet>) -> u64 {
     let mut context = ring::digest::Context::new(&ring::digest::SHA256);
-    for Write { key, write_op } in writes {
+    for Write { key, write_op, ttl_ms } in writes {
         let (kind, value): (u8, &[u8]) = match write_op {
             WriteOp::Put(value) => (1, value),
             WriteOp::Delete => (2, &[]),
@@ -19,6 +19,7 @@ pub fn digest(writes: &[Write], reads: Option<&ReadSet>) -> u64 {
         context.update(&[kind]);
         context.update(&(value.len() as u64).to_be_bytes());
         context.update(value);
+        context.update(&ttl_ms.to_be_bytes());
     }
     if let Some(ReadSet { keys, spans }) = reads.filter(|reads| !reads.is_empty()) {
         let bounds = spans.iter().flat_map(|(start, end)| [start, end]);
@@ -43,6 +44,7 @@ mod tests {
         let write = |key: &'static str, write_op| Write {
             key: Bytes::from_static(key.as_bytes()),
             write_op,
+            ttl_ms: 0,
         };
         let put = |value: &'static str| WriteOp::Put(Bytes::from_static(value.as_bytes()));
         let sets = [

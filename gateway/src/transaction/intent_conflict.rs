@@ -4,7 +4,7 @@
 //! retried.
 
 use super::status_check::{RollbackPolicy, StatusCheck, TransactionOutcome};
-use super::steps::{resolve_key, transaction_of};
+use super::steps::{resolve_intent, transaction_of};
 use crate::backoff::Backoff;
 use crate::dispatch::{Dispatcher, IntentResolver, Operation};
 use crate::errors::Failure;
@@ -68,7 +68,7 @@ impl IntentConflicts {
             TransactionOutcome::Committed(version) => Some(version),
             TransactionOutcome::RolledBack => None,
         };
-        resolve_key(dispatcher, transaction_of(intent), &intent.key, version, self.deadline).await
+        resolve_intent(dispatcher, intent, version, self.deadline).await
     }
 
     async fn wait(&mut self, intent: &Intent) -> Result<(), Failure> {
@@ -137,7 +137,7 @@ pub(super) async fn resolve_if_decided(
         TransactionOutcome::Committed(version) => Some(version),
         TransactionOutcome::RolledBack => None,
     };
-    resolve_key(dispatcher, transaction_of(intent), &intent.key, version, deadline).await?;
+    resolve_intent(dispatcher, intent, version, deadline).await?;
     Ok(true)
 }
 
@@ -148,6 +148,7 @@ fn must_yield(operation: &Operation, intent: &Intent) -> bool {
     let own = match &step.kind {
         Kind::Prewrite(prewrite) => prewrite.transaction.as_ref().and_then(|own| own.id),
         Kind::CheckReads(check) => check.id,
+        Kind::DeleteSpan(delete) => delete.transaction.as_ref().and_then(|own| own.id),
         _ => None,
     };
     own.is_some_and(|own| TransactionId::from(own).start_ts > transaction_of(intent).start_ts)

@@ -10,6 +10,7 @@ mod batch_size;
 mod commit;
 mod condensed_spans;
 mod conditional;
+mod delete_range;
 mod digest;
 mod intent_conflict;
 #[cfg(test)]
@@ -26,6 +27,7 @@ mod write;
 pub use abandoned::resolve_abandoned;
 pub use commit::{CommitInput, commit, commit_at_snapshot, write_all};
 pub use conditional::{Branch, Conditional, ConditionalResult, Predicate};
+pub use delete_range::delete_range;
 pub use digest::digest;
 pub use intent_conflict::intent_resolver;
 pub use outcome::{decide_outcome, resolve_failed_commit, roll_back};

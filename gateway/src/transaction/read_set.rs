@@ -149,7 +149,7 @@ mod tests {
 
     #[test]
     fn written_keys_need_no_read_check() {
-        let write = |key| Write { key: bytes(key), write_op: WriteOp::Delete };
+        let write = |key| Write { key: bytes(key), write_op: WriteOp::Delete, ttl_ms: 0 };
         let reads = ReadSet { keys: vec![bytes("a"), bytes("b"), bytes("c")], spans: Vec::new() };
         let left = reads.without_written(&[write("a"), write("c"), write("d")]);
         assert_eq!(left.keys, [bytes("b")]);

@@ -2,6 +2,7 @@
 //!
 //! Owns: building them, and interpreting their results. Must not know: the order of steps.
 
+use super::range_batches::for_each_range;
 use crate::dispatch::{Dispatcher, Execution, KeyBound, Operation, TransactionStep};
 use crate::errors::Failure;
 use bytes::Bytes;
@@ -103,6 +104,43 @@ pub(super) async fn resolve_key(
 ) -> Result<(), Failure> {
     let kind = resolve(id, vec![key.clone()], version);
     execute_step(dispatcher, single_key_step(key, kind), deadline).await.map(|_| ())
+}
+
+/// Resolves an intent of a transaction whose primary is resolved.
+pub(super) async fn resolve_intent(
+    dispatcher: &Dispatcher,
+    intent: &Intent,
+    version: Option<Timestamp>,
+    deadline: Instant,
+) -> Result<(), Failure> {
+    let id = transaction_of(intent);
+    match &intent.span_end {
+        None => resolve_key(dispatcher, id, &intent.key, version, deadline).await,
+        Some(end) => {
+            let span = (intent.key.clone(), end.clone());
+            resolve_span(dispatcher, id, span, version, deadline).await
+        }
+    }
+}
+
+/// Resolves all intents of a transaction in a span.
+pub(super) async fn resolve_span(
+    dispatcher: &Dispatcher,
+    id: TransactionId,
+    span: (Bytes, Bytes),
+    version: Option<Timestamp>,
+    deadline: Instant,
+) -> Result<(), Failure> {
+    let resolve = |start: &Bytes, end: &Bytes| {
+        Kind::Resolve(transaction_step::Resolve {
+            id: Some(id.into()),
+            commit_version: version.unwrap_or_default().0,
+            start: start.clone(),
+            end: end.clone(),
+            keys: Vec::new(),
+        })
+    };
+    for_each_range(dispatcher, &[span], deadline, &resolve).await
 }
 
 /// Records at the primary that all other keys of a committed transaction are resolved.

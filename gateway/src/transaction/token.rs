@@ -35,6 +35,8 @@ pub struct Token {
     pub id: Timestamp,
     pub isolation: Isolation,
     pub timeout: Duration,
+    /// The identity that may use the token; empty if the gateway requires none.
+    pub owner: String,
     /// Present in pessimistic transactions.
     pub pessimistic: Option<PessimisticState>,
 }
@@ -101,10 +103,17 @@ impl TokenSigner {
     }
 
     /// # Errors
-    /// `Invalid` if the token does not belong to this cluster; `PlacementUnavailable`.
-    pub async fn read(&self, token: &[u8], deadline: Instant) -> Result<Token, Failure> {
-        verified(&self.key(deadline).await?, token).ok_or_else(|| {
-            let message = "the token does not belong to this cluster, or was modified; call Begin";
+    /// `Invalid` if the token does not belong to this cluster and `owner`; `PlacementUnavailable`.
+    pub async fn read(
+        &self,
+        token: &[u8],
+        owner: &str,
+        deadline: Instant,
+    ) -> Result<Token, Failure> {
+        let token = verified(&self.key(deadline).await?, token);
+        token.filter(|token| token.owner == owner).ok_or_else(|| {
+            let message =
+                "the token belongs to another caller or cluster, or was modified; call Begin";
             Failure::invalid("token", message)
         })
     }
@@ -143,6 +152,7 @@ fn signed(key: &hmac::Key, token: &Token) -> Bytes {
         calls: state.calls,
         keys: state.keys,
         spans: spans.map(|(start, end)| TokenSpan { start, end }).collect(),
+        owner: token.owner.clone(),
     };
     let mut bytes = vec![FORMAT];
     bytes.extend(message.encode_to_vec());
@@ -172,6 +182,7 @@ fn verified(key: &hmac::Key, token: &[u8]) -> Option<Token> {
             _ => return None,
         },
         timeout: Duration::from_millis(message.timeout_ms),
+        owner: message.owner,
         pessimistic: message.pessimistic.then_some(state),
     })
 }
@@ -187,6 +198,7 @@ mod tests {
             id: Timestamp(12_345),
             isolation: Isolation::Serializable,
             timeout: Duration::from_secs(60),
+            owner: format!("user:{}", "u".repeat(64)),
             pessimistic: None,
         };
         assert_eq!(verified(&key(1), &signed(&key(1), &token)), Some(token.clone()));

@@ -20,6 +20,8 @@ pub enum WriteOp {
 pub struct Write {
     pub key: Bytes,
     pub write_op: WriteOp,
+    /// Of a put: how long after the commit the value expires. Zero: it does not.
+    pub ttl_ms: u64,
 }
 
 impl Write {
@@ -29,7 +31,8 @@ impl Write {
             WriteOp::Delete => write::WriteOp::Delete(transaction_step::Nothing {}),
             WriteOp::Check => write::WriteOp::Check(transaction_step::Nothing {}),
         };
-        transaction_step::Write { key: self.key.clone(), write_op: Some(write_op) }
+        let (key, ttl_ms) = (self.key.clone(), self.ttl_ms);
+        transaction_step::Write { key, write_op: Some(write_op), ttl_ms }
     }
 }
 

@@ -146,7 +146,7 @@ async fn overload_is_shed_with_a_retryable_error() {
     let fake = Fake::start(1).await;
     let server = fake.gateway(fake.settings()).await;
     let mut raw = client(&server).await.key_value();
-    fake.store.inject(1, vec![Fault::Refuse(Kind::Overloaded(Overloaded {})); 100]);
+    fake.store.inject(1, vec![Fault::Refuse(Kind::Overloaded(Overloaded::default())); 100]);
     let request = rangedb_client::proto::GetRequest { key: "k".into(), context: None };
     let status = raw.get(request).await.unwrap_err();
     assert_eq!(status.code(), tonic::Code::ResourceExhausted);

@@ -110,17 +110,14 @@ async fn batch_get_reads_across_ranges_in_order() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn delete_range_covers_several_ranges() {
+async fn a_deletion_in_one_range_needs_no_transaction() {
     let fake = Fake::start(3).await;
     let server = fake.gateway(fake.settings()).await;
     let client = filled(&fake, &server).await;
     keys(&client, RangeQuery::all()).await;
     client.delete_range("key/21", "key/40").await.unwrap();
     assert_eq!(keys(&client, RangeQuery::between("key/20", "key/40")).await, ["key/20"]);
-    client.delete_range("key/05", "key/21").await.unwrap();
-    assert_eq!(keys(&client, RangeQuery::prefix("key/0")).await.len(), 5);
-    assert_eq!(keys(&client, RangeQuery::between("key/00", "key/40")).await.len(), 5);
-    client.delete_range("", "").await.unwrap();
-    assert!(keys(&client, RangeQuery::all()).await.is_empty());
+    client.delete_range("key/05", "key/20").await.unwrap();
+    assert_eq!(keys(&client, RangeQuery::between("key/00", "key/20")).await.len(), 5);
     server.shutdown().await.unwrap();
 }

@@ -148,7 +148,7 @@ async fn a_stream_ends_with_a_last_line_or_an_error() {
     assert_eq!(keys(&complete), expected(0..30));
     assert_eq!(complete[3]["value"], "value 3");
 
-    fake.store.inject(3, [Fault::Refuse(Kind::Corrupt(Corrupt {}))]);
+    fake.store.inject(3, [Fault::Refuse(Kind::Corrupt(Corrupt::default()))]);
     let mut broken = lines().await;
     let error = broken.pop().unwrap();
     assert_eq!(error["error"]["code"], "data_loss", "{error}");
@@ -168,7 +168,8 @@ async fn a_range_is_deleted_only_with_bounds() {
             "{query}"
         );
     }
-    for query in ["?start=key/05&end=key/15", "?prefix=key/2"] {
+    for query in ["?start=key/05&end=key/10", "?start=key/10&end=key/15", "?start=key/20&end=key/3"]
+    {
         let deleted = send(&server, &format!("DELETE /keys{query}"), &[], b"").await;
         assert_eq!(deleted.status, 200, "{deleted:?}");
     }
@@ -209,7 +210,14 @@ async fn errors_are_problem_documents() {
         ("POST /batch", vec![json, ("Idempotency-Key", "1")], 400, "invalid_request"),
         ("POST /batch", vec![json, ("If-Match", "\"1\"")], 400, "invalid_request"),
         ("POST /transactions/commit", vec![json], 400, "invalid_request"),
-        ("GET /watch", vec![], 501, "not_implemented"),
+        ("PATCH /keys/a", vec![], 400, "invalid_request"),
+        ("PUT /keys/a?ttl=30", vec![], 400, "invalid_request"),
+        ("GET /keys?count&limit=5", vec![], 400, "invalid_request"),
+        ("GET /watch?kinds=puts", vec![], 400, "invalid_request"),
+        ("GET /watch?key=a&prefix=a", vec![], 400, "invalid_request"),
+        ("GET /watch", vec![("Last-Event-ID", "x")], 400, "invalid_request"),
+        // A version in the future.
+        ("GET /watch?from=9223372036854775807", vec![], 400, "invalid_request"),
     ] {
         let body: &[u8] = if request.starts_with("GET") { b"" } else { b"{}" };
         let answer = send(&server, request, &headers, body).await;
@@ -246,7 +254,7 @@ async fn the_description_has_every_method() {
     let document = get(&server, "/openapi.json").await.json();
     for (path, operations) in document["paths"].as_object().unwrap() {
         let refused =
-            send(&server, &format!("PATCH {}", path.replace("{key}", "k")), &[], b"").await;
+            send(&server, &format!("OPTIONS {}", path.replace("{key}", "k")), &[], b"").await;
         assert_eq!(refused.status, 405, "{path}");
         let allowed = refused.header("allow").unwrap().to_lowercase();
         let mut allowed: Vec<&str> = allowed.split(',').filter(|name| *name != "head").collect();

@@ -22,6 +22,7 @@ mod merge;
 mod merge_pairs;
 mod operator;
 mod plan_builder;
+pub mod recovery;
 mod replica_checker;
 mod split;
 mod spread;

@@ -75,12 +75,18 @@ fn should_merge(
     policy: &Policy,
 ) -> bool {
     are_small(left, right, policy)
+        && !has_required_bound(left, right)
         && left.leader.is_some()
         && right.leader.is_some()
         && left.descriptor.span.end == right.descriptor.span.start
         && !left.descriptor.span.end.is_empty()
         && have_low_load(left, right, policy)
         && can_be_colocated(left, right, cluster)
+}
+
+/// True if a bound must exist between the two ranges or inside them: the result would be split again.
+const fn has_required_bound(left: &RangeView, right: &RangeView) -> bool {
+    right.start_pinned || left.required_split.is_some() || right.required_split.is_some()
 }
 
 /// Each is small, and the result would not be split again soon. A range of unknown size is not small.

@@ -17,7 +17,7 @@ pub struct Operator {
 /// How the key of a split is chosen.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum SplitAt {
-    /// At this key. Only administrators request this; the planner never does.
+    /// At this key, which an administrator requested or at which a range must begin.
     Key(Vec<u8>),
     /// Halves of equal size.
     Size,

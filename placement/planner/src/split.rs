@@ -1,4 +1,4 @@
-//! Splits ranges that are too large or have too much load.
+//! Splits ranges that are too large, have too much load, or contain a required bound.
 
 use crate::plan_builder::PlanBuilder;
 use crate::{Policy, RangeView, SplitAt, Step};
@@ -24,16 +24,19 @@ pub(crate) fn split(plan: &mut PlanBuilder<'_>) {
     for (Reverse(percent), _, index, at) in due.into_iter().take(most) {
         let why = match at {
             SplitAt::Size => format!("its size is {percent} % of the limit"),
-            SplitAt::Load | SplitAt::Key(_) => {
-                format!("its load is {percent} % of the limit")
-            }
+            SplitAt::Load => format!("its load is {percent} % of the limit"),
+            SplitAt::Key(_) => "a key space with a byte limit begins or ends there".to_owned(),
         };
         plan.add_operator(index, Step::Split { at }, why);
     }
 }
 
-/// How large the size or load is, in percent of its limit; `None` if it is within the limit.
+/// How large the size or load is, in percent of its limit; `None` if it is within the limit. Required splits come before
+/// all others.
 fn excess(range: &RangeView, policy: &Policy) -> Option<(u64, SplitAt)> {
+    if let Some(key) = &range.required_split {
+        return Some((u64::MAX, SplitAt::Key(key.clone())));
+    }
     let percent = |value: u64, limit: u64| match limit {
         0 => 0,
         _ => u64::try_from(u128::from(value) * 100 / u128::from(limit)).unwrap_or(u64::MAX),

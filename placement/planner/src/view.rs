@@ -104,6 +104,11 @@ pub struct RangeView {
     pub leader_cooldown: bool,
     /// An administrator chose the leader recently: it is not moved for balancing.
     pub leader_pinned: bool,
+    /// A key inside the range at which it must be split, whatever its size: a key space with a byte limit begins or
+    /// ends there.
+    pub required_split: Option<Vec<u8>>,
+    /// The range begins at such a key: it is not merged into its left neighbour.
+    pub start_pinned: bool,
 }
 
 impl RangeView {
@@ -127,6 +132,8 @@ impl RangeView {
             retriable_nodes: BTreeSet::new(),
             leader_cooldown: false,
             leader_pinned: false,
+            required_split: None,
+            start_pinned: false,
         }
     }
 

@@ -1,7 +1,7 @@
 //! Single decisions of the planner: one view, one plan.
 
 use rangedb_planner::{
-    ClusterView, Liveness, NodeView, Operator, PendingMerge, Policy, RangeView, Step, plan,
+    ClusterView, Liveness, NodeView, Operator, PendingMerge, Policy, RangeView, SplitAt, Step, plan,
 };
 use rangedb_types::{
     DiskState, Epoch, NodeId, RangeDescriptor, RangeId, Replica, ReplicaId, ReplicaRole, Span,
@@ -367,6 +367,32 @@ fn a_range_of_unknown_size_is_not_merged() {
     for sizes in [(None, Some(0)), (Some(0), None), (None, None)] {
         assert_eq!(first_step(sizes.0, sizes.1), None, "{sizes:?}");
     }
+}
+
+#[test]
+fn a_range_is_split_at_a_required_bound_and_not_merged_across_it() {
+    let part = |id, start: &str, end: &str| {
+        let mut range = range(&[(1, Voter)], &[1]);
+        range.descriptor.range_id = RangeId(id);
+        range.descriptor.span = Span { start: start.into(), end: end.into() };
+        RangeView { size_bytes: Some(0), ..range }
+    };
+    let steps = |left: &RangeView, right: &RangeView| -> Vec<(RangeId, Step)> {
+        let ranges = vec![left.clone(), right.clone()];
+        let (operators, _) = plan(&ClusterView { nodes: vec![node(1)], ranges }, &policy(1), SEED);
+        operators.into_iter().map(|operator| (operator.range_id, operator.step)).collect()
+    };
+    let (left, right) = (part(1, "", "m"), part(2, "m", ""));
+    let merged = steps(&left, &right);
+    assert!(matches!(merged[0], (RangeId(1), Step::Merge { .. })), "{merged:?}");
+    let pinned = RangeView { start_pinned: true, ..right.clone() };
+    assert!(steps(&left, &pinned).is_empty());
+    let wide = RangeView { required_split: Some(b"t".to_vec()), ..right };
+    let split = Step::Split { at: SplitAt::Key(b"t".to_vec()) };
+    assert_eq!(steps(&left, &wide), [(RangeId(2), split)]);
+    // A range without a leader is split later, and not merged meanwhile.
+    let waiting = RangeView { leader: None, ..wide };
+    assert!(steps(&left, &waiting).is_empty());
 }
 
 /// Regression: the learner was placed on an unreachable node and never received its data; repair waited for it

@@ -19,7 +19,8 @@ use crate::state::{Command, Response, State, StoreId};
 use openraft::error::Fatal;
 use parking_lot::Mutex;
 use rangedb_proto::internal::v1::consensus_server::ConsensusServer;
-use rangedb_service::{DataDir, grpc};
+use rangedb_service::DataDir;
+use rangedb_service::grpc::{self, Security};
 use rangedb_types::{NodeId, PlacementId, SupportedLevels, WallClock};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -39,6 +40,8 @@ pub struct Options {
     pub peers: BTreeMap<PlacementId, String>,
     /// The address at which other members reach this one. It takes precedence over its own entry in `peers`.
     pub advertise: String,
+    /// For connections to the other members.
+    pub security: Security,
     pub data_dir: Arc<DataDir>,
     pub tuning: Tuning,
     /// The clock that other members compare theirs with.
@@ -67,7 +70,8 @@ impl Consensus {
     /// # Errors
     /// `StartError`, in one line that says what to do.
     pub async fn start(options: Options) -> Result<Arc<Self>, StartError> {
-        let Options { id, mut peers, advertise, data_dir, tuning, wall, cancel } = options;
+        let Options { id, mut peers, advertise, security, data_dir, tuning, wall, cancel } =
+            options;
         check_peers(id, &peers)?;
         peers.insert(id, advertise);
         let config = Arc::new(tuning.config()?);
@@ -83,7 +87,7 @@ impl Consensus {
         let (store, machine) =
             opened.await.map_err(|error| StartError::Raft(error.to_string()))??;
         let shared = machine.shared();
-        let network = Network::new(Arc::clone(&own));
+        let network = Network::new(Arc::clone(&own), security);
         let newest_vote = NewestVote::default();
         let log = LogStore::new(store.clone(), id, newest_vote.clone());
         let raft = Raft::new(id, config, network.clone(), log, machine).await;

@@ -26,6 +26,7 @@ mod newest_vote;
 mod pre_vote;
 mod propose;
 mod quorum_health;
+pub(crate) mod recovery;
 mod releases;
 mod service;
 mod state_machine;

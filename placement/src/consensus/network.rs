@@ -15,7 +15,7 @@ use openraft::raft::{
 use parking_lot::Mutex;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::consensus_client::ConsensusClient;
-use rangedb_service::grpc;
+use rangedb_service::grpc::{self, ProcessKind, Security};
 use rangedb_types::PlacementId;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -36,13 +36,14 @@ const UNREACHABLE_PAUSE: Duration = Duration::from_millis(200);
 #[derive(Clone)]
 pub(super) struct Network {
     own: Arc<Identity>,
+    security: Security,
     connections: Arc<Mutex<HashMap<String, Channel>>>,
     pub(super) contacts: Arc<Contacts>,
 }
 
 impl Network {
-    pub(super) fn new(own: Arc<Identity>) -> Self {
-        Self { own, connections: Arc::default(), contacts: Arc::default() }
+    pub(super) fn new(own: Arc<Identity>, security: Security) -> Self {
+        Self { own, security, connections: Arc::default(), contacts: Arc::default() }
     }
 
     pub(super) fn client(
@@ -53,7 +54,9 @@ impl Network {
         if let Some(channel) = connections.get(address) {
             return Ok(client(channel.clone()));
         }
-        let channel = grpc::endpoint(address)?.connect_lazy();
+        let endpoint =
+            grpc::endpoint(address)?.with_security(&self.security, ProcessKind::Placement);
+        let channel = endpoint.connect_lazy();
         if connections.len() >= CONNECTIONS_MAX {
             connections.clear();
         }

@@ -122,6 +122,25 @@ fn load(store: &Store) -> Result<Applied, OpenError> {
     Ok(Applied { state, last_applied: row.last_applied, membership: row.membership })
 }
 
+/// The state after the whole log, including entries that are not known to be committed, and the id of the last entry.
+/// Blocks on the disk.
+pub(super) fn replay_log(
+    store: &Store,
+    supported: SupportedLevels,
+) -> Result<(State, Option<LogId>), OpenError> {
+    let mut applied = StateMachine::open(store.clone(), supported)?.shared.applied.read().clone();
+    let next = applied.last_applied.map_or(0, |last| last.index + 1);
+    store.scan(Table::Log, &next.to_be_bytes(), |_, value| {
+        let entry: Entry = store::parse("log", value)?;
+        if let Some((_, why)) = first_unreadable(std::slice::from_ref(&entry), supported) {
+            return Err(StoreError::UnsupportedCommand { index: entry.log_id.index, why });
+        }
+        applied.execute(entry, supported, &mut Vec::new());
+        Ok(true)
+    })?;
+    Ok((applied.state, applied.last_applied))
+}
+
 fn metadata_row(key: &[u8], value: &[u8]) -> Result<MetaEntry, StoreError> {
     let corrupt = |why: &str| StoreError::Corrupt {
         row: String::from_utf8_lossy(key).into_owned(),

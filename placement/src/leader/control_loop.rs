@@ -92,6 +92,7 @@ fn run_blocking<R>(work: impl FnOnce() -> R) -> R {
 impl ControlLoop<'_> {
     async fn run_round(&mut self) -> Result<(), LeadershipLost> {
         self.confirm_leadership().await?;
+        self.leader.consensus.read(super::backups::update_metrics);
         self.leader.publish_changes();
         self.store_reported_ranges().await?;
         self.create_first_range().await?;
@@ -155,6 +156,10 @@ impl ControlLoop<'_> {
     /// Sends the command to create the first range until its node reports it. The state machine chooses the node, and
     /// does so only once.
     async fn create_first_range(&mut self) -> Result<(), LeadershipLost> {
+        // A recovered map may be from before the first range was created or changed.
+        if self.leader.consensus.read(|state| state.generation().number > 0) {
+            return Ok(());
+        }
         let Some(first) = self.first_range().await? else { return Ok(()) };
         let now = self.leader.now();
         let is_reported = self.leader.view.lock().range(first.range_id).is_some();
@@ -207,7 +212,7 @@ impl ControlLoop<'_> {
         }
         let PlanResult { missing_ids, finished_jobs } = run_blocking(|| self.plan(inputs));
         let leader = self.leader;
-        if missing_ids > 0 {
+        if missing_ids > 0 && !leader.consensus.read(State::is_recovering) {
             let count = u32::try_from(missing_ids).unwrap_or(u32::MAX);
             let count = count.min(crate::state::IDS_PER_CALL_MAX);
             if let Some(Response::Ids { first }) =
@@ -319,6 +324,9 @@ impl ControlLoop<'_> {
 
     fn send_commands(&self) {
         let leader = self.leader;
+        if leader.consensus.read(State::is_recovering) {
+            return;
+        }
         let due = leader.operators.lock().due_commands(leader.now());
         for outgoing in due {
             let (node_id, range_id, kind) = (outgoing.node_id, outgoing.range_id, outgoing.kind);

@@ -6,13 +6,17 @@
 //! Must not know: the messages of nodes and gateways, except for the commands that it sends.
 //! Invariant: at most one leadership term at a time, and none of its state outlives it.
 
+mod backups;
 mod control_loop;
 mod gateways;
 mod idle_plan;
+mod recovery;
+mod recovery_progress;
 mod sessions;
 mod state;
 mod upgrade;
 
+pub(crate) use backups::backup_warnings;
 pub use gateways::Gateway;
 pub use sessions::Session;
 pub use state::LeaderState;
@@ -71,7 +75,9 @@ pub(crate) async fn run(
             () = cancel.cancelled() => {}
             _ = leadership.wait_for(|now| !now.is_leader || now.term != term) => {}
             () = control_loop::run(&leader) => {}
+            () = recovery::run(&leader) => {}
         }
+        backups::reset_metrics();
         ended.cancel();
         current.send_replace(None);
         IS_LEADER.set(0);

@@ -1,13 +1,14 @@
 //! The state of one leadership term, shared by the control loop and the services.
 
 use super::gateways::{Gateway, Gateways};
+use super::recovery_progress::RecoveryProgress;
 use super::sessions::{CommandSender, Session, Sessions};
 use crate::consensus::Consensus;
 use crate::metrics::HEARTBEATS;
 use crate::operator::OperatorController;
 use crate::range_jobs::RangeJobs;
 use crate::state::{NodeRecord, NodeState, State};
-use crate::view::View;
+use crate::view::{KeyspaceShares, View};
 use parking_lot::Mutex;
 use rangedb_planner::{Explanation, Operator};
 use rangedb_proto::convert::Malformed;
@@ -37,6 +38,7 @@ pub struct LeaderState {
     pub(super) operators: Mutex<OperatorController>,
     pub(super) explanation: Mutex<Explanation>,
     pub(super) range_jobs: Mutex<RangeJobs>,
+    pub(crate) recovery: RecoveryProgress,
     /// Reported descriptors that are newer than the range map and not yet proposed.
     unstored_ranges: Mutex<BTreeMap<RangeId, RangeDescriptor>>,
     /// Starts the next round of the control loop at once.
@@ -47,6 +49,8 @@ pub struct LeaderState {
     addresses: watch::Sender<wire::NodeAddresses>,
     /// The cluster's feature levels that nodes and gateways receive.
     levels: watch::Sender<ClusterLevels>,
+    /// The rules of key spaces that nodes receive, each with its shares.
+    keyspaces: watch::Sender<KeyspaceShares>,
     ended: CancellationToken,
 }
 
@@ -69,11 +73,13 @@ impl LeaderState {
             operators: Mutex::default(),
             explanation: Mutex::default(),
             range_jobs: Mutex::default(),
+            recovery: RecoveryProgress::default(),
             unstored_ranges: Mutex::default(),
             wake: Notify::new(),
             config: watch::channel(config).0,
             addresses: watch::channel(addresses).0,
             levels: watch::channel(levels).0,
+            keyspaces: watch::channel(KeyspaceShares::default()).0,
             ended,
         }
     }
@@ -105,6 +111,12 @@ impl LeaderState {
     #[must_use]
     pub fn levels(&self) -> watch::Receiver<ClusterLevels> {
         self.levels.subscribe()
+    }
+
+    /// The rules of key spaces and the shares of their byte limits, now and after every change.
+    #[must_use]
+    pub fn keyspaces(&self) -> watch::Receiver<KeyspaceShares> {
+        self.keyspaces.subscribe()
     }
 
     /// Registers a connected gateway. Returns the number of its stream, or `None` if there are too many.
@@ -149,6 +161,10 @@ impl LeaderState {
     /// The running operators, and the reasons why other changes cannot start.
     #[must_use]
     pub fn operators_and_pending(&self) -> (Vec<Operator>, Vec<String>) {
+        if self.consensus.read(State::is_recovering) {
+            let why = "nothing is scheduled during a recovery; see `admin recover status`";
+            return (Vec::new(), vec![why.to_owned()]);
+        }
         let operators = self.operators.lock().running().cloned().collect();
         (operators, self.explanation.lock().pending())
     }
@@ -198,12 +214,19 @@ impl LeaderState {
     ) -> Result<(), Malformed> {
         HEARTBEATS.inc();
         let now = self.now();
-        let reported = self.view.lock().heartbeat(session.node_id, session.id, heartbeat, now)?;
-        let changed = !reported.is_empty() || !heartbeat.lost_leaderships.is_empty();
+        let (reported, changed) = {
+            let mut view = self.view.lock();
+            let before = view.changes();
+            let reported = view.heartbeat(session.node_id, session.id, heartbeat, now)?;
+            (reported, view.changes() != before)
+        };
         let newer: Vec<_> = self.consensus.read(|state| {
             reported.into_iter().filter(|range| state.is_newer_range(range)).collect()
         });
         self.add_unstored_ranges(newer);
+        if !heartbeat.keyspaces.is_empty() {
+            self.publish_keyspaces();
+        }
         if changed {
             self.wake.notify_one();
         }
@@ -232,8 +255,21 @@ impl LeaderState {
         !self.unstored_ranges.lock().is_empty()
     }
 
-    /// Publishes changed settings, addresses and feature levels to the streams of nodes and gateways.
+    /// Publishes the next round of the rules and allowances of key spaces, if it is due.
+    fn publish_keyspaces(&self) {
+        self.with_state(|state, view, now| {
+            self.keyspaces.send_if_modified(|last| {
+                let Some(next) = view.next_keyspace_shares(state, last, now) else { return false };
+                *last = next;
+                true
+            })
+        });
+    }
+
+    /// Publishes what has changed for the streams of nodes and gateways: settings, addresses, feature levels, and the
+    /// rules of key spaces.
     pub(super) fn publish_changes(&self) {
+        self.publish_keyspaces();
         let (config, addresses) = config_and_addresses(&self.consensus);
         let levels = self.consensus.read(|state| state.levels());
         self.levels.send_if_modified(|published| {

@@ -5,17 +5,19 @@ use super::levels;
 use super::namespace::{self, Namespace, setting_name};
 use super::status::membership_status;
 use super::{
-    CALL_TIMEOUT, MEMBERSHIP_TIMEOUT, ResponseStream, Services, convert, meta_watch, node_requests,
-    range_requests, unexpected,
+    CALL_TIMEOUT, MEMBERSHIP_TIMEOUT, ResponseStream, Services, convert, keyspaces, meta_watch,
+    node_requests, range_requests, unexpected,
 };
 use crate::leader::LeaderState;
 use crate::metrics::OpenStream;
 use crate::state::{
     Command, META_PREFIX, NodeState, RANGES, RangeJob, Rejection, Response as CommandResponse,
-    SettingView, State, settings,
+    SettingView, State, StoredKey, settings,
 };
 use rangedb_proto::internal::v1::placement_admin_server::PlacementAdmin;
-use rangedb_proto::internal::v1::{ReclaimVersionRequest, ReclaimVersionResponse};
+use rangedb_proto::internal::v1::{
+    ChangeAuthRequest, ChangeAuthResponse, ReclaimVersionRequest, ReclaimVersionResponse,
+};
 use rangedb_proto::v1 as wire;
 use rangedb_types::{NodeId, PlacementId, Span};
 use tokio::sync::mpsc;
@@ -126,10 +128,12 @@ impl PlacementAdmin for Services {
             cluster_id: cluster_id.map(|id| id.to_string()).unwrap_or_default(),
             placement: self.members(),
             nodes: convert::nodes(&leader),
+            backup_warnings: self.consensus.read(crate::leader::backup_warnings),
             ranges: self.consensus.read(State::range_count) as u64,
             operators,
             pending,
             under_replicated: leader.under_replicated() as u64,
+            damage: convert::damage(&leader),
         }))
     }
 
@@ -238,6 +242,20 @@ impl PlacementAdmin for Services {
         self.set_node_state(&leader, checked, request.dry_run).await
     }
 
+    async fn recover(
+        &self,
+        request: Request<wire::RecoverRequest>,
+    ) -> Result<Response<wire::RecoveryStatus>, Status> {
+        super::recovery::change(self, request.get_ref()).await.map(Response::new)
+    }
+
+    async fn get_recovery(
+        &self,
+        _request: Request<wire::GetRecoveryRequest>,
+    ) -> Result<Response<wire::RecoveryStatus>, Status> {
+        Ok(Response::new(super::recovery::status(&*self.confirmed_leader_state().await?)))
+    }
+
     async fn get_config(
         &self,
         request: Request<wire::GetConfigRequest>,
@@ -309,6 +327,41 @@ impl PlacementAdmin for Services {
     ) -> Result<Response<ReclaimVersionResponse>, Status> {
         self.leader_state()?;
         Ok(Response::new(holds::reclaim_version(self).await?))
+    }
+
+    async fn set_keyspace(
+        &self,
+        request: Request<wire::SetKeyspaceRequest>,
+    ) -> Result<Response<wire::KeyspaceStatus>, Status> {
+        let leader = self.leader_state()?;
+        let keyspace = keyspaces::rules(request.into_inner())?;
+        match self.propose(Command::SetKeyspace(keyspace.clone())).await? {
+            CommandResponse::Done { .. } => {
+                let (bytes_max, eviction) = (keyspace.bytes_max, keyspace.eviction);
+                tracing::info!(bytes_max, ?eviction, "the rules of a key space were set");
+                keyspaces::wait_until_in_force(&leader, &keyspace.prefix.0).await?;
+                Ok(Response::new(keyspaces::current(&leader, &keyspace)))
+            }
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    async fn list_keyspaces(
+        &self,
+        _request: Request<wire::ListKeyspacesRequest>,
+    ) -> Result<Response<wire::ListKeyspacesResponse>, Status> {
+        let leader = self.confirmed_leader_state().await?;
+        Ok(Response::new(wire::ListKeyspacesResponse { keyspaces: keyspaces::list(&leader) }))
+    }
+
+    async fn remove_keyspace(
+        &self,
+        request: Request<wire::RemoveKeyspaceRequest>,
+    ) -> Result<Response<wire::RemoveKeyspaceResponse>, Status> {
+        self.leader_state()?;
+        let prefix = StoredKey(request.into_inner().prefix.into());
+        self.propose(Command::RemoveKeyspace { prefix }).await?;
+        Ok(Response::new(wire::RemoveKeyspaceResponse {}))
     }
 
     async fn get_meta(
@@ -412,5 +465,20 @@ impl PlacementAdmin for Services {
     ) -> Result<Response<wire::UpgradeStatus>, Status> {
         let leader = self.confirmed_leader_state().await?;
         Ok(Response::new(levels::finalise(self, &leader).await?))
+    }
+
+    async fn change_auth(
+        &self,
+        request: Request<ChangeAuthRequest>,
+    ) -> Result<Response<ChangeAuthResponse>, Status> {
+        self.leader_state()?;
+        let change = serde_json::from_str(&request.into_inner().change)
+            .map_err(|_| Status::invalid_argument("this release does not know the change"))?;
+        match self.propose(Command::ChangeAuth(change)).await? {
+            CommandResponse::Done { revision } => {
+                Ok(Response::new(ChangeAuthResponse { revision }))
+            }
+            other => Err(unexpected(&other)),
+        }
     }
 }

@@ -60,6 +60,8 @@ pub(super) fn range(
     let reported = view.range(range.range_id);
     // The load that a former leader reported is out of date.
     let load = reported.filter(|_| leader != 0);
+    let caught_up = reported.map(|reported| view.caught_up_replicas(reported)).unwrap_or_default();
+    let lagging = range.replicas.iter().filter(|replica| !caught_up.contains(&replica.replica_id));
     wire::RangeStatus {
         range_id: range.range_id.get(),
         start: range.span.start.clone().into(),
@@ -71,6 +73,7 @@ pub(super) fn range(
         reads_per_second: load.map_or(0, |load| load.reads_per_second),
         writes_per_second: load.map_or(0, |load| load.writes_per_second),
         bytes_written_per_second: load.map_or(0, |load| load.bytes_written_per_second),
+        lagging_node_ids: lagging.map(|replica| replica.node_id.get()).collect(),
         replicas: range
             .replicas
             .iter()
@@ -162,6 +165,14 @@ pub(super) fn operators(
         pending.insert(0, wire::PendingWork { reason });
     }
     (operators, pending)
+}
+
+pub(super) fn damage(leader: &LeaderState) -> Vec<String> {
+    leader.with_state(|state, view, _| {
+        let nodes = state.nodes().filter(|node| node.state != NodeState::Removed);
+        let of_node = |id| view.damage(id).iter().map(move |text| format!("node {id}: {text}"));
+        nodes.map(|node| node.node_id).flat_map(of_node).collect()
+    })
 }
 
 pub(super) fn setting(view: SettingView) -> wire::ConfigEntry {

@@ -1,7 +1,8 @@
 //! Holds on versions, and the safe point below which versions may be removed.
 //!
 //! Invariant: every safe point returned after a hold was granted respects the hold. A hold is granted only if all safe
-//! points returned before lie at or below its version.
+//! points returned before lie at or below its version. The unheld version, which only key spaces that evict use, is an
+//! exception: versions below it may still be held ([`crate::state::State::unheld_version`]).
 
 use super::status::timestamp_status;
 use super::{CALL_TIMEOUT, Services, unexpected};
@@ -17,11 +18,14 @@ use tonic::Status;
 
 const TTL_MIN: Duration = Duration::from_secs(1);
 
-/// The present safe point.
-pub(super) async fn safe_point(services: &Services) -> Result<Timestamp, Status> {
+/// The present safe point, and the version that would be it without a retention.
+pub(super) async fn safe_point(services: &Services) -> Result<internal::SafePointResponse, Status> {
     // The timestamp comes first: a hold that is granted later is checked against a later timestamp.
     let now = now(services).await?;
-    Ok(services.consensus.read(|state| state.safe_point(now)))
+    Ok(services.consensus.read(|state| internal::SafePointResponse {
+        version: state.safe_point(now).0,
+        unheld_version: state.unheld_version(now).0,
+    }))
 }
 
 /// The newest version below which everything may be removed at once, and the holds that keep it below the present one.
@@ -35,14 +39,14 @@ pub(super) async fn reclaim_version(
         other => return Err(unexpected(&other)),
     }
     Ok(services.consensus.read(|state| {
-        let holds = || state.holds().filter(|hold| hold.expires > now && hold.version < now);
-        let version = holds().map(|hold| hold.version).min().unwrap_or(now);
-        let holds = holds().map(to_wire).collect();
-        internal::ReclaimVersionResponse { version: version.0, holds }
+        let holds = state.holds().filter(|hold| hold.expires > now && hold.version < now);
+        let version = state.unheld_version(now).0;
+        let holds = holds.map(to_wire).collect();
+        internal::ReclaimVersionResponse { version, holds }
     }))
 }
 
-async fn now(services: &Services) -> Result<Timestamp, Status> {
+pub(super) async fn now(services: &Services) -> Result<Timestamp, Status> {
     let allocated = services.timestamps.batch(1, Instant::now() + CALL_TIMEOUT).await;
     let (now, _) = allocated.map_err(|error| timestamp_status(&services.consensus, &error))?;
     Ok(now)

@@ -7,8 +7,11 @@
 //! does a member that stops leading while it serves a stream. Every call ends in bounded time.
 
 mod admin;
+mod auth_watch;
+mod backups;
 mod convert;
 mod holds;
+mod keyspaces;
 mod levels;
 mod lookup;
 mod meta_watch;
@@ -18,6 +21,7 @@ mod node_requests;
 mod placement;
 mod range_requests;
 mod range_watch;
+mod recovery;
 mod status;
 mod timestamps;
 
@@ -27,6 +31,7 @@ use crate::state::{Command, Response};
 use crate::tso::TimestampService;
 use rangedb_proto::destination::Destination;
 use rangedb_proto::internal::v1::placement_admin_server::PlacementAdminServer;
+use rangedb_proto::internal::v1::placement_backups_server::PlacementBackupsServer;
 use rangedb_proto::internal::v1::placement_server::PlacementServer;
 use rangedb_service::grpc::MESSAGE_BYTES_MAX;
 use rangedb_types::PlacementId;
@@ -66,7 +71,7 @@ impl Interceptor for ClusterCheck {
     }
 }
 
-/// Implements both services. Clones share their state.
+/// Implements all services. Clones share their state.
 #[derive(Clone)]
 pub(crate) struct Services {
     id: PlacementId,
@@ -92,6 +97,12 @@ impl Services {
         let server = PlacementServer::new(self.clone())
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
+        InterceptedService::new(server, ClusterCheck(Arc::clone(&self.consensus)))
+    }
+
+    pub(crate) fn backups_server(&self) -> CheckedService<PlacementBackupsServer<Self>> {
+        let server =
+            PlacementBackupsServer::new(self.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
         InterceptedService::new(server, ClusterCheck(Arc::clone(&self.consensus)))
     }
 

@@ -1,6 +1,6 @@
 //! The stream of one storage node: first its registration, then its reports and the commands for it.
 
-use super::{ResponseSender, Services, not_leader, rejection_status, unexpected};
+use super::{ResponseSender, Services, keyspaces, not_leader, rejection_status, unexpected};
 use crate::leader::{LeaderState, Session};
 use crate::metrics::REGISTRATIONS;
 use crate::state::{Command, Locality, NodeRecord, NodeState, Rejection, Response, StoreId};
@@ -58,9 +58,11 @@ async fn serve_session(
     let mut config = leader.config();
     let mut addresses = leader.addresses();
     let mut levels = leader.levels();
+    let mut shares = leader.keyspaces();
     config.mark_changed();
     addresses.mark_changed();
     levels.mark_changed();
+    shares.mark_changed();
     loop {
         tokio::select! {
             biased;
@@ -78,6 +80,11 @@ async fn serve_session(
             }
             Ok(()) = addresses.changed() => {
                 send(outgoing, NodeCommand::Nodes(latest(&mut addresses)))?;
+            }
+            Ok(()) = shares.changed() => {
+                if let Some(rules) = keyspaces::latest_of_node(&mut shares, session.id) {
+                    send(outgoing, NodeCommand::Keyspaces(rules))?;
+                }
             }
             report = reports.message() => {
                 let Ok(Some(report)) = report else { return Ok(()) };
@@ -118,6 +125,10 @@ fn apply_report(
             leader.set_persisted_level(session, FeatureLevel::from_wire(level.target));
             Ok(())
         }
+        Some(Report::Survey(survey)) => {
+            leader.recovery.add_survey(session.node_id, survey);
+            Ok(())
+        }
         Some(Report::BootstrapDone(done)) => {
             // The range counts as created once a heartbeat reports it.
             tracing::info!(node_id = %session.node_id, range_id = done.range_id, "created the first range");
@@ -144,6 +155,7 @@ async fn register(
         return Err(Status::invalid_argument("the first report must be a registration"));
     };
     let command = command(services, &request)?;
+    super::recovery::check_not_lost(leader, NodeId(request.node_id))?;
     // A node that registers again without changes needs no log entry.
     if let Some(known) = unchanged(services, &command) {
         return Ok(Some(known));

@@ -53,13 +53,15 @@ impl Placement for Services {
     type WatchNodesStream = ResponseStream<wire::NodeAddresses>;
     type WatchRangesStream = ResponseStream<wire::RangeChanges>;
     type SyncLevelsStream = ResponseStream<wire::ClusterLevels>;
+    type WatchAuthStream = ResponseStream<wire::AuthRecords>;
 
     async fn hello(
         &self,
-        _request: Request<wire::HelloRequest>,
+        request: Request<wire::HelloRequest>,
     ) -> Result<Response<wire::HelloResponse>, Status> {
         let cluster_id = self.consensus.cluster_id();
         Ok(Response::new(wire::HelloResponse {
+            generation: self.consensus.check_generation(request.get_ref().generation),
             cluster_id: cluster_id.map(|id| id.to_string()).unwrap_or_default(),
             member_id: self.id.get(),
             leader_address: self.leader_address(),
@@ -164,8 +166,7 @@ impl Placement for Services {
         _request: Request<wire::SafePointRequest>,
     ) -> Result<Response<wire::SafePointResponse>, Status> {
         self.leader_state()?;
-        let version = super::holds::safe_point(self).await?.0;
-        Ok(Response::new(wire::SafePointResponse { version }))
+        Ok(Response::new(super::holds::safe_point(self).await?))
     }
 
     async fn watch_nodes(
@@ -211,6 +212,22 @@ impl Placement for Services {
         self.tasks.spawn(async move {
             let _open = OpenStream::new("watch_ranges");
             if let Err(status) = watch.serve(&services.consensus, &leader, &outgoing).await {
+                let _gone = outgoing.send_timeout(Err(status), super::CALL_TIMEOUT).await;
+            }
+        });
+        Ok(Response::new(Box::pin(ReceiverStream::new(responses))))
+    }
+
+    async fn watch_auth(
+        &self,
+        _request: Request<wire::WatchAuthRequest>,
+    ) -> Result<Response<Self::WatchAuthStream>, Status> {
+        let leader = self.leader_state()?;
+        let (outgoing, responses) = mpsc::channel(1);
+        let services = self.clone();
+        self.tasks.spawn(async move {
+            let _open = OpenStream::new("watch_auth");
+            if let Err(status) = super::auth_watch::serve(&services, &leader, &outgoing).await {
                 let _gone = outgoing.send_timeout(Err(status), super::CALL_TIMEOUT).await;
             }
         });

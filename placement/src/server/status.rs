@@ -59,25 +59,48 @@ pub(super) fn membership_status(consensus: &Consensus, error: &MembershipError) 
     }
 }
 
+const fn auth_code(rejection: &rangedb_auth::Rejection) -> Code {
+    use rangedb_auth::Rejection;
+    match rejection {
+        Rejection::UnknownUser(_) | Rejection::UnknownRole(_) | Rejection::UnknownApiKey(_) => {
+            Code::NotFound
+        }
+        Rejection::Exists(_) => Code::AlreadyExists,
+        Rejection::BuiltInRole(_) | Rejection::RoleInUse { .. } | Rejection::LastAdmin => {
+            Code::FailedPrecondition
+        }
+        Rejection::TooMany { .. } => Code::ResourceExhausted,
+        Rejection::InvalidName(_) | Rejection::InvalidGrant => Code::InvalidArgument,
+    }
+}
+
 pub(super) fn rejection_status(rejection: &Rejection) -> Status {
     let code = match rejection {
+        Rejection::Auth(rejection) => auth_code(rejection),
         Rejection::UnknownNode { .. }
+        | Rejection::KeyspacesOverlap { .. }
+        | Rejection::Backup(_)
         | Rejection::Level(_)
         | Rejection::NodeTooOld { .. }
         | Rejection::SettingNeedsLevel { .. }
         | Rejection::StoreMismatch { .. }
         | Rejection::NodeRemoved { .. }
+        | Rejection::Recovery { .. }
         | Rejection::NodeHoldsReplicas { .. }
         | Rejection::RangeJobInProgress { .. }
         | Rejection::ConfigVersion { .. } => Code::FailedPrecondition,
         Rejection::UnknownSetting { .. }
         | Rejection::UnknownRange { .. }
+        | Rejection::UnknownKeyspace { .. }
         | Rejection::UnknownHold { .. } => Code::NotFound,
-        Rejection::TooManyRangeJobs | Rejection::TooManyHolds => Code::ResourceExhausted,
+        Rejection::TooManyRangeJobs | Rejection::TooManyHolds | Rejection::TooManyKeyspaces => {
+            Code::ResourceExhausted
+        }
         Rejection::TooManyIds
         | Rejection::TooOldToHold { .. }
         | Rejection::TooManyRanges
         | Rejection::InvalidSetting { .. }
+        | Rejection::InvalidKeyspace { .. }
         | Rejection::ReservedKey { .. }
         | Rejection::NotJson { .. }
         | Rejection::ValueTooLong { .. } => Code::InvalidArgument,

@@ -7,12 +7,15 @@ use crate::metrics::{TIMESTAMP_REQUESTS, TIMESTAMP_SECONDS, TIMESTAMPS};
 use crate::tso::BATCH_MAX;
 use futures::{FutureExt as _, StreamExt as _};
 use rangedb_proto::internal::v1 as wire;
+use rangedb_service::traces::{TraceContext, TraceSpan};
 use rangedb_types::Timestamp;
 use tokio::time::Instant;
 use tonic::{Status, Streaming};
 
 /// Maximum number of requests that one batch serves.
 const REQUESTS_MAX: usize = 64;
+/// Maximum number of traces of one request.
+const TRACES_MAX: usize = 64;
 
 /// Serves the stream until it ends. The caller receives an error as the last message.
 pub(super) async fn serve(
@@ -47,15 +50,28 @@ pub(super) async fn serve(
             total += count;
             batch.push(request);
         }
+        let spans = trace_spans(&batch, total);
         let first = tokio::select! {
             () = leader.ended().cancelled() => return Err(not_leader(&services.consensus)),
             first = allocate(services, total) => first?,
         };
+        drop(spans);
         TIMESTAMP_REQUESTS.inc_by(batch.len() as u64);
         if !send_batches(leader, outgoing, &batch, first).await {
             return Ok(());
         }
     }
+}
+
+/// A span of the allocation for each trace that waits for it.
+fn trace_spans(requests: &[wire::TimestampRequest], total: u32) -> Vec<TraceSpan> {
+    let traces = requests.iter().flat_map(|request| request.traces.iter().take(TRACES_MAX));
+    let spans = traces.filter_map(|trace| TraceContext::decode(trace)).map(|parent| {
+        let mut span = TraceSpan::server("allocate_timestamps", Some(parent));
+        span.set("rangedb.timestamps", total.into());
+        span
+    });
+    spans.collect()
 }
 
 fn checked(request: &wire::TimestampRequest) -> Result<u32, Status> {

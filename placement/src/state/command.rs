@@ -5,8 +5,10 @@
 //! The member stops before it would have to apply it.
 
 use super::hold::Hold;
-use super::range_job::RangeJob;
+use super::keyspace::Keyspace;
+use super::range_job::{RangeJob, StoredKey};
 use super::records::{Locality, NodeRecord, NodeState, StoreId};
+use super::recovery::RecoveryChange;
 use rangedb_types::{
     ClusterId, FeatureLevel, NodeId, PlacementId, RangeDescriptor, RangeId, SupportedLevels,
     Timestamp, UnsupportedLevel,
@@ -110,6 +112,10 @@ pub enum Command {
     RemovePlacementMember { id: PlacementId },
     /// Sets the state that an administrator requested for a node.
     SetNodeState { node_id: NodeId, state: NodeState },
+    /// A step of the recovery of ranges.
+    Recover(RecoveryChange),
+    /// Ends a recovery of placement: moves ids and timestamps above the greatest ones that the nodes have reported.
+    RaiseCounters { id_max: u64, newest: Timestamp },
     /// Adds range jobs. All of them are refused if one of their ranges has a different job. Adding the same job again
     /// changes nothing.
     AddRangeJobs(Vec<RangeJob>),
@@ -120,10 +126,18 @@ pub enum Command {
     ReleaseHold { hold_id: u64 },
     /// Allows the removal of everything below `version`. From then on no hold can be created for an older version.
     RaiseSafePointFloor { version: Timestamp },
+    /// Sets the rules of a key space, or replaces them. Refused if its prefix overlaps that of another one.
+    SetKeyspace(Keyspace),
+    /// Removes the rules of a key space. Its keys stay.
+    RemoveKeyspace { prefix: StoredKey },
+    /// Changes a backup job, with its hold and its encryption key. `now` is a timestamp of the oracle.
+    ChangeBackupJob { change: Box<rangedb_backup_jobs::Change>, now: Timestamp },
     /// Removes range jobs that have ended. Jobs that no longer exist are ignored.
     RemoveRangeJobs(Vec<RangeJob>),
     /// Sets the feature level that all processes must support from now on. It never decreases.
     SetTargetLevel { level: FeatureLevel },
+    /// Changes users, roles, API keys or the keys that sign tokens.
+    ChangeAuth(rangedb_auth::Change),
     /// Activates the target level after every process has persisted it. Ignored if `level` is not the target.
     ActivateLevel { level: FeatureLevel },
 }
@@ -158,6 +172,8 @@ pub enum Response {
     Config(super::SettingView),
     /// The hold as stored.
     Hold(Hold),
+    /// The job as stored.
+    BackupJob(Box<rangedb_backup_jobs::Job>),
     /// The metadata revision after the command.
     Done {
         revision: u64,
@@ -179,6 +195,8 @@ pub enum Rejection {
         "node {node_id} was removed from the cluster; start it with an empty data folder to add it again"
     )]
     NodeRemoved { node_id: NodeId },
+    #[error("{why}")]
+    Recovery { why: String },
     #[error(
         "node {node_id} has replicas of {ranges} ranges, range {first} among them; drain it first, or wait until they are repaired on other nodes"
     )]
@@ -201,6 +219,16 @@ pub enum Rejection {
     UnknownHold { hold_id: u64 },
     #[error("version {version} may be removed already; the oldest that can be held is {oldest}")]
     TooOldToHold { version: Timestamp, oldest: Timestamp },
+    #[error("{why}")]
+    InvalidKeyspace { why: String },
+    #[error(
+        "the prefix `{prefix}` overlaps the key space `{other}`; choose another one, or remove that key space first"
+    )]
+    KeyspacesOverlap { prefix: String, other: String },
+    #[error("there is no key space `{prefix}`; list the key spaces to see what there is")]
+    UnknownKeyspace { prefix: String },
+    #[error("there are too many key spaces; at most {} are allowed", super::KEYSPACES_MAX)]
+    TooManyKeyspaces,
     #[error("at most {IDS_PER_CALL_MAX} ids can be allocated at once")]
     TooManyIds,
     #[error("at most {RANGES_PER_REPORT_MAX} ranges can be reported at once")]
@@ -221,6 +249,10 @@ pub enum Rejection {
     ReservedKey { key: String },
     #[error("the value of `{key}` is not JSON")]
     NotJson { key: String },
+    #[error(transparent)]
+    Auth(rangedb_auth::Rejection),
+    #[error(transparent)]
+    Backup(rangedb_backup_jobs::Rejection),
     #[error(
         "the value of `{key}` has {size_bytes} bytes; at most {} are allowed",
         super::META_VALUE_BYTES_MAX

@@ -2,7 +2,8 @@
 
 use super::command::{Command, IDS_PER_CALL_MAX, RANGES_PER_REPORT_MAX, Rejection, Response};
 use super::hold::{self, HOLDS_MAX, Hold};
-use super::meta::{Change, META_VALUE_BYTES_MAX};
+use super::keyspace;
+use super::meta::{Change, META_VALUE_BYTES_MAX, put};
 use super::range_job::{RANGE_JOBS_MAX, RANGE_JOBS_PER_CALL_MAX, RangeJob};
 use super::ranges::RangeMap;
 use super::records::{Locality, MemberRecord, NodeRecord, NodeState, RangeRecord, StoreId};
@@ -15,14 +16,8 @@ use rangedb_types::{
     ClusterLevels, Epoch, FeatureLevel, NodeId, RangeDescriptor, RangeId, Replica, ReplicaId,
     ReplicaRole, Span, SupportedLevels, Timestamp, UnsupportedLevel,
 };
-use serde::Serialize;
 
 type Decision = (Response, Vec<Change>);
-
-fn put(key: impl Into<String>, value: &impl Serialize) -> Change {
-    let json = serde_json::to_string(value).expect("plain records serialise");
-    (key.into(), Some(json))
-}
 
 fn put_range(range: &RangeDescriptor) -> Change {
     put(format!("{RANGES}{}", range.range_id), &RangeRecord::from(range))
@@ -36,6 +31,7 @@ fn rejected(rejection: Rejection) -> Decision {
 const DONE: Response = Response::Done { revision: 0 };
 
 impl State {
+    // tidy: long because it is one list: an arm for every command.
     pub(super) fn decide(&self, command: &Command) -> Decision {
         match command {
             Command::InitCluster { cluster_id } => {
@@ -76,6 +72,12 @@ impl State {
             }
             Command::RemovePlacementMember { id } => (DONE, vec![(format!("{MEMBERS}{id}"), None)]),
             Command::SetNodeState { node_id, state } => self.set_node_state(*node_id, *state),
+            Command::Recover(change) => {
+                self.decide_recovery(change).map_or_else(rejected, |changes| (DONE, changes))
+            }
+            Command::RaiseCounters { id_max, newest } => {
+                (DONE, self.raise_counters(*id_max, *newest))
+            }
             Command::PutHold { hold, now } => self.put_hold(hold, *now),
             Command::ReleaseHold { hold_id } => {
                 let known = self.hold(*hold_id).map(|_| (format!("{HOLDS}{hold_id}"), None));
@@ -86,12 +88,28 @@ impl State {
                     (*version > self.safe_point_floor).then(|| put(SAFE_POINT_FLOOR, version));
                 (DONE, raised.into_iter().collect())
             }
+            Command::SetKeyspace(keyspace) => match self.check_keyspace(keyspace) {
+                Ok(()) => (DONE, vec![put(keyspace::meta_key(&keyspace.prefix.0), keyspace)]),
+                Err(rejection) => rejected(rejection),
+            },
+            Command::RemoveKeyspace { prefix } => match self.keyspace(&prefix.0) {
+                Some(_) => (DONE, vec![(keyspace::meta_key(&prefix.0), None)]),
+                None => {
+                    let prefix = prefix.0.escape_ascii().to_string();
+                    rejected(Rejection::UnknownKeyspace { prefix })
+                }
+            },
+            Command::ChangeBackupJob { change, now } => self.change_backup_job(change, *now),
             Command::AddRangeJobs(jobs) => self.add_range_jobs(jobs),
             Command::RemoveRangeJobs(jobs) => {
                 let stored = |job: &&RangeJob| self.range_job(job.range_id) == Some(*job);
                 let key = |job: &RangeJob| (format!("{RANGE_JOBS}{}", job.range_id), None);
                 (DONE, jobs.iter().filter(stored).map(key).collect())
             }
+            Command::ChangeAuth(change) => match self.auth.decide(change, self.revision() + 1) {
+                Ok(changes) => (DONE, changes),
+                Err(rejection) => rejected(Rejection::Auth(rejection)),
+            },
             Command::SetTargetLevel { level } => self.set_target_level(*level),
             Command::ActivateLevel { level } => {
                 let is_target = *level == self.levels.target;
@@ -216,6 +234,7 @@ impl State {
         }
         let known = match node_id {
             Some(node_id) => match self.node(node_id) {
+                None if self.may_have_assigned(node_id) => None,
                 None => return rejected(Rejection::UnknownNode { node_id }),
                 Some(node) if node.store_id != store_id => {
                     return rejected(Rejection::StoreMismatch { node_id, known: node.store_id });
@@ -231,6 +250,7 @@ impl State {
                 return rejected(Rejection::NodeRemoved { node_id: node.node_id });
             }
             Some(node) => (node.node_id, node.state),
+            None if let Some(node_id) = node_id => (node_id, NodeState::Active),
             None => {
                 let id = self.next_node_id.max(1);
                 changes.push(put(NEXT_NODE_ID, &(id + 1)));

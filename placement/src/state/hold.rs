@@ -36,15 +36,29 @@ impl State {
     /// Versions below this one may be removed when the oracle's time is `now`.
     #[must_use]
     pub fn safe_point(&self, now: Timestamp) -> Timestamp {
-        let held = self.holds.values().filter(|hold| hold.expires > now);
-        let kept = self.retention_start(now);
-        held.map(|hold| hold.version).min().map_or(kept, |held| held.min(kept))
+        self.unheld_version(now).min(self.retention_start(now))
     }
 
-    /// The oldest version that a new hold can keep; older ones may already be removed.
+    /// No hold protects versions below this one when the oracle's time is `now`.
+    ///
+    /// Key spaces that evict use it instead of the safe point, less a short retention of their own, which must be longer
+    /// than storing a hold takes: then a hold of the present version is respected there, too. They may have lost older
+    /// versions that a new hold can still keep elsewhere. Reads at those are refused, because every range refuses reads
+    /// below the point up to which it has removed versions.
+    #[must_use]
+    pub fn unheld_version(&self, now: Timestamp) -> Timestamp {
+        let held = self.holds.values().filter(|hold| hold.expires > now);
+        held.map(|hold| hold.version).fold(now, Timestamp::min)
+    }
+
+    /// The oldest version that a new hold can keep; older ones may already be removed. Key spaces that evict are an
+    /// exception: see [`Self::unheld_version`].
     #[must_use]
     pub fn oldest_holdable_version(&self, now: Timestamp) -> Timestamp {
-        self.retention_start(now).max(self.safe_point_floor)
+        let oldest = self.retention_start(now).max(self.safe_point_floor);
+        // Ranges without a leader remove nothing, so a rewind after a recovery may reach further back.
+        let kept = self.recovery().and_then(|recovery| self.hold(recovery.hold_id));
+        kept.filter(|hold| hold.expires > now).map_or(oldest, |hold| hold.version.min(oldest))
     }
 
     fn retention_start(&self, now: Timestamp) -> Timestamp {
@@ -109,6 +123,21 @@ mod tests {
         let stored: Vec<_> = state.meta_list(HOLDS, "").collect();
         let restored = State::restore(9, stored).unwrap();
         assert!(restored.holds().eq(state.holds()));
+    }
+
+    #[test]
+    fn the_retention_does_not_protect_versions_from_eviction_but_holds_do() {
+        let at = |millis| Timestamp::new(millis, 0);
+        let mut state = State::default();
+        assert_eq!(state.unheld_version(at(5_000_000)), at(5_000_000));
+        for version in [4_999_000, 4_998_000] {
+            let held = put_hold(&mut state, 0, version, 5_000_000, 1_000);
+            assert!(matches!(held, Response::Hold(_)));
+        }
+        assert_eq!(state.unheld_version(at(5_000_999)), at(4_998_000), "the oldest hold");
+        assert!(state.safe_point(at(5_000_999)) < at(4_998_000));
+        assert_eq!(state.unheld_version(at(5_001_000)), at(5_001_000), "the holds have expired");
+        assert_eq!(state.oldest_holdable_version(at(5_001_000)), at(4_401_000), "ten minutes ago");
     }
 
     #[test]

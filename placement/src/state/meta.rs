@@ -40,6 +40,12 @@ pub struct Compacted {
 /// A change to make: the new value, or `None` to remove the key.
 pub(super) type Change = (String, Option<String>);
 
+/// The change that stores a record.
+pub(super) fn put(key: impl Into<String>, value: &impl Serialize) -> Change {
+    let json = serde_json::to_string(value).expect("plain records serialise");
+    (key.into(), Some(json))
+}
+
 #[derive(Clone, Debug, Default)]
 pub(super) struct MetaMap {
     entries: BTreeMap<String, (String, u64)>,

@@ -6,13 +6,17 @@
 //! Invariants: the same commands give the same metadata, byte for byte, on every member. A command that changes the
 //! metadata raises the revision by exactly one; all others leave it unchanged.
 
+mod backup;
 mod command;
 mod decide;
+mod generation;
 mod hold;
+mod keyspace;
 mod meta;
 mod range_job;
 mod ranges;
 mod records;
+mod recovery;
 pub mod settings;
 mod snapshot;
 
@@ -20,16 +24,20 @@ pub use command::{
     Command, CommandBody, IDS_PER_CALL_MAX, LoggedCommand, RANGES_PER_REPORT_MAX, Rejection,
     Response, UnsupportedCommand,
 };
+pub use generation::Generation;
 pub use hold::{HOLD_PURPOSE_BYTES_MAX, HOLD_TTL_MAX, HOLDS_MAX, Hold};
+pub use keyspace::{Eviction, KEYSPACES_MAX, Keyspace};
 pub use meta::{Compacted, HISTORY_EVENTS_MAX, META_VALUE_BYTES_MAX, MetaEntry, MetaEvent};
 pub use range_job::{
     Goal, RANGE_JOBS_MAX, RANGE_JOBS_PER_CALL_MAX, RangeJob, SplitMethod, StoredKey,
 };
 pub use records::{InvalidStoreId, Locality, MemberRecord, NodeRecord, NodeState, StoreId};
+pub use recovery::{RecoveredSpan, Recovery, RecoveryChange, RecoveryPhase, rewind_version};
 pub use settings::SettingView;
 pub use snapshot::SnapshotError;
 
 use meta::MetaMap;
+use rangedb_auth::{AUTH_PREFIX, Directory};
 use rangedb_types::{
     ClusterId, ClusterLevels, FeatureLevel, NodeId, PlacementId, RangeDescriptor, RangeId, Span,
     Timestamp,
@@ -64,8 +72,11 @@ const FIRST_RANGE: &str = "_/cluster/first_range";
 /// Range descriptors, by id.
 pub const RANGES: &str = "_/partitions/";
 const RANGE_JOBS: &str = "_/range_jobs/";
+const KEYSPACES: &str = "_/keyspaces/";
+/// Backup jobs and the schedule, by id.
+pub const BACKUP_JOBS: &str = "_/backups/";
 /// Prefixes of keys that only typed commands write.
-const OWNED: [&str; 3] = ["_/cluster/", RANGES, RANGE_JOBS];
+const OWNED: [&str; 6] = ["_/cluster/", BACKUP_JOBS, RANGES, RANGE_JOBS, KEYSPACES, AUTH_PREFIX];
 
 /// Stored metadata that this program cannot read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -87,6 +98,10 @@ pub struct State {
     first_range: Option<RangeId>,
     range_jobs: BTreeMap<RangeId, RangeJob>,
     holds: BTreeMap<u64, Hold>,
+    backup_jobs: BTreeMap<u64, rangedb_backup_jobs::Job>,
+    /// By prefix.
+    keyspaces: BTreeMap<Vec<u8>, Keyspace>,
+    auth: Directory,
     levels: ClusterLevels,
     written_level: FeatureLevel,
     safe_point_floor: Timestamp,
@@ -166,6 +181,12 @@ impl State {
     #[must_use]
     pub fn token_key(&self) -> Option<&String> {
         self.token_key.as_ref()
+    }
+
+    /// The users, roles and API keys.
+    #[must_use]
+    pub const fn auth(&self) -> &Directory {
+        &self.auth
     }
 
     /// The cluster's feature levels.
@@ -365,6 +386,17 @@ impl State {
                     None => self.holds.remove(&hold_id),
                 };
             }
+            _ if key.starts_with(BACKUP_JOBS) => {
+                let job_id: u64 = id_in(key, BACKUP_JOBS)?;
+                match value {
+                    Some(json) => self.backup_jobs.insert(job_id, read(key, json)?),
+                    None => self.backup_jobs.remove(&job_id),
+                };
+            }
+            _ if key.starts_with(AUTH_PREFIX) => {
+                let updated = self.auth.update(key, value);
+                updated.map_err(|error| CorruptState { key: error.key, why: error.why })?;
+            }
             _ if key.starts_with(NODES) => {
                 let node_id = id_in(key, NODES)?;
                 match value {
@@ -396,6 +428,13 @@ impl State {
                     None => self.range_jobs.remove(&range_id),
                 };
             }
+            _ if key.starts_with(KEYSPACES) => match value {
+                Some(json) => {
+                    let keyspace: Keyspace = read(key, json)?;
+                    self.keyspaces.insert(keyspace.prefix.0.clone(), keyspace);
+                }
+                None => self.keyspaces.retain(|prefix, _| keyspace::meta_key(prefix) != key),
+            },
             _ if key.starts_with(CONFIG) => {
                 if let Some(json) = value {
                     read::<String>(key, json)?;
@@ -416,7 +455,7 @@ impl State {
 /// True for metadata that only gateways may read.
 #[must_use]
 pub fn is_secret(key: &str) -> bool {
-    key.starts_with(SECRETS)
+    key.starts_with(SECRETS) || key.starts_with(AUTH_PREFIX)
 }
 
 #[cfg(test)]

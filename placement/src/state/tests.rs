@@ -344,6 +344,35 @@ fn a_state_needs_the_highest_level_that_was_ever_applied() {
     assert_eq!(State::from_snapshot(&bytes, NEXT).unwrap().written_level(), SECOND);
 }
 
+fn put_user(name: u8, create: bool) -> rangedb_auth::Change {
+    rangedb_auth::Change::PutUser {
+        name: name.to_string(),
+        password_hash: Some(rangedb_auth::Secret("hash".to_owned())),
+        roles: Some(vec!["admin".to_owned()]),
+        rate_limit: None,
+        create,
+    }
+}
+
+#[test]
+fn users_are_stored_and_not_listed() {
+    let mut state = State::default();
+    let (response, events) = state.apply(&Command::ChangeAuth(put_user(1, true)));
+    assert!(matches!(response, Response::Done { revision: 1 }), "{response:?}");
+    assert!(events.iter().all(|event| is_secret(&event.key)) && !events.is_empty());
+    let restored = State::from_snapshot(&state.to_snapshot(), SupportedLevels::THIS_RELEASE);
+    assert_eq!(restored.unwrap().auth(), state.auth());
+    let (response, events) = state.apply(&Command::ChangeAuth(put_user(1, true)));
+    assert!(matches!(response, Response::Rejected(Rejection::Auth(_))) && events.is_empty());
+    let key = "_/auth/users/2".to_owned();
+    let (response, _) = state.apply(&Command::PutMeta { key, value: "{}".to_owned() });
+    assert!(matches!(response, Response::Rejected(Rejection::ReservedKey { .. })));
+}
+
+fn keyspace_prefix() -> impl Strategy<Value = StoredKey> {
+    prop_oneof![Just("a/"), Just("a/b"), Just("c/")].prop_map(|prefix| StoredKey(prefix.into()))
+}
+
 fn any_command() -> impl Strategy<Value = Command> {
     let key = prop_oneof![Just(""), Just("b"), Just("c"), Just("d")];
     let descriptor = (1..5u64, key.clone(), key, 1..4u64, 1..4u64)
@@ -356,6 +385,13 @@ fn any_command() -> impl Strategy<Value = Command> {
             Command::PutHold { hold, now: Timestamp(now) }
         }),
         (0..5_u64).prop_map(|hold_id| Command::ReleaseHold { hold_id }),
+        (keyspace_prefix(), 0..3_u64).prop_map(|(prefix, mib)| Command::SetKeyspace(Keyspace {
+            prefix,
+            bytes_max: mib << 20,
+            eviction: Eviction::None,
+            ttl_default_ms: 0,
+        })),
+        keyspace_prefix().prop_map(|prefix| Command::RemoveKeyspace { prefix }),
         "[0-9a-f]{64}".prop_map(|key| Command::SetTokenKey { key }),
         (1..5u128).prop_map(register),
         (0..5u32).prop_map(|count| Command::AllocateIds { count }),
@@ -383,6 +419,14 @@ fn any_command() -> impl Strategy<Value = Command> {
         (1..4u64, 1..3u64).prop_map(|(range, to)| Command::AddRangeJobs(vec![transfer(range, to)])),
         (1..4u64, 1..3u64)
             .prop_map(|(range, to)| Command::RemoveRangeJobs(vec![transfer(range, to)])),
+        (0..3u8, any::<bool>())
+            .prop_map(|(name, create)| Command::ChangeAuth(put_user(name, create))),
+        (0..3u8).prop_map(|name| Command::ChangeAuth(rangedb_auth::Change::RevokeTokens {
+            name: name.to_string()
+        })),
+        (0..3u8).prop_map(|name| Command::ChangeAuth(rangedb_auth::Change::DeleteUser {
+            name: name.to_string()
+        })),
         Just(Command::SetTargetLevel { level: FeatureLevel::FIRST }),
         Just(Command::ActivateLevel { level: FeatureLevel::FIRST }),
     ]

@@ -66,6 +66,13 @@ impl Oracle {
         Ok(first)
     }
 
+    /// Skips all timestamps up to this one. The time advances from there as after a term that began ahead of the clock.
+    pub fn skip_to(&mut self, timestamp: Timestamp, now: ClockReading) {
+        if timestamp >= self.next {
+            *self = Self { window_end: self.window_end, ..Self::new_term(timestamp.next(), now) };
+        }
+    }
+
     /// Records that the quorum has committed, in this term, a window up to `until`.
     pub fn window_committed(&mut self, until: Timestamp) {
         self.window_end = self.window_end.max(until);

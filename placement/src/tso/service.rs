@@ -144,6 +144,23 @@ impl TimestampService {
         }
     }
 
+    /// Makes all later timestamps greater than this one. That lasts, because one of them is allocated here.
+    ///
+    /// # Errors
+    /// As [`Self::batch`].
+    pub async fn raise_above(
+        &self,
+        timestamp: Timestamp,
+        deadline: Instant,
+    ) -> Result<(), TimestampError> {
+        while self.batch(1, deadline).await?.0 <= timestamp {
+            if let Some((_, oracle)) = &mut self.current.lock().oracle {
+                oracle.skip_to(timestamp, self.clock.now());
+            }
+        }
+        Ok(())
+    }
+
     /// Waits for the first comparison: until then this member's clock may be wrong.
     async fn wait_for_comparison(&self, deadline: Instant) -> Result<(), TimestampError> {
         if *self.compared.borrow() {
@@ -225,6 +242,10 @@ impl TimestampService {
 
     /// Compares the clock with the other members' clocks, at once and then regularly.
     async fn compare_clocks(&self) {
+        // No timestamp is allocated before the first comparison, and none may be while the window is too low.
+        while self.consensus.read(|state| state.generation().awaits_survey) {
+            tokio::time::sleep(COMPARE_RETRY_PAUSE).await;
+        }
         loop {
             let pause = match self.consensus.other_clocks().await {
                 Some(others_ms) => {

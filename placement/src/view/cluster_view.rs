@@ -5,6 +5,7 @@ use crate::state::{NodeState, State, settings};
 use rangedb_planner::{ClusterView, Liveness, NodeView, Policy, RangeView};
 use rangedb_types::{MonotonicTime, RangeDescriptor, ReplicaId, Span};
 use std::collections::BTreeSet;
+use std::ops::Bound;
 
 /// The planner's policy, from the runtime settings.
 #[must_use]
@@ -58,14 +59,17 @@ impl View {
                 }
             })
             .collect();
-        let ranges =
-            state.ranges_overlapping(span).map(|stored| self.range_view(stored, now)).collect();
+        let bounds = state.keyspace_bounds();
+        let ranges = state
+            .ranges_overlapping(span)
+            .map(|stored| with_bounds(self.range_view(stored, now), &bounds))
+            .collect();
         ClusterView { nodes, ranges }
     }
 
     /// The replicas that have caught up. Leaders report only their followers. Halted replicas are left out: they
     /// receive the log but do not apply it.
-    fn caught_up_replicas(&self, reported: &ReportedRange) -> BTreeSet<ReplicaId> {
+    pub fn caught_up_replicas(&self, reported: &ReportedRange) -> BTreeSet<ReplicaId> {
         let range = &reported.descriptor;
         let own = reported.leader.and_then(|node_id| range.replica_on(node_id));
         let has_stopped = |replica_id: &ReplicaId| {
@@ -96,5 +100,17 @@ impl View {
             ..RangeView::new(reported.descriptor.clone())
         };
         self.with_health(range, reported, now)
+    }
+}
+
+/// Adds what the keys at which ranges must begin mean for this one.
+fn with_bounds(range: RangeView, bounds: &BTreeSet<Vec<u8>>) -> RangeView {
+    let span = &range.descriptor.span;
+    let after_start = (Bound::Excluded(span.start.as_slice()), Bound::Unbounded);
+    let next = bounds.range::<[u8], _>(after_start).next();
+    RangeView {
+        required_split: next.filter(|bound| span.contains(bound)).cloned(),
+        start_pinned: bounds.contains(&span.start),
+        ..range
     }
 }

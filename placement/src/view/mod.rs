@@ -5,12 +5,15 @@
 //! Invariants: of two reports of one range, the one with the higher Raft term wins, then the one with the newer epoch.
 //! Nothing here is stored: the first heartbeat of every stream holds a full report.
 
+mod allowances;
 mod cluster_view;
 mod health;
+mod keyspaces;
 mod learners;
 mod reachability;
 
 pub use cluster_view::policy;
+pub use keyspaces::{KeyspaceShares, KeyspaceUse};
 
 use crate::state::State;
 use learners::Learners;
@@ -59,9 +62,14 @@ struct ReportedNode {
     /// The target feature level that the node has persisted, as reported on this stream.
     persisted_level: Option<FeatureLevel>,
     halted: Vec<HaltedReplica>,
+    damage: Vec<String>,
     /// Whether the node reaches other nodes, and the results of the snapshots that it sends.
     peers: Vec<wire::PeerReachability>,
     snapshots: Vec<wire::SnapshotAttempt>,
+    /// How much the ranges that it leads hold of each key space with a byte limit, by prefix.
+    keyspaces: BTreeMap<Vec<u8>, wire::KeyspaceUse>,
+    /// The round of `KeyspaceShares` that it had adopted before it measured them.
+    keyspaces_round: u64,
 }
 
 /// A replica that stopped at a log entry which its node cannot apply.
@@ -130,6 +138,8 @@ pub struct View {
     ranges: BTreeMap<RangeId, ReportedRange>,
     reachability: Reachability,
     learners: Learners,
+    /// By prefix: the last use of each key space in which every range was counted exactly once.
+    complete_uses: BTreeMap<Vec<u8>, KeyspaceUse>,
     changes: u64,
 }
 
@@ -142,6 +152,7 @@ impl View {
             ranges: BTreeMap::new(),
             reachability: Reachability::default(),
             learners: Learners::default(),
+            complete_uses: BTreeMap::new(),
             changes: 0,
         }
     }
@@ -162,8 +173,11 @@ impl View {
             stats,
             persisted_level: None,
             halted: Vec::new(),
+            damage: Vec::new(),
             peers: Vec::new(),
             snapshots: Vec::new(),
+            keyspaces: BTreeMap::new(),
+            keyspaces_round: 0,
         };
         self.nodes.insert(node_id, node);
         self.changes += 1;
@@ -212,10 +226,14 @@ impl View {
         let halted: Vec<_> = heartbeat.halted.iter().map(halted_replica).collect();
         let halted_changed = node.halted != halted;
         node.halted = halted;
+        node.damage.clone_from(&heartbeat.damage);
         self.changes += u64::from(node.stats.disk != disk_before);
         node.peers.clone_from(&heartbeat.peers);
         node.snapshots.clone_from(&heartbeat.snapshots);
+        node.keyspaces = keyspaces::reported_uses(heartbeat);
+        node.keyspaces_round = heartbeat.keyspaces_round;
         let first = !std::mem::replace(&mut node.full_report_received, true);
+        self.update_complete_uses();
         if first {
             self.clear_leaderships(node_id);
         }
@@ -255,6 +273,12 @@ impl View {
     #[must_use]
     pub fn halted(&self, node_id: NodeId) -> &[HaltedReplica] {
         self.nodes.get(&node_id).map_or(&[], |node| &node.halted)
+    }
+
+    /// What a node last reported about damage, as sentences.
+    #[must_use]
+    pub fn damage(&self, node_id: NodeId) -> &[String] {
+        self.nodes.get(&node_id).map_or(&[], |node| &node.damage)
     }
 
     fn clear_leaderships(&mut self, node_id: NodeId) {

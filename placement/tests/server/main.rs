@@ -4,6 +4,7 @@
 
 mod clocks;
 mod failures;
+mod keyspaces;
 mod nodes;
 mod requests;
 mod services;

@@ -1,8 +1,8 @@
 //! Range jobs and node requests: checked first, run step by step, continued by the next placement leader.
 
 use crate::support::{
-    FakeNode, Quorum, admin, bootstrap_of, carry_out, change_of, code, eventually, registration,
-    soon,
+    FakeNode, Quorum, admin, bootstrap_of, carry_out, change_of, code, eventually, halves, refused,
+    registration, soon, split_of,
 };
 use rangedb_placement_client::{PlacementClient, PlacementRpc};
 use rangedb_proto::internal::v1 as wire;
@@ -105,44 +105,11 @@ impl TestCluster {
     }
 }
 
-fn split_of(command: &Command) -> Option<wire::SplitRange> {
-    match command {
-        Command::SplitRange(split) => Some(split.clone()),
-        _ => None,
-    }
-}
-
 fn transfer_of(command: &Command) -> Option<wire::TransferLeader> {
     match command {
         Command::TransferLeader(transfer) => Some(*transfer),
         _ => None,
     }
-}
-
-/// Both halves, as the leader of the split range reports them.
-fn halves(range: &RangeDescriptor, split: &wire::SplitRange) -> [RangeDescriptor; 2] {
-    let Some(wire::split_range::At::Key(key)) = &split.at else { panic!("a split at a key") };
-    let (mut left, mut right) = (range.clone(), range.clone());
-    left.span.end = key.to_vec();
-    right.span.start = key.to_vec();
-    left.epoch.version += 1;
-    right.epoch.version += 1;
-    right.range_id = split.new_range_id.into();
-    for (replica, id) in right.replicas.iter_mut().zip(&split.new_replica_ids) {
-        replica.replica_id = ReplicaId(*id);
-    }
-    [left, right]
-}
-
-async fn refused<T: std::fmt::Debug>(
-    result: Result<T, rangedb_placement_client::PlacementError>,
-    wanted: Code,
-    words: &str,
-) {
-    let error = result.expect_err("refused");
-    let status = error.refusal().expect("by the leader");
-    assert_eq!(status.code(), wanted, "{status:?}");
-    assert!(status.message().contains(words), "`{words}` is not in: {}", status.message());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

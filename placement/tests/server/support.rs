@@ -7,16 +7,16 @@ use rangedb_placement_client::{
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::node_command::Command;
 use rangedb_proto::internal::v1::node_report::Report;
-use rangedb_types::{RangeDescriptor, ReplicaRole, SystemClock, WallClock};
+use rangedb_types::{RangeDescriptor, ReplicaId, ReplicaRole, SystemClock, WallClock};
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, TcpListener};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Status, Streaming};
+use tonic::{Code, Status, Streaming};
 
 pub const LIMIT: Duration = Duration::from_secs(30);
 
@@ -121,6 +121,8 @@ pub struct FakeNode {
     commands: Streaming<wire::NodeCommand>,
     /// Commands that arrived while another one was expected.
     unread: Vec<Command>,
+    /// What the regular heartbeats report of key spaces.
+    pub keyspaces: watch::Sender<wire::Heartbeat>,
     heartbeats: JoinHandle<()>,
 }
 
@@ -130,12 +132,15 @@ impl Drop for FakeNode {
     }
 }
 
-/// Sends empty heartbeats, so that the node counts as up.
-async fn send_heartbeats(reports: mpsc::Sender<wire::NodeReport>) {
+/// Sends heartbeats without ranges, so that the node counts as up.
+async fn send_heartbeats(
+    reports: mpsc::Sender<wire::NodeReport>,
+    keyspaces: watch::Receiver<wire::Heartbeat>,
+) {
     loop {
         // tidy: heartbeats have an interval
         tokio::time::sleep(Duration::from_millis(500)).await;
-        let heartbeat = Report::Heartbeat(wire::Heartbeat::default());
+        let heartbeat = Report::Heartbeat(keyspaces.borrow().clone());
         if reports
             .send(wire::NodeReport { report: Some(heartbeat), feature_level: 1 })
             .await
@@ -167,13 +172,15 @@ impl FakeNode {
         reports.send(report).await.unwrap();
         let mut rpc = placement_client(channel);
         let commands = rpc.node_session(ReceiverStream::new(outgoing)).await?.into_inner();
-        let heartbeats = tokio::spawn(send_heartbeats(reports.clone()));
+        let (keyspaces, used) = watch::channel(wire::Heartbeat::default());
+        let heartbeats = tokio::spawn(send_heartbeats(reports.clone(), used));
         let mut node = Self {
             node_id: 0,
             cluster_id: String::new(),
             reports,
             commands,
             unread: Vec::new(),
+            keyspaces,
             heartbeats,
         };
         match node.next().await? {
@@ -257,6 +264,28 @@ pub fn change_of(command: &Command) -> Option<wire::ChangeReplicas> {
     }
 }
 
+pub fn split_of(command: &Command) -> Option<wire::SplitRange> {
+    match command {
+        Command::SplitRange(split) => Some(split.clone()),
+        _ => None,
+    }
+}
+
+/// Both halves, as the leader of the split range reports them.
+pub fn halves(range: &RangeDescriptor, split: &wire::SplitRange) -> [RangeDescriptor; 2] {
+    let Some(wire::split_range::At::Key(key)) = &split.at else { panic!("a split at a key") };
+    let (mut left, mut right) = (range.clone(), range.clone());
+    left.span.end = key.to_vec();
+    right.span.start = key.to_vec();
+    left.epoch.version += 1;
+    right.epoch.version += 1;
+    right.range_id = split.new_range_id.into();
+    for (replica, id) in right.replicas.iter_mut().zip(&split.new_replica_ids) {
+        replica.replica_id = ReplicaId(*id);
+    }
+    [left, right]
+}
+
 /// Applies a command as the leader of the range would.
 pub fn carry_out(range: &mut RangeDescriptor, change: &wire::ChangeReplicas) {
     use wire::replica_change::Kind;
@@ -304,6 +333,18 @@ pub(crate) use admin;
 /// The code of the refusal.
 pub fn code<T: std::fmt::Debug>(result: Result<T, PlacementError>) -> tonic::Code {
     result.expect_err("refused").refusal().expect("by the leader").code()
+}
+
+/// Checks the code and the message of a refusal.
+pub async fn refused<T: std::fmt::Debug>(
+    result: Result<T, PlacementError>,
+    wanted: Code,
+    words: &str,
+) {
+    let error = result.expect_err("refused");
+    let status = error.refusal().expect("by the leader");
+    assert_eq!(status.code(), wanted, "{status:?}");
+    assert!(status.message().contains(words), "`{words}` is not in: {}", status.message());
 }
 
 /// A client for the admin service of one member, whether it leads or not.

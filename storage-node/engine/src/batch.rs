@@ -66,7 +66,7 @@ impl WriteBatch {
             !family.is_versioned() || key.len() > VERSION_BYTES,
             "a key of {family} must end in a version"
         );
-        if family != Family::Meta {
+        if family.is_range_data() {
             self.data_bytes += key.len() + value.len();
         }
         self.push(family, Kind::Put, key, value);
@@ -104,7 +104,7 @@ impl WriteBatch {
         self.bytes.len()
     }
 
-    /// The size of the keys and values that are put, except those of [`Family::Meta`]: the growth of the data if
+    /// The size of the keys and values of ranges that are put ([`Family::is_range_data`]): the growth of the data if
     /// all keys are new.
     #[must_use]
     pub const fn data_bytes(&self) -> usize {

@@ -1,6 +1,6 @@
 //! The interface of an engine. All calls block: never make them on the threads of an async runtime.
 
-use crate::{EngineStats, Family, Result, VERSION_BYTES, WriteBatch};
+use crate::{EngineDamage, EngineStats, Family, Result, VERSION_BYTES, WriteBatch};
 use bytes::Bytes;
 use std::path::Path;
 use std::sync::Arc;
@@ -98,6 +98,11 @@ pub trait Engine: Send + Sync {
     /// # Errors
     /// `Io` if one has failed.
     fn health(&self) -> Result<()>;
+
+    /// The damage that calls have met so far. It does not block.
+    fn damage(&self) -> EngineDamage {
+        EngineDamage::default()
+    }
 
     /// Reads all data and verifies every checksum. Slow.
     ///

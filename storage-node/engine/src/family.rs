@@ -17,12 +17,14 @@ pub enum Family {
     RangeTombstone = 4,
     /// The state of ranges and of the store.
     Meta = 5,
+    /// The keys of this node with a time to live, in the order in which they expire. Not replicated.
+    Expiry = 6,
 }
 
 impl Family {
     /// All families, in the order of their numbers.
-    pub const ALL: [Self; 5] =
-        [Self::Data, Self::Lock, Self::Write, Self::RangeTombstone, Self::Meta];
+    pub const ALL: [Self; 6] =
+        [Self::Data, Self::Lock, Self::Write, Self::RangeTombstone, Self::Meta, Self::Expiry];
 
     /// The family's number on disk and on the wire.
     #[must_use]
@@ -39,6 +41,7 @@ impl Family {
             3 => Some(Self::Write),
             4 => Some(Self::RangeTombstone),
             5 => Some(Self::Meta),
+            6 => Some(Self::Expiry),
             _ => None,
         }
     }
@@ -52,7 +55,14 @@ impl Family {
             Self::Write => "write",
             Self::RangeTombstone => "range_tombstone",
             Self::Meta => "meta",
+            Self::Expiry => "expiry",
         }
+    }
+
+    /// True if the family holds the data of ranges, by their keys.
+    #[must_use]
+    pub const fn is_range_data(self) -> bool {
+        !matches!(self, Self::Meta | Self::Expiry)
     }
 
     /// True if every key of this family ends in a version of [`VERSION_BYTES`] bytes. The rest of the key is its
@@ -84,6 +94,6 @@ mod tests {
             assert_eq!(family.index(), index);
         }
         assert_eq!(Family::from_number(0), None);
-        assert_eq!(Family::from_number(6), None);
+        assert_eq!(Family::from_number(7), None);
     }
 }

@@ -6,6 +6,7 @@
 //! mistaken for one that has reached its end.
 
 mod batch;
+mod damage;
 mod engine;
 mod error;
 mod family;
@@ -14,12 +15,13 @@ mod settings;
 mod stats;
 
 pub use batch::{BatchOp, WriteBatch};
+pub use damage::{DamagedFile, EngineDamage};
 pub use engine::{
     BulkLoader, DiskUsage, Durability, Engine, Iter, Snapshot, VerifyReport, VersionEntry,
 };
 pub use error::EngineError;
 pub use family::{Family, VERSION_BYTES};
-pub use settings::{EngineKind, EngineSettings, open};
+pub use settings::{EngineKind, EngineSettings, open, remove_damaged_files};
 pub use stats::EngineStats;
 
 /// The result of every call of an engine.

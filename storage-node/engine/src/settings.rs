@@ -87,6 +87,24 @@ pub fn open(kind: EngineKind, path: &Path, settings: &EngineSettings) -> Result<
     }
 }
 
+/// Removes these [damaged files](Engine::damage) from the engine in `path`, which must not be open. Their keys are lost,
+/// and older values that they replaced or deleted are visible again, so the caller deletes their spans first. Atomic,
+/// durable and idempotent.
+///
+/// # Errors
+/// As [`open`].
+pub fn remove_damaged_files(
+    kind: EngineKind,
+    path: &Path,
+    settings: &EngineSettings,
+    numbers: &[u64],
+) -> Result<()> {
+    match kind {
+        EngineKind::RocksDb => RocksEngine::open(path, settings)?.remove_damaged_files(numbers),
+        EngineKind::BTree | EngineKind::Memory => Err(EngineError::NotAvailable(kind)),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -2,6 +2,7 @@
 
 use rangedb_engine::{
     Durability, Engine, EngineError, EngineKind, EngineSettings, Family, Result, WriteBatch, open,
+    remove_damaged_files,
 };
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -272,6 +273,57 @@ fn a_damaged_file_is_an_error_and_not_an_absence() {
     assert!(engine.verify().expect_err("verify finds it").is_corruption());
 }
 
+/// Writes a table file of level 0 with keys from `a` to `z`, and one key of its own.
+fn write_table(engine: &dyn Engine, family: Family, name: &str) -> Result<()> {
+    let mut batch = WriteBatch::new();
+    for key in ["a", name, "z"] {
+        batch.put(family, format!("{key}-version-").as_bytes(), name.as_bytes());
+    }
+    engine.write(&batch, Durability::Synced)?;
+    engine.flush()
+}
+
+#[test]
+fn a_damaged_table_file_is_kept_from_compactions_and_removed_alone() {
+    for family in Family::ALL {
+        let dir = tempfile::tempdir().expect("a folder");
+        let engine = try_open(dir.path()).expect("open");
+        write_table(&*engine, family, "older").expect("written");
+        write_table(&*engine, family, "damaged").expect("written");
+        drop(engine);
+        let table = newest(dir.path(), "sst");
+        flip(&table, 10);
+
+        let engine = try_open(dir.path()).expect("open");
+        // A compaction finds the damage where the family is compacted by this call, a read otherwise.
+        let found = engine.compact(b"a", b"zz").and_then(|()| engine.verify());
+        assert!(found.expect_err("damaged").is_corruption());
+        let damage = engine.damage();
+        assert!(damage.has_new_file && damage.errors == 1, "{damage:?}");
+        let [file] = &damage.files[..] else { panic!("{damage:?}") };
+        assert_eq!((dir.path().join(file.name()), file.family), (table.clone(), family));
+        assert_eq!((&*file.start, &*file.end), (&b"a-version-"[..], &b"z-version-\0"[..]));
+        drop(engine);
+
+        let engine = try_open(dir.path()).expect("open");
+        assert_eq!(engine.damage().files, damage.files);
+        for _ in 0..6 {
+            write_table(&*engine, family, "newer").expect("no compaction stops the writes");
+            engine.compact(b"a", b"zz").expect("the family is left out");
+        }
+        drop(engine);
+        for _ in 0..2 {
+            let settings = EngineSettings::default();
+            remove_damaged_files(EngineKind::RocksDb, dir.path(), &settings, &[file.number])
+                .expect("removed");
+        }
+        let engine = try_open(dir.path()).expect("open");
+        engine.compact(b"a", b"zz").expect("compacted");
+        assert_eq!(engine.verify().expect("intact").entries, 4, "a, newer, older, z");
+        assert!(engine.damage().files.is_empty() && !table.exists());
+    }
+}
+
 #[test]
 fn two_engines_cannot_share_a_folder() {
     let dir = tempfile::tempdir().expect("a folder");
@@ -310,7 +362,7 @@ fn missing_and_unknown_families_are_refused() {
     let dir = tempfile::tempdir().expect("a folder");
     let path = dir.path().join("engine");
     drop(try_open(&path).expect("open"));
-    let names = ["default", "data", "lock", "write", "range_tombstone", "meta"];
+    let names = ["default", "data", "lock", "write", "range_tombstone", "meta", "expiry"];
     let mut raw = rocksdb::DB::open_cf(&rocksdb::Options::default(), &path, names).expect("open");
     raw.drop_cf("lock").expect("drop");
     drop(raw);
@@ -330,7 +382,7 @@ fn a_newer_format_is_refused() {
     let dir = tempfile::tempdir().expect("a folder");
     let path = dir.path().join("engine");
     drop(try_open(&path).expect("open"));
-    let names = ["default", "data", "lock", "write", "range_tombstone", "meta"];
+    let names = ["default", "data", "lock", "write", "range_tombstone", "meta", "expiry"];
     let raw = rocksdb::DB::open_cf(&rocksdb::Options::default(), &path, names).expect("open");
     raw.put(b"rangedb-engine-format", 2u32.to_be_bytes()).expect("put");
     drop(raw);

@@ -25,21 +25,26 @@ pub enum Condition {
 pub enum ConditionError {
     #[error("the condition does not hold")]
     Failed { current: Option<Value> },
+    /// The value has a time to live, and no timestamp was given to compare it with.
+    #[error("the key may have expired")]
+    TimeNeeded,
     #[error(transparent)]
     Mvcc(#[from] MvccError),
 }
 
 /// Checks a condition against the latest version of a key. The caller holds the key's latch, so that the result
-/// stays valid until its write is applied. [`Condition::None`] reads nothing.
+/// stays valid until its write is applied, or until the returned timestamp: then the value expires on which it depends.
+/// [`Condition::None`] reads nothing. `now` is a timestamp that was fetched after the caller's request arrived, or zero.
 ///
 /// # Errors
-/// `Failed` with the current value; read errors, including `KeyLocked`.
+/// `Failed` with the current value; `TimeNeeded`; read errors, including `KeyLocked`.
 pub fn check_condition(
     snapshot: &dyn Snapshot,
     tombstones: &TombstoneSet,
     key: &[u8],
     condition: Condition,
-) -> Result<(), ConditionError> {
+    now: Timestamp,
+) -> Result<Option<Timestamp>, ConditionError> {
     let holds = |current: &Option<Value>| match condition {
         Condition::None => true,
         Condition::VersionIs(version) => {
@@ -48,10 +53,31 @@ pub fn check_condition(
         Condition::Absent => current.is_none(),
     };
     if condition == Condition::None {
-        return Ok(());
+        return Ok(None);
     }
+    let current = current_value(snapshot, tombstones, key, now)?;
+    if !holds(&current) {
+        return Err(ConditionError::Failed { current });
+    }
+    Ok(current.and_then(|current| current.expiry))
+}
+
+/// The value of a key at `now`, under its latch.
+///
+/// # Errors
+/// `TimeNeeded` if `now` is zero and the value has a time to live; read errors.
+pub fn current_value(
+    snapshot: &dyn Snapshot,
+    tombstones: &TombstoneSet,
+    key: &[u8],
+    now: Timestamp,
+) -> Result<Option<Value>, ConditionError> {
     let current = get(snapshot, tombstones, key, ReadContext::LATEST)?;
-    if holds(&current) { Ok(()) } else { Err(ConditionError::Failed { current }) }
+    match current.as_ref().and_then(|current| current.expiry) {
+        Some(_) if now.is_zero() => Err(ConditionError::TimeNeeded),
+        Some(expiry) if expiry <= now => Ok(None),
+        _ => Ok(current),
+    }
 }
 
 /// The commit timestamp of the version of `key` that `request_id` wrote, if there is one above the timestamp
@@ -105,7 +131,8 @@ pub fn find_delete_range(
     let (mut version, mut resume) = (None, Some(span.start.clone()));
     for_each_tombstone(snapshot, span, |tombstone| {
         let Some(reached) = &resume else { return ControlFlow::Break(()) };
-        if tombstone.timestamp <= above || tombstone.record.request_id != request_id {
+        let is_intent = tombstone.record.intent.is_some();
+        if is_intent || tombstone.timestamp <= above || tombstone.record.request_id != request_id {
             return ControlFlow::Continue(());
         }
         if tombstone.start > *reached {

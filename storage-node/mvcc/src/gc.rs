@@ -142,11 +142,13 @@ fn visit(
         // Intents on other keys still need the outcome of the transaction.
         WriteKind::CommitOnly if record.unresolved => {}
         WriteKind::Rollback | WriteKind::CommitOnly => page.removals.push(removal),
-        WriteKind::Delete if !progress.found_visible => {
+        WriteKind::Delete | WriteKind::Expire if !progress.found_visible => {
             progress.found_visible = true;
             progress.deletion = Some((remove_or_reduce(removal, record), 0));
         }
-        WriteKind::Delete => page.removals.push(remove_or_reduce(removal, record)),
+        WriteKind::Delete | WriteKind::Expire => {
+            page.removals.push(remove_or_reduce(removal, record));
+        }
         WriteKind::Put if !progress.found_visible && !hidden()? => {
             progress.found_visible = true;
             page.more_later |= progress.versions > 1;
@@ -194,7 +196,8 @@ pub fn obsolete_tombstones(
 ) -> Result<Vec<Mutation>> {
     let mut removals = Vec::new();
     for_each_tombstone(snapshot, span, |tombstone| {
-        if tombstone.timestamp <= safe_point {
+        // The end of a transaction removes its intents.
+        if tombstone.timestamp <= safe_point && tombstone.record.intent.is_none() {
             let key = versioned_key(&tombstone.start, tombstone.timestamp);
             removals.push(Mutation::remove(Family::RangeTombstone, key));
         }

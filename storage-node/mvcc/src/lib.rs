@@ -11,9 +11,12 @@ pub mod checksum;
 mod codec;
 mod condition;
 mod error;
+pub mod expiry;
 pub mod fence;
 pub mod gc;
+pub mod history;
 pub mod key;
+pub mod live_size;
 mod read;
 pub mod record;
 mod scan;
@@ -24,16 +27,16 @@ mod write;
 
 pub use checksum::{RangeChecksum, checksum};
 pub use condition::{
-    Condition, ConditionError, DeleteRangeProgress, check_condition, find_delete_range,
-    find_request,
+    Condition, ConditionError, DeleteRangeProgress, check_condition, current_value,
+    find_delete_range, find_request,
 };
 pub use error::MvccError;
 pub use fence::FenceSet;
 pub use key::{FamilySpan, SpanBounds, bounds, replicated_spans};
 pub use read::{ReadContext, Value, get, multi_get};
-pub use scan::{Entry, Page, ScanOptions, check_no_intents, scan};
+pub use scan::{COUNT_PER_PAGE, Entry, Page, ScanOptions, check_no_intents, scan};
 pub use tombstone::{TombstoneSet, tombstones_for_split};
-pub use write::{Mutation, SHORT_VALUE_BYTES_MAX, delete, delete_range, put};
+pub use write::{Mutation, SHORT_VALUE_BYTES_MAX, delete, delete_range, expire, put};
 
 /// The result of every fallible call of this crate.
 pub type Result<T, E = MvccError> = std::result::Result<T, E>;

@@ -12,6 +12,9 @@ use rangedb_types::{Timestamp, TransactionId};
 pub struct Value {
     pub bytes: Bytes,
     pub version: Timestamp,
+    /// Reads at or above this timestamp do not see the value. A read at a version has checked it. After a read of
+    /// the latest version, compare it with a timestamp that was fetched after the read began.
+    pub expiry: Option<Timestamp>,
 }
 
 /// What determines the versions and intents that a read sees.
@@ -36,7 +39,8 @@ impl ReadContext<'_> {
     }
 
     /// True if the read needs the outcome of the intent's transaction first.
-    pub(crate) fn is_blocked_by(&self, lock: &LockRecord) -> bool {
+    #[must_use]
+    pub fn is_blocked_by(&self, lock: &LockRecord) -> bool {
         lock.blocks_read_at(self.read_ts)
             && !self.is_own(lock)
             && !self.bypass.iter().any(|id| id.matches(lock.id()))
@@ -63,7 +67,20 @@ pub fn get(
     {
         return Ok(own);
     }
+    check_span_intents(tombstones, key, &context)?;
     get_committed(snapshot, tombstones, key, context.read_ts)
+}
+
+/// Fails if an intent that deletes a whole span blocks the read of a key.
+fn check_span_intents(
+    tombstones: &TombstoneSet,
+    key: &[u8],
+    context: &ReadContext<'_>,
+) -> Result<()> {
+    match tombstones.intent_over(key).filter(|intent| context.is_blocked_by(intent)) {
+        Some(lock) => Err(MvccError::KeyLocked { key: key.to_vec(), lock: Box::new(lock.clone()) }),
+        None => Ok(()),
+    }
 }
 
 /// [`get`] that ignores intents: for callers that have checked them.
@@ -98,6 +115,8 @@ pub fn multi_get(
             && let Some(value) = check_lock(snapshot, key, lock, &context)?
         {
             own.push((at, value));
+        } else {
+            check_span_intents(tombstones, key, &context)?;
         }
     }
     for seek in &mut seeks {
@@ -151,7 +170,7 @@ pub(crate) fn provisional_value(
         (LockKind::Put, None) => long_value(snapshot, &encode_key(key), lock.start_ts)?,
     };
     // It has no version before the commit.
-    Ok(Some(Some(Value { bytes, version: Timestamp::ZERO })))
+    Ok(Some(Some(Value { bytes, version: Timestamp::ZERO, expiry: None })))
 }
 
 /// The value that a read returns, starting from the newest write record at or below `read_ts`. `seek` is the key
@@ -170,9 +189,9 @@ fn visible_value(
         let version = decode_version(entry.version);
         let record = WriteRecord::decode(&entry.value)?;
         match record.kind {
-            WriteKind::Delete => return Ok(None),
+            WriteKind::Delete | WriteKind::Expire => return Ok(None),
             WriteKind::Put => {
-                if tombstones.hides(key, version, read_ts) {
+                if record.is_expired_at(read_ts) || tombstones.hides(key, version, read_ts) {
                     return Ok(None);
                 }
                 record.check_readable()?;
@@ -180,7 +199,7 @@ fn visible_value(
                     Some(short) => entry.value.slice_ref(short),
                     None => long_value(snapshot, &seek[..encoded_len], record.start_ts)?,
                 };
-                return Ok(Some(Value { bytes, version }));
+                return Ok(Some(Value { bytes, version, expiry: record.expiry }));
             }
             _ if version.is_zero() => return Ok(None),
             WriteKind::Rollback | WriteKind::CommitOnly => {
@@ -189,6 +208,27 @@ fn visible_value(
             }
         }
     }
+}
+
+/// When the value expires that a read of `key` at `read_ts` returns; `None` if it does not, or if there is none. Ignores
+/// range tombstones, so it may return the expiry of a value that one of them hides.
+pub(crate) fn expiry_at(
+    snapshot: &dyn Snapshot,
+    key: &[u8],
+    read_ts: Timestamp,
+) -> Result<Option<Timestamp>> {
+    let mut seek = encode_key(key);
+    let encoded_len = seek.len();
+    seek.extend_from_slice(&encode_version(read_ts));
+    while let Some(entry) = snapshot.first_version(Family::Write, &seek)? {
+        let record = WriteRecord::decode(&entry.value)?;
+        let version = decode_version(entry.version);
+        if record.kind.is_version() || version.is_zero() {
+            return Ok(record.expiry);
+        }
+        seek[encoded_len..].copy_from_slice(&encode_version(version.prev()));
+    }
+    Ok(None)
 }
 
 /// Reads a value from the data family that a write record or an intent refers to.

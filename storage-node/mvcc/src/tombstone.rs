@@ -2,12 +2,15 @@
 //!
 //! A tombstone `[start, end)` at `T` hides every version of a key in its span with a commit timestamp below `T`
 //! from every read at or above `T`. Versions at or above `T` are not affected.
+//!
+//! A deletion of several ranges is a transaction. Until it is resolved, each of its parts is an intent, which blocks
+//! reads and writes of its span like the intent of a single key.
 
 use crate::key::{SpanBounds, bounds, decode_key, split_version, versioned_key};
-use crate::record::TombstoneRecord;
+use crate::record::{LockRecord, TombstoneRecord};
 use crate::{Mutation, Result};
 use rangedb_engine::{Family, Snapshot};
-use rangedb_types::{RequestId, Span, Timestamp};
+use rangedb_types::{Span, Timestamp};
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
@@ -20,6 +23,8 @@ use std::ops::ControlFlow;
 pub struct TombstoneSet {
     /// Ordered by start, without overlap. A fragment ends where the next one starts.
     fragments: Vec<Fragment>,
+    /// Deletions of transactions that are not resolved. Each has its span.
+    intents: Vec<LockRecord>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,7 +44,7 @@ pub(crate) struct Tombstone<'a> {
 impl TombstoneSet {
     #[must_use]
     pub const fn empty() -> Self {
-        Self { fragments: Vec::new() }
+        Self { fragments: Vec::new(), intents: Vec::new() }
     }
 
     /// Reads every tombstone that starts in `span`, which must be the range's whole span: no tombstone of a range
@@ -48,13 +53,36 @@ impl TombstoneSet {
     /// # Errors
     /// Engine errors and damage.
     pub fn load(snapshot: &dyn Snapshot, span: &Span) -> Result<Self> {
-        let mut spans = Vec::new();
+        let (mut spans, mut intents) = (Vec::new(), Vec::new());
         for_each_tombstone(snapshot, span, |tombstone| {
             let span = Span { start: tombstone.start, end: tombstone.record.end.to_vec() };
-            spans.push((span, tombstone.timestamp));
+            match tombstone.record.intent {
+                Some(intent) => intents.push((intent.to_vec(), span)),
+                None => spans.push((span, tombstone.timestamp)),
+            }
             ControlFlow::Continue(())
         })?;
-        Ok(Self::from_spans(spans))
+        let intents = intents.into_iter().map(|(intent, span)| {
+            Ok(LockRecord { span: Some(span), ..LockRecord::decode(&intent)? })
+        });
+        Ok(Self { intents: intents.collect::<Result<_>>()?, ..Self::from_spans(spans) })
+    }
+
+    /// The deletions of spans whose transactions are not resolved.
+    #[must_use]
+    pub fn intents(&self) -> &[LockRecord] {
+        &self.intents
+    }
+
+    /// The intent that deletes a key, if there is one.
+    #[must_use]
+    pub fn intent_over(&self, key: &[u8]) -> Option<&LockRecord> {
+        self.intents.iter().find(|intent| span_of(intent).contains(key))
+    }
+
+    /// The intents that overlap a span.
+    pub fn intents_over<'a>(&'a self, span: &'a Span) -> impl Iterator<Item = &'a LockRecord> {
+        self.intents.iter().filter(|intent| span_of(intent).overlaps(span))
     }
 
     fn from_spans(mut spans: Vec<(Span, Timestamp)>) -> Self {
@@ -79,12 +107,12 @@ impl TombstoneSet {
             deleted_at.sort_unstable_by(|a, b| b.cmp(a));
             fragments.push(Fragment { start, deleted_at });
         }
-        Self { fragments }
+        Self { fragments, intents: Vec::new() }
     }
 
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.fragments.is_empty()
+        self.fragments.is_empty() && self.intents.is_empty()
     }
 
     /// True if any tombstone is newer than `timestamp`.
@@ -122,7 +150,13 @@ impl TombstoneSet {
     }
 }
 
-/// Calls `visit` with every stored tombstone that starts in `span`, in key order, until it breaks.
+/// The span of an intent of a [`TombstoneSet`].
+fn span_of(intent: &LockRecord) -> &Span {
+    intent.span.as_ref().expect("every intent of a tombstone has its span")
+}
+
+/// Calls `visit` with every stored tombstone that starts in `span`, in key order, until it breaks. Intents are among
+/// them.
 pub(crate) fn for_each_tombstone(
     snapshot: &dyn Snapshot,
     span: &Span,
@@ -158,14 +192,13 @@ pub fn tombstones_for_split(
     for_each_tombstone(snapshot, &left, |tombstone| {
         let end = tombstone.record.end;
         if end.is_empty() || end > split_key {
-            let part = |start: &[u8], end: &[u8], request_id: RequestId| {
+            let part = |start: &[u8], end: &[u8]| {
                 let key = versioned_key(start, tombstone.timestamp);
-                let record = TombstoneRecord { request_id, end };
+                let record = TombstoneRecord { end, ..tombstone.record };
                 Mutation::put(Family::RangeTombstone, key, record.encode())
             };
-            let request_id = tombstone.record.request_id;
-            mutations.push(part(&tombstone.start, split_key, request_id));
-            mutations.push(part(split_key, end, request_id));
+            mutations.push(part(&tombstone.start, split_key));
+            mutations.push(part(split_key, end));
         }
         ControlFlow::Continue(())
     })?;

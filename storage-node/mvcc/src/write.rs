@@ -48,14 +48,20 @@ impl Mutation {
 
 /// Writes a value without a transaction: the start timestamp equals the commit timestamp.
 #[must_use]
-pub fn put(key: &[u8], value: &[u8], commit_ts: Timestamp, request_id: RequestId) -> Vec<Mutation> {
+pub fn put(
+    key: &[u8],
+    value: &[u8],
+    ttl_ms: u64,
+    commit_ts: Timestamp,
+    request_id: RequestId,
+) -> Vec<Mutation> {
     let short = value.len() <= SHORT_VALUE_BYTES_MAX;
     let record = WriteRecord {
         kind: WriteKind::Put,
         start_ts: commit_ts,
         request_id,
         writes_digest: 0,
-        expiry: None,
+        expiry: expiry(commit_ts, ttl_ms),
         encryption_key_id: None,
         unresolved: false,
         short_value: short.then_some(value),
@@ -69,11 +75,29 @@ pub fn put(key: &[u8], value: &[u8], commit_ts: Timestamp, request_id: RequestId
     vec![Mutation::put(Family::Data, key, encode_value(value)), write]
 }
 
+/// When a value expires that is committed at `commit_ts`. Zero milliseconds: never.
+#[must_use]
+pub fn expiry(commit_ts: Timestamp, ttl_ms: u64) -> Option<Timestamp> {
+    let expiry_ms = commit_ts.physical_ms().saturating_add(ttl_ms);
+    // Rounded up, so that the value is never gone too early.
+    (ttl_ms > 0).then(|| Timestamp::new(expiry_ms.min(Timestamp::MAX.physical_ms() - 1) + 1, 0))
+}
+
 /// Deletes a key without a transaction.
 #[must_use]
 pub fn delete(key: &[u8], commit_ts: Timestamp, request_id: RequestId) -> Vec<Mutation> {
+    vec![removal(WriteKind::Delete, key, commit_ts, request_id)]
+}
+
+/// Removes a key on behalf of the storage node: its time to live is over, or it is evicted.
+#[must_use]
+pub fn expire(key: &[u8], commit_ts: Timestamp) -> Mutation {
+    removal(WriteKind::Expire, key, commit_ts, RequestId::default())
+}
+
+fn removal(kind: WriteKind, key: &[u8], commit_ts: Timestamp, request_id: RequestId) -> Mutation {
     let record = WriteRecord {
-        kind: WriteKind::Delete,
+        kind,
         start_ts: commit_ts,
         request_id,
         writes_digest: 0,
@@ -82,14 +106,14 @@ pub fn delete(key: &[u8], commit_ts: Timestamp, request_id: RequestId) -> Vec<Mu
         unresolved: false,
         short_value: None,
     };
-    vec![Mutation::put(Family::Write, versioned_key(key, commit_ts), record.encode())]
+    Mutation::put(Family::Write, versioned_key(key, commit_ts), record.encode())
 }
 
 /// Deletes every key of `span`, which must lie inside the range: reads at or above `commit_ts` do not see versions
 /// with a commit timestamp below it.
 #[must_use]
 pub fn delete_range(span: &Span, commit_ts: Timestamp, request_id: RequestId) -> Vec<Mutation> {
-    let record = TombstoneRecord { request_id, end: &span.end };
+    let record = TombstoneRecord { request_id, intent: None, end: &span.end };
     let mut key = encode_key(&span.start);
     key.extend_from_slice(&encode_version(commit_ts));
     vec![Mutation::put(Family::RangeTombstone, key, record.encode())]
@@ -101,9 +125,9 @@ mod tests {
 
     #[test]
     fn long_values_go_to_the_data_family() {
-        let short = put(b"k", &[1; SHORT_VALUE_BYTES_MAX], Timestamp(5), RequestId(1));
+        let short = put(b"k", &[1; SHORT_VALUE_BYTES_MAX], 0, Timestamp(5), RequestId(1));
         assert_eq!(short.len(), 1);
-        let long = put(b"k", &[1; SHORT_VALUE_BYTES_MAX + 1], Timestamp(5), RequestId(1));
+        let long = put(b"k", &[1; SHORT_VALUE_BYTES_MAX + 1], 0, Timestamp(5), RequestId(1));
         let families: Vec<_> = long.iter().map(|mutation| mutation.family).collect();
         assert_eq!(families, [Family::Data, Family::Write]);
     }

@@ -3,12 +3,13 @@
 //! `REWRITE=1 cargo test -p rangedb-mvcc --test format` rewrites them. Use it only to add examples: a changed line
 //! means that existing data can no longer be read.
 
+use rangedb_engine::{BatchOp, WriteBatch};
 use rangedb_mvcc::key::{KEY_SPACE_END, bounds, encode_key, versioned_key};
 use rangedb_mvcc::record::{LockKind, LockRecord, TombstoneRecord, WriteKind, WriteRecord};
 use rangedb_mvcc::state::{
     AppliedState, PendingInstall, RangeRecord, RangeState, ReplicaTombstone, StoreRecord,
 };
-use rangedb_mvcc::{Mutation, delete, delete_range, fence, put};
+use rangedb_mvcc::{Mutation, delete, delete_range, expire, expiry, fence, put};
 use rangedb_types::{
     ClusterId, Epoch, NodeId, RangeDescriptor, RangeId, Replica, ReplicaId, ReplicaRole, RequestId,
     Span, Timestamp,
@@ -62,8 +63,9 @@ fn examples() -> String {
     line(&mut out, "bound above every key", &bounds(&Span::all()).upper);
     assert_eq!(bounds(&Span::all()).upper, [KEY_SPACE_END]);
     line(&mut out, "key: k at 0102030405060708", &versioned_key(b"k", at));
-    mutations(&mut out, "put k = value, request aa", &put(b"k", b"value", at, REQUEST));
-    mutations(&mut out, "put k = 1025 times ee", &put(b"k", &[0xee; 1025], at, REQUEST));
+    mutations(&mut out, "put k = value, request aa", &put(b"k", b"value", 0, at, REQUEST));
+    mutations(&mut out, "put k = 1025 times ee", &put(b"k", &[0xee; 1025], 0, at, REQUEST));
+    time_to_live(&mut out, at);
     mutations(&mut out, "delete k, no request id", &delete(b"k", at, RequestId(0)));
     let span = Span { start: b"a".to_vec(), end: b"m".to_vec() };
     mutations(&mut out, "delete range a to m", &delete_range(&span, at, REQUEST));
@@ -97,7 +99,7 @@ fn all_fields(out: &mut String, at: Timestamp) {
         short_value: None,
     };
     line(out, "write record: rollback", &record.encode());
-    let record = TombstoneRecord { request_id: RequestId(0), end: b"" };
+    let record = TombstoneRecord { request_id: RequestId(0), intent: None, end: b"" };
     line(out, "range tombstone: no request id, no end", &record.encode());
     let record = LockRecord {
         kind: LockKind::Put,
@@ -110,8 +112,30 @@ fn all_fields(out: &mut String, at: Timestamp) {
         primary: b"k".to_vec(),
         short_value: Some(b"v".to_vec()),
         secondaries: Some(vec![b"l".to_vec()]),
+        ttl_ms: 0,
+        span: None,
     };
     line(out, "lock: all fields", &record.encode());
+    let record = LockRecord { short_value: None, secondaries: None, ttl_ms: 1_000, ..record };
+    let intent = record.encode();
+    line(out, "lock: a time to live of one second", &intent);
+    let record = TombstoneRecord { request_id: REQUEST, intent: Some(&intent), end: b"m" };
+    line(out, "range tombstone: an intent", &record.encode());
+}
+
+/// A value that expires, its entry in the index of expiring keys, and its removal.
+fn time_to_live(out: &mut String, at: Timestamp) {
+    let expiring = put(b"k", b"v", 1_000, at, REQUEST);
+    mutations(out, "put k = v for one second", &expiring);
+    let mut index = WriteBatch::new();
+    for mutation in &expiring {
+        expiry::add_entry(&mut index, &mutation.key, mutation.value.as_deref().expect("a put"));
+    }
+    for op in index.iter() {
+        let BatchOp::Put { family, key, .. } = op else { panic!("an entry is put") };
+        line(out, &format!("put k = v for one second: {family} key"), key);
+    }
+    mutations(out, "remove k when it has expired", &[expire(b"k", at)]);
 }
 
 fn state(out: &mut String, at: Timestamp) {

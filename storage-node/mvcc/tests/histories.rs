@@ -8,18 +8,21 @@
 //!
 //! | | |
 //! |---|---|
-//! | `put K V ts= [id=] [if_version=N] [if_absent]` | `delete K …` with the same options |
+//! | `put K V ts= [id=] [ttl=] [if_version=N] [if_absent] [now=]` | `delete K …` with the same options; `ttl=` in ms |
 //! | `put_long K BYTE LENGTH ts=` | a value of that many equal bytes |
+//! | `expire K ts=` | removes a key on behalf of the storage node |
 //! | `delete_range START END ts= [id=]` | an END of `-` is unbounded |
 //! | `rollback_record K ts=` | |
 //! | `lock K ts= [kind=] [min_commit_ts=] [pessimistic]` · `unlock K` | writes or removes an intent |
 //! | `get K [ts=] [reader=]` · `multi_get K… [ts=]` | without `ts=`: the latest versions; `reader=` reads its own writes |
 //! | `scan START END [ts=] [reader=] [limit=] [bytes=] [reverse] [keys_only] [pages]` | `pages` follows the resume key |
+//! | `scan … count_only` | prints the number of entries |
 //! | `find K id= [above=]` · `find_range START END id= [above=]` | the search for the first attempt of a retry |
 //! | `fence id= ts=` · `unfence id=` · `fences [now=]` | |
 //! | `split K` · `split_fences` | what a split writes: tombstones cut at K, fences copied |
 //! | `prewrite ID K… [snapshot=] [primary=] [min_commit_ts=] [sequence=] [async]` | `k:v` puts, `k!` deletes, `k?` checks |
-//! | `one_phase_commit ID K… at= [snapshot=]` | |
+//! | `one_phase_commit ID K… at= [snapshot=]` | `ttl=` with any command of transactions: that of all puts |
+//! | `prewrite_deletion ID START END [id=] [above=] [primary=] [min_commit_ts=]` | deletes a span |
 //! | `acquire ID K… [snapshot=] [sequence=] [min_commit_ts=]` | writes pessimistic intents |
 //! | `prewrite_locks ID START END [min_commit_ts=]` | prewrites the pessimistic intents of a span |
 //! | `commit ID K… at= [unresolved]` · `mark_resolved ID K at=` · `abort ID K…` | single keys |
@@ -42,7 +45,8 @@ use rangedb_mvcc::txn::ActionError;
 use rangedb_mvcc::{
     Condition, ConditionError, DeleteRangeProgress, Entry, FenceSet, Mutation, MvccError,
     ReadContext, ScanOptions, TombstoneSet, Value, check_condition, checksum, delete, delete_range,
-    fence, find_delete_range, find_request, get, multi_get, put, scan, tombstones_for_split,
+    expire, fence, find_delete_range, find_request, get, multi_get, put, scan,
+    tombstones_for_split,
 };
 use rangedb_types::{Epoch, RangeDescriptor, RangeId, RequestId, Span, Timestamp};
 use std::collections::HashMap;
@@ -68,10 +72,11 @@ struct Words<'a> {
     named: HashMap<&'a str, &'a str>,
 }
 
-const FLAGS: [&str; 8] = [
+const FLAGS: [&str; 9] = [
     "if_absent",
     "reverse",
     "keys_only",
+    "count_only",
     "pages",
     "pessimistic",
     "async",
@@ -113,6 +118,10 @@ impl<'a> Words<'a> {
         RequestId(self.number("id").unwrap_or(0).into())
     }
 
+    fn ttl_ms(&self) -> u64 {
+        self.number("ttl").unwrap_or(0)
+    }
+
     fn above(&self) -> Timestamp {
         Timestamp(self.number("above").unwrap_or(0))
     }
@@ -147,7 +156,10 @@ fn text(bytes: &[u8]) -> String {
 }
 
 fn show(value: Option<&Value>) -> String {
-    value.map_or("none".to_owned(), |value| format!("{} @{}", text(&value.bytes), value.version))
+    value.map_or("none".to_owned(), |value| {
+        let expiry = value.expiry.map(|expiry| format!(" until {expiry}")).unwrap_or_default();
+        format!("{} @{}{expiry}", text(&value.bytes), value.version)
+    })
 }
 
 fn error(error: &MvccError) -> String {
@@ -197,11 +209,17 @@ impl History {
 
     fn conditional(&self, words: &Words<'_>, mutations: &[Mutation]) -> String {
         let (snapshot, tombstones) = self.snapshot();
-        match check_condition(&*snapshot, &tombstones, words.key(1), words.condition()) {
-            Ok(()) => self.write(mutations),
+        let (key, now) = (words.key(1), Timestamp(words.number("now").unwrap_or(0)));
+        match check_condition(&*snapshot, &tombstones, key, words.condition(), now) {
+            Ok(None) => self.write(mutations),
+            Ok(Some(expiry)) => {
+                self.write(mutations);
+                format!("holds until {expiry}")
+            }
             Err(ConditionError::Failed { current }) => {
                 format!("refused: {}", show(current.as_ref()))
             }
+            Err(ConditionError::TimeNeeded) => "refused: the time is needed".to_owned(),
             Err(ConditionError::Mvcc(failed)) => error(&failed),
         }
     }
@@ -210,13 +228,16 @@ impl History {
         let words = Words::parse(line);
         match words.bare[0] {
             "put" => {
-                let changes = put(words.key(1), words.key(2), words.ts(), words.id());
+                let (key, value) = (words.key(1), words.key(2));
+                let changes = put(key, value, words.ttl_ms(), words.ts(), words.id());
                 self.conditional(&words, &changes)
             }
             "put_long" => {
                 let value = words.bare[2].repeat(words.bare[3].parse().expect("a length"));
-                self.write(&put(words.key(1), value.as_bytes(), words.ts(), words.id()))
+                let (key, value) = (words.key(1), value.as_bytes());
+                self.write(&put(key, value, words.ttl_ms(), words.ts(), words.id()))
             }
+            "expire" => self.write(&[expire(words.key(1), words.ts())]),
             "delete" => self.conditional(&words, &delete(words.key(1), words.ts(), words.id())),
             "delete_range" => self.write(&delete_range(&words.span(), words.ts(), words.id())),
             "rollback_record" => self.rollback_record(&words),
@@ -293,6 +314,8 @@ impl History {
             primary: words.key(1).to_vec(),
             short_value: None,
             secondaries: None,
+            ttl_ms: 0,
+            span: None,
         };
         self.write(&[Mutation::put(Family::Lock, encode_key(words.key(1)), record.encode())])
     }
@@ -320,6 +343,7 @@ impl History {
             bytes_max: words.number("bytes").unwrap_or(1 << 20) as usize,
             reverse: words.has("reverse"),
             keys_only: words.has("keys_only"),
+            count_only: words.has("count_only"),
         };
         let line = |entry: &Entry| {
             let value = text(&entry.value);
@@ -337,11 +361,15 @@ impl History {
                 }
             };
             out.extend(page.entries.iter().map(line));
+            if options.count_only {
+                assert!(page.entries.is_empty(), "entries are only counted");
+                out.push(format!("{} entries", page.count));
+            }
             let Some(resume) = page.resume else {
                 out.push("end".to_owned());
                 break;
             };
-            assert!(!page.entries.is_empty(), "a page with a resume key has entries");
+            assert!(page.count > 0, "a page with a resume key has entries");
             out.push(format!("resume {}", String::from_utf8_lossy(&resume).replace('\0', "\\0")));
             if !words.has("pages") {
                 break;
@@ -424,7 +452,8 @@ impl History {
                     Family::RangeTombstone => {
                         let record = TombstoneRecord::decode(iter.value()).expect("a record");
                         let end = if record.end.is_empty() { b"-" } else { record.end };
-                        format!("to {}", text(end))
+                        let intent = if record.intent.is_some() { " (intent)" } else { "" };
+                        format!("to {}{intent}", text(end))
                     }
                     _ => format!("{} bytes", iter.value().len()),
                 };
@@ -501,7 +530,7 @@ fn a_key_may_hold_any_bytes() {
     let keys: [&[u8]; 5] = [b"\0", b"\0\0", b"\0\xff", b"a\0b", b"\xff\xff"];
     let mut batch = WriteBatch::new();
     for (n, key) in keys.iter().enumerate() {
-        for mutation in put(key, key, Timestamp(n as u64 + 1), RequestId(0)) {
+        for mutation in put(key, key, 0, Timestamp(n as u64 + 1), RequestId(0)) {
             mutation.add_to(&mut batch);
         }
     }

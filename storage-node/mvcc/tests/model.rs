@@ -142,7 +142,7 @@ fn apply(engine: &dyn Engine, model: &mut Model, number: u64, step: &Step) {
     match step {
         Step::Put(key, length) => {
             let value = vec![number as u8; *length];
-            write(engine, &put(key, &value, ts, id));
+            write(engine, &put(key, &value, 0, ts, id));
             model.versions.entry(key.clone()).or_default().insert(ts.0, Some(value));
         }
         Step::Delete(key) => {
@@ -174,6 +174,7 @@ fn pages(
         bytes_max: query.bytes_max,
         reverse,
         keys_only: query.keys_only,
+        count_only: false,
     };
     let mut span = query.span.clone();
     let mut all = Vec::new();
@@ -221,13 +222,16 @@ fn check(snapshot: &dyn Snapshot, model: &Model, query: &Query) {
         assert_eq!(found, expected);
 
         let latest = model.get(key, u64::MAX).map(|(version, _)| Timestamp(version));
-        let holds = |condition| match check_condition(snapshot, &tombstones, key, condition) {
-            Ok(()) => true,
-            Err(ConditionError::Failed { current }) => {
-                assert_eq!(current.as_ref().map(|value: &Value| value.version), latest);
-                false
+        let holds = |condition| {
+            let now = Timestamp::ZERO;
+            match check_condition(snapshot, &tombstones, key, condition, now) {
+                Ok(expiry) => expiry.is_none(),
+                Err(ConditionError::Failed { current }) => {
+                    assert_eq!(current.as_ref().map(|value: &Value| value.version), latest);
+                    false
+                }
+                Err(other) => panic!("{other}"),
             }
-            Err(other) => panic!("{other}"),
         };
         assert_eq!(holds(Condition::Absent), latest.is_none());
         assert_eq!(holds(Condition::VersionIs(read_ts)), latest == Some(read_ts));
@@ -307,7 +311,7 @@ proptest! {
         };
         prop_assert_eq!(sum(&*a, Span::all()), sum(&*b, Span::all()));
         // One more record, however old, changes the checksum of its own range only.
-        write(&*b, &put(&odd, b"odd", Timestamp(at * STEP + 1), RequestId(0)));
+        write(&*b, &put(&odd, b"odd", 0, Timestamp(at * STEP + 1), RequestId(0)));
         prop_assert_ne!(sum(&*a, Span::all()), sum(&*b, Span::all()));
         let left = Span { start: vec![], end: odd };
         prop_assert_eq!(sum(&*a, left.clone()), sum(&*b, left));

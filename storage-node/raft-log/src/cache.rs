@@ -129,6 +129,10 @@ impl RaftLog for CachedLog {
         self.log.purge()
     }
 
+    fn checksum_errors(&self) -> u64 {
+        self.log.checksum_errors()
+    }
+
     fn size_bytes(&self) -> u64 {
         self.log.size_bytes()
     }

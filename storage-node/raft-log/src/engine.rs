@@ -28,7 +28,7 @@ use std::collections::HashMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 /// Called when it is unknown whether the log is on disk. It must not return in production.
@@ -89,6 +89,7 @@ pub struct EngineLog<F: FileSystem = DefaultFileSystem> {
     spare: Arc<Reserve>,
     /// The number of writes that wait because the disk is full.
     waiting: AtomicUsize,
+    checksum_errors: AtomicU64,
     metrics: &'static Metrics,
 }
 
@@ -143,6 +144,7 @@ impl<F: FileSystem> EngineLog<F> {
             sync_time: Mutex::default(),
             spare,
             waiting: AtomicUsize::new(0),
+            checksum_errors: AtomicU64::new(0),
             fatal,
             metrics: Metrics::get(),
         })
@@ -236,6 +238,13 @@ impl<F: FileSystem> EngineLog<F> {
         reason
     }
 
+    fn count_checksum_error(&self, error: &raft_engine::Error) {
+        // raft-engine also reports a read of a file that was just purged as corruption.
+        if matches!(error, raft_engine::Error::Corruption(detail) if detail.contains("Checksum")) {
+            self.checksum_errors.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
     fn usable_bounds(&self, replica_id: ReplicaId) -> Result<Option<LogBounds>, LogError> {
         match self.bounds.lock().get(&replica_id) {
             Some(LogBounds { damaged: Some(detail), .. }) => {
@@ -319,7 +328,10 @@ impl<F: FileSystem> RaftLog for EngineLog<F> {
                 Err(LogError::Truncated { replica_id, index: low })
             }
             Ok(Err(raft_engine::Error::Io(error))) => Err(LogError::Io(error.to_string())),
-            Ok(Err(error)) => Err(damaged(format!("entries from {low} on: {error}"))),
+            Ok(Err(error)) => {
+                self.count_checksum_error(&error);
+                Err(damaged(format!("entries from {low} on: {error}")))
+            }
             Err(panic) => Err(damaged(panic_text(panic.as_ref()))),
         }
     }
@@ -343,6 +355,7 @@ impl<F: FileSystem> RaftLog for EngineLog<F> {
             // truncates its log. The error does not name the replica, so all of them are returned.
             Ok(Err(error)) => {
                 self.metrics.purge_failures.inc();
+                self.count_checksum_error(&error);
                 tracing::error!(%error, "cannot read old entries of the raft log");
                 Ok(self.replicas())
             }
@@ -352,6 +365,10 @@ impl<F: FileSystem> RaftLog for EngineLog<F> {
 
     fn size_bytes(&self) -> u64 {
         self.engine().get_used_size() as u64
+    }
+
+    fn checksum_errors(&self) -> u64 {
+        self.checksum_errors.load(Ordering::Relaxed)
     }
 
     fn reserve_space(&self, bytes: u64) {

@@ -143,6 +143,11 @@ pub trait RaftLog: Send + Sync {
     /// The size on disk.
     fn size_bytes(&self) -> u64;
 
+    /// The number of reads that met a wrong checksum since the log was opened.
+    fn checksum_errors(&self) -> u64 {
+        0
+    }
+
     /// Reserves disk space for writes that find the disk full.
     fn reserve_space(&self, _bytes: u64) {}
 

@@ -15,6 +15,7 @@ use crate::error::ProposeError;
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeV2, Entry, EntryType};
 use rangedb_engine::{Family, WriteBatch};
+use rangedb_mvcc::expiry;
 use rangedb_mvcc::state::{LevelState, RangeRecord as _};
 use rangedb_proto::internal::v1::RaftCommand;
 use rangedb_raft_log::LogPosition;
@@ -165,6 +166,9 @@ impl Applier {
                 match &mutation.value {
                     Some(value) => batch.put(family, &mutation.key, value),
                     None => batch.delete(family, &mutation.key),
+                }
+                if let (Family::Write, Some(value)) = (family, &mutation.value) {
+                    expiry::add_entry(batch, &mutation.key, value);
                 }
             }
             self.largest_commit = self.largest_commit.max(Timestamp(write.commit_version));

@@ -33,6 +33,7 @@ pub mod read_index;
 #[cfg(test)]
 mod sim;
 pub mod split;
+mod written_keys;
 
 pub use self::apply_queue::ApplyBudget;
 pub use self::core::{Effects, InvalidMessage, Persisted, Quiescence, Replica};
@@ -40,6 +41,7 @@ pub use self::error::{ProposeError, ReadError};
 pub use self::halt::Halt;
 pub use self::input::{Input, QuiescePoint};
 pub use self::options::ReplicaOptions;
+pub use self::written_keys::WrittenKeys;
 
 /// The truncated position of the log of a new range. Because the log starts here, a replica that is added later always
 /// receives a snapshot first, which contains the configuration.

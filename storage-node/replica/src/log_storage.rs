@@ -132,7 +132,7 @@ impl Storage for LogStorage {
         low: u64,
         high: u64,
         max_size: impl Into<Option<u64>>,
-        _context: GetEntriesContext,
+        context: GetEntriesContext,
     ) -> raft::Result<Vec<Entry>> {
         if low <= self.truncated.index {
             return Err(StorageError::Compacted.into());
@@ -144,7 +144,13 @@ impl Storage for LogStorage {
             return Ok(Vec::new());
         }
         let bytes_max = max_size.into().unwrap_or(u64::MAX);
-        self.log.entries(self.replica_id, low, high, bytes_max).map_err(storage_error)
+        match self.log.entries(self.replica_id, low, high, bytes_max) {
+            // Only reads for a follower may be asynchronous. The follower gets a snapshot instead of damaged entries.
+            Err(LogError::Damaged { .. }) if context.can_async() => {
+                Err(StorageError::Compacted.into())
+            }
+            entries => entries.map_err(storage_error),
+        }
     }
 
     fn term(&self, index: u64) -> raft::Result<u64> {
@@ -160,7 +166,13 @@ impl Storage for LogStorage {
         if index > self.last.index {
             return Err(StorageError::Unavailable.into());
         }
-        self.read_term(index).map_err(storage_error)
+        match self.read_term(index) {
+            // Raft needs no term below the commit index: the log may be truncated there at any time.
+            Err(LogError::Damaged { .. }) if index < self.hard_state.commit => {
+                Err(StorageError::Compacted.into())
+            }
+            term => term.map_err(storage_error),
+        }
     }
 
     fn first_index(&self) -> raft::Result<u64> {

@@ -3,8 +3,12 @@
 //! Owns: the tasks. Must not know: gRPC services, the order in which tasks start and stop (`server`).
 
 pub mod closed_timestamps;
+pub mod damage;
 pub mod deadlock;
 pub mod disk_monitor;
+pub mod expiry;
 pub mod gc;
 pub mod heartbeat;
+pub mod keyspaces;
+pub mod recovery;
 pub mod split;

@@ -2,6 +2,7 @@
 
 use super::latch::LatchError;
 use bytes::Bytes;
+use rangedb_engine::EngineError;
 use rangedb_mvcc::MvccError;
 use rangedb_mvcc::record::LockRecord;
 use rangedb_mvcc::txn::ActionError;
@@ -24,11 +25,19 @@ pub enum RequestError {
     /// Nothing was done: a limit was reached.
     #[error("{0}")]
     Overloaded(&'static str),
+    /// As `Overloaded`, for a limit that all ranges of the node share.
+    #[error("{0}")]
+    NodeOverloaded(&'static str),
     /// Nothing was done: a majority of the range's disks is full.
     #[error(
         "the disks are full and accept no new data; delete data and run `rangedb-cli admin reclaim`, or add disks or nodes"
     )]
     StorageFull,
+    /// Nothing was done.
+    #[error(
+        "the key space of this key has reached its byte limit and evicts nothing; delete keys, or raise the limit with `rangedb-cli admin keyspaces set`"
+    )]
+    KeyspaceFull,
     #[error("no timestamp: {0}")]
     NoTimestamp(String),
     #[error("{0}")]
@@ -36,7 +45,7 @@ pub enum RequestError {
     #[error(
         "the read version is older than the versions that are kept (gc_retention); read at a newer one"
     )]
-    TooOld,
+    TooOld { oldest: Timestamp },
     #[error("the write was fenced off or is too old; it was not applied and never will be")]
     Fenced,
     #[error("the condition does not hold")]
@@ -45,6 +54,9 @@ pub enum RequestError {
     OutcomeUnknown(&'static str),
     #[error("stored data is damaged: {0}")]
     Corrupt(String),
+    /// Nothing was done. Other replicas can execute the request.
+    #[error("a file of the storage node is damaged ({0}); see `rangedb-cli admin cluster status`")]
+    DamagedFile(String),
     /// Nothing was done.
     #[error("another transaction, {}, has an intent on the key", .lock.start_ts)]
     KeyLocked { key: Bytes, lock: Box<LockRecord> },
@@ -82,15 +94,16 @@ impl RequestError {
             Self::EpochMismatch { .. } => "epoch_mismatch",
             Self::NotLeader { .. } => "not_leader",
             Self::NotReady(_) => "not_ready",
-            Self::Overloaded(_) => "overloaded",
+            Self::Overloaded(_) | Self::NodeOverloaded(_) => "overloaded",
             Self::StorageFull => "storage_full",
             Self::NoTimestamp(_) => "no_timestamp",
             Self::Invalid(_) => "invalid",
-            Self::TooOld => "too_old",
+            Self::TooOld { .. } => "too_old",
+            Self::KeyspaceFull => "keyspace_full",
             Self::Fenced => "fenced",
             Self::ConditionFailed { .. } => "condition_failed",
             Self::OutcomeUnknown(_) => "outcome_unknown",
-            Self::Corrupt(_) => "corrupt",
+            Self::Corrupt(_) | Self::DamagedFile(_) => "corrupt",
             Self::KeyLocked { .. } => "key_locked",
             Self::WriteConflict { .. } => "write_conflict",
             Self::Deadlock { .. } => "deadlock",
@@ -122,6 +135,7 @@ impl From<MvccError> for RequestError {
     fn from(error: MvccError) -> Self {
         match error {
             MvccError::KeyLocked { key, lock } => Self::KeyLocked { key: key.into(), lock },
+            MvccError::Engine(EngineError::Corruption { detail }) => Self::DamagedFile(detail),
             error => Self::Corrupt(error.to_string()),
         }
     }

@@ -6,9 +6,10 @@
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use rangedb_multiraft::store::{
-    Leadership, ProposeError, QuorumSpace, ReadError, ReplicaHandle, Store,
+    Leadership, ProposeError, QuorumSpace, ReadError, ReplicaHandle, Store, WrittenKeys,
 };
 use rangedb_proto::internal::v1::WriteCommand;
+use rangedb_service::traces::TraceSpan;
 use rangedb_types::{RangeDescriptor, RangeId, Replica, ReplicaId, Span, Timestamp};
 use std::sync::Arc;
 
@@ -61,6 +62,11 @@ pub trait LocalReplica: Send + Sync {
 
     /// Incremented before and after intents are placed: odd while they are applied.
     fn intent_generation(&self) -> u64;
+
+    /// The keys that some applied log entries have written; `None` if the log does not tell. Blocks on the log.
+    fn written_keys(&self, _after: u64, _last: u64, _above: Timestamp) -> Option<WrittenKeys> {
+        None
+    }
 }
 
 impl LocalReplicas for Store {
@@ -103,7 +109,8 @@ impl LocalReplica for ReplicaHandle {
     }
 
     fn read_index(&self) -> BoxFuture<'_, Result<(), ReadError>> {
-        ReplicaHandle::read_index(self).boxed()
+        let span = TraceSpan::step("read_index");
+        ReplicaHandle::read_index(self).inspect(|_| drop(span)).boxed()
     }
 
     fn propose(
@@ -111,7 +118,8 @@ impl LocalReplica for ReplicaHandle {
         leadership: Leadership,
         write: WriteCommand,
     ) -> BoxFuture<'static, Result<(), ProposeError>> {
-        ReplicaHandle::propose(self, leadership, write).boxed()
+        let span = TraceSpan::step("replicate");
+        ReplicaHandle::propose(self, leadership, write).inspect(|_| drop(span)).boxed()
     }
 
     fn largest_commit(&self) -> Timestamp {
@@ -132,5 +140,9 @@ impl LocalReplica for ReplicaHandle {
 
     fn intent_generation(&self) -> u64 {
         ReplicaHandle::intent_generation(self)
+    }
+
+    fn written_keys(&self, after: u64, last: u64, above: Timestamp) -> Option<WrittenKeys> {
+        ReplicaHandle::written_keys(self, after, last, above)
     }
 }

@@ -6,7 +6,7 @@
 use super::error::RequestError;
 use super::latch::Scope;
 use super::replica::{LocalReplica, LocalReplicas};
-use super::state::{ExecutionState, ExecutionStates};
+use super::state::{ExecutionState, ExecutionStates, KeyspaceReservation, LedRange};
 use rangedb_multiraft::store::{Leadership, ProposeError, QuorumSpace};
 use rangedb_types::{Epoch, RangeDescriptor, RangeId, Span};
 use std::sync::Arc;
@@ -17,6 +17,8 @@ use std::sync::Arc;
 pub struct Target {
     parts: Arc<Parts>,
     pub leadership: Leadership,
+    /// What the request may add to key spaces. It is here because a proposal keeps its target until it is settled.
+    pub reservations: Option<Arc<[KeyspaceReservation]>>,
 }
 
 struct Parts {
@@ -50,7 +52,7 @@ pub fn resolve_target(
     }
     let state = states.get_or_create(range_id, replica.replica_id());
     let parts = Parts { replica, state, descriptor, replicas: Arc::clone(replicas) };
-    Ok(Target { parts: Arc::new(parts), leadership })
+    Ok(Target { parts: Arc::new(parts), leadership, reservations: None })
 }
 
 fn current_leadership(
@@ -94,6 +96,15 @@ impl Target {
     #[must_use]
     pub const fn term(&self) -> u64 {
         self.leadership.term
+    }
+
+    #[must_use]
+    pub fn led_range(&self) -> LedRange {
+        LedRange {
+            range_id: self.range_id(),
+            version: self.leadership.epoch.version,
+            term: self.term(),
+        }
     }
 
     /// Refuses keys outside the range: the sender used the descriptor of another range.

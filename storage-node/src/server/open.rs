@@ -1,7 +1,7 @@
 //! Opens the data on disk, before any part of the node runs.
 
 use super::{OpenLog, StartError};
-use crate::background::disk_monitor;
+use crate::background::{damage, disk_monitor};
 use crate::settings::Settings;
 use rangedb_engine::Engine;
 use rangedb_multiraft::transport::known_addresses::{self, KnownAddresses};
@@ -59,8 +59,9 @@ fn open_blocking(
     let data_dir = Arc::new(DataDir::open_at(&settings.data_dir, KIND, FORMAT_VERSION, supported)?);
     let path = data_dir.private_dir(ENGINE_DIR)?;
     let memory = settings.memory()?;
-    let engine = rangedb_engine::open(kind, &path, &settings.engine_settings(&memory))
-        .map_err(|source| StartError::Engine { path: path.display().to_string(), source })?;
+    let engine =
+        damage::open_engine(data_dir.path(), kind, &path, &settings.engine_settings(&memory))
+            .map_err(|source| StartError::Engine { path: path.display().to_string(), source })?;
     let log = open_log(&data_dir.private_dir(LOG_DIR)?, &settings.raft_log)?;
     let log = Arc::new(CachedLog::new(log, memory.log_cache));
     data_dir.private_dir(SNAPSHOT_DIR)?;

@@ -94,6 +94,12 @@ pub(super) struct LocalReplicaProgress {
 impl LocalReplicaProgress {
     fn catch_up_state(&self, range_id: RangeId) -> CatchUpState {
         match self.store.replica(range_id) {
+            Some(replica)
+                if self.store.damaged().contains(range_id) && replica.leader().is_some() =>
+            {
+                CatchUpState::Behind
+            }
+            Some(_) if self.store.damaged().contains(range_id) => CatchUpState::Leaderless,
             Some(replica) => catch_up_state(&replica, self.timestamps.latest_seen()),
             None => CatchUpState::Removed,
         }

@@ -2,16 +2,20 @@
 
 use super::open::{ENGINE_DIR, LOG_DIR, Opened, SNAPSHOT_DIR};
 use super::readiness::{self, LocalReplicaProgress};
-use super::{Context, StartError, metrics};
+use super::{Context, StartError, inspection, metrics};
 use crate::background::closed_timestamps::ClosedTimestampSender;
+use crate::background::damage::DamageTasks;
 use crate::background::deadlock::{Detector, DetectorClient, WaitForReporter};
 use crate::background::disk_monitor::DiskMonitor;
-use crate::background::gc::{Abandoned, GarbageCollector, Reclaimer};
+use crate::background::expiry::ExpirySweeper;
+use crate::background::gc::{Abandoned, CacheCollector, GarbageCollector, Reclaimer};
 use crate::background::heartbeat;
 use crate::background::heartbeat::{
     CommandHandler, Heartbeat, ManagedReplicas, Meter, PeerStatus, PlacementLinkError,
     ReplicaManager,
 };
+use crate::background::keyspaces::{KeyspaceManager, KnownRules};
+use crate::background::recovery::{RecoveryExecutor, points};
 use crate::background::split::Splitter;
 use crate::execution::read;
 use crate::execution::read::{ReadPool, Reader};
@@ -32,7 +36,9 @@ use rangedb_multiraft::transport::{
 use rangedb_placement_client::TimestampClient;
 use rangedb_proto::internal::v1::node_server::NodeServer;
 use rangedb_proto::internal::v1::raft_transport_server::RaftTransportServer;
-use rangedb_service::grpc;
+use rangedb_service::grpc::{self, ClientKind};
+use rangedb_service::inspection::Inspector;
+use rangedb_service::security::restrict_callers;
 use rangedb_types::SystemClock;
 use std::path::Path;
 use std::sync::Arc;
@@ -45,6 +51,7 @@ use tokio::task::{JoinError, JoinHandle};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
 use tonic::{Request, Status};
 
@@ -96,6 +103,7 @@ pub(super) async fn start_parts(
     service::metrics::register();
     write::metrics::register();
     let connections = connections(context, &opened)?;
+    heartbeat::metrics::NODE_ID.set(connections.identity.node_id.get().cast_signed());
     let store = start_store(context, &opened, &connections).await?;
     let pool = ReadPool::start(context.settings.read_threads()).map_err(StartError::Thread)?;
     let pool = Arc::new(pool);
@@ -124,12 +132,33 @@ pub(super) async fn start_parts(
         &reporter,
         &background_stop,
     ));
+    let edges = Arc::clone(&reporter) as Arc<dyn WaitForEdges>;
+    let executor = TransactionExecutor::new(Arc::clone(&reader), Arc::clone(&oracle), edges);
+    let sweeper = ExpirySweeper {
+        store: store.clone(),
+        engine: Arc::clone(&opened.engine),
+        replicas: Arc::clone(&replicas),
+        states: Arc::clone(&states),
+        executor: Arc::clone(&executor),
+        timestamps: Arc::clone(&oracle),
+    };
+    background.spawn(sweeper.run(background_stop.clone()));
+    let keyspaces = KeyspaceManager {
+        store: store.clone(),
+        engine: Arc::clone(&opened.engine),
+        replicas: Arc::clone(&replicas),
+        states: Arc::clone(&states),
+        executor: Arc::clone(&executor),
+        timestamps: Arc::clone(&oracle),
+        known_rules: KnownRules::load(opened.data_dir.path(), &states.keyspaces),
+    };
+    background.spawn(keyspaces.run(background_stop.clone()));
     let dispatcher = RequestDispatcher::new(
         replicas,
         Arc::clone(&states),
         Arc::clone(&reader),
-        Writer::new(Arc::clone(&reader), Arc::clone(&oracle)),
-        TransactionExecutor::new(reader, oracle, Arc::clone(&reporter) as Arc<dyn WaitForEdges>),
+        Writer::new(reader, oracle),
+        executor,
         (requests.clone(), requests_stop.clone()),
         Admission::new(&context.settings.memory()?),
     );
@@ -161,6 +190,17 @@ pub(super) async fn start_parts(
         Arc::clone(&connections.addresses),
     );
     background.spawn(sender.run(background_stop.clone()));
+    let damage = DamageTasks {
+        store: store.clone(),
+        engine: Arc::clone(&opened.engine),
+        log: Arc::clone(&opened.log),
+        data_dir: opened.data_dir.path().to_owned(),
+        identity: connections.identity,
+        addresses: Arc::clone(&connections.addresses),
+        comparison_interval: context.settings.comparison_interval.0,
+        restart: context.restart.clone(),
+    };
+    let damage = damage.spawn(&background, &background_stop);
     let placement = Arc::clone(&context.placement);
     background.spawn(removals::confirm(store.clone(), placement, background_stop.clone()));
 
@@ -185,9 +225,14 @@ pub(super) async fn start_parts(
         .max_decoding_message_size(grpc::MESSAGE_BYTES_MAX)
         .max_encoding_message_size(grpc::MESSAGE_BYTES_MAX);
     let node = InterceptedService::new(node, admission(connections.identity));
-    let server =
-        grpc::server_builder().add_service(node).add_service(raft).add_service(health_service);
-    let grpc = tokio::spawn(grpc::serve(server, listener, grpc_stop.clone()));
+    let services = Routes::new(node).add_service(raft).add_service(health_service);
+    let security = context.security.clone();
+    let (address, own) = (context.info.address.clone(), connections.identity.destination());
+    let inspector = Inspector::new(address, &context.settings, context.health.clone());
+    let services = services.add_service(inspection::server(inspector, own));
+    let server = grpc::server_builder().add_routes(restrict_callers(services, &security));
+    let (clients, stop) = (ClientKind::Servers, grpc_stop.clone());
+    let grpc = tokio::spawn(grpc::serve_clients(server, listener, clients, security, stop));
 
     let heartbeat_stop = CancellationToken::new();
     let (registered, registered_receiver) = watch::channel(false);
@@ -203,8 +248,15 @@ pub(super) async fn start_parts(
         settings: context.cluster_settings.subscribe(),
         abandoned,
     };
+    let caches = CacheCollector {
+        collector: collector.clone(),
+        timestamps: Arc::clone(&timestamps) as Arc<dyn TimestampSource>,
+    };
+    background.spawn(caches.run(background_stop.clone()));
     background.spawn(collector.run(background_stop.clone()));
-    let manager = ReplicaManager { store: store.clone(), splitter, merger };
+    background.spawn(points::keep(store.clone(), opened.data_dir.path(), background_stop.clone()));
+    let recovery = RecoveryExecutor::new(&store, &opened.engine, &states, &timestamps);
+    let manager = ReplicaManager { store: store.clone(), splitter, recovery, merger, damage };
     let heartbeat = new_heartbeat(
         context,
         &opened,
@@ -307,7 +359,7 @@ fn connections(context: &Context, opened: &Opened) -> Result<PeerConnections, St
         cluster_id: opened.data_dir.cluster_id().expect("set before the node's id"),
         node_id: opened.data_dir.node_id().expect("the caller waits for the id"),
     };
-    let addresses = Arc::new(AddressBook::new());
+    let addresses = Arc::new(AddressBook::with_security(context.security.clone()));
     addresses.set(opened.addresses.nodes.clone());
     let runtime = Handle::current();
     let queue_bytes = context.settings.memory()?.outbox;
@@ -374,6 +426,7 @@ fn new_heartbeat(
     let commands = CommandHandler {
         replicas: Arc::new(manager) as Arc<dyn ManagedReplicas>,
         settings: context.cluster_settings.clone(),
+        keyspaces: Arc::clone(&states.keyspaces),
         addresses: Box::new(move |addresses| outbox.set_addresses(addresses)),
     };
     let meter = Meter::new(
@@ -402,6 +455,10 @@ async fn drop_removed_states(states: Arc<ExecutionStates>, store: Store, stop: C
 }
 
 impl RunningNode {
+    pub(super) fn has_new_damaged_file(&self) -> bool {
+        self.opened.engine.damage().has_new_file
+    }
+
     /// Resolves with the reason of a failure that must end the process.
     pub(super) async fn failed(&mut self) -> String {
         let reason = tokio::select! {

@@ -105,6 +105,16 @@ impl Admission {
         self.usage.resident_bytes().saturating_add(growth) > line
     }
 
+    /// How much of the memory for requests and answers in progress is used, in percent; 100 while new data is refused.
+    pub(super) fn pressure_percent(&self) -> u32 {
+        if self.is_short() {
+            return 100;
+        }
+        let used = |budget: &ByteBudget| budget.used_bytes() * 100 / budget.bytes_max().max(1);
+        let percent = used(&self.requests).max(used(&self.answers));
+        u32::try_from(percent).unwrap_or(100)
+    }
+
     /// Reserves memory for values that were read; `None` if there is none now.
     pub(super) fn reserve_answer(&self, bytes: usize) -> Option<Reservation> {
         let reservation = reserve(&self.answers, bytes);
@@ -161,6 +171,7 @@ mod tests {
         let admission = admission(500 << 20);
         let delete = request(Operation::Delete(NodeDelete::default()));
         let first = admit(&admission, &[put(30 << 20)]);
+        assert!((70..=80).contains(&admission.pressure_percent()));
         let second = admit(&admission, &[put(8 << 20), put(8 << 20), delete, put(1 << 20)]);
         let refused: Vec<_> = (0..4).map(|at| second.is_refused(at)).collect();
         assert_eq!(refused, [false, true, false, false]);
@@ -206,5 +217,6 @@ mod tests {
         let delete = request(Operation::Delete(NodeDelete::default()));
         let admitted = admit(&admission, &[put(1), delete]);
         assert!(admitted.is_refused(0) && !admitted.is_refused(1), "{}", used[4096]);
+        assert_eq!(admission.pressure_percent(), 100);
     }
 }

@@ -3,16 +3,20 @@
 use super::fields::{invalid, key, span};
 use super::metrics::Kind;
 use crate::execution::RequestError;
-use crate::execution::read::ReadAt;
+use crate::execution::read::{HistoryOptions, LogCursor, ReadAt};
+use crate::execution::state::{Keyspace, KeyspaceReservation, KeyspaceTable, LedRange};
 use crate::execution::txn::TransactionStep;
 use crate::execution::write::{WriteIdentity, WriteOperation};
 use bytes::Bytes;
+use rangedb_mvcc::history::Position;
+use rangedb_mvcc::txn::WriteOp;
 use rangedb_mvcc::{Condition, ScanOptions};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::data_request::Operation;
 use rangedb_proto::internal::v1::write_condition::Predicate;
 use rangedb_types::limits::PAGE_BYTES_MAX;
 use rangedb_types::{Epoch, RangeId, RequestId, Span, Timestamp};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The timeout of requests that name none.
@@ -44,6 +48,7 @@ pub(super) enum DataOperation {
     CommitStatus { key: Bytes, request_id: RequestId, seen_version: Timestamp },
     TransactionStep(TransactionStep),
     CloseTimestamp { version: Timestamp },
+    History { options: HistoryOptions, at: ReadAt },
 }
 
 impl DataOperation {
@@ -51,27 +56,86 @@ impl DataOperation {
         match self {
             Self::Get { .. } => Kind::Get,
             Self::Scan { .. } => Kind::Scan,
-            Self::Write { operation: WriteOperation::Put { .. }, .. } => Kind::Put,
+            Self::Write {
+                operation: WriteOperation::Put { .. } | WriteOperation::Renew { .. },
+                ..
+            } => Kind::Put,
             Self::Write { operation: WriteOperation::Delete { .. }, .. } => Kind::Delete,
             Self::Write { operation: WriteOperation::DeleteRange { .. }, .. } => Kind::DeleteRange,
             Self::CommitStatus { .. } => Kind::CommitStatus,
             Self::TransactionStep(_) => Kind::TransactionStep,
             Self::CloseTimestamp { .. } => Kind::CloseTimestamp,
+            Self::History { .. } => Kind::History,
         }
     }
 
     /// True if it adds data to the range. Deletes, and steps that end transactions, do not.
     pub(super) fn adds_data(&self) -> bool {
         match self {
-            Self::Write { operation, .. } => matches!(operation, WriteOperation::Put { .. }),
+            Self::Write { operation, .. } => {
+                matches!(operation, WriteOperation::Put { .. } | WriteOperation::Renew { .. })
+            }
             Self::TransactionStep(step) => step.adds_data(),
             _ => false,
         }
     }
 
+    pub(super) const fn is_retried_write(&self) -> bool {
+        matches!(self, Self::Write { identity, .. } if identity.retry)
+    }
+
+    /// Applies the rules of key spaces to all puts: sets the default time to live, and reserves space for new data.
+    ///
+    /// # Errors
+    /// `KeyspaceFull` or `NotReady`.
+    pub(super) fn apply_keyspaces(
+        &mut self,
+        keyspaces: &KeyspaceTable,
+        range: LedRange,
+    ) -> Result<Option<Arc<[KeyspaceReservation]>>, RequestError> {
+        if keyspaces.is_empty() {
+            return Ok(None);
+        }
+        let mut added: Vec<(Arc<Keyspace>, usize)> = Vec::new();
+        // `value`: `None` if the value is stored already.
+        let mut apply = |key: &Bytes, ttl_ms: &mut u64, value: Option<&Bytes>| {
+            let Some(keyspace) = keyspaces.find(key) else { return };
+            if *ttl_ms == 0 {
+                *ttl_ms = keyspace.rule.ttl_default_ms;
+            }
+            let Some(value) = value.filter(|_| keyspace.rule.bytes_max > 0) else { return };
+            match added.iter_mut().find(|(known, _)| Arc::ptr_eq(known, &keyspace)) {
+                Some((_, bytes)) => *bytes += key.len() + value.len(),
+                None => added.push((keyspace, key.len() + value.len())),
+            }
+        };
+        match self {
+            Self::Write { operation: WriteOperation::Put { key, value, ttl_ms, .. }, .. } => {
+                apply(key, ttl_ms, Some(&*value));
+            }
+            Self::Write { operation: WriteOperation::Renew { key, ttl_ms, .. }, .. } => {
+                apply(key, ttl_ms, None);
+            }
+            Self::TransactionStep(
+                TransactionStep::Prewrite { writes, .. }
+                | TransactionStep::OnePhaseCommit { writes, .. }
+                | TransactionStep::Acquire { writes, .. },
+            ) => writes.iter_mut().for_each(|(key, write_op)| {
+                if let WriteOp::Put { value, ttl_ms } = write_op {
+                    apply(key, ttl_ms, Some(&*value));
+                }
+            }),
+            _ => {}
+        }
+        let reserved = added.iter().map(|(it, bytes)| keyspaces.reserve(it, range, *bytes as u64));
+        (!added.is_empty()).then(|| reserved.collect()).transpose()
+    }
+
     const fn is_read_at_version(&self) -> bool {
         match self {
-            Self::Get { at, .. } | Self::Scan { at, .. } => !at.version.is_zero(),
+            Self::Get { at, .. } | Self::Scan { at, .. } | Self::History { at, .. } => {
+                !at.version.is_zero()
+            }
             _ => false,
         }
     }
@@ -87,12 +151,20 @@ impl DataOperation {
             Self::Scan { span, .. }
             | Self::Write { operation: WriteOperation::DeleteRange { span }, .. } => span.clone(),
             Self::Write {
-                operation: WriteOperation::Put { key, .. } | WriteOperation::Delete { key, .. },
+                operation:
+                    WriteOperation::Put { key, .. }
+                    | WriteOperation::Renew { key, .. }
+                    | WriteOperation::Delete { key, .. },
                 ..
             }
             | Self::CommitStatus { key, .. } => Span::of_key(key),
             Self::TransactionStep(step) => step.span(),
             Self::CloseTimestamp { .. } => Span::all(),
+            Self::History { options, .. } => match options.spans.as_slice() {
+                [first, .., last] => Span { start: first.start.clone(), end: last.end.clone() },
+                [only] => only.clone(),
+                [] => Span::all(),
+            },
         }
     }
 }
@@ -113,12 +185,16 @@ pub(super) fn decode(request: wire::DataRequest) -> Result<DecodedRequest, Reque
             }
         }
         Operation::Put(put) => DataOperation::Write {
-            operation: WriteOperation::Put {
-                key: key(put.key)?,
-                value: put.value,
-                condition: condition(put.condition),
-            },
             identity: identity(put.identity)?,
+            operation: {
+                let (key, condition, ttl_ms) =
+                    (key(put.key)?, condition(put.condition), put.ttl_ms);
+                if put.keep_value {
+                    WriteOperation::Renew { key, ttl_ms, condition }
+                } else {
+                    WriteOperation::Put { key, value: put.value, ttl_ms, condition }
+                }
+            },
         },
         Operation::Delete(delete) => DataOperation::Write {
             operation: WriteOperation::Delete {
@@ -147,6 +223,7 @@ pub(super) fn decode(request: wire::DataRequest) -> Result<DecodedRequest, Reque
         Operation::CloseTimestamp(close) => {
             DataOperation::CloseTimestamp { version: Timestamp(close.version) }
         }
+        Operation::History(history) => decode_history(history)?,
     };
     let replica = request.replica.map(|replica| replica.index);
     if replica.is_some() && !operation.is_read_at_version() {
@@ -163,6 +240,29 @@ pub(super) fn decode(request: wire::DataRequest) -> Result<DecodedRequest, Reque
             bytes => usize::try_from(bytes).unwrap_or(usize::MAX),
         },
     })
+}
+
+fn decode_history(history: wire::NodeHistory) -> Result<DataOperation, RequestError> {
+    if history.read_version == 0 {
+        return Err(invalid("a history needs a last version"));
+    }
+    let spans = history.spans.iter().map(|part| span(&part.start, &part.end));
+    let options = HistoryOptions {
+        spans: spans.collect::<Result<_, _>>()?,
+        position: Position {
+            after: Timestamp(history.after_version),
+            from_key: history.from_key.map(|key| key.to_vec()),
+        },
+        previous_values: history.previous_values,
+        bytes_max: usize::try_from(history.bytes_max).unwrap_or(usize::MAX).min(PAGE_BYTES_MAX),
+        log: (history.log_index != 0).then_some(LogCursor {
+            range_id: RangeId(history.log_range_id),
+            bounds_version: history.log_epoch_version,
+            index: history.log_index,
+        }),
+    };
+    let at = read_at(history.read_version, history.bypass, 0);
+    Ok(DataOperation::History { options, at })
 }
 
 fn read_at(version: u64, bypass: Vec<wire::TransactionId>, reader: u64) -> ReadAt {
@@ -193,7 +293,9 @@ fn request_id(bytes: &[u8]) -> Result<RequestId, RequestError> {
     }
 }
 
-fn identity(identity: Option<wire::WriteIdentity>) -> Result<WriteIdentity, RequestError> {
+pub(super) fn identity(
+    identity: Option<wire::WriteIdentity>,
+) -> Result<WriteIdentity, RequestError> {
     let identity = identity.ok_or_else(|| invalid("the write has no request id"))?;
     Ok(WriteIdentity {
         request_id: request_id(&identity.request_id)?,
@@ -209,12 +311,14 @@ fn scan_options(scan: &wire::NodeScan) -> ScanOptions {
         bytes_max: if bytes_max == 0 { PAGE_BYTES_MAX } else { bytes_max.min(PAGE_BYTES_MAX) },
         reverse: scan.reverse,
         keys_only: scan.keys_only,
+        count_only: scan.count_only,
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::execution::state::{Eviction, KeyspaceRule};
 
     fn request(operation: Option<Operation>) -> wire::DataRequest {
         let epoch = Some(wire::Epoch { version: 1, conf_version: 1 });
@@ -249,6 +353,40 @@ mod tests {
             ..Default::default()
         };
         assert!(refused(Some(Operation::Scan(scan))));
+    }
+
+    #[test]
+    fn puts_get_the_default_time_to_live_and_are_refused_if_the_key_space_is_full() {
+        let table = KeyspaceTable::default();
+        let rule = KeyspaceRule {
+            prefix: b"c/".to_vec(),
+            bytes_max: 1 << 20,
+            eviction: Eviction::None,
+            ttl_default_ms: 500,
+        };
+        let granted = wire::KeyspaceAllowance { growth_bytes_max: 6, ..Default::default() };
+        table.update(1, vec![(rule, Some(granted))]);
+        let write = |key: &'static str, ttl_ms, retry| {
+            let (key, value) = (Bytes::from_static(key.as_bytes()), Bytes::new());
+            let operation = WriteOperation::Put { key, value, ttl_ms, condition: Condition::None };
+            let request_id = RequestId(1);
+            let identity = WriteIdentity { request_id, seen_version: Timestamp(1), retry };
+            DataOperation::Write { operation, identity }
+        };
+        let ttl_of = |key, ttl_ms, retry| -> Result<u64, RequestError> {
+            let mut put = write(key, ttl_ms, retry);
+            put.apply_keyspaces(&table, LedRange { range_id: RangeId(1), version: 1, term: 1 })?;
+            let DataOperation::Write { operation: WriteOperation::Put { ttl_ms, .. }, .. } = put
+            else {
+                panic!("a put")
+            };
+            Ok(ttl_ms)
+        };
+        assert_eq!([ttl_of("c/1", 0, false), ttl_of("c/1", 7, false)], [Ok(500), Ok(7)]);
+        assert_eq!(ttl_of("d", 0, false), Ok(0), "it is in no key space");
+        for retry in [false, true] {
+            assert_eq!(ttl_of("c/1", 0, retry), Err(RequestError::KeyspaceFull));
+        }
     }
 
     #[test]

@@ -5,8 +5,10 @@ use super::decode::{DataOperation, DecodedRequest, decode};
 use super::deferred::{DeferredRequest, RETRY_PAUSES, SPLIT_RETRIES_MAX, is_transient};
 use super::flow_control::{InFlightRequests, ResponseSender, ResponseStream, channel, response};
 use super::metrics::Kind;
+use super::traced::{self, RequestSpan};
 use super::{encode, metrics, steps};
-use crate::execution::read::{FollowerRead, Get, GetResult, ReadAt, Reader, Scan};
+use crate::background::keyspaces::CacheReads;
+use crate::execution::read::{FollowerRead, Get, GetResult, HistoryOptions, ReadAt, Reader, Scan};
 use crate::execution::state::ExecutionStates;
 use crate::execution::txn::{TransactionExecutor, TransactionStep};
 use crate::execution::write::{Batch, CommitStatusQuery, Write, WriteRequest, WriteResult, Writer};
@@ -17,6 +19,7 @@ use prost::Message as _;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::{DataRequests, DataResponse};
 use rangedb_service::memory::Reservation;
+use rangedb_service::traces;
 use rangedb_types::{Epoch, RangeId, Timestamp};
 use std::sync::Arc;
 use std::time::Instant as StdInstant;
@@ -44,6 +47,8 @@ pub struct RequestDispatcher {
 struct Message {
     answers: ResponseSender,
     received_at: StdInstant,
+    /// Present if the message is one traced request.
+    span: Option<RequestSpan>,
     /// Dropped with the last request of the message.
     _in_flight: Arc<InFlightRequests>,
 }
@@ -52,6 +57,7 @@ struct Message {
 #[derive(Default)]
 struct RoutedRequests {
     gets: Vec<Get>,
+    cache_reads: CacheReads,
     /// With their indexes in `kinds`.
     writes: Vec<(usize, WriteRequest)>,
     /// Tag and kind of each element of `writes`.
@@ -86,6 +92,11 @@ impl RequestDispatcher {
         Arc::new(Self { replicas, states, reader, writer, executor, tasks, stop, admission })
     }
 
+    /// Cancelled when streams have to end.
+    pub(super) fn stop_token(&self) -> CancellationToken {
+        self.stop.clone()
+    }
+
     /// Serves one stream in its own task.
     pub fn serve<S>(this: &Arc<Self>, requests: S) -> ResponseStream
     where
@@ -113,7 +124,9 @@ impl RequestDispatcher {
                 message = next => message,
             };
             match message {
-                Some(Ok(message)) => self.dispatch(message, &answers),
+                Some(Ok(message)) => {
+                    traced::split(message, |part, span| self.dispatch(part, span, &answers));
+                }
                 Some(Err(status)) => {
                     tracing::debug!(%status, "a data stream failed");
                     break;
@@ -124,7 +137,17 @@ impl RequestDispatcher {
         metrics::STREAMS.dec();
     }
 
-    fn dispatch(self: &Arc<Self>, requests: DataRequests, answers: &ResponseSender) {
+    /// Starts a task, in the trace of its request.
+    fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
+        self.tasks.spawn(traces::follow(work));
+    }
+
+    fn dispatch(
+        self: &Arc<Self>,
+        requests: DataRequests,
+        span: Option<RequestSpan>,
+        answers: &ResponseSender,
+    ) {
         let bytes = requests.encoded_len();
         let mut admitted = self.admission.admit(&requests.requests, bytes);
         let memory = std::mem::replace(&mut admitted.memory, Reservation::none());
@@ -132,6 +155,7 @@ impl RequestDispatcher {
         let message = Message {
             answers: answers.clone(),
             received_at: StdInstant::now(),
+            span,
             _in_flight: in_flight,
         };
         metrics::REQUESTS_PER_MESSAGE.observe(requests.requests.len() as f64);
@@ -163,7 +187,7 @@ impl RequestDispatcher {
         let deferred = std::mem::take(&mut routed.deferred);
         self.start(routed, &message);
         if !deferred.is_empty() {
-            self.tasks.spawn(Arc::clone(self).retry_deferred(deferred, message));
+            self.spawn(Arc::clone(self).retry_deferred(deferred, message));
         }
     }
 
@@ -189,17 +213,20 @@ impl RequestDispatcher {
 
     /// Starts the routed requests.
     fn start(&self, routed: RoutedRequests, message: &Message) {
-        let RoutedRequests { gets, writes, kinds, answers: errors, .. } = routed;
+        let RoutedRequests { gets, cache_reads, writes, kinds, answers: errors, .. } = routed;
         if !errors.is_empty() {
             message.answers.send(errors);
         }
         if !gets.is_empty() {
-            let message = message.clone();
-            self.reader.get_batch(gets, move |results| message.answer_gets(results));
+            let (message, cache_reads) = (message.clone(), Arc::new(cache_reads));
+            self.reader.get_batch(gets, move |results| {
+                cache_reads.record(&results);
+                message.answer_gets(results);
+            });
         }
         if !writes.is_empty() {
             let (batch, message) = (Batch::new(&self.writer, writes), message.clone());
-            self.tasks.spawn(batch.run(move |results| message.answer_writes(results, &kinds)));
+            self.spawn(batch.run(move |results| message.answer_writes(results, &kinds)));
         }
     }
 
@@ -241,14 +268,21 @@ impl RequestDispatcher {
     fn check_and_route(
         &self,
         request: DeferredRequest,
-        target: Target,
+        mut target: Target,
         message: &Message,
         routed: &mut RoutedRequests,
     ) -> Result<(), RequestError> {
-        let DeferredRequest { tag, decoded, deadline } = request;
+        let DeferredRequest { tag, mut decoded, deadline } = request;
         let kind = decoded.operation.kind();
+        let mut is_keyspace_full = false;
         if decoded.operation.adds_data() {
             target.check_disk_space()?;
+            match decoded.operation.apply_keyspaces(&self.states.keyspaces, target.led_range()) {
+                Err(RequestError::KeyspaceFull) if decoded.operation.is_retried_write() => {
+                    is_keyspace_full = true;
+                }
+                reserved => target.reservations = reserved?,
+            }
         }
         let bytes_max = decoded.answer_bytes_max;
         match decoded.operation {
@@ -257,6 +291,7 @@ impl RequestDispatcher {
                 keys.iter().for_each(|key| target.state().traffic.record_read(key));
                 let get = Get { tag, target, keys, bytes_max, deadline };
                 if at.version.is_zero() {
+                    routed.cache_reads.add(&self.states.keyspaces, &get);
                     routed.gets.push(get);
                 } else {
                     self.get_at(get, at, message.clone());
@@ -273,13 +308,16 @@ impl RequestDispatcher {
                 target.check_scope(&operation.scope())?;
                 let (key, bytes) = operation.first_key_and_size();
                 target.state().traffic.record_write(&key, bytes);
-                let write = Write { target, operation, identity, deadline };
+                let write = Write { target, operation, identity, is_keyspace_full, deadline };
                 routed.add_write(tag, kind, WriteRequest::Write(write));
             }
             DataOperation::CommitStatus { key, request_id, seen_version } => {
                 target.check_key(&key)?;
                 let query = CommitStatusQuery { target, key, request_id, seen_version, deadline };
                 routed.add_write(tag, kind, WriteRequest::CommitStatus(query));
+            }
+            DataOperation::History { options, at } => {
+                self.history(tag, target, options, at, deadline, message.clone());
             }
             DataOperation::CloseTimestamp { version } => {
                 self.close_timestamp(tag, target, version, deadline, message.clone())
@@ -323,7 +361,7 @@ impl RequestDispatcher {
         message: Message,
     ) {
         let executor = Arc::clone(&self.executor);
-        self.tasks.spawn(async move {
+        self.spawn(async move {
             let answer = executor.execute(target, step, deadline).await.map(steps::encode_result);
             message.answers.send(vec![message.answer(tag, Kind::TransactionStep, answer)]);
         });
@@ -331,10 +369,13 @@ impl RequestDispatcher {
 
     fn get_at(&self, get: Get, at: ReadAt, message: Message) {
         let reader = Arc::clone(&self.reader);
-        self.tasks.spawn(async move {
+        let mut cache_reads = CacheReads::default();
+        cache_reads.add(&self.states.keyspaces, &get);
+        self.spawn(async move {
             let tag = get.tag;
-            let result = reader.get_at(get, at).await;
-            message.answer_gets(vec![(tag, result)]);
+            let results = vec![(tag, reader.get_at(get, at).await)];
+            cache_reads.record(&results);
+            message.answer_gets(results);
         });
     }
 
@@ -350,7 +391,7 @@ impl RequestDispatcher {
             return;
         };
         let reader = Arc::clone(&self.reader);
-        self.tasks.spawn(async move {
+        self.spawn(async move {
             let read = |at| FollowerRead {
                 replica,
                 epoch_version: epoch.version,
@@ -368,9 +409,29 @@ impl RequestDispatcher {
                     let page = reader.scan_from_follower(read(at), span, options).await;
                     page.and_then(|page| encode::page(page, version, bytes_max))
                 }
+                DataOperation::History { options, at } => {
+                    reader.history_from_follower(read(at), options).await.map(encode::history)
+                }
                 _ => Err(super::fields::invalid("only reads may be sent to any replica")),
             };
             message.answers.send(vec![message.answer(tag, kind, answer)]);
+        });
+    }
+
+    fn history(
+        &self,
+        tag: u64,
+        target: Target,
+        options: HistoryOptions,
+        at: ReadAt,
+        deadline: Instant,
+        message: Message,
+    ) {
+        let reader = Arc::clone(&self.reader);
+        self.spawn(async move {
+            let history = reader.history(&target, options, at, deadline).await;
+            let answer = history.map(encode::history);
+            message.answers.send(vec![message.answer(tag, Kind::History, answer)]);
         });
     }
 
@@ -383,7 +444,7 @@ impl RequestDispatcher {
         message: Message,
     ) {
         let reader = Arc::clone(&self.reader);
-        self.tasks.spawn(async move {
+        self.spawn(async move {
             let closed = reader.close_timestamp(&target, version, deadline).await;
             let answer = closed.map(encode::closed_timestamp);
             message.answers.send(vec![message.answer(tag, Kind::CloseTimestamp, answer)]);
@@ -392,7 +453,7 @@ impl RequestDispatcher {
 
     fn scan(&self, tag: u64, scan: Scan, bytes_max: usize, message: Message) {
         let reader = Arc::clone(&self.reader);
-        self.tasks.spawn(async move {
+        self.spawn(async move {
             let result = reader.scan(scan).await;
             let answer = result.and_then(|(page, version)| encode::page(page, version, bytes_max));
             message.answers.send(vec![message.answer(tag, Kind::Scan, answer)]);
@@ -422,6 +483,9 @@ impl Message {
 
     /// Counts an answer and encodes it.
     fn answer(&self, tag: u64, kind: Kind, answer: Result<Answer, RequestError>) -> DataResponse {
+        if let Some(span) = &self.span {
+            span.end(kind, answer.as_ref().err());
+        }
         let metrics = metrics::for_kind(kind);
         metrics.seconds.observe(self.received_at.elapsed().as_secs_f64());
         match answer {

@@ -2,10 +2,12 @@
 
 use crate::execution::RequestError;
 use bytes::Bytes;
+use rangedb_mvcc::history::{Change, ChangeKind, HistoryPage};
 use rangedb_mvcc::record::LockRecord;
 use rangedb_mvcc::{Page, Value};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
+use rangedb_proto::internal::v1::node_change::Kind as ChangeKindWire;
 use rangedb_proto::internal::v1::node_error::{self, Kind};
 use rangedb_types::Timestamp;
 
@@ -18,7 +20,40 @@ pub(super) fn values(values: Vec<Option<Value>>) -> Answer {
 }
 
 pub(super) fn value(value: Option<Value>) -> wire::NodeValue {
-    value.map_or_else(wire::NodeValue::default, |value| found(value.bytes, value.version))
+    value.map_or_else(wire::NodeValue::default, |value| wire::NodeValue {
+        expiry_version: value.expiry.unwrap_or_default().0,
+        ..found(value.bytes, value.version)
+    })
+}
+
+pub(super) fn history((page, log_index): (HistoryPage, u64)) -> Answer {
+    let resume = page.resume.map(|position| wire::HistoryPosition {
+        after_version: position.after.0,
+        from_key: position.from_key.map(Into::into),
+    });
+    let changes = page.changes.into_iter().map(change).collect();
+    let searched_end = page.searched_end.map(Into::into);
+    Answer::History(wire::NodeHistoryResult { changes, resume, log_index, searched_end })
+}
+
+fn change(change: Change) -> wire::NodeChange {
+    let Change { key, version, kind, previous } = change;
+    let previous = previous.map(|previous| value(Some(previous)));
+    let encoded =
+        wire::NodeChange { key, version: version.0, previous, ..wire::NodeChange::default() };
+    match kind {
+        ChangeKind::Put { value, expiry } => wire::NodeChange {
+            value,
+            expiry_version: expiry.unwrap_or_default().0,
+            kind: ChangeKindWire::Put.into(),
+            ..encoded
+        },
+        ChangeKind::Delete => wire::NodeChange { kind: ChangeKindWire::Delete.into(), ..encoded },
+        ChangeKind::Expire => wire::NodeChange { kind: ChangeKindWire::Expire.into(), ..encoded },
+        ChangeKind::DeleteRange { end } => {
+            wire::NodeChange { end, kind: ChangeKindWire::DeleteRange.into(), ..encoded }
+        }
+    }
 }
 
 /// # Errors
@@ -36,11 +71,13 @@ pub(super) fn page(
         key: entry.key,
         value: entry.value,
         version: entry.version.0,
+        expiry_version: entry.expiry.unwrap_or_default().0,
     });
     Ok(Answer::Scan(wire::NodeScanResult {
         entries: entries.collect(),
         resume: page.resume,
         read_version: read_version.0,
+        count: page.count as u64,
     }))
 }
 
@@ -61,15 +98,23 @@ pub(super) fn closed_timestamp(index: u64) -> Answer {
 }
 
 fn found(value: Bytes, version: Timestamp) -> wire::NodeValue {
-    wire::NodeValue { found: true, value, version: version.0 }
+    wire::NodeValue { found: true, value, version: version.0, expiry_version: 0 }
 }
 
 pub(super) fn intent(key: Bytes, lock: &LockRecord) -> wire::Intent {
     let secondaries = lock.secondaries.as_ref().map(|keys| wire::transaction_step::Keys {
         keys: keys.iter().map(|key| Bytes::copy_from_slice(key)).collect(),
     });
+    // The intent of a deletion is found by its span, whatever key it has blocked.
+    let (key, span_end) = match &lock.span {
+        Some(span) => {
+            (Bytes::copy_from_slice(&span.start), Some(Bytes::copy_from_slice(&span.end)))
+        }
+        None => (key, None),
+    };
     wire::Intent {
         key,
+        span_end,
         id: Some(lock.id().into()),
         primary: Bytes::copy_from_slice(&lock.primary),
         min_commit_version: lock.min_commit_ts.0,
@@ -95,11 +140,19 @@ pub(super) fn node_error(error: RequestError) -> wire::NodeError {
             range: Some((&*range).into()),
         }),
         RequestError::NotReady(_) => Kind::NotReady(node_error::NotReady {}),
-        RequestError::Overloaded(_) => Kind::Overloaded(node_error::Overloaded {}),
+        RequestError::Overloaded(_) => {
+            Kind::Overloaded(node_error::Overloaded { whole_node: false })
+        }
+        RequestError::NodeOverloaded(_) => {
+            Kind::Overloaded(node_error::Overloaded { whole_node: true })
+        }
         RequestError::StorageFull => Kind::StorageFull(node_error::StorageFull {}),
         RequestError::NoTimestamp(_) => Kind::NoTimestamp(node_error::NoTimestamp {}),
-        RequestError::Invalid(_) => Kind::Invalid(node_error::Invalid { too_old: false }),
-        RequestError::TooOld => Kind::Invalid(node_error::Invalid { too_old: true }),
+        RequestError::Invalid(_) => Kind::Invalid(node_error::Invalid::default()),
+        RequestError::TooOld { oldest } => {
+            Kind::Invalid(node_error::Invalid { too_old: true, oldest_version: oldest.0 })
+        }
+        RequestError::KeyspaceFull => Kind::KeyspaceFull(node_error::KeyspaceFull {}),
         RequestError::Fenced => Kind::Fenced(node_error::Fenced {}),
         RequestError::ConditionFailed { current } => {
             Kind::ConditionFailed(wire::NodeConditionFailed {
@@ -109,7 +162,8 @@ pub(super) fn node_error(error: RequestError) -> wire::NodeError {
             })
         }
         RequestError::OutcomeUnknown(_) => Kind::OutcomeUnknown(node_error::OutcomeUnknown {}),
-        RequestError::Corrupt(_) => Kind::Corrupt(node_error::Corrupt {}),
+        RequestError::Corrupt(_) => Kind::Corrupt(node_error::Corrupt { is_local: false }),
+        RequestError::DamagedFile(_) => Kind::Corrupt(node_error::Corrupt { is_local: true }),
         RequestError::KeyLocked { key, lock } => Kind::KeyLocked(intent(key, &lock)),
         RequestError::WriteConflict { key, version } => {
             Kind::WriteConflict(node_error::WriteConflict { key, version: version.0 })

@@ -148,13 +148,15 @@ impl ResponseSender {
 pub(super) fn channel(admission: Admission) -> (ResponseSender, ResponseStream) {
     let (queue, answers) = mpsc::unbounded_channel();
     let usage = Arc::new(StreamUsage::default());
-    let stream = ResponseStream { usage: Arc::clone(&usage), answers, taken: VecDeque::new() };
+    let (of_stream, taken) = (Arc::clone(&usage), VecDeque::new());
+    let stream = ResponseStream { usage: of_stream, admission: admission.clone(), answers, taken };
     (ResponseSender { usage, admission, queue }, stream)
 }
 
 /// The answers of a data stream, combined into messages.
 pub struct ResponseStream {
     usage: Arc<StreamUsage>,
+    admission: Admission,
     answers: mpsc::UnboundedReceiver<Vec<QueuedResponse>>,
     /// Received from the queue, but not sent yet.
     taken: VecDeque<QueuedResponse>,
@@ -180,7 +182,7 @@ impl ResponseStream {
         self.usage.answer_bytes.fetch_sub(bytes, Ordering::AcqRel);
         self.usage.decreased.notify_one();
         metrics::ANSWERS_PER_MESSAGE.observe(responses.len() as f64);
-        DataResponses { responses }
+        DataResponses { responses, pressure_percent: Some(self.admission.pressure_percent()) }
     }
 }
 
@@ -235,7 +237,7 @@ mod tests {
         let (answers, mut stream) = channel();
         let large = |tag| {
             let value = Bytes::from(vec![0; MESSAGE_BYTES_TARGET]);
-            let values = vec![NodeValue { found: true, value, version: 1 }];
+            let values = vec![NodeValue { found: true, value, version: 1, expiry_version: 0 }];
             response(tag, Answer::Get(NodeGetResult { values }))
         };
         answers.send(vec![written(1), large(2), large(3), written(4)]);
@@ -266,7 +268,7 @@ mod tests {
     async fn answers_that_are_not_read_stop_the_stream() {
         let (answers, mut stream) = channel();
         let value = Bytes::from(vec![0; ANSWER_BYTES_MAX]);
-        let values = vec![NodeValue { found: true, value, version: 1 }];
+        let values = vec![NodeValue { found: true, value, version: 1, expiry_version: 0 }];
         answers.send(vec![response(1, Answer::Get(NodeGetResult { values }))]);
         assert!(answers.wait_for_capacity().now_or_never().is_none());
         stream.next().await.unwrap().unwrap();

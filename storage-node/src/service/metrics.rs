@@ -19,12 +19,13 @@ pub enum Kind {
     CommitStatus,
     TransactionStep,
     CloseTimestamp,
+    History,
     /// A request that could not be decoded.
     Invalid,
 }
 
 impl Kind {
-    const ALL: [Self; 9] = [
+    const ALL: [Self; 10] = [
         Self::Get,
         Self::Put,
         Self::Delete,
@@ -33,10 +34,11 @@ impl Kind {
         Self::CommitStatus,
         Self::TransactionStep,
         Self::CloseTimestamp,
+        Self::History,
         Self::Invalid,
     ];
 
-    const fn label(self) -> &'static str {
+    pub(super) const fn label(self) -> &'static str {
         match self {
             Self::Get => "get",
             Self::Put => "put",
@@ -46,6 +48,7 @@ impl Kind {
             Self::CommitStatus => "commit_status",
             Self::TransactionStep => "transaction_step",
             Self::CloseTimestamp => "close_timestamp",
+            Self::History => "history",
             Self::Invalid => "invalid",
         }
     }

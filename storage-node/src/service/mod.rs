@@ -14,9 +14,11 @@ mod encode;
 mod fields;
 mod flow_control;
 pub mod metrics;
+mod notify_changes;
 #[cfg(feature = "fault-injection")]
 pub mod standalone;
 mod steps;
+mod traced;
 
 pub use admission::Admission;
 pub use dispatcher::RequestDispatcher;
@@ -128,6 +130,7 @@ impl NodeService {
 #[tonic::async_trait]
 impl Node for NodeService {
     type DataStream = ResponseStream;
+    type NotifyChangesStream = BoxStream<'static, Result<wire::ChangedSpans, Status>>;
     type DetectDeadlocksStream = BoxStream<'static, Result<wire::DeadlockFound, Status>>;
 
     async fn data(
@@ -135,6 +138,14 @@ impl Node for NodeService {
         request: Request<Streaming<wire::DataRequests>>,
     ) -> Result<Response<ResponseStream>, Status> {
         Ok(Response::new(RequestDispatcher::serve(&self.dispatcher, request.into_inner())))
+    }
+
+    async fn notify_changes(
+        &self,
+        request: Request<Streaming<wire::NotifyChangesRequest>>,
+    ) -> Result<Response<Self::NotifyChangesStream>, Status> {
+        let (store, stop) = (self.store.clone(), self.dispatcher.stop_token());
+        Ok(Response::new(notify_changes::serve(store, request.into_inner(), stop)))
     }
 
     async fn detect_deadlocks(
@@ -150,8 +161,9 @@ impl Node for NodeService {
     ) -> Result<Response<wire::ClosedTimestampsAck>, Status> {
         let message = request.into_inner();
         check_hello(self.identity, message.hello.as_ref())?;
-        crate::background::closed_timestamps::receive(&self.store, &message);
-        Ok(Response::new(wire::ClosedTimestampsAck {}))
+        let accepted_range_ids =
+            crate::background::closed_timestamps::receive(&self.store, &message);
+        Ok(Response::new(wire::ClosedTimestampsAck { accepted_range_ids }))
     }
 
     async fn take_abandoned_intents(

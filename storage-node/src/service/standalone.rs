@@ -62,7 +62,8 @@ fn attempt(
         DataOperation::Scan { .. }
         | DataOperation::Write { .. }
         | DataOperation::CommitStatus { .. }
-        | DataOperation::CloseTimestamp { .. } => {
+        | DataOperation::CloseTimestamp { .. }
+        | DataOperation::History { .. } => {
             Err(RequestError::Invalid("a request of this kind needs replicas".to_owned()))
         }
     }

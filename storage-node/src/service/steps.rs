@@ -50,6 +50,14 @@ pub(super) fn decode(step: wire::TransactionStep) -> Result<TransactionStep, Req
             span: span(&own.start, &own.end)?,
             reads: reads(own.reads)?,
         },
+        Kind::DeleteSpan(delete) => {
+            let identity = super::decode::identity(delete.identity)?;
+            TransactionStep::DeleteSpan {
+                transaction: transaction(delete.transaction)?,
+                span: span(&delete.start, &delete.end)?,
+                request: (identity.request_id, identity.seen_version),
+            }
+        }
         Kind::MarkResolved(finish) => TransactionStep::MarkResolved {
             id: id(finish.id)?,
             commit_ts: version(finish.commit_version)?,
@@ -182,7 +190,7 @@ fn writes(writes: Vec<transaction_step::Write>) -> Result<Vec<(Bytes, WriteOp)>,
     let mut wanted = Vec::with_capacity(writes.len());
     for write in writes {
         let write_op = match write.write_op.ok_or_else(|| invalid("a write has no operation"))? {
-            write::WriteOp::Put(value) => WriteOp::Put(value),
+            write::WriteOp::Put(value) => WriteOp::Put { value, ttl_ms: write.ttl_ms },
             write::WriteOp::Delete(_) => WriteOp::Delete,
             write::WriteOp::Check(_) => WriteOp::Check,
         };
@@ -210,7 +218,7 @@ pub(super) fn encode_result(step: StepResult) -> Answer {
             result.values = values.into_iter().map(super::encode::value).collect();
         }
         StepResult::Resolved(resume) | StepResult::Checked(resume) => result.resume = resume,
-        StepResult::Done => {}
+        StepResult::Removed(_) | StepResult::Done => {}
     }
     Answer::TransactionStep(result)
 }

@@ -69,6 +69,7 @@ fn put(node: &TestNode, key: &str, value: &str) -> Operation {
             seen_version: seen.0,
             retry: false,
         }),
+        ..wire::NodePut::default()
     })
 }
 

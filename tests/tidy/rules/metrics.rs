@@ -5,7 +5,7 @@ use super::Finding;
 use crate::source::Source;
 
 /// The processes, the parts of a storage node with metrics of their own, and shared parts.
-const COMPONENTS: [&str; 14] = [
+const COMPONENTS: [&str; 15] = [
     "placement",
     "planner",
     "node",
@@ -20,6 +20,7 @@ const COMPONENTS: [&str; 14] = [
     "process",
     "grpc",
     "http",
+    "certificate",
 ];
 /// Units other than the base units seconds, bytes and ratios.
 const WRONG_UNITS: [&str; 19] = [

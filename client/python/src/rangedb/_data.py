@@ -1,7 +1,8 @@
-"""Keys, values and spans. Owns: their limits and conversions. Must not know: calls."""
+"""Keys, values, spans and times to live. Owns: their limits and conversions. Must not know: calls."""
 
 from __future__ import annotations
 
+import math
 from typing import NamedTuple, Optional, Union
 
 from rangedb.errors import InvalidArgument
@@ -13,6 +14,7 @@ KEY_BYTES_MAX = 8 << 10
 VALUE_BYTES_MAX = 8 << 20
 # Total size of the keys and values of one transaction or batch.
 TRANSACTION_BYTES_MAX = 64 << 20
+TTL_SECONDS_MAX = 10 * 365 * 86_400
 
 
 class Entry(NamedTuple):
@@ -21,6 +23,8 @@ class Entry(NamedTuple):
     key: bytes
     value: bytes
     version: int
+    # The seconds until the key expires, counted from the read; `None` if it does not expire.
+    ttl: Optional[float] = None
 
 
 class Span(NamedTuple):
@@ -53,6 +57,20 @@ def to_value(data: Data) -> bytes:
     if len(value) > VALUE_BYTES_MAX:
         raise InvalidArgument(f"the value has {len(value)} bytes; a value has at most {VALUE_BYTES_MAX} bytes", "value")
     return value
+
+
+def to_ttl_ms(ttl: Optional[float]) -> int:
+    """Converts a time to live from seconds. 0 means none."""
+    if ttl is None:
+        return 0
+    if not 0 < ttl <= TTL_SECONDS_MAX:
+        raise InvalidArgument(f"the time to live is {ttl} s; it must be positive and at most ten years", "ttl")
+    return math.ceil(ttl * 1000)
+
+
+def to_seconds(ttl_ms: int) -> Optional[float]:
+    """Converts a time to live to seconds."""
+    return ttl_ms / 1000 if ttl_ms else None
 
 
 def to_span(start: Data, end: Data, prefix: Optional[Data]) -> Span:

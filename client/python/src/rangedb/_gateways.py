@@ -56,9 +56,12 @@ _OPTIONS = (
 class Gateway:
     """A gateway. The channel connects on first use and reconnects after failures."""
 
-    def __init__(self, address: str) -> None:
+    def __init__(self, address: str, credentials: Optional[grpc.ChannelCredentials]) -> None:
         self.address = address
-        self.channel = grpc.insecure_channel(address, options=_OPTIONS)
+        if credentials is None:
+            self.channel = grpc.insecure_channel(address, options=_OPTIONS)
+        else:
+            self.channel = grpc.secure_channel(address, credentials, options=_OPTIONS)
         self.key_value = KeyValueStub(self.channel)
         self.transactions = TransactionsStub(self.channel)
         # A Commit with only one message is identical to a unary call on the wire. Unary calls are faster, because gRPC
@@ -73,8 +76,10 @@ class Gateway:
 class Gateways:
     """All gateways that the client was given."""
 
-    def __init__(self, endpoints: Union[str, Sequence[str], None]) -> None:
-        self._gateways = [Gateway(address) for address in addresses(endpoints)]
+    def __init__(
+        self, endpoints: Union[str, Sequence[str], None], credentials: Optional[grpc.ChannelCredentials]
+    ) -> None:
+        self._gateways = [Gateway(address, credentials) for address in addresses(endpoints)]
         # Random, which distributes clients over all gateways.
         self._current = random.randrange(len(self._gateways))
         self._reached = False
@@ -124,6 +129,10 @@ class Gateways:
         if maybe_applied and resolve_outcome is not None:
             return resolve_outcome(failure.error)
         raise failure.error from cause
+
+    def leave(self, gateway: Gateway) -> None:
+        """Switches to another gateway after a stream of this one has ended."""
+        self._switch_from(self._gateways.index(gateway))
 
     def _is_final(self, failure: Failure, refusals: int) -> bool:
         """True if a retry cannot help: the error is final, or all gateways refuse the first connection."""

@@ -11,7 +11,7 @@ from typing import Any, Optional
 
 import grpc
 
-from rangedb._data import Entry, Span, key_after
+from rangedb._data import Entry, Span, key_after, to_seconds
 from rangedb._gateways import Gateway, Gateways
 from rangedb.errors import InvalidArgument, classify
 from rangedb.v1.key_value_pb2 import RangeRequest, RangeResponse, RequestContext
@@ -40,6 +40,18 @@ def read_range(
     return iter(()) if limit == 0 else _entries(gateways, timeout, request)
 
 
+def count_range(gateways: Gateways, timeout: float, span: Span) -> int:
+    """Counts the keys of a span at one version. Nothing but the number is transferred."""
+    request = RangeRequest(start=span.start, end=span.end, count_only=True)
+
+    def attempt(gateway: Gateway, seconds: float, _repeated: bool) -> int:
+        responses: Iterator[RangeResponse] = gateway.key_value.Range(request, timeout=seconds)
+        return sum(response.count for response in responses)
+
+    # An attempt that is interrupted begins to count again.
+    return gateways.call(attempt, timeout, long=True)
+
+
 def _entries(gateways: Gateways, timeout: float, request: RangeRequest) -> Iterator[Entry]:
     # A stream breaks if its gateway fails or its timeout expires. The next stream continues after the last entry, at
     # the same version. If its first page is empty, there are no more entries.
@@ -49,7 +61,7 @@ def _entries(gateways: Gateways, timeout: float, request: RangeRequest) -> Itera
         try:
             for page in pages:
                 for entry in page.entries:
-                    yield Entry(entry.key, entry.value, entry.version)
+                    yield Entry(entry.key, entry.value, entry.version, to_seconds(entry.ttl_ms))
                 _advance(request, page)
                 if limited and request.limit == 0:
                     return

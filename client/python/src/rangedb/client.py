@@ -13,9 +13,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from types import TracebackType
 from typing import Any, Callable, Optional, TypeVar, Union
 
-from rangedb._data import Data, Entry, to_key, to_span, to_value
+from rangedb._credentials import Folder, channel_credentials
+from rangedb._data import Data, Entry, to_key, to_seconds, to_span, to_ttl_ms, to_value
 from rangedb._gateways import Gateway, Gateways
-from rangedb._range import read_range
+from rangedb._range import count_range, read_range
+from rangedb._watch import Watch, watch
 from rangedb.errors import ConditionFailed, Conflict, InvalidArgument, OutcomeUnknown, RangeDBError
 from rangedb.transaction import LEVELS, Isolation, Transaction
 from rangedb.v1 import key_value_pb2 as wire
@@ -42,12 +44,23 @@ class Client:
     `endpoints` are the gateways, as "a:8081,b:8081" or a list. The default is `RANGEDB_ENDPOINTS`, or 127.0.0.1:8081
     if that is not set. `timeout` is the timeout of one call in seconds, including retries. Keys and values are bytes,
     or strings that are encoded as UTF-8.
+
+    For a cluster with TLS, `certs_dir` is a folder with `ca.crt`, and with `client.crt` and `client.key` if the client
+    authenticates with a certificate. Otherwise `api_key` is an API key or a token; it is only sent over TLS. The
+    defaults are `RANGEDB_CERTS_DIR`, and `RANGEDB_API_KEY` or the content of the file `RANGEDB_API_KEY_FILE`.
     """
 
-    def __init__(self, endpoints: Union[str, Sequence[str], None] = None, *, timeout: float = 10.0) -> None:
+    def __init__(
+        self,
+        endpoints: Union[str, Sequence[str], None] = None,
+        *,
+        timeout: float = 10.0,
+        api_key: Optional[str] = None,
+        certs_dir: Optional[Folder] = None,
+    ) -> None:
         if timeout <= 0:
             raise InvalidArgument("the timeout must be positive", "timeout")
-        self._gateways = Gateways(endpoints)
+        self._gateways = Gateways(endpoints, channel_credentials(api_key, certs_dir))
         self._timeout = timeout
         # The newest version that is older than any write that starts now, and when it was seen.
         self._seen = (0, 0.0)
@@ -70,12 +83,14 @@ class Client:
         return entry and entry.value
 
     def get_entry(self, key: Data) -> Optional[Entry]:
-        """Like `get`, but also returns the version, which conditional writes need."""
+        """Like `get`, but also returns the version, which conditional writes need, and the remaining time to live."""
         request = wire.GetRequest(key=to_key(key))
         response: wire.GetResponse = self._gateways.call(
             lambda gateway, seconds, _: gateway.key_value.Get(request, timeout=seconds), self._timeout
         )
-        return Entry(request.key, response.value, response.version) if response.found else None
+        if not response.found:
+            return None
+        return Entry(request.key, response.value, response.version, to_seconds(response.ttl_ms))
 
     def range(
         self,
@@ -94,14 +109,51 @@ class Client:
         span = to_span(start, end, prefix)
         return read_range(self._gateways, self._timeout, span, limit, reverse, keys_only)
 
-    def put(self, key: Data, value: Data, *, if_absent: bool = False, if_version: Optional[int] = None) -> int:
+    def count(self, start: Data = b"", end: Data = b"", *, prefix: Optional[Data] = None) -> int:
+        """Returns the number of keys from `start` to `end` (exclusive), or with `prefix`."""
+        return count_range(self._gateways, self._timeout, to_span(start, end, prefix))
+
+    def watch(
+        self,
+        prefix: Optional[Data] = None,
+        *,
+        start: Data = b"",
+        end: Data = b"",
+        after_version: int = 0,
+        previous: bool = False,
+        keys_only: bool = False,
+    ) -> Watch:
+        """Returns an iterator over the changes of all keys with `prefix`, or from `start` to `end` (exclusive).
+
+        It has every change that is committed after this call, or above `after_version`. If those changes are no longer
+        kept, the call raises `VersionTooOld`. With `previous` each change also has the entry that it replaced.
+        """
+        return watch(self._gateways, self._timeout, to_span(start, end, prefix), after_version, previous, keys_only)
+
+    def put(
+        self,
+        key: Data,
+        value: Data,
+        *,
+        ttl: Optional[float] = None,
+        if_absent: bool = False,
+        if_version: Optional[int] = None,
+    ) -> int:
         """Writes a key and returns the version of the write.
 
-        With `if_absent` the key must not exist; with `if_version` it must have this version. Otherwise the call raises
-        `ConditionFailed`.
+        The key expires after `ttl` seconds. Without `ttl` it does not expire, even if it had a time to live before,
+        unless its key space has a default. With `if_absent` the key must not exist; with `if_version` it must have this
+        version. Otherwise the call raises `ConditionFailed`.
         """
         condition = _condition(if_absent, if_version)
-        request = wire.PutRequest(key=to_key(key), value=to_value(value), condition=condition)
+        request = wire.PutRequest(key=to_key(key), value=to_value(value), condition=condition, ttl_ms=to_ttl_ms(ttl))
+        return self._write(request, lambda gateway: gateway.key_value.Put)
+
+    def set_ttl(self, key: Data, ttl: Optional[float], *, if_version: Optional[int] = None) -> int:
+        """Lets an existing key expire `ttl` seconds from now, or never if `ttl` is `None`, and returns the version of
+        this write. The value stays as it is. Raises `ConditionFailed` if the key does not exist."""
+        condition = _condition(False, if_version)
+        request = wire.PutRequest(key=to_key(key), keep_value=True, condition=condition, ttl_ms=to_ttl_ms(ttl))
         return self._write(request, lambda gateway: gateway.key_value.Put)
 
     def delete(self, key: Data, *, if_version: Optional[int] = None) -> int:
@@ -109,8 +161,11 @@ class Client:
         request = wire.DeleteRequest(key=to_key(key), condition=_condition(False, if_version))
         return self._write(request, lambda gateway: gateway.key_value.Delete)
 
-    def batch(self, writes: Mapping[Data, Optional[Data]], *, timeout: float = 30.0) -> int:
-        """Writes several keys atomically at one version, and returns the version. `None` deletes a key."""
+    def batch(
+        self, writes: Mapping[Data, Optional[Data]], *, ttl: Optional[float] = None, timeout: float = 30.0
+    ) -> int:
+        """Writes several keys atomically at one version, and returns the version. `None` deletes a key. `ttl` applies
+        to all written keys."""
         if not writes:
             raise InvalidArgument("the batch is empty", "writes")
 
@@ -119,7 +174,7 @@ class Client:
                 if value is None:
                     transaction.delete(key)
                 else:
-                    transaction.put(key, value)
+                    transaction.put(key, value, ttl=ttl)
 
         return self._run(write_all, "read_committed", timeout)[1]
 

@@ -28,6 +28,14 @@ class InvalidArgument(RangeDBError, ValueError):
         self.field = field
 
 
+class NotAuthenticated(RangeDBError):
+    """The credentials are missing or invalid. If `expired` is true, they were valid before."""
+
+    def __init__(self, message: str, expired: bool = False) -> None:
+        super().__init__(message)
+        self.expired = expired
+
+
 class PermissionDenied(RangeDBError):
     """The caller has no permission. Keys that start with `_/` are reserved for the system."""
 
@@ -74,8 +82,28 @@ class Overloaded(Unavailable):
         self.retry_after = retry_after
 
 
+class QuotaExceeded(Overloaded):
+    """The caller has used up its rate limit. Nothing was applied."""
+
+
 class StorageFull(RangeDBError):
     """The disks of the cluster are full. Nothing was applied. Reads and deletes are still possible."""
+
+
+class KeyspaceFull(RangeDBError):
+    """The key belongs to a key space with a byte limit, which is full and evicts nothing. Nothing was applied."""
+
+
+class VersionTooOld(RangeDBError):
+    """The changes after a version are no longer kept. `oldest_version` is the oldest version that a watch can begin
+    with. To miss nothing, begin a watch without a version and read the keys again."""
+
+    def __init__(self, message: str, oldest_version: int) -> None:
+        super().__init__(message, oldest_version)
+        self.oldest_version = oldest_version
+
+    def __str__(self) -> str:
+        return str(self.args[0])
 
 
 class OutcomeUnknown(RangeDBError):
@@ -157,8 +185,17 @@ def _classify_detail(detail: wire.ErrorDetail, code: grpc.StatusCode, message: s
         return Failure(Unavailable(message))
     if kind == "overloaded":
         return Failure(Overloaded(message, detail.overloaded.retry_after_ms / 1000))
+    if kind == "quota_exceeded":
+        return Failure(QuotaExceeded(message, detail.quota_exceeded.retry_after_ms / 1000))
+    if kind == "not_authenticated":
+        expired = detail.not_authenticated.reason == wire.NotAuthenticated.REASON_EXPIRED
+        return Failure(NotAuthenticated(message, expired), final=True)
     if kind == "storage_full":
         return Failure(StorageFull(message), final=True)
+    if kind == "keyspace_full":
+        return Failure(KeyspaceFull(message), final=True)
+    if kind == "version_too_old":
+        return Failure(VersionTooOld(message, detail.version_too_old.oldest_version), final=True)
     if kind == "key_locked":
         return Failure(Conflict(message))
     if kind in ("write_conflict", "transaction_aborted", "transaction_expired", "deadlock"):
@@ -166,7 +203,7 @@ def _classify_detail(detail: wire.ErrorDetail, code: grpc.StatusCode, message: s
     if kind == "transaction_committed":
         # Committed by an earlier attempt of this call, so the version must be requested.
         return Failure(Conflict(message), final=True, maybe_applied=True)
-    if kind == "system_key_refused":
+    if kind in ("system_key_refused", "permission_denied"):
         return Failure(PermissionDenied(message), final=True)
     if kind == "not_implemented":
         return Failure(NotSupported(message), final=True)
@@ -180,8 +217,10 @@ def _classify_detail(detail: wire.ErrorDetail, code: grpc.StatusCode, message: s
 def _error_of_code(code: grpc.StatusCode, message: str) -> RangeDBError:
     if code in (grpc.StatusCode.INVALID_ARGUMENT, grpc.StatusCode.OUT_OF_RANGE):
         return InvalidArgument(message)
-    if code in (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED):
+    if code is grpc.StatusCode.PERMISSION_DENIED:
         return PermissionDenied(message)
+    if code is grpc.StatusCode.UNAUTHENTICATED:
+        return NotAuthenticated(message)
     if code is grpc.StatusCode.UNIMPLEMENTED:
         return NotSupported(message or "there is no RangeDB gateway at this address")
     return RangeDBError(f"{code.name}: {message}")

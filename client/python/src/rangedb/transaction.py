@@ -16,7 +16,9 @@ from rangedb._data import (
     Span,
     key_after,
     to_key,
+    to_seconds,
     to_span,
+    to_ttl_ms,
     to_value,
 )
 from rangedb._gateways import Gateways
@@ -53,6 +55,8 @@ class Transaction:
         self._serializable = serializable
         # `None` is a delete.
         self._writes: dict[bytes, Optional[bytes]] = {}
+        # The times to live of the written keys in milliseconds; 0 means none.
+        self._ttls: dict[bytes, int] = {}
         self._keys_read: set[bytes] = set()
         self._spans_read: list[Span] = []
         self._closed = False
@@ -86,25 +90,31 @@ class Transaction:
         """
         self._check_open()
         span = to_span(start, end, prefix)
-        own = {key: value for key, value in self._writes.items() if key in span}
+        own = {key: self._own_entry(key, keys_only) for key in self._writes if key in span}
         # Each own write can hide one stored entry.
         asked = limit + len(own) if limit else limit
         found = read_range(self._gateways, self._timeout, span, asked, reverse, keys_only, self._token)
-        entries = _overlay({entry.key: entry for entry in found}, own, keys_only)
+        entries = _overlay({entry.key: entry for entry in found}, own)
         result = sorted(entries.values(), reverse=reverse)[:limit]
         if limit != 0:
             self._spans_read.append(_read_span(span, result, limit, reverse))
         return result
 
-    def put(self, key: Data, value: Data) -> None:
-        """Writes a key when the transaction commits."""
+    def put(self, key: Data, value: Data, *, ttl: Optional[float] = None) -> None:
+        """Writes a key when the transaction commits. The key expires `ttl` seconds later."""
         self._check_open()
-        self._writes[to_key(key)] = to_value(value)
+        name, written, ttl_ms = to_key(key), to_value(value), to_ttl_ms(ttl)
+        self._writes[name], self._ttls[name] = written, ttl_ms
 
     def delete(self, key: Data) -> None:
         """Deletes a key when the transaction commits."""
         self._check_open()
-        self._writes[to_key(key)] = None
+        name = to_key(key)
+        self._writes[name], self._ttls[name] = None, 0
+
+    def _own_entry(self, key: bytes, keys_only: bool) -> Optional[Entry]:
+        value = self._writes[key]
+        return None if value is None else Entry(key, b"" if keys_only else value, 0, to_seconds(self._ttls[key]))
 
     def _check_open(self) -> None:
         if self._closed:
@@ -136,7 +146,7 @@ class Transaction:
 
     def _parts(self) -> Iterator[tuple[wire.CommitRequest, int]]:
         for key, value in sorted(self._writes.items()):
-            write = wire.TransactionWrite(key=key, put=value)
+            write = wire.TransactionWrite(key=key, put=value, ttl_ms=self._ttls[key])
             if value is None:
                 write.delete.SetInParent()
             yield wire.CommitRequest(writes=[write]), len(key) + len(value or b"")
@@ -149,13 +159,13 @@ class Transaction:
             yield wire.CommitRequest(reads=wire.TransactionReads(keys=[key])), len(key)
 
 
-def _overlay(entries: dict[bytes, Entry], own: dict[bytes, Optional[bytes]], keys_only: bool) -> dict[bytes, Entry]:
+def _overlay(entries: dict[bytes, Entry], own: dict[bytes, Optional[Entry]]) -> dict[bytes, Entry]:
     """Applies the transaction's own writes to the entries that were read."""
-    for key, value in own.items():
-        if value is None:
+    for key, entry in own.items():
+        if entry is None:
             entries.pop(key, None)
         else:
-            entries[key] = Entry(key, b"" if keys_only else value, 0)
+            entries[key] = entry
     return entries
 
 

@@ -7,7 +7,7 @@ use rangedb_types::{Random as _, SystemRandom};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
-use tonic::Status;
+use tonic::{Code, Status};
 
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 const SWEEP_PERIOD: Duration = Duration::from_millis(20);
@@ -50,6 +50,12 @@ async fn serve(state: &Arc<State>, gateway: &Gateway) -> Result<(), Status> {
     let mut rpc = key_value(gateway);
     let opened = timeout(OPEN_TIMEOUT, rpc.pipeline(state.open())).await;
     let opened = opened.map_err(|_| Status::unavailable("the gateway did not open the stream"))?;
+    if let Err(status) = &opened
+        && matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied)
+    {
+        // Another attempt would fail, too.
+        state.refuse(status);
+    }
     let mut responses = opened?.into_inner();
     while let Some(message) = responses.message().await? {
         state.finish(message.results);

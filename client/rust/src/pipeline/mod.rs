@@ -5,7 +5,8 @@ mod state;
 
 use crate::attempts::Attempts;
 use crate::client::value_of;
-use crate::error::{AttemptError, Error, classify_operation_error};
+use crate::error::{AttemptError, Error, classify_operation_error, classify_status};
+use crate::ttl::{keep_value, ttl_ms};
 use crate::write::{Condition, WriteId};
 use crate::{Client, Value, Version};
 use bytes::Bytes;
@@ -100,7 +101,8 @@ impl Pipeline {
         key: impl Into<Bytes>,
         value: impl Into<Bytes>,
     ) -> Result<Version, Error> {
-        self.put_with(key.into(), value.into(), None).await
+        let (key, value) = (key.into(), value.into());
+        self.send_put(PutRequest { key, value, ..PutRequest::default() }).await
     }
 
     /// Writes a key if a condition holds.
@@ -113,26 +115,39 @@ impl Pipeline {
         value: impl Into<Bytes>,
         condition: Condition,
     ) -> Result<Version, Error> {
-        self.put_with(key.into(), value.into(), Some(condition)).await
+        let (key, value, condition) = (key.into(), value.into(), Some(condition.into()));
+        self.send_put(PutRequest { key, value, condition, ..PutRequest::default() }).await
     }
 
-    async fn put_with(
+    /// Writes a key that expires after `ttl`.
+    ///
+    /// # Errors
+    /// See [`Error`], especially [`Error::OutcomeUnknown`].
+    pub async fn put_with_ttl(
         &self,
-        key: Bytes,
-        value: Bytes,
-        condition: Option<Condition>,
+        key: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+        ttl: Duration,
     ) -> Result<Version, Error> {
+        let (key, value, ttl_ms) = (key.into(), value.into(), ttl_ms(ttl));
+        self.send_put(PutRequest { key, value, ttl_ms, ..PutRequest::default() }).await
+    }
+
+    /// Sets the time to live of a key. The value stays and is not transferred.
+    ///
+    /// # Errors
+    /// `ConditionFailed` if the key does not exist. See [`Error`].
+    pub async fn set_ttl(&self, key: impl Into<Bytes>, ttl: Duration) -> Result<Version, Error> {
+        self.send_put(keep_value(key.into(), ttl_ms(ttl), None)).await
+    }
+
+    async fn send_put(&self, request: PutRequest) -> Result<Version, Error> {
         let (client, began) = (&self.handle.client, Instant::now());
         let write = client.new_write().await;
         let response = self.call(Some(write), |repeated| {
-            Operation::Put(PutRequest {
-                key: key.clone(),
-                value: value.clone(),
-                condition: condition.map(Into::into),
-                context: Some(write.context(repeated)),
-            })
+            Operation::Put(PutRequest { context: Some(write.context(repeated)), ..request.clone() })
         });
-        match client.with_current_value(key.clone(), began, response.await).await? {
+        match client.with_current_value(request.key.clone(), began, response.await).await? {
             OperationResult::Put(put) => Ok(self.record_write(put.version)),
             _ => Err(MISMATCH),
         }
@@ -170,6 +185,8 @@ impl Pipeline {
         build: impl Fn(bool) -> Operation,
     ) -> Result<OperationResult, Error> {
         let mut attempts = Attempts::new(self.timeout, write);
+        let retry_budget = self.handle.client.retry_budget();
+        let _open = retry_budget.begin_call();
         loop {
             let operation = build(attempts.maybe_applied());
             let finished = self.handle.state.submit(operation, attempts.deadline()).await;
@@ -177,7 +194,10 @@ impl Pipeline {
                 Finished::Completed(Some(OperationResult::Error(error))) => {
                     classify_operation_error(error)
                 }
-                Finished::Completed(Some(response)) => return Ok(response),
+                Finished::Completed(Some(response)) => {
+                    attempts.accepted(retry_budget);
+                    return Ok(response);
+                }
                 Finished::Completed(None) => {
                     AttemptError::MaybeApplied("empty response".to_owned())
                 }
@@ -186,8 +206,9 @@ impl Pipeline {
                 }),
                 Finished::Lost => AttemptError::MaybeApplied("the stream broke".to_owned()),
                 Finished::TimedOut => AttemptError::MaybeApplied("no response in time".to_owned()),
+                Finished::Refused(status) => classify_status(status),
             };
-            attempts.failed(attempt_error).await?;
+            attempts.failed(attempt_error, retry_budget).await?;
         }
     }
 }

@@ -20,6 +20,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::Instant;
+use tonic::Status;
 
 /// Maximum number of operations in a message, and the size from which no more are added.
 const MESSAGE_OPERATIONS_MAX: usize = 512;
@@ -38,6 +39,8 @@ pub enum Finished {
     /// The stream broke after the operation was sent.
     Lost,
     TimedOut,
+    /// The gateway refused to open the stream, so nothing was applied.
+    Refused(Status),
 }
 
 #[derive(Debug)]
@@ -131,6 +134,14 @@ impl State {
         drop(inner);
         self.output.wake();
         complete(lost.into_iter().map(|(_, pending)| (pending, Finished::Lost)));
+    }
+
+    /// Completes all operations after a gateway refused to open a stream for this caller.
+    pub fn refuse(&self, status: &Status) {
+        let refused: Vec<_> = self.inner.lock().pending.drain().collect();
+        complete(
+            refused.into_iter().map(|(_, pending)| (pending, Finished::Refused(status.clone()))),
+        );
     }
 
     /// Completes the operations whose deadline has passed.
@@ -261,6 +272,26 @@ mod tests {
         state.finish(vec![result]);
         assert!(matches!(second.await.unwrap(), Finished::Completed(None)));
         assert!(!state.is_busy());
+    }
+
+    #[tokio::test]
+    async fn operations_fail_if_the_caller_may_not_open_a_stream() {
+        let state = State::new(10);
+        let deadline = Instant::now() + Duration::from_secs(60);
+        let submit = || {
+            let state = Arc::clone(&state);
+            tokio::spawn(async move { state.submit(get(), deadline).await })
+        };
+        let mut output = state.open();
+        let sent = submit();
+        output.next().await.unwrap();
+        state.refuse(&Status::unauthenticated("expired"));
+        assert!(matches!(sent.await.unwrap(), Finished::Refused(_)));
+        assert!(!state.is_busy());
+        let next = submit();
+        assert_eq!(output.next().await.unwrap().operations.len(), 1);
+        state.stream_broke();
+        assert!(matches!(next.await.unwrap(), Finished::Lost));
     }
 
     #[tokio::test]

@@ -126,6 +126,7 @@ impl Placement for Member {
     type WatchNodesStream = Answers<wire::NodeAddresses>;
     type WatchRangesStream = Answers<wire::RangeChanges>;
     type SyncLevelsStream = Answers<wire::ClusterLevels>;
+    type WatchAuthStream = Answers<wire::AuthRecords>;
 
     async fn hello(
         &self,
@@ -138,6 +139,7 @@ impl Placement for Member {
                 ..PlacementMember::default()
             });
         Ok(Response::new(wire::HelloResponse {
+            generation: 0,
             cluster_id: self.quorum.cluster_id.borrow().to_string(),
             member_id: self.index as u64 + 1,
             leader_address: self.quorum.address_of_leader(),
@@ -224,6 +226,13 @@ impl Placement for Member {
         _: Request<wire::TokenKeyRequest>,
     ) -> Result<Response<wire::TokenKeyResponse>, Status> {
         Err(Status::unimplemented("no secrets here"))
+    }
+
+    async fn watch_auth(
+        &self,
+        _: Request<wire::WatchAuthRequest>,
+    ) -> Result<Response<Self::WatchAuthStream>, Status> {
+        Err(Status::unimplemented("no users here"))
     }
 
     async fn sync_levels(

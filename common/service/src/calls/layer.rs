@@ -1,9 +1,9 @@
 //! The tower layer that applies [`CallMemory`] to the services of a server.
 
 use super::memory::{CallMemory, CallMemoryExhausted, CallReservation};
+use super::metrics;
 use super::request_body::{MessageRules, RequestBody, RequestReservation};
 use super::response_body::{ResponseBody, ResponseReservation};
-use super::{CALL_BYTES, metrics};
 use crate::grpc::MESSAGE_BYTES_MAX;
 use axum::body::{Body, HttpBody as _};
 use axum::extract::{Request, State};
@@ -14,6 +14,13 @@ use tonic::service::Routes;
 
 /// Health checks are answered even if no memory is left for calls: the server is still healthy.
 const HEALTH_CHECK: &str = "/grpc.health.v1.Health/Check";
+
+/// Calls of administrators have a part of the memory for themselves.
+const ADMINISTRATION: &str = "/rangedb.v1.Admin/";
+
+/// A login needs no identity, so these calls must not reserve much memory.
+const ACCOUNTS: &str = "/rangedb.v1.Auth/";
+const ACCOUNT_MESSAGE_BYTES_MAX: usize = 256 << 10;
 
 /// The limits that a server sets for its calls.
 #[derive(Clone, Debug)]
@@ -45,18 +52,25 @@ async fn serve(
     request: Request,
     next: Next,
 ) -> Response {
-    let mut reservation = CallReservation::default();
-    if let Err(exhausted) = limits.memory.try_grow(&mut reservation, CALL_BYTES)
-        && request.uri().path() != HEALTH_CHECK
-    {
-        metrics::REFUSED.with_label_values(&[limits.server]).inc();
-        return (limits.refusal)(&exhausted).into_http::<Body>();
-    }
+    let path = request.uri().path();
+    let reservation = match limits.memory.start_call(path.starts_with(ADMINISTRATION)) {
+        Ok(reservation) => reservation,
+        Err(_) if path == HEALTH_CHECK => CallReservation::default(),
+        Err(exhausted) => {
+            metrics::REFUSED.with_label_values(&[limits.server]).inc();
+            return (limits.refusal)(&exhausted).into_http::<Body>();
+        }
+    };
     let reservation = RequestReservation::new(reservation);
     let memory = limits.memory.clone();
     let (mut parts, body) = request.into_parts();
     parts.extensions.insert(reservation.clone());
     let is_stream = limits.streams.contains(&parts.uri.path());
+    let message_bytes_max = if parts.uri.path().starts_with(ACCOUNTS) {
+        ACCOUNT_MESSAGE_BYTES_MAX
+    } else {
+        message_bytes_max
+    };
     let expected = MessageRules { is_stream, message_bytes_max };
     let body = Body::new(RequestBody::new(body, reservation.clone(), limits, expected));
     let response = next.run(Request::from_parts(parts, body)).await;

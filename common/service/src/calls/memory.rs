@@ -1,5 +1,6 @@
 //! The memory budget of a server's calls, and the reservations of single calls.
 
+use super::CALL_BYTES;
 use super::transfers::Transfers;
 use crate::memory::{ByteBudget, MemoryLimit, MemoryUsage, Reservation};
 use std::sync::Arc;
@@ -11,8 +12,10 @@ use tokio::time::{Instant, sleep, timeout_at};
 pub const SMALL_BYTES_MAX: u64 = 64 << 10;
 /// Percentages of the memory limit that small and large calls may use. The rest is for everything else, and for freed
 /// memory that the allocator has not returned yet.
-const SMALL_SHARE: u64 = 15;
+const SMALL_SHARE: u64 = 14;
 const LARGE_SHARE: u64 = 35;
+/// The percentage for calls of administrators alone, so that they can act while a server is overloaded.
+const ADMINISTRATORS_SHARE: u64 = 1;
 /// Large reservations wait while the process uses more than this percentage of its memory limit.
 const USAGE_SHARE_MAX: u64 = 90;
 /// Maximum wait of callers that hold other memory meanwhile. The limit resolves deadlocks between them.
@@ -29,6 +32,7 @@ struct Shared {
     limit: MemoryLimit,
     small: ByteBudget,
     large: ByteBudget,
+    administrators: ByteBudget,
     usage: MemoryUsage,
     waiting: AtomicUsize,
     transfers: Transfers,
@@ -39,6 +43,7 @@ struct Shared {
 pub struct CallReservation {
     small: Reservation,
     large: Reservation,
+    administrators: Reservation,
 }
 
 /// The memory limit refuses a call. The call had no effect.
@@ -62,13 +67,14 @@ impl CallMemoryExhausted {
 impl CallReservation {
     #[must_use]
     pub fn bytes(&self) -> u64 {
-        self.small.bytes() + self.large.bytes()
+        self.small.bytes() + self.large.bytes() + self.administrators.bytes()
     }
 
     /// Adds another reservation of the same server.
     pub fn merge(&mut self, other: Self) {
         self.small.merge(other.small);
         self.large.merge(other.large);
+        self.administrators.merge(other.administrators);
     }
 
     /// Releases what exceeds `bytes`.
@@ -82,9 +88,11 @@ impl CallReservation {
         if self.bytes() <= bytes {
             return Self::default();
         }
+        let administrators = self.administrators.split_surplus(bytes);
+        let bytes = bytes.saturating_sub(self.administrators.bytes());
         let small = self.small.split_surplus(bytes);
         let large = self.large.split_surplus(bytes.saturating_sub(self.small.bytes()));
-        Self { small, large }
+        Self { small, large, administrators }
     }
 }
 
@@ -110,9 +118,11 @@ impl CallMemory {
     #[must_use]
     pub fn new(limit: MemoryLimit, usage: MemoryUsage) -> Self {
         let budget = |share| ByteBudget::new(limit.percent(share));
-        let (small, large) = (budget(SMALL_SHARE), budget(LARGE_SHARE));
+        let [small, large, administrators] =
+            [SMALL_SHARE, LARGE_SHARE, ADMINISTRATORS_SHARE].map(budget);
         let (waiting, transfers) = (AtomicUsize::new(0), Transfers::default());
-        Self(Arc::new(Shared { limit, small, large, usage, waiting, transfers }))
+        let budgets = Shared { limit, small, large, administrators, usage, waiting, transfers };
+        Self(Arc::new(budgets))
     }
 
     /// The largest possible reservation of one call.
@@ -121,8 +131,9 @@ impl CallMemory {
         self.0.large.bytes_max()
     }
 
-    pub(super) fn budgets(&self) -> [(&'static str, &ByteBudget); 2] {
-        [("small", &self.0.small), ("large", &self.0.large)]
+    pub(super) fn budgets(&self) -> [(&'static str, &ByteBudget); 3] {
+        let Shared { small, large, administrators, .. } = &*self.0;
+        [("small", small), ("large", large), ("administrators", administrators)]
     }
 
     pub(super) fn limit(&self) -> MemoryLimit {
@@ -145,6 +156,25 @@ impl CallMemory {
 
     pub(super) fn exhausted(&self, wanted_bytes: u64) -> CallMemoryExhausted {
         CallMemoryExhausted { wanted_bytes, bytes_max: self.budget_for(wanted_bytes).bytes_max() }
+    }
+
+    /// Reserves the memory with which every call starts. A call of an administrator gets all that a small call may use,
+    /// so that it never has to wait for others.
+    ///
+    /// # Errors
+    /// The memory is not available now.
+    pub(super) fn start_call(
+        &self,
+        is_administrative: bool,
+    ) -> Result<CallReservation, CallMemoryExhausted> {
+        if is_administrative
+            && let Ok(administrators) = self.0.administrators.try_reserve(SMALL_BYTES_MAX)
+        {
+            return Ok(CallReservation { administrators, ..CallReservation::default() });
+        }
+        let mut reservation = CallReservation::default();
+        self.try_grow(&mut reservation, CALL_BYTES)?;
+        Ok(reservation)
     }
 
     /// Grows a reservation to `bytes` without waiting.
@@ -238,6 +268,15 @@ mod tests {
     fn memory() -> CallMemory {
         let limit = MemoryLimit::resolve(Some(Bytes(1 << 30)), 1).unwrap();
         CallMemory::new(limit, MemoryUsage::new(limit))
+    }
+
+    #[test]
+    fn calls_leave_memory_for_administrators() {
+        let memory = memory();
+        let calls: Vec<_> = std::iter::from_fn(|| memory.start_call(false).ok()).collect();
+        assert!(!calls.is_empty() && memory.start_call(false).is_err());
+        let mut call = memory.start_call(true).unwrap();
+        memory.try_grow(&mut call, SMALL_BYTES_MAX).unwrap();
     }
 
     #[tokio::test]

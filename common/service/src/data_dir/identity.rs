@@ -6,7 +6,7 @@ use crate::text::one_line;
 use rangedb_types::{ClusterId, ClusterLevels, Random, SupportedLevels, SystemRandom};
 use serde::{Deserialize, Serialize};
 use std::fs::{File, OpenOptions};
-use std::io::{ErrorKind, Write};
+use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
@@ -112,19 +112,26 @@ fn check(path: &Path, header: &Header, kind: &str, known: u32) -> Result<(), Dat
     Ok(())
 }
 
-/// Writes and syncs a new file, renames it, and syncs the folder.
 pub(super) fn write(path: &Path, identity: &Identity) -> Result<(), DataDirError> {
-    let from_io = |error| DataDirError::from_io(path, error);
-    let mut text = serde_json::to_vec_pretty(identity).map_err(|error| from_io(error.into()))?;
+    replace_json(path, IDENTITY_FILE, identity).map_err(|error| DataDirError::from_io(path, error))
+}
+
+/// Replaces a small file of a data folder, so that a crash leaves the old or the new one: writes and syncs
+/// `<name>.next`, renames it, and syncs the folder.
+///
+/// # Errors
+/// The file cannot be written.
+pub fn replace_json(folder: &Path, name: &str, content: &impl Serialize) -> io::Result<()> {
+    let mut text = serde_json::to_vec_pretty(content)?;
     text.push(b'\n');
-    let next = path.join(IDENTITY_FILE_NEXT);
+    let next = folder.join(format!("{name}.next"));
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(true).mode(FILE_MODE);
-    let mut file = options.open(&next).map_err(from_io)?;
-    file.write_all(&text).map_err(from_io)?;
-    file.sync_all().map_err(from_io)?;
-    std::fs::rename(&next, path.join(IDENTITY_FILE)).map_err(from_io)?;
-    File::open(path).and_then(|folder| folder.sync_all()).map_err(from_io)
+    let mut file = options.open(&next)?;
+    file.write_all(&text)?;
+    file.sync_all()?;
+    std::fs::rename(&next, folder.join(name))?;
+    File::open(folder)?.sync_all()
 }
 
 mod hexadecimal {

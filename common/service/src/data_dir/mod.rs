@@ -14,6 +14,7 @@ mod identity;
 mod permissions;
 
 pub use error::DataDirError;
+pub use identity::replace_json;
 
 use identity::Identity;
 use parking_lot::Mutex;
@@ -77,6 +78,7 @@ impl DataDir {
         // The identity is written at every start, even if it is unchanged: a full or read-only disk is then detected
         // before the process serves requests.
         identity::write(&path, &identity)?;
+        crate::recent_log::persist_in(&path);
         let levels = FeatureGate::new(supported, identity.levels);
         Ok(Self { path, identity: Mutex::new(identity), levels, _lock: lock })
     }

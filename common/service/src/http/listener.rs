@@ -3,8 +3,8 @@
 //! Owns: their number. Must not know: the routes. Invariant: a new connection is always accepted, if necessary in place
 //! of the oldest one, so that health and metrics stay available.
 
-use crate::grpc::connections::{ConnectionLimiter, Evictable};
-use crate::grpc::{ACCEPT_RETRY_INTERVAL, Connection, is_connection_error};
+use crate::grpc::connections::{ConnectionLimiter, ConnectionSlot, Evictable};
+use crate::grpc::{ACCEPT_RETRY_INTERVAL, ClientKind, is_connection_error};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
@@ -20,19 +20,18 @@ pub struct BoundedListener {
 }
 
 impl BoundedListener {
-    pub fn new(listener: TcpListener) -> Self {
-        Self { listener, connections: ConnectionLimiter::new(CONNECTIONS_MAX, Evictable::All) }
-    }
-
-    /// For a server that applications use, too.
-    pub fn for_applications(listener: TcpListener) -> Self {
-        let connections =
-            ConnectionLimiter::percent_of_open_files(APPLICATIONS_PERCENT, Evictable::All);
+    pub fn new(listener: TcpListener, clients: ClientKind) -> Self {
+        let connections = match clients {
+            ClientKind::Servers => ConnectionLimiter::new(CONNECTIONS_MAX, Evictable::All),
+            ClientKind::Applications => {
+                ConnectionLimiter::percent_of_open_files(APPLICATIONS_PERCENT, Evictable::All)
+            }
+        };
         Self { listener, connections }
     }
 
     /// Waits for the next connection. Cancelling it loses no connection.
-    pub async fn accept(&self) -> Connection<TcpStream> {
+    pub async fn accept(&self) -> (TcpStream, ConnectionSlot) {
         // Never cancelled: the server itself closes its connections when it stops.
         let stop = CancellationToken::new();
         loop {
@@ -41,7 +40,7 @@ impl BoundedListener {
                     if let Some(slot) = self.connections.admit(&stop) {
                         // Without it, small responses may be delayed. They still arrive.
                         let _ = io.set_nodelay(true);
-                        return Connection::evictable(io, slot);
+                        return (io, slot);
                     }
                 }
                 Err(error) if is_connection_error(&error) => {}

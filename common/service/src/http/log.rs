@@ -1,10 +1,36 @@
-//! The endpoint `/log`. Owns: reading and changing the log filter over HTTP. Must not know: the syntax of filters.
+//! The endpoint `/log`. Owns: reading and changing the log filter over HTTP, and who may change it. Must not know: the
+//! syntax of filters.
 
+use crate::grpc::{ConnectionInfo, PeerIdentity};
 use crate::logging;
+use axum::Extension;
 use axum::extract::Query;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use serde::Deserialize;
+
+/// Whether a client may change the filter. Detailed logs contain keys and values.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum LogAccess {
+    Change,
+    /// With the reason.
+    ReadOnly(&'static str),
+}
+
+impl LogAccess {
+    /// With certificates, a client needs that of a process; otherwise it must run on this machine.
+    pub(super) fn of_peer(peer: &ConnectionInfo, has_certificates: bool) -> Self {
+        let is_local = || peer.address.is_some_and(|it| it.ip().to_canonical().is_loopback());
+        match &peer.peer {
+            Some(PeerIdentity::Process(_)) => Self::Change,
+            _ if has_certificates => Self::ReadOnly(
+                "only a client with the certificate of a process (node.crt) may change the log filter\n",
+            ),
+            _ if is_local() => Self::Change,
+            _ => Self::ReadOnly("the log filter can only be changed from the same machine\n"),
+        }
+    }
+}
 
 /// The query string of a change.
 #[derive(Deserialize)]
@@ -23,7 +49,13 @@ pub(super) async fn show() -> Response {
 }
 
 /// Changes the filter until the process ends. Responds like [`show`].
-pub(super) async fn change(Query(query): Query<ChangeQuery>) -> Response {
+pub(super) async fn change(
+    Extension(access): Extension<LogAccess>,
+    Query(query): Query<ChangeQuery>,
+) -> Response {
+    if let LogAccess::ReadOnly(reason) = access {
+        return (StatusCode::FORBIDDEN, reason).into_response();
+    }
     let Some(control) = logging::control() else { return not_available() };
     match control.change(&query.filter) {
         Ok(()) => show().await,
@@ -33,4 +65,29 @@ pub(super) async fn change(Query(query): Query<ChangeQuery>) -> Response {
 
 fn not_available() -> Response {
     (StatusCode::NOT_FOUND, "the log filter of this process cannot be changed\n").into_response()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::grpc::ProcessKinds;
+
+    #[test]
+    fn only_administrators_of_the_machine_may_change_the_filter() {
+        let peer = |address: &str, peer| ConnectionInfo { address: address.parse().ok(), peer };
+        let process = || Some(PeerIdentity::Process(ProcessKinds::NONE));
+        let client = || Some(PeerIdentity::Client("ann".to_owned()));
+        let may_change = |peer, has_certificates| {
+            LogAccess::of_peer(&peer, has_certificates) == LogAccess::Change
+        };
+        assert!(may_change(peer("127.0.0.1:1", None), false));
+        assert!(may_change(peer("10.0.0.1:1", process()), true));
+        for (refused, has_certificates) in [
+            (peer("10.0.0.1:1", None), false),
+            (peer("127.0.0.1:1", None), true),
+            (peer("127.0.0.1:1", client()), true),
+        ] {
+            assert!(!may_change(refused, has_certificates));
+        }
+    }
 }

@@ -13,14 +13,20 @@ mod serve;
 pub use health::Health;
 pub use misdirected_grpc::with_grpc_hint;
 pub use readiness::{Readiness, ReadinessChange};
-pub use serve::{DRAIN_TIMEOUT, serve, serve_applications};
+pub use serve::{DRAIN_TIMEOUT, serve, serve_clients};
 
 use axum::Router;
 use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use prometheus::{Encoder as _, TextEncoder};
+use prometheus::{Encoder as _, IntGauge, TextEncoder, register_int_gauge};
+use std::sync::LazyLock;
+
+static READY: LazyLock<IntGauge> = LazyLock::new(|| {
+    register_int_gauge!("rangedb_process_ready", "1 while /health/ready answers 200")
+        .expect("the name is used once")
+});
 
 /// The routes that all processes have. Merge them with the process's own.
 pub fn router(health: impl Into<Health>) -> Router {
@@ -48,7 +54,8 @@ async fn ready(State(health): State<Health>) -> Response {
     }
 }
 
-async fn metrics() -> Response {
+async fn metrics(State(health): State<Health>) -> Response {
+    READY.set(health.is_ready().into());
     let mut text = Vec::new();
     match TextEncoder::new().encode(&prometheus::gather(), &mut text) {
         Ok(()) => ([(header::CONTENT_TYPE, prometheus::TEXT_FORMAT)], text).into_response(),

@@ -1,23 +1,33 @@
 //! Runs an HTTP server until it is cancelled.
 //!
-//! Owns: the limits of a connection, and the graceful shutdown. Must not know: the routes.
+//! Owns: the limits of a connection, what requests contain about it, and the graceful shutdown. Must not know: the
+//! routes.
 
 use super::listener::BoundedListener;
-use crate::grpc::{Connection, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT};
+use super::log::LogAccess;
+use crate::grpc::connections::ConnectionSlot;
+use crate::grpc::{
+    ClientKind, Connection, ConnectionInfo, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, Security, Stream,
+};
 use axum::Router;
+use axum::http::Request;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use hyper_util::service::TowerToHyperService;
 use std::pin::pin;
+use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use tonic::codegen::Service;
 
 /// Maximum time for open requests to complete during shutdown.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum time for the open requests of a connection that must end.
+const LAST_CALLS_TIMEOUT: Duration = Duration::from_secs(60);
 /// Within this time after the last response, the head of the next request must have arrived.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(90);
 /// Maximum size of the head of a request. It may contain two keys of 8 KiB, whose size percent-encoding triples.
@@ -25,25 +35,38 @@ const HEAD_BYTES_MAX: u32 = 64 << 10;
 /// Maximum number of concurrent requests on an HTTP/2 connection.
 const STREAMS_MAX: u32 = 256;
 
-/// Serves until `cancel`, then waits at most `DRAIN_TIMEOUT` for open requests. The caller owns the task and awaits it
-/// at shutdown. Must be called on a tokio runtime.
+/// Serves plain HTTP until `cancel`, then waits at most `DRAIN_TIMEOUT` for open requests. The caller owns the task and
+/// awaits it at shutdown. Must be called on a tokio runtime.
 pub fn serve(listener: TcpListener, router: Router, cancel: CancellationToken) -> JoinHandle<()> {
-    tokio::spawn(run(BoundedListener::new(listener), router, cancel))
+    serve_clients(listener, router, ClientKind::Servers, Security::default(), cancel)
 }
 
-/// Like [`serve`], with enough connections for applications.
-pub fn serve_applications(
+/// Like [`serve`], for the given kind of clients, and over HTTPS if `security` has certificates.
+pub fn serve_clients(
     listener: TcpListener,
     router: Router,
+    clients: ClientKind,
+    security: Security,
     cancel: CancellationToken,
 ) -> JoinHandle<()> {
-    tokio::spawn(run(BoundedListener::for_applications(listener), router, cancel))
+    tokio::spawn(run(BoundedListener::new(listener, clients), router, security, cancel))
 }
 
-async fn run(listener: BoundedListener, router: Router, cancel: CancellationToken) {
+async fn run(
+    listener: BoundedListener,
+    router: Router,
+    security: Security,
+    cancel: CancellationToken,
+) {
     let connections = TaskTracker::new();
-    while let Some(io) = cancel.run_until_cancelled(listener.accept()).await {
-        connections.spawn(serve_connection(io, router.clone(), cancel.clone()));
+    while let Some((io, slot)) = cancel.run_until_cancelled(listener.accept()).await {
+        let (router, security, cancel) = (router.clone(), security.clone(), cancel.clone());
+        connections.spawn(async move {
+            let accepted = cancel.run_until_cancelled(accept(&security, io, slot)).await;
+            if let Some(Some((io, peer))) = accepted {
+                serve_connection(io, PeerRouter { router, peer }, &security, cancel).await;
+            }
+        });
     }
     drop(listener);
     connections.close();
@@ -52,7 +75,59 @@ async fn run(listener: BoundedListener, router: Router, cancel: CancellationToke
     }
 }
 
-async fn serve_connection(io: Connection<TcpStream>, router: Router, cancel: CancellationToken) {
+/// Completes the handshake. It does not delay other connections, because each has its own task.
+async fn accept(
+    security: &Security,
+    io: TcpStream,
+    slot: ConnectionSlot,
+) -> Option<(Connection<Stream>, Peer)> {
+    let io = security.accept_http(io, &slot).await?;
+    let connection = io.info().clone();
+    let log_access = LogAccess::of_peer(&connection, security.is_enabled());
+    Some((Connection::evictable(io, slot), Peer { connection, log_access }))
+}
+
+/// What every request contains about its connection.
+#[derive(Clone)]
+struct Peer {
+    connection: ConnectionInfo,
+    log_access: LogAccess,
+}
+
+/// The routes for one connection.
+#[derive(Clone)]
+struct PeerRouter {
+    router: Router,
+    peer: Peer,
+}
+
+impl<B> Service<Request<B>> for PeerRouter
+where
+    Router: Service<Request<B>>,
+{
+    type Response = <Router as Service<Request<B>>>::Response;
+    type Error = <Router as Service<Request<B>>>::Error;
+    type Future = <Router as Service<Request<B>>>::Future;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
+        <Router as Service<Request<B>>>::poll_ready(&mut self.router, cx)
+    }
+
+    fn call(&mut self, mut request: Request<B>) -> Self::Future {
+        let Peer { connection, log_access } = self.peer.clone();
+        request.extensions_mut().insert(connection);
+        request.extensions_mut().insert(log_access);
+        self.router.call(request)
+    }
+}
+
+async fn serve_connection(
+    io: Connection<Stream>,
+    router: PeerRouter,
+    security: &Security,
+    cancel: CancellationToken,
+) {
+    let mut removals = security.removals();
     let mut builder = Builder::new(TokioExecutor::new());
     builder
         .http1()
@@ -71,7 +146,10 @@ async fn serve_connection(io: Connection<TcpStream>, router: Router, cancel: Can
     // An error means that the client left or violated the protocol. Other connections are not affected.
     tokio::select! {
         _ended = connection.as_mut() => return,
-        () = cancel.cancelled() => connection.as_mut().graceful_shutdown(),
+        () = cancel.cancelled() => {}
+        () = security.wait_for_removal(&mut removals) => {}
     }
-    let _ended = connection.await;
+    connection.as_mut().graceful_shutdown();
+    // A watch has no end of its own: its client goes on with another connection.
+    let _ended = timeout(LAST_CALLS_TIMEOUT, connection).await;
 }

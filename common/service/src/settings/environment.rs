@@ -8,11 +8,12 @@
 use super::ENVIRONMENT_PREFIX;
 use figment::value::{Dict, Value};
 
-/// Variables with the RangeDB prefix that belong to the command-line client.
-const FOREIGN_VARIABLES: [&str; 2] = ["RANGEDB_ENDPOINTS", "RANGEDB_OUTPUT"];
+/// Variables with the RangeDB prefix that belong to clients.
+const FOREIGN_VARIABLES: [&str; 4] =
+    ["RANGEDB_API_KEY", "RANGEDB_API_KEY_FILE", "RANGEDB_ENDPOINTS", "RANGEDB_OUTPUT"];
 /// Prefixes of variables that belong to scripts and tests.
-const FOREIGN_PREFIXES: [&str; 4] =
-    ["RANGEDB_TEST_", "RANGEDB_BENCH_", "RANGEDB_DEMO_", "RANGEDB_CLUSTER_"];
+const FOREIGN_PREFIXES: [&str; 5] =
+    ["RANGEDB_TEST_", "RANGEDB_BENCH_", "RANGEDB_DEMO_", "RANGEDB_CLUSTER_", "RANGEDB_COMPOSE_"];
 /// Separates the levels of nested settings.
 const LEVEL: &str = "__";
 

@@ -5,10 +5,11 @@
 //! caller receives an unknown outcome.
 
 use super::deadline;
+use crate::auth::{Authorized, OpenCall, Protected, caller_of};
 use crate::dispatch::Dispatcher;
 use crate::errors::Failure;
 use crate::operations::{reclaim, verify_range};
-use futures::stream::{BoxStream, StreamExt as _};
+use futures::stream::{self, BoxStream, StreamExt as _};
 use rangedb_placement_client::{
     AdminRpc, PlacementClient, PlacementError, admin_client, is_misdirected,
 };
@@ -16,16 +17,20 @@ use rangedb_proto::v1::admin_server::Admin;
 use rangedb_proto::v1::{
     AddPlacementRequest, ClusterStatusRequest, ClusterStatusResponse, ConfigEntry,
     DrainNodeRequest, FinaliseUpgradeRequest, GetConfigRequest, GetMetaRequest, GetRangeRequest,
-    GetRangeResponse, GetUpgradeRequest, HoldVersionRequest, ListConfigRequest, ListConfigResponse,
-    ListHoldsRequest, ListHoldsResponse, ListMetaRequest, ListMetaResponse, ListNodesRequest,
-    ListNodesResponse, ListPlacementRequest, ListPlacementResponse, ListRangesRequest,
-    ListRangesResponse, MergeRangeRequest, MetaEntry, MetaEvent, MoveReplicaRequest, NodePlan,
-    RangePlan, ReclaimRequest, ReclaimResponse, ReleaseVersionRequest, ReleaseVersionResponse,
-    RemoveNodeRequest, RemovePlacementRequest, ScatterPlan, ScatterRangesRequest, SetConfigRequest,
-    SplitRangeRequest, TransferLeaderRequest, UndrainNodeRequest, UpgradeStatus,
-    VerifyRangeRequest, VerifyRangeResponse, VersionHold, WatchMetaRequest,
+    GetRangeResponse, GetUpgradeRequest, HoldVersionRequest, KeyspaceStatus, ListConfigRequest,
+    ListConfigResponse, ListHoldsRequest, ListHoldsResponse, ListKeyspacesRequest,
+    ListKeyspacesResponse, ListMetaRequest, ListMetaResponse, ListNodesRequest, ListNodesResponse,
+    ListPlacementRequest, ListPlacementResponse, ListRangesRequest, ListRangesResponse,
+    MergeRangeRequest, MetaEntry, MetaEvent, MoveReplicaRequest, NodePlan, RangePlan,
+    ReclaimRequest, ReclaimResponse, ReleaseVersionRequest, ReleaseVersionResponse,
+    RemoveKeyspaceRequest, RemoveKeyspaceResponse, RemoveNodeRequest, RemovePlacementRequest,
+    ScatterPlan, ScatterRangesRequest, SetConfigRequest, SetKeyspaceRequest, SplitRangeRequest,
+    TransferLeaderRequest, UndrainNodeRequest, UpgradeStatus, VerifyRangeRequest,
+    VerifyRangeResponse, VersionHold, WatchMetaRequest,
 };
+use rangedb_proto::v1::{GetRecoveryRequest, RecoverRequest, RecoveryStatus};
 use rangedb_types::RangeId;
+use std::fmt::Debug;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
@@ -67,10 +72,11 @@ impl AdminService {
     /// Forwards a call that only reads; it may be retried.
     async fn read<M, T, F, A>(&self, request: Request<M>, attempt: F) -> Result<Response<T>, Status>
     where
-        M: Clone,
+        M: Clone + Protected,
         F: Fn(AdminRpc, M) -> A,
         A: Future<Output = Result<Response<T>, Status>>,
     {
+        let request = Authorized::check(request)?;
         let deadline = self.deadline(request.metadata())?;
         let message = request.into_inner();
         let answer = self.placement.call_admin(|rpc| attempt(rpc, message.clone()), deadline).await;
@@ -84,12 +90,14 @@ impl AdminService {
         attempt: F,
     ) -> Result<Response<T>, Status>
     where
-        M: Clone,
+        M: Clone + Debug + Protected,
         F: Fn(AdminRpc, M) -> A,
         A: Future<Output = Result<Response<T>, Status>>,
     {
+        let request = Authorized::check(request)?;
         let deadline = self.deadline(request.metadata())?;
-        let message = request.into_inner();
+        let (caller, message) = request.into_parts();
+        caller.record_change(M::NAME, &format!("{message:?}")).await?;
         for _ in 0..LEADERS_TRIED_MAX {
             let leader = self.placement.leader(deadline).await?;
             let sent = attempt(admin_client(leader.channel.clone()), message.clone());
@@ -153,6 +161,7 @@ impl Admin for AdminService {
         &self,
         request: Request<VerifyRangeRequest>,
     ) -> Result<Response<VerifyRangeResponse>, Status> {
+        let request = Authorized::check(request)?;
         let deadline = deadline::for_long_call(request.metadata(), VERIFY_TIMEOUT)?;
         let range = RangeId(request.into_inner().range_id);
         Ok(Response::new(verify_range(&self.dispatcher, range, deadline).await?))
@@ -221,6 +230,20 @@ impl Admin for AdminService {
         pass_on!(self.change(request) => remove_node)
     }
 
+    async fn recover(
+        &self,
+        request: Request<RecoverRequest>,
+    ) -> Result<Response<RecoveryStatus>, Status> {
+        pass_on!(self.change(request) => recover)
+    }
+
+    async fn get_recovery(
+        &self,
+        request: Request<GetRecoveryRequest>,
+    ) -> Result<Response<RecoveryStatus>, Status> {
+        pass_on!(self.read(request) => get_recovery)
+    }
+
     async fn get_config(
         &self,
         request: Request<GetConfigRequest>,
@@ -253,7 +276,7 @@ impl Admin for AdminService {
         &self,
         request: Request<ReleaseVersionRequest>,
     ) -> Result<Response<ReleaseVersionResponse>, Status> {
-        pass_on!(self.read(request) => release_version)
+        pass_on!(self.change(request) => release_version)
     }
 
     async fn list_holds(
@@ -267,10 +290,33 @@ impl Admin for AdminService {
         &self,
         request: Request<ReclaimRequest>,
     ) -> Result<Response<ReclaimResponse>, Status> {
+        let request = Authorized::check(request)?;
         let deadline = self.deadline(request.metadata())?;
-        let prefix = request.into_inner().prefix;
+        let (caller, ReclaimRequest { prefix }) = request.into_parts();
+        caller.record_change("Reclaim", &prefix.escape_ascii().to_string()).await?;
         let reclaimed = reclaim(&self.placement, &self.dispatcher, &prefix, deadline).await;
         Ok(Response::new(reclaimed?))
+    }
+
+    async fn set_keyspace(
+        &self,
+        request: Request<SetKeyspaceRequest>,
+    ) -> Result<Response<KeyspaceStatus>, Status> {
+        pass_on!(self.change(request) => set_keyspace)
+    }
+
+    async fn list_keyspaces(
+        &self,
+        request: Request<ListKeyspacesRequest>,
+    ) -> Result<Response<ListKeyspacesResponse>, Status> {
+        pass_on!(self.read(request) => list_keyspaces)
+    }
+
+    async fn remove_keyspace(
+        &self,
+        request: Request<RemoveKeyspaceRequest>,
+    ) -> Result<Response<RemoveKeyspaceResponse>, Status> {
+        pass_on!(self.change(request) => remove_keyspace)
     }
 
     async fn get_meta(
@@ -291,10 +337,18 @@ impl Admin for AdminService {
         &self,
         request: Request<WatchMetaRequest>,
     ) -> Result<Response<Self::WatchMetaStream>, Status> {
+        let open = OpenCall::new(caller_of(&request)?, request.get_ref().clone());
         let opened: Response<tonic::Streaming<MetaEvent>> =
             pass_on!(self.read(request) => watch_meta)?;
-        let events = opened.into_inner().take_until(self.stop.clone().cancelled_owned());
-        Ok(Response::new(events.boxed()))
+        let events = stream::unfold(Some((opened.into_inner(), open)), |watch| async move {
+            let (mut events, mut open) = watch?;
+            let event = events.next().await?;
+            match open.check().await {
+                Ok(()) => Some((event, Some((events, open)))),
+                Err(failure) => Some((Err(failure.into()), None)),
+            }
+        });
+        Ok(Response::new(events.take_until(self.stop.clone().cancelled_owned()).boxed()))
     }
 
     async fn list_placement(

@@ -8,17 +8,20 @@ use super::deadline;
 use super::pipeline::{PipelineLimits, PipelineStream};
 use super::request_memory::RequestMemory;
 use super::responses::{ReadAnswer, SEEN_VERSION_METADATA, set_version_metadata};
+use super::watch::OpenWatch;
 use crate::api::read_options::read_options;
 use crate::api::transaction_buffers::WriteBuffer;
 use crate::api::values::{get_response, get_responses, range_response};
 use crate::api::{conditional, validation};
+use crate::auth::{Authorized, Caller, OpenCall, authorized, caller_of};
 use crate::dispatch::{
     Dispatcher, Execution, Operation, OperationAnswer, ReadOptions, WriteIdentity,
 };
 use crate::errors::Failure;
 use crate::metrics::Method;
-use crate::operations::{PageDeadline, RangeQuery, RangeReader, batch_get, delete_range};
-use crate::transaction::{TokenSigner, decide_outcome, write_all};
+use crate::operations::{PageDeadline, RangeQuery, RangeReader, batch_get};
+use crate::transaction::{TokenSigner, decide_outcome, delete_range, write_all};
+use crate::watch::{Hub, WatchOptions, Watcher};
 use futures::Stream;
 use futures::stream::{self, BoxStream, StreamExt as _};
 use rangedb_proto::internal::v1::data_response::Result as Answer;
@@ -28,9 +31,11 @@ use rangedb_proto::v1::{
     CommitStatusResponse, ConditionalRequest, ConditionalResponse, DeleteRangeRequest,
     DeleteRangeResponse, DeleteRequest, DeleteResponse, GetRequest, GetResponse, PipelineRequest,
     PipelineResponse, PutRequest, PutResponse, RangeRequest, RangeResponse, RequestContext,
+    WatchRequest, WatchResponse,
 };
 use rangedb_service::calls::ResponseReservation;
-use rangedb_types::{Timestamp, TransactionId};
+use rangedb_service::traces::{self, TraceContext};
+use rangedb_types::{Span, Timestamp, TransactionId};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -56,6 +61,7 @@ pub struct KeyValueService {
     tasks: TaskTracker,
     /// Cancelled when the gateway stops; ends open streams.
     stop: CancellationToken,
+    watches: Arc<Hub>,
 }
 
 impl KeyValueService {
@@ -66,8 +72,9 @@ impl KeyValueService {
         limits: ServiceLimits,
         tasks: TaskTracker,
         stop: CancellationToken,
+        watches: Arc<Hub>,
     ) -> Self {
-        Self { dispatcher, tokens, limits, tasks, stop }
+        Self { dispatcher, tokens, limits, tasks, stop, watches }
     }
 
     fn deadline(&self, metadata: &MetadataMap) -> Result<Instant, Failure> {
@@ -88,10 +95,11 @@ impl KeyValueService {
 
     async fn read_options(
         &self,
+        caller: &Caller,
         context: Option<&RequestContext>,
         deadline: Instant,
     ) -> Result<ReadOptions, Failure> {
-        read_options(&self.dispatcher, &self.tokens, context, deadline).await
+        read_options(&self.dispatcher, &self.tokens, caller, context, deadline).await
     }
 
     async fn execute(
@@ -112,41 +120,38 @@ impl KeyValueService {
 
     async fn handle_get(
         &self,
-        request: Request<GetRequest>,
+        request: Authorized<GetRequest>,
     ) -> Result<ReadAnswer<GetResponse>, Failure> {
         let deadline = self.deadline(request.metadata())?;
-        let request = request.into_inner();
+        let (caller, request) = request.into_parts();
         validation::key("key", &request.key)?;
-        let at = self.read_options(request.context.as_ref(), deadline).await?;
+        let at = self.read_options(&caller, request.context.as_ref(), deadline).await?;
         let version = at.version;
         let operation = Operation::Get { keys: vec![request.key], at };
         let OperationAnswer { answer, reservation, .. } =
             self.execute(&operation, deadline).await?;
         match answer {
             Answer::Get(mut page) => {
-                let answer =
-                    page.values.pop().map(get_response).ok_or_else(Failure::unexpected_answer)?;
+                let value = page.values.pop().ok_or_else(Failure::unexpected_answer)?;
+                let answer = get_response(value, &self.dispatcher.timestamps);
                 Ok(ReadAnswer { answer, version, reservation })
             }
             _ => Err(Failure::unexpected_answer()),
         }
     }
 
-    async fn handle_put(&self, request: Request<PutRequest>) -> Result<PutResponse, Failure> {
+    async fn handle_put(&self, request: Authorized<PutRequest>) -> Result<PutResponse, Failure> {
         let deadline = self.deadline(request.metadata())?;
         let request = request.into_inner();
-        validation::key("key", &request.key)?;
-        validation::value(&request.value)?;
-        let condition = validation::condition(request.condition)?;
+        let (key, content, condition) = validation::put("key", &request)?;
         let identity = self.identity(request.context.as_ref(), deadline).await?;
-        let (key, value) = (request.key, request.value);
-        let operation = Operation::Put { key, value, condition, identity };
+        let operation = Operation::Put { key, content, condition, identity };
         Ok(PutResponse { version: self.write(&operation, deadline).await? })
     }
 
     async fn handle_delete(
         &self,
-        request: Request<DeleteRequest>,
+        request: Authorized<DeleteRequest>,
     ) -> Result<DeleteResponse, Failure> {
         let deadline = self.deadline(request.metadata())?;
         let request = request.into_inner();
@@ -159,36 +164,42 @@ impl KeyValueService {
 
     async fn handle_delete_range(
         &self,
-        request: Request<DeleteRangeRequest>,
+        request: Authorized<DeleteRangeRequest>,
     ) -> Result<DeleteRangeResponse, Failure> {
         let deadline = self.deadline(request.metadata())?;
         let request = request.into_inner();
         validation::span(&request.start, &request.end)?;
         let identity = self.identity(request.context.as_ref(), deadline).await?;
         let (start, end) = (request.start, request.end);
-        let version = delete_range(&self.dispatcher, start, end, identity, deadline).await?;
-        Ok(DeleteRangeResponse { version })
+        let dispatcher = Arc::clone(&self.dispatcher);
+        let deleting =
+            async move { delete_range(&dispatcher, start, end, identity, deadline).await };
+        let version = self.dispatcher.run_to_completion(deleting).await?;
+        Ok(DeleteRangeResponse { version: version.0 })
     }
 
     async fn handle_batch_get(
         &self,
-        request: Request<BatchGetRequest>,
+        request: Authorized<BatchGetRequest>,
     ) -> Result<ReadAnswer<BatchGetResponse>, Failure> {
         let deadline = self.deadline(request.metadata())?;
-        let request = request.into_inner();
+        let (caller, request) = request.into_parts();
         validation::batch_get(&request)?;
-        let at = self.read_options(request.context.as_ref(), deadline).await?;
+        let at = self.read_options(&caller, request.context.as_ref(), deadline).await?;
         let version = at.version;
         let (values, reservation) =
             batch_get(&self.dispatcher, &request.keys, at, deadline, false).await?;
         Ok(ReadAnswer {
-            answer: BatchGetResponse { values: get_responses(values) },
+            answer: BatchGetResponse { values: get_responses(values, &self.dispatcher.timestamps) },
             version,
             reservation,
         })
     }
 
-    async fn handle_batch(&self, request: Request<BatchRequest>) -> Result<BatchResponse, Failure> {
+    async fn handle_batch(
+        &self,
+        request: Authorized<BatchRequest>,
+    ) -> Result<BatchResponse, Failure> {
         let deadline = self.deadline(request.metadata())?;
         let mut memory = RequestMemory::new(&request, &self.dispatcher);
         let request = request.into_inner();
@@ -212,7 +223,7 @@ impl KeyValueService {
 
     async fn handle_conditional(
         &self,
-        request: Request<ConditionalRequest>,
+        request: Authorized<ConditionalRequest>,
     ) -> Result<ReadAnswer<ConditionalResponse>, Failure> {
         let deadline = self.deadline(request.metadata())?;
         let memory = RequestMemory::new(&request, &self.dispatcher);
@@ -222,14 +233,14 @@ impl KeyValueService {
             let _until_done = memory;
             conditional.run(&dispatcher, deadline).await
         };
-        let (answer, reservation) =
-            conditional::to_wire(self.dispatcher.run_to_completion(done).await?);
+        let outcome = self.dispatcher.run_to_completion(done).await?;
+        let (answer, reservation) = conditional::to_wire(outcome, &self.dispatcher.timestamps);
         Ok(ReadAnswer { answer, version: Timestamp::ZERO, reservation })
     }
 
     async fn handle_commit_status(
         &self,
-        request: Request<CommitStatusRequest>,
+        request: Authorized<CommitStatusRequest>,
     ) -> Result<CommitStatusResponse, Failure> {
         let deadline = self.deadline(request.metadata())?;
         let request = request.into_inner();
@@ -251,26 +262,55 @@ impl KeyValueService {
         }
     }
 
-    async fn open_range(&self, request: Request<RangeRequest>) -> Result<RangeReader, Failure> {
+    async fn open_range(
+        &self,
+        request: Authorized<RangeRequest>,
+    ) -> Result<(RangeReader, OpenCall<RangeRequest>), Failure> {
         let page_deadline = if deadline::is_given(request.metadata()) {
             let default = self.limits.request_timeout;
             PageDeadline::Until(deadline::for_long_call(request.metadata(), default)?)
         } else {
             PageDeadline::PerPage(self.limits.request_timeout)
         };
-        let request = request.into_inner();
+        let (caller, request) = request.into_parts();
+        let open = OpenCall::new(caller.clone(), request.clone());
         validation::span(&request.start, &request.end)?;
         let limit = validation::entry_limit(request.limit)?;
+        if request.count_only && limit > 0 {
+            return Err(Failure::invalid("limit", "a read that counts has no limit"));
+        }
         let query = RangeQuery {
             start: request.start,
             end: request.end,
             limit: (limit > 0).then_some(limit),
             reverse: request.reverse,
             keys_only: request.keys_only,
+            count_only: request.count_only,
             page_bytes: self.limits.page_bytes,
         };
-        let at = self.read_options(request.context.as_ref(), page_deadline.deadline()).await?;
-        Ok(RangeReader::new(Arc::clone(&self.dispatcher), query, at, page_deadline))
+        let at =
+            self.read_options(&caller, request.context.as_ref(), page_deadline.deadline()).await?;
+        let reader = RangeReader::new(Arc::clone(&self.dispatcher), query, at, page_deadline);
+        Ok((reader, open))
+    }
+
+    async fn open_watch(&self, request: Authorized<WatchRequest>) -> Result<OpenWatch, Failure> {
+        let deadline = deadline::for_long_call(request.metadata(), self.limits.request_timeout)?;
+        // Without a deadline a watch has no end.
+        let ends_at = deadline::is_given(request.metadata()).then_some(deadline);
+        let (caller, request) = request.into_parts();
+        let open = OpenCall::new(caller, request.clone());
+        validation::span(&request.start, &request.end)?;
+        let options = WatchOptions {
+            span: Span { start: request.start.to_vec(), end: request.end.to_vec() },
+            after: Timestamp(request.after_version),
+            previous_values: request.previous_values,
+            kinds: request.kinds().collect(),
+            keys_only: request.keys_only,
+        };
+        let begins_by = deadline.min(Instant::now() + self.limits.request_timeout);
+        let watcher = Watcher::start(&self.watches, options, begins_by).await?;
+        Ok(OpenWatch { watcher, open, ends_at })
     }
 
     /// The pages after the first one, each read when the client asks for it.
@@ -278,20 +318,25 @@ impl KeyValueService {
         &self,
         call: CallTimer,
         first: RangeResponse,
-        reader: RangeReader,
+        reader: (RangeReader, OpenCall<RangeRequest>),
         response_reservation: ResponseReservation,
     ) -> impl Stream<Item = Result<RangeResponse, Status>> + Send + 'static {
         let metrics = Arc::clone(&self.dispatcher.metrics);
+        let trace = TraceContext::current();
         let rest = stream::unfold(Some((reader, call)), move |open| {
             let (metrics, response_reservation) =
                 (Arc::clone(&metrics), response_reservation.clone());
             async move {
-                let (mut reader, call) = open?;
-                match reader.next_page().await {
+                let ((mut reader, mut allowed), call) = open?;
+                let page = match allowed.check().await {
+                    Ok(()) => traces::within(trace, reader.next_page()).await,
+                    Err(failure) => Err(failure),
+                };
+                match page {
                     Ok(Some((page, reservation))) => {
                         response_reservation.add(reservation);
                         metrics.range_pages.inc();
-                        Some((Ok(range_response(page)), Some((reader, call))))
+                        Some((Ok(range_response(page)), Some(((reader, allowed), call))))
                     }
                     Ok(None) => {
                         call.record(Code::Ok);
@@ -311,11 +356,12 @@ impl KeyValueService {
 #[tonic::async_trait]
 impl KeyValue for KeyValueService {
     type RangeStream = BoxStream<'static, Result<RangeResponse, Status>>;
+    type WatchStream = BoxStream<'static, Result<WatchResponse, Status>>;
     type PipelineStream = BoxStream<'static, Result<PipelineResponse, Status>>;
 
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
         let call = CallTimer::start(&self.dispatcher.metrics, Method::Get);
-        let result = self.handle_get(request).await;
+        let result = authorized(request, |request| self.handle_get(request)).await;
         call.finish(result).map(ReadAnswer::response)
     }
 
@@ -325,7 +371,7 @@ impl KeyValue for KeyValueService {
     ) -> Result<Response<BatchGetResponse>, Status> {
         let call = CallTimer::start(&self.dispatcher.metrics, Method::BatchGet);
         let seen = self.dispatcher.timestamps.latest_seen();
-        let result = self.handle_batch_get(request).await;
+        let result = authorized(request, |request| self.handle_batch_get(request)).await;
         let mut response = call.finish(result).map(ReadAnswer::response)?;
         set_version_metadata(&mut response, SEEN_VERSION_METADATA, seen);
         Ok(response)
@@ -333,7 +379,7 @@ impl KeyValue for KeyValueService {
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
         let call = CallTimer::start(&self.dispatcher.metrics, Method::Put);
-        let result = self.handle_put(request).await;
+        let result = authorized(request, |request| self.handle_put(request)).await;
         call.finish(result)
     }
 
@@ -342,7 +388,7 @@ impl KeyValue for KeyValueService {
         request: Request<DeleteRequest>,
     ) -> Result<Response<DeleteResponse>, Status> {
         let call = CallTimer::start(&self.dispatcher.metrics, Method::Delete);
-        let result = self.handle_delete(request).await;
+        let result = authorized(request, |request| self.handle_delete(request)).await;
         call.finish(result)
     }
 
@@ -351,7 +397,7 @@ impl KeyValue for KeyValueService {
         request: Request<DeleteRangeRequest>,
     ) -> Result<Response<DeleteRangeResponse>, Status> {
         let call = CallTimer::start(&self.dispatcher.metrics, Method::DeleteRange);
-        let result = self.handle_delete_range(request).await;
+        let result = authorized(request, |request| self.handle_delete_range(request)).await;
         call.finish(result)
     }
 
@@ -360,7 +406,7 @@ impl KeyValue for KeyValueService {
         request: Request<BatchRequest>,
     ) -> Result<Response<BatchResponse>, Status> {
         let call = CallTimer::start(&self.dispatcher.metrics, Method::Batch);
-        let result = self.handle_batch(request).await;
+        let result = authorized(request, |request| self.handle_batch(request)).await;
         call.finish(result)
     }
 
@@ -370,9 +416,10 @@ impl KeyValue for KeyValueService {
     ) -> Result<Response<Self::RangeStream>, Status> {
         let call = CallTimer::start(&self.dispatcher.metrics, Method::Range);
         let first = async {
-            let mut reader = self.open_range(request).await?;
+            let (mut reader, open) =
+                authorized(request, |request| self.open_range(request)).await?;
             let page = reader.next_page().await?.ok_or_else(Failure::unexpected_answer)?;
-            Ok((page, reader))
+            Ok((page, (reader, open)))
         };
         match first.await {
             Ok(((page, reservation), reader)) => {
@@ -389,12 +436,29 @@ impl KeyValue for KeyValueService {
         }
     }
 
+    async fn watch(
+        &self,
+        request: Request<WatchRequest>,
+    ) -> Result<Response<Self::WatchStream>, Status> {
+        let call = CallTimer::start(&self.dispatcher.metrics, Method::Watch);
+        match authorized(request, |request| self.open_watch(request)).await {
+            Ok(open) => {
+                let memory = self.dispatcher.memory.clone();
+                let (changes, reservation) = open.into_stream(call, memory, self.stop.clone());
+                let mut response = Response::new(changes);
+                response.extensions_mut().insert(reservation);
+                Ok(response)
+            }
+            Err(failure) => call.finish(Err(failure)),
+        }
+    }
+
     async fn conditional(
         &self,
         request: Request<ConditionalRequest>,
     ) -> Result<Response<ConditionalResponse>, Status> {
         let call = CallTimer::start(&self.dispatcher.metrics, Method::Conditional);
-        let result = self.handle_conditional(request).await;
+        let result = authorized(request, |request| self.handle_conditional(request)).await;
         call.finish(result).map(ReadAnswer::response)
     }
 
@@ -403,7 +467,7 @@ impl KeyValue for KeyValueService {
         request: Request<CommitStatusRequest>,
     ) -> Result<Response<CommitStatusResponse>, Status> {
         let call = CallTimer::start(&self.dispatcher.metrics, Method::CommitStatus);
-        let result = self.handle_commit_status(request).await;
+        let result = authorized(request, |request| self.handle_commit_status(request)).await;
         call.finish(result)
     }
 
@@ -411,8 +475,10 @@ impl KeyValue for KeyValueService {
         &self,
         request: Request<Streaming<PipelineRequest>>,
     ) -> Result<Response<Self::PipelineStream>, Status> {
+        let caller = caller_of(&request)?;
         let stream = PipelineStream::new(
             request,
+            caller,
             Arc::clone(&self.dispatcher),
             self.limits.pipeline,
             self.tasks.clone(),

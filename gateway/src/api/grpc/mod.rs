@@ -4,16 +4,23 @@
 //! not know: how operations are executed.
 
 mod admin;
+mod auth;
+mod backups;
 mod call_timer;
 mod deadline;
+mod diagnostics;
 mod key_value;
 mod pipeline;
 mod request_memory;
 mod responses;
 mod status;
 mod transactions;
+mod watch;
 
 pub use admin::AdminService;
+pub use auth::AuthService;
+pub use backups::BackupsService;
+pub use diagnostics::DiagnosticsService;
 pub use key_value::{KeyValueService, ServiceLimits};
 pub use pipeline::PipelineLimits;
 pub use responses::SEEN_VERSION_METADATA;

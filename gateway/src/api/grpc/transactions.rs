@@ -8,6 +8,8 @@ use super::deadline;
 use super::request_memory::RequestMemory;
 use crate::api::transaction_buffers::{ReadBuffer, WriteBuffer};
 use crate::api::validation;
+use crate::api::values::remaining_ttl_ms;
+use crate::auth::{Authorized, Caller, authorized, caller_of};
 use crate::dispatch::Dispatcher;
 use crate::errors::Failure;
 use crate::metrics::Method;
@@ -17,6 +19,7 @@ use crate::transaction::{
 };
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _, stream};
+use rangedb_proto::internal::v1::NodeValue;
 use rangedb_proto::v1::transactions_server::Transactions;
 use rangedb_proto::v1::{
     self, AcquireRequest, AcquireResponse, AcquiredValue, BeginRequest, BeginResponse,
@@ -60,9 +63,12 @@ impl TransactionsService {
         Self { dispatcher, tokens, request_timeout }
     }
 
-    async fn handle_begin(&self, request: Request<BeginRequest>) -> Result<BeginResponse, Failure> {
+    async fn handle_begin(
+        &self,
+        request: Authorized<BeginRequest>,
+    ) -> Result<BeginResponse, Failure> {
         let deadline = deadline::for_call(request.metadata(), self.request_timeout)?;
-        let request = request.into_inner();
+        let (caller, request) = request.into_parts();
         let known = v1::Isolation::try_from(request.isolation)
             .map_err(|_| Failure::invalid("isolation", "unknown isolation level"))?;
         let isolation = match known {
@@ -80,7 +86,7 @@ impl TransactionsService {
         }
         let id = self.dispatcher.timestamp(deadline).await?;
         let state = request.pessimistic.then(PessimisticState::default);
-        let token = Token { id, isolation, timeout, pessimistic: state };
+        let token = Token { id, isolation, timeout, owner: caller.owner(), pessimistic: state };
         let token = self.tokens.sign(&token, deadline).await?;
         Ok(BeginResponse { token, id: id.0 })
     }
@@ -111,7 +117,8 @@ impl TransactionsService {
     ) -> Result<CommitResponse, Failure> {
         let deadline = deadline::for_call(request.metadata(), self.request_timeout)?;
         let mut memory = RequestMemory::new(&request, &self.dispatcher);
-        let received = receive_commit(request.into_inner(), &mut memory, deadline);
+        let caller = caller_of(&request)?;
+        let received = receive_commit(&caller, request.into_inner(), &mut memory, deadline);
         // Without the deadline, a stalled upload would hold memory for an unlimited time.
         let received = timeout_at(deadline, received).await.map_err(|_| {
             Failure::invalid(
@@ -120,7 +127,7 @@ impl TransactionsService {
             )
         })??;
         let (is_first, primary) = (received.is_first, received.writes.first_key());
-        let committed = self.commit_received(received, memory, deadline).await;
+        let committed = self.commit_received(&caller, received, memory, deadline).await;
         committed.map_err(|failure| match failure {
             // An earlier Commit may have succeeded, and its outcome cannot be determined.
             Failure::PlacementUnavailable { .. } if !is_first => {
@@ -132,11 +139,12 @@ impl TransactionsService {
 
     async fn commit_received(
         &self,
+        caller: &Caller,
         received: ReceivedCommit,
         memory: RequestMemory,
         deadline: Instant,
     ) -> Result<CommitResponse, Failure> {
-        let token = self.tokens.read(&received.token, deadline).await?;
+        let token = self.tokens.read(&received.token, &caller.owner(), deadline).await?;
         let reads = match (token.isolation, received.reads) {
             (Isolation::Serializable, None) => {
                 let message = "the Commit of a serializable transaction must contain its reads: send `reads`, \
@@ -253,11 +261,11 @@ impl TransactionsService {
 
     async fn handle_acquire(
         &self,
-        request: Request<AcquireRequest>,
+        request: Authorized<AcquireRequest>,
     ) -> Result<AcquireResponse, Failure> {
         let deadline = deadline::for_call(request.metadata(), self.request_timeout)?;
-        let request = request.into_inner();
-        let token = self.tokens.read(&request.token, deadline).await?;
+        let (caller, request) = request.into_parts();
+        let token = self.tokens.read(&request.token, &caller.owner(), deadline).await?;
         let asked: Vec<Bytes> = request.writes.iter().map(|write| write.key.clone()).collect();
         let mut writes = WriteBuffer::default();
         for write in request.writes {
@@ -273,7 +281,9 @@ impl TransactionsService {
         let (values, token) = acquire(&self.dispatcher, &token, now, taken, deadline).await?;
         let values = asked.iter().filter_map(|key| keys.binary_search(key).ok()).map(|at| {
             let value = values[at].clone();
-            AcquiredValue { found: value.found, value: value.value, version: value.version }
+            let ttl_ms = remaining_ttl_ms(value.expiry_version, &self.dispatcher.timestamps);
+            let NodeValue { found, value, version, .. } = value;
+            AcquiredValue { found, value, version, ttl_ms }
         });
         let values = values.collect();
         Ok(AcquireResponse { token: self.tokens.sign(&token, deadline).await?, values })
@@ -281,10 +291,11 @@ impl TransactionsService {
 
     async fn handle_take_snapshot(
         &self,
-        request: Request<TakeSnapshotRequest>,
+        request: Authorized<TakeSnapshotRequest>,
     ) -> Result<TakeSnapshotResponse, Failure> {
         let deadline = deadline::for_call(request.metadata(), self.request_timeout)?;
-        let mut token = self.tokens.read(&request.into_inner().token, deadline).await?;
+        let (caller, request) = request.into_parts();
+        let mut token = self.tokens.read(&request.token, &caller.owner(), deadline).await?;
         let now = self.now_unless_expired(&token, deadline).await?;
         if let Some(state) = token.pessimistic.as_mut().filter(|state| state.snapshot.is_zero()) {
             state.snapshot = now;
@@ -293,9 +304,13 @@ impl TransactionsService {
         Ok(TakeSnapshotResponse { token: self.tokens.sign(&token, deadline).await?, version })
     }
 
-    async fn handle_renew(&self, request: Request<RenewRequest>) -> Result<RenewResponse, Failure> {
+    async fn handle_renew(
+        &self,
+        request: Authorized<RenewRequest>,
+    ) -> Result<RenewResponse, Failure> {
         let deadline = deadline::for_call(request.metadata(), self.request_timeout)?;
-        let token = self.tokens.read(&request.into_inner().token, deadline).await?;
+        let (caller, request) = request.into_parts();
+        let token = self.tokens.read(&request.token, &caller.owner(), deadline).await?;
         let now = self.estimated_now_unless_expired(&token, deadline).await?;
         renew(&self.dispatcher, &token, now, deadline).await?;
         Ok(RenewResponse {})
@@ -303,11 +318,11 @@ impl TransactionsService {
 
     async fn handle_rollback(
         &self,
-        request: Request<RollbackRequest>,
+        request: Authorized<RollbackRequest>,
     ) -> Result<RollbackResponse, Failure> {
         let deadline = deadline::for_call(request.metadata(), self.request_timeout)?;
-        let request = request.into_inner();
-        let mut token = self.tokens.read(&request.token, deadline).await?;
+        let (caller, request) = request.into_parts();
+        let mut token = self.tokens.read(&request.token, &caller.owner(), deadline).await?;
         if !request.key.is_empty() {
             validation::key("key", &request.key)?;
         }
@@ -330,6 +345,7 @@ impl TransactionsService {
 
 /// Receives the messages of a Commit; fails as soon as a limit is exceeded.
 async fn receive_commit(
+    caller: &Caller,
     mut messages: impl Stream<Item = Result<CommitRequest, Status>> + Unpin,
     memory: &mut RequestMemory,
     deadline: Instant,
@@ -338,6 +354,11 @@ async fn receive_commit(
     let mut first = true;
     while let Some(message) = messages.next().await {
         let message = message.map_err(|status| stream_failure(&status))?;
+        if first {
+            caller.authorize(&message)?;
+        } else {
+            caller.authorize_part(&message).await?;
+        }
         let reads = message.reads.as_ref().map_or(0, |reads| reads.keys.len() + reads.spans.len());
         memory.reserve_elements(message.writes.len() + reads, deadline).await?;
         if std::mem::take(&mut first) {
@@ -377,7 +398,7 @@ impl Transactions for TransactionsService {
         request: Request<BeginRequest>,
     ) -> Result<Response<BeginResponse>, Status> {
         let call = CallTimer::start(&self.dispatcher.metrics, Method::Begin);
-        let result = self.handle_begin(request).await;
+        let result = authorized(request, |request| self.handle_begin(request)).await;
         call.finish(result)
     }
 
@@ -393,7 +414,7 @@ impl Transactions for TransactionsService {
         request: Request<AcquireRequest>,
     ) -> Result<Response<AcquireResponse>, Status> {
         let call = CallTimer::start(&self.dispatcher.metrics, Method::Acquire);
-        let result = self.handle_acquire(request).await;
+        let result = authorized(request, |request| self.handle_acquire(request)).await;
         call.finish(result)
     }
 
@@ -402,7 +423,7 @@ impl Transactions for TransactionsService {
         request: Request<TakeSnapshotRequest>,
     ) -> Result<Response<TakeSnapshotResponse>, Status> {
         let call = CallTimer::start(&self.dispatcher.metrics, Method::TakeSnapshot);
-        let result = self.handle_take_snapshot(request).await;
+        let result = authorized(request, |request| self.handle_take_snapshot(request)).await;
         call.finish(result)
     }
 
@@ -411,7 +432,7 @@ impl Transactions for TransactionsService {
         request: Request<RenewRequest>,
     ) -> Result<Response<RenewResponse>, Status> {
         let call = CallTimer::start(&self.dispatcher.metrics, Method::Renew);
-        let result = self.handle_renew(request).await;
+        let result = authorized(request, |request| self.handle_renew(request)).await;
         call.finish(result)
     }
 
@@ -420,7 +441,7 @@ impl Transactions for TransactionsService {
         request: Request<RollbackRequest>,
     ) -> Result<Response<RollbackResponse>, Status> {
         let call = CallTimer::start(&self.dispatcher.metrics, Method::Rollback);
-        let result = self.handle_rollback(request).await;
+        let result = authorized(request, |request| self.handle_rollback(request)).await;
         call.finish(result)
     }
 }

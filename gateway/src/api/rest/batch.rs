@@ -77,6 +77,10 @@ pub async fn apply(State(rest): State<Arc<Rest>>, request: Request) -> Result<Re
 }
 
 fn entry_json(found: &GetResponse) -> Option<EntryJson<'_>> {
-    let entry = || EntryJson { key: None, value: Some(&found.value), version: found.version };
-    found.found.then(entry)
+    found.found.then(|| EntryJson {
+        key: None,
+        value: Some(&found.value),
+        version: found.version,
+        expires_in_ms: found.ttl_ms,
+    })
 }

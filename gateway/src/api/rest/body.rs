@@ -20,6 +20,9 @@ use tonic::Status;
 /// Larger documents are decoded on a blocking thread.
 const DECODE_INLINE_BYTES_MAX: usize = 64 << 10;
 
+/// Maximum length of a short document.
+const SHORT_BYTES_MAX: usize = 16 << 10;
+
 /// Receives a body of at most `bytes_max`.
 ///
 /// # Errors
@@ -69,7 +72,28 @@ pub async fn receive_json<T: DeserializeOwned + Send + 'static>(
     body: Body,
     memory: &CallMemory,
 ) -> Result<T, Problem> {
-    let length = length_of(&body, MESSAGE_BYTES_MAX)?;
+    receive_json_within(call, body, MESSAGE_BYTES_MAX, memory).await
+}
+
+/// Like [`receive_json`], for documents that are always short. Callers without an identity may send some of them.
+///
+/// # Errors
+/// As for [`receive_json`].
+pub async fn receive_short_json<T: DeserializeOwned + Send + 'static>(
+    call: &Call,
+    body: Body,
+    memory: &CallMemory,
+) -> Result<T, Problem> {
+    receive_json_within(call, body, SHORT_BYTES_MAX, memory).await
+}
+
+async fn receive_json_within<T: DeserializeOwned + Send + 'static>(
+    call: &Call,
+    body: Body,
+    bytes_max: usize,
+    memory: &CallMemory,
+) -> Result<T, Problem> {
+    let length = length_of(&body, bytes_max)?;
     if length == 0 {
         return Ok(decode(b"{}")?);
     }
@@ -79,9 +103,9 @@ pub async fn receive_json<T: DeserializeOwned + Send + 'static>(
         // them while they wait for the other would block each other.
         let (bytes, deadline) = (2 * length as u64, Instant::now() + RESERVATION_TIMEOUT);
         call.hold(memory.wait_for(bytes, 0, deadline).await.map_err(Failure::from)?);
-        return decode_off_thread(receive(body, MESSAGE_BYTES_MAX).await?).await;
+        return decode_off_thread(receive(body, bytes_max).await?).await;
     }
-    Ok(decode(&receive(body, MESSAGE_BYTES_MAX).await?)?)
+    Ok(decode(&receive(body, bytes_max).await?)?)
 }
 
 async fn decode_off_thread<T: DeserializeOwned + Send + 'static>(

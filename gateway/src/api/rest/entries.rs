@@ -1,6 +1,8 @@
 //! Writes the pages of a range read as JSON.
 //!
-//! Owns: the two forms of a list: one page with a cursor, and a stream of lines. Must not know: which keys are read.
+//! Owns: the forms of a list: one page with a cursor, a stream of lines, or only a number. Must not know: which keys
+//! are read.
+//!
 //! Invariants: memory for the text of a page is reserved before it is made; a stream that does not end with `end` or
 //! `error` was cut off.
 
@@ -9,6 +11,7 @@ use super::decode::BASE64_URL;
 use super::json::{ENTRY_BYTES, EntryJson, string_bytes_max};
 use super::problem::Problem;
 use crate::errors::Failure;
+use axum::Json;
 use axum::body::Body;
 use axum::http::header;
 use axum::response::{IntoResponse as _, Response};
@@ -76,6 +79,13 @@ struct PageJson<'a> {
     cursor: Option<String>,
 }
 
+#[derive(Serialize)]
+struct CountJson {
+    count: u64,
+    /// The version of the snapshot that was counted.
+    version: String,
+}
+
 impl Pages {
     /// One page with at most `entries_max` entries. The service must have been asked for one more, which shows whether
     /// there is another page.
@@ -104,6 +114,18 @@ impl Pages {
             cursor,
         };
         answer::document(&page, length, &self.memory).await
+    }
+
+    /// The number of entries. The service must have been asked for nothing else.
+    ///
+    /// # Errors
+    /// The problem of the read.
+    pub async fn into_count(mut self) -> Result<Response, Problem> {
+        let mut counted = CountJson { count: 0, version: String::new() };
+        while let Some(page) = self.pages.next().await.transpose()? {
+            counted = CountJson { count: page.count, version: page.version.to_string() };
+        }
+        Ok(Json(counted).into_response())
     }
 
     /// All entries, one a line.
@@ -147,7 +169,8 @@ impl Pages {
 
     fn entry_json<'a>(&self, entry: &'a KeyValueEntry) -> EntryJson<'a> {
         let value = (!self.range.keys_only).then_some(&entry.value[..]);
-        EntryJson { key: Some(&entry.key), value, version: entry.version }
+        let KeyValueEntry { key, version, ttl_ms, .. } = entry;
+        EntryJson { key: Some(key), value, version: *version, expires_in_ms: *ttl_ms }
     }
 }
 
@@ -177,9 +200,14 @@ mod tests {
             key: Bytes::from_static(b"\xff"),
             value: Bytes::from_static(b"\xff"),
             version: u64::MAX,
+            ttl_ms: u64::MAX,
         };
-        let json =
-            EntryJson { key: Some(&entry.key), value: Some(&entry.value), version: u64::MAX };
+        let json = EntryJson {
+            key: Some(&entry.key),
+            value: Some(&entry.value),
+            version: u64::MAX,
+            expires_in_ms: u64::MAX,
+        };
         let length = serde_json::to_string(&json).unwrap().len() + 1;
         assert!(length <= text_bytes_max(std::slice::from_ref(&entry)));
     }

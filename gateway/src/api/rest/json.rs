@@ -22,7 +22,7 @@ use std::marker::PhantomData;
 /// Maximum number of elements of a list in a request. Larger transactions use gRPC.
 const ELEMENTS_MAX: usize = 10_000;
 /// Length of the text of an entry beside its key and value, and of a document beside its entries.
-pub const ENTRY_BYTES: usize = 100;
+pub const ENTRY_BYTES: usize = 128;
 
 /// A list in a request.
 #[derive(Debug)]
@@ -87,6 +87,8 @@ pub struct OperationJson {
     key_base64: Option<String>,
     value: Option<String>,
     value_base64: Option<String>,
+    /// Only for a put: the key expires this long after the commit.
+    ttl_ms: Option<u64>,
 }
 
 impl OperationJson {
@@ -104,6 +106,16 @@ impl OperationJson {
     pub fn into_operation(self) -> Result<ConditionalOperation, Failure> {
         let key = required_key(self.key, self.key_base64)?;
         let value = one_of("value", self.value, self.value_base64)?;
+        let ttl_ms = match self.ttl_ms {
+            Some(_) if self.op != Op::Put => {
+                return Err(Failure::invalid("ttl_ms", "only a put has a time to live"));
+            }
+            Some(0) => {
+                let message = "the time to live must be at least 1 ms; leave it out for a key that does not expire";
+                return Err(Failure::invalid("ttl_ms", message));
+            }
+            ttl_ms => ttl_ms.unwrap_or_default(),
+        };
         let write_op = match (self.op, value) {
             (Op::Put, Some(value)) => WriteOp::Put(value),
             (Op::Put, None) => {
@@ -117,7 +129,7 @@ impl OperationJson {
                 return Ok(ConditionalOperation { operation: Some(Operation::Get(key)) });
             }
         };
-        let write = TransactionWrite { key, write_op: Some(write_op) };
+        let write = TransactionWrite { key, write_op: Some(write_op), ttl_ms };
         Ok(ConditionalOperation { operation: Some(Operation::Write(write)) })
     }
 }
@@ -220,25 +232,43 @@ impl VersionJson {
     }
 }
 
+/// Writes bytes as text, or in base64 if they are not UTF-8. `names` are those of the two members.
+///
+/// # Errors
+/// Those of the serializer.
+pub fn serialize_bytes<M: SerializeMap>(
+    map: &mut M,
+    names: (&'static str, &'static str),
+    bytes: &[u8],
+) -> Result<(), M::Error> {
+    match std::str::from_utf8(bytes) {
+        Ok(text) => map.serialize_entry(names.0, text),
+        Err(_) => map.serialize_entry(names.1, &Base64(bytes)),
+    }
+}
+
 /// An entry of the database. `key` and `value` are missing where the caller knows or does not want them.
 pub struct EntryJson<'a> {
     pub key: Option<&'a [u8]>,
     pub value: Option<&'a [u8]>,
     pub version: u64,
+    /// 0: it does not expire.
+    pub expires_in_ms: u64,
 }
 
 impl Serialize for EntryJson<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(None)?;
-        let members = [(self.key, "key", "key_base64"), (self.value, "value", "value_base64")];
-        for (bytes, text_name, base64_name) in members {
-            match bytes.map(|bytes| (std::str::from_utf8(bytes), bytes)) {
-                None => {}
-                Some((Ok(text), _)) => map.serialize_entry(text_name, text)?,
-                Some((Err(_), bytes)) => map.serialize_entry(base64_name, &Base64(bytes))?,
-            }
+        if let Some(key) = self.key {
+            serialize_bytes(&mut map, ("key", "key_base64"), key)?;
+        }
+        if let Some(value) = self.value {
+            serialize_bytes(&mut map, ("value", "value_base64"), value)?;
         }
         map.serialize_entry("version", &self.version.to_string())?;
+        if self.expires_in_ms > 0 {
+            map.serialize_entry("expires_in_ms", &self.expires_in_ms)?;
+        }
         map.end()
     }
 }
@@ -274,11 +304,15 @@ mod tests {
     fn operations_have_the_form_of_the_command_line() {
         let put = operation(r#"{"op":"put","key":"k","value_base64":"/w=="}"#).unwrap();
         assert_eq!((put.key, put.write_op), ("k".into(), Some(WriteOp::Put(vec![0xff].into()))));
+        let expiring = operation(r#"{"op":"put","key":"k","value":"v","ttl_ms":30000}"#).unwrap();
+        assert_eq!((expiring.ttl_ms, put.ttl_ms), (30_000, 0));
         let delete = operation(r#"{"op":"delete","key_base64":"/w=="}"#).unwrap();
         assert_eq!(delete.write_op, Some(WriteOp::Delete(Delete {})));
         for (text, words) in [
             (r#"{"op":"put","key":"k"}"#, "a put needs `value`"),
             (r#"{"op":"delete","key":"k","value":"v"}"#, "only a put has a value"),
+            (r#"{"op":"delete","key":"k","ttl_ms":1}"#, "only a put has a time to live"),
+            (r#"{"op":"put","key":"k","value":"v","ttl_ms":0}"#, "at least 1 ms"),
             (r#"{"op":"get","key":"k"}"#, "may contain a `get`"),
             (r#"{"op":"put","value":"v"}"#, "either `key`"),
             (r#"{"op":"put","key":"k","key_base64":"aw==","value":"v"}"#, "use either `key`"),
@@ -318,9 +352,8 @@ mod tests {
 
     #[test]
     fn entries_have_the_form_of_the_command_line() {
-        let json = |key, value| {
-            serde_json::to_string(&EntryJson { key, value, version: 1 << 60 }).unwrap()
-        };
+        let entry = |key, value| EntryJson { key, value, version: 1 << 60, expires_in_ms: 0 };
+        let json = |key, value| serde_json::to_string(&entry(key, value)).unwrap();
         assert_eq!(
             json(Some(&b"k"[..]), Some(&b"v"[..])),
             r#"{"key":"k","value":"v","version":"1152921504606846976"}"#
@@ -330,6 +363,11 @@ mod tests {
             r#"{"key_base64":"/w==","value_base64":"/go=","version":"1152921504606846976"}"#
         );
         assert_eq!(json(None, None), r#"{"version":"1152921504606846976"}"#);
+        let expiring = EntryJson { expires_in_ms: 250, ..entry(None, None) };
+        assert_eq!(
+            serde_json::to_string(&expiring).unwrap(),
+            r#"{"version":"1152921504606846976","expires_in_ms":250}"#
+        );
     }
 
     #[test]
@@ -341,7 +379,7 @@ mod tests {
             "\u{e9}\u{2028}".as_bytes(),
             b"\xff\x00\x01\x02",
         ] {
-            let entry = EntryJson { key: None, value: Some(bytes), version: 0 };
+            let entry = EntryJson { key: None, value: Some(bytes), version: 0, expires_in_ms: 0 };
             let frame = r#"{"value":"","version":"0"}"#.len();
             let length = serde_json::to_string(&entry).unwrap().len() - frame;
             // The name of the other member is longer.

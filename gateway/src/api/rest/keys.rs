@@ -12,16 +12,21 @@ use super::query::Query;
 use crate::api::validation;
 use crate::errors::Failure;
 use axum::Json;
-use axum::body::Body;
+use axum::body::{Body, HttpBody as _};
 use axum::extract::{Request, State};
-use axum::http::{HeaderValue, StatusCode, header};
+use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use rangedb_proto::v1::consistency::{Level, Stale};
 use rangedb_proto::v1::key_value_server::KeyValue as _;
 use rangedb_proto::v1::{Consistency, DeleteRequest, GetRequest, PutRequest, RequestContext};
+use rangedb_service::Period;
 use rangedb_service::calls::ResponseReservation;
 use rangedb_types::limits::VALUE_BYTES_MAX;
 use std::sync::Arc;
+use tonic::Code;
+
+/// The time until a key expires, in milliseconds. Missing if it does not.
+const EXPIRES_HEADER: &str = "expires-in-ms";
 
 /// Returns the value, or only its headers for HEAD.
 pub async fn get(State(rest): State<Arc<Rest>>, request: Request) -> Result<Response, Problem> {
@@ -31,7 +36,7 @@ pub async fn get(State(rest): State<Arc<Rest>>, request: Request) -> Result<Resp
     let reservation = response.extensions_mut().remove::<ResponseReservation>();
     let found = response.into_inner();
     if !found.found {
-        return Err(Failure::NotFound("the key does not exist".to_owned()).into());
+        return Err(absent().into());
     }
     let mut response = if etag::is_known(&call, found.version)? {
         StatusCode::NOT_MODIFIED.into_response()
@@ -45,7 +50,15 @@ pub async fn get(State(rest): State<Arc<Rest>>, request: Request) -> Result<Resp
         response
     };
     response.headers_mut().insert(header::ETAG, etag::tag(found.version));
+    if found.ttl_ms > 0 {
+        let name = HeaderName::from_static(EXPIRES_HEADER);
+        response.headers_mut().insert(name, found.ttl_ms.into());
+    }
     Ok(response)
+}
+
+fn absent() -> Failure {
+    Failure::NotFound("the key does not exist".to_owned())
 }
 
 /// The context of a read: the latest version, an old one, or one that any replica can answer.
@@ -65,8 +78,9 @@ pub fn read_context(query: &Query) -> Result<Option<RequestContext>, Failure> {
 
 /// Writes the body as the value.
 pub async fn put(State(rest): State<Arc<Rest>>, request: Request) -> Result<Response, Problem> {
-    let (call, body) = Call::new(request, &[])?;
+    let (call, body) = Call::new(request, &["ttl"])?;
     let (key, condition) = (call.key()?, etag::write_condition(&call)?);
+    let ttl_ms = ttl_ms(&call.query)?.unwrap_or_default();
     // The service checks the key, too, but only after the upload.
     validation::key("key", &key)?;
     body::check_encoding(&call)?;
@@ -76,9 +90,46 @@ pub async fn put(State(rest): State<Arc<Rest>>, request: Request) -> Result<Resp
     }
     let value = body::receive(body, VALUE_BYTES_MAX).await?;
     let context = rest.write_context(&call).await?;
-    let message = PutRequest { key, value, condition, context };
+    let message = PutRequest { key, value, condition, context, ttl_ms, keep_value: false };
     let written = rest.key_value.put(call.request(message)).await?.into_inner();
     Ok(written_response(written.version))
+}
+
+/// Changes when the key expires, and keeps its value.
+pub async fn patch(State(rest): State<Arc<Rest>>, request: Request) -> Result<Response, Problem> {
+    let (call, body) = Call::new(request, &["ttl"])?;
+    let (key, condition) = (call.key()?, etag::write_condition(&call)?);
+    let ttl_ms = ttl_ms(&call.query)?.ok_or_else(|| {
+        Failure::invalid("ttl", "send `ttl`, such as `ttl=30s`: only the time to live is changed")
+    })?;
+    if !body.is_end_stream() {
+        let message = "the value is kept: send no body, or write another value with PUT";
+        return Err(Failure::invalid("body", message).into());
+    }
+    let (is_conditional, context) = (condition.is_some(), rest.write_context(&call).await?);
+    let message =
+        PutRequest { key, condition, context, ttl_ms, keep_value: true, ..PutRequest::default() };
+    match rest.key_value.put(call.request(message)).await {
+        // The service treats a missing key like a condition that does not hold.
+        Err(status) if !is_conditional && status.code() == Code::FailedPrecondition => {
+            Err(absent().into())
+        }
+        written => Ok(written_response(written?.into_inner().version)),
+    }
+}
+
+/// The time to live in the query; 0: the key does not expire.
+fn ttl_ms(query: &Query) -> Result<Option<u64>, Failure> {
+    let Some(text) = query.parse_value::<String>("ttl")? else { return Ok(None) };
+    if text == "none" {
+        return Ok(Some(0));
+    }
+    let ttl_ms = text.parse::<Period>().map_or(0, |ttl| ttl.get().as_millis());
+    if ttl_ms == 0 {
+        let message = "send a time of at least 1 ms with its unit, such as `30s`, or `none`";
+        return Err(Failure::invalid("ttl", message));
+    }
+    validation::ttl_ms("ttl", u64::try_from(ttl_ms).unwrap_or(u64::MAX)).map(Some)
 }
 
 /// Deletes the key. Deleting an absent key succeeds.
@@ -94,4 +145,26 @@ pub async fn delete(State(rest): State<Arc<Rest>>, request: Request) -> Result<R
 fn written_response(version: u64) -> Response {
     let tag = [(header::ETAG, etag::tag(version))];
     (tag, Json(VersionJson::new(version))).into_response()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_time_to_live_has_a_unit() {
+        let parse = |text: &str| ttl_ms(&Query::parse(text, &["ttl"]).unwrap());
+        for (text, expected) in [
+            ("", None),
+            ("ttl=none", Some(0)),
+            ("ttl=250ms", Some(250)),
+            ("ttl=30s", Some(30_000)),
+            ("ttl=1h", Some(3_600_000)),
+        ] {
+            assert_eq!(parse(text).unwrap(), expected, "{text}");
+        }
+        for refused in ["ttl", "ttl=30", "ttl=0s", "ttl=10us", "ttl=-1s", "ttl=100years"] {
+            assert!(parse(refused).is_err(), "{refused}");
+        }
+    }
 }

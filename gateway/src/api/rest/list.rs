@@ -21,14 +21,24 @@ use rangedb_service::calls::ResponseReservation;
 use rangedb_types::key::{next_key, prefix_end};
 use std::sync::Arc;
 
-const BOUNDS: [&str; 3] = ["prefix", "start", "end"];
-const LIST: [&str; 9] =
-    ["prefix", "start", "end", "limit", "reverse", "keys_only", "cursor", "at", "max_age_ms"];
+pub const BOUNDS: [&str; 3] = ["prefix", "start", "end"];
+const LIST: [&str; 10] = [
+    "prefix",
+    "start",
+    "end",
+    "limit",
+    "reverse",
+    "keys_only",
+    "cursor",
+    "count",
+    "at",
+    "max_age_ms",
+];
 /// The number of entries of a page, and its maximum. A stream has no limit.
 const ENTRIES: usize = 1_000;
 const ENTRIES_MAX: usize = 10_000;
 
-/// Lists keys: a page with a cursor, or a stream of lines.
+/// Lists keys, as a page with a cursor or a stream of lines, or only counts them.
 pub async fn list(State(rest): State<Arc<Rest>>, request: Request) -> Result<Response, Problem> {
     let (call, _) = Call::new(request, &LIST)?;
     let limit: Option<usize> = call.query.parse_value("limit")?;
@@ -39,12 +49,17 @@ pub async fn list(State(rest): State<Arc<Rest>>, request: Request) -> Result<Res
     let entries_max = limit.unwrap_or(ENTRIES).min(ENTRIES_MAX);
     let wanted = if is_stream { limit.unwrap_or(0) } else { entries_max + 1 };
     let mut range = range_request(&call.query)?;
-    range.limit = i64::try_from(wanted).unwrap_or(i64::MAX);
+    let is_count = range.count_only;
+    range.limit = if is_count { 0 } else { i64::try_from(wanted).unwrap_or(i64::MAX) };
     let mut response = rest.key_value.range(call.request(range.clone())).await?;
     let received = response.extensions_mut().remove::<ResponseReservation>().unwrap_or_default();
     let (pages, memory) = (response.into_inner(), rest.memory.clone());
     let pages = Pages { range, pages, received, memory };
-    if is_stream { Ok(pages.into_lines()) } else { pages.into_page(entries_max).await }
+    match (is_count, is_stream) {
+        (true, _) => pages.into_count().await,
+        (false, true) => Ok(pages.into_lines()),
+        (false, false) => pages.into_page(entries_max).await,
+    }
 }
 
 fn accepts_lines(headers: &HeaderMap) -> bool {
@@ -61,10 +76,17 @@ fn range_request(query: &Query) -> Result<RangeRequest, Failure> {
         end,
         reverse: query.flag("reverse")?,
         keys_only: query.flag("keys_only")?,
+        count_only: query.flag("count")?,
         context: super::keys::read_context(query)?,
         ..RangeRequest::default()
     };
-    if let Some(text) = query.parse_value::<String>("cursor")? {
+    let cursor: Option<String> = query.parse_value("cursor")?;
+    let limit: Option<u64> = query.parse_value("limit")?;
+    if range.count_only && (cursor.is_some() || limit.is_some()) {
+        let message = "all keys are counted; leave `limit` and `cursor` out";
+        return Err(Failure::invalid("count", message));
+    }
+    if let Some(text) = cursor {
         continue_at(&mut range, Cursor::decode(&text)?)?;
     }
     Ok(range)
@@ -90,7 +112,10 @@ fn continue_at(range: &mut RangeRequest, cursor: Cursor) -> Result<(), Failure> 
 }
 
 /// The start and the end of the keys, each empty if unbounded.
-fn bounds(query: &Query) -> Result<(Bytes, Bytes), Failure> {
+///
+/// # Errors
+/// `Invalid` for a prefix beside other bounds.
+pub fn bounds(query: &Query) -> Result<(Bytes, Bytes), Failure> {
     let (start, end) = (query.key("start")?, query.key("end")?);
     let Some(prefix) = query.key("prefix")? else {
         return Ok((start.unwrap_or_default(), end.unwrap_or_default()));
@@ -145,6 +170,14 @@ mod tests {
         assert_eq!(span("prefix=%ff"), (b"\xff".to_vec(), vec![]));
         assert_eq!(span("start=a&end=b"), (b"a".to_vec(), b"b".to_vec()));
         assert!(bounds(&query("prefix=a&end=b")).is_err());
+    }
+
+    #[test]
+    fn all_keys_are_counted() {
+        assert!(range_request(&query("prefix=a&count")).unwrap().count_only);
+        assert!(!range_request(&query("prefix=a&count=false&limit=5")).unwrap().count_only);
+        assert!(range_request(&query("prefix=a&count&limit=5")).is_err());
+        assert!(after("prefix=a&count", "ab").is_err());
     }
 
     #[test]

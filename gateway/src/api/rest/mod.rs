@@ -5,6 +5,7 @@
 //! services as gRPC does, so that limits, deadlines, memory, metrics and errors are the same.
 
 mod answer;
+mod auth;
 mod batch;
 mod body;
 mod browser;
@@ -12,6 +13,7 @@ mod call;
 mod decode;
 mod entries;
 mod etag;
+mod events;
 mod idempotency;
 mod json;
 mod keys;
@@ -19,13 +21,16 @@ mod list;
 mod problem;
 mod query;
 mod transactions;
+mod unread;
+mod watch;
 
-use super::grpc::{KeyValueService, SEEN_VERSION_METADATA, TransactionsService};
+use super::grpc::{AuthService, KeyValueService, SEEN_VERSION_METADATA, TransactionsService};
+use crate::auth::{Auth, IdentityLayer, require_identity};
 use axum::Router;
 use axum::http::{StatusCode, header};
-use axum::middleware::from_fn_with_state;
+use axum::middleware::{from_fn, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
-use axum::routing::{MethodRouter, get, post};
+use axum::routing::{MethodRouter, delete, get, post, put};
 use call::Call;
 use problem::Problem;
 use rangedb_proto::v1::key_value_server::KeyValue as _;
@@ -42,6 +47,7 @@ const OPENAPI: &str = include_str!("openapi.json");
 pub struct Rest {
     pub key_value: Arc<KeyValueService>,
     pub transactions: Arc<TransactionsService>,
+    pub auth: Arc<AuthService>,
     /// The memory of all calls of the server.
     pub memory: CallMemory,
 }
@@ -63,8 +69,11 @@ impl Rest {
     }
 }
 
-/// The routes. `calls` limits them; `is_loopback`: the server listens on loopback only.
-pub fn router(rest: Rest, calls: HttpCalls, is_loopback: bool) -> Router {
+/// Paths that need no identity.
+const OPEN_PATHS: [&str; 2] = ["/auth/login", "/openapi.json"];
+
+/// The routes. `calls` limits them, and `auth` knows the callers; `is_loopback`: the server listens on loopback only.
+pub fn router(rest: Rest, calls: HttpCalls, auth: Arc<Auth>, is_loopback: bool) -> Router {
     let mut router = Router::new();
     for (path, methods) in routes() {
         router = router.route(path, methods);
@@ -72,10 +81,13 @@ pub fn router(rest: Rest, calls: HttpCalls, is_loopback: bool) -> Router {
     // The route of a key does not match an empty one, whose error is more helpful than 404.
     let router = router.route("/keys/", key_methods());
     let router = router.method_not_allowed_fallback(refuse_method).with_state(Arc::new(rest));
-    limit_http(router, calls).layer(from_fn_with_state(is_loopback, browser::guard))
+    let identity = IdentityLayer { auth, open_paths: &OPEN_PATHS, refuse };
+    require_identity(limit_http(router, calls), identity)
+        .layer(from_fn_with_state(is_loopback, browser::guard))
+        .layer(from_fn(unread::receive_rest))
 }
 
-fn routes() -> [(&'static str, MethodRouter<Arc<Rest>>); 8] {
+fn routes() -> [(&'static str, MethodRouter<Arc<Rest>>); 16] {
     [
         ("/keys", get(list::list).delete(list::delete)),
         ("/keys/{*key}", key_methods()),
@@ -83,13 +95,21 @@ fn routes() -> [(&'static str, MethodRouter<Arc<Rest>>); 8] {
         ("/transactions", post(transactions::begin)),
         ("/transactions/commit", post(transactions::commit)),
         ("/transactions/rollback", post(transactions::roll_back)),
-        ("/watch", get(watch)),
+        ("/watch", get(watch::watch)),
+        ("/auth/login", post(auth::log_in)),
+        ("/auth/whoami", get(auth::who_am_i)),
+        ("/auth/users", get(auth::list_users)),
+        ("/auth/users/{name}", put(auth::put_user).delete(auth::delete_user)),
+        ("/auth/roles", get(auth::list_roles)),
+        ("/auth/roles/{name}", put(auth::put_role).delete(auth::delete_role)),
+        ("/auth/api-keys", get(auth::list_api_keys).post(auth::create_api_key)),
+        ("/auth/api-keys/{id}", delete(auth::delete_api_key)),
         ("/openapi.json", get(openapi)),
     ]
 }
 
 fn key_methods() -> MethodRouter<Arc<Rest>> {
-    get(keys::get).put(keys::put).delete(keys::delete)
+    get(keys::get).put(keys::put).patch(keys::patch).delete(keys::delete)
 }
 
 /// The response to a call that was refused before it reached its route.
@@ -100,11 +120,6 @@ pub fn refuse(status: Status) -> Response {
 async fn refuse_method() -> Problem {
     let message = "this path does not have the method; the header Allow lists those that it has";
     Problem::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", message)
-}
-
-async fn watch() -> Problem {
-    let message = "changes of keys cannot be watched yet";
-    Problem::new(StatusCode::NOT_IMPLEMENTED, "not_implemented", message)
 }
 
 async fn openapi() -> Response {

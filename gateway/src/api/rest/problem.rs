@@ -39,6 +39,9 @@ struct Document {
     /// The version of a key whose condition does not hold; missing if the key does not exist.
     #[serde(skip_serializing_if = "Option::is_none")]
     current_version: Option<String>,
+    /// The oldest version after which a watch can begin, or that can be read.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    oldest_version: Option<String>,
     /// The key under which a write with an unknown outcome can be repeated.
     #[serde(skip_serializing_if = "Option::is_none")]
     idempotency_key: Option<String>,
@@ -62,6 +65,7 @@ impl Problem {
             retry: advice_name(RetryAdvice::Never),
             field: None,
             current_version: None,
+            oldest_version: None,
             idempotency_key: None,
             retry_after_ms: None,
         }))
@@ -70,6 +74,11 @@ impl Problem {
     /// The document as a line of a stream whose status was already sent.
     pub fn line(&self) -> String {
         format!("{}\n", serde_json::json!({ "error": &*self.0 }))
+    }
+
+    /// The document as the last event of a stream.
+    pub fn event(&self) -> String {
+        format!("event: error\ndata: {}\n\n", serde_json::json!(&*self.0))
     }
 
     fn add_kind(&mut self, kind: Kind) {
@@ -81,9 +90,13 @@ impl Problem {
             Kind::ConditionFailed(failed) if failed.found => {
                 document.current_version = Some(failed.version.to_string());
             }
+            Kind::VersionTooOld(old) => {
+                document.oldest_version = Some(old.oldest_version.to_string());
+            }
             Kind::Overloaded(overloaded) => {
                 document.retry_after_ms = Some(overloaded.retry_after_ms);
             }
+            Kind::QuotaExceeded(quota) => document.retry_after_ms = Some(quota.retry_after_ms),
             Kind::OutcomeUnknown(unknown) => document.explain_unknown_outcome(&unknown),
             _ => {}
         }
@@ -131,12 +144,18 @@ impl From<Failure> for Problem {
 impl IntoResponse for Problem {
     fn into_response(self) -> Response {
         let Self(document) = self;
-        let retry_after = (document.status == StatusCode::SERVICE_UNAVAILABLE)
+        let is_login_missing = document.status == StatusCode::UNAUTHORIZED;
+        let may_retry = [StatusCode::SERVICE_UNAVAILABLE, StatusCode::TOO_MANY_REQUESTS];
+        let retry_after = may_retry
+            .contains(&document.status)
             .then(|| document.retry_after_ms.unwrap_or(RETRY_AFTER_MS).div_ceil(1000));
         let mut response = (document.status, Json(document)).into_response();
         let headers = response.headers_mut();
         let content = HeaderValue::from_static("application/problem+json");
         headers.insert(header::CONTENT_TYPE, content);
+        if is_login_missing {
+            headers.insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
+        }
         if let Some(seconds) = retry_after {
             headers.insert(header::RETRY_AFTER, seconds.into());
         }
@@ -157,6 +176,9 @@ const fn of_kind(kind: &Kind) -> (StatusCode, &'static str) {
     match kind {
         Kind::InvalidRequest(_) => (StatusCode::BAD_REQUEST, "invalid_request"),
         Kind::SystemKeyRefused(_) => (StatusCode::FORBIDDEN, "system_key_refused"),
+        Kind::NotAuthenticated(_) => (StatusCode::UNAUTHORIZED, "not_authenticated"),
+        Kind::PermissionDenied(_) => (StatusCode::FORBIDDEN, "permission_denied"),
+        Kind::QuotaExceeded(_) => (StatusCode::TOO_MANY_REQUESTS, "quota_exceeded"),
         Kind::ConditionFailed(_) => (StatusCode::PRECONDITION_FAILED, "condition_failed"),
         Kind::WriteConflict(_) => (StatusCode::CONFLICT, "write_conflict"),
         Kind::KeyLocked(_) => (StatusCode::CONFLICT, "key_locked"),
@@ -168,6 +190,9 @@ const fn of_kind(kind: &Kind) -> (StatusCode, &'static str) {
         Kind::PlacementUnavailable(_) => (StatusCode::SERVICE_UNAVAILABLE, "placement_unavailable"),
         Kind::Overloaded(_) => (StatusCode::SERVICE_UNAVAILABLE, "overloaded"),
         Kind::StorageFull(_) => (StatusCode::INSUFFICIENT_STORAGE, "storage_full"),
+        Kind::KeyspaceFull(_) => (StatusCode::INSUFFICIENT_STORAGE, "keyspace_full"),
+        Kind::VersionTooOld(_) => (StatusCode::GONE, "version_too_old"),
+        Kind::WatchTooSlow(_) => (StatusCode::SERVICE_UNAVAILABLE, "watch_too_slow"),
         Kind::OutcomeUnknown(_) => (StatusCode::GATEWAY_TIMEOUT, "outcome_unknown"),
         Kind::NotImplemented(_) => (StatusCode::NOT_IMPLEMENTED, "not_implemented"),
     }
@@ -223,6 +248,9 @@ mod tests {
             (unavailable, 503, "range_unavailable", "safe"),
             (unknown, 504, "outcome_unknown", "outcome_unknown"),
             (Failure::StorageFull { message: String::new() }, 507, "storage_full", "never"),
+            (Failure::KeyspaceFull { message: String::new() }, 507, "keyspace_full", "never"),
+            (Failure::VersionTooOld { oldest: Timestamp(9) }, 410, "version_too_old", "never"),
+            (Failure::WatchTooSlow, 503, "watch_too_slow", "safe"),
         ] {
             let document = document(failure);
             assert_eq!(document["status"], status, "{document}");
@@ -241,6 +269,9 @@ mod tests {
             document(Failure::ConditionFailed { current: None }).get("current_version").is_none()
         );
         assert_eq!(document(Failure::invalid("limit", "negative"))["field"], "limit");
+        let oldest = Timestamp(1 << 60);
+        let gone = document(Failure::VersionTooOld { oldest });
+        assert_eq!(gone["oldest_version"], "1152921504606846976");
         let unknown =
             Failure::OutcomeUnknown { request_id: vec![0xab; 16].into(), seen: Timestamp(9) };
         assert_eq!(document(unknown)["idempotency_key"], "ab".repeat(16));

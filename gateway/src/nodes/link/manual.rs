@@ -8,11 +8,13 @@ use crate::metrics::Metrics;
 use crate::nodes::{LinkLimits, Node, Nodes, RequestOutcome};
 use rangedb_proto::destination::Destination;
 use rangedb_proto::internal::v1::DataRequest;
+use rangedb_service::grpc::Security;
 use rangedb_types::NodeId;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 
@@ -43,8 +45,14 @@ impl Nodes {
         channel: &Channel,
     ) -> Arc<Self> {
         let cancel = CancellationToken::new();
-        let nodes =
-            Self::new(LIMITS, 1, Metrics::shared(), tokio_util::task::TaskTracker::new(), cancel);
+        let nodes = Self::new(
+            LIMITS,
+            1,
+            Security::default(),
+            Metrics::shared(),
+            TaskTracker::new(),
+            cancel,
+        );
         let listed = listed.into_iter().map(|(node, link)| {
             let listed = Node {
                 address: String::new(),

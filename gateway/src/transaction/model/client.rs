@@ -187,7 +187,9 @@ pub(super) fn keys(names: Keys) -> Vec<Bytes> {
 }
 
 pub(super) fn puts(names: Keys, value: &str) -> Vec<Write> {
-    names.iter().map(|name| Write { key: key(name), write_op: WriteOp::Put(key(value)) }).collect()
+    let write =
+        |name: &&str| Write { key: key(name), write_op: WriteOp::Put(key(value)), ttl_ms: 0 };
+    names.iter().map(write).collect()
 }
 
 impl Client {
@@ -365,7 +367,13 @@ impl Client {
         deadline: Instant,
     ) -> Result<Timestamp, Failure> {
         let isolation = how.isolation();
-        let token = Token { id, isolation, timeout: Duration::from_secs(60), pessimistic: None };
+        let token = Token {
+            id,
+            isolation,
+            timeout: Duration::from_secs(60),
+            owner: String::new(),
+            pessimistic: None,
+        };
         let reads = (how == CommitMode::Serializable)
             .then(|| ReadSet { keys: keys(reads), spans: Vec::new() });
         let digest = digest(&writes, reads.as_ref());

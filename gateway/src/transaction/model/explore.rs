@@ -292,7 +292,7 @@ async fn finish(world: &mut World, scenario: &Scenario) -> Result<(), String> {
 /// Writes all keys, which encounters every remaining intent.
 async fn overwrite(dispatcher: Arc<Dispatcher>) {
     let deadline = Instant::now() + CHECK_TIMEOUT;
-    let put = |name: &str| Write { key: key(name), write_op: WriteOp::Put(key("last")) };
+    let put = |name: &str| Write { key: key(name), write_op: WriteOp::Put(key("last")), ttl_ms: 0 };
     write_all(&dispatcher, vec![put("a"), put("b")], deadline).await.expect("a last write");
 }
 

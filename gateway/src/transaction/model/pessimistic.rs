@@ -49,7 +49,13 @@ impl Client {
     ) {
         let Some(id) = self.begin(deadline).await else { return };
         let (timeout, state) = (Duration::from_secs(60), Some(PessimisticState::default()));
-        let mut token = Token { id, isolation: how.isolation(), timeout, pessimistic: state };
+        let mut token = Token {
+            id,
+            isolation: how.isolation(),
+            timeout,
+            owner: String::new(),
+            pessimistic: state,
+        };
         for call in calls {
             if let Err(failure) = self.call(*call, value, &mut token, deadline).await {
                 self.record(Event::ReadFailed(failure));

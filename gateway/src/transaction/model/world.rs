@@ -114,7 +114,7 @@ impl World {
         };
         let first = world.oracle();
         for name in ["a", "b"] {
-            let put = rangedb_mvcc::put(name.as_bytes(), b"first", first, RequestId(7));
+            let put = rangedb_mvcc::put(name.as_bytes(), b"first", 0, first, RequestId(7));
             world.store.apply(&put);
         }
         world.shared = world.oracle();

@@ -4,11 +4,11 @@ use super::store::{Fault, Store, refusal};
 use futures::stream::{BoxStream, StreamExt as _};
 use rangedb_proto::internal::v1::node_server::{Node, NodeServer};
 use rangedb_proto::internal::v1::{
-    ClosedTimestamps, ClosedTimestampsAck, CompactRequest, CompactResponse, DataRequest,
-    DataRequests, DataResponse, DataResponses, DeadlockFound, ReclaimRequest, ReclaimResponse,
-    ReplicaChecksumRequest, ReplicaChecksumResponse, StartConsistencyCheckRequest,
-    StartConsistencyCheckResponse, TakeAbandonedIntentsRequest, TakeAbandonedIntentsResponse,
-    WaitForReport,
+    ChangedSpans, ClosedTimestamps, ClosedTimestampsAck, CompactRequest, CompactResponse,
+    DataRequest, DataRequests, DataResponse, DataResponses, DeadlockFound, NotifyChangesRequest,
+    ReclaimRequest, ReclaimResponse, ReplicaChecksumRequest, ReplicaChecksumResponse,
+    StartConsistencyCheckRequest, StartConsistencyCheckResponse, TakeAbandonedIntentsRequest,
+    TakeAbandonedIntentsResponse, WaitForReport,
 };
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
@@ -48,7 +48,15 @@ fn answer(store: &Store, node: u64, request: DataRequest) -> Result<Option<DataR
 
 #[tonic::async_trait]
 impl Node for FakeNode {
+    type NotifyChangesStream = BoxStream<'static, Result<ChangedSpans, Status>>;
     type DetectDeadlocksStream = BoxStream<'static, Result<DeadlockFound, Status>>;
+
+    async fn notify_changes(
+        &self,
+        _: Request<Streaming<NotifyChangesRequest>>,
+    ) -> Result<Response<Self::NotifyChangesStream>, Status> {
+        Err(Status::unimplemented("the fake notifies of no changes"))
+    }
 
     async fn detect_deadlocks(
         &self,
@@ -98,7 +106,8 @@ impl Node for FakeNode {
                 let answers =
                     message?.requests.into_iter().map(|request| answer(&store, node, request));
                 let answers: Result<Vec<_>, Status> = answers.collect();
-                Ok(DataResponses { responses: answers?.into_iter().flatten().collect() })
+                let responses = answers?.into_iter().flatten().collect();
+                Ok(DataResponses { responses, pressure_percent: None })
             })
             .take_until(self.cancel.clone().cancelled_owned());
         Ok(Response::new(answers.boxed()))

@@ -4,10 +4,11 @@ use super::store::Store;
 use futures::stream::{BoxStream, StreamExt as _};
 use rangedb_proto::internal::v1::placement_server::{Placement, PlacementServer};
 use rangedb_proto::internal::v1::{
-    AllocateIdsRequest, AllocateIdsResponse, ClusterLevels, GatewayLevels, HelloRequest,
-    HelloResponse, LookupRangesRequest, LookupRangesResponse, NodeAddresses, NodeCommand,
-    NodeReport, RangeChanges, SafePointRequest, SafePointResponse, TimestampBatch,
-    TimestampRequest, TokenKeyRequest, TokenKeyResponse, WatchNodesRequest, WatchRangesRequest,
+    AllocateIdsRequest, AllocateIdsResponse, AuthRecords, ClusterLevels, GatewayLevels,
+    HelloRequest, HelloResponse, LookupRangesRequest, LookupRangesResponse, NodeAddresses,
+    NodeCommand, NodeReport, RangeChanges, SafePointRequest, SafePointResponse, TimestampBatch,
+    TimestampRequest, TokenKeyRequest, TokenKeyResponse, WatchAuthRequest, WatchNodesRequest,
+    WatchRangesRequest,
 };
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -45,10 +46,12 @@ impl Placement for FakePlacement {
     type WatchNodesStream = BoxStream<'static, Result<NodeAddresses, Status>>;
     type WatchRangesStream = BoxStream<'static, Result<RangeChanges, Status>>;
     type SyncLevelsStream = BoxStream<'static, Result<ClusterLevels, Status>>;
+    type WatchAuthStream = BoxStream<'static, Result<AuthRecords, Status>>;
 
     async fn hello(&self, _: Request<HelloRequest>) -> Result<Response<HelloResponse>, Status> {
         self.up()?;
         Ok(Response::new(HelloResponse {
+            generation: 0,
             cluster_id: "f".repeat(32),
             member_id: 1,
             leader_address: self.address.clone(),
@@ -122,6 +125,13 @@ impl Placement for FakePlacement {
     ) -> Result<Response<TokenKeyResponse>, Status> {
         self.up()?;
         Ok(Response::new(TokenKeyResponse { key: vec![7; 32].into() }))
+    }
+
+    async fn watch_auth(
+        &self,
+        _: Request<WatchAuthRequest>,
+    ) -> Result<Response<Self::WatchAuthStream>, Status> {
+        Err(Status::unimplemented("the fake has no users"))
     }
 
     async fn sync_levels(

@@ -230,7 +230,7 @@ impl Store {
                 Answer::Write(wire::NodeWriteResult { version })
             }
             Operation::Scan(scan) => Answer::Scan(self.scan(range, &scan)),
-            Operation::TransactionStep(_) => {
+            Operation::TransactionStep(_) | Operation::History(_) => {
                 refusal(Kind::Invalid(wire::node_error::Invalid::default()))
             }
             Operation::CloseTimestamp(_) => {
@@ -310,14 +310,20 @@ impl Store {
             }
             bytes += (key.len() + value.len()) as u64;
             let value = if scan.keys_only { Bytes::new() } else { value.clone() };
-            entries.push(wire::NodeEntry { key: key.clone(), value, version: *version });
+            entries.push(wire::NodeEntry {
+                key: key.clone(),
+                value,
+                version: *version,
+                expiry_version: 0,
+            });
         }
         let read_version = if scan.read_version == 0 {
             self.clock.load(Ordering::SeqCst)
         } else {
             scan.read_version
         };
-        wire::NodeScanResult { entries, resume, read_version }
+        let count = entries.len() as u64;
+        wire::NodeScanResult { entries, resume, read_version, count }
     }
 }
 
@@ -326,6 +332,7 @@ fn value(found: Option<&(Bytes, u64)>) -> wire::NodeValue {
         found: true,
         value: value.clone(),
         version: *version,
+        expiry_version: 0,
     })
 }
 

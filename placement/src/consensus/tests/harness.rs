@@ -106,6 +106,7 @@ impl Quorum {
             id: PlacementId(id),
             peers,
             advertise: address.clone(),
+            security: grpc::Security::default(),
             data_dir,
             tuning: tuning(),
             wall: Arc::new(SystemClock::new()),

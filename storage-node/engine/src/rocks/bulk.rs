@@ -118,7 +118,7 @@ impl BulkLoader for RocksBulkLoader {
             self.database
                 .db()
                 .ingest_external_file_cf_opts(handle, &options, paths)
-                .map_err(convert)?;
+                .map_err(self.database.errors())?;
         }
         Ok(())
     }

@@ -6,7 +6,9 @@
 //! the disk is full was not applied, and is repeated until RocksDB has recovered (`docs/disk-states.md`).
 
 mod bulk;
+mod damaged_files;
 mod error;
+mod manifest;
 mod open;
 mod options;
 mod snapshot;
@@ -14,12 +16,11 @@ mod stats;
 mod synced_sequence;
 
 use crate::{
-    BatchOp, BulkLoader, DiskUsage, Durability, Engine, EngineError, EngineSettings, EngineStats,
-    Family, Result, Snapshot, VerifyReport, WriteBatch,
+    BatchOp, BulkLoader, DiskUsage, Durability, Engine, EngineDamage, EngineError, EngineSettings,
+    EngineStats, Family, Result, Snapshot, VerifyReport, WriteBatch,
 };
 use bulk::RocksBulkLoader;
 use bytes::Bytes;
-use error::convert;
 use options::Tuning;
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::properties::AGGREGATED_TABLE_PROPERTIES;
@@ -30,8 +31,8 @@ use rocksdb::{
 use self_cell::self_cell;
 use snapshot::RocksSnapshot;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use synced_sequence::SyncedSequence;
 
@@ -45,10 +46,16 @@ const SYNC_KEY: &[u8] = &[0xff];
 /// The handles of the families, by [`Family::index`].
 type Handles<'a> = [&'a ColumnFamily; Family::ALL.len()];
 
+/// RocksDB, and the damage that its calls have met.
+pub(crate) struct Instance {
+    db: DB,
+    damage: Mutex<EngineDamage>,
+}
+
 self_cell!(
     /// A database with the handles of its families, which borrow from the database.
     pub(crate) struct Database {
-        owner: DB,
+        owner: Instance,
         #[covariant]
         dependent: Handles,
     }
@@ -56,7 +63,12 @@ self_cell!(
 
 impl Database {
     fn db(&self) -> &DB {
-        self.borrow_owner()
+        &self.borrow_owner().db
+    }
+
+    /// The conversion for all errors of an open database: it records damage.
+    fn errors(&self) -> impl Fn(rocksdb::Error) -> EngineError {
+        |error| self.record_error(error)
     }
 
     fn handle(&self, family: Family) -> &ColumnFamily {
@@ -137,7 +149,10 @@ impl RocksEngine {
         };
         let before = self.database.db().latest_sequence_number();
         if !batch.is_empty() {
-            self.database.db().write_opt(self.native_batch(batch), options).map_err(convert)?;
+            self.database
+                .db()
+                .write_opt(self.native_batch(batch), options)
+                .map_err(self.database.errors())?;
         }
         if durability == Durability::Buffered {
             return Ok(());
@@ -185,7 +200,7 @@ impl RocksEngine {
         let handle = self.database.handle(family);
         let mut iter = self.database.db().raw_iterator_cf_opt(handle, options);
         iter.seek(start);
-        iter.status().map_err(convert)?;
+        iter.status().map_err(self.database.errors())?;
         Ok(!iter.valid())
     }
 
@@ -213,7 +228,7 @@ impl Engine for RocksEngine {
 
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>> {
         let value = self.database.db().get_cf(self.database.handle(family), key);
-        Ok(value.map_err(convert)?.map(Bytes::from))
+        Ok(value.map_err(self.database.errors())?.map(Bytes::from))
     }
 
     fn sync_wal(&self) -> Result<()> {
@@ -230,7 +245,7 @@ impl Engine for RocksEngine {
         }
         self.retry_while_disk_full(|| {
             let before = self.database.db().latest_sequence_number();
-            self.database.db().flush_wal(true).map_err(convert)?;
+            self.database.db().flush_wal(true).map_err(self.database.errors())?;
             self.synced_sequence.raise(before)
         })
     }
@@ -240,20 +255,20 @@ impl Engine for RocksEngine {
         let mut options = FlushOptions::default();
         options.set_wait(true);
         let handles: Vec<_> = Family::ALL.map(|family| self.database.handle(family)).to_vec();
-        self.database.db().flush_cfs_opt(&handles, &options).map_err(convert)
+        self.database.db().flush_cfs_opt(&handles, &options).map_err(self.database.errors())
     }
 
     fn approximate_size(&self, start: &[u8], end: &[u8]) -> u64 {
         Family::ALL
             .into_iter()
-            .filter(|&family| family != Family::Meta)
+            .filter(|family| family.is_range_data())
             .map(|family| self.size_on_disk(family, start, end))
             .sum()
     }
 
     fn compression_ratio(&self) -> f64 {
         let (mut uncompressed, mut stored) = (0, 0);
-        for family in Family::ALL.into_iter().filter(|&family| family != Family::Meta) {
+        for family in Family::ALL.into_iter().filter(|family| family.is_range_data()) {
             let handle = self.database.handle(family);
             let found = self.database.db().property_value_cf(handle, AGGREGATED_TABLE_PROPERTIES);
             uncompressed += uncompressed_bytes(&found.ok().flatten().unwrap_or_default());
@@ -272,9 +287,10 @@ impl Engine for RocksEngine {
             return Ok(());
         }
         let (db, handle) = (self.database.db(), self.database.handle(family));
-        let may_drop = !self.has_snapshots();
+        let may_drop = !self.has_snapshots() && self.database.may_compact(family);
         if may_drop {
-            let drop_files = || db.delete_file_in_range_cf(handle, start, end).map_err(convert);
+            let drop_files =
+                || db.delete_file_in_range_cf(handle, start, end).map_err(self.database.errors());
             self.retry_while_disk_full(drop_files)?;
         }
         let mut batch = WriteBatch::new();
@@ -296,7 +312,8 @@ impl Engine for RocksEngine {
         options.set_exclusive_manual_compaction(false);
         // The bottommost level must be included, because deleted keys may be only there.
         options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
-        for family in Family::ALL.into_iter().filter(|&family| family != Family::Meta) {
+        let families = Family::ALL.into_iter().filter(|family| family.is_range_data());
+        for family in families.filter(|family| self.database.may_compact(*family)) {
             let handle = self.database.handle(family);
             self.database.db().compact_range_cf_opt(handle, Some(start), Some(end), &options);
         }
@@ -313,7 +330,7 @@ impl Engine for RocksEngine {
         self.check_open()?;
         Checkpoint::new(self.database.db())
             .and_then(|checkpoint| checkpoint.create_checkpoint(path))
-            .map_err(convert)
+            .map_err(self.database.errors())
     }
 
     fn disk_usage(&self) -> DiskUsage {
@@ -343,6 +360,10 @@ impl Engine for RocksEngine {
         })
     }
 
+    fn damage(&self) -> EngineDamage {
+        self.database.damage().clone()
+    }
+
     fn verify(&self) -> Result<VerifyReport> {
         let mut report = VerifyReport::default();
         for family in Family::ALL {
@@ -358,7 +379,7 @@ impl Engine for RocksEngine {
                 report.bytes += (key.len() + value.len()) as u64;
                 iter.next();
             }
-            iter.status().map_err(convert)?;
+            iter.status().map_err(self.database.errors())?;
         }
         Ok(report)
     }

@@ -3,11 +3,12 @@
 use super::error::{convert, convert_open};
 use super::options::Tuning;
 use super::synced_sequence::SyncedSequence;
-use super::{Database, Handles, stats};
+use super::{Database, Handles, Instance, damaged_files, stats};
 use crate::{EngineError, Family, Result};
 use rocksdb::{ColumnFamilyDescriptor, DB, DEFAULT_COLUMN_FAMILY_NAME, Env, Options, WriteOptions};
 use std::io;
 use std::path::Path;
+use std::sync::Mutex;
 
 /// The version of the engine's use of RocksDB (families, prefix function). It is stored at [`FORMAT_KEY`] in the
 /// default family, which has no other keys.
@@ -35,14 +36,21 @@ pub(super) fn open(path: &Path, tuning: &Tuning) -> Result<Opened> {
     lower_priorities()?;
     let mut families =
         vec![ColumnFamilyDescriptor::new(DEFAULT_COLUMN_FAMILY_NAME, tuning.family(Family::Meta))];
-    families.extend(
-        Family::ALL.map(|family| ColumnFamilyDescriptor::new(family.name(), tuning.family(family))),
-    );
+    let damaged = damaged_files::marked_numbers(path)?;
+    families.extend(Family::ALL.map(|family| {
+        let mut options = tuning.family(family);
+        options.set_disable_auto_compactions(!damaged.is_empty());
+        ColumnFamilyDescriptor::new(family.name(), options)
+    }));
     let db = DB::open_cf_descriptors(&options, path, families)
         .map_err(|error| convert_open(path, error))?;
     let synced_sequence = SyncedSequence::open(path, db.latest_sequence_number())?;
     check_format(path, &db)?;
-    let database = Database::try_new(db, |db| handles(path, db))?;
+    let instance = Instance { db, damage: Mutex::default() };
+    let database = Database::try_new(instance, |instance| handles(path, &instance.db))?;
+    if !damaged.is_empty() {
+        database.load_damaged_files(&damaged)?;
+    }
     Ok(Opened { database, synced_sequence, options })
 }
 

@@ -113,7 +113,7 @@ impl Tuning {
         options.set_bottommost_compression_type(DBCompressionType::Zstd);
         let write_buffer = match family {
             Family::Data | Family::Write => self.settings.write_buffer_bytes,
-            Family::Lock | Family::RangeTombstone | Family::Meta => {
+            Family::Lock | Family::RangeTombstone | Family::Meta | Family::Expiry => {
                 self.settings.write_buffer_bytes.min(SMALL_WRITE_BUFFER_BYTES)
             }
         };

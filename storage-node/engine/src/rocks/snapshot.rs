@@ -1,7 +1,6 @@
 //! Snapshots and iterators.
 
 use super::Database;
-use super::error::convert;
 use crate::{EngineError, Family, Iter, Result, Snapshot, VERSION_BYTES, VersionEntry};
 use bytes::Bytes;
 use rocksdb::{DB, DBRawIteratorWithThreadMode, ReadOptions, SnapshotWithThreadMode};
@@ -35,6 +34,10 @@ impl RocksSnapshot {
         self.snapshot.borrow_dependent()
     }
 
+    fn database(&self) -> &Database {
+        self.snapshot.borrow_owner()
+    }
+
     fn handle(&self, family: Family) -> &rocksdb::ColumnFamily {
         self.snapshot.borrow_owner().handle(family)
     }
@@ -54,7 +57,8 @@ impl RocksSnapshot {
 
 impl Snapshot for RocksSnapshot {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>> {
-        let value = self.raw().get_cf(self.handle(family), key).map_err(convert)?;
+        let value =
+            self.raw().get_cf(self.handle(family), key).map_err(self.database().errors())?;
         Ok(value.map(Bytes::from))
     }
 
@@ -67,7 +71,9 @@ impl Snapshot for RocksSnapshot {
             .db()
             .batched_multi_get_cf_opt(self.handle(family), keys.iter(), sorted, &options)
             .into_iter()
-            .map(|value| Ok(value.map_err(convert)?.map(|value| Bytes::copy_from_slice(&value))))
+            .map(|value| {
+                Ok(value.map_err(database.errors())?.map(|value| Bytes::copy_from_slice(&value)))
+            })
             .collect()
     }
 
@@ -81,26 +87,27 @@ impl Snapshot for RocksSnapshot {
             options.set_iterate_upper_bound(upper);
         }
         let iter = self.raw().raw_iterator_cf_opt(self.handle(family), options);
-        Ok(Box::new(RocksIter { iter, valid: false }))
+        Ok(Box::new(RocksIter { database: self.database(), iter, valid: false }))
     }
 
     fn first_version(&self, family: Family, seek: &[u8]) -> Result<Option<VersionEntry>> {
-        first_version(&mut self.prefix_iterator(family)?, seek)
+        first_version(self.database(), &mut self.prefix_iterator(family)?, seek)
     }
 
     fn first_versions(&self, family: Family, seeks: &[&[u8]]) -> Result<Vec<Option<VersionEntry>>> {
         let mut iter = self.prefix_iterator(family)?;
-        seeks.iter().map(|seek| first_version(&mut iter, seek)).collect()
+        seeks.iter().map(|seek| first_version(self.database(), &mut iter, seek)).collect()
     }
 }
 
 fn first_version(
+    database: &Database,
     iter: &mut DBRawIteratorWithThreadMode<'_, DB>,
     seek: &[u8],
 ) -> Result<Option<VersionEntry>> {
     iter.seek(seek);
     let Some((key, value)) = iter.item() else {
-        iter.status().map_err(convert)?;
+        iter.status().map_err(database.errors())?;
         return Ok(None);
     };
     let (Some((prefix, version)), Some((sought, _))) =
@@ -116,6 +123,7 @@ fn first_version(
 }
 
 struct RocksIter<'a> {
+    database: &'a Database,
     iter: DBRawIteratorWithThreadMode<'a, DB>,
     /// A cached `iter.valid()`, which is a call into RocksDB.
     valid: bool,
@@ -126,7 +134,7 @@ impl RocksIter<'_> {
     fn check_move(&mut self) -> Result<bool> {
         self.valid = self.iter.valid();
         if !self.valid {
-            self.iter.status().map_err(convert)?;
+            self.iter.status().map_err(self.database.errors())?;
         }
         Ok(self.valid)
     }
@@ -135,7 +143,7 @@ impl RocksIter<'_> {
         if self.valid {
             return Ok(());
         }
-        self.iter.status().map_err(convert)?;
+        self.iter.status().map_err(self.database.errors())?;
         Err(EngineError::Invalid { detail: "an invalid iterator was moved".into() })
     }
 }

@@ -159,7 +159,7 @@ impl SimCluster {
         Ok(())
     }
 
-    fn value_at(&self, at: usize, key: &[u8]) -> Option<u64> {
+    pub(super) fn value_at(&self, at: usize, key: &[u8]) -> Option<u64> {
         let value =
             self.nodes[at].engine.get(Family::Lock, &encode_key(key)).expect("it is in memory");
         value.map(|value| u64::from_be_bytes(value.as_ref().try_into().expect("eight bytes")))

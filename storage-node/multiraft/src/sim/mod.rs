@@ -7,6 +7,7 @@
 
 mod checker;
 mod clients;
+mod damage;
 mod engine;
 mod faults;
 mod feature_levels;
@@ -21,6 +22,7 @@ mod node;
 mod placement;
 mod power;
 mod random;
+mod recovery;
 mod regressions;
 mod settings;
 

@@ -75,7 +75,7 @@ impl SimCluster {
     }
 
     /// Proposes a change of bounds until it is applied.
-    fn change_bounds(&mut self, range_id: RangeId, change: BoundaryChange) {
+    pub(super) fn change_bounds(&mut self, range_id: RangeId, change: BoundaryChange) {
         for _ in 0..ROUNDS {
             if let Some((at, _)) = self.leader(range_id) {
                 let epoch = self.epoch(range_id);

@@ -2,10 +2,11 @@
 
 use super::{chunk, stage};
 use rangedb_engine::{Durability, Engine, EngineError, Family, WriteBatch};
+use rangedb_mvcc::expiry;
 use rangedb_mvcc::key::split_version;
 use rangedb_mvcc::replicated_spans;
 use rangedb_mvcc::state::{
-    AppliedState, PendingInstall, RangeRecord, RangeState, ReplicaTombstone,
+    AppliedState, DamageMark, PendingInstall, RangeRecord, RangeState, ReplicaTombstone,
 };
 use rangedb_raft_log::LogPosition;
 use rangedb_service::disk::is_full;
@@ -18,6 +19,9 @@ use std::time::Duration;
 const LOAD: &str = "load";
 /// The pause before an installation is retried after the disk was full.
 const FULL_DISK_PAUSE: Duration = Duration::from_secs(1);
+
+/// The size of the batches in which the index of expiring keys is written.
+const INDEX_BATCH_BYTES: usize = 1 << 20;
 
 /// The completed steps of an installation. Tests simulate a crash after each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -79,7 +83,8 @@ fn clear(engine: &dyn Engine, range: &RangeDescriptor) -> Result<(), String> {
     // The bounds may have changed since the old state. The store has checked that no other range overlaps either of
     // them.
     for descriptor in old.iter().map(|state| &state.descriptor).chain([range]) {
-        if chunk::is_empty(engine, descriptor)? {
+        // Data that cannot be read is cleared too.
+        if chunk::is_empty(engine, descriptor) == Ok(true) {
             continue;
         }
         for span in replicated_spans(descriptor) {
@@ -88,6 +93,7 @@ fn clear(engine: &dyn Engine, range: &RangeDescriptor) -> Result<(), String> {
     }
     RangeState::remove(&mut batch, range.range_id);
     AppliedState::remove(&mut batch, range.range_id);
+    DamageMark::remove(&mut batch, range.range_id);
     engine.write(&batch, Durability::Synced).map_err(|error| error.to_string())
 }
 
@@ -131,6 +137,7 @@ fn load(engine: &dyn Engine, staged: &Path, range: &RangeDescriptor) -> Result<L
     }
     let mut loader = engine.bulk_loader(&dir)?;
     let mut loaded = Loaded::default();
+    let mut expiring = WriteBatch::new();
     let mut full = false;
     let read = stage::read(staged, range, |family, key, value| {
         if matches!(family, Family::Write | Family::RangeTombstone) {
@@ -139,6 +146,13 @@ fn load(engine: &dyn Engine, staged: &Path, range: &RangeDescriptor) -> Result<L
         }
         if family != Family::Meta {
             loaded.data_bytes += (key.len() + value.len()) as u64;
+        }
+        if family == Family::Write {
+            expiry::add_entry(&mut expiring, key, value);
+            if expiring.byte_size() > INDEX_BATCH_BYTES {
+                engine.write(&expiring, Durability::Buffered).map_err(|error| error.to_string())?;
+                expiring.clear();
+            }
         }
         loader.add(family, key, value).map_err(|error| {
             full |= matches!(error, EngineError::Full { .. });
@@ -149,6 +163,8 @@ fn load(engine: &dyn Engine, staged: &Path, range: &RangeDescriptor) -> Result<L
         return Err(LoadError::Full);
     }
     read?;
+    // Entries of an installation that is repeated exist already.
+    engine.write(&expiring, Durability::Buffered)?;
     loader.ingest()?;
     Ok(loaded)
 }

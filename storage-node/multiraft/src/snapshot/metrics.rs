@@ -8,6 +8,7 @@ pub(super) struct Metrics {
     pub received: IntCounter,
     pub installed: IntCounter,
     pub resumed: IntCounter,
+    pub damaged: IntCounter,
     pub sent_bytes: IntCounter,
     pub received_bytes: IntCounter,
     pub failures: IntCounterVec,
@@ -22,9 +23,22 @@ pub(super) mod failed {
     pub const INSTALL: &str = "install";
 }
 
+/// The number of snapshots that were damaged on this node's disk since the process started.
+#[must_use]
+pub fn damaged_count() -> u64 {
+    Metrics::get().damaged.get()
+}
+
 impl Metrics {
     pub fn get() -> &'static Self {
-        static METRICS: LazyLock<Metrics> = LazyLock::new(Metrics::register);
+        static METRICS: LazyLock<Metrics> = LazyLock::new(|| {
+            let metrics = Metrics::register();
+            // The series exist before their first event, so that its increase is seen.
+            for label in [failed::SEND, failed::RECEIVE, failed::INSTALL] {
+                metrics.failures.with_label_values(&[label]);
+            }
+            metrics
+        });
         &METRICS
     }
 
@@ -52,6 +66,10 @@ impl Metrics {
             resumed: counter(
                 "rangedb_snapshot_resumed_total",
                 "Snapshots whose stream broke and was resumed",
+            ),
+            damaged: counter(
+                "rangedb_snapshot_damaged_total",
+                "Snapshots that were refused because their file on this node had a wrong checksum",
             ),
             sent_bytes: counter("rangedb_snapshot_sent_bytes_total", "Bytes of snapshots sent"),
             received_bytes: counter(

@@ -23,6 +23,7 @@ mod worker;
 
 pub use inbox::SnapshotInbox;
 pub use install::{RecoverError, finish_recovery, recover};
+pub use metrics::damaged_count;
 pub use send_attempts::SendAttempts;
 pub use settings::{SnapshotSettings, SnapshotSettingsError};
 pub use worker::{SnapshotOptions, SnapshotWorker};

@@ -15,7 +15,6 @@ use rangedb_mvcc::state::{LevelState, RangeRecord as _};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::raft_transport_client::RaftTransportClient;
 use rangedb_proto::internal::v1::snapshot_part::Part;
-use rangedb_service::grpc;
 use rangedb_types::{NodeId, RangeId, ReplicaId};
 use std::sync::Arc;
 use std::time::{Duration, Instant as StdInstant};
@@ -206,7 +205,7 @@ impl Sender {
     async fn connect(&self, to: NodeId) -> Result<RaftTransportClient<Channel>, String> {
         let address =
             self.addresses.get(to).ok_or_else(|| format!("node {to} has no known address"))?;
-        let endpoint = grpc::endpoint(&address).map_err(|error| error.to_string())?;
+        let endpoint = self.addresses.endpoint(&address).map_err(|error| error.to_string())?;
         let channel = endpoint.connect().await.map_err(|error| error_text(&error))?;
         Ok(RaftTransportClient::new(channel))
     }

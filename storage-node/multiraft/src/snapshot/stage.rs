@@ -4,6 +4,7 @@
 //! entries) and, once it is complete and durable, `complete` (totals of 64, 64 and 32 bits, then their CRC-32).
 
 use super::chunk::{ChunkRef, Totals, Verifier};
+use super::metrics::Metrics;
 use rangedb_engine::Family;
 use rangedb_types::RangeDescriptor;
 use std::fs::File;
@@ -23,6 +24,8 @@ pub(super) struct Staging {
     path: PathBuf,
     chunks: Option<BufWriter<File>>,
     verifier: Verifier,
+    /// Of all bytes that were written to `chunks`.
+    written: crc32fast::Hasher,
 }
 
 impl Staging {
@@ -30,7 +33,7 @@ impl Staging {
         std::fs::create_dir_all(&path).map_err(|error| failed(&path, &error))?;
         let file = File::create(path.join(CHUNKS)).map_err(|error| failed(&path, &error))?;
         let chunks = Some(BufWriter::with_capacity(BUFFER_BYTES, file));
-        Ok(Self { path, chunks, verifier: Verifier::new(range) })
+        Ok(Self { path, chunks, verifier: Verifier::new(range), written: crc32fast::Hasher::new() })
     }
 
     pub fn add(&mut self, chunk: &ChunkRef<'_>) -> Result<(), String> {
@@ -43,6 +46,8 @@ impl Staging {
         head[..4].copy_from_slice(&chunk.family.to_be_bytes());
         head[4..8].copy_from_slice(&length.to_be_bytes());
         head[8..].copy_from_slice(&chunk.checksum.to_be_bytes());
+        self.written.update(&head);
+        self.written.update(chunk.entries);
         let chunks = self.chunks.as_mut().expect("open until it is finished");
         chunks
             .write_all(&head)
@@ -55,12 +60,18 @@ impl Staging {
         self.verifier.totals().chunks
     }
 
-    /// Makes the folder durable, if the totals match those of the sender.
+    /// Makes the folder durable, if the totals match those of the sender. The file is read back, because damage that
+    /// the installation finds, after it has cleared the range, stops the node.
     pub fn finish(mut self, totals: Totals) -> Result<CompleteFolder, String> {
         if self.verifier.totals() != totals {
             return Err("the received chunks do not match the sender's totals".to_owned());
         }
         self.sync(totals).map_err(|error| failed(&self.path, &error))?;
+        let stored = file_checksum(&self.path.join(CHUNKS));
+        if stored.map_err(|error| failed(&self.path, &error))? != self.written.clone().finalize() {
+            Metrics::get().damaged.inc();
+            return Err(format!("{} is damaged", self.path.display()));
+        }
         self.chunks = None;
         Ok(CompleteFolder(std::mem::take(&mut self.path)))
     }
@@ -139,6 +150,17 @@ pub(super) fn remove(path: &Path) {
         && error.kind() != std::io::ErrorKind::NotFound
     {
         tracing::warn!(path = %path.display(), %error, "cannot remove a staged snapshot");
+    }
+}
+
+fn file_checksum(path: &Path) -> std::io::Result<u32> {
+    let (mut file, mut buffer) = (File::open(path)?, vec![0; BUFFER_BYTES]);
+    let mut hasher = crc32fast::Hasher::new();
+    loop {
+        match file.read(&mut buffer)? {
+            0 => return Ok(hasher.finalize()),
+            count => hasher.update(&buffer[..count]),
+        }
     }
 }
 

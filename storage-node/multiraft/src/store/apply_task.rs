@@ -1,6 +1,7 @@
 //! Tasks for the apply threads.
 
 use super::handle::ReplicaHandle;
+use super::recovery_task::{Replacement, Reply};
 use rangedb_replica::apply::{Applier, CommittedEntry};
 use rangedb_types::{RangeId, ReplicaId};
 use std::sync::Arc;
@@ -16,6 +17,8 @@ pub enum ApplyTask {
         range_id: RangeId,
         entries: Vec<CommittedEntry>,
     },
+    /// Replaces a sealed replica that has applied all committed entries.
+    Replace(Replacement, Reply<()>),
     /// The left range of a merge waits for the state of this range, applied up to its freeze.
     HandOver {
         range_id: RangeId,

@@ -1,12 +1,16 @@
 //! Checksums of a replica's contents, which consistency checks compare between replicas.
 
 use parking_lot::Mutex;
+use rangedb_types::{RangeDescriptor, ReplicaId};
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 
 /// Maximum number of checks and of checksums that are kept.
 const RESULTS_MAX: usize = 8;
+/// Maximum number of checksums of a node that wait to be compared.
+pub(super) const UNCOMPARED_MAX: usize = 1024;
 
 /// The contents of one replica at one log index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -14,6 +18,16 @@ pub struct ChecksumResult {
     pub applied_index: u64,
     pub checksum: u64,
     pub entries: u64,
+}
+
+/// A checksum that a replica of this node has computed.
+#[derive(Clone, Debug)]
+pub struct ComputedChecksum {
+    pub check_id: u64,
+    pub replica_id: ReplicaId,
+    /// As of the check.
+    pub range: Arc<RangeDescriptor>,
+    pub result: ChecksumResult,
 }
 
 /// The consistency checks that one replica has applied.

@@ -9,7 +9,7 @@ use rangedb_types::{RangeId, ReplicaId};
 use std::collections::BTreeMap;
 
 /// Maximum reported in one heartbeat to placement: after a faulty upgrade all replicas may have halted.
-const REPORTED_MAX: usize = 100;
+pub(super) const REPORTED_MAX: usize = 100;
 
 /// A replica that has stopped applying log entries.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -9,12 +9,13 @@ use super::range_size::RangeSize;
 use parking_lot::RwLock;
 use prost::Message as _;
 use rangedb_proto::internal::v1::WriteCommand;
+use rangedb_raft_log::RaftLog;
 use rangedb_replica::apply::Freeze;
 use rangedb_replica::command::BoundaryChange;
 use rangedb_replica::lease::Lease;
 use rangedb_replica::membership::ReplicaChangeKind;
 use rangedb_replica::proposals::WriteProposal;
-use rangedb_replica::{Input, ProposeError, Quiescence, ReadError};
+use rangedb_replica::{Input, ProposeError, Quiescence, ReadError, WrittenKeys};
 use rangedb_types::{
     Epoch, MonotonicClock, MonotonicTime, RangeDescriptor, RangeId, Replica, ReplicaId, Timestamp,
 };
@@ -88,7 +89,14 @@ pub struct ReplicaHandle {
     closed_timestamps: ClosedTimestampTracker,
     quiescence: RwLock<Option<Quiescence>>,
     change_marker: ChangeMarker,
+    /// Of the node; only read here. `None` in tests.
+    log: Option<Arc<dyn RaftLog>>,
 }
+
+/// The maximum size of the entries that one search of the log reads. Reading more would take longer than a scan.
+const WRITTEN_BYTES_MAX: u64 = 32 << 20;
+/// The size of the entries that are in memory at a time meanwhile.
+const WRITTEN_PAGE_BYTES: u64 = 4 << 20;
 
 impl ReplicaHandle {
     pub(super) fn new(
@@ -97,6 +105,7 @@ impl ReplicaHandle {
         raft_thread: RaftTaskSender,
         clock: Arc<dyn MonotonicClock>,
         change_marker: ChangeMarker,
+        log: Option<Arc<dyn RaftLog>>,
     ) -> Self {
         Self {
             range_id: descriptor.range_id,
@@ -127,7 +136,25 @@ impl ReplicaHandle {
             closed_timestamps: ClosedTimestampTracker::default(),
             quiescence: RwLock::new(None),
             change_marker,
+            log,
         }
+    }
+
+    /// The keys that were written by the log entries above `after`, up to and including `last`, which must be applied.
+    /// `None` if the log does not tell, or if it is too long. Blocks on the log.
+    #[must_use]
+    pub fn written_keys(&self, after: u64, last: u64, above: Timestamp) -> Option<WrittenKeys> {
+        let (mut written, mut bytes, mut next) = (WrittenKeys::default(), 0, after + 1);
+        while next <= last {
+            let log = self.log.as_ref()?;
+            let entries = log.entries(self.replica_id, next, last + 1, WRITTEN_PAGE_BYTES).ok()?;
+            bytes += entries.iter().map(|entry| entry.data.len() as u64).sum::<u64>();
+            next = entries.last()?.index + 1;
+            if bytes > WRITTEN_BYTES_MAX || !written.add(&entries, above) {
+                return None;
+            }
+        }
+        Some(written)
     }
 
     #[must_use]

@@ -10,11 +10,14 @@
 use super::range_state;
 use raft::eraftpb::HardState;
 use rangedb_engine::Engine;
-use rangedb_raft_log::{LogChange, LogPosition, LogState, LogWrite, RaftLog};
+use rangedb_raft_log::{LogChange, LogError, LogPosition, LogState, LogWrite, RaftLog};
 use rangedb_replica::INITIAL_POSITION;
 use rangedb_replica::apply::Applier;
 use rangedb_types::{RangeId, ReplicaId, SupportedLevels};
 use std::collections::{HashMap, HashSet};
+
+/// The size of the entries that are in memory at a time while a log is checked.
+const CHECK_PAGE_BYTES: u64 = 4 << 20;
 
 /// A replica as it was found on disk.
 pub struct LoadedReplica {
@@ -56,7 +59,9 @@ pub fn load_all(
             (_, Some(state)) if applier.applied == INITIAL_POSITION && state.last_index == 0 => {
                 reset(log, &applier, Some(state))?
             }
-            (_, Some(state)) => repair_commit_index(&applier, state)?,
+            (_, Some(state)) => {
+                check_entries(log, &applier, repair_commit_index(&applier, state)?)?
+            }
         };
         loaded.push(LoadedReplica { applier, state });
     }
@@ -132,6 +137,31 @@ fn repair_commit_index(applier: &Applier, mut state: LogState) -> Result<LogStat
         ));
     }
     state.hard_state.commit = commit.max(applied);
+    Ok(state)
+}
+
+/// Reads the entries that the replica cannot do without, because raft-rs panics if one of them is damaged. The last
+/// applied entry is only needed for its term, which the applied state has too: if it is damaged, it is truncated.
+fn check_entries(
+    log: &dyn RaftLog,
+    applier: &Applier,
+    mut state: LogState,
+) -> Result<LogState, String> {
+    let (replica_id, position) = (applier.replica_id, applier.applied);
+    let mut next = position.index + 1;
+    if position.index > state.truncated.index
+        && let Err(LogError::Damaged { .. }) =
+            log.entries(replica_id, position.index, next, CHECK_PAGE_BYTES)
+    {
+        // What the data engine has recovered at its start is durable.
+        let changes = vec![LogChange::Truncate { replica_id, position }];
+        log.write(LogWrite { changes }, true).map_err(|error| error.to_string())?;
+        state.truncated = position;
+    }
+    while next <= state.last_index {
+        let page = log.entries(replica_id, next, state.last_index + 1, CHECK_PAGE_BYTES);
+        next += page.map_err(|error| error.to_string())?.len().max(1) as u64;
+    }
     Ok(state)
 }
 

@@ -1,8 +1,16 @@
 //! Metrics of the store.
 
-use prometheus::{Histogram, HistogramOpts, IntCounter, IntGauge};
+use prometheus::{Histogram, HistogramOpts, HistogramTimer, IntCounter, IntGauge};
 use rangedb_replica::apply::CommittedEntry;
 use std::sync::LazyLock;
+
+static PROPOSAL_SECONDS: LazyLock<Histogram> = LazyLock::new(|| {
+    let help =
+        "Time from the proposal of a write until it is replicated and applied, or has failed";
+    let buckets = prometheus::exponential_buckets(0.000_2, 2.0, 16).expect("valid buckets");
+    prometheus::register_histogram!("rangedb_store_proposal_seconds", help, buckets)
+        .expect("the name is used once")
+});
 
 /// Number and payload bytes of entries.
 fn size_of(entries: &[CommittedEntry]) -> (i64, i64) {
@@ -12,12 +20,14 @@ fn size_of(entries: &[CommittedEntry]) -> (i64, i64) {
 }
 
 /// Counts a proposal as waiting until this guard is dropped together with the reply.
-pub struct WaitingProposal(());
+pub struct WaitingProposal {
+    _timer: HistogramTimer,
+}
 
 impl WaitingProposal {
     pub fn new() -> Self {
         Metrics::get().proposals_waiting.inc();
-        Self(())
+        Self { _timer: PROPOSAL_SECONDS.start_timer() }
     }
 }
 

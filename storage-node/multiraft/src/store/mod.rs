@@ -7,9 +7,11 @@
 
 mod apply_task;
 mod apply_thread;
+mod change_feeds;
 mod changed_ranges;
 pub mod closed_timestamps;
 pub mod consistency_checks;
+mod damaged;
 mod full_disks;
 mod halted;
 pub mod handle;
@@ -23,6 +25,8 @@ mod raft_task;
 mod raft_thread;
 mod range_size;
 mod range_state;
+mod recovery;
+pub mod recovery_task;
 mod registry;
 mod removal_candidates;
 mod retention;
@@ -33,10 +37,12 @@ pub(crate) mod sim_store;
 mod span_reservations;
 mod start;
 
+pub use change_feeds::ChangeFeed;
+pub use damaged::DamagedReplicas;
 pub use halted::HaltedReplica;
 pub use handle::{Leadership, ReplicaHandle, ReplicaStatus};
 pub use quorum_space::QuorumSpace;
-pub use rangedb_replica::{ProposeError, ReadError};
+pub use rangedb_replica::{ProposeError, ReadError, WrittenKeys};
 pub use removal_candidates::{RemovalCandidates, proves_removal};
 pub use settings::StoreSettings;
 pub use start::StoreOptions;
@@ -56,7 +62,7 @@ use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{Notify, oneshot, watch};
+use tokio::sync::{Notify, broadcast, oneshot, watch};
 
 /// Errors of the store.
 #[derive(Debug, thiserror::Error)]
@@ -115,6 +121,12 @@ impl Store {
     pub fn overlapping(&self, span: &Span) -> Vec<RangeDescriptor> {
         let registry = self.shared.registry.read();
         registry.overlapping(span).map(|handle| (*handle.descriptor()).clone()).collect()
+    }
+
+    /// Notifications about the ranges that this node leads, from now on.
+    #[must_use]
+    pub fn subscribe_changes(&self) -> Arc<ChangeFeed> {
+        self.shared.change_feeds.subscribe()
     }
 
     /// The status of every replica. A node may have very many replicas: do not call this often.
@@ -245,11 +257,22 @@ impl Store {
         self.shared.freed_bytes.load(std::sync::atomic::Ordering::Relaxed)
     }
 
-    /// Replicas that stopped at a log entry which this release cannot apply. The list is truncated if there are very
-    /// many.
+    /// Replicas that stopped at a log entry which this release cannot apply, or because their data is damaged. The list
+    /// is truncated if there are very many.
     #[must_use]
     pub fn halted(&self) -> Vec<HaltedReplica> {
-        self.shared.halted.list()
+        [self.shared.halted.list(), self.shared.damaged.as_halted()].concat()
+    }
+
+    #[must_use]
+    pub fn damaged(&self) -> &DamagedReplicas {
+        &self.shared.damaged
+    }
+
+    /// The checksums that replicas of this node compute from now on. A slow receiver misses the oldest ones.
+    #[must_use]
+    pub fn subscribe_checksums(&self) -> broadcast::Receiver<consistency_checks::ComputedChecksum> {
+        self.shared.checksums.subscribe()
     }
 
     /// Transfers the leadership of every range to a follower that has caught up, as far as possible within `limit`.

@@ -1,5 +1,6 @@
 //! Tasks for the Raft threads, and their bounded senders.
 
+use super::recovery_task::RecoveryTask;
 use super::{IdMap, IdSet};
 use crate::snapshot::{DeliveryDone, StagedSnapshot};
 use crate::transport::Inbound;
@@ -61,6 +62,7 @@ pub enum RaftTask {
         done: Box<dyn FnOnce(Result<(), String>) + Send>,
     },
     Applied(Vec<AppliedNotice>),
+    Recovery(RecoveryTask),
     /// The right range of a split; its state is already on disk.
     Adopt {
         applier: Box<Applier>,

@@ -3,8 +3,8 @@
 use rangedb_engine::{Durability, Engine, Family, Snapshot, WriteBatch};
 use rangedb_mvcc::fence::fences_for_split;
 use rangedb_mvcc::state::{
-    AppliedState, FreezeState, GcState, LevelState, RangeRecord, RangeState, ReplicaTombstone,
-    range_bounds,
+    AppliedState, DamageMark, FreezeState, GcState, LevelState, RangeRecord, RangeState,
+    ReplicaTombstone, range_bounds,
 };
 use rangedb_mvcc::tombstones_for_split;
 use rangedb_raft_log::LogPosition;
@@ -73,7 +73,7 @@ pub fn level(snapshot: &dyn Snapshot, range_id: RangeId) -> Result<FeatureLevel,
     Ok(state.unwrap_or_default().level)
 }
 
-fn put_level(batch: &mut WriteBatch, level: FeatureLevel, range_id: RangeId) {
+pub fn put_level(batch: &mut WriteBatch, level: FeatureLevel, range_id: RangeId) {
     if level > FeatureLevel::FIRST {
         LevelState { level }.put(batch, range_id);
     }
@@ -140,6 +140,7 @@ pub fn destroy(
     }
     let own = range_bounds(range.range_id);
     batch.delete_span(Family::Meta, &own.lower, &own.upper);
+    DamageMark::remove(&mut batch, range.range_id);
     ReplicaTombstone { replica_id }.put(&mut batch, range.range_id);
     engine.write(&batch, Durability::Synced).map_err(|error| error.to_string())
 }

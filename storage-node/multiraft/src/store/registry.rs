@@ -82,7 +82,8 @@ mod tests {
         let clock = Arc::new(ManualClock::new(0));
         let raft_thread = RaftTaskSender::new(sender, 1 << 20);
         let id = ReplicaId(range_id);
-        Arc::new(ReplicaHandle::new(id, Arc::new(descriptor), raft_thread, clock, change_marker))
+        let descriptor = Arc::new(descriptor);
+        Arc::new(ReplicaHandle::new(id, descriptor, raft_thread, clock, change_marker, None))
     }
 
     #[test]

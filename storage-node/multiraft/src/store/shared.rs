@@ -1,11 +1,15 @@
 //! State that all threads of the store share, and the ways from one thread to another.
 
 use super::apply_task::{ApplyTask, MergeRequest};
+use super::change_feeds::ChangeFeeds;
 use super::changed_ranges::ChangedRanges;
+use super::consistency_checks::ComputedChecksum;
+use super::damaged::DamagedReplicas;
 use super::halted::HaltedReplicas;
 use super::metrics::Metrics;
 use super::peers::PeerStates;
 use super::raft_task::{RaftTask, RaftTaskSender};
+use super::recovery_task::RecoveryPoints;
 use super::registry::Registry;
 use super::removal_candidates::RemovalCandidates;
 use super::settings::StoreSettings;
@@ -23,7 +27,7 @@ use rangedb_replica::command::MergePlan;
 use rangedb_types::{FeatureGate, MonotonicClock, NodeId, RangeId};
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, broadcast, watch};
 
 /// Shared by all threads of one store.
 pub struct Shared {
@@ -39,6 +43,7 @@ pub struct Shared {
     pub changed: Arc<Notify>,
     /// The ranges whose replicas may have changed since the last report.
     pub changed_ranges: Arc<ChangedRanges>,
+    pub change_feeds: ChangeFeeds,
     /// Limits the committed entries of all replicas that wait for the apply threads.
     pub apply_budget: ApplyBudget,
     /// Number of write batches of applied entries since the start.
@@ -56,6 +61,9 @@ pub struct Shared {
     /// Set before the threads start.
     pub apply_threads: OnceLock<Vec<Sender<ApplyTask>>>,
     pub halted: HaltedReplicas,
+    pub damaged: DamagedReplicas,
+    pub checksums: broadcast::Sender<ComputedChecksum>,
+    pub recovery_points: RecoveryPoints,
     /// Estimate of the bytes that garbage collection has freed on this node.
     pub freed_bytes: AtomicU64,
     /// The reason why the process must end; `None` while the store works.

@@ -5,6 +5,7 @@
 use super::apply_thread::ApplyThread;
 use super::raft_task::RaftTask;
 use super::raft_thread::RaftThread;
+use super::recovery_task::RecoveryTask;
 use super::shared::Shared;
 use super::start::{StoreParts, assemble};
 use super::{ReplicaHandle, StoreOptions, log_compaction};
@@ -76,6 +77,10 @@ impl SimStore {
 
     pub fn input(&self, range_id: RangeId, input: Input) {
         self.shared.send(range_id, RaftTask::Replica { range_id, input });
+    }
+
+    pub fn recover(&self, range_id: RangeId, task: RecoveryTask) {
+        self.shared.send(range_id, RaftTask::Recovery(task));
     }
 
     /// Records a frame of another node.

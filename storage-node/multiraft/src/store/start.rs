@@ -2,6 +2,9 @@
 
 use super::apply_task::ApplyTask;
 use super::apply_thread::ApplyThread;
+use super::change_feeds::ChangeFeeds;
+use super::consistency_checks::UNCOMPARED_MAX;
+use super::damaged::DamagedReplicas;
 use super::halted::HaltedReplicas;
 use super::load::{self, LoadedReplica};
 use super::log_compaction::LogCompaction;
@@ -9,6 +12,7 @@ use super::metrics::Metrics;
 use super::peers::PeerStates;
 use super::raft_task::{RaftTask, RaftTaskSender};
 use super::raft_thread::RaftThread;
+use super::recovery_task::RecoveryPoints;
 use super::settings::StoreSettings;
 use super::shared::Shared;
 use super::{Store, StoreError, raft_logger, thread_index};
@@ -25,7 +29,7 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, broadcast, watch};
 
 /// The parts and settings of a store.
 pub struct StoreOptions {
@@ -85,6 +89,7 @@ pub(super) fn assemble(options: StoreOptions) -> Result<StoreParts, StoreError> 
         levels: options.levels,
         changed: Arc::new(Notify::new()),
         changed_ranges: Arc::default(),
+        change_feeds: ChangeFeeds::default(),
         applied_batches: AtomicU64::new(0),
         registry: RwLock::default(),
         span_reservations: Arc::default(),
@@ -95,6 +100,9 @@ pub(super) fn assemble(options: StoreOptions) -> Result<StoreParts, StoreError> 
         raft_threads: OnceLock::new(),
         apply_threads: OnceLock::new(),
         halted: HaltedReplicas::default(),
+        damaged: DamagedReplicas::default(),
+        checksums: broadcast::Sender::new(UNCOMPARED_MAX),
+        recovery_points: RecoveryPoints::default(),
         freed_bytes: AtomicU64::new(0),
         failed: watch::Sender::new(None),
         panicked: AtomicBool::new(false),
@@ -102,6 +110,7 @@ pub(super) fn assemble(options: StoreOptions) -> Result<StoreParts, StoreError> 
     let supported = shared.levels.supported();
     let loaded = load::load_all(&*shared.engine, &*shared.log, supported, &options.installed)
         .map_err(StoreError::Load)?;
+    shared.damaged.load(&*shared.engine, &loaded).map_err(StoreError::Load)?;
     let count = shared.settings.raft_threads.max(1);
     let mut parts: Vec<Vec<LoadedReplica>> = (0..count).map(|_| Vec::new()).collect();
     for replica in loaded {

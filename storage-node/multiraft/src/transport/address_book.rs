@@ -1,5 +1,6 @@
-//! The addresses of the other nodes, as placement last sent them.
+//! How to connect to the other nodes: their addresses, as placement last sent them, and the certificates.
 
+use rangedb_service::grpc::{self, Endpoint, InvalidAddress, ProcessKind, Security};
 use rangedb_types::NodeId;
 use std::collections::HashMap;
 use tokio::sync::watch;
@@ -8,11 +9,12 @@ use tokio::sync::watch;
 #[derive(Debug)]
 pub struct AddressBook {
     addresses: watch::Sender<HashMap<NodeId, String>>,
+    security: Security,
 }
 
 impl Default for AddressBook {
     fn default() -> Self {
-        Self { addresses: watch::channel(HashMap::new()).0 }
+        Self::with_security(Security::default())
     }
 }
 
@@ -20,6 +22,20 @@ impl AddressBook {
     #[must_use]
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// An empty address book. Connections use TLS if `security` has certificates.
+    #[must_use]
+    pub fn with_security(security: Security) -> Self {
+        Self { addresses: watch::channel(HashMap::new()).0, security }
+    }
+
+    /// How to connect to an address of this book.
+    ///
+    /// # Errors
+    /// The text is not an address.
+    pub fn endpoint(&self, address: &str) -> Result<Endpoint, InvalidAddress> {
+        Ok(grpc::endpoint(address)?.with_security(&self.security, ProcessKind::StorageNode))
     }
 
     /// Replaces all addresses. True if they changed.

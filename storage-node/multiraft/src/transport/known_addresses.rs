@@ -7,18 +7,16 @@
 
 use super::AddressBook;
 use rangedb_placement_client::Members;
+use rangedb_service::data_dir::replace_json;
 use rangedb_types::NodeId;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
-use std::fs::File;
-use std::io::{self, ErrorKind, Write as _};
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 const FILE: &str = "ADDRESSES";
-/// The new file while it is being written. After a crash it is ignored.
-const FILE_NEXT: &str = "ADDRESSES.next";
 const FORMAT: u32 = 1;
 
 #[derive(Serialize, Deserialize)]
@@ -95,18 +93,10 @@ fn read(folder: &Path) -> io::Result<KnownAddresses> {
     Ok(KnownAddresses { nodes, placement })
 }
 
-/// Writes a new file, syncs it, renames it over the old one and syncs the folder.
 fn write(folder: &Path, known: KnownAddresses) -> io::Result<()> {
     let nodes = known.nodes.into_iter().map(|(id, address)| (id.get(), address)).collect();
     let stored = AddressFile { format: FORMAT, nodes, placement: known.placement };
-    let mut text = serde_json::to_vec_pretty(&stored)?;
-    text.push(b'\n');
-    let next = folder.join(FILE_NEXT);
-    let mut file = File::create(&next)?;
-    file.write_all(&text)?;
-    file.sync_all()?;
-    std::fs::rename(&next, folder.join(FILE))?;
-    File::open(folder)?.sync_all()
+    replace_json(folder, FILE, &stored)
 }
 
 #[cfg(test)]

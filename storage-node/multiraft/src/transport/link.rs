@@ -3,14 +3,13 @@
 use super::metrics::{Metrics, dropped};
 use super::queue::PeerQueue;
 use super::wire::{encode, hello};
-use super::{NodeIdentity, Outbound};
+use super::{AddressBook, NodeIdentity, Outbound};
 use futures::StreamExt as _;
 use futures::stream::{self, Stream};
 use rand::Rng as _;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::raft_transport_client::RaftTransportClient;
 use rangedb_service::disk::SharedDiskState;
-use rangedb_service::grpc;
 use rangedb_types::NodeId;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -24,6 +23,9 @@ use tokio_util::sync::CancellationToken;
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 /// … to here. An election timeout is about as long.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
+
+/// A stream that lasts this long ends an outage. A node may accept a connection and refuse the certificate afterwards.
+const HEALTHY_AFTER: Duration = Duration::from_secs(5);
 
 /// A node that is unreachable for longer was not just restarted.
 const OUTAGE_WARNED_AFTER: Duration = Duration::from_secs(10);
@@ -40,6 +42,8 @@ pub(super) struct PeerLink {
     pub identity: NodeIdentity,
     pub to: NodeId,
     pub peer: Arc<PeerOutbox>,
+    pub address_book: Arc<AddressBook>,
+    /// The addresses in `address_book`.
     pub addresses: watch::Receiver<HashMap<NodeId, String>>,
     /// The disk state of this node, which every frame contains.
     pub disk: Arc<SharedDiskState>,
@@ -52,8 +56,8 @@ enum LinkEnd {
     Failed(String),
 }
 
-/// A period without a connection. It is logged at its beginning, and as a warning if it lasts, however many connection
-/// attempts are made.
+/// A period without a lasting stream. It is logged at its beginning, and as a warning if it lasts, however many
+/// connection attempts are made.
 #[derive(Default)]
 struct Outage {
     since: Option<Instant>,
@@ -82,7 +86,7 @@ impl PeerLink {
         while let Some(address) = self.wait_for_work().await {
             let cancel = self.cancel.clone();
             let end = tokio::select! {
-                end = self.stream(&address, &mut outage) => end,
+                end = self.stream(&address, &mut backoff, &mut outage) => end,
                 () = cancel.cancelled() => return,
             };
             let reason = match end {
@@ -92,9 +96,7 @@ impl PeerLink {
                 }
                 LinkEnd::Failed(reason) => reason,
             };
-            if !self.peer.unreachable.swap(true, Ordering::AcqRel) {
-                backoff = BACKOFF_MIN;
-            }
+            self.peer.unreachable.store(true, Ordering::Release);
             outage.log_failure(self.to, &address, &reason);
             // Raft will have sent newer messages by the time the node returns.
             let lost = self.peer.queue.clear() as u64;
@@ -138,8 +140,13 @@ impl PeerLink {
     }
 
     /// Connects, and sends frames until the stream fails or the address changes.
-    async fn stream(&mut self, address: &str, outage: &mut Outage) -> LinkEnd {
-        let endpoint = match grpc::endpoint(address) {
+    async fn stream(
+        &mut self,
+        address: &str,
+        backoff: &mut Duration,
+        outage: &mut Outage,
+    ) -> LinkEnd {
+        let endpoint = match self.address_book.endpoint(address) {
             Ok(endpoint) => endpoint,
             Err(error) => return LinkEnd::Failed(error.to_string()),
         };
@@ -150,19 +157,25 @@ impl PeerLink {
         let metrics = Metrics::get();
         metrics.connects.inc();
         let connected = Connected::new(&self.peer);
-        if std::mem::take(outage).since.is_some() {
-            tracing::info!(node_id = %self.to, address, "sending raft messages again");
-        }
         let frames = frames(Arc::clone(&self.peer), self.identity, self.to, Arc::clone(&self.disk));
         let mut client = RaftTransportClient::new(channel);
         let call = client.raft(frames);
-        tokio::pin!(call);
+        let healthy = tokio::time::sleep(HEALTHY_AFTER);
+        tokio::pin!(call, healthy);
+        let mut is_healthy = false;
         let end = loop {
             tokio::select! {
                 ended = &mut call => break LinkEnd::Failed(match ended {
                     Ok(_) => "the node ended the stream".to_owned(),
                     Err(status) => format!("{:?}: {}", status.code(), status.message()),
                 }),
+                () = &mut healthy, if !is_healthy => {
+                    is_healthy = true;
+                    *backoff = BACKOFF_MIN;
+                    if std::mem::take(outage).since.is_some() {
+                        tracing::info!(node_id = %self.to, address, "sending raft messages again");
+                    }
+                }
                 changed = self.addresses.changed() => {
                     let now = self.addresses.borrow_and_update().get(&self.to).cloned();
                     if changed.is_err() || now.as_deref() != Some(address) {

@@ -24,7 +24,14 @@ pub(super) mod dropped {
 
 impl Metrics {
     pub fn get() -> &'static Self {
-        static METRICS: LazyLock<Metrics> = LazyLock::new(Metrics::register);
+        static METRICS: LazyLock<Metrics> = LazyLock::new(|| {
+            let metrics = Metrics::register();
+            // The series exist before their first event, so that its increase is seen.
+            for label in [dropped::QUEUE_FULL, dropped::NO_ADDRESS, dropped::UNREACHABLE] {
+                metrics.dropped.with_label_values(&[label]);
+            }
+            metrics
+        });
         &METRICS
     }
 

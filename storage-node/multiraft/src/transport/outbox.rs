@@ -137,6 +137,7 @@ impl Outbox {
             identity: self.identity,
             to: node_id,
             peer: Arc::clone(&peer),
+            address_book: Arc::clone(&self.addresses),
             addresses: self.addresses.subscribe(),
             disk: Arc::clone(&self.disk),
             cancel: cancel.clone(),

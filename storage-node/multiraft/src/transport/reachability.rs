@@ -11,7 +11,6 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::raft_transport_client::RaftTransportClient;
-use rangedb_service::grpc;
 use rangedb_types::NodeId;
 use std::collections::HashMap;
 use std::error::Error as _;
@@ -60,7 +59,7 @@ impl ReachabilityChecker {
             let known = changes.borrow_and_update().clone();
             let ended = tokio::select! {
                 () = stop.cancelled() => return,
-                ended = round(own, known, &mut channels) => ended,
+                ended = round(own, &addresses, known, &mut channels) => ended,
             };
             *self.last.lock() = ended;
             tokio::select! {
@@ -80,13 +79,14 @@ impl ReachabilityChecker {
 /// Pings some of the known nodes in parallel. Working connections are kept for the next round.
 async fn round(
     own: NodeIdentity,
+    addresses: &AddressBook,
     known: HashMap<NodeId, String>,
     channels: &mut Channels,
 ) -> Vec<wire::PeerReachability> {
     let mut kept = std::mem::take(channels);
     let pings = nodes_to_ping(own.node_id, known).into_iter().map(|(node_id, address)| {
         let channel = kept.remove(&(node_id, address.clone()));
-        ping(own, node_id, address, channel)
+        ping(own, addresses, node_id, address, channel)
     });
     let mut results = Vec::new();
     for (result, channel) in join_all(pings).await {
@@ -109,6 +109,7 @@ fn nodes_to_ping(own: NodeId, known: HashMap<NodeId, String>) -> Vec<(NodeId, St
 /// Returns the connection if it works; otherwise the next round opens a new one.
 async fn ping(
     own: NodeIdentity,
+    addresses: &AddressBook,
     node_id: NodeId,
     address: String,
     channel: Option<Channel>,
@@ -118,7 +119,8 @@ async fn ping(
         address: address.clone(),
         failure,
     };
-    let channel = match channel.map_or_else(|| open(&address), Ok) {
+    let open = || addresses.endpoint(&address).map(|endpoint| endpoint.connect_lazy());
+    let channel = match channel.map_or_else(open, Ok) {
         Ok(channel) => channel,
         Err(error) => return (result(error.to_string()), None),
     };
@@ -128,10 +130,6 @@ async fn ping(
         Ok(Err(status)) => (result(reason(&status)), None),
         Err(_) => (result(format!("no answer within {} s", TIMEOUT.as_secs())), None),
     }
-}
-
-fn open(address: &str) -> Result<Channel, grpc::InvalidAddress> {
-    grpc::endpoint(address).map(|endpoint| endpoint.connect_lazy())
 }
 
 /// Why a call failed: the connection error if there is one, otherwise the receiver's message.

@@ -251,6 +251,22 @@ async fn messages_reach_a_node_again_after_it_restarts_or_moves() {
     elsewhere.stop().await;
 }
 
+/// With TLS, a node refuses a certificate after the client has connected.
+#[tokio::test]
+async fn a_node_that_ends_all_connections_is_tried_less_and_less_often() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let outbox = outbox();
+    outbox.set_addresses(addresses(listener.local_addr().expect("bound")));
+    let (mut attempts, end) = (0, Instant::now() + Duration::from_secs(2));
+    while Instant::now() < end {
+        outbox.send(vec![outbound(message(MessageType::MsgHeartbeat, 1))]);
+        let accepted = timeout(Duration::from_millis(5), listener.accept()).await;
+        attempts += u32::from(accepted.is_ok());
+    }
+    assert!((3..30).contains(&attempts), "{attempts} attempts");
+    outbox.stop().await;
+}
+
 /// A wrong `--advertise` address: no process listens there, or another node does.
 #[tokio::test]
 async fn the_reachability_checker_reports_which_nodes_fail_and_why() {

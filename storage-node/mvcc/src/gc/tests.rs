@@ -62,11 +62,11 @@ fn the_newest_version_is_kept_and_a_deletion_removes_all() {
     let (_folder, engine) = engine();
     let long = vec![7; crate::SHORT_VALUE_BYTES_MAX + 1];
     for at in 1..=5 {
-        apply(&*engine, &put(b"kept", &long, Timestamp(at), RequestId(1)));
-        apply(&*engine, &put(b"gone", b"v", Timestamp(at), RequestId(1)));
+        apply(&*engine, &put(b"kept", &long, 0, Timestamp(at), RequestId(1)));
+        apply(&*engine, &put(b"gone", b"v", 0, Timestamp(at), RequestId(1)));
     }
     apply(&*engine, &delete(b"gone", Timestamp(6), RequestId(1)));
-    apply(&*engine, &put(b"kept", b"new", Timestamp(20), RequestId(1)));
+    apply(&*engine, &put(b"kept", b"new", 0, Timestamp(20), RequestId(1)));
     let page =
         find_garbage(&*engine.snapshot(), &load(&*engine), &Span::all(), Timestamp(10), LIMITS)
             .unwrap();
@@ -87,7 +87,7 @@ fn the_size_of_removed_versions_equals_their_written_size() {
     let long = vec![7; crate::SHORT_VALUE_BYTES_MAX + 1];
     let mut batch = WriteBatch::new();
     for (at, value) in [(1, &long[..]), (2, b"short"), (3, &long[..])] {
-        let put = put(b"k", value, Timestamp(at), RequestId(1));
+        let put = put(b"k", value, 0, Timestamp(at), RequestId(1));
         put.iter().for_each(|mutation| mutation.add_to(&mut batch));
     }
     delete(b"k", Timestamp(4), RequestId(1)).iter().for_each(|it| it.add_to(&mut batch));
@@ -102,7 +102,7 @@ fn the_size_of_removed_versions_equals_their_written_size() {
 fn a_range_tombstone_is_removed_after_everything_it_hides() {
     let (_folder, engine) = engine();
     for key in 0..10_u8 {
-        apply(&*engine, &put(&[key], b"v", Timestamp(5), RequestId(1)));
+        apply(&*engine, &put(&[key], b"v", 0, Timestamp(5), RequestId(1)));
     }
     let span = Span { start: vec![2], end: vec![8] };
     apply(&*engine, &delete_range(&span, Timestamp(9), RequestId(2)));
@@ -150,7 +150,7 @@ proptest! {
         for (at, action) in actions.iter().enumerate() {
             let now = Timestamp(at as u64 + 1);
             let mutations = match action {
-                Action::Put(key) => put(&[*key], &[*key, at as u8], now, RequestId(1)),
+                Action::Put(key) => put(&[*key], &[*key, at as u8], 0, now, RequestId(1)),
                 Action::Delete(key) => delete(&[*key], now, RequestId(1)),
                 Action::DeleteRange(start, end) => {
                     let span = Span { start: vec![*start], end: vec![*end] };

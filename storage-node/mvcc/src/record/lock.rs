@@ -4,13 +4,14 @@
 use crate::codec::{Reader, put_bytes};
 use crate::{MvccError, Result};
 use rangedb_engine::Family;
-use rangedb_types::{Timestamp, TransactionId};
+use rangedb_types::{Span, Timestamp, TransactionId};
 
 const FORMAT: u8 = 1;
 const HAS_SHORT_VALUE: u8 = 1;
 const HAS_SECONDARIES: u8 = 1 << 1;
 const PESSIMISTIC: u8 = 1 << 2;
-const KNOWN_FLAGS: u8 = HAS_SHORT_VALUE | HAS_SECONDARIES | PESSIMISTIC;
+const HAS_TTL: u8 = 1 << 3;
+const KNOWN_FLAGS: u8 = HAS_SHORT_VALUE | HAS_SECONDARIES | PESSIMISTIC | HAS_TTL;
 
 /// What the transaction does to the key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,6 +47,11 @@ pub struct LockRecord {
     /// The other keys of the transaction: only in the primary's intent of an async commit, which is committed as soon
     /// as all of its intents are durable.
     pub secondaries: Option<Vec<Vec<u8>>>,
+    /// Of a put: how long after the commit the value expires. Zero: it does not.
+    pub ttl_ms: u64,
+    /// The intent deletes all keys of this span (`crate::tombstone`). Not a part of the record: the span is stored with
+    /// the range tombstone that the intent becomes.
+    pub span: Option<Span>,
 }
 
 impl LockRecord {
@@ -62,12 +68,16 @@ impl LockRecord {
         flags |= if self.short_value.is_some() { HAS_SHORT_VALUE } else { 0 };
         flags |= if self.secondaries.is_some() { HAS_SECONDARIES } else { 0 };
         flags |= if self.pessimistic { PESSIMISTIC } else { 0 };
+        flags |= if self.ttl_ms > 0 { HAS_TTL } else { 0 };
         record.push(flags);
         record.extend_from_slice(&self.start_ts.0.to_be_bytes());
         record.extend_from_slice(&self.writes_digest.to_be_bytes());
         record.extend_from_slice(&self.min_commit_ts.0.to_be_bytes());
         record.extend_from_slice(&self.lifetime_ms.to_be_bytes());
         record.extend_from_slice(&self.sequence.to_be_bytes());
+        if self.ttl_ms > 0 {
+            record.extend_from_slice(&self.ttl_ms.to_be_bytes());
+        }
         put_bytes(&mut record, &self.primary);
         if let Some(value) = &self.short_value {
             put_bytes(&mut record, value);
@@ -101,6 +111,7 @@ impl LockRecord {
         let min_commit_ts = Timestamp(reader.u64()?);
         let lifetime_ms = reader.u64()?;
         let sequence = reader.u32()?;
+        let ttl_ms = if flags & HAS_TTL != 0 { reader.u64()? } else { 0 };
         let primary = reader.bytes()?.to_vec();
         let mut short_value = None;
         if flags & HAS_SHORT_VALUE != 0 {
@@ -129,6 +140,8 @@ impl LockRecord {
             primary,
             short_value,
             secondaries,
+            ttl_ms,
+            span: None,
         })
     }
 
@@ -171,6 +184,7 @@ mod tests {
             primary: Vec<u8>, short_value: Option<Vec<u8>>,
             secondaries in prop::option::of(prop::collection::vec(
                 prop::collection::vec(any::<u8>(), 0..4), 0..4)),
+            ttl_ms: u64,
         ) {
             let record = LockRecord {
                 kind,
@@ -183,6 +197,8 @@ mod tests {
                 primary,
                 short_value,
                 secondaries,
+                ttl_ms,
+                span: None,
             };
             prop_assert_eq!(LockRecord::decode(&record.encode()), Ok(record));
         }

@@ -28,13 +28,22 @@ pub enum WriteKind {
     /// The transaction was committed, but the record holds no version of the key: the transaction only checked the
     /// key, or garbage collection has removed its version. Reads skip the record (TiKV: `WriteType::Lock`).
     CommitOnly,
+    /// The storage node removed the key, because its time to live was over or because it was evicted. Reads treat it
+    /// as a deletion.
+    Expire,
 }
 
 impl WriteKind {
     /// True if the record is a version of the key, as against one that only concerns its transaction.
     #[must_use]
     pub const fn is_version(self) -> bool {
-        matches!(self, Self::Put | Self::Delete)
+        matches!(self, Self::Put | Self::Delete | Self::Expire)
+    }
+
+    /// True if the key has no value after it.
+    #[must_use]
+    pub const fn is_removal(self) -> bool {
+        matches!(self, Self::Delete | Self::Expire)
     }
 }
 
@@ -48,7 +57,7 @@ pub struct WriteRecord<'a> {
     pub request_id: RequestId,
     /// The digest of the transaction's writes: see [`TransactionId`]. Zero if there is none.
     pub writes_digest: u64,
-    /// Reserved: after this timestamp the value is expired.
+    /// Reads at or above this timestamp do not see the value.
     pub expiry: Option<Timestamp>,
     /// Reserved: the value is encrypted with this key.
     pub encryption_key_id: Option<u32>,
@@ -70,6 +79,7 @@ impl<'a> WriteRecord<'a> {
             WriteKind::Delete => 2,
             WriteKind::Rollback => 3,
             WriteKind::CommitOnly => 4,
+            WriteKind::Expire => 5,
         });
         record.push(
             flag(!self.request_id.is_none(), HAS_REQUEST_ID)
@@ -105,6 +115,7 @@ impl<'a> WriteRecord<'a> {
             2 => WriteKind::Delete,
             3 => WriteKind::Rollback,
             4 => WriteKind::CommitOnly,
+            5 => WriteKind::Expire,
             _ => return Err(reader.damaged("its kind is unknown")),
         };
         let flags = reader.u8()?;
@@ -132,6 +143,20 @@ impl<'a> WriteRecord<'a> {
         })
     }
 
+    /// True if reads at `read_ts` do not see the value because its time to live is over. A read of the latest version
+    /// has no timestamp to compare with: its caller checks the expiry of what it returns.
+    #[must_use]
+    pub fn is_expired_at(&self, read_ts: Timestamp) -> bool {
+        read_ts != Timestamp::MAX && self.expiry.is_some_and(|expiry| expiry <= read_ts)
+    }
+
+    /// The expiry of an encoded record, without decoding all of it. `None` also for a record that cannot be decoded.
+    #[must_use]
+    pub fn expiry_of(record: &[u8]) -> Option<Timestamp> {
+        let flags = *record.get(2)?;
+        (flags & HAS_EXPIRY != 0).then(|| WriteRecord::decode(record).ok()?.expiry)?
+    }
+
     /// The transaction that made it. Writes outside of transactions never share a start timestamp with one.
     #[must_use]
     pub const fn id(&self) -> TransactionId {
@@ -157,6 +182,7 @@ mod tests {
         fn records_round_trip(
             kind in prop::sample::select(vec![
                 WriteKind::Put, WriteKind::Delete, WriteKind::Rollback, WriteKind::CommitOnly,
+                WriteKind::Expire,
             ]),
             start_ts: u64, request_id: u128, writes_digest: u64, expiry: Option<u64>, encryption_key_id: Option<u32>,
             short: Option<Vec<u8>>, unresolved: bool,

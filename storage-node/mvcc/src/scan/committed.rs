@@ -1,7 +1,7 @@
 //! Scans of committed versions.
 
-use super::{Entry, Page, ScanOptions, first_blocking_lock};
-use crate::key::{bounds, decode_key, encode_key, encode_version, split_version};
+use super::{COUNT_PER_PAGE, Entry, Page, ScanOptions, first_blocked};
+use crate::key::{bounds, decode_key, encode_version, split_version};
 use crate::read::long_value;
 use crate::record::{WriteKind, WriteRecord};
 use crate::{MvccError, ReadContext, Result, TombstoneSet};
@@ -21,20 +21,32 @@ pub(super) fn scan(
     context: ReadContext<'_>,
     options: &ScanOptions,
 ) -> Result<Page> {
-    let mut bounds = bounds(span);
     let read_ts = context.read_ts;
-    let lock = first_blocking_lock(snapshot, &bounds, &context, options.reverse)?;
-    if let Some((key, _)) = &lock {
-        // The page ends before the blocking intent.
-        if options.reverse {
-            bounds.lower = encode_key(&next_key(key));
-        } else {
-            bounds.upper = encode_key(key);
+    let blocked = first_blocked(snapshot, tombstones, span, &context, options.reverse)?;
+    // The page ends before the blocking intent.
+    let free = match &blocked {
+        Some((blocked, _)) if options.reverse && blocked.end.is_empty() => None,
+        Some((blocked, _)) if options.reverse => {
+            Some(Span { start: blocked.end.clone(), end: span.end.clone() })
         }
-    }
-    let mut builder =
-        PageBuilder { snapshot, tombstones, read_ts, options, bytes: 0, page: Page::default() };
-    if bounds.lower < bounds.upper {
+        Some((blocked, _)) => {
+            // An empty end would mean unbounded.
+            let is_empty = blocked.start.is_empty();
+            (!is_empty).then(|| Span { start: span.start.clone(), end: blocked.start.clone() })
+        }
+        None => Some(span.clone()),
+    };
+    let mut builder = PageBuilder {
+        snapshot,
+        tombstones,
+        read_ts,
+        options,
+        bytes: 0,
+        last: Bytes::new(),
+        page: Page::default(),
+    };
+    let bounds = free.map(|free| bounds(&free)).filter(|bounds| bounds.lower < bounds.upper);
+    if let Some(bounds) = bounds {
         let iter = snapshot.iterator(Family::Write, &bounds.lower, &bounds.upper)?;
         let cursor = Cursor { iter, encoded: Vec::new(), seek: Vec::new() };
         if options.reverse {
@@ -44,11 +56,11 @@ pub(super) fn scan(
         }
     }
     let mut page = builder.page;
-    if let (Some((key, lock)), None) = (lock, &page.resume) {
-        if page.entries.is_empty() {
-            return Err(MvccError::KeyLocked { key, lock: Box::new(lock) });
+    if let (Some((blocked, lock)), None) = (blocked, &page.resume) {
+        if page.count == 0 {
+            return Err(MvccError::KeyLocked { key: blocked.start, lock: Box::new(lock) });
         }
-        page.resume = Some(if options.reverse { next_key(&key) } else { key }.into());
+        page.resume = Some(if options.reverse { blocked.end } else { blocked.start }.into());
     }
     Ok(page)
 }
@@ -185,8 +197,16 @@ impl Cursor<'_> {
             here = self.version_here()?;
         }
         // The key has many versions: seek the newest candidate and continue downwards.
-        let Some(newest) = self.seek_version(read_ts)? else { return Ok(found) };
-        let Some(version) = self.seek_visible(newest, read_ts)? else { return Ok(found) };
+        let visible = match self.seek_version(read_ts)? {
+            Some(newest) => self.seek_visible(newest, read_ts)?,
+            None => None,
+        };
+        let Some(version) = visible else {
+            // All of its records only concern transactions, and the iterator has passed them: it must not stay on a
+            // greater key.
+            self.iter.seek_for_prev(&self.encoded)?;
+            return Ok(found);
+        };
         copy.clear();
         copy.extend_from_slice(self.iter.value());
         Ok(Some(version))
@@ -224,6 +244,8 @@ struct PageBuilder<'a> {
     read_ts: Timestamp,
     options: &'a ScanOptions,
     bytes: usize,
+    /// The last key of the page.
+    last: Bytes,
     page: Page,
 }
 
@@ -239,10 +261,11 @@ impl PageBuilder<'_> {
             return Ok(PageState::Open);
         }
         let key = decode_key(Family::Write, encoded)?;
-        if self.tombstones.hides(&key, version, self.read_ts) {
+        if record.is_expired_at(self.read_ts) || self.tombstones.hides(&key, version, self.read_ts)
+        {
             return Ok(PageState::Open);
         }
-        let value = if self.options.keys_only {
+        let value = if self.options.keys_only || self.options.count_only {
             Bytes::new()
         } else {
             record.check_readable()?;
@@ -256,18 +279,63 @@ impl PageBuilder<'_> {
             self.resume_after_last();
             return Ok(PageState::Full);
         }
+        self.page.count += 1;
+        self.page.has_expiring |= record.expiry.is_some();
+        self.last = key.into();
+        if self.options.count_only {
+            return Ok(PageState::Open);
+        }
         self.bytes += size;
-        self.page.entries.push(Entry { key: key.into(), value, version });
+        let (key, expiry) = (self.last.clone(), record.expiry);
+        self.page.entries.push(Entry { key, value, version, expiry });
         Ok(PageState::Open)
     }
 
     fn is_full(&self) -> bool {
-        self.options.limit > 0 && self.page.entries.len() == self.options.limit
+        let limit = if self.options.count_only { COUNT_PER_PAGE } else { self.options.limit };
+        limit > 0 && self.page.count == limit
     }
 
     fn resume_after_last(&mut self) {
-        let last = self.page.entries.last().expect("a page that is full has entries");
+        let last = &self.last;
         self.page.resume =
-            Some(if self.options.reverse { last.key.clone() } else { next_key(&last.key).into() });
+            Some(if self.options.reverse { last.clone() } else { next_key(last).into() });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::txn::roll_back;
+    use crate::{Mutation, put, scan};
+    use rangedb_engine::{Durability, EngineKind, EngineSettings, WriteBatch};
+    use rangedb_types::{RequestId, TransactionId};
+
+    #[test]
+    fn a_key_that_many_transactions_only_checked_is_passed_in_both_directions() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("data");
+        let engine =
+            rangedb_engine::open(EngineKind::RocksDb, &path, &EngineSettings::default()).unwrap();
+        let apply = |mutations: Vec<Mutation>| {
+            let mut batch = WriteBatch::new();
+            mutations.iter().for_each(|mutation| mutation.add_to(&mut batch));
+            engine.write(&batch, Durability::Buffered).unwrap();
+        };
+        for key in ["a", "c"] {
+            apply(put(key.as_bytes(), b"v", 0, Timestamp(1), RequestId(1)).into_iter().collect());
+        }
+        for start_ts in 10..10 + 3 * STEPS_BEFORE_SEEK as u64 {
+            let id = TransactionId::new(Timestamp(start_ts));
+            apply(roll_back(&*engine.snapshot(), id, b"b").unwrap());
+        }
+        let (snapshot, tombstones) = (engine.snapshot(), TombstoneSet::empty());
+        for (reverse, expected) in [(false, ["a", "c"]), (true, ["c", "a"])] {
+            let options = ScanOptions { reverse, ..ScanOptions::default() };
+            let read = ReadContext::at(Timestamp(1_000));
+            let page = scan(&*snapshot, &tombstones, &Span::all(), read, &options).unwrap();
+            let keys: Vec<_> = page.entries.iter().map(|entry| &entry.key[..]).collect();
+            assert_eq!(keys, expected.map(str::as_bytes));
+        }
     }
 }

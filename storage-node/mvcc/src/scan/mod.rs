@@ -24,7 +24,12 @@ pub struct ScanOptions {
     pub reverse: bool,
     /// Returns empty values without reading them.
     pub keys_only: bool,
+    /// Returns only the number of entries. A page ends after [`COUNT_PER_PAGE`] of them.
+    pub count_only: bool,
 }
+
+/// The maximum number of entries that one page counts. It bounds the time that a page takes.
+pub const COUNT_PER_PAGE: usize = 100_000;
 
 impl Default for ScanOptions {
     fn default() -> Self {
@@ -33,6 +38,7 @@ impl Default for ScanOptions {
             bytes_max: rangedb_types::limits::PAGE_BYTES_MAX,
             reverse: false,
             keys_only: false,
+            count_only: false,
         }
     }
 }
@@ -43,6 +49,8 @@ pub struct Entry {
     pub key: Bytes,
     pub value: Bytes,
     pub version: Timestamp,
+    /// As [`Value::expiry`](crate::Value::expiry).
+    pub expiry: Option<Timestamp>,
 }
 
 /// One page of a scan's result.
@@ -50,6 +58,10 @@ pub struct Entry {
 pub struct Page {
     /// In the order of the scan.
     pub entries: Vec<Entry>,
+    /// The number of entries of the page, also if only they are counted.
+    pub count: usize,
+    /// Some of them have a time to live.
+    pub has_expiring: bool,
     /// Where the next page continues: its start (forward) or its end (reverse). `None` if the span has no more
     /// entries; a page without entries never has a resume key.
     pub resume: Option<Bytes>,
@@ -69,6 +81,11 @@ pub fn scan(
 ) -> Result<Page> {
     if context.reader.is_zero() {
         committed::scan(snapshot, tombstones, span, context, options)
+    } else if options.count_only {
+        let (limit, keys_only, count_only) = (COUNT_PER_PAGE, true, false);
+        let listed = ScanOptions { limit, keys_only, count_only, ..*options };
+        let page = own_writes::scan(snapshot, tombstones, span, context, &listed)?;
+        Ok(Page { entries: Vec::new(), ..page })
     } else {
         own_writes::scan(snapshot, tombstones, span, context, options)
     }
@@ -80,13 +97,53 @@ pub fn scan(
 /// `KeyLocked`; engine errors and damage.
 pub fn check_no_intents(
     snapshot: &dyn Snapshot,
+    tombstones: &TombstoneSet,
     span: &Span,
     context: ReadContext<'_>,
 ) -> Result<()> {
     let context = ReadContext { read_ts: Timestamp::MAX, ..context };
-    match first_blocking_lock(snapshot, &bounds(span), &context, false)? {
-        Some((key, lock)) => Err(MvccError::KeyLocked { key, lock: Box::new(lock) }),
+    match first_blocked(snapshot, tombstones, span, &context, false)? {
+        Some((blocked, lock)) => {
+            Err(MvccError::KeyLocked { key: blocked.start, lock: Box::new(lock) })
+        }
         None => Ok(()),
+    }
+}
+
+/// The first part of a span, in the direction of the scan, that an intent keeps the read from seeing: a key, or the span
+/// of a deletion.
+pub(crate) fn first_blocked(
+    snapshot: &dyn Snapshot,
+    tombstones: &TombstoneSet,
+    span: &Span,
+    context: &ReadContext<'_>,
+    reverse: bool,
+) -> Result<Option<(Span, LockRecord)>> {
+    let of_key = first_blocking_lock(snapshot, &bounds(span), context, reverse)?;
+    let of_key = of_key.map(|(key, lock)| (Span::of_key(&key), lock));
+    let Some((part, lock)) = first_deletion(tombstones, span, context, reverse) else {
+        return Ok(of_key);
+    };
+    let is_first = of_key.as_ref().is_none_or(|(key, _)| {
+        if reverse { part.end.is_empty() || part.end >= key.end } else { part.start <= key.start }
+    });
+    Ok(if is_first { Some((part, lock.clone())) } else { of_key })
+}
+
+/// The first part of a span, in the direction of the scan, with a deletion that blocks the read.
+fn first_deletion<'a>(
+    tombstones: &'a TombstoneSet,
+    span: &'a Span,
+    context: &ReadContext<'_>,
+    reverse: bool,
+) -> Option<(Span, &'a LockRecord)> {
+    let blocking = tombstones.intents_over(span).filter(|intent| context.is_blocked_by(intent));
+    let parts = blocking.filter_map(|lock| Some((span.intersect(lock.span.as_ref()?)?, lock)));
+    if reverse {
+        // An empty end is the greatest one.
+        parts.max_by(|(a, _), (b, _)| (a.end.is_empty(), &a.end).cmp(&(b.end.is_empty(), &b.end)))
+    } else {
+        parts.min_by(|(a, _), (b, _)| a.start.cmp(&b.start))
     }
 }
 

@@ -107,6 +107,7 @@ fn merge(
                         key: key.into(),
                         value: if options.keys_only { Bytes::new() } else { value.bytes },
                         version: value.version,
+                        expiry: value.expiry,
                     }),
                 }
             }
@@ -116,10 +117,15 @@ fn merge(
         let full = options.limit > 0 && entries.len() == options.limit;
         if !entries.is_empty() && (full || bytes + size > options.bytes_max) {
             let resume = if options.reverse { next_key(&entry.key).into() } else { entry.key };
-            return Ok(Page { entries, resume: Some(resume) });
+            return Ok(page(entries, Some(resume)));
         }
         bytes += size;
         entries.push(entry);
     }
-    Ok(Page { entries, resume: committed.resume })
+    Ok(page(entries, committed.resume))
+}
+
+fn page(entries: Vec<Entry>, resume: Option<Bytes>) -> Page {
+    let has_expiring = entries.iter().any(|entry| entry.expiry.is_some());
+    Page { count: entries.len(), has_expiring, entries, resume }
 }

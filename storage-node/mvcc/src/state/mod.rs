@@ -14,13 +14,19 @@
 //! | `02` id `06` | [`LevelState`]: the feature level that the range's data needs; absent: the first |
 //! | `03` id | [`ReplicaTombstone`] |
 //! | `04` id | [`PendingInstall`] |
+//! | `06` id | [`DamageMark`] |
+//! | `08` id | [`SealedReplica`] |
 
+mod damage_mark;
 mod range;
+mod sealed;
 mod store;
 
+pub use damage_mark::DamageMark;
 pub use range::{
     AppliedState, FreezeState, GcState, LevelState, PendingInstall, RangeState, ReplicaTombstone,
 };
+pub use sealed::SealedReplica;
 pub use store::StoreRecord;
 
 use crate::SpanBounds;
@@ -36,6 +42,8 @@ const STORE: u8 = 1;
 const RANGE: u8 = 2;
 const REPLICA_TOMBSTONE: u8 = 3;
 const PENDING_INSTALL: u8 = 4;
+const DAMAGE_MARK: u8 = 6;
+const SEALED_REPLICA: u8 = 8;
 
 const RANGE_STATE: u8 = 1;
 const APPLIED_STATE: u8 = 2;

@@ -66,7 +66,8 @@ fn has_content(
         return Ok(false);
     }
     Ok(match write_op {
-        WriteOp::Put(value) => match &own.short_value {
+        WriteOp::Put { ttl_ms, .. } if *ttl_ms != own.ttl_ms => false,
+        WriteOp::Put { value, .. } => match &own.short_value {
             Some(short) => short[..] == value[..],
             None => {
                 let stored = snapshot.get(Family::Data, &versioned_key(key, own.start_ts))?;

@@ -4,14 +4,45 @@ use super::key_status::{KeyHistory, load_key_history};
 use super::{ActionError, Result};
 use crate::TombstoneSet;
 use crate::key::{bounds, decode_key, split_version};
+use crate::read::expiry_at;
 use crate::record::{LockRecord, WriteRecord};
 use rangedb_engine::{Family, Snapshot};
 use rangedb_types::{Span, Timestamp, TransactionId};
 
+/// The result of a check that found no conflict.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CheckedReads {
+    /// Where the check has to continue: the rest of this span and the spans after it are not checked.
+    pub resume: Option<Vec<u8>>,
+    /// The first of the read values to expire, with its key. A commit at or above this timestamp is a conflict.
+    pub expires: Option<(Timestamp, Vec<u8>)>,
+}
+
+impl CheckedReads {
+    fn add_expiry(&mut self, expiry: Option<Timestamp>, snapshot_ts: Timestamp, key: &[u8]) {
+        let is_first = |expiry: &Timestamp| {
+            *expiry > snapshot_ts && self.expires.as_ref().is_none_or(|(first, _)| expiry < first)
+        };
+        if let Some(expiry) = expiry.filter(is_first) {
+            self.expires = Some((expiry, key.to_vec()));
+        }
+    }
+
+    /// # Errors
+    /// `WriteConflict` if one of the values has expired at `commit_ts`.
+    pub fn check_expiry(&self, commit_ts: Timestamp) -> Result<()> {
+        match &self.expires {
+            Some((expiry, key)) if *expiry <= commit_ts => {
+                Err(ActionError::WriteConflict { key: key.clone(), version: *expiry })
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
 /// Checks that reads of keys and spans (cut to the range) return the same at `commit_ts` as at `snapshot_ts`. The
 /// caller guarantees that the range accepts no more writes at or below `commit_ts`. The check stops after about
-/// `limit` versions of a span and returns the key at which it has to continue: the rest of that span and the spans
-/// after it are not checked.
+/// `limit` versions of a span.
 ///
 /// # Errors
 /// `WriteConflict`, or `KeyLocked` by an intent that may become a version at or below `commit_ts`.
@@ -23,7 +54,8 @@ pub fn check_reads(
     keys: &[impl AsRef<[u8]>],
     spans: &[Span],
     limit: usize,
-) -> Result<Option<Vec<u8>>> {
+) -> Result<CheckedReads> {
+    let mut checked = CheckedReads::default();
     for key in keys.iter().map(AsRef::as_ref) {
         let KeyHistory { lock, newest_foreign, .. } =
             load_key_history(snapshot, tombstones, key, id)?;
@@ -33,20 +65,21 @@ pub fn check_reads(
         if newest_foreign > snapshot_ts {
             return Err(ActionError::WriteConflict { key: key.to_vec(), version: newest_foreign });
         }
+        checked.add_expiry(expiry_at(snapshot, key, snapshot_ts)?, snapshot_ts, key);
     }
     for span in spans {
         let timestamps = (snapshot_ts, commit_ts);
-        let resume = check_versions(snapshot, id, snapshot_ts, span, limit)?;
-        let checked = match &resume {
+        checked.resume = check_versions(snapshot, id, snapshot_ts, span, limit, &mut checked)?;
+        let part = match &checked.resume {
             Some(resume) => Span { start: span.start.clone(), end: resume.clone() },
             None => span.clone(),
         };
-        check_locks(snapshot, tombstones, id, timestamps, &checked)?;
-        if resume.is_some() {
-            return Ok(resume);
+        check_locks(snapshot, tombstones, id, timestamps, &part)?;
+        if checked.resume.is_some() {
+            return Ok(checked);
         }
     }
-    Ok(None)
+    Ok(checked)
 }
 
 fn check_lock(id: TransactionId, commit_ts: Timestamp, key: &[u8], lock: LockRecord) -> Result<()> {
@@ -73,6 +106,9 @@ fn check_locks(
         check_lock(id, commit_ts, &key, lock)?;
         valid = locks.next()?;
     }
+    for lock in tombstones.intents_over(span) {
+        check_lock(id, commit_ts, &span.start, lock.clone())?;
+    }
     if let Some(version) = tombstones.newest_over(span).filter(|newest| *newest > snapshot_ts) {
         return Err(ActionError::WriteConflict { key: span.start.clone(), version });
     }
@@ -86,11 +122,14 @@ fn check_versions(
     snapshot_ts: Timestamp,
     span: &Span,
     limit: usize,
+    checked: &mut CheckedReads,
 ) -> Result<Option<Vec<u8>>> {
     let bounds = bounds(span);
     let mut writes = snapshot.iterator(Family::Write, &bounds.lower, &bounds.upper)?;
     let mut valid = writes.seek_to_first()?;
     let (mut visited, mut last) = (0, Vec::new());
+    // The key whose version at the snapshot was visited.
+    let mut seen = Vec::new();
     while valid {
         let (encoded, version) = split_version(Family::Write, writes.key())?;
         visited += 1;
@@ -104,6 +143,16 @@ fn check_versions(
             if record.kind.is_version() && !record.id().matches(id) {
                 let key = decode_key(Family::Write, encoded)?;
                 return Err(ActionError::WriteConflict { key, version });
+            }
+        } else if seen != encoded {
+            let record = WriteRecord::decode(writes.value())?;
+            if record.kind.is_version() {
+                seen.clear();
+                seen.extend_from_slice(encoded);
+            }
+            if record.expiry.is_some() {
+                let key = decode_key(Family::Write, encoded)?;
+                checked.add_expiry(record.expiry, snapshot_ts, &key);
             }
         }
         valid = writes.next()?;

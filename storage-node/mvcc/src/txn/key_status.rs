@@ -62,7 +62,7 @@ pub(super) fn load_key_history(
     key: &[u8],
     id: TransactionId,
 ) -> Result<KeyHistory> {
-    let lock = load_intent(snapshot, key)?;
+    let lock = load_intent(snapshot, key)?.or_else(|| tombstones.intent_over(key).cloned());
     let mut newest_foreign = tombstones.newest(key, Timestamp::MAX).unwrap_or_default();
     let mut outcome = None;
     for_each_write_record(snapshot, key, id.start_ts, |version, record| {
@@ -73,7 +73,7 @@ pub(super) fn load_key_history(
         if record.start_ts == id.start_ts {
             outcome = Some(match record.kind {
                 WriteKind::Rollback => KeyOutcome::RolledBack,
-                WriteKind::Put | WriteKind::Delete | WriteKind::CommitOnly => {
+                WriteKind::Put | WriteKind::Delete | WriteKind::Expire | WriteKind::CommitOnly => {
                     if record.id().matches(id) {
                         KeyOutcome::Committed(version)
                     } else {

@@ -10,13 +10,15 @@
 
 mod acquire;
 mod check_reads;
+mod delete_span;
 mod key_status;
 mod prewrite;
 mod resolve;
 mod status;
 
 pub use acquire::{AcquiredLock, acquire};
-pub use check_reads::check_reads;
+pub use check_reads::{CheckedReads, check_reads};
+pub use delete_span::{SpanDeletion, prepare_deletion};
 pub use key_status::load_intent;
 pub use prewrite::{PreparedWrite, WriteOp, prepare_write, prewrite_lock};
 pub use resolve::{

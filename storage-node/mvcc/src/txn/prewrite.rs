@@ -6,8 +6,9 @@
 use super::key_status::{KeyHistory, KeyOutcome, load_key_history};
 use super::{ActionError, Result, Transaction};
 use crate::key::{encode_key, versioned_key};
+use crate::read::expiry_at;
 use crate::record::{LockKind, LockRecord, WriteKind, WriteRecord, encode_value};
-use crate::write::SHORT_VALUE_BYTES_MAX;
+use crate::write::{SHORT_VALUE_BYTES_MAX, expiry};
 use crate::{Mutation, TombstoneSet};
 use bytes::Bytes;
 use rangedb_engine::{Family, Snapshot};
@@ -16,7 +17,11 @@ use rangedb_types::{RequestId, Timestamp, TransactionId};
 /// What a transaction does to a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WriteOp {
-    Put(Bytes),
+    Put {
+        value: Bytes,
+        /// How long after the commit the value expires. Zero: it does not.
+        ttl_ms: u64,
+    },
     Delete,
     /// Writes nothing, and keeps other transactions from writing the key before the commit.
     Check,
@@ -25,7 +30,7 @@ pub enum WriteOp {
 impl WriteOp {
     pub(super) const fn kind(&self) -> LockKind {
         match self {
-            Self::Put(_) => LockKind::Put,
+            Self::Put { .. } => LockKind::Put,
             Self::Delete => LockKind::Delete,
             Self::Check => LockKind::Check,
         }
@@ -34,15 +39,22 @@ impl WriteOp {
     /// The value, if it is stored in the data family.
     pub(super) fn long_value(&self) -> Option<&Bytes> {
         match self {
-            Self::Put(value) if value.len() > SHORT_VALUE_BYTES_MAX => Some(value),
+            Self::Put { value, .. } if value.len() > SHORT_VALUE_BYTES_MAX => Some(value),
             _ => None,
+        }
+    }
+
+    pub(super) const fn ttl_ms(&self) -> u64 {
+        match self {
+            Self::Put { ttl_ms, .. } => *ttl_ms,
+            Self::Delete | Self::Check => 0,
         }
     }
 
     /// The value, if it is stored in the intent or the write record.
     pub(super) fn short_value(&self) -> Option<&Bytes> {
         match self {
-            Self::Put(value) if value.len() <= SHORT_VALUE_BYTES_MAX => Some(value),
+            Self::Put { value, .. } if value.len() <= SHORT_VALUE_BYTES_MAX => Some(value),
             _ => None,
         }
     }
@@ -55,6 +67,9 @@ pub struct PreparedWrite {
     content: Content,
     /// The transaction's existing intent on the key.
     own: Option<LockRecord>,
+    /// The value that the transaction's snapshot shows expires at this timestamp. At or above it the commit would be a
+    /// conflict, because the transaction may depend on the value.
+    snapshot_expiry: Option<Timestamp>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -81,13 +96,18 @@ pub fn prepare_write(
         Some(lock) if !lock.pessimistic => Content::Existing,
         _ => Content::New(write_op),
     };
-    Ok(PreparedWrite { key, content, own })
+    let snapshot_expiry = if txn.snapshot_ts.is_zero() || own.is_some() {
+        None
+    } else {
+        expiry_at(snapshot, &key, txn.snapshot_ts)?.filter(|expiry| *expiry > txn.snapshot_ts)
+    };
+    Ok(PreparedWrite { key, content, own, snapshot_expiry })
 }
 
 /// Prepares to prewrite a pessimistic intent of the transaction with the content that it has.
 #[must_use]
 pub fn prewrite_lock(key: Bytes, own: LockRecord) -> PreparedWrite {
-    PreparedWrite { key, content: Content::Existing, own: Some(own) }
+    PreparedWrite { key, content: Content::Existing, own: Some(own), snapshot_expiry: None }
 }
 
 /// Returns the transaction's existing intent, if any, after checking that the transaction may write the key.
@@ -137,6 +157,17 @@ impl PreparedWrite {
         &self.key
     }
 
+    /// Checks that the value that the transaction's snapshot shows has not expired at `version`.
+    ///
+    /// # Errors
+    /// `WriteConflict`.
+    pub fn check_expiry(&self, version: Timestamp) -> Result<()> {
+        match self.snapshot_expiry.filter(|expiry| *expiry <= version) {
+            Some(version) => Err(ActionError::WriteConflict { key: self.key.to_vec(), version }),
+            None => Ok(()),
+        }
+    }
+
     /// The `min_commit_ts` that the intent will have if it is written at `version`.
     #[must_use]
     pub fn min_commit_ts_at(&self, version: Timestamp) -> Timestamp {
@@ -151,7 +182,7 @@ impl PreparedWrite {
     #[must_use]
     pub fn byte_size(&self) -> usize {
         let value = match &self.content {
-            Content::New(WriteOp::Put(value)) => value.len(),
+            Content::New(WriteOp::Put { value, .. }) => value.len(),
             _ => 0,
         };
         self.key.len() + value
@@ -203,7 +234,8 @@ impl PreparedWrite {
                 }
                 let short_value = write_op.short_value().map(Bytes::as_ref);
                 let record = commit_record(write_op.kind(), txn.id, short_value);
-                mutations.push(put_record(&self.key, &record, commit_ts));
+                let expiry = expiry(commit_ts, write_op.ttl_ms());
+                mutations.push(put_record(&self.key, &WriteRecord { expiry, ..record }, commit_ts));
                 mutations
             }
         }
@@ -229,6 +261,8 @@ impl Transaction {
             primary: self.primary.clone(),
             short_value: write_op.short_value().map(|value| value.to_vec()),
             secondaries,
+            ttl_ms: write_op.ttl_ms(),
+            span: None,
         }
     }
 }
@@ -270,7 +304,8 @@ pub(super) fn commit_intent(
 ) -> Vec<Mutation> {
     let mut mutations = vec![Mutation::remove(Family::Lock, encode_key(key))];
     let record = commit_record(lock.kind, lock.id(), lock.short_value.as_deref());
-    mutations.push(put_record(key, &WriteRecord { unresolved, ..record }, commit_ts));
+    let expiry = expiry(commit_ts, lock.ttl_ms);
+    mutations.push(put_record(key, &WriteRecord { unresolved, expiry, ..record }, commit_ts));
     mutations
 }
 

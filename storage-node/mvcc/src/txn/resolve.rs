@@ -1,11 +1,12 @@
 //! Commits and rollbacks, and the resolution of intents once the outcome of their transaction is known.
 
+use super::delete_span::resolve_deletion;
 use super::key_status::{KeyStatus, key_status};
 use super::prewrite::{commit_intent, has_long_value, write_record};
 use super::{ActionError, Result};
-use crate::Mutation;
 use crate::key::{bounds, decode_key, encode_key, versioned_key};
 use crate::record::{LockRecord, WriteKind, WriteRecord};
+use crate::{Mutation, TombstoneSet};
 use rangedb_engine::{Family, Snapshot};
 use rangedb_types::{Span, Timestamp, TransactionId};
 
@@ -60,13 +61,14 @@ pub struct IntentPage {
     pub resume: Option<Vec<u8>>,
 }
 
-/// Resolves the intents of a transaction in a span, at most `limit` a page. `commit_ts` is `None` if the
+/// Resolves the intents of a transaction in a span, at most `limit` single keys a page. `commit_ts` is `None` if the
 /// transaction was rolled back.
 ///
 /// # Errors
 /// Engine errors and damage.
 pub fn resolve(
     snapshot: &dyn Snapshot,
+    tombstones: &TombstoneSet,
     id: TransactionId,
     span: &Span,
     commit_ts: Option<Timestamp>,
@@ -75,6 +77,9 @@ pub fn resolve(
     let mut page = scan_intents(snapshot, span, limit, |lock| lock.id().matches(id))?;
     for (key, lock) in &page.intents {
         page.mutations.extend(resolve_intent(key, lock, commit_ts));
+    }
+    for intent in tombstones.intents_over(span).filter(|intent| intent.id().matches(id)) {
+        page.mutations.extend(resolve_deletion(snapshot, intent, commit_ts)?);
     }
     Ok(page)
 }
@@ -138,7 +143,7 @@ pub fn intents_below(
     scan_intents(snapshot, span, limit, |lock| lock.start_ts <= start_ts_max)
 }
 
-fn scan_intents(
+pub(super) fn scan_intents(
     snapshot: &dyn Snapshot,
     span: &Span,
     limit: usize,

@@ -6,20 +6,21 @@ use rangedb_mvcc::record::LockRecord;
 use rangedb_mvcc::txn::{
     ActionError, IntentPage, PreparedWrite, PrimaryStatus, PrimaryStatusQuery, SecondaryStatus,
     Transaction, WriteOp, acquire, check_primary, check_reads, check_secondaries, commit,
-    intents_below, mark_resolved, prepare_write, prewrite_lock, renew, resolve, resolve_keys,
-    roll_back,
+    intents_below, mark_resolved, prepare_deletion, prepare_write, prewrite_lock, renew, resolve,
+    resolve_keys, roll_back,
 };
 use rangedb_types::{Span, Timestamp, TransactionId};
 
 /// `k:v` puts, `k!` deletes, `k?` checks; `k` alone is a check as well.
-fn write_op(word: &str) -> (Bytes, WriteOp) {
+fn write_op(words: &Words<'_>, word: &str) -> (Bytes, WriteOp) {
     let bytes = |text: &str| Bytes::copy_from_slice(text.as_bytes());
     if let Some((key, value)) = word.split_once(':') {
         let value = match value.split_once('*') {
             Some((byte, count)) => byte.repeat(count.parse().expect("a length")),
             None => value.to_owned(),
         };
-        return (bytes(key), WriteOp::Put(Bytes::from(value)));
+        let put = WriteOp::Put { value: Bytes::from(value), ttl_ms: words.ttl_ms() };
+        return (bytes(key), put);
     }
     match word.strip_suffix('!') {
         Some(key) => (bytes(key), WriteOp::Delete),
@@ -30,7 +31,7 @@ fn write_op(word: &str) -> (Bytes, WriteOp) {
 fn transaction(words: &Words<'_>) -> Transaction {
     let start_ts = Timestamp(words.bare[1].parse().expect("an id"));
     let id = TransactionId { start_ts, writes_digest: words.number("digest").unwrap_or(0) };
-    let first = write_op(words.bare[2]).0;
+    let first = write_op(words, words.bare[2]).0;
     let primary = words.named.get("primary").map(|key| key.as_bytes().to_vec());
     Transaction {
         id,
@@ -69,6 +70,7 @@ pub(super) fn run(
 ) -> Result<String, ActionError> {
     match command {
         "prewrite" => run_prewrite(history, words),
+        "prewrite_deletion" => run_prewrite_deletion(history, words),
         "one_phase_commit" => run_one_phase_commit(history, words),
         "acquire" => run_acquire(history, words),
         "prewrite_locks" => run_prewrite_locks(history, words),
@@ -111,9 +113,9 @@ fn run_silent(history: &History, command: &str, words: &Words<'_>) -> Result<Str
 }
 
 fn run_resolve(history: &History, words: &Words<'_>) -> Result<String, ActionError> {
-    let (snapshot, _) = history.snapshot();
-    let id = transaction(words).id;
-    let page = resolve(&*snapshot, id, &span(words), timestamp(words, "at"), limit(words))?;
+    let (snapshot, tombstones) = history.snapshot();
+    let (id, span, at) = (transaction(words).id, span(words), timestamp(words, "at"));
+    let page = resolve(&*snapshot, &tombstones, id, &span, at, limit(words))?;
     history.write(&page.mutations);
     Ok(show_intents(&page))
 }
@@ -142,9 +144,11 @@ fn run_check_reads(history: &History, words: &Words<'_>) -> Result<String, Actio
         .collect();
     let keys: Vec<_> = words.bare[2..].iter().filter(|key| **key != "-").collect();
     let timestamps = (txn.snapshot_ts, commit_ts(words));
-    let resume =
+    let checked =
         check_reads(&*snapshot, &tombstones, txn.id, timestamps, &keys, &spans, limit(words))?;
-    Ok(resume.map_or("unchanged".to_owned(), |key| format!("unchanged, resume {}", text(&key))))
+    checked.check_expiry(commit_ts(words))?;
+    let resume = checked.resume.map(|key| format!(", resume {}", text(&key)));
+    Ok(format!("unchanged{}", resume.unwrap_or_default()))
 }
 
 fn prepare_writes(
@@ -156,7 +160,7 @@ fn prepare_writes(
     words.bare[2..]
         .iter()
         .map(|word| {
-            let (key, write_op) = write_op(word);
+            let (key, write_op) = write_op(words, word);
             prepare_write(&*snapshot, &tombstones, txn, key, write_op)
         })
         .collect()
@@ -167,12 +171,12 @@ fn run_prewrite(history: &History, words: &Words<'_>) -> Result<String, ActionEr
     let writes = prepare_writes(history, words, &txn)?;
     let min_commit_ts = min_commit_ts(words, &txn);
     let others = |own: &[u8]| {
-        let keys = words.bare[2..].iter().map(|word| write_op(word).0.to_vec());
+        let keys = words.bare[2..].iter().map(|word| write_op(words, word).0.to_vec());
         keys.filter(|key| key != own).collect::<Vec<_>>()
     };
     let mut mutations = Vec::new();
     for (word, write) in words.bare[2..].iter().zip(writes) {
-        let key = write_op(word).0;
+        let key = write_op(words, word).0;
         let is_primary = words.has("async") && key == txn.primary;
         let secondaries = is_primary.then(|| others(&key));
         mutations.extend(write.into_intent(&txn, min_commit_ts, secondaries));
@@ -180,10 +184,19 @@ fn run_prewrite(history: &History, words: &Words<'_>) -> Result<String, ActionEr
     Ok(history.write(&mutations))
 }
 
+fn run_prewrite_deletion(history: &History, words: &Words<'_>) -> Result<String, ActionError> {
+    let (snapshot, tombstones) = history.snapshot();
+    let (txn, request) = (transaction(words), (words.id(), words.above()));
+    let deletion = prepare_deletion(&*snapshot, &tombstones, &txn, span(words), request)?;
+    let (mutations, _) = deletion.into_intent(&txn, min_commit_ts(words, &txn));
+    Ok(history.write(&mutations))
+}
+
 fn run_one_phase_commit(history: &History, words: &Words<'_>) -> Result<String, ActionError> {
     let txn = transaction(words);
     let at = commit_ts(words);
     let writes = prepare_writes(history, words, &txn)?;
+    writes.iter().try_for_each(|write| write.check_expiry(at))?;
     let mutations: Vec<_> =
         writes.into_iter().flat_map(|write| write.into_version(&txn, at)).collect();
     Ok(history.write(&mutations))
@@ -195,7 +208,7 @@ fn run_acquire(history: &History, words: &Words<'_>) -> Result<String, ActionErr
     let mut lines = Vec::new();
     for word in &words.bare[2..] {
         let (snapshot, tombstones) = history.snapshot();
-        let (key, write_op) = write_op(word);
+        let (key, write_op) = write_op(words, word);
         let lock = acquire(&*snapshot, &tombstones, &txn, key.clone(), write_op)?;
         let value = show(lock.value.as_ref());
         let mutations = lock.into_intent(&txn, min_commit_ts);

@@ -29,6 +29,8 @@ pub(super) struct ApplyProgress {
     pub queue: ApplyQueue,
     /// The next entry cannot be applied here, because the state that it needs is missing. Only a snapshot helps.
     pub needs_snapshot: bool,
+    /// The number of ticks since the last request for that snapshot was made.
+    pub snapshot_request_ticks: usize,
     /// The next entry cannot be applied by this release, or is damaged. Only a restart or a snapshot helps.
     pub halted: bool,
 }
@@ -41,6 +43,7 @@ impl ApplyProgress {
             committed: applied.index,
             queue: ApplyQueue::new(budget),
             needs_snapshot: false,
+            snapshot_request_ticks: 0,
             halted: false,
         }
     }
@@ -212,8 +215,10 @@ impl Replica {
         let elapsed = self.node.raft.election_elapsed.saturating_add(1);
         self.node.raft.election_elapsed = elapsed.min(self.options.election_ticks);
         if self.apply.needs_snapshot {
+            self.withdraw_outdated_snapshot_request();
             // It is refused while there is no leader or a request is pending; the next tick retries it.
-            let _refused = self.node.request_snapshot();
+            let ticks = self.apply.snapshot_request_ticks.saturating_add(1);
+            self.apply.snapshot_request_ticks = self.node.request_snapshot().map_or(ticks, |()| 0);
         }
     }
 }

@@ -18,6 +18,8 @@ mod message_check;
 mod propose;
 mod quiescence;
 mod ready;
+mod recovery;
+mod snapshot_request;
 
 pub use apply_progress::UNAPPLIED_BYTES_MAX;
 pub use message_check::InvalidMessage;
@@ -55,6 +57,8 @@ pub struct Replica {
     descriptor: Arc<RangeDescriptor>,
     /// The range is frozen for a merge: nothing is served, and the lease is not renewed.
     frozen: bool,
+    /// A recovery has ended the replica's part in its group: it is a follower that ignores messages and ticks.
+    sealed: bool,
     leadership: LeadershipState,
     elections: ElectionState,
     proposals: ProposalQueue,
@@ -92,6 +96,7 @@ impl Replica {
             feature_gate: FeatureGate::default(),
             descriptor,
             frozen: false,
+            sealed: false,
             leadership: LeadershipState::default(),
             elections: ElectionState::new(now),
             proposals: ProposalQueue::default(),
@@ -165,6 +170,7 @@ impl Replica {
             self.wake(now, false);
         }
         match input {
+            Input::Message(_) if self.sealed => {}
             Input::Message(message) => self.step_message(message, now),
             Input::Propose(write) => self.proposals.add_write(write),
             Input::Read(reply) | Input::ConfirmLeadership(reply) => self.add_read(reply),
@@ -195,6 +201,9 @@ impl Replica {
 
     /// Advances the Raft clock by one tick. Must not be called while `is_busy`.
     pub fn tick(&mut self, now: MonotonicTime) {
+        if self.sealed {
+            return;
+        }
         if !self.is_initialised() {
             // The replica never campaigns, but the elapsed election timeout allows it to vote.
             self.node.tick();
@@ -219,6 +228,7 @@ impl Replica {
         }
         self.node.tick();
         self.limit_leader_transfer();
+        self.decline_snapshot_requests_while_frozen();
         if self.leadership_established() {
             let ticks = &mut self.leadership.ticks_to_lease_renewal;
             *ticks = ticks.saturating_sub(1);
@@ -246,7 +256,7 @@ impl Replica {
             return;
         }
         let kind = message.get_msg_type();
-        if self.must_ignore_candidate(&message, now) {
+        if self.must_ignore_candidate(&message, now) || self.is_older_than_requested(&message) {
             return;
         }
         // Proposals and reads reach the leader by other calls; followers never forward them.
@@ -260,6 +270,9 @@ impl Replica {
         if kind == T::MsgAppend && self.must_refuse_entries() {
             // The leader retries the append, and sends no later entries until it is acknowledged.
             return;
+        }
+        if kind == T::MsgAppend {
+            self.withdraw_unserved_snapshot_request();
         }
         let is_from_leader = matches!(kind, T::MsgAppend | T::MsgHeartbeat | T::MsgSnapshot);
         let (from, term, committed) = (message.from, message.term, message.commit);

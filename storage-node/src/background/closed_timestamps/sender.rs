@@ -12,7 +12,7 @@ use rangedb_multiraft::store::{ReplicaHandle, Store};
 use rangedb_multiraft::transport::{AddressBook, NodeIdentity};
 use rangedb_proto::internal::v1::{ClosedRange, ClosedTimestamps};
 use rangedb_replica::Quiescence;
-use rangedb_types::{MonotonicTime, NodeId, ReplicaRole, Timestamp};
+use rangedb_types::{MonotonicTime, NodeId, RangeId, ReplicaRole, Timestamp};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -115,11 +115,21 @@ impl ClosedTimestampSender {
                 self.add_closed_range(&handle, version, index, &mut messages);
             }
         }
+        let quiescent = messages.values().flat_map(|message| &message.quiescent);
+        let indexes: BTreeMap<_, _> =
+            quiescent.map(|range| (range.range_id, range.index)).collect();
         let mut sent = Vec::new();
         for (node, message) in messages {
             sent.extend(self.peers.send(node, message));
         }
-        join_all(sent).await;
+        // Only a follower's answer shows a quiescent leader that no other one was elected.
+        for range_id in join_all(sent).await.into_iter().flatten() {
+            if let Some(&index) = indexes.get(&range_id) {
+                self.store
+                    .recovery_points()
+                    .add(RangeId(range_id), ClosedTimestamp { timestamp: version, index });
+            }
+        }
     }
 
     /// Closes the timestamp of one range. Returns the index that a follower must have applied, and how the leadership

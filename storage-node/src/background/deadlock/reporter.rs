@@ -11,7 +11,6 @@ use rangedb_multiraft::transport::{AddressBook, NodeIdentity};
 use rangedb_placement_client::{PlacementClient, PlacementRpc};
 use rangedb_proto::internal::v1::node_client::NodeClient;
 use rangedb_proto::internal::v1::{DeadlockFound, LookupRangesRequest, WaitForEdge, WaitForReport};
-use rangedb_service::grpc;
 use rangedb_types::{NodeId, Timestamp};
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -186,7 +185,7 @@ impl DetectorClient {
             };
             let address =
                 self.addresses.get(node).ok_or("the address of the detector is unknown")?;
-            let endpoint = grpc::endpoint(&address).map_err(|error| error.to_string())?;
+            let endpoint = self.addresses.endpoint(&address).map_err(|error| error.to_string())?;
             let channel = endpoint.connect().await.map_err(|error| error.to_string())?;
             let mut rpc = NodeClient::with_interceptor(channel, self.identity.destination_of(node));
             let opened = rpc.detect_deadlocks(ReceiverStream::new(reports)).await;

@@ -9,13 +9,16 @@
 //! * The range's safe point is replicated before anything below it is removed, and never decreases.
 //! * The removals of a page are applied before the next page is read.
 //! * A range tombstone is removed only after a complete pass was applied.
+//! * Ranges of key spaces with eviction are left to [`CacheCollector`], which keeps less history.
 
 mod abandoned;
+mod caches;
 mod metrics;
 mod pass;
 mod reclaim;
 
 pub use abandoned::{Abandoned, AbandonedBatch};
+pub use caches::CacheCollector;
 pub use pass::Removed;
 pub use reclaim::Reclaimer;
 
@@ -25,7 +28,7 @@ use pass::{Pass, PassError, PassResult, monotonic_safe_point};
 use rangedb_engine::Engine;
 use rangedb_multiraft::store::{Leadership, ReplicaHandle, Store};
 use rangedb_placement_client::{PlacementClient, PlacementRpc};
-use rangedb_proto::internal::v1::SafePointRequest;
+use rangedb_proto::internal::v1::{SafePointRequest, SafePointResponse};
 use rangedb_types::{RangeId, Timestamp};
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -57,6 +60,7 @@ struct LastPass {
 }
 
 /// Collects garbage on one node.
+#[derive(Clone)]
 pub struct GarbageCollector {
     pub store: Store,
     pub engine: Arc<dyn Engine>,
@@ -109,9 +113,13 @@ impl GarbageCollector {
 
     /// Collects the led ranges that may have garbage.
     async fn round(&self, last_passes: &mut HashMap<RangeId, LastPass>) {
-        let Some(safe_point) = self.safe_point().await else { return };
+        let Some(response) = self.safe_point().await else { return };
+        let safe_point = Timestamp(response.version);
         let mut current = HashMap::new();
         for status in self.store.statuses() {
+            if self.states.keyspaces.cache_around(&status.descriptor.span).is_some() {
+                continue;
+            }
             let range_id = status.descriptor.range_id;
             let Some(handle) = self.store.replica(range_id) else { continue };
             let Some(leadership) = handle.leadership() else { continue };
@@ -124,7 +132,7 @@ impl GarbageCollector {
                 continue;
             }
             let state = self.states.get_or_create(range_id, handle.replica_id());
-            match self.pass(&handle, &state, leadership, safe_point).await {
+            match self.pass(&handle, &state, leadership, safe_point, safe_point).await {
                 Ok(PassResult { has_more_later }) => {
                     let applied_index = handle.applied_index();
                     current.insert(range_id, LastPass { applied_index, has_more_later });
@@ -137,12 +145,14 @@ impl GarbageCollector {
         *last_passes = current;
     }
 
+    /// Transactions that began at or below `ended_until` have ended.
     async fn pass(
         &self,
         handle: &ReplicaHandle,
         state: &ExecutionState,
         leadership: Leadership,
         safe_point: Timestamp,
+        ended_until: Timestamp,
     ) -> Result<PassResult, PassError> {
         let pass = Pass {
             engine: &self.engine,
@@ -151,18 +161,18 @@ impl GarbageCollector {
             leadership,
             safe_point: monotonic_safe_point(&self.engine, handle.range_id(), state, safe_point)
                 .await?,
-            ended_until: safe_point,
+            ended_until,
             abandoned: &self.abandoned,
         };
         pass.run().await
     }
 
-    /// The timestamp below which versions may be removed. Placement takes the holds into account.
-    async fn safe_point(&self) -> Option<Timestamp> {
+    /// The timestamps below which versions may be removed. Placement takes the holds into account.
+    async fn safe_point(&self) -> Option<SafePointResponse> {
         let fetch =
             |mut rpc: PlacementRpc| async move { rpc.safe_point(SafePointRequest {}).await };
         match self.placement.call(fetch, Instant::now() + TIMEOUT).await {
-            Ok(answer) => Some(Timestamp(answer.version)),
+            Ok(response) => Some(response),
             Err(error) => {
                 tracing::debug!(%error, "could not fetch the safe point");
                 None

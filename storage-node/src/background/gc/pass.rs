@@ -75,6 +75,9 @@ impl Pass<'_> {
         if !self.state.timestamp_gate.close(self.leadership.term, self.safe_point) {
             return Err(PassError::WritesInFlight);
         }
+        // Found before the garbage that they hide: the intent of a deletion may become a tombstone while the pages are
+        // read, and the keys of earlier pages still need that one.
+        let obsolete = self.find_obsolete_tombstones(range.span.clone()).await?;
         let mut span = range.span.clone();
         let mut result = PassResult { has_more_later: false };
         let mut is_replicated = false;
@@ -94,7 +97,6 @@ impl Pass<'_> {
                 None => break,
             }
         }
-        let obsolete = self.find_obsolete_tombstones(range.span.clone()).await?;
         if !obsolete.is_empty() {
             if !is_replicated {
                 self.replicate_safe_point().await?;
@@ -138,9 +140,19 @@ impl Pass<'_> {
         let (engine, ended_until) = (Arc::clone(self.engine), self.ended_until);
         let scan = tokio::task::spawn_blocking(move || {
             let snapshot = engine.snapshot();
-            let expired = intents_below(&*snapshot, &whole, ended_until, INTENTS_MAX)?.intents;
+            let mut expired = intents_below(&*snapshot, &whole, ended_until, INTENTS_MAX)?.intents;
+            let tombstones = TombstoneSet::load(&*snapshot, &whole)?;
+            let deletions = tombstones.intents().iter();
+            expired.extend(
+                deletions
+                    .filter(|lock| lock.start_ts <= ended_until)
+                    .filter_map(|lock| Some((lock.span.as_ref()?.start.clone(), lock.clone()))),
+            );
             let has_intents = match expired.as_slice() {
-                [] => !intents_below(&*snapshot, &whole, Timestamp::MAX, 1)?.intents.is_empty(),
+                [] => {
+                    !tombstones.intents().is_empty()
+                        || !intents_below(&*snapshot, &whole, Timestamp::MAX, 1)?.intents.is_empty()
+                }
                 _ => true,
             };
             Ok::<_, ActionError>((expired, has_intents))

@@ -2,7 +2,9 @@
 
 use super::metrics;
 use super::report::ReplicaStatuses;
+use crate::background::recovery::RecoveryExecutor;
 use crate::background::split::{SplitAt, SplitCommand, Splitter};
+use crate::execution::state::{Eviction, KeyspaceRule, KeyspaceTable};
 use crate::settings::ClusterSettings;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
@@ -13,6 +15,7 @@ use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::node_command::Command;
 use rangedb_proto::internal::v1::node_report::Report;
 use rangedb_proto::internal::v1::replica_change::Kind;
+use rangedb_proto::v1 as public;
 use rangedb_replica::membership::ReplicaChangeKind;
 use rangedb_types::{DiskState, Epoch, NodeId, RangeDescriptor, RangeId, Replica, ReplicaId};
 use std::collections::HashMap;
@@ -33,18 +36,25 @@ pub trait ManagedReplicas: ReplicaStatuses + Send + Sync {
     fn transfer_leader(&self, range_id: RangeId, epoch: Epoch, to: ReplicaId);
     fn split(&self, command: SplitCommand);
     fn merge(&self, command: MergeCommand);
+    fn recover(&self, round: wire::RecoveryRound) -> BoxFuture<'_, wire::NodeSurvey>;
     fn abort_merge(&self, left: RangeId, version: u64);
     /// Sets the size of a range, if it was unknown.
     fn record_measured_size(&self, range_id: RangeId, bytes: u64);
     /// Replicas that have stopped applying their logs.
     fn halted(&self) -> Vec<HaltedReplica>;
+    /// What is or recently was damaged, as sentences.
+    fn damage(&self) -> Vec<String> {
+        Vec::new()
+    }
 }
 
-/// The store, with the parts that execute splits and merges.
+/// The store, with the parts that execute splits, merges and recoveries.
 pub struct ReplicaManager {
     pub store: Store,
     pub splitter: Splitter,
+    pub recovery: RecoveryExecutor,
     pub merger: Merger,
+    pub damage: watch::Receiver<Vec<String>>,
 }
 
 impl ReplicaStatuses for ReplicaManager {
@@ -82,6 +92,10 @@ impl ManagedReplicas for ReplicaManager {
         self.splitter.start(command);
     }
 
+    fn recover(&self, round: wire::RecoveryRound) -> BoxFuture<'_, wire::NodeSurvey> {
+        self.recovery.execute(round).boxed()
+    }
+
     fn merge(&self, command: MergeCommand) {
         self.merger.begin(command);
     }
@@ -98,6 +112,10 @@ impl ManagedReplicas for ReplicaManager {
 
     fn halted(&self) -> Vec<HaltedReplica> {
         self.store.halted()
+    }
+
+    fn damage(&self) -> Vec<String> {
+        self.damage.borrow().clone()
     }
 
     fn change_replicas(
@@ -119,6 +137,7 @@ impl ManagedReplicas for ReplicaManager {
 pub struct CommandHandler {
     pub replicas: Arc<dyn ManagedReplicas>,
     pub settings: watch::Sender<ClusterSettings>,
+    pub keyspaces: Arc<KeyspaceTable>,
     /// Called with the addresses of all nodes after every change.
     pub addresses: Box<dyn Fn(HashMap<NodeId, String>) + Send + Sync>,
 }
@@ -147,6 +166,9 @@ impl CommandHandler {
                 (self.addresses)(nodes.map(|node| (NodeId(node.node_id), node.address)).collect());
                 Ok(None)
             }
+            Command::Recovery(round) => {
+                Ok(Some(Report::Survey(self.replicas.recover(round).await)))
+            }
             Command::SplitRange(command) => self.split(command).map(|()| None),
             Command::MergeRanges(command) => self.merge(command).map(|()| None),
             Command::AbortMerge(command) => {
@@ -154,6 +176,7 @@ impl CommandHandler {
                 self.replicas.abort_merge(RangeId(command.left_range_id), command.left_version);
                 Ok(None)
             }
+            Command::Keyspaces(command) => self.update_keyspaces(command).map(|()| None),
             // `Registered` is handled before the session starts, `Levels` by the heartbeat itself.
             Command::Registered(_) | Command::Levels(_) => Ok(None),
         };
@@ -161,6 +184,28 @@ impl CommandHandler {
             tracing::warn!(%error, "ignored a malformed command of placement");
             None
         })
+    }
+
+    fn update_keyspaces(&self, command: wire::Keyspaces) -> Result<(), Malformed> {
+        metrics::COMMANDS.with_label_values(&["keyspaces"]).inc();
+        let shares = command.keyspaces.into_iter().map(|share| {
+            let keyspace = share.keyspace.ok_or(Malformed("share without a key space"))?;
+            let eviction = match public::Eviction::try_from(keyspace.eviction) {
+                Ok(public::Eviction::None) => Eviction::None,
+                Ok(public::Eviction::Lru) => Eviction::Lru,
+                Ok(public::Eviction::Ttl) => Eviction::Ttl,
+                Err(_) => return Err(Malformed("unknown kind of eviction")),
+            };
+            let rule = KeyspaceRule {
+                prefix: keyspace.prefix.to_vec(),
+                bytes_max: keyspace.bytes_max,
+                eviction,
+                ttl_default_ms: keyspace.ttl_default_ms,
+            };
+            Ok((rule, share.allowance))
+        });
+        self.keyspaces.update(command.round, shares.collect::<Result<_, _>>()?);
+        Ok(())
     }
 
     async fn bootstrap(&self, command: wire::BootstrapRange) -> Result<Option<Report>, Malformed> {

@@ -1,6 +1,6 @@
 //! Measures the disk of the node, and size and load of its ranges.
 
-use super::metrics;
+use super::{hot_ranges, metrics};
 use crate::execution::state::{ExecutionStates, TrafficTotals};
 use parking_lot::Mutex;
 use rangedb_engine::Engine;
@@ -141,6 +141,7 @@ impl Meter {
             }
             Err(error) => tracing::warn!(%error, "could not read the size of the disk"),
         }
+        hot_ranges::update(&measurements.rates);
         let gauge = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
         metrics::DISK.with_label_values(&["used"]).set(gauge(measurements.used_bytes));
         metrics::DISK.with_label_values(&["available"]).set(gauge(measurements.available_bytes));

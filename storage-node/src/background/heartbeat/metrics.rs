@@ -8,6 +8,10 @@ use std::sync::LazyLock;
 
 const ONCE: &str = "every metric has a unique name";
 
+pub static NODE_ID: LazyLock<IntGauge> = LazyLock::new(|| {
+    register_int_gauge!("rangedb_node_id", "The id that placement gave this node").expect(ONCE)
+});
+
 pub static SESSIONS: LazyLock<IntCounter> = LazyLock::new(|| {
     register_int_counter!(
         "rangedb_node_placement_sessions_total",
@@ -48,7 +52,9 @@ pub static DISK: LazyLock<IntGaugeVec> = LazyLock::new(|| {
 pub fn register() {
     LazyLock::force(&SESSIONS);
     LazyLock::force(&HEARTBEATS);
-    for label in ["bootstrap", "change_replicas", "transfer_leader", "config", "nodes"] {
+    let commands =
+        ["bootstrap", "change_replicas", "transfer_leader", "config", "nodes", "keyspaces"];
+    for label in commands {
         let _ = COMMANDS.with_label_values(&[label]);
     }
     LazyLock::force(&REPLICAS);

@@ -8,6 +8,7 @@
 //! the process, and every other failure is retried.
 
 mod commands;
+mod hot_ranges;
 mod measure;
 pub mod metrics;
 mod report;
@@ -106,6 +107,7 @@ impl Heartbeat {
                 Err(error) if error.is_final() => SessionEnd::Refused(error),
                 Err(error) => SessionEnd::Broken(error.to_string()),
             };
+            self.commands.keyspaces.drop_allowances();
             let was_registered = self.registered.send_replace(false);
             match end {
                 SessionEnd::Cancelled => return Ok(()),
@@ -233,8 +235,12 @@ impl Heartbeat {
         let halted = self.commands.replicas.halted();
         let heartbeat = wire::Heartbeat {
             halted: halted.into_iter().map(report::halted).collect(),
+            damage: self.commands.replicas.damage(),
             peers: self.peers.reachability.last_results(),
             snapshots: self.peers.snapshots.report(),
+            // Read first: the reports must not be older than the round.
+            keyspaces_round: self.commands.keyspaces.measured_round(),
+            keyspaces: report::keyspaces(&self.commands.keyspaces),
             ..builder.build(&*self.commands.replicas, measurements)
         };
         metrics::HEARTBEATS.inc();

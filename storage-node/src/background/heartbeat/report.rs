@@ -3,6 +3,7 @@
 
 use super::measure::{Measurements, RangeToMeasure};
 use super::metrics;
+use crate::execution::state::KeyspaceTable;
 use rangedb_multiraft::store::{HaltedReplica, ReplicaStatus};
 use rangedb_proto::internal::v1::{self as wire, Heartbeat, PendingMerge, RangeReport};
 use rangedb_types::{DiskState, RangeId, ReplicaId};
@@ -125,6 +126,11 @@ pub(super) fn halted(replica: HaltedReplica) -> wire::HaltedReplica {
         replica_id: replica.replica_id.get(),
         reason: replica.why,
     }
+}
+
+/// The measured use of all key spaces with a byte limit.
+pub(super) fn keyspaces(table: &KeyspaceTable) -> Vec<wire::KeyspaceUse> {
+    table.all().iter().filter(|it| it.rule.bytes_max > 0).filter_map(|it| it.report()).collect()
 }
 
 fn micros(time: Duration) -> u64 {

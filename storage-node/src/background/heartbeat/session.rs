@@ -1,5 +1,6 @@
 //! Opens the stream to placement: finds the leader, registers the node, and persists the identity it gets.
 
+use crate::background::recovery::generation;
 use rangedb_placement_client::{
     Leader, PlacementClient, PlacementError, is_misdirected, placement_client,
 };
@@ -151,6 +152,9 @@ impl PlacementLink {
             return Err(Status::unavailable("the stream ended before the registration").into());
         };
         self.persist_identity(&registered).await?;
+        let stored =
+            generation::store(self.data_dir.path(), self.client.placement_generation()).await;
+        stored.map_err(|error| PlacementLinkError::Unreachable(error.to_string()))?;
         Ok((reports, commands))
     }
 

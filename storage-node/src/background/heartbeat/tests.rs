@@ -1,5 +1,6 @@
 use super::*;
 use crate::background::split::SplitCommand;
+use crate::execution::state::{Eviction, KeyspaceTable, KeyspaceUsage};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use rangedb_engine::{EngineKind, EngineSettings};
@@ -41,6 +42,7 @@ impl Placement for FakePlacement {
     type WatchNodesStream = Answers<wire::NodeAddresses>;
     type WatchRangesStream = Answers<wire::RangeChanges>;
     type SyncLevelsStream = Answers<wire::ClusterLevels>;
+    type WatchAuthStream = Answers<wire::AuthRecords>;
 
     async fn hello(
         &self,
@@ -49,6 +51,7 @@ impl Placement for FakePlacement {
         let member =
             PlacementMember { id: 1, address: self.address.clone(), ..PlacementMember::default() };
         Ok(Response::new(wire::HelloResponse {
+            generation: 0,
             cluster_id: CLUSTER.to_owned(),
             member_id: 1,
             leader_address: self.address.clone(),
@@ -102,6 +105,13 @@ impl Placement for FakePlacement {
         _: Request<wire::TokenKeyRequest>,
     ) -> Result<Response<wire::TokenKeyResponse>, Status> {
         Err(Status::unimplemented("no secrets here"))
+    }
+
+    async fn watch_auth(
+        &self,
+        _: Request<wire::WatchAuthRequest>,
+    ) -> Result<Response<Self::WatchAuthStream>, Status> {
+        Err(Status::unimplemented("no users here"))
     }
 
     async fn sync_levels(
@@ -172,6 +182,10 @@ impl ReplicaStatuses for FakeStore {
 }
 
 impl ManagedReplicas for FakeStore {
+    fn recover(&self, _: wire::RecoveryRound) -> BoxFuture<'_, wire::NodeSurvey> {
+        Box::pin(std::future::ready(wire::NodeSurvey::default()))
+    }
+
     fn changed(&self) -> Arc<Notify> {
         Arc::clone(&self.changed)
     }
@@ -237,6 +251,7 @@ struct Fixture {
     streams: mpsc::Receiver<(Streaming<NodeReport>, Commands)>,
     registered: watch::Receiver<bool>,
     addresses: Arc<Mutex<HashMap<NodeId, String>>>,
+    keyspaces: Arc<KeyspaceTable>,
     members: watch::Receiver<Vec<String>>,
     cancel: CancellationToken,
     running: JoinHandle<Result<(), PlacementLinkError>>,
@@ -261,6 +276,7 @@ impl Fixture {
             &EngineSettings::default(),
         );
         let store = Arc::new(FakeStore::default());
+        let keyspaces = Arc::new(KeyspaceTable::default());
         let addresses = Arc::new(Mutex::new(HashMap::new()));
         let sink = Arc::clone(&addresses);
         let (registered_sender, registered) = watch::channel(false);
@@ -276,6 +292,7 @@ impl Fixture {
             CommandHandler {
                 replicas: Arc::clone(&store) as Arc<dyn ManagedReplicas>,
                 settings: watch::Sender::default(),
+                keyspaces: Arc::clone(&keyspaces),
                 addresses: Box::new(move |all| *sink.lock() = all),
             },
             Meter::new(engine.unwrap(), Arc::new(NoLog), Arc::default(), dir.path().to_owned(), 0),
@@ -290,6 +307,7 @@ impl Fixture {
             streams,
             registered,
             addresses,
+            keyspaces,
             members,
             cancel,
             running,
@@ -365,6 +383,39 @@ async fn a_node_registers_reports_executes_commands_and_reconnects() {
     assert_eq!(first.ranges.len(), 1);
     node.cancel.cancel();
     timeout(LIMIT, node.running).await.unwrap().unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn a_node_adopts_the_rules_of_key_spaces_and_reports_their_use() {
+    let mut node = Fixture::start(None).await;
+    let (_, mut reports, commands) = node.accept().await;
+    let keyspace = rangedb_proto::v1::Keyspace {
+        prefix: "c/".into(),
+        bytes_max: 5 << 20,
+        eviction: rangedb_proto::v1::Eviction::Lru.into(),
+        ttl_default_ms: 7,
+    };
+    let allowance = Some(wire::KeyspaceAllowance { growth_bytes_max: 9, ..Default::default() });
+    let share = wire::KeyspaceShare { keyspace: Some(keyspace), allowance };
+    send(&commands, Command::Keyspaces(wire::Keyspaces { keyspaces: vec![share], round: 1 })).await;
+    let adopted = loop {
+        let Report::Heartbeat(heartbeat) = next(&mut reports).await else { panic!("a heartbeat") };
+        assert!(heartbeat.keyspaces.is_empty(), "nothing is measured yet");
+        if let Some(adopted) = node.keyspaces.find(b"c/1") {
+            break adopted;
+        }
+    };
+    assert_eq!((adopted.rule.eviction, adopted.rule.ttl_default_ms), (Eviction::Lru, 7));
+    let usage = KeyspaceUsage { live_bytes: 3, disk_bytes: 4, ..KeyspaceUsage::default() };
+    adopted.end_measurement(usage, &HashMap::new());
+    let used = loop {
+        let Report::Heartbeat(heartbeat) = next(&mut reports).await else { panic!("a heartbeat") };
+        if let Some(used) = heartbeat.keyspaces.first() {
+            break used.clone();
+        }
+    };
+    assert_eq!((&*used.prefix, used.live_bytes, used.disk_bytes), (&b"c/"[..], 3, 4));
+    assert_eq!((adopted.rule.bytes_max, used.unused_bytes), (5 << 20, 9));
 }
 
 #[tokio::test]

@@ -16,6 +16,7 @@ mod table;
 pub use scope::{LatchError, Mode, Part, Scope};
 
 use parking_lot::Mutex;
+use rangedb_service::traces::TraceSpan;
 use std::sync::Arc;
 use table::{LatchTable, Ticket};
 use tokio::sync::oneshot;
@@ -103,6 +104,7 @@ impl Latch {
     /// `Deadline`. The latch leaves the queue when it is dropped.
     pub async fn wait(&mut self, deadline: Instant) -> Result<(), LatchError> {
         let Some(granted) = self.granted.as_mut() else { return Ok(()) };
+        let _span = TraceSpan::step("latch_wait");
         match tokio::time::timeout_at(deadline, granted).await {
             Ok(outcome) => {
                 outcome.expect("a waiting latch leaves the table only when it is granted");

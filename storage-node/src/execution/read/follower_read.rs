@@ -69,7 +69,7 @@ impl Reader {
         .await
     }
 
-    async fn read_from_follower<T, F>(
+    pub(super) async fn read_from_follower<T, F>(
         &self,
         request: FollowerRead,
         read: F,

@@ -53,8 +53,21 @@ pub static METADATA_LOADED: LazyLock<prometheus::IntCounter> = LazyLock::new(|| 
     .expect(ONCE)
 });
 
+/// Histories by how their changes were found: in the `log`, or by a `scan` of the data.
+pub static HISTORIES: LazyLock<IntCounterVec> = LazyLock::new(|| {
+    register_int_counter_vec!(
+        "rangedb_node_histories_total",
+        "Pages of changes that were read for watches, by where they were found",
+        &["by"]
+    )
+    .expect(ONCE)
+});
+
 /// Registers every metric at zero.
 pub fn register() {
+    for label in ["log", "scan"] {
+        let _ = HISTORIES.with_label_values(&[label]);
+    }
     LazyLock::force(&POOL_QUEUED);
     LazyLock::force(&POOL_WAIT);
     for label in ["lease", "read_index"] {

@@ -13,6 +13,7 @@
 //! * The async runtime is never blocked.
 
 mod follower_read;
+mod history;
 pub mod metrics;
 mod pool;
 mod reader;
@@ -20,6 +21,7 @@ mod values;
 mod view;
 
 pub use follower_read::FollowerRead;
+pub use history::{HistoryOptions, HistoryResult, LogCursor};
 pub use pool::ReadPool;
 pub use reader::{Get, LocalRead, ReadAt, Reader, Scan, ScanResult};
 pub use values::GetResult;

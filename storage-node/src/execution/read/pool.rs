@@ -7,6 +7,7 @@ use super::metrics;
 use crate::execution::error::RequestError;
 use crossbeam_channel::{Receiver, Sender, TrySendError};
 use parking_lot::Mutex;
+use rangedb_service::traces::{self, TraceContext, TraceSpan};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::thread::JoinHandle;
 use std::time::Instant;
@@ -21,6 +22,8 @@ type Job = Box<dyn FnOnce() + Send>;
 struct Queued {
     job: Job,
     since: Instant,
+    trace: Option<TraceContext>,
+    waiting: TraceSpan,
 }
 
 /// The pool. Dropping it stops it.
@@ -52,9 +55,10 @@ impl ReadPool {
     /// Queues a job.
     ///
     /// # Errors
-    /// `Overloaded` if the queue is full, `NotReady` if the pool has stopped.
+    /// `NodeOverloaded` if the queue is full, `NotReady` if the pool has stopped.
     pub fn submit(&self, job: impl FnOnce() + Send + 'static) -> Result<(), RequestError> {
-        let queued = Queued { job: Box::new(job), since: Instant::now() };
+        let (trace, waiting) = (TraceContext::current(), TraceSpan::step("read_queue"));
+        let queued = Queued { job: Box::new(job), since: Instant::now(), trace, waiting };
         // Held only for a `try_send`, which never blocks.
         let queue = self.queue.lock();
         let queue = queue.as_ref().ok_or(RequestError::NotReady("the node is stopping"))?;
@@ -63,7 +67,7 @@ impl ReadPool {
                 metrics::POOL_QUEUED.set(i64::try_from(queue.len()).unwrap_or(i64::MAX));
                 Ok(())
             }
-            Err(TrySendError::Full(_)) => Err(RequestError::Overloaded("too many reads wait")),
+            Err(TrySendError::Full(_)) => Err(RequestError::NodeOverloaded("too many reads wait")),
             Err(TrySendError::Disconnected(_)) => {
                 Err(RequestError::NotReady("the node is stopping"))
             }
@@ -109,8 +113,10 @@ fn work(jobs: &Receiver<Queued>) {
     for queued in jobs {
         metrics::POOL_QUEUED.set(i64::try_from(jobs.len()).unwrap_or(i64::MAX));
         metrics::POOL_WAIT.observe(queued.since.elapsed().as_secs_f64());
+        drop(queued.waiting);
+        let _span = traces::enter(queued.trace, || TraceSpan::step("engine_read"));
         // A panic must not end the thread, which serves other requests.
-        if catch_unwind(AssertUnwindSafe(queued.job)).is_err() {
+        if catch_unwind(AssertUnwindSafe(|| traces::enter(queued.trace, queued.job))).is_err() {
             tracing::error!("a read panicked");
         }
     }
@@ -144,7 +150,7 @@ mod tests {
                 Err(refusal) => break refusal,
             }
         };
-        assert!(matches!(refused, RequestError::Overloaded(_)));
+        assert!(matches!(refused, RequestError::NodeOverloaded(_)));
         assert!(taken >= QUEUED_PER_THREAD_MAX - 1);
         release.send(()).unwrap();
         pool.stop();

@@ -14,6 +14,7 @@ use rangedb_engine::Engine;
 use rangedb_multiraft::store::ReadError;
 use rangedb_mvcc::state::{AppliedState, RangeRecord as _};
 use rangedb_mvcc::{Page, ReadContext, ScanOptions};
+use rangedb_service::traces;
 use rangedb_types::{Span, Timestamp, TransactionId};
 use std::sync::Arc;
 use tokio::time::{Instant, timeout_at};
@@ -167,7 +168,7 @@ impl Reader {
             .collect();
         drop(ranges);
         let mut answers = Vec::with_capacity(gets.len());
-        let mut unconfirmed = Vec::new();
+        let (mut unconfirmed, mut expiring) = (Vec::new(), Vec::new());
         let (mut bytes, confirmed) = (0, metrics::CONFIRMED.with_label_values(&["lease"]));
         for (get, at) in gets.into_iter().zip(at) {
             let result = match &views[at] {
@@ -179,6 +180,10 @@ impl Reader {
                     continue;
                 }
             };
+            if has_expiring(&result) {
+                expiring.push(get);
+                continue;
+            }
             bytes += value_bytes(&result);
             answers.push((get.tag, result));
             confirmed.inc();
@@ -191,6 +196,28 @@ impl Reader {
             answer(answers);
         }
         self.get_after_read_index(unconfirmed, &answer);
+        self.get_at_present(expiring, &answer);
+    }
+
+    /// Reads values that may have expired. Only the oracle knows the time: a local clock that is late could show a
+    /// value again that is gone already.
+    fn get_at_present<A>(self: &Arc<Self>, gets: Vec<Get>, answer: &A)
+    where
+        A: Fn(Vec<(u64, GetResult)>) + Clone + Send + 'static,
+    {
+        for get in gets {
+            let (reader, answer, tag) = (Arc::clone(self), answer.clone(), get.tag);
+            let read = async move {
+                let result = match reader.timestamps.get(get.deadline).await {
+                    Ok(version) => {
+                        reader.get_at(get, ReadAt { version, ..ReadAt::default() }).await
+                    }
+                    Err(error) => Err(error),
+                };
+                answer(vec![(tag, result)]);
+            };
+            self.tasks.spawn_on(traces::follow(read), &self.runtime);
+        }
     }
 
     /// Confirms the leadership of each range by one ReadIndex round for all of its gets.
@@ -208,22 +235,25 @@ impl Reader {
             let read = async move {
                 let deadline = same.iter().map(|get| get.deadline).max();
                 let deadline = deadline.expect("a partition holds at least its first");
-                let (tags, pending): (Vec<_>, Vec<_>) =
-                    same.into_iter().map(|get| (get.tag, (get.keys, get.bytes_max))).unzip();
-                let mut tags = tags.into_iter();
+                let pending = same.iter().map(|get| (get.keys.clone(), get.bytes_max)).collect();
+                let mut gets = same.into_iter();
                 let some = move |view: &RangeSnapshot| Ok(values_within_job(view, pending));
                 let mut read = reader.read_after_read_index(&target, deadline, some).await;
                 loop {
                     let (results, rest) = match read {
                         Ok(read) => read,
                         Err(error) => {
-                            answer(tags.map(|tag| (tag, Err(error.clone()))).collect());
+                            answer(gets.map(|get| (get.tag, Err(error.clone()))).collect());
                             return;
                         }
                     };
-                    // `results` comes first in the zip, because it may be shorter: no tag is consumed without a result.
-                    let results = results.into_iter().zip(tags.by_ref());
-                    answer(results.map(|(result, tag)| (tag, result)).collect());
+                    // `results` comes first in the zip, because it may be shorter: no get is consumed without a result.
+                    let results = results.into_iter().zip(gets.by_ref());
+                    let (expiring, results): (Vec<_>, Vec<_>) =
+                        results.partition(|(result, _)| has_expiring(result));
+                    answer(results.into_iter().map(|(result, get)| (get.tag, result)).collect());
+                    let expiring = expiring.into_iter().map(|(_, get)| get).collect();
+                    reader.get_at_present(expiring, &answer);
                     if rest.is_empty() {
                         return;
                     }
@@ -233,7 +263,7 @@ impl Reader {
                         .await;
                 }
             };
-            self.tasks.spawn_on(read, &self.runtime);
+            self.tasks.spawn_on(traces::follow(read), &self.runtime);
         }
     }
 
@@ -266,7 +296,8 @@ impl Reader {
         for _ in 0..LATEST_ATTEMPTS_MAX {
             match self.scan_latest(&scan, version).await? {
                 Ok(page) => return Ok((page, version)),
-                Err(newer) => version = newer,
+                Err(Some(newer)) => version = newer,
+                Err(None) => break,
             }
         }
         let version = self.timestamps.get(scan.deadline).await?;
@@ -286,12 +317,12 @@ impl Reader {
 
     /// Scans the latest state. Returns the largest applied version instead if it is newer than `version`. A transaction
     /// may be applied long after its commit timestamp was fetched, so the largest version must be read from the
-    /// snapshot.
+    /// snapshot. Returns `None` instead if values of the page may have expired since `version`.
     async fn scan_latest(
         &self,
         scan: &Scan,
         version: Timestamp,
-    ) -> Result<Result<Page, Timestamp>, RequestError> {
+    ) -> Result<Result<Page, Option<Timestamp>>, RequestError> {
         let Scan { target, span, options, at, deadline } = scan;
         let (span, options, at) = (span.clone(), *options, at.clone());
         let range_id = target.range_id();
@@ -300,12 +331,14 @@ impl Reader {
             let snapshot = &*view.snapshot;
             // The transaction of an intent may already be acknowledged at a version above this one, so the caller must
             // choose a version.
-            rangedb_mvcc::check_no_intents(snapshot, &span, at.context())?;
+            let tombstones = &view.metadata.tombstones;
+            rangedb_mvcc::check_no_intents(snapshot, tombstones, &span, at.context())?;
             let applied = AppliedState::load(snapshot, range_id)?.unwrap_or_default().max_version;
             if applied > version {
-                return Ok(Err(applied));
+                return Ok(Err(Some(applied)));
             }
-            page(view, &span, at.context_at(version), &options).map(Ok)
+            let page = page(view, &span, at.context_at(version), &options)?;
+            Ok(if page.has_expiring { Err(None) } else { Ok(page) })
         })
         .await
     }
@@ -460,6 +493,11 @@ impl Reader {
         });
         timeout_at(deadline, job).await.map_err(|_| DEADLINE_PASSED)??
     }
+}
+
+fn has_expiring(result: &GetResult) -> bool {
+    let mut values = result.iter().flatten().flatten();
+    values.any(|value| value.expiry.is_some())
 }
 
 fn is_same_target(a: &Target, b: &Target) -> bool {

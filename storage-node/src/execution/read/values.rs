@@ -117,8 +117,9 @@ mod tests {
 
     #[test]
     fn an_answer_is_cut_at_its_limit_and_holds_at_least_one_value() {
-        let value =
-            |len: usize| Some(Value { bytes: Bytes::from(vec![0; len]), version: Timestamp(1) });
+        let value = |len: usize| {
+            Some(Value { bytes: Bytes::from(vec![0; len]), version: Timestamp(1), expiry: None })
+        };
         let (mut answer, mut bytes) = (Vec::new(), 0);
         assert!(add_within_limit(&mut answer, vec![value(101)], &mut bytes, 100));
         assert!(!add_within_limit(&mut answer, vec![value(1), None], &mut bytes, 100));

@@ -6,7 +6,7 @@ use crate::execution::replica::LocalReplica;
 use crate::execution::state::{Generations, RangeMetadata, SnapshotGenerations};
 use crate::execution::target::Target;
 use rangedb_engine::{Engine, Snapshot};
-use rangedb_mvcc::state::{AppliedState, GcState, RangeRecord as _, RangeState};
+use rangedb_mvcc::state::{AppliedState, DamageMark, GcState, RangeRecord as _, RangeState};
 use rangedb_mvcc::txn::intents_below;
 use rangedb_mvcc::{FenceSet, TombstoneSet};
 use rangedb_types::{RangeDescriptor, Timestamp};
@@ -61,7 +61,7 @@ impl RangeSnapshot {
     }
 
     /// The state of one replica in a snapshot, whether it leads or not. Its bounds and its applied index are read from
-    /// the same snapshot. `None` if the snapshot holds no state of this replica.
+    /// the same snapshot. `None` if the snapshot holds no state of this replica, or a damaged one.
     pub fn of_replica(
         snapshot: Arc<dyn Snapshot>,
         replica: &dyn LocalReplica,
@@ -72,7 +72,9 @@ impl RangeSnapshot {
         else {
             return Ok(None);
         };
-        if state.replica_id != replica.replica_id() {
+        if state.replica_id != replica.replica_id()
+            || DamageMark::is_set(&*snapshot, range_id, state.replica_id)?
+        {
             return Ok(None);
         }
         let safe_point = GcState::load(&*snapshot, range_id)?.unwrap_or_default().safe_point;
@@ -94,7 +96,7 @@ impl RangeSnapshot {
         if read_version >= self.metadata.safe_point {
             return Ok(());
         }
-        Err(RequestError::TooOld)
+        Err(RequestError::TooOld { oldest: self.metadata.safe_point })
     }
 
     /// Scans the range for intents, at most every 100 ms, and records in [`crate::execution::state::IntentHint`] if
@@ -108,7 +110,7 @@ impl RangeSnapshot {
             return Ok(());
         };
         let found = intents_below(&*self.snapshot, target.span(), Timestamp::MAX, 1)?;
-        if found.intents.is_empty() {
+        if found.intents.is_empty() && self.metadata.tombstones.intents().is_empty() {
             hint.set_no_intents(generations);
         }
         Ok(())

@@ -1,17 +1,25 @@
-//! What request execution keeps in memory for each replica of this node.
+//! What request execution keeps in memory for each replica of this node, and for each key space.
 //!
 //! Owns: the state, and when it is created and dropped. Must not know: requests. It is lost with the process and with
 //! the leadership: everything that must last is replicated.
 
+mod allowance;
+mod keyspaces;
 mod lock_waits;
 mod range_metadata;
+mod recency;
 mod timestamp_gate;
 mod traffic;
 
+pub use allowance::{LedRange, RangeSizes};
+pub use keyspaces::{
+    Eviction, Keyspace, KeyspaceReservation, KeyspaceRule, KeyspaceTable, KeyspaceUsage,
+};
 pub use lock_waits::{LockWaitGuard, LockWaitQueues};
 pub use range_metadata::{
     Generations, IntentHint, RangeMetadata, RangeMetadataCache, SnapshotGenerations,
 };
+pub use recency::{Recency, SLOTS_TOTAL_MAX};
 pub use timestamp_gate::{InFlightWrite, ReadStart, TimestampGate, TimestampGateError};
 pub use traffic::{Traffic, TrafficTotals};
 
@@ -53,6 +61,8 @@ impl ExecutionState {
 #[derive(Default)]
 pub struct ExecutionStates {
     states: RwLock<HashMap<RangeId, Arc<ExecutionState>>>,
+    /// The rules of key spaces.
+    pub keyspaces: Arc<KeyspaceTable>,
 }
 
 impl ExecutionStates {

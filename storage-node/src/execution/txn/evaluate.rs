@@ -8,12 +8,14 @@ use crate::execution::error::RequestError;
 use crate::execution::read::RangeSnapshot;
 use bytes::Bytes;
 use rangedb_engine::Snapshot;
-use rangedb_mvcc::Mutation;
+use rangedb_mvcc::expiry::ExpiredVersion;
 use rangedb_mvcc::txn::{
-    AcquiredLock, ActionError, PreparedWrite, PrimaryStatus, PrimaryStatusQuery, Transaction,
-    WriteOp, acquire, check_primary, check_reads, check_secondaries, commit, mark_resolved,
-    prepare_write, prewrite_lock, renew, resolve, resolve_keys, roll_back, transaction_intents,
+    AcquiredLock, ActionError, CheckedReads, PreparedWrite, PrimaryStatus, PrimaryStatusQuery,
+    SpanDeletion, Transaction, WriteOp, acquire, check_primary, check_reads, check_secondaries,
+    commit, load_intent, mark_resolved, prepare_deletion, prepare_write, prewrite_lock, renew,
+    resolve, resolve_keys, roll_back, transaction_intents,
 };
+use rangedb_mvcc::{Mutation, Value, expire};
 use rangedb_types::{Span, Timestamp};
 
 /// Intents of one page of `PrewriteSpan`, and the maximum for `CommitSpan`.
@@ -48,20 +50,43 @@ pub(super) enum Evaluation {
         version: Timestamp,
         result: StepResult,
     },
-    /// Writes that need a timestamp.
-    Writes(Vec<PreparedWrite>),
+    /// Writes that need a timestamp, and the reads that they depend on.
+    Writes {
+        writes: Vec<PreparedWrite>,
+        reads: CheckedReads,
+    },
     /// Writes of one page of a span that need a timestamp.
     Page {
         writes: Vec<PreparedWrite>,
+        reads: CheckedReads,
         resume: Option<Bytes>,
     },
     Locks(Vec<AcquiredLock>),
+    /// The deletion of a span, which needs a timestamp.
+    Deletion(SpanDeletion),
+    /// Keys to be removed at a timestamp.
+    Removals(Vec<Bytes>),
 }
 
 impl Evaluation {
     /// Whether [`TransactionStep::decide`] needs a timestamp that was fetched after the evaluation.
     pub(super) const fn needs_timestamp(&self) -> bool {
-        !matches!(self, Self::Ready { .. })
+        match self {
+            Self::Ready { .. } => false,
+            Self::Removals(keys) => !keys.is_empty(),
+            _ => true,
+        }
+    }
+
+    /// Checks that no value that the transaction has read has expired at the timestamp of its writes.
+    fn check_expiry(&self, version: Timestamp) -> Result<(), ActionError> {
+        match self {
+            Self::Writes { writes, reads } | Self::Page { writes, reads, .. } => {
+                writes.iter().try_for_each(|write| write.check_expiry(version))?;
+                reads.check_expiry(version)
+            }
+            _ => Ok(()),
+        }
     }
 }
 
@@ -76,12 +101,20 @@ impl TransactionStep {
             Err(error) => return StepDecision::Answer(Err(error)),
             Ok(Evaluation::Ready { mutations, version, result }) => (mutations, version, result),
             Ok(evaluation) => {
+                if let Err(conflict) = evaluation.check_expiry(version) {
+                    return StepDecision::Answer(Err(conflict.into()));
+                }
                 let (mutations, result) = match evaluation {
-                    Evaluation::Writes(writes) => self.timestamp_writes(writes, version),
-                    Evaluation::Page { writes, resume } => {
+                    Evaluation::Writes { writes, .. } => self.timestamp_writes(writes, version),
+                    Evaluation::Page { writes, resume, .. } => {
                         self.timestamp_page(writes, resume, version)
                     }
                     Evaluation::Locks(locks) => self.timestamp_locks(locks, version),
+                    Evaluation::Deletion(deletion) => self.timestamp_deletion(deletion, version),
+                    Evaluation::Removals(keys) => {
+                        let removed = StepResult::Removed(keys.len());
+                        (keys.iter().map(|key| expire(key, version)).collect(), removed)
+                    }
                     Evaluation::Ready { .. } => unreachable!("matched above"),
                 };
                 (mutations, version, result)
@@ -105,13 +138,33 @@ impl TransactionStep {
             |mutations, version, result| Ok(Evaluation::Ready { mutations, version, result });
         match self {
             Self::Prewrite { transaction, writes, .. } => {
-                prepare_writes(view, transaction, writes, false).map(Evaluation::Writes)
+                let writes = prepare_writes(view, transaction, writes, false)?;
+                Ok(Evaluation::Writes { writes, reads: CheckedReads::default() })
             }
             Self::OnePhaseCommit { transaction, writes, reads } => {
                 let writes = prepare_writes(view, transaction, writes, true)?;
-                check_reads_unchanged(view, transaction, reads)?;
-                Ok(Evaluation::Writes(writes))
+                let reads = check_reads_unchanged(view, transaction, reads)?;
+                Ok(Evaluation::Writes { writes, reads })
             }
+            Self::DeleteSpan { transaction, span, request: (request_id, above) } => {
+                let RangeSnapshot { metadata, .. } = view;
+                if metadata.fences.get(*request_id).is_some() {
+                    return Err(RequestError::Fenced);
+                }
+                let (tombstones, span) = (&metadata.tombstones, span.clone());
+                let request = (*request_id, *above);
+                let deletion = prepare_deletion(snapshot, tombstones, transaction, span, request)?;
+                if transaction.id.start_ts <= metadata.safe_point && deletion.is_new() {
+                    return Err(RequestError::TransactionTooOld);
+                }
+                if *above < metadata.safe_point && deletion.is_new() {
+                    // An earlier attempt may have deleted the span, and its tombstone may be collected.
+                    let why = "the versions that it may have written are no longer kept";
+                    return Err(RequestError::OutcomeUnknown(why));
+                }
+                Ok(Evaluation::Deletion(deletion))
+            }
+            Self::RemoveValues { values } => removable(view, values).map(Evaluation::Removals),
             Self::MarkResolved { id, commit_ts, primary } => {
                 let mutations = mark_resolved(snapshot, *id, primary, *commit_ts)?;
                 ready(mutations, Timestamp::ZERO, StepResult::Done)
@@ -145,7 +198,8 @@ impl TransactionStep {
                 ready(mutations, Timestamp::ZERO, StepResult::SecondaryStatuses(found))
             }
             Self::Resolve { id, span, commit_ts } => {
-                let page = resolve(snapshot, *id, span, *commit_ts, RESOLVE_PAGE)?;
+                let tombstones = &view.metadata.tombstones;
+                let page = resolve(snapshot, tombstones, *id, span, *commit_ts, RESOLVE_PAGE)?;
                 let resume = page.resume.map(Bytes::from);
                 ready(page.mutations, commit_ts.unwrap_or_default(), StepResult::Resolved(resume))
             }
@@ -167,7 +221,7 @@ impl TransactionStep {
             Self::PrewriteSpan { transaction, span } => own_intents(snapshot, transaction, span),
             Self::CommitSpan { transaction, span, reads } => {
                 let evaluation = own_intents(snapshot, transaction, span)?;
-                let Evaluation::Page { writes, resume: None } = &evaluation else {
+                let Evaluation::Page { writes, resume: None, .. } = evaluation else {
                     return Err(RequestError::TooManyKeys);
                 };
                 if writes.iter().all(|write| write.key() != transaction.primary) {
@@ -177,9 +231,9 @@ impl TransactionStep {
                         commit(snapshot, transaction.id, &transaction.primary, now, false)?;
                     return Err(RequestError::Aborted);
                 }
-                check_not_prewritten(writes)?;
-                check_reads_unchanged(view, transaction, reads)?;
-                Ok(evaluation)
+                check_not_prewritten(&writes)?;
+                let reads = check_reads_unchanged(view, transaction, reads)?;
+                Ok(Evaluation::Page { writes, reads, resume: None })
             }
             Self::Renew { id, primary, lifetime_ms } => {
                 let mutations = renew(snapshot, *id, primary, *lifetime_ms)?;
@@ -189,9 +243,11 @@ impl TransactionStep {
                 view.check_version(*snapshot_ts)?;
                 let tombstones = &view.metadata.tombstones;
                 let times = (*snapshot_ts, *commit_ts);
-                let resume =
+                let checked =
                     check_reads(snapshot, tombstones, *id, times, keys, spans, CHECK_PAGE)?;
-                ready(Vec::new(), Timestamp::ZERO, StepResult::Checked(resume.map(Bytes::from)))
+                checked.check_expiry(*commit_ts)?;
+                let resume = checked.resume.map(Bytes::from);
+                ready(Vec::new(), Timestamp::ZERO, StepResult::Checked(resume))
             }
         }
     }
@@ -251,6 +307,19 @@ impl TransactionStep {
         }
     }
 
+    /// The mutations of the deletion of a span at a timestamp.
+    fn timestamp_deletion(
+        self,
+        deletion: SpanDeletion,
+        version: Timestamp,
+    ) -> (Vec<Mutation>, StepResult) {
+        let Self::DeleteSpan { transaction, .. } = self else {
+            unreachable!("only `DeleteSpan` deletes spans")
+        };
+        let (mutations, min_commit_ts) = deletion.into_intent(&transaction, version);
+        (mutations, StepResult::Prewritten(min_commit_ts))
+    }
+
     /// The mutations of acquired locks at a timestamp.
     pub(super) fn timestamp_locks(
         self,
@@ -260,7 +329,8 @@ impl TransactionStep {
         let Self::Acquire { transaction, .. } = self else {
             unreachable!("only `Acquire` places locks")
         };
-        let values = locks.iter().map(|lock| lock.value.clone()).collect();
+        let is_alive = |value: &Value| value.expiry.is_none_or(|expiry| expiry > version);
+        let values = locks.iter().map(|lock| lock.value.clone().filter(is_alive)).collect();
         let mutations = locks.into_iter().flat_map(|lock| lock.into_intent(&transaction, version));
         (mutations.collect(), StepResult::Acquired { values, version })
     }
@@ -274,7 +344,29 @@ fn own_intents(
 ) -> Result<Evaluation, RequestError> {
     let page = transaction_intents(snapshot, transaction.id, span, PREWRITE_PAGE)?;
     let writes = page.intents.into_iter().map(|(key, lock)| prewrite_lock(Bytes::from(key), lock));
-    Ok(Evaluation::Page { writes: writes.collect(), resume: page.resume.map(Bytes::from) })
+    let (writes, resume) = (writes.collect(), page.resume.map(Bytes::from));
+    Ok(Evaluation::Page { writes, reads: CheckedReads::default(), resume })
+}
+
+/// The keys whose newest versions are still the given ones, and that no transaction is writing.
+fn removable(
+    view: &RangeSnapshot,
+    values: &[(Bytes, Timestamp)],
+) -> Result<Vec<Bytes>, RequestError> {
+    let snapshot = &*view.snapshot;
+    let mut keys = Vec::with_capacity(values.len());
+    for (key, version) in values {
+        let expiry = Timestamp::ZERO;
+        let value = ExpiredVersion { key: key.to_vec(), version: *version, expiry };
+        let tombstones = &view.metadata.tombstones;
+        let is_locked =
+            load_intent(snapshot, key)?.is_some() || tombstones.intent_over(key).is_some();
+        let is_deleted = tombstones.hides(key, *version, Timestamp::MAX);
+        if !is_locked && !is_deleted && value.is_current(snapshot)? {
+            keys.push(key.clone());
+        }
+    }
+    Ok(keys)
 }
 
 /// Checks the writes and prepares them. An error that says that the transaction is committed or aborted takes
@@ -318,19 +410,17 @@ fn check_reads_unchanged(
     view: &RangeSnapshot,
     transaction: &Transaction,
     reads: &ReadSet,
-) -> Result<(), RequestError> {
+) -> Result<CheckedReads, RequestError> {
     if reads.is_empty() {
-        return Ok(());
+        return Ok(CheckedReads::default());
     }
     view.check_version(transaction.snapshot_ts)?;
     let (tombstones, times) =
         (&view.metadata.tombstones, (transaction.snapshot_ts, Timestamp::MAX));
     let ReadSet { keys, spans } = reads;
     let (id, limit) = (transaction.id, ONE_PHASE_READS_MAX);
-    match check_reads(&*view.snapshot, tombstones, id, times, keys, spans, limit)? {
-        Some(_) => Err(RequestError::TooManyKeys),
-        None => Ok(()),
-    }
+    let checked = check_reads(&*view.snapshot, tombstones, id, times, keys, spans, limit)?;
+    if checked.resume.is_some() { Err(RequestError::TooManyKeys) } else { Ok(checked) }
 }
 
 /// Refuses keys that the transaction has already prewritten: it may be committed at another timestamp. The primary

@@ -4,7 +4,7 @@ use crate::execution::latch::{Mode, Part, Scope};
 use bytes::Bytes;
 use rangedb_mvcc::Value;
 use rangedb_mvcc::txn::{PrimaryStatus, PrimaryStatusQuery, SecondaryStatus, Transaction, WriteOp};
-use rangedb_types::{Span, Timestamp, TransactionId};
+use rangedb_types::{RequestId, Span, Timestamp, TransactionId};
 
 /// Keys and spans that a serializable transaction has read, all of them in this range.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -99,6 +99,18 @@ pub enum TransactionStep {
         span: Span,
         reads: ReadSet,
     },
+    /// Places an intent that deletes a span.
+    DeleteSpan {
+        transaction: Transaction,
+        span: Span,
+        /// The request, and a timestamp from before its first attempt.
+        request: (RequestId, Timestamp),
+    },
+    /// Removes values whose time to live is over, or that are evicted: each key whose newest version is still the given
+    /// one. Only the storage node itself makes this step.
+    RemoveValues {
+        values: Vec<(Bytes, Timestamp)>,
+    },
     Renew {
         id: TransactionId,
         primary: Bytes,
@@ -136,6 +148,8 @@ pub enum StepResult {
     Resolved(Option<Bytes>),
     /// Where the next page begins.
     Checked(Option<Bytes>),
+    /// The number of removed values.
+    Removed(usize),
     Done,
 }
 
@@ -147,7 +161,7 @@ impl TransactionStep {
             Self::Prewrite { writes, .. }
             | Self::OnePhaseCommit { writes, .. }
             | Self::Acquire { writes, .. } => {
-                writes.iter().any(|(_, write_op)| matches!(write_op, WriteOp::Put(_)))
+                writes.iter().any(|(_, write_op)| matches!(write_op, WriteOp::Put { .. }))
             }
             _ => false,
         }
@@ -207,7 +221,10 @@ impl TransactionStep {
             Self::Renew { primary, .. } | Self::MarkResolved { primary, .. } => {
                 Scope::Key(primary.clone())
             }
-            Self::Resolve { span, .. } => Scope::Span(span.clone()),
+            Self::Resolve { span, .. } | Self::DeleteSpan { span, .. } => Scope::Span(span.clone()),
+            Self::RemoveValues { values } => {
+                Scope::keys(values.iter().map(|(key, _)| key.clone()).collect())
+            }
             Self::CheckReads { .. } => return None,
         })
     }
@@ -218,7 +235,9 @@ impl TransactionStep {
         let written = match self {
             Self::Resolve { span, .. }
             | Self::PrewriteSpan { span, .. }
-            | Self::CommitSpan { span, .. } => span.clone(),
+            | Self::CommitSpan { span, .. }
+            | Self::DeleteSpan { span, .. } => span.clone(),
+            Self::RemoveValues { values } => span_of_keys(values.iter().map(|(key, _)| key)),
             Self::CheckStatus { query, .. } => Span::of_key(&query.primary),
             Self::Renew { primary, .. } | Self::MarkResolved { primary, .. } => {
                 Span::of_key(primary)
@@ -243,9 +262,9 @@ impl TransactionStep {
     /// The transaction, if the step places prewritten intents.
     pub(super) const fn prewriting_transaction(&self) -> Option<Timestamp> {
         match self {
-            Self::Prewrite { transaction, .. } | Self::OnePhaseCommit { transaction, .. } => {
-                Some(transaction.id.start_ts)
-            }
+            Self::Prewrite { transaction, .. }
+            | Self::OnePhaseCommit { transaction, .. }
+            | Self::DeleteSpan { transaction, .. } => Some(transaction.id.start_ts),
             _ => None,
         }
     }
@@ -265,7 +284,7 @@ impl TransactionStep {
             | Self::Acquire { writes, .. } => writes
                 .iter()
                 .map(|(key, write_op)| match write_op {
-                    WriteOp::Put(value) => key.len() + value.len(),
+                    WriteOp::Put { value, .. } => key.len() + value.len(),
                     WriteOp::Delete | WriteOp::Check => key.len(),
                 })
                 .sum(),

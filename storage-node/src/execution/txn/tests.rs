@@ -44,7 +44,8 @@ fn one_phase_commit(id: Timestamp, keys: &[&str], reads: ReadSet) -> Transaction
 }
 
 fn puts(keys: &[&str], value: &str) -> Vec<(Bytes, WriteOp)> {
-    keys.iter().map(|key| (bytes(key), WriteOp::Put(bytes(value)))).collect()
+    let put = || WriteOp::Put { value: bytes(value), ttl_ms: 0 };
+    keys.iter().map(|key| (bytes(key), put())).collect()
 }
 
 impl TestNode {

@@ -223,7 +223,7 @@ impl Batch {
             Err(NotProposed::BelowServedRead) => {
                 let writer = Arc::clone(&self.writer);
                 let retry = async move {
-                    let result = writer.timestamp_and_propose(write, latch).await;
+                    let result = writer.timestamp_and_propose(write, latch, None).await;
                     Event::Done { slot, result: result.map(Some) }
                 };
                 self.running.push(Running::Boxed(retry.boxed()));

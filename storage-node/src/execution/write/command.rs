@@ -21,8 +21,11 @@ pub(super) fn of_write(
 ) -> Result<wire::WriteCommand, RequestError> {
     let request_id = identity.request_id;
     let mutations = match operation {
-        WriteOperation::Put { key, value, .. } => {
-            rangedb_mvcc::put(key, value, version, request_id)
+        WriteOperation::Put { key, value, ttl_ms, .. } => {
+            rangedb_mvcc::put(key, value, *ttl_ms, version, request_id)
+        }
+        WriteOperation::Renew { .. } => {
+            unreachable!("it became a put when the present value was read")
         }
         WriteOperation::Delete { key, .. } => rangedb_mvcc::delete(key, version, request_id),
         WriteOperation::DeleteRange { span } => {

@@ -10,9 +10,26 @@ use tokio::time::Instant;
 /// What a write does.
 #[derive(Clone, Debug)]
 pub enum WriteOperation {
-    Put { key: Bytes, value: Bytes, condition: Condition },
-    Delete { key: Bytes, condition: Condition },
-    DeleteRange { span: Span },
+    Put {
+        key: Bytes,
+        value: Bytes,
+        /// How long after the write the value expires. Zero: it does not.
+        ttl_ms: u64,
+        condition: Condition,
+    },
+    /// Writes the present value again, with another time to live.
+    Renew {
+        key: Bytes,
+        ttl_ms: u64,
+        condition: Condition,
+    },
+    Delete {
+        key: Bytes,
+        condition: Condition,
+    },
+    DeleteRange {
+        span: Span,
+    },
 }
 
 impl WriteOperation {
@@ -20,7 +37,9 @@ impl WriteOperation {
     #[must_use]
     pub fn scope(&self) -> Scope {
         match self {
-            Self::Put { key, .. } | Self::Delete { key, .. } => Scope::Key(key.clone()),
+            Self::Put { key, .. } | Self::Renew { key, .. } | Self::Delete { key, .. } => {
+                Scope::Key(key.clone())
+            }
             Self::DeleteRange { span } => Scope::Span(span.clone()),
         }
     }
@@ -30,16 +49,23 @@ impl WriteOperation {
     pub fn first_key_and_size(&self) -> (Bytes, usize) {
         match self {
             Self::Put { key, value, .. } => (key.clone(), key.len() + value.len()),
-            Self::Delete { key, .. } => (key.clone(), key.len()),
+            Self::Renew { key, .. } | Self::Delete { key, .. } => (key.clone(), key.len()),
             Self::DeleteRange { span } => (Bytes::copy_from_slice(&span.start), 0),
         }
     }
 
     pub(super) const fn condition(&self) -> Condition {
         match self {
-            Self::Put { condition, .. } | Self::Delete { condition, .. } => *condition,
+            Self::Put { condition, .. }
+            | Self::Renew { condition, .. }
+            | Self::Delete { condition, .. } => *condition,
             Self::DeleteRange { .. } => Condition::None,
         }
+    }
+
+    /// True if the write depends on the present value of its key.
+    pub(super) fn reads_value(&self) -> bool {
+        matches!(self, Self::Renew { .. }) || self.condition() != Condition::None
     }
 }
 
@@ -58,13 +84,15 @@ pub struct Write {
     pub target: Target,
     pub operation: WriteOperation,
     pub identity: WriteIdentity,
+    /// A retry into a full key space. It is refused, unless an earlier attempt was applied.
+    pub is_keyspace_full: bool,
     pub deadline: Instant,
 }
 
 impl Write {
     /// Unconditional first attempts share their latch: they read nothing, and each gets its own timestamp.
     pub(super) fn mode(&self) -> Mode {
-        let asks = self.identity.retry || self.operation.condition() != Condition::None;
+        let asks = self.identity.retry || self.operation.reads_value();
         match self.operation {
             WriteOperation::Put { .. } | WriteOperation::Delete { .. } if !asks => Mode::Shared,
             _ => Mode::Exclusive,

@@ -15,7 +15,7 @@ const SOON: Duration = Duration::from_secs(10);
 
 fn put(key: &str, value: &str, condition: Condition) -> WriteOperation {
     let bytes = |text: &str| Bytes::copy_from_slice(text.as_bytes());
-    WriteOperation::Put { key: bytes(key), value: bytes(value), condition }
+    WriteOperation::Put { key: bytes(key), value: bytes(value), ttl_ms: 0, condition }
 }
 
 fn first(request_id: u128, seen_version: Timestamp) -> WriteIdentity {
@@ -43,6 +43,7 @@ impl TestNode {
             target,
             operation,
             identity,
+            is_keyspace_full: false,
             deadline: Instant::now() + timeout,
         })
     }
@@ -506,8 +507,8 @@ async fn a_write_is_unknown_only_if_leadership_was_lost_after_its_proposal() {
 async fn a_write_that_exceeds_a_log_entry_is_refused_with_the_limit() {
     let node = TestNode::start();
     let value = Bytes::from(vec![0; 16 << 20]);
-    let operation =
-        WriteOperation::Put { key: Bytes::from_static(b"k"), value, condition: Condition::None };
+    let (key, condition) = (Bytes::from_static(b"k"), Condition::None);
+    let operation = WriteOperation::Put { key, value, ttl_ms: 0, condition };
     let Err(RequestError::Invalid(message)) =
         node.write(operation, first(1, node.oracle.now())).await
     else {

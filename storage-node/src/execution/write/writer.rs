@@ -14,8 +14,8 @@ use rangedb_engine::Snapshot;
 use rangedb_multiraft::store::ProposeError;
 use rangedb_mvcc::txn::{intents_below, load_intent};
 use rangedb_mvcc::{
-    Condition, ConditionError, DeleteRangeProgress, check_condition, find_delete_range,
-    find_request,
+    ConditionError, DeleteRangeProgress, TombstoneSet, check_condition, current_value,
+    find_delete_range, find_request,
 };
 use rangedb_types::limits::REQUEST_ID_LIFETIME_MS;
 use rangedb_types::{RequestId, Span, Timestamp};
@@ -74,8 +74,22 @@ impl Writer {
     ) -> Result<Timestamp, RequestError> {
         wait_for_latch(&mut latch, write.deadline).await?;
         write.target.refresh()?;
-        match self.check_preconditions(&write).await {
+        let mut decision = self.check_preconditions(&write, Timestamp::ZERO).await;
+        if let Ok(WriteDecision::TimeNeeded) = decision {
+            let now = self.timestamp(write.deadline).await?;
+            decision = self.check_preconditions(&write, now).await;
+        }
+        let mut expires = None;
+        match decision {
             Ok(WriteDecision::Propose) => {}
+            Ok(WriteDecision::ProposeBefore(expiry)) => expires = Some(expiry),
+            Ok(WriteDecision::Renew { value, expiry }) => {
+                expires = expiry;
+                write.operation = renewed(write.operation, value);
+            }
+            Ok(WriteDecision::TimeNeeded) => {
+                unreachable!("the time was given")
+            }
             Ok(WriteDecision::ProposeRest(span)) => {
                 write.operation = WriteOperation::DeleteRange { span }
             }
@@ -88,18 +102,25 @@ impl Writer {
             }
             Err(error) => return Err(error),
         }
-        self.timestamp_and_propose(write, latch).await
+        if write.is_keyspace_full {
+            return Err(RequestError::KeyspaceFull);
+        }
+        self.timestamp_and_propose(write, latch, expires).await
     }
 
     /// Checks whether an earlier attempt was applied, whether the request is fenced off, and whether the condition
-    /// holds.
-    async fn check_preconditions(&self, write: &Write) -> Result<WriteDecision, RequestError> {
-        let Write { target, operation, identity, deadline } = write;
+    /// holds. `now` is zero, or a timestamp that was fetched after the latch was granted.
+    async fn check_preconditions(
+        &self,
+        write: &Write,
+        now: Timestamp,
+    ) -> Result<WriteDecision, RequestError> {
+        let Write { target, operation, identity, deadline, .. } = write;
         let gate = &target.state().timestamp_gate;
         let lookup = identity.retry || gate.needs_lookup(target.leadership, identity.seen_version);
-        let condition = operation.condition();
+        let is_blind = !operation.reads_value();
         let intents = !target.state().intent_hint.has_no_intents(target.replica());
-        if !lookup && !intents && condition == Condition::None {
+        if !lookup && !intents && is_blind {
             let generation = target.replica().metadata_generation();
             let metadata = target.state().metadata.get(generation);
             if metadata.is_some_and(|metadata| !is_fenced(&metadata, identity.request_id)) {
@@ -109,9 +130,9 @@ impl Writer {
         let (operation, identity, evaluated) = (operation.clone(), *identity, target.clone());
         let evaluate = move |view: &RangeSnapshot| {
             view.refresh_intent_hint(&evaluated)?;
-            evaluate_preconditions(view, &operation, &identity, lookup)
+            evaluate_preconditions(view, &operation, &identity, lookup, now)
         };
-        if condition == Condition::None {
+        if is_blind {
             // A result that leads to a proposal is checked by consensus. All others are answers, which need a confirmed
             // leader.
             let local = self.reader.read_local(target, *deadline, evaluate.clone()).await?;
@@ -142,13 +163,22 @@ impl Writer {
     }
 
     /// Fetches a timestamp for a write and proposes it. Latch and timestamp are held until the outcome is settled.
+    /// `expires`: the write depends on a value that is gone at this timestamp.
     pub(super) async fn timestamp_and_propose(
         &self,
         write: Write,
         latch: Latch,
+        expires: Option<Timestamp>,
     ) -> Result<Timestamp, RequestError> {
         for _ in 0..TIMESTAMP_ATTEMPTS_MAX {
             let version = self.timestamp(write.deadline).await?;
+            if expires.is_some_and(|expires| expires <= version) {
+                let error = RequestError::ConditionFailed { current: None };
+                if write.identity.retry {
+                    return self.fence_and_refuse(write, latch, error).await;
+                }
+                return Err(error);
+            }
             match propose(&write, version) {
                 Ok(proposal) => {
                     let Write { target, identity, .. } = write;
@@ -292,10 +322,26 @@ fn is_fenced(metadata: &RangeMetadata, request_id: RequestId) -> bool {
 enum WriteDecision {
     /// The write must be proposed.
     Propose,
+    /// The write must be proposed, with a version below this timestamp: then a value expires on which it depends.
+    ProposeBefore(Timestamp),
+    /// The present value, which is written again, and when it expires.
+    Renew { value: Bytes, expiry: Option<Timestamp> },
+    /// The value may have expired, and the present time was not given.
+    TimeNeeded,
     /// An earlier attempt deleted the beginning of the span, when that was a separate range. This is the rest.
     ProposeRest(Span),
     /// An earlier attempt was applied at this version.
     AlreadyApplied(Timestamp),
+}
+
+/// The put that renews a value.
+fn renewed(operation: WriteOperation, value: Bytes) -> WriteOperation {
+    match operation {
+        WriteOperation::Renew { key, ttl_ms, condition } => {
+            WriteOperation::Put { key, value, ttl_ms, condition }
+        }
+        operation => operation,
+    }
 }
 
 /// Blocks on the engine.
@@ -304,6 +350,7 @@ fn evaluate_preconditions(
     operation: &WriteOperation,
     identity: &WriteIdentity,
     lookup: bool,
+    now: Timestamp,
 ) -> Result<WriteDecision, RequestError> {
     let RangeSnapshot { snapshot, metadata, .. } = view;
     let WriteIdentity { request_id, seen_version, .. } = *identity;
@@ -321,17 +368,17 @@ fn evaluate_preconditions(
         }
     }
     let is_fenced_off = is_fenced(metadata, request_id);
-    if is_fenced_off && operation.condition() == Condition::None {
+    if is_fenced_off && !operation.reads_value() {
         return Err(RequestError::Fenced);
     }
-    check_intents(&**snapshot, operation)?;
-    if let WriteOperation::Put { key, condition, .. } | WriteOperation::Delete { key, condition } =
-        operation
-    {
+    check_intents(&**snapshot, &metadata.tombstones, operation)?;
+    if operation.reads_value() {
         // Checked even if the request is fenced off: it may be fenced because of this condition, if the first answer
         // was lost.
-        match check_condition(&**snapshot, &metadata.tombstones, key, *condition) {
-            Ok(()) => {}
+        let (key, _) = operation.first_key_and_size();
+        match check_value(&**snapshot, &metadata.tombstones, &key, operation, now) {
+            Ok(found) => decision = found,
+            Err(ConditionError::TimeNeeded) => return Ok(WriteDecision::TimeNeeded),
             Err(ConditionError::Failed { current }) => {
                 let current = current.map(|value| (value.bytes, value.version));
                 return Err(RequestError::ConditionFailed { current });
@@ -342,6 +389,23 @@ fn evaluate_preconditions(
     if is_fenced_off { Err(RequestError::Fenced) } else { Ok(decision) }
 }
 
+/// Checks the condition of a write, and reads the value that it renews.
+fn check_value(
+    snapshot: &dyn Snapshot,
+    tombstones: &TombstoneSet,
+    key: &[u8],
+    operation: &WriteOperation,
+    now: Timestamp,
+) -> Result<WriteDecision, ConditionError> {
+    let expires = check_condition(snapshot, tombstones, key, operation.condition(), now)?;
+    if let WriteOperation::Renew { .. } = operation {
+        let current = current_value(snapshot, tombstones, key, now)?;
+        let current = current.ok_or(ConditionError::Failed { current: None })?;
+        return Ok(WriteDecision::Renew { value: current.bytes, expiry: current.expiry });
+    }
+    Ok(expires.map_or(WriteDecision::Propose, WriteDecision::ProposeBefore))
+}
+
 /// Finds what an earlier attempt has written.
 fn find_earlier(
     snapshot: &dyn Snapshot,
@@ -350,7 +414,9 @@ fn find_earlier(
 ) -> Result<Option<WriteDecision>, RequestError> {
     let WriteIdentity { request_id, seen_version, .. } = *identity;
     Ok(match operation {
-        WriteOperation::Put { key, .. } | WriteOperation::Delete { key, .. } => {
+        WriteOperation::Put { key, .. }
+        | WriteOperation::Renew { key, .. }
+        | WriteOperation::Delete { key, .. } => {
             find_request(snapshot, key, request_id, seen_version)?
                 .map(WriteDecision::AlreadyApplied)
         }
@@ -365,14 +431,26 @@ fn find_earlier(
 }
 
 /// A write outside of transactions waits for every intent on its keys.
-fn check_intents(snapshot: &dyn Snapshot, operation: &WriteOperation) -> Result<(), RequestError> {
+fn check_intents(
+    snapshot: &dyn Snapshot,
+    tombstones: &TombstoneSet,
+    operation: &WriteOperation,
+) -> Result<(), RequestError> {
     let found = match operation {
-        WriteOperation::Put { key, .. } | WriteOperation::Delete { key, .. } => {
-            load_intent(snapshot, key)?.map(|lock| (key.clone(), lock))
+        WriteOperation::Put { key, .. }
+        | WriteOperation::Renew { key, .. }
+        | WriteOperation::Delete { key, .. } => {
+            let lock = load_intent(snapshot, key)?;
+            let lock = lock.or_else(|| tombstones.intent_over(key).cloned());
+            lock.map(|lock| (key.clone(), lock))
         }
         WriteOperation::DeleteRange { span } => {
             let found = intents_below(snapshot, span, Timestamp::MAX, 1)?.intents.pop();
-            found.map(|(key, lock)| (Bytes::from(key), lock))
+            let found = found.map(|(key, lock)| (Bytes::from(key), lock));
+            found.or_else(|| {
+                let lock = tombstones.intents_over(span).next()?.clone();
+                Some((Bytes::copy_from_slice(&span.start), lock))
+            })
         }
     };
     match found {
@@ -404,6 +482,11 @@ fn evaluate_status(
     }
     if let Some(version) = found {
         return Ok(CommitStatus::Committed(version));
+    }
+    if let Some(lock) = metadata.tombstones.intent_over(key) {
+        // The request may be a deletion over several ranges that is committed and not yet resolved here.
+        let key = Bytes::copy_from_slice(key);
+        return Err(RequestError::KeyLocked { key, lock: Box::new(lock.clone()) });
     }
     if seen_version < metadata.safe_point {
         let why = "the versions that it may have written are no longer kept";

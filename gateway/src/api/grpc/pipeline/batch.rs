@@ -83,6 +83,7 @@ impl RequestBatch {
             context.dispatcher.submission(operation, route, false, deadline, waiter);
         submission.request.answer_bytes_max = answer_bytes_max;
         submission.caller = context.caller_id();
+        submission.priority = context.priority;
         match self.by_node.iter_mut().find(|(known, _)| *known == node) {
             Some((_, submissions)) => submissions.push(submission),
             None => self.by_node.push((node, vec![submission])),

@@ -14,7 +14,9 @@ mod results;
 mod waiters;
 
 use super::deadline::OPERATION_TIMEOUT_MAX;
+use crate::admission::Priority;
 use crate::api::validation;
+use crate::auth::Caller;
 use crate::dispatch::{ANSWER_PERMITS, Dispatcher, Operation};
 use crate::errors::Failure;
 use crate::metrics::Method;
@@ -30,6 +32,7 @@ use rangedb_service::calls::{
     CallMemoryExhausted, CallReservation, RESERVATION_TIMEOUT, RequestReservation,
     ResponseReservation, SMALL_BYTES_MAX,
 };
+use rangedb_service::traces::{self, CallerTrace};
 use rangedb_types::limits::KEY_BYTES_MAX;
 use rangedb_types::{NodeId, Timestamp};
 use results::ResultBuffer;
@@ -39,7 +42,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::task::coop;
-use tokio::time::Instant;
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tokio_util::task::TaskTracker;
 use tonic::{Request, Status, Streaming};
@@ -51,6 +54,9 @@ const FULL_STREAMS_MIN: u64 = 8;
 const RESERVATION_STEP_BYTES: u64 = 256 << 10;
 /// Starting this many operations counts as one unit of the task's cooperative budget.
 const OPERATIONS_PER_STEP: usize = 16;
+
+/// How often the caller of an idle stream is checked.
+const CALLER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Limits of one stream.
 #[derive(Clone, Copy, Debug)]
@@ -75,6 +81,9 @@ pub struct PipelineStream {
     backlog: std::vec::IntoIter<PipelineOperation>,
     context: Arc<StreamContext>,
     limits: PipelineLimits,
+    caller: Caller,
+    /// Wakes an idle stream, so that it ends when its caller's credentials do.
+    caller_check: Interval,
     /// Memory reserved by the server for received messages, until this stream takes it over; `None` without a server.
     received: Option<RequestReservation>,
     response_reservation: ResponseReservation,
@@ -83,10 +92,17 @@ pub struct PipelineStream {
     stopped: Pin<Box<WaitForCancellationFutureOwned>>,
 }
 
+fn caller_check() -> Interval {
+    let mut interval = interval(CALLER_CHECK_INTERVAL);
+    interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    interval
+}
+
 impl PipelineStream {
     #[must_use]
     pub fn new(
         requests: Request<Streaming<PipelineRequest>>,
+        caller: Caller,
         dispatcher: Arc<Dispatcher>,
         limits: PipelineLimits,
         tasks: TaskTracker,
@@ -98,6 +114,8 @@ impl PipelineStream {
         let limits = PipelineLimits { bytes_max, ..limits };
         let context = StreamContext {
             dispatcher,
+            priority: Priority::current(),
+            caller_trace: CallerTrace::of_call(requests.metadata().as_ref()),
             results: Arc::new(ResultBuffer::default()),
             tasks,
             ended: CancellationToken::new(),
@@ -111,6 +129,8 @@ impl PipelineStream {
             backlog: Vec::new().into_iter(),
             context: Arc::new(context),
             limits,
+            caller,
+            caller_check: caller_check(),
             response_reservation: ResponseReservation::of_stream(),
             pending_memory: None,
             stopped: Box::pin(stop.cancelled_owned()),
@@ -132,6 +152,15 @@ impl PipelineStream {
         loop {
             let free = self.free_operations();
             if free == 0 {
+                return;
+            }
+            // The credentials may have expired or been revoked since the last operations were started.
+            if let Err(failure) = self.caller.renew() {
+                self.backlog = Vec::new().into_iter();
+                self.context.results.end_backlog();
+                if matches!(self.input, InputState::Open) {
+                    self.input = InputState::Ended(Some(failure.into()));
+                }
                 return;
             }
             if self.backlog.len() > 0 {
@@ -239,7 +268,8 @@ impl PipelineStream {
         let (mut count, mut bytes) = (0, 0);
         while count < count_max && bytes < bytes_max {
             let Some(operation) = self.backlog.next() else { break };
-            let ticket = ticket(&operation, now, self.limits.request_timeout, expected);
+            let mut ticket = ticket(&operation, now, self.limits.request_timeout, expected);
+            ticket.is_traced = traces::sample(self.context.caller_trace);
             count += 1;
             bytes += ticket.cost_bytes;
             // The operation must be counted before its result can be pushed.
@@ -265,14 +295,16 @@ impl PipelineStream {
                 return Err(Failure::invalid("operation", "the operation is missing or unknown"));
             }
             Some(WireOperation::BatchGet(request)) => {
+                self.caller.authorize(&request)?;
                 validation::batch_get(&request)?;
                 validation::plain_context(request.context.as_ref())?;
                 self.context.run_batch_get(ticket, request.keys);
                 return Ok(());
             }
             Some(WireOperation::Get(request)) => {
+                self.caller.authorize(&request)?;
                 let key = checked_get(request)?;
-                match self.target(&key).filter(|_| !self.is_large(&ticket, &key)) {
+                match self.target(&ticket, &key).filter(|_| !self.is_large(&ticket, &key)) {
                     Some((route, node)) => batch.get(route, node, ticket, key),
                     // The route is not cached, or the value is probably large: a task executes the operation.
                     None => {
@@ -283,15 +315,17 @@ impl PipelineStream {
                 return Ok(());
             }
             Some(WireOperation::Put(request)) => {
+                self.caller.authorize(&request)?;
                 let key = request.key.clone();
                 (checked_put(request, recent)?, key)
             }
             Some(WireOperation::Delete(request)) => {
+                self.caller.authorize(&request)?;
                 let key = request.key.clone();
                 (checked_delete(request, recent)?, key)
             }
         };
-        match self.target(&key) {
+        match self.target(&ticket, &key) {
             Some((route, node)) => batch.write(&self.context, route, node, ticket, operation),
             // The route is not cached: a task executes the operation.
             None => self.context.run_operation(ticket, operation, None),
@@ -305,7 +339,11 @@ impl PipelineStream {
         ticket.answer_bytes.max(known) > SMALL_BYTES_MAX
     }
 
-    fn target(&self, key: &[u8]) -> Option<(Arc<Route>, NodeId)> {
+    /// Where the first attempt goes in a batch. A traced operation joins none: its span needs a task.
+    fn target(&self, ticket: &OperationTicket, key: &[u8]) -> Option<(Arc<Route>, NodeId)> {
+        if ticket.is_traced {
+            return None;
+        }
         let route = self.context.dispatcher.routes.cached_at(key)?;
         let node = route.target()?;
         Some((route, node))
@@ -339,6 +377,7 @@ fn ticket(
         deadline: now + timeout,
         cost_bytes: OPERATION_OVERHEAD_BYTES + bytes + answer,
         answer_bytes: answer as u64,
+        is_traced: false,
     }
 }
 
@@ -349,12 +388,10 @@ fn checked_get(request: GetRequest) -> Result<bytes::Bytes, Failure> {
 }
 
 fn checked_put(request: PutRequest, recent: Timestamp) -> Result<Operation, Failure> {
-    validation::key("put.key", &request.key)?;
-    validation::value(&request.value)?;
-    let condition = validation::condition(request.condition)?;
+    let (key, content, condition) = validation::put("put.key", &request)?;
     let identity =
         validation::write_identity(request.context.as_ref(), require_timestamp(recent)?)?;
-    Ok(Operation::Put { key: request.key, value: request.value, condition, identity })
+    Ok(Operation::Put { key, content, condition, identity })
 }
 
 fn checked_delete(request: DeleteRequest, recent: Timestamp) -> Result<Operation, Failure> {
@@ -386,6 +423,7 @@ impl Stream for PipelineStream {
             // gateway.
             this.input = InputState::Ended(None);
         }
+        while this.caller_check.poll_tick(context).is_ready() {}
         this.advance(context);
         let (results, reservation) = this.context.results.take();
         if !results.is_empty() {

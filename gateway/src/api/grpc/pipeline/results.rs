@@ -275,7 +275,7 @@ mod tests {
         (0..3).for_each(|_| results.admit(0, 0));
         let large = Bytes::from(vec![0; MESSAGE_BYTES_SOFT_MAX + 1]);
         for tag in 0..3 {
-            let get = GetResponse { found: true, value: large.clone(), version: 1 };
+            let get = GetResponse { found: true, value: large.clone(), version: 1, ttl_ms: 0 };
             results.push(tag, WireResult::Get(get), 0, CallReservation::default());
         }
         assert_eq!(

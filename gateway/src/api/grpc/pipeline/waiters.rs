@@ -5,6 +5,7 @@
 //! operation pushes exactly one result.
 
 use super::results::ResultBuffer;
+use crate::admission::Priority;
 use crate::api::values::{get_response, get_responses};
 use crate::dispatch::{
     AttemptResult, Dispatcher, Execution, Operation, OperationAnswer, ReadOptions, Retry, detached,
@@ -12,15 +13,17 @@ use crate::dispatch::{
 };
 use crate::errors::Failure;
 use crate::metrics::Method;
-use crate::nodes::{RequestOutcome, RequestWaiter, Wake as _, Wakes};
+use crate::nodes::{CallerId, RequestOutcome, RequestWaiter, Wake as _, Wakes};
 use crate::operations::batch_get;
 use crate::routing::Route;
 use bytes::Bytes;
 use futures::stream::{self, StreamExt as _};
+use rangedb_placement_client::TimestampClient;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::v1::pipeline_result::Result as WireResult;
 use rangedb_proto::v1::{BatchGetResponse, DeleteResponse, PutResponse};
 use rangedb_service::calls::CallReservation;
+use rangedb_service::traces::{self, CallerTrace, TraceSpan};
 use rangedb_types::NodeId;
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -42,6 +45,10 @@ const MANY_KEYS_PERMITS: u32 = 16;
 /// The state shared by the operations of one stream.
 pub struct StreamContext {
     pub dispatcher: Arc<Dispatcher>,
+    /// The priority of the stream.
+    pub priority: Priority,
+    /// Applies to each operation of the stream.
+    pub caller_trace: CallerTrace,
     pub results: Arc<ResultBuffer>,
     pub tasks: TaskTracker,
     /// Cancelled when the stream ends, to end its operations.
@@ -63,12 +70,13 @@ pub struct OperationTicket {
     pub cost_bytes: usize,
     /// The expected size of the value, for which memory is reserved.
     pub answer_bytes: u64,
+    pub is_traced: bool,
 }
 
 impl StreamContext {
     /// Identifies the stream among all open ones.
-    pub fn caller_id(&self) -> u64 {
-        std::ptr::from_ref(self).addr() as u64
+    pub fn caller_id(&self) -> CallerId {
+        CallerId::Stream(std::ptr::from_ref(self).addr() as u64)
     }
 
     /// Counts an operation that starts.
@@ -94,6 +102,7 @@ impl StreamContext {
         execution.shared_reservation_bytes = ticket.answer_bytes;
         execution.answer_permits = Some(Arc::clone(&self.answer_permits));
         execution.caller = self.caller_id();
+        execution.priority = self.priority;
         execution
     }
 
@@ -132,9 +141,21 @@ impl StreamContext {
     ) {
         let context = Arc::clone(self);
         self.tasks.spawn(async move {
+            let mut span = context.trace_span(&ticket);
+            let operation = context.priority.scope(traces::within(span.context(), operation));
             let finished = context.ended.run_until_cancelled(operation).await;
+            if let Some(Err(failure)) = &finished {
+                span.set_error(failure.code().description());
+            }
             context.deliver(&ticket, finished).await;
         });
+    }
+
+    fn trace_span(&self, ticket: &OperationTicket) -> TraceSpan {
+        if !ticket.is_traced {
+            return TraceSpan::default();
+        }
+        TraceSpan::server(format!("Pipeline {}", ticket.method.name()), self.caller_trace.parent())
     }
 
     /// Reads a key whose value is expected to have this size.
@@ -149,7 +170,7 @@ impl StreamContext {
             self.dispatcher.reserve_answer(&mut execution, value_bytes).await?;
         }
         let answered = self.dispatcher.execute(operation, execution).await?;
-        Ok(FinishedOperation::new(ticket.method, answered))
+        Ok(FinishedOperation::new(ticket.method, answered, &self.dispatcher.timestamps))
     }
 
     /// Pushes the result of an operation that ran in a task; `finished` is `None` if the client has disconnected.
@@ -184,7 +205,7 @@ impl StreamContext {
                 Some(retry) => dispatcher.resume(&operation, execution, retry).await?,
                 None => dispatcher.execute(&operation, execution).await?,
             };
-            Ok(FinishedOperation::new(ticket.method, answered))
+            Ok(FinishedOperation::new(ticket.method, answered, &dispatcher.timestamps))
         });
     }
 
@@ -199,8 +220,8 @@ impl StreamContext {
             let answer_permit = answer_permit.map_err(|_| Failure::Overloaded)?.ok();
             let read = batch_get(&dispatcher, &keys, ReadOptions::default(), ticket.deadline, true);
             let (values, reservation) = read.await?;
-            let result =
-                Ok(WireResult::BatchGet(BatchGetResponse { values: get_responses(values) }));
+            let values = get_responses(values, &dispatcher.timestamps);
+            let result = Ok(WireResult::BatchGet(BatchGetResponse { values }));
             Ok(FinishedOperation { result, reservation, answer_permit })
         });
     }
@@ -214,9 +235,9 @@ pub struct FinishedOperation {
 }
 
 impl FinishedOperation {
-    fn new(method: Method, answered: OperationAnswer) -> Self {
+    fn new(method: Method, answered: OperationAnswer, timestamps: &TimestampClient) -> Self {
         let OperationAnswer { answer, reservation, answer_permit, .. } = answered;
-        Self { result: pipeline_result(method, answer), reservation, answer_permit }
+        Self { result: pipeline_result(method, answer, timestamps), reservation, answer_permit }
     }
 
     fn failed(failure: Failure) -> Self {
@@ -225,7 +246,11 @@ impl FinishedOperation {
 }
 
 /// Converts a node's answer into the public result.
-fn pipeline_result(method: Method, answer: Answer) -> Result<WireResult, Failure> {
+fn pipeline_result(
+    method: Method,
+    answer: Answer,
+    timestamps: &TimestampClient,
+) -> Result<WireResult, Failure> {
     match (method, answer) {
         (Method::Put, Answer::Write(written)) => {
             Ok(WireResult::Put(PutResponse { version: written.version }))
@@ -236,7 +261,7 @@ fn pipeline_result(method: Method, answer: Answer) -> Result<WireResult, Failure
         (Method::Get, Answer::Get(mut page)) => page
             .values
             .pop()
-            .map(|value| WireResult::Get(get_response(value)))
+            .map(|value| WireResult::Get(get_response(value, timestamps)))
             .ok_or_else(Failure::unexpected_answer),
         _ => Err(Failure::unexpected_answer()),
     }
@@ -259,7 +284,9 @@ impl RequestWaiter for WriteWaiter {
         }
         let result = match interpret(&context.dispatcher.routes, &route, node, &operation, outcome)
         {
-            AttemptResult::Done(answer) => pipeline_result(ticket.method, answer),
+            AttemptResult::Done(answer) => {
+                pipeline_result(ticket.method, answer, &context.dispatcher.timestamps)
+            }
             AttemptResult::Failed(failure) => {
                 Err(context.execution(&ticket).failure_after_refusal(&operation, failure))
             }
@@ -304,7 +331,8 @@ impl RequestWaiter for GetWaiter {
                 let bytes = page.values.iter().map(|value| value.value.len()).sum();
                 context.results.update_expected_bytes(found, bytes, found < tickets.len());
                 for (ticket, value) in tickets.iter().zip(page.values) {
-                    context.finish(ticket, Ok(WireResult::Get(get_response(value))), now);
+                    let value = get_response(value, &context.dispatcher.timestamps);
+                    context.finish(ticket, Ok(WireResult::Get(value)), now);
                 }
                 if found < tickets.len() {
                     // The node cut a large answer short; it contains at least one value.

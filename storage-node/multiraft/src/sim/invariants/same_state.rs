@@ -3,6 +3,7 @@
 use crate::store::sim_store::checksum;
 use rangedb_engine::Snapshot;
 use rangedb_mvcc::replicated_spans;
+use rangedb_mvcc::state::DamageMark;
 use rangedb_raft_log::LogPosition;
 use rangedb_replica::apply::Applier;
 use rangedb_types::{NodeId, RangeId};
@@ -28,6 +29,11 @@ impl SameState {
         let range_id = applier.descriptor.range_id;
         let last = self.last.insert((node_id, range_id), applier.applied);
         if last == Some(applier.applied) {
+            return Ok(());
+        }
+        if DamageMark::is_set(data, range_id, applier.replica_id).expect("it is in memory") {
+            // It is checked as soon as the mark is gone, also at the same position.
+            self.last.remove(&(node_id, range_id));
             return Ok(());
         }
         let (checksum, entries) = checksum(data, &applier.descriptor)?;

@@ -59,7 +59,7 @@ impl ApplyThread {
             return Ok(());
         }
         let arrived = self.merges.requests.iter().filter(|(right, request)| {
-            let range = self.ranges.get(right);
+            let range = self.ranges.get(right).filter(|_| !self.shared.damaged.contains(**right));
             range.is_some_and(|range| range.applier.applied.index >= request.freeze)
         });
         let arrived: Vec<_> = arrived.map(|(right, request)| (*right, request.left)).collect();
@@ -78,8 +78,8 @@ impl ApplyThread {
     }
 
     /// Rejects the request for a right range that can never be handed over. Either its replica was removed from this
-    /// node because the range was merged away, or it stalls at a merge of its own before its freeze and, being frozen,
-    /// gets no snapshot. The left range then needs a snapshot.
+    /// node because the range was merged away, or it is damaged or stalls at a merge of its own before its freeze and,
+    /// being frozen, gets no snapshot. The left range then needs a snapshot.
     pub(super) fn reject_impossible_request(&mut self, right: RangeId) -> Result<(), String> {
         let Some(request) = self.merges.requests.get(&right).copied() else { return Ok(()) };
         if self.ranges.get(&right).is_some_and(|range| range.halted) {
@@ -88,7 +88,7 @@ impl ApplyThread {
             return Ok(());
         }
         let never = if self.ranges.contains_key(&right) {
-            self.merges.impossible.contains(&right)
+            self.merges.impossible.contains(&right) || self.shared.damaged.contains(right)
         } else {
             let removed = range_state::tombstone(self.engine.as_ref(), right)?;
             removed.is_some() && removed >= request.replica_id

@@ -5,9 +5,10 @@
 //! proposals.
 
 mod merges;
+mod replace;
 
 use super::apply_task::ApplyTask;
-use super::consistency_checks::ChecksumResult;
+use super::consistency_checks::{ChecksumResult, ComputedChecksum};
 use super::handle::ReplicaHandle;
 use super::raft_task::{AppliedNotice, RaftTask, RaftTaskSender};
 use super::shared::Shared;
@@ -155,6 +156,7 @@ impl ApplyThread {
                 self.hand_over_frozen_ranges()?;
                 self.reject_impossible_request(range_id)?;
             }
+            ApplyTask::Replace(replacement, done) => self.replace(&replacement, done)?,
             ApplyTask::Merge { left, right } => self.apply_merge(left, &right)?,
             ApplyTask::MergeImpossible { range_id } => self.merge_impossible(range_id)?,
             ApplyTask::Halt { range_id, right } => {
@@ -288,6 +290,7 @@ impl ApplyThread {
         let handle = Arc::clone(&range.handle);
         let inherited = (range.applier.largest_commit, range.applier.level);
         let right_bytes = split.right_bytes;
+        self.inherit_recovery_point(&handle, split.right.range_id);
         handle.set_size(split.left_bytes);
         let right = range_state::split_off(
             self.engine.as_ref(),
@@ -340,6 +343,9 @@ impl ApplyThread {
             if effects.intents {
                 range.handle.bump_intent_generation();
             }
+            if self.shared.change_feeds.has_subscribers() && range.handle.is_leader() {
+                self.shared.change_feeds.mark(range_id, applier.largest_commit);
+            }
             notices.push(AppliedNotice {
                 range_id,
                 replica_id: applier.replica_id,
@@ -383,12 +389,17 @@ impl ApplyThread {
         let snapshot = self.engine.snapshot();
         let (handle, applier) = (Arc::clone(&range.handle), range.applier.clone());
         handle.checks().begin(check_id, applier.applied.index);
+        let checksums = self.shared.checksums.clone();
         let compute = move || {
             let LogPosition { index, .. } = applier.applied;
             match range_state::checksum(snapshot.as_ref(), &applier.descriptor) {
                 Ok((checksum, entries)) => {
                     let result = ChecksumResult { applied_index: index, checksum, entries };
                     handle.checks().add(check_id, result);
+                    let (replica_id, range) = (applier.replica_id, applier.descriptor);
+                    // There is no receiver while the node starts or stops; the send error is ignored.
+                    let _ =
+                        checksums.send(ComputedChecksum { check_id, replica_id, range, result });
                 }
                 Err(error) => tracing::error!(%range_id, %error, "cannot compute a checksum"),
             }

@@ -94,6 +94,12 @@ impl RaftThread {
         handle.publish_applied(applier.applied.index, applier.largest_commit, &applier.descriptor);
         let mut core = self.new_core(&applier, state, now)?;
         core.set_frozen(applier.frozen.is_some());
+        if self.shared.damaged.contains(range_id) {
+            core.request_snapshot();
+        }
+        if self.is_sealed_on_disk(range_id, applier.replica_id)? {
+            core.seal(now);
+        }
         self.replicas.insert(range_id, ReplicaDriver::new(core, Arc::clone(&handle)));
         self.check_ready.insert(range_id);
         if !applier.descriptor.replicas.is_empty() {
@@ -208,7 +214,9 @@ impl RaftThread {
             driver.stop();
         }
         self.shared.registry.write().remove(range_id);
+        self.shared.damaged.remove(range_id);
         self.shared.changed_ranges.add_removed(range_id);
+        self.shared.recovery_points.remove(range_id);
         self.shared.changed.notify_waiters();
         tracing::info!(%range_id, %replica_id, "the replica was removed from this node");
         let changes = vec![LogChange::Remove { replica_id }];
@@ -283,6 +291,8 @@ impl RaftThread {
         let core = &driver.core;
         if core.is_initialised()
             && !core.is_busy()
+            // It may hold the only copy of keys that are not recovered yet.
+            && !core.is_sealed()
             && proves_removal(core.descriptor(), core.replica_id, newer)
         {
             tracing::info!(%range_id, replica_id = %core.replica_id, "the replica was removed or merged away while this node was down");
@@ -299,5 +309,7 @@ fn new_handle(
 ) -> Arc<ReplicaHandle> {
     let change_marker = ChangeMarker::new(Arc::clone(&shared.changed_ranges), descriptor.range_id);
     let clock = Arc::clone(&shared.clock);
-    Arc::new(ReplicaHandle::new(replica_id, descriptor, sender.clone(), clock, change_marker))
+    let log = Some(Arc::clone(&shared.log));
+    let raft_thread = sender.clone();
+    Arc::new(ReplicaHandle::new(replica_id, descriptor, raft_thread, clock, change_marker, log))
 }

@@ -6,6 +6,7 @@ mod active_replicas;
 mod inbound;
 mod lifecycle;
 mod merges;
+mod recovery;
 mod replica_driver;
 mod snapshots;
 mod splits;
@@ -85,6 +86,7 @@ impl RaftThread {
             }
             let now = self.shared.clock.now();
             if now >= next_tick {
+                self.report_pause(now.since(next_tick));
                 self.tick(now);
                 // Missed ticks are not made up for: a burst of ticks would shorten leases.
                 next_tick = now + tick;
@@ -96,13 +98,11 @@ impl RaftThread {
     /// Handles the waiting tasks. False after `Stop`.
     fn drain(&mut self, wait: Duration) -> Result<bool, String> {
         let wait = if self.check_ready.is_empty() { wait } else { Duration::ZERO };
-        let waiting_since = self.shared.clock.now();
         let mut next = match self.inbox.recv_timeout(wait) {
             Ok(task) => Some(task),
             Err(RecvTimeoutError::Timeout) => None,
             Err(RecvTimeoutError::Disconnected) => return Ok(false),
         };
-        self.report_pause(self.shared.clock.now().since(waiting_since).saturating_sub(wait));
         let (mut taken, mut gathered) = (0, 0);
         while let Some(task) = next {
             self.sender.count_taken();
@@ -123,7 +123,7 @@ impl RaftThread {
         Ok(true)
     }
 
-    /// Logs that the thread woke up `late`, by more than the length of a lease: other nodes may have elected leaders
+    /// Logs that a tick is `late` by more than the length of a lease: other nodes may have elected leaders
     /// meanwhile, and the log must show the cause.
     fn report_pause(&self, late: Duration) {
         if late < self.shared.settings.replica.lease_length() {
@@ -133,8 +133,8 @@ impl RaftThread {
         tracing::info!(
             seconds = late.as_secs_f64(),
             leaders,
-            "the process was paused (machine suspended, process stopped, or no processor free): its leases have \
-             expired, other nodes may now lead its ranges"
+            "the process was paused (machine suspended, process stopped, no processor free, or a stalled disk): its \
+             leases have expired, other nodes may now lead its ranges"
         );
     }
 
@@ -155,6 +155,7 @@ impl RaftThread {
             }
             RaftTask::Bootstrap { descriptor, done } => done(self.bootstrap(descriptor, now)),
             RaftTask::Applied(notices) => self.handle_applied(notices, now),
+            RaftTask::Recovery(task) => self.handle_recovery(task, now)?,
             RaftTask::Adopt { applier, campaign, bytes } => {
                 self.adopt_split(*applier, campaign, bytes, now)?;
             }

@@ -258,6 +258,10 @@ impl ReplicaDriver {
             published.lease = now.lease;
             published.min_match_index = now.min_match_index;
         });
+        if before.leadership != now.leadership && now.leadership.is_some() {
+            // What was applied before this replica led was not notified by it.
+            shared.change_feeds.mark(self.handle.range_id(), self.handle.largest_commit());
+        }
         let reported = |it: &RaftStatus| (it.leader, it.is_leader, it.leadership);
         if reported(&before) != reported(&now) {
             shared.changed.notify_waiters();

@@ -5,6 +5,7 @@ use crate::snapshot::{DeliveryDone, StagedSnapshot};
 use crate::store::range_state;
 use crate::store::span_reservations::SpanReservation;
 use rangedb_engine::Engine;
+use rangedb_mvcc::state::DamageMark;
 use rangedb_raft_log::LogWrite;
 use rangedb_replica::log_storage::{SnapshotData, SnapshotSource};
 use rangedb_replica::{InvalidMessage, membership};
@@ -27,6 +28,11 @@ impl SnapshotSource for EngineSource {
         };
         if applier.frozen.is_some() {
             // A snapshot does not contain the freeze. The merge is applied or aborted soon.
+            return Ok(None);
+        }
+        let is_damaged = DamageMark::is_set(data.as_ref(), self.range_id, applier.replica_id);
+        if is_damaged.map_err(|error| error.to_string())? {
+            // The leader was just found to differ from its followers, and its node is about to restart.
             return Ok(None);
         }
         let (position, descriptor) = (applier.applied, applier.descriptor);
@@ -128,6 +134,7 @@ impl RaftThread {
         self.write_log(LogWrite { changes }, true)?;
         // From here on, a log that ends before the applied index is damaged.
         self.shared.snapshots.finish(range_id);
+        self.shared.damaged.remove(range_id);
         handle.publish_applied(applier.applied.index, applier.largest_commit, &applier.descriptor);
         self.shared.registry.write().insert(Arc::clone(&handle));
         handle.mark_registered();

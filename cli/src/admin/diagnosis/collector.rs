@@ -1,0 +1,238 @@
+//! Asks the gateways, and through one of them placement and every other process.
+//!
+//! Owns: the limits of time, size and concurrency. Must not know: what the answers mean. Invariant: a process that does
+//! not respond is part of the result, not an error.
+
+use super::survey::{ClusterFacts, ServerKind, Survey, SurveyedProcess};
+use crate::arguments::Options;
+use crate::connect::{self, RESPONSE_BYTES_MAX, read};
+use crate::exit::{Exit, Failure};
+use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use rangedb_client::{AuthenticatedChannel, Credentials};
+use rangedb_proto::v1::admin_client::AdminClient;
+use rangedb_proto::v1::diagnostics_client::DiagnosticsClient;
+use rangedb_proto::v1::inspect_process_request::Process;
+use rangedb_proto::v1::{
+    ClusterStatusRequest, GetUpgradeRequest, InspectProcessRequest, ListConfigRequest,
+    ListHoldsRequest, ListProcessesRequest, ListRangesRequest, RangeStatus,
+};
+use rangedb_service::grpc::ProcessKind;
+use rangedb_service::inspection::ProcessReport;
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, SystemTime};
+use tokio::time::{Instant, timeout_at};
+use tonic::{Request, Response, Status};
+
+/// Time limits of all calls together, and of those to placement's leader, counted from the start.
+const SURVEY_LIMIT: Duration = Duration::from_secs(45);
+const PLACEMENT_LIMIT: Duration = Duration::from_secs(30);
+/// Time limit of one call, and its maximum with `--timeout`.
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+const CALL_TIMEOUT_MAX: Duration = Duration::from_secs(10);
+/// Processes that are asked at a time.
+const CALLS_MAX: usize = 16;
+/// After reports of this size, the remaining processes are asked without details.
+const DETAILS_BYTES_MAX: usize = 64 << 20;
+
+/// How much each process reports.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scope {
+    Summary,
+    Details,
+}
+
+/// A process to ask: its kind, id and address.
+type Addressee = (ServerKind, u64, String);
+
+pub struct Collector {
+    endpoints: Vec<String>,
+    credentials: Credentials,
+    scope: Scope,
+    call_timeout: Duration,
+    began: Instant,
+    received_bytes: AtomicUsize,
+}
+
+impl Collector {
+    /// # Errors
+    /// An address or the credentials are invalid.
+    pub fn new(options: &Options, scope: Scope) -> Result<Self, Failure> {
+        let endpoints = options.gateways();
+        endpoints.iter().try_for_each(|address| connect::endpoint(address).map(drop))?;
+        Ok(Self {
+            endpoints,
+            credentials: connect::credentials(options)?,
+            scope,
+            call_timeout: options.timeout.unwrap_or(CALL_TIMEOUT).min(CALL_TIMEOUT_MAX),
+            began: Instant::now(),
+            received_bytes: AtomicUsize::new(0),
+        })
+    }
+
+    /// # Errors
+    /// `Refused` if the caller is no administrator.
+    pub async fn survey(self) -> Result<Survey, Failure> {
+        let taken = SystemTime::now();
+        let given = self.endpoints.iter().map(|address| (ServerKind::Gateway, 0, address.clone()));
+        let mut processes = self.inspect_all(given.collect(), None).await?;
+        remove_duplicates(&mut processes);
+        let responding = processes.iter().filter(|gateway| gateway.report.is_ok());
+        let Some(best) = responding.min_by_key(|gateway| gateway.unavailability().is_some()) else {
+            return Ok(Survey { taken, cluster: Err("no gateway responds".to_owned()), processes });
+        };
+        let gateway = self.channel(&best.address)?;
+        let cluster = timeout_at(self.began + PLACEMENT_LIMIT, self.cluster(gateway.clone())).await;
+        let cluster = cluster.unwrap_or_else(|_| Err(timed_out())).map_err(|it| it.message);
+        let others = match &cluster {
+            Ok(cluster) => listed_by_placement(cluster, &processes),
+            Err(_) => self.listed_by_gateway(gateway.clone()).await,
+        };
+        processes.extend(self.inspect_all(others, Some(&gateway)).await?);
+        remove_duplicates(&mut processes);
+        processes.sort_by_key(|process| (process.kind, process.id));
+        Ok(Survey { taken, cluster, processes })
+    }
+
+    fn channel(&self, gateway: &str) -> Result<AuthenticatedChannel, Failure> {
+        let endpoint = connect::endpoint(gateway)?;
+        let endpoint = endpoint.with_security(self.credentials.security(), ProcessKind::Gateway);
+        Ok(self.credentials.authenticate(endpoint.connect_lazy()))
+    }
+
+    fn request<T>(&self, message: T) -> Request<T> {
+        connect::request(message, self.call_timeout)
+    }
+
+    /// The deadline of a request does not cover connecting to a frozen gateway.
+    async fn limited<T>(
+        &self,
+        call: impl Future<Output = Result<Response<T>, Status>>,
+    ) -> Result<T, Failure> {
+        let deadline = (Instant::now() + self.call_timeout).min(self.began + SURVEY_LIMIT);
+        read(timeout_at(deadline, call).await.map_err(|_| timed_out())?)
+    }
+
+    async fn cluster(&self, gateway: AuthenticatedChannel) -> Result<ClusterFacts, Failure> {
+        let mut rpc = AdminClient::new(gateway).max_decoding_message_size(RESPONSE_BYTES_MAX);
+        // The first call may have to wait for an election.
+        let first = connect::request(ClusterStatusRequest {}, 2 * self.call_timeout);
+        let mut cluster = ClusterFacts {
+            status: read(rpc.cluster_status(first).await)?,
+            upgrade: read(rpc.get_upgrade(self.request(GetUpgradeRequest {})).await)?,
+            settings: read(rpc.list_config(self.request(ListConfigRequest {})).await)?.settings,
+            holds: read(rpc.list_holds(self.request(ListHoldsRequest {})).await)?.holds,
+            ranges: Vec::new(),
+        };
+        let mut request = ListRangesRequest::default();
+        loop {
+            let page = read(rpc.list_ranges(self.request(request.clone())).await)?;
+            let without_keys =
+                |range| RangeStatus { start: Bytes::new(), end: Bytes::new(), ..range };
+            cluster.ranges.extend(page.ranges.into_iter().map(without_keys));
+            if !page.more {
+                return Ok(cluster);
+            }
+            request.start = page.next_start;
+        }
+    }
+
+    /// Empty if the gateway no longer responds.
+    async fn listed_by_gateway(&self, gateway: AuthenticatedChannel) -> Vec<Addressee> {
+        let mut rpc = DiagnosticsClient::new(gateway);
+        let listed = self.limited(rpc.list_processes(self.request(ListProcessesRequest {}))).await;
+        let listed = listed.unwrap_or_default();
+        let members =
+            listed.placement_addresses.into_iter().map(|at| (ServerKind::Placement, 0, at));
+        let nodes = listed.node_addresses.into_iter().map(|(id, at)| (ServerKind::Node, id, at));
+        members.chain(nodes).collect()
+    }
+
+    /// `through` is `None` for the gateways of `--endpoints`.
+    async fn inspect_all(
+        &self,
+        addressees: Vec<Addressee>,
+        through: Option<&AuthenticatedChannel>,
+    ) -> Result<Vec<SurveyedProcess>, Failure> {
+        let calls = stream::iter(addressees).map(|addressee| self.inspect(addressee, through));
+        let mut processes: Vec<_> = calls.buffer_unordered(CALLS_MAX).try_collect().await?;
+        processes.sort_by(|one, other| one.address.cmp(&other.address));
+        Ok(processes)
+    }
+
+    async fn inspect(
+        &self,
+        (kind, id, address): Addressee,
+        through: Option<&AuthenticatedChannel>,
+    ) -> Result<SurveyedProcess, Failure> {
+        let process = match kind {
+            ServerKind::Placement => Some(Process::PlacementAddress(address.clone())),
+            ServerKind::Node => Some(Process::NodeId(id)),
+            ServerKind::Gateway => None,
+        };
+        let is_discovered = process.is_none() && through.is_some();
+        let gateway = match through {
+            Some(gateway) if !is_discovered => Ok(gateway.clone()),
+            // Such an address would lead to this machine.
+            Some(_) if address.starts_with("0.0.0.0:") || address.starts_with("[::]:") => {
+                Err(Failure::other("it was started without --advertise"))
+            }
+            _ => self.channel(&address),
+        };
+        let asked = SystemTime::now();
+        let report = match async { self.report(gateway?, process).await }.await {
+            Err(failure) if failure.exit == Exit::Refused && !is_discovered => return Err(failure),
+            report => report.map_err(|failure| failure.message),
+        };
+        let answered = SystemTime::now();
+        Ok(SurveyedProcess { kind, id, address, is_discovered, asked, answered, report })
+    }
+
+    async fn report(
+        &self,
+        gateway: AuthenticatedChannel,
+        process: Option<Process>,
+    ) -> Result<ProcessReport, Failure> {
+        let details = self.scope == Scope::Details
+            && self.received_bytes.load(Ordering::Relaxed) < DETAILS_BYTES_MAX;
+        let request = self.request(InspectProcessRequest { process, details });
+        let json =
+            self.limited(DiagnosticsClient::new(gateway).inspect_process(request)).await?.report;
+        self.received_bytes.fetch_add(json.len(), Ordering::Relaxed);
+        serde_json::from_str(&json)
+            .map_err(|error| Failure::other(format!("invalid report: {error}")))
+    }
+}
+
+fn timed_out() -> Failure {
+    Failure::new(Exit::Unavailable, "no response in time")
+}
+
+/// Two addresses may lead to the same process.
+fn remove_duplicates(processes: &mut Vec<SurveyedProcess>) {
+    let mut seen = BTreeSet::new();
+    processes.retain(|process| process.report.iter().all(|it| seen.insert(it.instance.clone())));
+}
+
+/// All processes that placement knows, except for the gateways that were asked already.
+fn listed_by_placement(cluster: &ClusterFacts, asked: &[SurveyedProcess]) -> Vec<Addressee> {
+    let mut gateways: Vec<_> =
+        cluster.upgrade.processes.iter().filter(|it| it.kind == "gateway").collect();
+    for gateway in asked {
+        let address = gateway.report.as_ref().map_or(&gateway.address, |report| &report.address);
+        // Only one entry for each: several gateways may advertise the same address.
+        if let Some(index) = gateways.iter().position(|listed| listed.address == *address) {
+            gateways.remove(index);
+        }
+    }
+    let status = &cluster.status;
+    let members = status.placement.iter().map(|it| (ServerKind::Placement, it.id, &it.address));
+    let nodes = status.nodes.iter().map(|it| (ServerKind::Node, it.node_id, &it.address));
+    let gateways = gateways.into_iter().map(|it| (ServerKind::Gateway, 0, &it.address));
+    members
+        .chain(nodes)
+        .chain(gateways)
+        .map(|(kind, id, address)| (kind, id, address.clone()))
+        .collect()
+}

@@ -1,0 +1,51 @@
+//! `admin doctor`. Owns: its output and exit code. Must not know: the rules.
+
+use super::collector::{Collector, Scope};
+use super::rules::{Diagnosis, Severity, diagnose};
+use super::survey::Survey;
+use crate::arguments::Options;
+use crate::exit::Failure;
+use crate::output;
+use serde::Serialize;
+
+#[derive(Debug, Serialize)]
+pub struct DoctorJson {
+    /// True if there is nothing but notes.
+    healthy: bool,
+    processes: usize,
+    /// Null without placement's leader.
+    ranges: Option<usize>,
+    pub problems: Vec<Diagnosis>,
+}
+
+impl DoctorJson {
+    pub fn new(survey: &Survey) -> Self {
+        let problems = diagnose(survey);
+        Self {
+            healthy: problems.iter().all(|problem| problem.severity == Severity::Note),
+            processes: survey.processes.len(),
+            ranges: survey.cluster.as_ref().ok().map(|cluster| cluster.ranges.len()),
+            problems,
+        }
+    }
+
+    pub fn text(&self) -> String {
+        let paragraph = |it: &Diagnosis| {
+            let severity = format!("{:?}", it.severity).to_uppercase();
+            let problem = it.problem.replace('\n', "\n          ");
+            format!("{severity:<10}{problem}\n  remedy  {}\n\n", it.remedy)
+        };
+        let problems: String = self.problems.iter().map(paragraph).collect();
+        let state = if self.healthy { "is healthy" } else { "needs attention" };
+        let (processes, ranges) = (self.processes, self.ranges.unwrap_or_default());
+        format!("{problems}the cluster {state} (processes checked: {processes}, ranges: {ranges})")
+    }
+}
+
+pub async fn run(options: &Options) -> Result<(), Failure> {
+    let survey = Collector::new(options, Scope::Summary)?.survey().await?;
+    let json = DoctorJson::new(&survey);
+    output::print(options.output, &json, DoctorJson::text)?;
+    survey.require_gateway()?;
+    if json.healthy { Ok(()) } else { Err(Failure::not_met("")) }
+}

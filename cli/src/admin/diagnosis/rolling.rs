@@ -1,0 +1,218 @@
+//! The next step of a rolling restart or upgrade, and whether it is safe now (docs/upgrades.md). Pure.
+//!
+//! Owns: the order of the processes, and when one may be stopped. Must not know: how it is stopped. Invariant: a step
+//! without blockers leaves a majority of placement and of every range that has caught up, and a ready gateway.
+
+use super::survey::{
+    ClusterFacts, MEMBER_LAG_MAX, ServerKind, Survey, SurveyedProcess, has_majority, is_live,
+    range_list, release_order,
+};
+use serde::Serialize;
+use std::collections::BTreeSet;
+use std::str::FromStr;
+use std::time::SystemTime;
+
+/// Which processes are to be restarted.
+#[derive(Clone, Debug)]
+pub enum RollingGoal {
+    /// Those with an older release than another process.
+    NewestRelease,
+    /// Those that started before this time.
+    StartedSince(SystemTime),
+    Stop(ProcessName),
+}
+
+/// `placement/ID`, `node/ID` or `gateway/ADDRESS`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct ProcessName(String);
+
+impl FromStr for ProcessName {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        match text.split_once('/') {
+            Some(("placement" | "node" | "gateway", _)) => Ok(Self(text.to_owned())),
+            _ => Err("write placement/ID, node/ID or gateway/ADDRESS"),
+        }
+    }
+}
+
+impl ProcessName {
+    fn of(process: &SurveyedProcess) -> Self {
+        Self(match process.kind {
+            ServerKind::Gateway => format!("gateway/{}", process.address),
+            kind => format!("{}/{}", kind.name(), process.id),
+        })
+    }
+}
+
+#[derive(Debug, PartialEq, Eq, Serialize)]
+#[serde(tag = "action", rename_all = "lowercase")]
+pub enum RollingAction {
+    Restart {
+        process: ProcessName,
+        address: String,
+        /// For people.
+        #[serde(skip)]
+        name: String,
+        /// The processes that are still to be restarted, including this one.
+        remaining: usize,
+    },
+    Finalise,
+    /// The step is not known until the blockers are resolved.
+    Wait,
+    Done,
+}
+
+#[derive(Debug, Serialize)]
+pub struct RollingStep {
+    #[serde(flatten)]
+    pub action: RollingAction,
+    /// Why the step is not safe now.
+    pub blockers: Vec<String>,
+}
+
+/// # Errors
+/// The goal names a process that does not exist.
+pub fn next_step(survey: &Survey, goal: &RollingGoal) -> Result<RollingStep, String> {
+    let cluster = match &survey.cluster {
+        Ok(cluster) => cluster,
+        Err(why) => {
+            let blockers = vec![format!("placement's leader does not respond: {why}")];
+            return Ok(RollingStep { action: RollingAction::Wait, blockers });
+        }
+    };
+    let remaining = remaining(survey, cluster, goal);
+    let Some(&next) = remaining.first() else {
+        if let RollingGoal::Stop(ProcessName(name)) = goal {
+            return Err(format!("there is no {name}; `admin upgrade status` lists the processes"));
+        }
+        return Ok(last_step(survey, cluster));
+    };
+    // A process that is not ready may be catching up after its restart, unless it was chosen or waits for a release.
+    let is_exempt = matches!(goal, RollingGoal::Stop(_)) || has_halted_replicas(cluster, next);
+    let others = survey.processes.iter().filter(|it| !(is_exempt && std::ptr::eq(*it, next)));
+    let mut blockers: Vec<_> = others.filter_map(|it| process_blocker(cluster, it)).collect();
+    blockers.extend(leaderless_blocker(cluster));
+    blockers.extend(match next.kind {
+        ServerKind::Placement => member_blocker(cluster, next),
+        ServerKind::Node => node_blocker(cluster, next),
+        ServerKind::Gateway => gateway_blocker(survey, next, goal),
+    });
+    let action = RollingAction::Restart {
+        process: ProcessName::of(next),
+        address: next.address.clone(),
+        name: next.to_string(),
+        remaining: remaining.len(),
+    };
+    Ok(RollingStep { action, blockers })
+}
+
+/// The processes to restart, in order. Placement's leader is the last member, so that there is only one election.
+fn remaining<'a>(
+    survey: &'a Survey,
+    cluster: &ClusterFacts,
+    goal: &RollingGoal,
+) -> Vec<&'a SurveyedProcess> {
+    let newest = cluster.upgrade.processes.iter().map(release_order).max();
+    let is_remaining = |process: &&SurveyedProcess| match goal {
+        RollingGoal::Stop(name) => *name == ProcessName::of(process),
+        RollingGoal::StartedSince(since) => process.started().is_none_or(|at| at < *since),
+        RollingGoal::NewestRelease => cluster.release_of(process).map(release_order) < newest,
+    };
+    let leader = cluster.status.placement.iter().find(|member| member.role == "leader");
+    let mut remaining: Vec<_> = survey.processes.iter().filter(is_remaining).collect();
+    remaining.sort_by_key(|process| {
+        let leads =
+            process.kind == ServerKind::Placement && leader.is_some_and(|it| it.id == process.id);
+        (!has_halted_replicas(cluster, process), process.kind, leads)
+    });
+    remaining
+}
+
+fn has_halted_replicas(cluster: &ClusterFacts, process: &SurveyedProcess) -> bool {
+    cluster.release_of(process).is_some_and(|release| !release.halted.is_empty())
+}
+
+fn last_step(survey: &Survey, cluster: &ClusterFacts) -> RollingStep {
+    let mut blockers: Vec<_> =
+        survey.processes.iter().filter_map(|it| process_blocker(cluster, it)).collect();
+    blockers.extend(leaderless_blocker(cluster));
+    blockers.extend(cluster.upgrade.blockers.iter().cloned());
+    let action = if cluster.upgrade.newest_level > cluster.upgrade.active_level {
+        RollingAction::Finalise
+    } else if blockers.is_empty() {
+        RollingAction::Done
+    } else {
+        RollingAction::Wait
+    };
+    RollingStep { action, blockers }
+}
+
+/// Why the process is not back from an earlier step.
+fn process_blocker(cluster: &ClusterFacts, process: &SurveyedProcess) -> Option<String> {
+    if process.is_discovered && process.report.is_err() {
+        // It is connected to placement, so it runs.
+        return None;
+    }
+    process.unavailability().or_else(|| {
+        let node = cluster.node(process.id).filter(|_| process.kind == ServerKind::Node);
+        if let Some(node) = node.filter(|node| !is_live(node)) {
+            return Some(format!("{process} is {}", node.state));
+        }
+        let is_connected = cluster.release_of(process).is_some_and(|it| it.persisted_level != 0);
+        (!is_connected).then(|| format!("{process} is not connected to placement's leader"))
+    })
+}
+
+fn leaderless_blocker(cluster: &ClusterFacts) -> Option<String> {
+    let ranges = range_list(cluster.ranges.iter().filter(|range| range.leader_node_id == 0))?;
+    Some(format!("there is no leader for {ranges}"))
+}
+
+fn member_blocker(cluster: &ClusterFacts, member: &SurveyedProcess) -> Option<String> {
+    let others = cluster.voting_members().filter(|it| it.id != member.id);
+    let left = others.filter(|it| match it.role.as_str() {
+        "follower" => it.lag_entries.is_some_and(|lag| lag <= MEMBER_LAG_MAX),
+        role => role == "leader",
+    });
+    let (left, all) = (left.count(), cluster.voting_members().count());
+    (2 * left <= all).then(|| {
+        format!("without {member}, placement has no majority: {left} of {all} members would be left that have caught up")
+    })
+}
+
+fn node_blocker(cluster: &ClusterFacts, node: &SurveyedProcess) -> Option<String> {
+    let others = cluster.status.nodes.iter().filter(|it| it.node_id != node.id && is_live(it));
+    // A node with a critical disk may be unable to append to its logs.
+    let left: BTreeSet<_> =
+        others.filter(|it| it.disk != "critical").map(|it| it.node_id).collect();
+    let ranges = range_list(cluster.ranges.iter().filter(|range| {
+        range.replicas.iter().any(|replica| replica.node_id == node.id)
+            && !has_majority(range, |id| {
+                left.contains(&id) && !range.lagging_node_ids.contains(&id)
+            })
+    }))?;
+    Some(format!(
+        "without {node}, {ranges} would have no majority of replicas that have caught up and can write"
+    ))
+}
+
+fn gateway_blocker(
+    survey: &Survey,
+    gateway: &SurveyedProcess,
+    goal: &RollingGoal,
+) -> Option<String> {
+    if gateway.is_discovered
+        && gateway.report.is_err()
+        && matches!(goal, RollingGoal::StartedSince(_))
+    {
+        return Some(format!(
+            "it is not known when {gateway} started; name every gateway in --endpoints"
+        ));
+    }
+    let mut others = survey.of_kind(ServerKind::Gateway).filter(|it| !std::ptr::eq(*it, gateway));
+    others.all(|other| other.unavailability().is_some()).then(|| {
+        format!("without {gateway}, no gateway is known to be ready; start another one, and name it in --endpoints")
+    })
+}

@@ -1,0 +1,187 @@
+//! `admin keyspaces`. Owns: listing and changing the rules of key spaces.
+
+use super::{Admin, read, written};
+use crate::arguments::timeout;
+use crate::exit::Failure;
+use crate::output::{self, escape, text_or_base64};
+use rangedb_proto::v1::{
+    Eviction, Keyspace, KeyspaceStatus, ListKeyspacesRequest, RemoveKeyspaceRequest,
+    SetKeyspaceRequest,
+};
+use rangedb_service::{Bytes, Period};
+use serde::Serialize;
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt as _;
+use std::time::Duration;
+
+#[derive(Debug, clap::Subcommand)]
+pub enum Command {
+    /// Set the rules for all keys with a prefix, and replace earlier ones
+    Set {
+        #[arg(value_name = "PREFIX", allow_negative_numbers = true)]
+        prefix: OsString,
+        /// Size limit of the keys and their present values, at least 1MiB [default: no limit]
+        #[arg(long, value_name = "SIZE")]
+        bytes_max: Option<Bytes>,
+        /// What to remove at the limit: the least recently used keys, those that expire first, or nothing, so that new
+        /// data is refused
+        #[arg(long, value_enum, value_name = "lru|ttl|none", default_value = "none")]
+        evict: Evict,
+        /// Time to live of keys that are written without one [default: they do not expire]
+        #[arg(long, value_name = "TIME", value_parser = timeout)]
+        ttl_default: Option<Duration>,
+    },
+    /// List all key spaces and how full they are
+    List,
+    /// Remove the rules of a prefix; its keys stay
+    Remove {
+        #[arg(value_name = "PREFIX", allow_negative_numbers = true)]
+        prefix: OsString,
+    },
+}
+
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+pub enum Evict {
+    Lru,
+    Ttl,
+    None,
+}
+
+impl From<Evict> for Eviction {
+    fn from(evict: Evict) -> Self {
+        match evict {
+            Evict::Lru => Self::Lru,
+            Evict::Ttl => Self::Ttl,
+            Evict::None => Self::None,
+        }
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct KeyspaceJson {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    prefix: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    prefix_base64: Option<String>,
+    /// 0 without a limit.
+    bytes_max: u64,
+    /// Only key spaces with a limit are measured.
+    live_bytes: Option<u64>,
+    disk_bytes: Option<u64>,
+    eviction: &'static str,
+    /// 0 if keys do not expire by default.
+    ttl_default_ms: u64,
+}
+
+impl KeyspaceJson {
+    fn new(status: &KeyspaceStatus) -> Self {
+        let keyspace = status.keyspace.clone().unwrap_or_default();
+        let (prefix, prefix_base64) = text_or_base64(&keyspace.prefix);
+        let measured = |bytes| (keyspace.bytes_max > 0).then_some(bytes);
+        Self {
+            prefix,
+            prefix_base64,
+            bytes_max: keyspace.bytes_max,
+            live_bytes: measured(status.live_bytes),
+            disk_bytes: measured(status.disk_bytes),
+            eviction: match keyspace.eviction() {
+                Eviction::None => "none",
+                Eviction::Lru => "lru",
+                Eviction::Ttl => "ttl",
+            },
+            ttl_default_ms: keyspace.ttl_default_ms,
+        }
+    }
+}
+
+pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
+    let keyspaces = match command {
+        Command::List => {
+            let request = admin.request(ListKeyspacesRequest {});
+            read(admin.client.list_keyspaces(request).await)?.keyspaces
+        }
+        Command::Remove { prefix } => {
+            let prefix = prefix.into_vec().into();
+            let request = admin.request(RemoveKeyspaceRequest { prefix });
+            written(admin.client.remove_keyspace(request).await)?;
+            return Ok(());
+        }
+        Command::Set { prefix, bytes_max, evict, ttl_default } => {
+            let keyspace = Some(Keyspace {
+                prefix: prefix.into_vec().into(),
+                bytes_max: bytes_max.unwrap_or_default().get(),
+                eviction: Eviction::from(evict).into(),
+                ttl_default_ms: ttl_default.map_or(0, millis),
+            });
+            let request = admin.request(SetKeyspaceRequest { keyspace });
+            let stored = written(admin.client.set_keyspace(request).await)?;
+            return output::print(admin.output, &KeyspaceJson::new(&stored), |_| {
+                table(std::slice::from_ref(&stored))
+            });
+        }
+    };
+    let json: Vec<_> = keyspaces.iter().map(KeyspaceJson::new).collect();
+    output::print(admin.output, &json, |_| table(&keyspaces))
+}
+
+fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}
+
+fn table(keyspaces: &[KeyspaceStatus]) -> String {
+    let size = |bytes: Option<u64>| match bytes {
+        Some(bytes) => indicatif::BinaryBytes(bytes).to_string(),
+        None => "-".to_owned(),
+    };
+    let row = |status: &KeyspaceStatus| {
+        let prefix = status.keyspace.as_ref().map(|keyspace| escape(&keyspace.prefix));
+        let shown = KeyspaceJson::new(status);
+        let ttl = Duration::from_millis(shown.ttl_default_ms);
+        vec![
+            prefix.unwrap_or_default(),
+            size(Some(shown.bytes_max).filter(|bytes| *bytes > 0)),
+            size(shown.live_bytes),
+            size(shown.disk_bytes),
+            shown.eviction.to_owned(),
+            if ttl.is_zero() { "-".to_owned() } else { Period(ttl).to_string() },
+        ]
+    };
+    let head = ["PREFIX", "LIMIT", "LIVE", "DISK", "EVICTION", "DEFAULT TTL"];
+    output::table(&head, keyspaces.iter().map(row))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn status(prefix: &'static [u8], bytes_max: u64, eviction: Eviction) -> KeyspaceStatus {
+        let (prefix, eviction) = (prefix.into(), eviction.into());
+        let keyspace = Keyspace { prefix, bytes_max, eviction, ttl_default_ms: 3_600_000 };
+        KeyspaceStatus { keyspace: Some(keyspace), live_bytes: 2_048, disk_bytes: 4_096 }
+    }
+
+    #[test]
+    fn a_key_space_as_json() {
+        let json = |status| serde_json::to_string(&KeyspaceJson::new(&status)).unwrap();
+        assert_eq!(
+            json(status(b"cache/", 1 << 20, Eviction::Lru)),
+            r#"{"prefix":"cache/","bytes_max":1048576,"live_bytes":2048,"disk_bytes":4096,"eviction":"lru","ttl_default_ms":3600000}"#
+        );
+        assert_eq!(
+            json(status(b"\xff", 0, Eviction::None)),
+            r#"{"prefix_base64":"/w==","bytes_max":0,"live_bytes":null,"disk_bytes":null,"eviction":"none","ttl_default_ms":3600000}"#
+        );
+    }
+
+    #[test]
+    fn a_table_shows_how_full_key_spaces_with_a_limit_are() {
+        let table = table(&[
+            status(b"cache/", 1 << 30, Eviction::Ttl),
+            status(b"sessions/", 0, Eviction::None),
+        ]);
+        let lines: Vec<Vec<_>> =
+            table.lines().map(|line| line.split_whitespace().collect()).collect();
+        assert_eq!(lines[1], ["cache/", "1.00", "GiB", "2.00", "KiB", "4.00", "KiB", "ttl", "1h"]);
+        assert_eq!(lines[2], ["sessions/", "-", "-", "-", "none", "1h"]);
+    }
+}

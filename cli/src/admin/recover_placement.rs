@@ -1,0 +1,89 @@
+//! `admin recover plan|apply --placement-from`. Owns: the output. Must not know: gateways, which cannot work without
+//! placement.
+
+use crate::clock;
+use crate::exit::Failure;
+use crate::output::{self, OutputFormat};
+use rangedb_placement::recovery::{RecoveryError, SurvivingState};
+use rangedb_types::PlacementId;
+use serde::Serialize;
+use std::path::Path;
+
+#[derive(Debug, Serialize)]
+struct SourceJson {
+    cluster_id: String,
+    /// When the state was last changed.
+    time: String,
+    last_term: Option<u64>,
+    last_index: Option<u64>,
+    nodes: usize,
+    ranges: usize,
+    has_secrets: bool,
+    next_command: String,
+}
+
+fn failure(error: RecoveryError) -> Failure {
+    Failure::not_met(error.to_string())
+}
+
+pub fn plan(from: &Path, format: OutputFormat) -> Result<(), Failure> {
+    let source = SurvivingState::read(from).map_err(failure)?;
+    let next = format!(
+        "rangedb-cli admin recover apply --placement-from {} --data-dir NEW_FOLDER --advertise HOST:PORT",
+        from.display()
+    );
+    print(&source, next, format)
+}
+
+pub fn apply(
+    from: &Path,
+    folder: &Path,
+    id: Option<u64>,
+    address: &str,
+    format: OutputFormat,
+) -> Result<(), Failure> {
+    let source = SurvivingState::read(from).map_err(failure)?;
+    let id = id.map_or_else(|| source.unused_id(), PlacementId);
+    source.create_member(folder, id, address).map_err(failure)?;
+    let next = format!(
+        "rangedb-placement --id {id} --data-dir {} --listen {address} --advertise {address}",
+        folder.display()
+    );
+    print(&source, next, format)
+}
+
+fn print(
+    source: &SurvivingState,
+    next_command: String,
+    format: OutputFormat,
+) -> Result<(), Failure> {
+    let (state, (last_term, last_index)) = (&source.state, source.last_entry.unzip());
+    let json = SourceJson {
+        cluster_id: source.cluster_id.to_string(),
+        time: clock::date(state.timestamps_until().physical_ms() / 1_000),
+        last_term,
+        last_index,
+        nodes: state.nodes().count(),
+        ranges: state.range_count(),
+        has_secrets: state.token_key().is_some(),
+        next_command,
+    };
+    output::print(format, &json, |json| {
+        let SourceJson { cluster_id, time, nodes, ranges, .. } = json;
+        let mut lines =
+            vec![format!("cluster {cluster_id} as of {time}: {nodes} nodes, {ranges} ranges")];
+        lines.extend(source.last_entry.map(|(term, index)| {
+format!("last log entry: term {term}, index {index}; of several members, use the one with the greatest")
+}));
+        lines.push(
+            "later changes of settings, key spaces, holds, users and API keys are lost".to_owned(),
+        );
+        if !json.has_secrets {
+            lines.push(
+                "it has no users, API keys and secrets: restart the gateways afterwards".to_owned(),
+            );
+        }
+        lines.push(format!("next:\n  {}", json.next_command));
+        lines.join("\n")
+    })
+}

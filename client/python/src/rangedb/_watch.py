@@ -1,0 +1,193 @@
+"""Watches.
+
+Owns: continuing a watch over several streams. Must not know: how the application processes changes. Invariant: every
+change is returned once, in the order of versions, even if several gateways served the watch; a change is returned only
+after all changes of its transaction have arrived.
+"""
+
+from __future__ import annotations
+
+import random
+import threading
+from collections import deque
+from collections.abc import Iterator
+from types import TracebackType
+from typing import Any, Literal, NamedTuple, Optional
+
+import grpc
+
+from rangedb._data import Entry, Span, to_seconds
+from rangedb._gateways import Gateway, Gateways
+from rangedb.errors import InvalidArgument, Overloaded, RangeDBError, classify
+from rangedb.v1 import key_value_pb2 as wire
+
+ChangeKind = Literal["put", "delete", "expire", "delete_range"]
+
+_KINDS: dict[int, ChangeKind] = {
+    wire.CHANGE_KIND_PUT: "put",
+    wire.CHANGE_KIND_DELETE: "delete",
+    wire.CHANGE_KIND_EXPIRE: "expire",
+    wire.CHANGE_KIND_DELETE_RANGE: "delete_range",
+}
+# Minimum and maximum pause in seconds before a broken watch goes on.
+_PAUSE_SHORTEST = 0.02
+_PAUSE_LONGEST = 0.2
+
+
+class Change(NamedTuple):
+    """A change of a key. Changes that were committed together have the same version.
+
+    `expire` means that the database removed the key: its time to live was over, or its key space was full.
+    `delete_range` means that all keys from `key` to `end` (exclusive; unbounded if empty) were deleted.
+    """
+
+    kind: ChangeKind
+    key: bytes
+    # Only for a put; empty for keys-only watches.
+    value: Optional[bytes]
+    version: int
+    end: Optional[bytes] = None
+    # If requested: the entry before the change; `None` if the key did not exist.
+    previous: Optional[Entry] = None
+    # For a put: its time to live in seconds, if it has one.
+    ttl: Optional[float] = None
+
+
+class Watch(Iterator[Change]):
+    """The changes of some keys, as an iterator without an end.
+
+    After a failure it goes on at any gateway, without a lost or repeated change. `version` is the version up to which
+    all changes were returned: with it as `after_version`, another watch goes on after this one. Only `close` may be
+    called by other threads.
+    """
+
+    def __init__(self, gateways: Gateways, timeout: float, request: wire.WatchRequest) -> None:
+        self._gateways = gateways
+        self._timeout = timeout
+        # `after_version` is the version up to which all changes have arrived.
+        self._request = request
+        # Changes that `next` returns, all of complete versions.
+        self._ready: deque[Change] = deque()
+        # Changes of a transaction whose other changes have not arrived yet.
+        self._incomplete: deque[Change] = deque()
+        self._closed = threading.Event()
+        # A grpc.Call that is also an iterator; gRPC has no public type for it.
+        self._stream: Any = None
+        self.version = request.after_version
+        self._open()
+
+    def __enter__(self) -> Watch:
+        return self
+
+    def __exit__(
+        self, kind: Optional[type[BaseException]], error: Optional[BaseException], trace: Optional[TracebackType]
+    ) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Ends the watch. An iteration in another thread ends, too."""
+        self._closed.set()
+        if self._stream is not None:
+            self._stream.cancel()
+
+    def __next__(self) -> Change:
+        while not self._ready:
+            if self._closed.is_set():
+                raise StopIteration
+            self._receive()
+        change = self._ready.popleft()
+        if not self._ready:
+            self.version = self._request.after_version
+        elif self._ready[0].version > change.version:
+            self.version = change.version
+        return change
+
+    def _receive(self) -> None:
+        """Waits for a response. If the stream breaks, opens another one."""
+        try:
+            self._accept(next(self._stream))
+            return
+        except StopIteration:
+            pass
+        except grpc.RpcError as error:
+            failure = classify(error)
+            if failure.final and not self._closed.is_set():
+                raise failure.error from error
+        if not self._closed.is_set():
+            self._gateways.leave(self._gateway)
+            self._reopen()
+
+    def _reopen(self) -> None:
+        """Waits for a gateway without a limit, as the watch does for changes. `close` ends the wait."""
+        pause = random.uniform(_PAUSE_SHORTEST, _PAUSE_LONGEST)
+        while not self._closed.wait(pause):
+            try:
+                self._open()
+                return
+            except RangeDBError as error:
+                if not error.retryable:
+                    raise
+                pause = max(_PAUSE_LONGEST, error.retry_after if isinstance(error, Overloaded) else 0)
+
+    def _open(self) -> None:
+        """Opens a stream that begins after the last complete version."""
+        self._incomplete.clear()
+        self._accept(self._gateways.call(self._first_response, self._timeout))
+
+    def _first_response(self, gateway: Gateway, seconds: float, _repeated: bool) -> wire.WatchResponse:
+        # Without a timeout of gRPC, which would end the watch. The first response comes at once.
+        stream = gateway.key_value.Watch(self._request)
+        timer = threading.Timer(seconds, stream.cancel)
+        timer.daemon = True
+        timer.start()
+        try:
+            first: Optional[wire.WatchResponse] = next(stream, None)
+        finally:
+            timer.cancel()
+        if first is None:
+            raise RangeDBError("the gateway ended the watch without a response")
+        self._gateway, self._stream = gateway, stream
+        if self._closed.is_set():
+            stream.cancel()
+        return first
+
+    def _accept(self, response: wire.WatchResponse) -> None:
+        self._incomplete.extend(map(_to_change, response.changes))
+        reached = response.version
+        if not reached and self._incomplete:
+            # The next response continues the last transaction. Earlier ones are complete.
+            reached = self._incomplete[-1].version - 1
+        while self._incomplete and self._incomplete[0].version <= reached:
+            self._ready.append(self._incomplete.popleft())
+        self._request.after_version = max(self._request.after_version, reached)
+        if not self._ready:
+            self.version = self._request.after_version
+
+
+def _to_change(change: wire.Change) -> Change:
+    kind = _KINDS[change.kind]
+    return Change(
+        kind,
+        change.key,
+        change.value if kind == "put" else None,
+        change.version,
+        change.end if kind == "delete_range" else None,
+        Entry(change.key, change.previous.value, change.previous.version) if change.HasField("previous") else None,
+        to_seconds(change.ttl_ms),
+    )
+
+
+def watch(
+    gateways: Gateways, timeout: float, span: Span, after_version: int, previous: bool, keys_only: bool
+) -> Watch:
+    """Begins a watch within `timeout` seconds."""
+    if after_version < 0:
+        raise InvalidArgument(f"the version {after_version} is negative", "after_version")
+    request = wire.WatchRequest(
+        start=span.start,
+        end=span.end,
+        after_version=after_version,
+        previous_values=previous,
+        keys_only=keys_only,
+    )
+    return Watch(gateways, timeout, request)

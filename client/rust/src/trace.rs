@@ -1,0 +1,25 @@
+//! Makes calls a part of the application's trace.
+//!
+//! Owns: the `traceparent` header (W3C Trace Context). Must not know: the application's tracing library.
+
+use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
+
+tokio::task_local! {
+    static TRACEPARENT: Option<MetadataValue<Ascii>>;
+}
+
+/// Sends a `traceparent` header with the calls that `work` makes in its own task. If the header says that the trace is
+/// sampled, the servers add their spans to it. A malformed header is ignored, as the standard requires. Operations of a
+/// [`Pipeline`](crate::Pipeline) share one stream and do not get the header.
+pub fn with_traceparent<F: Future>(
+    traceparent: &str,
+    work: F,
+) -> impl Future<Output = F::Output> + use<F> {
+    TRACEPARENT.scope(traceparent.parse().ok(), work)
+}
+
+pub(crate) fn add_header(metadata: &mut MetadataMap) {
+    if let Ok(Some(header)) = TRACEPARENT.try_with(Clone::clone) {
+        metadata.insert("traceparent", header);
+    }
+}

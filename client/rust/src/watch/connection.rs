@@ -1,0 +1,126 @@
+//! The connection of a watch.
+//!
+//! Owns: opening a stream, and continuing at any gateway after it breaks. Must not know: how applications read changes.
+//! A watch waits without a limit for a gateway, as it does for changes.
+
+use super::assembly::{Assembly, Progress};
+use crate::client::key_value;
+use crate::endpoints::Gateway;
+use crate::error::{AttemptError, Error, RetryAdvice, classify_status};
+use crate::range::first_message;
+use crate::{Client, Version};
+use rangedb_proto::v1::{WatchRequest, WatchResponse};
+use rangedb_types::{Random as _, SystemRandom};
+use std::time::Duration;
+use tonic::{Status, Streaming};
+
+/// Minimum and maximum pause before another stream is opened. It grows while streams end without a new version.
+const PAUSE_FIRST: Duration = Duration::from_millis(10);
+const PAUSE_LONGEST: Duration = Duration::from_secs(1);
+
+pub struct Connection {
+    client: Client,
+    request: WatchRequest,
+    assembly: Assembly,
+    stream: Option<(Gateway, Streaming<WatchResponse>)>,
+    pause: Duration,
+}
+
+impl Connection {
+    pub fn new(client: Client, request: WatchRequest) -> Self {
+        let assembly = Assembly::after(Version(request.after_version));
+        Self { client, request, assembly, stream: None, pause: PAUSE_FIRST }
+    }
+
+    /// Opens a stream after the last complete version. Returns what its first response completes.
+    ///
+    /// # Errors
+    /// The final error, or the last one at the timeout of the client.
+    pub async fn open(&mut self) -> Result<Vec<Progress>, Error> {
+        let after_version = self.assembly.position().0;
+        let request = WatchRequest { after_version, ..self.request.clone() };
+        let opened = self.client.repeat(|gateway, time| {
+            let (gateway, request) = (gateway.clone(), request.clone());
+            async move {
+                let mut rpc = key_value(&gateway);
+                // Without a `grpc-timeout` header, which would end the watch.
+                let (first, stream) = first_message(rpc.watch(request), time).await?;
+                let ended = || AttemptError::MaybeApplied("the watch ended at once".to_owned());
+                Ok((first.ok_or_else(ended)?, (gateway, stream)))
+            }
+        });
+        let (first, stream) = opened.await.map_err(|end| end.error)?;
+        let progress = self.add(first)?;
+        if self.assembly.position().is_zero() {
+            return Err(Error::Protocol("the first response of a watch has no version"));
+        }
+        self.stream = Some(stream);
+        Ok(progress)
+    }
+
+    /// The next complete versions. Waits until there are any.
+    ///
+    /// # Errors
+    /// The final error: the watch cannot continue.
+    pub async fn next(&mut self) -> Result<Vec<Progress>, Error> {
+        loop {
+            let progress = match &mut self.stream {
+                None => self.reopen().await?,
+                Some((_, stream)) => match stream.message().await {
+                    Ok(Some(response)) => {
+                        let progress = self.add(response)?;
+                        if !progress.is_empty() {
+                            self.pause = PAUSE_FIRST;
+                        }
+                        progress
+                    }
+                    Ok(None) => self.end_stream(None)?,
+                    Err(status) => self.end_stream(Some(status))?,
+                },
+            };
+            if !progress.is_empty() {
+                return Ok(progress);
+            }
+        }
+    }
+
+    fn add(&mut self, response: WatchResponse) -> Result<Vec<Progress>, Error> {
+        let progress = self.assembly.add(response)?;
+        self.client.record_version(self.assembly.position());
+        if let Some(last) = progress.iter().rev().find_map(|step| step.changes.last()) {
+            self.client.record_session_version(last.version);
+        }
+        Ok(progress)
+    }
+
+    /// Handles the end of the stream, which makes no progress.
+    ///
+    /// # Errors
+    /// The reason, if another stream would end in the same way.
+    fn end_stream(&mut self, status: Option<Status>) -> Result<Vec<Progress>, Error> {
+        let code = status.as_ref().map(Status::code);
+        tracing::debug!(?code, "the stream of a watch ended");
+        self.assembly.end_stream();
+        let ended = self.stream.take();
+        match (status.map(classify_status), ended) {
+            (Some(AttemptError::Final(error)), _) => return Err(error),
+            // The application reads more slowly than keys change, which is not the fault of the gateway.
+            (Some(AttemptError::NotApplied(Error::Overloaded { .. })), _) | (_, None) => {}
+            (_, Some((gateway, _))) => self.client.shared().endpoints.switch_from(&gateway),
+        }
+        Ok(Vec::new())
+    }
+
+    async fn reopen(&mut self) -> Result<Vec<Progress>, Error> {
+        loop {
+            tokio::time::sleep(self.pause / 2 + SystemRandom.jitter(self.pause / 2)).await;
+            self.pause = (self.pause * 2).min(PAUSE_LONGEST);
+            match self.open().await {
+                Err(error) if error.retry_advice() == RetryAdvice::Safe => {
+                    tracing::debug!(%error, "a watch could not continue yet");
+                }
+                opened => return opened,
+            }
+        }
+    }
+}

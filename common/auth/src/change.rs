@@ -1,0 +1,406 @@
+//! Changes of the records, and the rules for them.
+//!
+//! Owns: what each change does and when it is refused. Invariants: a role in use exists; a cluster with an
+//! administrator keeps one; the first admin key ends with the first other administrator.
+
+use crate::directory::{Directory, RecordChange};
+use crate::records::{
+    API_KEYS, API_KEYS_MAX, DESCRIPTION_BYTES_MAX, GRANTS_MAX, ROLES, ROLES_MAX, ROLES_OF_ONE_MAX,
+    SIGNING_KEYS, USERS, USERS_MAX, is_valid_name,
+};
+use crate::token::TOKEN_LIFETIME_MAX;
+use crate::{
+    ApiKeyRecord, BUILT_IN_ROLES, Grant, RoleRecord, Secret, SigningKeyRecord, UserRecord,
+};
+use serde::{Deserialize, Serialize};
+
+/// A change of users, roles, API keys or signing keys.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum Change {
+    /// Creates a user, or changes the given fields of one. A new password ends the tokens of the old one.
+    PutUser {
+        name: String,
+        password_hash: Option<Secret>,
+        roles: Option<Vec<String>>,
+        rate_limit: Option<u32>,
+        /// The user must not exist yet.
+        create: bool,
+    },
+    DeleteUser {
+        name: String,
+    },
+    /// Makes all tokens of a user invalid.
+    RevokeTokens {
+        name: String,
+    },
+    PutRole {
+        name: String,
+        grants: Vec<Grant>,
+        /// The role must not exist yet.
+        create: bool,
+    },
+    DeleteRole {
+        name: String,
+    },
+    CreateApiKey {
+        id: String,
+        key: ApiKeyRecord,
+    },
+    DeleteApiKey {
+        id: String,
+    },
+    /// Adds a key for new tokens, and removes those whose tokens have all expired. `now` is in Unix seconds.
+    AddSigningKey {
+        id: String,
+        secret: Secret,
+        now: u64,
+    },
+}
+
+/// Why a change was refused. Nothing has changed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[serde(rename_all = "snake_case")]
+pub enum Rejection {
+    #[error("`{0}` is not a name; use 1 to 64 letters, digits and . _ - @")]
+    InvalidName(String),
+    #[error("there is no user `{0}`")]
+    UnknownUser(String),
+    #[error("there is no role `{0}`; the built-in roles are admin, writer and reader")]
+    UnknownRole(String),
+    #[error("there is no API key `{0}`")]
+    UnknownApiKey(String),
+    #[error("`{0}` exists already")]
+    Exists(String),
+    #[error("the role `{0}` is built in and cannot be changed")]
+    BuiltInRole(String),
+    #[error("the role `{role}` is still used by {used_by}")]
+    RoleInUse { role: String, used_by: String },
+    #[error("nobody could administer the cluster after this; create another administrator first")]
+    LastAdmin,
+    #[error("at most {limit} {what} are allowed")]
+    TooMany { what: String, limit: usize },
+    #[error("a grant has a prefix that is too long")]
+    InvalidGrant,
+}
+
+fn too_many(what: &str, limit: usize) -> Rejection {
+    Rejection::TooMany { what: what.to_owned(), limit }
+}
+
+fn put(prefix: &str, name: &str, record: &impl Serialize) -> RecordChange {
+    let json = serde_json::to_string(record).expect("plain records have a JSON form");
+    (format!("{prefix}{name}"), Some(json))
+}
+
+impl Directory {
+    /// The new records after a change. `revision` is the one that the change gets; every change has its own.
+    ///
+    /// # Errors
+    /// Why the change is refused.
+    pub fn decide(&self, change: &Change, revision: u64) -> Result<Vec<RecordChange>, Rejection> {
+        let mut changes = match change {
+            Change::PutUser { name, .. } => {
+                vec![put(USERS, name, &self.user_after(change, revision)?)]
+            }
+            Change::DeleteUser { name } => {
+                self.user(name).ok_or_else(|| Rejection::UnknownUser(name.clone()))?;
+                vec![(format!("{USERS}{name}"), None)]
+            }
+            Change::RevokeTokens { name } => {
+                let user = self.user(name).ok_or_else(|| Rejection::UnknownUser(name.clone()))?;
+                vec![put(USERS, name, &UserRecord { generation: revision, ..user.clone() })]
+            }
+            Change::PutRole { name, grants, create } => {
+                self.check_role(name, grants, *create)?;
+                vec![put(ROLES, name, &RoleRecord { grants: grants.clone() })]
+            }
+            Change::DeleteRole { name } => {
+                self.check_unused(name)?;
+                vec![(format!("{ROLES}{name}"), None)]
+            }
+            // The answer to an earlier attempt was lost.
+            Change::CreateApiKey { id, key } if self.api_key(id) == Some(key) => Vec::new(),
+            Change::CreateApiKey { id, key } => {
+                self.check_api_key(id, key)?;
+                vec![put(API_KEYS, id, key)]
+            }
+            Change::DeleteApiKey { id } => {
+                self.api_key(id).ok_or_else(|| Rejection::UnknownApiKey(id.clone()))?;
+                vec![(format!("{API_KEYS}{id}"), None)]
+            }
+            Change::AddSigningKey { id, secret, now } => self.add_signing_key(id, secret, *now),
+        };
+        self.keep_an_admin(&mut changes)?;
+        Ok(changes)
+    }
+
+    /// The changes that add the roles, users and API keys of `source` that this directory lacks. A role of the same name
+    /// with other grants is refused, and its users and keys are left out: they must not get other permissions.
+    #[must_use]
+    pub fn imports(&self, source: &Self) -> Vec<Change> {
+        let differs = |name: &String| {
+            self.roles.get(name).is_some_and(|own| source.roles.get(name) != Some(own))
+        };
+        let roles = source.roles.iter().filter(|(name, role)| self.roles.get(*name) != Some(role));
+        let roles = roles.map(|(name, role)| Change::PutRole {
+            name: name.clone(),
+            grants: role.grants.clone(),
+            create: true,
+        });
+        let users = source
+            .users()
+            .filter(|(name, user)| self.user(name).is_none() && !user.roles.iter().any(differs));
+        let users = users.map(|(name, user)| Change::PutUser {
+            name: name.to_owned(),
+            password_hash: Some(user.password_hash.clone()),
+            roles: Some(user.roles.clone()),
+            rate_limit: Some(user.rate_limit),
+            create: true,
+        });
+        let keys = source.api_keys().filter(|(id, key)| {
+            self.api_key(id).is_none()
+                && key.first_admin.is_none()
+                && !key.roles.iter().any(differs)
+        });
+        let keys =
+            keys.map(|(id, key)| Change::CreateApiKey { id: id.to_owned(), key: key.clone() });
+        roles.chain(users).chain(keys).collect()
+    }
+
+    fn user_after(&self, change: &Change, revision: u64) -> Result<UserRecord, Rejection> {
+        let Change::PutUser { name, password_hash, roles, rate_limit, create } = change else {
+            return Err(Rejection::InvalidName(String::new()));
+        };
+        let known = self.user(name);
+        if *create && known.is_some() {
+            return Err(Rejection::Exists(name.clone()));
+        }
+        if known.is_none() {
+            if !create {
+                return Err(Rejection::UnknownUser(name.clone()));
+            }
+            if !is_valid_name(name) {
+                return Err(Rejection::InvalidName(name.clone()));
+            }
+            if self.users.len() >= USERS_MAX {
+                return Err(too_many("users", USERS_MAX));
+            }
+        }
+        let mut user = known.cloned().unwrap_or(UserRecord {
+            password_hash: Secret::default(),
+            roles: Vec::new(),
+            generation: revision,
+            rate_limit: 0,
+        });
+        if let Some(hash) = password_hash {
+            user.password_hash = hash.clone();
+            user.generation = revision;
+        }
+        if let Some(roles) = roles {
+            self.check_roles(roles)?;
+            user.roles.clone_from(roles);
+        }
+        user.rate_limit = rate_limit.unwrap_or(user.rate_limit);
+        Ok(user)
+    }
+
+    fn check_roles(&self, roles: &[String]) -> Result<(), Rejection> {
+        if roles.len() > ROLES_OF_ONE_MAX {
+            return Err(too_many("roles of one user or key", ROLES_OF_ONE_MAX));
+        }
+        let is_known = |role: &String| {
+            self.roles.contains_key(role) || BUILT_IN_ROLES.iter().any(|(name, _)| name == role)
+        };
+        match roles.iter().find(|role| !is_known(role)) {
+            Some(role) => Err(Rejection::UnknownRole(role.clone())),
+            None => Ok(()),
+        }
+    }
+
+    fn check_role(&self, name: &str, grants: &[Grant], create: bool) -> Result<(), Rejection> {
+        if BUILT_IN_ROLES.iter().any(|(built_in, _)| *built_in == name) {
+            return Err(Rejection::BuiltInRole(name.to_owned()));
+        }
+        let is_known = self.roles.contains_key(name);
+        if !is_valid_name(name) {
+            return Err(Rejection::InvalidName(name.to_owned()));
+        }
+        if create && is_known {
+            return Err(Rejection::Exists(name.to_owned()));
+        }
+        if !is_known && self.roles.len() >= ROLES_MAX {
+            return Err(too_many("roles", ROLES_MAX));
+        }
+        if grants.len() > GRANTS_MAX {
+            return Err(too_many("grants of one role", GRANTS_MAX));
+        }
+        if grants.iter().all(Grant::is_valid) { Ok(()) } else { Err(Rejection::InvalidGrant) }
+    }
+
+    fn check_unused(&self, name: &str) -> Result<(), Rejection> {
+        if BUILT_IN_ROLES.iter().any(|(built_in, _)| *built_in == name) {
+            return Err(Rejection::BuiltInRole(name.to_owned()));
+        }
+        if !self.roles.contains_key(name) {
+            return Err(Rejection::UnknownRole(name.to_owned()));
+        }
+        let has = |roles: &[String]| roles.iter().any(|role| role == name);
+        let user = self.users().find(|(_, user)| has(&user.roles));
+        let key = self.api_keys().find(|(_, key)| has(&key.roles));
+        let used_by = user
+            .map(|(name, _)| format!("the user `{name}`"))
+            .or_else(|| key.map(|(id, _)| format!("the API key `{id}`")));
+        match used_by {
+            Some(used_by) => Err(Rejection::RoleInUse { role: name.to_owned(), used_by }),
+            None => Ok(()),
+        }
+    }
+
+    fn check_api_key(&self, id: &str, key: &ApiKeyRecord) -> Result<(), Rejection> {
+        if !is_valid_name(id) {
+            return Err(Rejection::InvalidName(id.to_owned()));
+        }
+        if self.api_keys.contains_key(id) {
+            return Err(Rejection::Exists(id.to_owned()));
+        }
+        if self.api_keys.len() >= API_KEYS_MAX {
+            return Err(too_many("API keys", API_KEYS_MAX));
+        }
+        if key.description.len() > DESCRIPTION_BYTES_MAX {
+            return Err(too_many("bytes of a description", DESCRIPTION_BYTES_MAX));
+        }
+        self.check_roles(&key.roles)
+    }
+
+    fn add_signing_key(&self, id: &str, secret: &Secret, now: u64) -> Vec<RecordChange> {
+        let mut changes = vec![put(
+            SIGNING_KEYS,
+            id,
+            &SigningKeyRecord { secret: secret.clone(), created_at: now },
+        )];
+        // A key signs until the next one replaces it, which is some minutes after the next one was created.
+        let lifetime = TOKEN_LIFETIME_MAX.as_secs() + crate::token::KEY_DELAY.as_secs();
+        let mut successor = None;
+        for (old, key) in self.signing_keys.iter().rev() {
+            if successor.is_some_and(|created_at: u64| created_at + lifetime < now) {
+                changes.push((format!("{SIGNING_KEYS}{old}"), None));
+            }
+            successor = Some(key.created_at);
+        }
+        changes
+    }
+
+    /// Refuses changes after which nobody is an administrator, and removes the first admin key when it has served.
+    fn keep_an_admin(&self, changes: &mut Vec<RecordChange>) -> Result<(), Rejection> {
+        let mut after = self.clone();
+        for (key, json) in changes.iter() {
+            after.update(key, json.as_deref()).map_err(|_| Rejection::InvalidGrant)?;
+        }
+        if self.has_admin() && !after.has_admin() {
+            return Err(Rejection::LastAdmin);
+        }
+        // Not after an API key: its secret may have been lost on the way to the administrator.
+        if after.has_admin_user() {
+            let first = after.api_keys.iter().filter(|(_, key)| key.first_admin.is_some());
+            changes.extend(first.map(|(id, _)| (format!("{API_KEYS}{id}"), None)));
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{ADMIN_ROLE, ApiKey};
+
+    fn apply(directory: &mut Directory, change: &Change) -> Result<(), Rejection> {
+        for (key, json) in directory.decide(change, 9)? {
+            directory.update(&key, json.as_deref()).unwrap();
+        }
+        Ok(())
+    }
+
+    fn user(name: &str, roles: &[&str], create: bool) -> Change {
+        Change::PutUser {
+            name: name.to_owned(),
+            password_hash: Some(Secret("hash".to_owned())),
+            roles: Some(roles.iter().map(|&role| role.to_owned()).collect()),
+            rate_limit: None,
+            create,
+        }
+    }
+
+    fn api_key(id: u64, first_admin: Option<u64>) -> Change {
+        let key = ApiKey::new(id, [1, 2]);
+        let record = ApiKeyRecord {
+            secret_hash: Secret(key.hash()),
+            roles: vec![ADMIN_ROLE.to_owned()],
+            description: String::new(),
+            created_at: 0,
+            expires_at: 0,
+            rate_limit: 0,
+            first_admin,
+        };
+        Change::CreateApiKey { id: key.id().to_owned(), key: record }
+    }
+
+    #[test]
+    fn the_first_admin_key_ends_with_the_first_user_who_is_an_administrator() {
+        let mut directory = Directory::default();
+        let first =
+            |directory: &Directory| directory.api_keys().any(|(_, key)| key.first_admin.is_some());
+        apply(&mut directory, &api_key(1, Some(1))).unwrap();
+        for change in [user("reader", &["reader"], true), api_key(2, None), api_key(2, None)] {
+            apply(&mut directory, &change).unwrap();
+            assert!(first(&directory) && directory.has_admin());
+        }
+        apply(&mut directory, &user("root", &[ADMIN_ROLE], true)).unwrap();
+        assert!(!first(&directory) && directory.has_admin());
+    }
+
+    #[test]
+    fn the_last_administrator_stays() {
+        let mut directory = Directory::default();
+        apply(&mut directory, &user("root", &[ADMIN_ROLE], true)).unwrap();
+        let delete = |name: &str| Change::DeleteUser { name: name.to_owned() };
+        assert_eq!(apply(&mut directory, &delete("root")), Err(Rejection::LastAdmin));
+        assert_eq!(apply(&mut directory, &user("root", &[], false)), Err(Rejection::LastAdmin));
+        apply(&mut directory, &user("other", &[ADMIN_ROLE], true)).unwrap();
+        apply(&mut directory, &delete("root")).unwrap();
+    }
+
+    #[test]
+    fn roles_in_use_exist() {
+        let mut directory = Directory::default();
+        let unknown = Rejection::UnknownRole("orders".to_owned());
+        assert_eq!(apply(&mut directory, &user("a", &["orders"], true)), Err(unknown));
+        let grants = vec!["write:/orders/".parse().unwrap()];
+        let role = Change::PutRole { name: "orders".to_owned(), grants, create: true };
+        apply(&mut directory, &role).unwrap();
+        assert_eq!(apply(&mut directory, &role), Err(Rejection::Exists("orders".to_owned())));
+        apply(&mut directory, &user("a", &["orders"], true)).unwrap();
+        let delete = Change::DeleteRole { name: "orders".to_owned() };
+        assert!(matches!(apply(&mut directory, &delete), Err(Rejection::RoleInUse { .. })));
+        apply(&mut directory, &user("a", &[], false)).unwrap();
+        apply(&mut directory, &delete).unwrap();
+    }
+
+    #[test]
+    fn a_signing_key_is_kept_while_its_tokens_may_be_valid() {
+        let mut directory = Directory::default();
+        let add = |id: &str, now| Change::AddSigningKey {
+            id: id.to_owned(),
+            secret: Secret("s".to_owned()),
+            now,
+        };
+        let lifetime = TOKEN_LIFETIME_MAX.as_secs();
+        apply(&mut directory, &add("1", 0)).unwrap();
+        apply(&mut directory, &add("2", 5 * lifetime)).unwrap();
+        apply(&mut directory, &add("3", 5 * lifetime + 10)).unwrap();
+        assert_eq!(directory.signing_keys().count(), 3);
+        apply(&mut directory, &add("4", 9 * lifetime)).unwrap();
+        let ids: Vec<_> = directory.signing_keys().map(|(id, _)| id).collect();
+        assert_eq!(ids, ["3", "4"]);
+    }
+}

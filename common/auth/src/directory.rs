@@ -1,0 +1,147 @@
+//! All users, roles, API keys and signing keys of a cluster, as an index of the stored records.
+
+use crate::records::{API_KEYS, BUILT_IN_ROLES, ROLES, SIGNING_KEYS, USERS};
+use crate::{ADMIN_ROLE, Action, ApiKeyRecord, Grant, RoleRecord, SigningKeyRecord, UserRecord};
+use serde::de::DeserializeOwned;
+use std::collections::BTreeMap;
+
+/// The new value of a record as JSON; `None` removes it.
+pub type RecordChange = (String, Option<String>);
+
+/// A record that this program cannot read.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the record `{key}` cannot be read: {why}")]
+pub struct CorruptRecord {
+    pub key: String,
+    pub why: String,
+}
+
+/// The records by their names.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Directory {
+    pub(crate) users: BTreeMap<String, UserRecord>,
+    pub(crate) roles: BTreeMap<String, RoleRecord>,
+    pub(crate) api_keys: BTreeMap<String, ApiKeyRecord>,
+    pub(crate) signing_keys: BTreeMap<String, SigningKeyRecord>,
+}
+
+impl Directory {
+    /// # Errors
+    /// `CorruptRecord` for the first record that cannot be read.
+    pub fn new<'a>(
+        records: impl IntoIterator<Item = (&'a str, &'a str)>,
+    ) -> Result<Self, CorruptRecord> {
+        let mut directory = Self::default();
+        for (key, json) in records {
+            directory.update(key, Some(json))?;
+        }
+        Ok(directory)
+    }
+
+    /// Stores or removes one record. Keys of a later release are ignored.
+    ///
+    /// # Errors
+    /// `CorruptRecord`; nothing has changed.
+    pub fn update(&mut self, key: &str, json: Option<&str>) -> Result<(), CorruptRecord> {
+        fn set<T: DeserializeOwned>(
+            records: &mut BTreeMap<String, T>,
+            name: &str,
+            json: Option<&str>,
+        ) -> Result<(), serde_json::Error> {
+            match json {
+                Some(json) => records.insert(name.to_owned(), serde_json::from_str(json)?),
+                None => records.remove(name),
+            };
+            Ok(())
+        }
+        let result = if let Some(name) = key.strip_prefix(USERS) {
+            set(&mut self.users, name, json)
+        } else if let Some(name) = key.strip_prefix(ROLES) {
+            set(&mut self.roles, name, json)
+        } else if let Some(id) = key.strip_prefix(API_KEYS) {
+            set(&mut self.api_keys, id, json)
+        } else if let Some(id) = key.strip_prefix(SIGNING_KEYS) {
+            set(&mut self.signing_keys, id, json)
+        } else {
+            Ok(())
+        };
+        result.map_err(|error| CorruptRecord { key: key.to_owned(), why: error.to_string() })
+    }
+
+    #[must_use]
+    pub fn user(&self, name: &str) -> Option<&UserRecord> {
+        self.users.get(name)
+    }
+
+    pub fn users(&self) -> impl Iterator<Item = (&str, &UserRecord)> {
+        self.users.iter().map(|(name, user)| (name.as_str(), user))
+    }
+
+    #[must_use]
+    pub fn api_key(&self, id: &str) -> Option<&ApiKeyRecord> {
+        self.api_keys.get(id)
+    }
+
+    pub fn api_keys(&self) -> impl Iterator<Item = (&str, &ApiKeyRecord)> {
+        self.api_keys.iter().map(|(id, key)| (id.as_str(), key))
+    }
+
+    pub fn signing_keys(&self) -> impl Iterator<Item = (&str, &SigningKeyRecord)> {
+        self.signing_keys.iter().map(|(id, key)| (id.as_str(), key))
+    }
+
+    /// All roles with their grants, the built-in ones first.
+    #[must_use]
+    pub fn roles(&self) -> Vec<(&str, Vec<Grant>)> {
+        let built_in =
+            BUILT_IN_ROLES.map(|(name, action)| (name, vec![Grant { action, prefix: Vec::new() }]));
+        let stored = self.roles.iter().map(|(name, role)| (name.as_str(), role.grants.clone()));
+        built_in.into_iter().chain(stored).collect()
+    }
+
+    /// The grants of a role; empty if it does not exist.
+    #[must_use]
+    pub fn grants_of(&self, role: &str) -> Vec<Grant> {
+        if let Some((_, action)) = BUILT_IN_ROLES.iter().find(|(name, _)| *name == role) {
+            return vec![Grant { action: *action, prefix: Vec::new() }];
+        }
+        self.roles.get(role).map(|role| role.grants.clone()).unwrap_or_default()
+    }
+
+    /// The role and its grant that allow an action on a key; the shortest prefix if there are several.
+    #[must_use]
+    pub fn deciding_grant<'a>(
+        &self,
+        roles: &'a [String],
+        action: Action,
+        key: &[u8],
+    ) -> Option<(&'a str, Grant)> {
+        let grants = roles
+            .iter()
+            .flat_map(|role| self.grants_of(role).into_iter().map(move |it| (role.as_str(), it)));
+        grants
+            .filter(|(_, grant)| grant.action >= action && key.starts_with(&grant.prefix))
+            .min_by_key(|(_, grant)| grant.prefix.len())
+    }
+
+    /// True if one of the roles may do everything.
+    pub(crate) fn is_admin(&self, roles: &[String]) -> bool {
+        let allows_all = |grant: &Grant| grant.action == Action::Admin && grant.prefix.is_empty();
+        roles.iter().any(|role| role == ADMIN_ROLE || self.grants_of(role).iter().any(allows_all))
+    }
+
+    /// True if a user can administer the cluster with a password.
+    #[must_use]
+    pub fn has_admin_user(&self) -> bool {
+        let is_admin =
+            |user: &UserRecord| !user.password_hash.0.is_empty() && self.is_admin(&user.roles);
+        self.users.values().any(is_admin)
+    }
+
+    /// True if somebody can administer the cluster with a password, or with an API key that does not expire.
+    #[must_use]
+    pub fn has_admin(&self) -> bool {
+        let is_admin = |key: &ApiKeyRecord| key.expires_at == 0 && self.is_admin(&key.roles);
+        self.has_admin_user() || self.api_keys.values().any(is_admin)
+    }
+}

@@ -1,0 +1,32 @@
+//! Access control: users, roles, API keys, and what they may do.
+//!
+//! Owns: the stored records and the rules for their changes, the formats of tokens and API keys, and every decision
+//! about a permission. Must not know: how requests arrive and how records are replicated. Time and randomness are
+//! arguments. Invariants: a span of keys is permitted as a whole or not at all; no secret appears in `Debug` output.
+
+mod action;
+mod api_key;
+mod change;
+mod directory;
+mod identity;
+mod password;
+mod permissions;
+mod principals;
+mod records;
+mod token;
+
+pub use action::{Action, InvalidAction};
+pub use api_key::{API_KEY_PREFIX, ApiKey};
+pub use change::{Change, Rejection};
+pub use directory::{CorruptRecord, Directory, RecordChange};
+pub use identity::{Identity, InvalidIdentity};
+pub use password::{
+    InvalidPassword, PASSWORD_BYTES_MAX, PASSWORD_BYTES_MIN, hash_password, verify_password,
+};
+pub use permissions::{End, Permissions};
+pub use principals::{CredentialError, Principals, Session};
+pub use records::{
+    ADMIN_ROLE, AUTH_PREFIX, ApiKeyRecord, BUILT_IN_ROLES, Grant, InvalidGrant, NAME_BYTES_MAX,
+    RoleRecord, Secret, SigningKeyRecord, UserRecord, is_valid_name,
+};
+pub use token::{TOKEN_LIFETIME, TOKEN_LIFETIME_MAX};

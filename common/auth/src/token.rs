@@ -1,0 +1,87 @@
+//! The tokens of users: JSON Web Tokens (RFC 7519) signed with HMAC-SHA256.
+//!
+//! Owns: their claims and lifetimes. Invariants: only tokens of this cluster with this one algorithm are accepted. A token
+//! names the generation of its user, so that revoking it needs no list.
+
+use crate::{CredentialError, SigningKeyRecord};
+use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
+use serde::{Deserialize, Serialize};
+use std::collections::HashMap;
+use std::time::Duration;
+
+/// The lifetime of a token whose login asked for none.
+pub const TOKEN_LIFETIME: Duration = Duration::from_secs(15 * 60);
+pub const TOKEN_LIFETIME_MAX: Duration = Duration::from_secs(12 * 3600);
+/// A new signing key is used after this time. Gateways that have not received it by then refuse all
+/// tokens that it has signed.
+pub const KEY_DELAY: Duration = Duration::from_secs(15 * 60);
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Claims {
+    /// The cluster.
+    iss: String,
+    pub sub: String,
+    /// The generation of the user.
+    #[serde(rename = "gen")]
+    pub generation: u64,
+    iat: u64,
+    /// Unix time in seconds.
+    pub exp: u64,
+}
+
+/// Signs and verifies the tokens of a cluster.
+pub struct Tokens {
+    cluster: String,
+    keys: HashMap<String, DecodingKey>,
+    /// With the time of its creation.
+    signing: Vec<(u64, String, EncodingKey)>,
+    validation: Validation,
+}
+
+impl Tokens {
+    pub fn new<'a>(
+        cluster: &str,
+        keys: impl Iterator<Item = (&'a str, &'a SigningKeyRecord)>,
+    ) -> Self {
+        let mut tokens = Self {
+            cluster: cluster.to_owned(),
+            keys: HashMap::new(),
+            signing: Vec::new(),
+            validation: Validation::new(Algorithm::HS256),
+        };
+        // The library would use the clock of this machine.
+        tokens.validation.validate_exp = false;
+        tokens.validation.validate_aud = false;
+        tokens.validation.required_spec_claims.clear();
+        for (id, key) in keys {
+            let secret = key.secret.0.as_bytes();
+            tokens.keys.insert(id.to_owned(), DecodingKey::from_secret(secret));
+            let signing = EncodingKey::from_secret(secret);
+            tokens.signing.push((key.created_at, id.to_owned(), signing));
+        }
+        tokens.signing.sort_by_key(|(created_at, ..)| *created_at);
+        tokens
+    }
+
+    /// A token; `None` if the cluster has no signing key yet.
+    pub fn issue(&self, user: &str, generation: u64, now: u64, exp: u64) -> Option<String> {
+        let is_known = |created_at: u64| created_at + KEY_DELAY.as_secs() <= now;
+        let newest = self.signing.iter().rfind(|(created_at, ..)| is_known(*created_at));
+        let (_, id, key) = newest.or_else(|| self.signing.first())?;
+        let claims =
+            Claims { iss: self.cluster.clone(), sub: user.to_owned(), generation, iat: now, exp };
+        let header = Header { kid: Some(id.clone()), ..Header::new(Algorithm::HS256) };
+        jsonwebtoken::encode(&header, &claims, key).ok()
+    }
+
+    pub fn verify(&self, token: &str, now: u64) -> Result<Claims, CredentialError> {
+        let id = jsonwebtoken::decode_header(token).ok().and_then(|header| header.kid);
+        let key = id.and_then(|id| self.keys.get(&id)).ok_or(CredentialError::Invalid)?;
+        let decoded = jsonwebtoken::decode::<Claims>(token, key, &self.validation);
+        let claims = decoded.map_err(|_| CredentialError::Invalid)?.claims;
+        if claims.iss != self.cluster {
+            return Err(CredentialError::Invalid);
+        }
+        if claims.exp <= now { Err(CredentialError::Expired) } else { Ok(claims) }
+    }
+}

@@ -1,0 +1,198 @@
+//! The record of a job.
+
+use rangedb_types::Timestamp;
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+/// A job as placement stores it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Job {
+    pub id: u64,
+    /// Identifies the request that started the job, so that a repeated request starts no second one.
+    pub request: u64,
+    pub task: Task,
+    /// Of keys and values before compression. 0: no limit.
+    pub bytes_per_second: u64,
+    pub started: Timestamp,
+    pub state: JobState,
+    pub lease: Lease,
+    pub progress: Progress,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum JobState {
+    Running,
+    Succeeded,
+    Failed,
+    Cancelled,
+}
+
+/// What a job does. It never changes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Task {
+    /// `parent` is the backup on which an incremental one builds; zero for a full one.
+    Backup {
+        location: Location,
+        parent: Timestamp,
+    },
+    Schedule(Schedule),
+    Verify {
+        location: Location,
+    },
+    Restore(Restore),
+    Rewind {
+        prefix: Vec<u8>,
+        to: Timestamp,
+    },
+}
+
+/// Where the backups of one cluster are.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Location {
+    pub url: String,
+    pub cluster: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Schedule {
+    pub location: Location,
+    pub full_interval: Duration,
+    pub log: bool,
+    /// How far back moments stay restorable; `None`: nothing is deleted.
+    pub keep: Option<Duration>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Restore {
+    pub location: Location,
+    /// The backup with which the restore begins. The change log leads from there to `to`.
+    pub backup: Timestamp,
+    pub to: Timestamp,
+    pub prefix: Vec<u8>,
+    /// Replaces `prefix` in every key.
+    pub into: Vec<u8>,
+    pub metadata: bool,
+}
+
+/// The right of one gateway to execute a job.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lease {
+    /// A random number that the gateway chose for its claim.
+    pub holder: u64,
+    pub gateway: String,
+    /// No other claim succeeds before the oracle has passed this timestamp.
+    pub expires: Timestamp,
+    /// The number of the last accepted report.
+    pub sequence: u64,
+}
+
+/// What another gateway needs to continue a job, and what administrators see of it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Progress {
+    pub message: String,
+    /// Empty while the job advances.
+    pub error: String,
+    pub done_bytes: u64,
+    pub total_bytes: u64,
+    /// The version of the backup that is being written; zero: none.
+    pub backing_up: Timestamp,
+    /// The version of the last backup that the job has completed; zero: none.
+    pub last_backup: Timestamp,
+    pub log: Option<LogPosition>,
+    /// Applications cannot use the target.
+    pub closed: bool,
+    /// The job may have changed keys of its target.
+    pub has_written: bool,
+    /// The number of data files that a restore has written completely.
+    pub restored_files: u64,
+    /// The version up to which a restore has applied the change log.
+    pub replayed_until: Timestamp,
+}
+
+/// How far a change log is stored. Invariant: `start <= files_until <= until`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LogPosition {
+    /// The log has the changes above this version.
+    pub start: Timestamp,
+    /// The end of its last file.
+    pub files_until: Timestamp,
+    /// No key has changed from `files_until` to this version.
+    pub until: Timestamp,
+}
+
+impl Task {
+    #[must_use]
+    pub const fn kind(&self) -> &'static str {
+        match self {
+            Self::Backup { .. } => "backup",
+            Self::Schedule(_) => "schedule",
+            Self::Verify { .. } => "verify",
+            Self::Restore(_) => "restore",
+            Self::Rewind { .. } => "rewind",
+        }
+    }
+
+    #[must_use]
+    pub const fn location(&self) -> Option<&Location> {
+        match self {
+            Self::Backup { location, .. }
+            | Self::Verify { location }
+            | Self::Schedule(Schedule { location, .. })
+            | Self::Restore(Restore { location, .. }) => Some(location),
+            Self::Rewind { .. } => None,
+        }
+    }
+
+    /// The prefix of the keys that the task writes.
+    #[must_use]
+    pub fn target(&self) -> Option<&[u8]> {
+        match self {
+            Self::Restore(Restore { into: prefix, .. }) | Self::Rewind { prefix, .. } => {
+                Some(prefix)
+            }
+            _ => None,
+        }
+    }
+}
+
+impl Job {
+    #[must_use]
+    pub fn is_running(&self) -> bool {
+        self.state == JobState::Running
+    }
+
+    /// True if the job runs, or has failed and left its target closed.
+    #[must_use]
+    pub fn is_active(&self) -> bool {
+        self.is_running() || self.progress.closed
+    }
+
+    /// The prefix that applications cannot use.
+    #[must_use]
+    pub fn closed_prefix(&self) -> Option<&[u8]> {
+        self.task.target().filter(|_| self.progress.closed)
+    }
+
+    /// The oldest version that the job still reads.
+    #[must_use]
+    pub fn held_version(&self) -> Option<Timestamp> {
+        if !self.is_running() {
+            return None;
+        }
+        if let Task::Rewind { to, .. } = self.task {
+            return Some(to);
+        }
+        let backup = Some(self.progress.backing_up).filter(|version| !version.is_zero());
+        backup.into_iter().chain(self.progress.log.map(|log| log.until)).min()
+    }
+
+    /// The newest moment that can be restored because of this job; zero: none.
+    #[must_use]
+    pub fn restorable(&self) -> Timestamp {
+        let Progress { last_backup, log, .. } = self.progress;
+        let log = log.filter(|log| log.start <= last_backup);
+        log.map_or(last_backup, |log| log.until.max(last_backup))
+    }
+}

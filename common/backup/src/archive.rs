@@ -1,0 +1,171 @@
+//! The files of one cluster in a store. Owns: reading and writing them as checked records.
+
+use crate::envelope::{self, CONTENT_BYTES_MAX, EncryptionKey};
+use crate::error::{Error, Result};
+use crate::layout;
+use crate::store::Store;
+use bytes::Bytes;
+use object_store::PutMode;
+use prost::Message;
+use rangedb_types::{ClusterId, Timestamp};
+
+/// The backups and change logs of one cluster.
+#[derive(Clone)]
+pub struct Archive {
+    store: Store,
+    cluster: String,
+    key: Option<EncryptionKey>,
+}
+
+impl Archive {
+    /// Opens the archive of a cluster, and creates it if there is none.
+    ///
+    /// # Errors
+    /// The store cannot be written, or the archive has another key.
+    pub async fn create(store: Store, cluster: &str, key: Option<EncryptionKey>) -> Result<Self> {
+        let archive = Self { store, cluster: cluster.to_owned(), key };
+        archive.write(layout::MARKER, (), PutMode::Create).await?;
+        archive.check().await?;
+        Ok(archive)
+    }
+
+    /// Opens an archive that exists.
+    ///
+    /// # Errors
+    /// As [`Self::check`].
+    pub async fn open(store: Store, cluster: &str, key: Option<EncryptionKey>) -> Result<Self> {
+        let archive = Self { store, cluster: cluster.to_owned(), key };
+        archive.check().await?;
+        Ok(archive)
+    }
+
+    /// Opens the archive of the cluster `wanted`. If that is empty: of `own`, or else the only one in the store.
+    ///
+    /// # Errors
+    /// `Refused` if there is no such archive or more than one; as [`Self::check`].
+    pub async fn find(
+        store: Store,
+        wanted: &str,
+        own: &str,
+        key: Option<EncryptionKey>,
+    ) -> Result<Self> {
+        let mut clusters = store.folders("").await?;
+        clusters.retain(|name| name.parse::<ClusterId>().is_ok());
+        let preferred = if wanted.is_empty() { own } else { wanted };
+        let url = store.url();
+        let cluster = match &clusters[..] {
+            all if all.iter().any(|name| name == preferred) => preferred,
+            [only] if wanted.is_empty() => only,
+            [] => return Err(Error::Refused(format!("there are no backups at {url}"))),
+            all => {
+                let all = all.join(", ");
+                let message = format!("{url} has backups of {all}; choose one with --cluster");
+                return Err(Error::Refused(message));
+            }
+        };
+        Self::open(store, cluster, key).await
+    }
+
+    /// Checks that the archive is still there. Without this, a folder that is not mounted would be filled anew.
+    ///
+    /// # Errors
+    /// `Unavailable` if it is not; `Unreadable` if it has another key.
+    pub async fn check(&self) -> Result<()> {
+        match self.read(layout::MARKER).await {
+            Err(Error::Missing { file }) => {
+                let why = "it is missing; all gateways must see the same files at this location";
+                Err(Error::Unavailable { file, why: why.to_owned() })
+            }
+            read => read,
+        }
+    }
+
+    #[must_use]
+    pub fn url(&self) -> &str {
+        self.store.url()
+    }
+
+    #[must_use]
+    pub fn cluster(&self) -> &str {
+        &self.cluster
+    }
+
+    #[must_use]
+    pub const fn is_encrypted(&self) -> bool {
+        self.key.is_some()
+    }
+
+    fn path(&self, name: &str) -> String {
+        format!("{}/{name}", self.cluster)
+    }
+
+    pub(crate) fn shown(&self, name: &str) -> String {
+        self.store.shown(&self.path(name))
+    }
+
+    pub(crate) async fn read<M: Message + Default + 'static>(&self, name: &str) -> Result<M> {
+        let (path, file, key) = (self.path(name), self.shown(name), self.key.clone());
+        let bytes = self.store.read(&path).await?;
+        let decode = move || {
+            let content = Bytes::from(envelope::open(&path, &file, bytes, key.as_ref())?);
+            M::decode(content).map_err(|_| Error::Damaged { file, why: "it cannot be decoded" })
+        };
+        self.compute(name, decode).await?
+    }
+
+    /// Writes a record, and returns the size of its file.
+    pub(crate) async fn write<M: Message + 'static>(
+        &self,
+        name: &str,
+        record: M,
+        mode: PutMode,
+    ) -> Result<u64> {
+        let (path, key) = (self.path(name), self.key.clone());
+        let encode = move || {
+            // Half of the limit, because compression can make a file longer.
+            let fits = record.encoded_len() as u64 <= CONTENT_BYTES_MAX / 2;
+            fits.then(|| envelope::seal(&path, &record.encode_to_vec(), key.as_ref()))
+        };
+        let too_large = || Error::Refused(format!("{} would be too large", self.shown(name)));
+        let bytes = self.compute(name, encode).await?.ok_or_else(too_large)?;
+        let size_bytes = bytes.len() as u64;
+        self.store.write(&self.path(name), bytes, mode).await?;
+        Ok(size_bytes)
+    }
+
+    /// Runs the work for a file outside of the async threads.
+    async fn compute<T: Send + 'static>(
+        &self,
+        name: &str,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T> {
+        let done = tokio::task::spawn_blocking(work).await;
+        done.map_err(|error| Error::Unavailable { file: self.shown(name), why: error.to_string() })
+    }
+
+    /// The versions that name the folders in a folder, in order.
+    pub(crate) async fn versions(&self, folder: &str) -> Result<Vec<Timestamp>> {
+        let names = self.store.folders(&self.path(folder)).await?;
+        let mut versions: Vec<_> =
+            names.iter().flat_map(|name| name.parse()).map(Timestamp).collect();
+        versions.sort_unstable();
+        Ok(versions)
+    }
+
+    /// The names and sizes of all files below a folder.
+    pub(crate) async fn files(&self, folder: &str) -> Result<Vec<(String, u64)>> {
+        let (files, own) = (self.store.files(&self.path(folder)).await?, self.path(""));
+        let relative =
+            |(path, size): (String, u64)| Some((path.strip_prefix(&own)?.to_owned(), size));
+        Ok(files.into_iter().filter_map(relative).collect())
+    }
+
+    pub(crate) async fn delete(&self, names: Vec<String>) -> Result<()> {
+        self.store.delete(names.iter().map(|name| self.path(name)).collect()).await
+    }
+
+    pub(crate) async fn delete_folder(&self, folder: &str) -> Result<()> {
+        let files = self.files(folder).await?;
+        self.delete(files.into_iter().map(|(name, _)| name).collect()).await
+    }
+}

@@ -1,0 +1,198 @@
+//! The backups and change logs of an archive. Owns: which of them a moment needs, and which may be deleted.
+
+use crate::archive::Archive;
+use crate::error::{Error, Result};
+use crate::layout;
+use crate::log::ChangeLog;
+use crate::records::{Checkpoint, Manifest};
+use rangedb_types::Timestamp;
+use std::collections::BTreeMap;
+
+/// Maximum number of incremental backups on one full backup. The next one keeps a file of each in memory.
+pub const INCREMENTALS_MAX: usize = 32;
+
+/// What an archive held when it was read.
+pub struct Catalog {
+    archive: Archive,
+    /// By version. An error is the reason why the backup cannot be used.
+    pub backups: BTreeMap<Timestamp, Result<Manifest>>,
+    /// By the version above which they begin.
+    pub logs: BTreeMap<Timestamp, Result<Checkpoint>>,
+}
+
+impl Catalog {
+    /// Reads all manifests and checkpoints.
+    ///
+    /// # Errors
+    /// Those of the store.
+    pub async fn read(archive: &Archive) -> Result<Self> {
+        let (mut backups, mut logs) = (BTreeMap::new(), BTreeMap::new());
+        for version in archive.versions(layout::BACKUPS).await? {
+            let read = read_in(archive, layout::backup(version), layout::manifest(version)).await?;
+            backups.extend(read.map(|manifest| match manifest {
+                Err(Error::Missing { file }) => (version, Err(Error::Incomplete { file })),
+                manifest => (version, manifest),
+            }));
+        }
+        for start in archive.versions(layout::LOGS).await? {
+            let read = read_in(archive, layout::log(start), layout::checkpoint(start)).await?;
+            logs.extend(read.map(|checkpoint| (start, checkpoint)));
+        }
+        Ok(Self { archive: archive.clone(), backups, logs })
+    }
+
+    /// Leaves out backups that have no manifest because they are being written.
+    pub fn ignore_unfinished(&mut self, is_being_written: impl Fn(Timestamp) -> bool) {
+        self.backups.retain(|version, manifest| {
+            !(matches!(manifest, Err(Error::Incomplete { .. })) && is_being_written(*version))
+        });
+    }
+
+    /// The versions of the backups whose manifests are intact, and those of their parents, oldest first.
+    #[must_use]
+    pub fn usable(&self) -> Vec<Timestamp> {
+        self.backups.keys().copied().filter(|version| self.chain(*version).is_ok()).collect()
+    }
+
+    /// A full backup, and the incremental ones that lead from it to the backup of `version`.
+    ///
+    /// # Errors
+    /// The manifest that is missing or damaged.
+    pub fn chain(&self, mut version: Timestamp) -> Result<Vec<Manifest>> {
+        let mut chain = Vec::new();
+        while !version.is_zero() {
+            let file = || self.archive.shown(&layout::manifest(version));
+            let manifest =
+                self.backups.get(&version).ok_or_else(|| Error::Missing { file: file() })?;
+            let manifest = manifest.clone()?;
+            if manifest.version != version.0 || manifest.parent >= version.0 {
+                return Err(Error::Damaged { file: file(), why: "its versions are wrong" });
+            }
+            version = Timestamp(manifest.parent);
+            chain.push(manifest);
+        }
+        chain.reverse();
+        Ok(chain)
+    }
+
+    /// The change log that continues a backup: the last one that began before it.
+    #[must_use]
+    pub fn log_after(&self, backup: Timestamp) -> Option<ChangeLog> {
+        let (start, _) = self.logs.range(..=backup).next_back()?;
+        Some(ChangeLog::new(&self.archive, *start))
+    }
+
+    /// The newest moment that can be restored from a backup.
+    ///
+    /// # Errors
+    /// The checkpoint of its change log is missing or damaged.
+    pub fn restorable_until(&self, backup: Timestamp) -> Result<Timestamp> {
+        match self.logs.range(..=backup).next_back() {
+            Some((_, checkpoint)) => Ok(backup.max(Timestamp(checkpoint.clone()?.until))),
+            None => Ok(backup),
+        }
+    }
+
+    /// The greatest version that the cluster is known to have used.
+    #[must_use]
+    pub fn newest_version(&self) -> Timestamp {
+        let logged = self.logs.values().flatten().map(|checkpoint| Timestamp(checkpoint.until));
+        logged.chain(self.usable()).max().unwrap_or_default()
+    }
+
+    /// The backup with which a restore of a moment begins, and the moment. `None` stands for the newest one.
+    ///
+    /// # Errors
+    /// The file that is missing or damaged; `Refused` if nothing covers the moment.
+    pub fn choose(&self, to: Option<Timestamp>) -> Result<(Timestamp, Timestamp)> {
+        let (url, limit) = (self.archive.url(), to.unwrap_or(Timestamp::MAX));
+        let Some((&newest, _)) = self.backups.range(..=limit).next_back() else {
+            return Err(Error::Refused(match self.backups.keys().next() {
+                Some(oldest) => {
+                    format!("version {limit} is older than the oldest backup, {oldest}")
+                }
+                None => format!("there is no complete backup at {url}"),
+            }));
+        };
+        // An older backup replaces a broken one only if the change log leads past the broken one.
+        let replaces = |older: &Timestamp| {
+            *older < newest && self.restorable_until(*older).is_ok_and(|until| until >= newest)
+        };
+        let backup = match self.chain(newest) {
+            Ok(_) => newest,
+            Err(error) => self.usable().into_iter().rfind(replaces).ok_or(error)?,
+        };
+        match to {
+            None => Ok((backup, self.restorable_until(backup)?)),
+            Some(to) if to == backup || self.log_after(backup).is_some() => Ok((backup, to)),
+            Some(to) => Err(Error::Refused(format!(
+                "version {to} cannot be restored: there is no change log after the backup of version {backup}; restore that version"
+            ))),
+        }
+    }
+
+    /// The backups that no moment from `oldest` on needs, newest first.
+    #[must_use]
+    pub fn obsolete(&self, oldest: Timestamp) -> Vec<Timestamp> {
+        let usable = self.usable();
+        let Some(first) = usable.iter().rposition(|version| *version <= oldest) else {
+            return Vec::new();
+        };
+        let chains = usable[first..].iter().flat_map(|version| self.chain(*version));
+        let needed = chains.flatten().map(|manifest| Timestamp(manifest.version)).min();
+        self.backups
+            .range(..needed.unwrap_or_default())
+            .rev()
+            .map(|(version, _)| *version)
+            .collect()
+    }
+
+    /// Deletes a backup, and the changes that are older than all remaining backups.
+    ///
+    /// # Errors
+    /// `Refused` if it does not exist, or if another one builds on it; those of the store.
+    pub async fn delete(&mut self, version: Timestamp) -> Result<()> {
+        if let Some(child) = self.backups.values().flatten().find(|it| it.parent == version.0) {
+            let child = child.version;
+            let message = format!("the backup {child} builds on {version}; delete it first");
+            return Err(Error::Refused(message));
+        }
+        if self.backups.remove(&version).is_none() {
+            let message = format!("there is no backup {version}; `admin backup list` shows them");
+            return Err(Error::Refused(message));
+        }
+        // The manifest first: what an interruption leaves is an incomplete backup, which can be deleted again.
+        self.archive.delete(vec![layout::manifest(version)]).await?;
+        self.archive.delete_folder(&layout::backup(version)).await?;
+        let oldest = self.backups.keys().next().copied().unwrap_or(Timestamp::MAX);
+        let starts: Vec<_> = self.logs.range(..=oldest).map(|(start, _)| *start).collect();
+        for start in &starts {
+            ChangeLog::new(&self.archive, *start).delete_until(oldest).await?;
+            if Some(start) != starts.last() || self.backups.is_empty() {
+                self.archive.delete_folder(&layout::log(*start)).await?;
+                self.logs.remove(start);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Reads the record that describes a folder. `None` if the folder has no files.
+async fn read_in<M: prost::Message + Default + 'static>(
+    archive: &Archive,
+    folder: String,
+    name: String,
+) -> Result<Option<Result<M>>> {
+    let mut read = archive.read(&name).await;
+    if matches!(read, Err(Error::Missing { .. })) {
+        if archive.files(&folder).await?.is_empty() {
+            return Ok(None);
+        }
+        // It may have been written meanwhile.
+        read = archive.read(&name).await;
+    }
+    match read {
+        Err(error) if error.is_retryable() => Err(error),
+        read => Ok(Some(read)),
+    }
+}

@@ -1,0 +1,31 @@
+//! Backups as files in a folder or in object storage (`docs/backup-format.md`).
+//!
+//! Owns: the names and contents of the files, and which of them a moment needs. Must not know: clusters, jobs.
+//! Invariants: no content is returned before its checksum was checked; every file states a fact that stays true, so
+//! two writers of the same backup or change log cannot damage it; an error names its file.
+
+mod archive;
+mod catalog;
+mod changes;
+mod envelope;
+mod error;
+mod layout;
+mod log;
+mod reader;
+mod records;
+mod store;
+mod verify;
+mod writer;
+
+pub use archive::Archive;
+pub use catalog::{Catalog, INCREMENTALS_MAX};
+pub use changes::{ChangeSet, difference};
+pub use envelope::EncryptionKey;
+pub use error::{Error, Result};
+pub use layout::MetadataFile;
+pub use log::{ChangeLog, LogFile};
+pub use reader::{data_files, read_data, read_metadata, read_state};
+pub use records::{Checkpoint, DataFile, Entry, EntryKind, Manifest};
+pub use store::Store;
+pub use verify::Verifier;
+pub use writer::{BackupWriter, FILE_BYTES};

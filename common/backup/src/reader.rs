@@ -1,0 +1,79 @@
+//! Reads complete backups. Invariant: one index and one data file of each backup are in memory at a time.
+
+use crate::archive::Archive;
+use crate::changes::join;
+use crate::error::{Error, Result};
+use crate::layout::{self, MetadataFile};
+use crate::records::{DataFile, Entries, Entry, EntryKind, Index, Manifest};
+use futures::future::ready;
+use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
+use rangedb_types::{Span, Timestamp};
+
+/// The data files of a backup that may have keys of a span, in key order. The stream goes on after an error.
+#[must_use]
+pub fn data_files(
+    archive: &Archive,
+    backup: &Manifest,
+    span: &Span,
+) -> BoxStream<'static, Result<DataFile>> {
+    let (archive, version, span) = (archive.clone(), Timestamp(backup.version), span.clone());
+    let mut parts = backup.parts();
+    parts.retain(|(_, part)| part.overlaps(&span));
+    let indexes = stream::iter(parts).then(move |(part, _)| {
+        let archive = archive.clone();
+        async move { archive.read::<Index>(&layout::index(version, part)).await }
+    });
+    let files = indexes.map_ok(|index| stream::iter(index.files).map(Ok)).try_flatten();
+    let is_needed = move |file: &DataFile| {
+        ready(span.overlaps(&Span { start: file.start.clone(), end: file.end.clone() }))
+    };
+    files.try_filter(is_needed).boxed()
+}
+
+/// The entries of a data file that lie in a span.
+///
+/// # Errors
+/// The file is missing or damaged; those of the store.
+pub async fn read_data(archive: &Archive, file: &DataFile, span: &Span) -> Result<Vec<Entry>> {
+    let Entries { mut entries } = archive.read(&file.name).await?;
+    if entries.len() as u64 != file.entries || !entries.is_sorted_by(|a, b| a.key < b.key) {
+        let file = archive.shown(&file.name);
+        return Err(Error::Damaged { file, why: "it does not match its index" });
+    }
+    entries.retain(|entry| span.contains(&entry.key));
+    Ok(entries)
+}
+
+/// Placement's metadata in a backup.
+///
+/// # Errors
+/// As [`read_data`].
+pub async fn read_metadata(
+    archive: &Archive,
+    backup: Timestamp,
+    file: MetadataFile,
+) -> Result<Vec<u8>> {
+    archive.read(&layout::metadata(backup, file)).await
+}
+
+/// The keys of a span at the version of the last backup of a chain, in key order.
+#[must_use]
+pub fn read_state(
+    archive: &Archive,
+    chain: &[Manifest],
+    span: &Span,
+) -> BoxStream<'static, Result<Entry>> {
+    let mut state = stream::empty().boxed();
+    for backup in chain {
+        let (files, archive, span) =
+            (data_files(archive, backup, span), archive.clone(), span.clone());
+        let files = files.and_then(move |file| {
+            let (archive, span) = (archive.clone(), span.clone());
+            async move { Ok(stream::iter(read_data(&archive, &file, &span).await?).map(Ok)) }
+        });
+        state = join(state, files.try_flatten().boxed(), |older, newer| {
+            newer.or(older).filter(|entry| entry.kind() == EntryKind::Put)
+        });
+    }
+    state
+}

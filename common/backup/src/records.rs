@@ -1,0 +1,126 @@
+//! The contents of the files, as protobuf messages.
+
+use bytes::Bytes;
+use prost::{Enumeration, Message};
+use rangedb_types::Span;
+
+/// A key of a backup, or a change.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Entry {
+    #[prost(enumeration = "EntryKind", tag = "1")]
+    pub kind: i32,
+    #[prost(bytes = "bytes", tag = "2")]
+    pub key: Bytes,
+    /// Of a `DeleteRange`: its exclusive end; empty if it is unbounded.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub value: Bytes,
+    /// 0 for a delete whose time is not known.
+    #[prost(uint64, tag = "4")]
+    pub version: u64,
+    /// The value is gone at this version. 0: it does not expire.
+    #[prost(uint64, tag = "5")]
+    pub expiry_version: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Enumeration)]
+#[repr(i32)]
+pub enum EntryKind {
+    Put = 0,
+    Delete = 1,
+    /// Only in change logs.
+    DeleteRange = 2,
+}
+
+impl Entry {
+    #[must_use]
+    pub fn delete(key: Bytes) -> Self {
+        Self { kind: EntryKind::Delete.into(), key, ..Self::default() }
+    }
+
+    /// The size of key and value.
+    #[must_use]
+    pub fn size_bytes(&self) -> u64 {
+        (self.key.len() + self.value.len()) as u64
+    }
+
+    /// The memory that the entry uses.
+    #[must_use]
+    pub fn memory_bytes(&self) -> u64 {
+        self.size_bytes() + size_of::<Self>() as u64
+    }
+}
+
+/// A data file, ordered by key, or a file of a change log, ordered by version.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub(crate) struct Entries {
+    #[prost(message, repeated, tag = "1")]
+    pub entries: Vec<Entry>,
+}
+
+/// Describes a backup. Its plan is the same record without the totals.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Manifest {
+    #[prost(uint64, tag = "1")]
+    pub version: u64,
+    /// The backup on which this one builds; 0 for a full backup.
+    #[prost(uint64, tag = "2")]
+    pub parent: u64,
+    /// The keys at which the second and all further parts begin, in order.
+    #[prost(bytes = "vec", repeated, tag = "3")]
+    pub bounds: Vec<Vec<u8>>,
+    #[prost(uint64, tag = "4")]
+    pub entries: u64,
+    /// Of keys and values.
+    #[prost(uint64, tag = "5")]
+    pub size_bytes: u64,
+    /// Of the data files.
+    #[prost(uint64, tag = "6")]
+    pub stored_bytes: u64,
+}
+
+impl Manifest {
+    /// The numbers and spans of the parts. Together they cover all keys.
+    #[must_use]
+    pub fn parts(&self) -> Vec<(usize, Span)> {
+        let starts = [Vec::new()].into_iter().chain(self.bounds.iter().cloned());
+        let ends = self.bounds.iter().cloned().chain([Vec::new()]);
+        starts.zip(ends).map(|(start, end)| Span { start, end }).enumerate().collect()
+    }
+}
+
+/// The data files of one part, in key order.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub(crate) struct Index {
+    #[prost(message, repeated, tag = "1")]
+    pub files: Vec<DataFile>,
+}
+
+/// A data file in an index.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct DataFile {
+    #[prost(string, tag = "1")]
+    pub name: String,
+    /// The span of its keys.
+    #[prost(bytes = "vec", tag = "2")]
+    pub start: Vec<u8>,
+    #[prost(bytes = "vec", tag = "3")]
+    pub end: Vec<u8>,
+    /// These three as in the manifest.
+    #[prost(uint64, tag = "4")]
+    pub entries: u64,
+    #[prost(uint64, tag = "5")]
+    pub size_bytes: u64,
+    #[prost(uint64, tag = "6")]
+    pub stored_bytes: u64,
+}
+
+/// How far a change log reaches at least.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Checkpoint {
+    /// Its files have all changes up to this version.
+    #[prost(uint64, tag = "1")]
+    pub files_until: u64,
+    /// No key has changed from `files_until` to this version.
+    #[prost(uint64, tag = "2")]
+    pub until: u64,
+}

@@ -1,0 +1,131 @@
+//! Writes a backup, or continues one.
+//!
+//! Invariants: the plan, an index and the manifest are written only if they do not exist, and data files have random
+//! names; an index follows its data files, and the manifest follows everything else.
+
+use crate::archive::Archive;
+use crate::envelope::random_bytes;
+use crate::error::{Error, Result};
+use crate::layout::{self, MetadataFile};
+use crate::records::{DataFile, Entries, Entry, Index, Manifest};
+use futures::{Stream, TryStreamExt as _};
+use object_store::PutMode;
+use rangedb_types::key::next_key;
+use rangedb_types::{Span, Timestamp};
+use std::collections::HashMap;
+
+/// A file ends with the entry with which its entries use this much memory.
+pub const FILE_BYTES: u64 = 4 << 20;
+
+/// A backup that is being written.
+pub struct BackupWriter {
+    archive: Archive,
+    version: Timestamp,
+    plan: Manifest,
+}
+
+impl BackupWriter {
+    /// Begins the backup of `version` with parts that are divided at `bounds`. If it was begun before, the earlier
+    /// bounds apply.
+    ///
+    /// # Errors
+    /// Those of the store.
+    pub async fn begin(
+        archive: &Archive,
+        version: Timestamp,
+        parent: Timestamp,
+        bounds: Vec<Vec<u8>>,
+    ) -> Result<Self> {
+        let plan = Manifest { version: version.0, parent: parent.0, bounds, ..Manifest::default() };
+        archive.write(&layout::plan(version), plan, PutMode::Create).await?;
+        let plan = archive.read(&layout::plan(version)).await?;
+        Ok(Self { archive: archive.clone(), version, plan })
+    }
+
+    #[must_use]
+    pub fn parts(&self) -> Vec<(usize, Span)> {
+        self.plan.parts()
+    }
+
+    /// The size of the keys and values of a part; `None` if it is not written yet.
+    ///
+    /// # Errors
+    /// Those of the store.
+    pub async fn written_bytes(&self, part: usize) -> Result<Option<u64>> {
+        match self.archive.read::<Index>(&layout::index(self.version, part)).await {
+            Ok(index) => Ok(Some(index.files.iter().map(|file| file.size_bytes).sum())),
+            Err(Error::Missing { .. }) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Writes all entries of a part. They are ordered by key.
+    ///
+    /// # Errors
+    /// Those of the entries and of the store.
+    pub async fn write_part<E: From<Error>>(
+        &self,
+        part: usize,
+        mut entries: impl Stream<Item = Result<Entry, E>> + Unpin,
+    ) -> Result<(), E> {
+        let (mut index, mut file, mut bytes) = (Index::default(), Vec::new(), 0);
+        while let Some(entry) = entries.try_next().await? {
+            bytes += entry.memory_bytes();
+            file.push(entry);
+            if bytes >= FILE_BYTES {
+                index.files.extend(self.write_file(part, std::mem::take(&mut file)).await?);
+                bytes = 0;
+            }
+        }
+        index.files.extend(self.write_file(part, file).await?);
+        self.archive.write(&layout::index(self.version, part), index, PutMode::Create).await?;
+        Ok(())
+    }
+
+    async fn write_file(&self, part: usize, entries: Vec<Entry>) -> Result<Option<DataFile>> {
+        let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return Ok(None) };
+        let random = u128::from_be_bytes(random_bytes());
+        let mut file = DataFile {
+            name: format!("{}/{random:032x}", layout::data_folder(self.version, part)),
+            start: first.key.to_vec(),
+            end: next_key(&last.key),
+            entries: entries.len() as u64,
+            size_bytes: entries.iter().map(Entry::size_bytes).sum(),
+            stored_bytes: 0,
+        };
+        let content = Entries { entries };
+        file.stored_bytes = self.archive.write(&file.name, content, PutMode::Overwrite).await?;
+        Ok(Some(file))
+    }
+
+    /// # Errors
+    /// Those of the store.
+    pub async fn write_metadata(&self, file: MetadataFile, snapshot: Vec<u8>) -> Result<()> {
+        let name = layout::metadata(self.version, file);
+        self.archive.write(&name, snapshot, PutMode::Create).await.map(|_| ())
+    }
+
+    /// Checks that every data file exists with its size, removes those of interrupted attempts, and writes the manifest.
+    ///
+    /// # Errors
+    /// The first file that is missing; those of the store.
+    pub async fn finish(self) -> Result<Manifest> {
+        let Self { archive, version, plan: mut manifest } = self;
+        for (part, _) in manifest.parts() {
+            let index: Index = archive.read(&layout::index(version, part)).await?;
+            let stored = archive.files(&layout::data_folder(version, part)).await?;
+            let mut stored: HashMap<_, _> = stored.into_iter().collect();
+            for file in index.files {
+                if stored.remove(&file.name) != Some(file.stored_bytes) {
+                    return Err(Error::Missing { file: archive.shown(&file.name) });
+                }
+                manifest.entries += file.entries;
+                manifest.size_bytes += file.size_bytes;
+                manifest.stored_bytes += file.stored_bytes;
+            }
+            archive.delete(stored.into_keys().collect()).await?;
+        }
+        archive.write(&layout::manifest(version), manifest.clone(), PutMode::Create).await?;
+        Ok(manifest)
+    }
+}

@@ -1,0 +1,191 @@
+//! Backups and change logs in a folder, compared with a map.
+
+use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use proptest::prelude::*;
+use rangedb_backup::*;
+use rangedb_types::{Span, Timestamp};
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+const CLUSTER: &str = "0123456789abcdef0123456789abcdef";
+
+type State = BTreeMap<Bytes, Entry>;
+
+fn put(key: u8, version: u64) -> Entry {
+    let (key, value) = (vec![key].into(), version.to_string().into());
+    Entry { key, value, version, ..Entry::default() }
+}
+
+fn state(keys: &[(u8, u64)]) -> State {
+    keys.iter().map(|(key, version)| put(*key, *version)).map(|it| (it.key.clone(), it)).collect()
+}
+
+async fn archive(folder: &Path) -> Result<Archive> {
+    let store = Store::open(&folder.display().to_string())?;
+    Archive::create(store, CLUSTER, EncryptionKey::from_bytes(&[7; 32])?).await
+}
+
+async fn back_up(archive: &Archive, version: u64, parent: u64, state: &State) -> Result<Manifest> {
+    let chain = Catalog::read(archive).await?.chain(Timestamp(parent))?;
+    let bounds = vec![vec![(version % 7) as u8 + 1]];
+    let writer =
+        BackupWriter::begin(archive, Timestamp(version), Timestamp(parent), bounds).await?;
+    for (part, span) in writer.parts() {
+        let entries: Vec<_> = state.values().filter(|it| span.contains(&it.key)).cloned().collect();
+        let (old, new) =
+            (read_state(archive, &chain, &span), stream::iter(entries).map(Ok).boxed());
+        writer.write_part(part, difference(old, new, |old, new| old == Some(new))).await?;
+    }
+    for file in MetadataFile::ALL {
+        writer.write_metadata(file, b"metadata".to_vec()).await?;
+    }
+    writer.finish().await
+}
+
+/// A log above version 5 that is complete up to 60, with one change in each file.
+async fn write_log(archive: &Archive, files: &[(u64, u64)]) -> Result<ChangeLog> {
+    let log = ChangeLog::new(archive, Timestamp(5));
+    for &(after, until) in files {
+        let file = LogFile { after: Timestamp(after), until: Timestamp(until) };
+        log.append(file, vec![put(1, until)]).await?;
+        log.set_checkpoint(Checkpoint { files_until: until, until: 60 }).await?;
+    }
+    Ok(log)
+}
+
+async fn verify(archive: &Archive) -> Result<()> {
+    archive.check().await?;
+    let mut verifier = Verifier::new(archive, &|_| {});
+    verifier.check_all(&Catalog::read(archive).await?).await?;
+    verifier.finish()
+}
+
+fn files(path: &Path) -> Vec<PathBuf> {
+    match std::fs::read_dir(path) {
+        Ok(entries) => entries.flatten().flat_map(|entry| files(&entry.path())).collect(),
+        Err(_) => vec![path.to_owned()],
+    }
+}
+
+#[tokio::test]
+async fn every_missing_or_damaged_file_is_named() -> Result<()> {
+    let folder = tempfile::tempdir().unwrap();
+    let archive = archive(folder.path()).await?;
+    back_up(&archive, 10, 0, &state(&[(1, 1), (9, 2)])).await?;
+    back_up(&archive, 20, 10, &state(&[(1, 1), (2, 15)])).await?;
+    write_log(&archive, &[(5, 15), (15, 30), (30, 40)]).await?;
+    let mut files = files(folder.path());
+    // Only an unfinished backup needs its plan.
+    files.retain(|file| !file.ends_with("PLAN"));
+    assert_eq!(files.len(), 19);
+    for file in files {
+        verify(&archive).await?;
+        let (name, mut bytes) = (file.display().to_string(), std::fs::read(&file).unwrap());
+        std::fs::remove_file(&file).unwrap();
+        let error = verify(&archive).await.unwrap_err().to_string();
+        assert!(error.contains(&name) && error.contains("missing"), "{name}: {error}");
+        bytes[30] ^= 1;
+        std::fs::write(&file, &bytes).unwrap();
+        let error = verify(&archive).await.unwrap_err().to_string();
+        assert!(error.contains(&format!("{name} is damaged")), "{name}: {error}");
+        bytes[30] ^= 1;
+        std::fs::write(&file, &bytes).unwrap();
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn incremental_backups_store_only_differences() -> Result<()> {
+    let folder = tempfile::tempdir().unwrap();
+    let archive = archive(folder.path()).await?;
+    let steps: [(&[(u8, u64)], u64); 5] = [
+        (&[(1, 1), (4, 2), (9, 3)], 3),
+        (&[(1, 1), (5, 12), (9, 13)], 3),
+        (&[(1, 1), (5, 12), (9, 13)], 0),
+        (&[(1, 1), (4, 32)], 3),
+        (&[], 2),
+    ];
+    for (version, (keys, stored)) in (10..).step_by(10).zip(steps) {
+        assert_eq!(back_up(&archive, version, version - 10, &state(keys)).await?.entries, stored);
+        let chain = Catalog::read(&archive).await?.chain(Timestamp(version))?;
+        let read: Vec<_> = read_state(&archive, &chain, &Span::all()).try_collect().await?;
+        assert_eq!(read, state(keys).into_values().collect::<Vec<_>>());
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_interrupted_backup_is_passed_over_only_with_a_change_log() -> Result<()> {
+    let folder = tempfile::tempdir().unwrap();
+    let archive = archive(folder.path()).await?;
+    let choose = async |to: Option<u64>| {
+        let (backup, to) = Catalog::read(&archive).await?.choose(to.map(Timestamp))?;
+        Ok::<_, Error>((backup.0, to.0))
+    };
+    back_up(&archive, 10, 0, &state(&[(1, 1)])).await?;
+    BackupWriter::begin(&archive, Timestamp(20), Timestamp::ZERO, Vec::new()).await?;
+    assert!(matches!(choose(None).await, Err(Error::Incomplete { .. })));
+    assert_eq!(choose(Some(10)).await?, (10, 10));
+    assert!(choose(Some(9)).await.is_err() && choose(Some(11)).await.is_err());
+    // The second file is that of a gateway that had lost the job.
+    let log = write_log(&archive, &[(5, 15), (15, 25), (15, 30), (30, 40)]).await?;
+    assert_eq!(choose(None).await?, (10, 60));
+    assert_eq!(log.files(Timestamp(26), Timestamp(60)).await?.len(), 2);
+    assert!(matches!(log.files(Timestamp(10), Timestamp(61)).await, Err(Error::Refused(_))));
+    Ok(())
+}
+
+#[tokio::test]
+async fn deleting_keeps_all_that_the_remaining_moments_need() -> Result<()> {
+    let folder = tempfile::tempdir().unwrap();
+    let archive = archive(folder.path()).await?;
+    for (version, parent) in [(10, 0), (20, 10), (30, 0), (40, 30)] {
+        back_up(&archive, version, parent, &state(&[(1, version)])).await?;
+    }
+    let log = write_log(&archive, &[(5, 15), (15, 35), (35, 50)]).await?;
+    let mut catalog = Catalog::read(&archive).await?;
+    assert!(catalog.delete(Timestamp(10)).await.is_err(), "another one builds on it");
+    assert_eq!(catalog.obsolete(Timestamp(29)), []);
+    assert_eq!(catalog.obsolete(Timestamp(45)), [Timestamp(20), Timestamp(10)]);
+    for version in [20, 10] {
+        catalog.delete(Timestamp(version)).await?;
+        verify(&archive).await?;
+    }
+    assert_eq!(log.files(Timestamp(30), Timestamp(60)).await?.len(), 2);
+    assert!(log.files(Timestamp(10), Timestamp(60)).await.is_err());
+    catalog.delete(Timestamp(40)).await?;
+    catalog.delete(Timestamp(30)).await?;
+    assert_eq!(files(folder.path()), [folder.path().join(CLUSTER).join("CLUSTER")]);
+    Ok(())
+}
+
+fn apply(state: &mut State, change: &Entry) {
+    match change.kind() {
+        EntryKind::Put => drop(state.insert(change.key.clone(), change.clone())),
+        EntryKind::Delete => drop(state.remove(&change.key)),
+        EntryKind::DeleteRange => {
+            state.retain(|key, _| !(change.key <= key && key < &change.value))
+        }
+    }
+}
+
+proptest! {
+    #[test]
+    fn a_change_set_has_the_effect_of_its_changes(
+        changes in prop::collection::vec((0..3, 0..10_u8, 1..6_u8), 0..20),
+    ) {
+        let within = Span { start: vec![2], end: vec![8] };
+        let mut actual = state(&[(2, 0), (3, 0), (5, 0), (7, 0)]);
+        let (mut expected, mut set) = (actual.clone(), ChangeSet::default());
+        for (version, (kind, key, length)) in (1..).zip(changes) {
+            let change = Entry { kind, value: vec![key + length].into(), ..put(key, version) };
+            apply(&mut expected, &change);
+            set.add(change, &within);
+        }
+        expected.retain(|key, _| within.contains(key));
+        actual.retain(|key, _| !set.deleted_spans.iter().any(|span| span.contains(key)));
+        set.keys.values().for_each(|change| apply(&mut actual, change));
+        prop_assert_eq!(actual, expected);
+    }
+}

@@ -1,0 +1,260 @@
+//! The files with certificates, and what is wrong with them.
+//!
+//! Owns: their names, their content, and the errors that say what to do. Must not know: connections.
+
+use super::identity::{CertifiedNames, ProcessKinds};
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use tokio_rustls::rustls::crypto::CryptoProvider;
+use tokio_rustls::rustls::pki_types::pem::PemObject as _;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use tokio_rustls::rustls::sign::CertifiedKey;
+use tokio_rustls::rustls::{Error, RootCertStore};
+use x509_parser::time::ASN1Time;
+
+pub(super) const CA: &str = "ca.crt";
+pub(super) const CLIENT_CA: &str = "client-ca.crt";
+/// Files with a certificate and its key, without their endings.
+pub(super) const NODE: &str = "node";
+pub(super) const CLIENT: &str = "client";
+pub(super) const PUBLIC: &str = "public";
+
+/// Why certificates cannot be used, in one line that says what to do.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum CertificateError {
+    #[error("{path} is missing; `rangedb-cli cert` creates certificates, or correct --certs-dir")]
+    Missing { path: String },
+    #[error("cannot read {path}: {reason}")]
+    Unreadable { path: String, reason: ErrorKind },
+    #[error("{path} contains no valid {what} in PEM format; create it again, or copy it again")]
+    Malformed { path: String, what: &'static str },
+    #[error("{key} is not the key of {certificate}; copy both files of the same certificate")]
+    OtherKey { certificate: String, key: String },
+    #[error(
+        "{path} has expired: it was valid until {until}, and the clock of this machine shows {now}; create a new one, \
+         or correct the clock"
+    )]
+    Expired { path: String, until: String, now: String },
+    #[error(
+        "{path} is not valid yet: it is valid from {from}, and the clock of this machine shows {now}; correct the clock"
+    )]
+    NotYetValid { path: String, from: String, now: String },
+    #[error(
+        "{path} does not name a process of a cluster; create it with `rangedb-cli cert create-node`"
+    )]
+    NoName { path: String },
+    #[error("{path} contains a certificate that is not one of an authority; copy the right file")]
+    NoAuthority { path: String },
+    #[error(
+        "{path} is not for {used}, as the certificate in use is; copy the right one, or restart the process if it has \
+         changed"
+    )]
+    OtherProcess { path: String, used: String },
+    #[error(
+        "{path} is not accepted by the authorities in {ca} ({reason}); copy both of one cluster"
+    )]
+    OtherAuthority { path: String, ca: String, reason: String },
+}
+
+/// The content of a file, or why it has none.
+type Content = Result<Vec<u8>, ErrorKind>;
+
+/// The content of all files in a folder.
+#[derive(PartialEq, Eq)]
+pub(super) struct Files {
+    folder: PathBuf,
+    contents: Vec<(String, Content)>,
+}
+
+/// The authorities of a file.
+pub(super) struct TrustedAuthorities {
+    pub(super) certificates: Vec<CertificateDer<'static>>,
+    pub(super) roots: Arc<RootCertStore>,
+}
+
+/// A certificate with its key.
+#[derive(Clone)]
+pub(super) struct Certified {
+    pub(super) path: String,
+    pub(super) key: Arc<CertifiedKey>,
+    pub(super) names: Option<CertifiedNames>,
+    /// Unix time in seconds.
+    pub(super) expires_at: i64,
+}
+
+impl Files {
+    /// Reads the files that exist. `own` are the names of this process's certificates.
+    pub(super) fn read(folder: &Path, own: &[&str]) -> Self {
+        let pairs = own.iter().flat_map(|name| [certificate_file(name), key_file(name)]);
+        let names = [CA.to_owned(), CLIENT_CA.to_owned()].into_iter().chain(pairs);
+        let read = |name: String| {
+            let content = std::fs::read(folder.join(&name)).map_err(|error| error.kind());
+            (name, content)
+        };
+        Self { folder: folder.to_owned(), contents: names.map(read).collect() }
+    }
+
+    pub(super) fn path(&self, name: &str) -> String {
+        self.folder.join(name).display().to_string()
+    }
+
+    /// True if the certificate or its key exists.
+    pub(super) fn has_pair(&self, name: &str) -> bool {
+        [certificate_file(name), key_file(name)].iter().any(|file| self.exists(file))
+    }
+
+    fn exists(&self, name: &str) -> bool {
+        !matches!(self.content(name), Err(ErrorKind::NotFound))
+    }
+
+    fn content(&self, name: &str) -> Result<&[u8], ErrorKind> {
+        match self.contents.iter().find(|(file, _)| file == name) {
+            Some((_, Ok(content))) => Ok(content),
+            Some((_, Err(reason))) => Err(*reason),
+            None => Err(ErrorKind::NotFound),
+        }
+    }
+
+    fn bytes(&self, name: &str) -> Result<&[u8], CertificateError> {
+        let path = || self.path(name);
+        self.content(name).map_err(|reason| match reason {
+            ErrorKind::NotFound => CertificateError::Missing { path: path() },
+            _ => CertificateError::Unreadable { path: path(), reason },
+        })
+    }
+
+    fn malformed(&self, name: &str, what: &'static str) -> CertificateError {
+        CertificateError::Malformed { path: self.path(name), what }
+    }
+
+    /// All certificates of a file.
+    pub(super) fn certificates(
+        &self,
+        name: &str,
+    ) -> Result<Vec<CertificateDer<'static>>, CertificateError> {
+        let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(self.bytes(name)?).collect();
+        let certificates = read.unwrap_or_default();
+        if certificates.is_empty() || certificates.iter().any(|it| validity(it).is_none()) {
+            return Err(self.malformed(name, "certificate"));
+        }
+        Ok(certificates)
+    }
+
+    /// The authorities of a file. If some of them have expired, they are left out, and `ignored` tells of it.
+    pub(super) fn authorities(
+        &self,
+        name: &str,
+        ignored: &mut Vec<CertificateError>,
+    ) -> Result<TrustedAuthorities, CertificateError> {
+        let no_authority = || CertificateError::NoAuthority { path: self.path(name) };
+        let (mut certificates, mut roots) = (Vec::new(), RootCertStore::empty());
+        let (now, mut expired) = (ASN1Time::now(), None);
+        for certificate in self.certificates(name)? {
+            if !is_authority(&certificate) {
+                return Err(no_authority());
+            }
+            match validity(&certificate) {
+                Some((_, until)) if now > until => {
+                    let (until, now) = (until.to_string(), now.to_string());
+                    expired = Some(CertificateError::Expired { path: self.path(name), until, now });
+                }
+                _ => {
+                    roots.add(certificate.clone()).map_err(|_| no_authority())?;
+                    certificates.push(certificate);
+                }
+            }
+        }
+        match expired {
+            Some(error) if certificates.is_empty() => Err(error),
+            expired => {
+                ignored.extend(expired);
+                Ok(TrustedAuthorities { certificates, roots: Arc::new(roots) })
+            }
+        }
+    }
+
+    /// A certificate that is valid now, with its key.
+    pub(super) fn certified(
+        &self,
+        name: &str,
+        provider: &CryptoProvider,
+    ) -> Result<Certified, CertificateError> {
+        let (certificate, key) = (certificate_file(name), key_file(name));
+        let path = self.path(&certificate);
+        let chain = self.certificates(&certificate)?;
+        let no_key = || self.malformed(&key, "private key");
+        let private = PrivateKeyDer::from_pem_slice(self.bytes(&key)?).map_err(|_| no_key())?;
+        let (from, until) =
+            validity(&chain[0]).ok_or_else(|| self.malformed(&certificate, "certificate"))?;
+        let now = ASN1Time::now();
+        if now > until {
+            let (until, now) = (until.to_string(), now.to_string());
+            return Err(CertificateError::Expired { path, until, now });
+        }
+        if now < from {
+            let (from, now) = (from.to_string(), now.to_string());
+            return Err(CertificateError::NotYetValid { path, from, now });
+        }
+        let names = CertifiedNames::read(&chain[0]);
+        let certified =
+            CertifiedKey::from_der(chain, private, provider).map_err(|error| match error {
+                Error::InconsistentKeys(_) => {
+                    CertificateError::OtherKey { certificate: path.clone(), key: self.path(&key) }
+                }
+                _ => no_key(),
+            })?;
+        Ok(Certified { path, key: Arc::new(certified), names, expires_at: until.timestamp() })
+    }
+
+    /// Logs if other users of this machine can read a key.
+    #[cfg(unix)]
+    pub(super) fn warn_about_permissions(&self) {
+        use std::os::unix::fs::PermissionsExt as _;
+        const OTHERS_MAY_READ: u32 = 0o004;
+        for (name, _) in self.contents.iter().filter(|(name, _)| name.ends_with(".key")) {
+            let path = self.folder.join(name);
+            let mode = std::fs::metadata(&path).map(|file| file.permissions().mode());
+            if mode.is_ok_and(|mode| mode & OTHERS_MAY_READ != 0) {
+                let path = path.display();
+                tracing::warn!(%path, "every user of this machine can read this key; run chmod 600");
+            }
+        }
+    }
+
+    #[cfg(not(unix))]
+    pub(super) fn warn_about_permissions(&self) {}
+}
+
+impl Certified {
+    /// The names in the certificate, if it identifies a process.
+    pub(super) fn process_names(&self) -> Result<CertifiedNames, CertificateError> {
+        let names = self.names.clone().filter(|names| names.processes != ProcessKinds::NONE);
+        names.ok_or_else(|| CertificateError::NoName { path: self.path.clone() })
+    }
+}
+
+/// Unix time in seconds at which a certificate expires.
+pub(super) fn expires_at(certificate: &CertificateDer<'_>) -> i64 {
+    validity(certificate).map_or(0, |(_, until)| until.timestamp())
+}
+
+fn certificate_file(name: &str) -> String {
+    format!("{name}.crt")
+}
+
+fn key_file(name: &str) -> String {
+    format!("{name}.key")
+}
+
+fn is_authority(certificate: &CertificateDer<'_>) -> bool {
+    x509_parser::parse_x509_certificate(certificate)
+        .is_ok_and(|(_, certificate)| certificate.is_ca())
+}
+
+/// The times between which a certificate is valid; `None` if it is malformed.
+fn validity(certificate: &CertificateDer<'_>) -> Option<(ASN1Time, ASN1Time)> {
+    let (_, certificate) = x509_parser::parse_x509_certificate(certificate).ok()?;
+    let validity = certificate.validity();
+    Some((validity.not_before, validity.not_after))
+}

@@ -1,0 +1,164 @@
+//! TLS handshakes on both ends of a connection.
+//!
+//! Owns: their time limit, and the end of connections whose certificate is no longer accepted. Must not know: the data.
+
+use super::files;
+use super::identity::{ConnectionInfo, PeerIdentity, ProcessKinds};
+use super::loaded::Loaded;
+use super::{Security, Shared};
+use crate::connections::{COUNTS, ConnectionSlot};
+use crate::stream::{EndSignal, Stream};
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use tokio_rustls::rustls::client::danger::ServerCertVerifier as _;
+use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use tokio_rustls::{TlsAcceptor, TlsConnector};
+
+/// Maximum time for the handshake of an accepted connection.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Minimum time from the removal of an authority to the end of a connection that relies on it. Clients connect again
+/// before. A random time of up to the same length is added.
+const RETIREMENT_DELAY: Duration =
+    if cfg!(test) { Duration::from_millis(100) } else { Duration::from_secs(60) };
+
+/// Who connects to a port.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Port {
+    /// Only processes of the cluster, over gRPC.
+    Internal,
+    /// Everybody, over gRPC.
+    Applications,
+    /// Everybody, over HTTP.
+    Http,
+}
+
+impl Security {
+    /// Completes the handshake of a connection to an HTTP port. `None` if it fails, takes too long, or the slot is
+    /// needed. Without certificates there is none.
+    pub async fn accept_http(&self, io: TcpStream, slot: &ConnectionSlot) -> Option<Stream> {
+        self.refresh();
+        self.accept(io, slot, Port::Http).await
+    }
+
+    /// Completes the handshake of an accepted connection. `None` if it fails, takes too long, or the slot is needed.
+    pub(crate) async fn accept(
+        &self,
+        io: TcpStream,
+        slot: &ConnectionSlot,
+        port: Port,
+    ) -> Option<Stream> {
+        let Some(shared) = &self.0 else { return Some(Stream::plain(io)) };
+        let removals = shared.removals.subscribe();
+        let loaded = shared.loaded();
+        let server = loaded.server.as_ref()?;
+        let address = io.peer_addr().ok();
+        let handshake = TlsAcceptor::from(Arc::clone(server.settings(port))).accept(io);
+        let accepted = tokio::select! {
+            accepted = timeout(HANDSHAKE_TIMEOUT, handshake) => accepted,
+            () = slot.ended() => return None,
+        };
+        let io = match accepted {
+            Ok(Ok(io)) => io,
+            Ok(Err(error)) => {
+                tracing::debug!(?address, %error, "a TLS handshake failed");
+                return None;
+            }
+            Err(_) => {
+                COUNTS.count_ended();
+                return None;
+            }
+        };
+        let chain = io.get_ref().1.peer_certificates().map(<[_]>::to_vec);
+        let (peer, end) = match chain {
+            None => (None, None),
+            Some(chain) => {
+                let (certificate, intermediates) = chain.split_first()?;
+                let peer = server.authorities.identify(certificate, intermediates).ok()?;
+                // Processes get new certificates while their connections stay open.
+                let expiry =
+                    matches!(peer, PeerIdentity::Client(_)).then(|| valid_for(certificate));
+                let is_trusted = move |loaded: &Loaded| {
+                    let known = loaded.server.as_ref().zip(chain.split_first());
+                    known.is_some_and(|(server, (certificate, intermediates))| {
+                        server.authorities.identify(certificate, intermediates).is_ok()
+                    })
+                };
+                let distrust = wait_for_distrust(Arc::clone(shared), removals, is_trusted);
+                let end = async move {
+                    match expiry {
+                        None => distrust.await,
+                        Some(valid) => tokio::select! {
+                            () = distrust => {}
+                            () = sleep(valid) => {}
+                        },
+                    }
+                };
+                (Some(peer), Some(Box::pin(end) as EndSignal))
+            }
+        };
+        Some(Stream::encrypted(io.into(), ConnectionInfo { address, peer }, end))
+    }
+
+    /// Completes the handshake with a server, which must be a process of one of these kinds.
+    pub(crate) async fn connect(
+        &self,
+        io: TcpStream,
+        host: &str,
+        servers: ProcessKinds,
+    ) -> io::Result<Stream> {
+        let Some(shared) = &self.0 else { return Ok(Stream::plain(io)) };
+        self.refresh();
+        let removals = shared.removals.subscribe();
+        // URIs have IPv6 addresses in brackets.
+        let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
+        let name = ServerName::try_from(host).map_err(io::Error::other)?;
+        let address = io.peer_addr().ok();
+        let connector = TlsConnector::from(shared.loaded().client_settings(servers));
+        let io = connector.connect(name.clone(), io).await?;
+        let chain = io.get_ref().1.peer_certificates().map(<[_]>::to_vec).unwrap_or_default();
+        let is_trusted = move |loaded: &Loaded| {
+            let verifier = loaded.server_verifier(servers);
+            let now = UnixTime::now();
+            chain.split_first().is_some_and(|(certificate, intermediates)| {
+                verifier.verify_server_cert(certificate, intermediates, &name, &[], now).is_ok()
+            })
+        };
+        let distrust = wait_for_distrust(Arc::clone(shared), removals, is_trusted);
+        let security = self.clone();
+        // Nothing else may read the files of a client.
+        let end = async move {
+            tokio::select! {
+                () = distrust => {}
+                () = security.keep_reading() => {}
+            }
+        };
+        let info = ConnectionInfo { address, peer: None };
+        Ok(Stream::encrypted(io.into(), info, Some(Box::pin(end))))
+    }
+}
+
+/// The time until a certificate expires.
+fn valid_for(certificate: &CertificateDer<'_>) -> Duration {
+    let expires_at = u64::try_from(files::expires_at(certificate)).unwrap_or_default();
+    Duration::from_secs(expires_at.saturating_sub(UnixTime::now().as_secs()))
+}
+
+/// Resolves some time after the authority of a peer's certificate was removed. The time is random, so that connections
+/// do not all end at once.
+async fn wait_for_distrust(
+    shared: Arc<Shared>,
+    mut removals: watch::Receiver<u64>,
+    is_trusted: impl Fn(&Loaded) -> bool,
+) {
+    // The sender exists as long as `shared`.
+    while removals.changed().await.is_ok() {
+        sleep(RETIREMENT_DELAY.mul_f64(1.0 + rand::random::<f64>())).await;
+        if !is_trusted(&shared.loaded()) {
+            return;
+        }
+    }
+}

@@ -1,0 +1,334 @@
+//! TLS settings made from files with certificates.
+//!
+//! Owns: the settings of all kinds of connections. Must not know: when files are read.
+
+use super::CertificateError;
+use super::files::{
+    self, CA, CLIENT, CLIENT_CA, Certified, Files, NODE, PUBLIC, TrustedAuthorities,
+};
+use super::handshake::Port;
+use super::identity::{CertifiedNames, ProcessKinds};
+use super::verifier::{Authorities, PeerVerifier, ServerVerifier, check_length};
+use std::path::Path;
+use std::sync::Arc;
+use tokio_rustls::rustls::client::{Resumption, WebPkiServerVerifier};
+use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
+use tokio_rustls::rustls::pki_types::{CertificateDer, UnixTime};
+use tokio_rustls::rustls::server::danger::ClientCertVerifier;
+use tokio_rustls::rustls::server::{
+    ClientHello, NoServerSessionStorage, ResolvesServerCert, WebPkiClientVerifier,
+};
+use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
+use tokio_rustls::rustls::{ClientConfig, RootCertStore, ServerConfig};
+
+const SUPPORTED: &str = "the provider supports the default versions of TLS";
+const NOT_EMPTY: &str = "a file without an authority was refused";
+
+const HTTP_2: &[u8] = b"h2";
+const HTTP_1: &[u8] = b"http/1.1";
+
+/// Whose certificates a folder has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Role {
+    Process,
+    Client,
+}
+
+impl Role {
+    pub(super) fn read(self, folder: &Path) -> Files {
+        match self {
+            Self::Process => Files::read(folder, &[NODE, PUBLIC]),
+            Self::Client => Files::read(folder, &[CLIENT]),
+        }
+    }
+}
+
+/// Certificates in use.
+pub(super) struct Loaded {
+    /// For outgoing connections. Each has its own verifier, made from `servers`.
+    client: ClientConfig,
+    servers: ServerVerifier,
+    /// For accepted connections; `None` for clients.
+    pub(super) server: Option<ServerSide>,
+    /// The names of this process; `None` for clients.
+    pub(super) names: Option<CertifiedNames>,
+    /// The certificate for applications that connect to a host name.
+    pub(super) public: Option<Certified>,
+    /// There are files for `public` that cannot be used.
+    pub(super) is_public_refused: bool,
+    /// What is wrong with files that are not needed.
+    ignored: Vec<CertificateError>,
+    /// When the first of the own certificates expires, as Unix time in seconds.
+    pub(super) expires_at: Option<i64>,
+    /// The certificates of all authorities.
+    authorities: Vec<CertificateDer<'static>>,
+}
+
+/// TLS settings for accepted connections.
+pub(super) struct ServerSide {
+    pub(super) authorities: Arc<Authorities>,
+    internal: Arc<ServerConfig>,
+    applications: Arc<ServerConfig>,
+    http: Arc<ServerConfig>,
+}
+
+impl ServerSide {
+    pub(super) const fn settings(&self, port: Port) -> &Arc<ServerConfig> {
+        match port {
+            Port::Internal => &self.internal,
+            Port::Applications => &self.applications,
+            Port::Http => &self.http,
+        }
+    }
+}
+
+impl Loaded {
+    /// `previous` are the certificates in use, if any.
+    pub(super) fn new(
+        files: &Files,
+        role: Role,
+        previous: Option<&Self>,
+    ) -> Result<Self, CertificateError> {
+        let provider = Arc::new(ring::default_provider());
+        match role {
+            Role::Process => Self::of_process(files, &provider, previous),
+            Role::Client => Self::of_client(files, &provider),
+        }
+    }
+
+    fn of_client(files: &Files, provider: &Arc<CryptoProvider>) -> Result<Self, CertificateError> {
+        let mut ignored = Vec::new();
+        let TrustedAuthorities { certificates, roots } = files.authorities(CA, &mut ignored)?;
+        let own = files.has_pair(CLIENT).then(|| files.certified(CLIENT, provider)).transpose()?;
+        let names = own.as_ref().and_then(|own| own.names.clone());
+        let servers = server_verifier(provider, roots, names);
+        Ok(Self {
+            client: client_settings(provider, &servers, own.as_ref()),
+            servers,
+            server: None,
+            names: None,
+            public: None,
+            is_public_refused: false,
+            ignored,
+            expires_at: own.map(|own| own.expires_at),
+            authorities: certificates,
+        })
+    }
+
+    fn of_process(
+        files: &Files,
+        provider: &Arc<CryptoProvider>,
+        previous: Option<&Self>,
+    ) -> Result<Self, CertificateError> {
+        let mut ignored = Vec::new();
+        let trusted = files.authorities(CA, &mut ignored)?;
+        let (mut authorities, roots) = (trusted.certificates, trusted.roots);
+        let own = files.certified(NODE, provider)?;
+        let names = own.process_names()?;
+        check_process(&own, &names, previous)?;
+        let ca_expires_at = authorities.iter().map(files::expires_at).max().unwrap_or_default();
+        let mut hints = roots.subjects();
+        let clients = client_authorities(files, &mut ignored)?.map(|clients| {
+            hints.extend(clients.roots.subjects());
+            authorities.extend(clients.certificates);
+            peer_verifier(provider, clients.roots)
+        });
+        let accepted = Arc::new(Authorities {
+            cluster: names.cluster.clone(),
+            processes: peer_verifier(provider, Arc::clone(&roots)),
+            clients,
+        });
+        check_authority(files, &own, &accepted)?;
+        let public = files.has_pair(PUBLIC).then(|| files.certified(PUBLIC, provider)).transpose();
+        let is_public_refused = public.is_err();
+        let public = public.unwrap_or_else(|error| {
+            ignored.push(error);
+            previous.and_then(|previous| previous.public.clone())
+        });
+        let expires_at = [Some(own.expires_at), public.as_ref().map(|it| it.expires_at)];
+        let expires_at = expires_at.into_iter().flatten().chain([ca_expires_at]).min();
+        let node = Arc::new(SingleCertAndKey::from(Arc::clone(&own.key)));
+        let shown: Arc<dyn ResolvesServerCert> = match &public {
+            Some(public) => Arc::new(PublicCertificate::new(public, &own)),
+            None => node.clone(),
+        };
+        let settings = |port: Port, shown: Arc<dyn ResolvesServerCert>| {
+            let is_internal = port == Port::Internal;
+            let authorities = Arc::clone(&accepted);
+            let verifier = PeerVerifier { authorities, is_internal, hints: hints.clone() };
+            server_settings(provider, verifier, port, shown)
+        };
+        let server = ServerSide {
+            internal: settings(Port::Internal, node),
+            applications: settings(Port::Applications, Arc::clone(&shown)),
+            http: settings(Port::Http, shown),
+            authorities: Arc::clone(&accepted),
+        };
+        let servers = server_verifier(provider, roots, Some(names.clone()));
+        Ok(Self {
+            client: client_settings(provider, &servers, Some(&own)),
+            servers,
+            server: Some(server),
+            names: Some(names),
+            public,
+            is_public_refused,
+            ignored,
+            expires_at,
+            authorities,
+        })
+    }
+
+    /// Checks the certificates of servers of these kinds.
+    pub(super) fn server_verifier(&self, expected: ProcessKinds) -> ServerVerifier {
+        ServerVerifier { expected, ..self.servers.clone() }
+    }
+
+    /// The settings for a connection to a server of one of these kinds.
+    pub(super) fn client_settings(&self, expected: ProcessKinds) -> Arc<ClientConfig> {
+        let mut settings = self.client.clone();
+        let verifier = Arc::new(self.server_verifier(expected));
+        settings.dangerous().set_certificate_verifier(verifier);
+        Arc::new(settings)
+    }
+
+    pub(super) fn warn_about_ignored(&self) {
+        for reason in &self.ignored {
+            tracing::warn!(%reason, "a certificate is ignored");
+        }
+    }
+
+    /// True if `before` had an authority that is missing here.
+    pub(super) fn lacks_authority_of(&self, before: &Self) -> bool {
+        before.authorities.iter().any(|authority| !self.authorities.contains(authority))
+    }
+}
+
+/// A process keeps its cluster and its kinds until it ends.
+fn check_process(
+    own: &Certified,
+    names: &CertifiedNames,
+    previous: Option<&Loaded>,
+) -> Result<(), CertificateError> {
+    match previous.and_then(|previous| previous.names.as_ref()) {
+        Some(used) if !names.includes(used) => {
+            let used = format!("{} of the cluster {}", used.processes, used.cluster);
+            Err(CertificateError::OtherProcess { path: own.path.clone(), used })
+        }
+        _ => Ok(()),
+    }
+}
+
+/// `None` if no certificates of clients are accepted.
+fn client_authorities(
+    files: &Files,
+    ignored: &mut Vec<CertificateError>,
+) -> Result<Option<TrustedAuthorities>, CertificateError> {
+    match files.authorities(CLIENT_CA, ignored) {
+        Ok(authorities) => Ok(Some(authorities)),
+        Err(CertificateError::Missing { .. }) => Ok(None),
+        Err(expired @ CertificateError::Expired { .. }) => {
+            ignored.push(expired);
+            Ok(None)
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Other processes would refuse a certificate that this process itself does not accept.
+fn check_authority(
+    files: &Files,
+    own: &Certified,
+    accepted: &Authorities,
+) -> Result<(), CertificateError> {
+    let [certificate, intermediates @ ..] = own.key.cert.as_slice() else { return Ok(()) };
+    let verified = check_length(intermediates).and_then(|()| {
+        accepted.processes.verify_client_cert(certificate, intermediates, UnixTime::now())
+    });
+    verified.map(|_| ()).map_err(|error| CertificateError::OtherAuthority {
+        path: own.path.clone(),
+        ca: files.path(CA),
+        reason: error.to_string(),
+    })
+}
+
+fn peer_verifier(
+    provider: &Arc<CryptoProvider>,
+    authorities: Arc<RootCertStore>,
+) -> Arc<dyn ClientCertVerifier> {
+    let verifier = WebPkiClientVerifier::builder_with_provider(authorities, Arc::clone(provider));
+    verifier.build().expect(NOT_EMPTY)
+}
+
+/// A verifier that expects no kind of server yet.
+fn server_verifier(
+    provider: &Arc<CryptoProvider>,
+    authorities: Arc<RootCertStore>,
+    own: Option<CertifiedNames>,
+) -> ServerVerifier {
+    let hosts = WebPkiServerVerifier::builder_with_provider(authorities, Arc::clone(provider));
+    let hosts = hosts.build().expect(NOT_EMPTY);
+    ServerVerifier { hosts, own, expected: ProcessKinds::NONE }
+}
+
+fn client_settings(
+    provider: &Arc<CryptoProvider>,
+    verifier: &ServerVerifier,
+    certified: Option<&Certified>,
+) -> ClientConfig {
+    let settings = ClientConfig::builder_with_provider(Arc::clone(provider))
+        .with_safe_default_protocol_versions()
+        .expect(SUPPORTED)
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(verifier.clone()));
+    let mut settings = match certified {
+        Some(certified) => {
+            let resolver = SingleCertAndKey::from(Arc::clone(&certified.key));
+            settings.with_client_cert_resolver(Arc::new(resolver))
+        }
+        None => settings.with_no_client_auth(),
+    };
+    settings.alpn_protocols = vec![HTTP_2.to_vec()];
+    settings.resumption = Resumption::disabled();
+    settings
+}
+
+fn server_settings(
+    provider: &Arc<CryptoProvider>,
+    verifier: PeerVerifier,
+    port: Port,
+    shown: Arc<dyn ResolvesServerCert>,
+) -> Arc<ServerConfig> {
+    let mut settings = ServerConfig::builder_with_provider(Arc::clone(provider))
+        .with_safe_default_protocol_versions()
+        .expect(SUPPORTED)
+        .with_client_cert_verifier(Arc::new(verifier))
+        .with_cert_resolver(shown);
+    settings.alpn_protocols = match port {
+        Port::Internal | Port::Applications => vec![HTTP_2.to_vec()],
+        Port::Http => vec![HTTP_2.to_vec(), HTTP_1.to_vec()],
+    };
+    settings.session_storage = Arc::new(NoServerSessionStorage {});
+    settings.send_tls13_tickets = 0;
+    Arc::new(settings)
+}
+
+/// Shows the public certificate to those who connect to a host name.
+#[derive(Debug)]
+struct PublicCertificate {
+    public: Arc<CertifiedKey>,
+    node: Arc<CertifiedKey>,
+}
+
+impl PublicCertificate {
+    fn new(public: &Certified, node: &Certified) -> Self {
+        Self { public: Arc::clone(&public.key), node: Arc::clone(&node.key) }
+    }
+}
+
+impl ResolvesServerCert for PublicCertificate {
+    fn resolve(&self, client_hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        // Clients do not send IP addresses (RFC 6066, section 3).
+        let shown = if client_hello.server_name().is_some() { &self.public } else { &self.node };
+        Some(Arc::clone(shown))
+    }
+}

@@ -1,0 +1,147 @@
+//! What a process reports about itself to administrators (`docs/diagnosis.md`).
+//!
+//! Owns: the content of the report. Must not know: how it is requested, or what the process serves. Invariants: a
+//! report has no keys, values or secrets; making one needs neither the disk nor another process; only one is made at a
+//! time.
+
+use crate::http::Health;
+use crate::recent_log;
+use crate::redaction::{redact_json, redact_text};
+use prometheus::TextEncoder;
+use prometheus::proto::{MetricFamily, MetricType};
+use rangedb_types::{Random as _, SystemClock, SystemRandom, WallClock as _};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::sync::Mutex;
+use tonic::Status;
+
+/// An ERROR in the log is reported for this long.
+pub const ERROR_AGE_MAX: Duration = Duration::from_secs(600);
+/// With the recent log, these keep a report below the 4 MiB of a gRPC message.
+const METRICS_CHARS_MAX: usize = 1 << 20;
+const THREADS_MAX: usize = 1024;
+
+/// The state of a process. It is sent as JSON; missing fields have their defaults, and unknown ones are ignored.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ProcessReport {
+    /// Random, chosen at the start. Identifies a process that has several addresses.
+    pub instance: String,
+    /// The advertised gRPC address.
+    pub address: String,
+    pub software_version: String,
+    pub uptime_ms: u64,
+    /// The wall clock, in milliseconds since the Unix epoch.
+    pub clock_ms: u64,
+    /// Why the process is not ready.
+    pub not_ready: Option<String>,
+    /// The message of the last ERROR within [`ERROR_AGE_MAX`].
+    pub last_error: Option<String>,
+    /// For each gauge, the greatest value of its series.
+    pub gauges: BTreeMap<String, f64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub details: Option<ProcessDetails>,
+}
+
+/// The large parts of a report.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ProcessDetails {
+    pub settings: Value,
+    /// In the text format of Prometheus.
+    pub metrics: String,
+    /// One line for each thread.
+    pub threads: String,
+    /// One JSON object a line.
+    pub log: String,
+}
+
+/// Makes the reports of one server.
+pub struct Inspector {
+    instance: String,
+    address: String,
+    started: Instant,
+    settings: Value,
+    health: Health,
+    /// Held by the thread that makes a report.
+    turn: Arc<Mutex<()>>,
+}
+
+impl Inspector {
+    /// Also adds release and settings to the recent log, so that they can be read after the process has ended.
+    #[must_use]
+    pub fn new(address: String, settings: &impl Serialize, health: Health) -> Arc<Self> {
+        let mut settings = serde_json::to_value(settings).unwrap_or_default();
+        redact_json("", &mut settings);
+        let release = env!("CARGO_PKG_VERSION");
+        let line = json!({ "message": "started", "release": release, "settings": settings });
+        recent_log::record(tracing::Level::INFO, line);
+        let (instance, started) = (format!("{:032x}", SystemRandom.next_id()), Instant::now());
+        Arc::new(Self { instance, address, started, settings, health, turn: Arc::default() })
+    }
+
+    /// A [`ProcessReport`] as JSON.
+    ///
+    /// # Errors
+    /// INTERNAL if the process is ending.
+    pub async fn report_json(self: &Arc<Self>, details: bool) -> Result<String, Status> {
+        let (inspector, turn) = (Arc::clone(self), Arc::clone(&self.turn).lock_owned().await);
+        let made = tokio::task::spawn_blocking(move || {
+            let _turn = turn;
+            json!(inspector.report(details)).to_string()
+        });
+        made.await.map_err(|error| Status::internal(format!("no report was made: {error}")))
+    }
+
+    fn report(&self, details: bool) -> ProcessReport {
+        let metrics = prometheus::gather();
+        ProcessReport {
+            instance: self.instance.clone(),
+            address: self.address.clone(),
+            software_version: env!("CARGO_PKG_VERSION").to_owned(),
+            uptime_ms: u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX),
+            clock_ms: SystemClock::new().now_ms(),
+            not_ready: self.health.reason().as_deref().map(redact_text),
+            last_error: recent_log::last_error(ERROR_AGE_MAX),
+            gauges: metrics.iter().filter_map(greatest_value).collect(),
+            details: details.then(|| {
+                let text = TextEncoder::new().encode_to_string(&metrics);
+                let text = text.unwrap_or_else(|error| format!("# {error}\n"));
+                ProcessDetails {
+                    settings: self.settings.clone(),
+                    metrics: text.chars().take(METRICS_CHARS_MAX).collect(),
+                    threads: threads(),
+                    log: recent_log::text(),
+                }
+            }),
+        }
+    }
+}
+
+/// `None` unless the metric is a gauge with a value.
+fn greatest_value(metric: &MetricFamily) -> Option<(String, f64)> {
+    if metric.get_field_type() != MetricType::GAUGE {
+        return None;
+    }
+    let values = metric.get_metric().iter().map(|series| series.get_gauge().get_value());
+    let greatest = values.filter(|value| value.is_finite()).reduce(f64::max)?;
+    Some((metric.get_name().to_owned(), greatest))
+}
+
+/// What the kernel knows about each thread. Fields that cannot be read stay empty.
+fn threads() -> String {
+    let threads = std::fs::read_dir("/proc/self/task").into_iter().flatten().flatten();
+    let lines = threads.take(THREADS_MAX).map(|thread| {
+        let [name, status, times, waits_in] = ["comm", "status", "schedstat", "wchan"]
+            .map(|file| std::fs::read_to_string(thread.path().join(file)).unwrap_or_default());
+        let state = status.lines().find_map(|line| line.strip_prefix("State:"));
+        let mut times = times.split(' ');
+        let fields = [Some(&*name), state, times.next(), times.next(), Some(&*waits_in)];
+        let fields = fields.map(|field| field.unwrap_or_default().trim()).join("\t");
+        format!("{}\t{fields}\n", thread.file_name().to_string_lossy())
+    });
+    format!("id\tname\tstate\trunning_ns\trunnable_ns\twaits_in\n{}", lines.collect::<String>())
+}

@@ -1,0 +1,130 @@
+//! Sends finished spans to a collector over OTLP, from a thread of its own. Like the logs, this is set up once for the
+//! whole process.
+
+use super::CallerTrace;
+use super::sampler::Sampler;
+use crate::{process, text};
+use opentelemetry::KeyValue;
+use opentelemetry_otlp::WithExportConfig as _;
+use opentelemetry_sdk::Resource;
+use opentelemetry_sdk::error::OTelSdkResult;
+use opentelemetry_sdk::trace::{
+    BatchConfigBuilder, BatchSpanProcessor, SpanData, SpanExporter, SpanProcessor as _,
+};
+use prometheus::{IntCounterVec, register_int_counter_vec};
+use rangedb_types::SystemRandom;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{LazyLock, OnceLock};
+use std::time::{Duration, Instant};
+
+/// Spans that wait for the export; more are dropped.
+const QUEUED_SPANS_MAX: usize = 4096;
+const EXPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// Limit for one export with its retries.
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the last export may delay the end of the process.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
+
+static TRACER: OnceLock<Tracer> = OnceLock::new();
+
+static SPANS: LazyLock<IntCounterVec> = LazyLock::new(|| {
+    let help = "Spans of traces, by whether the collector accepted them";
+    register_int_counter_vec!("rangedb_process_trace_spans_total", help, &["result"])
+        .expect("the name is used once")
+});
+
+/// Decides whether a call of an application is traced. Without a collector none is.
+#[must_use]
+pub fn sample(caller: CallerTrace) -> bool {
+    Tracer::get().is_some_and(|Tracer { sampler, started, .. }| {
+        sampler.is_chosen(caller, &mut SystemRandom) && sampler.admit(started.elapsed().as_secs())
+    })
+}
+
+/// The sampler and the export of a process.
+#[derive(Debug)]
+pub(crate) struct Tracer {
+    sampler: Sampler,
+    started: Instant,
+    processor: BatchSpanProcessor,
+}
+
+impl Tracer {
+    /// Needs a tokio runtime. Connects when it has spans to send. The error says why the endpoint is invalid.
+    pub(crate) fn new(endpoint: &str, one_in: u64) -> Result<Self, String> {
+        if !endpoint.starts_with("http://") {
+            let why = "it must begin with http:// (for TLS, run a collector on this machine)";
+            return Err(why.to_owned());
+        }
+        let otlp = opentelemetry_otlp::SpanExporter::builder()
+            .with_tonic()
+            .with_endpoint(endpoint)
+            .with_timeout(EXPORT_TIMEOUT)
+            .build()
+            .map_err(|error| text::chain(&error))?;
+        let batches = BatchConfigBuilder::default()
+            .with_max_queue_size(QUEUED_SPANS_MAX)
+            .with_scheduled_delay(EXPORT_INTERVAL);
+        let exporter = CountingExporter { otlp, is_failing: AtomicBool::new(false) };
+        let mut processor = BatchSpanProcessor::new(exporter, batches.build());
+        processor.set_resource(&resource());
+        Ok(Self { sampler: Sampler::new(one_in), started: Instant::now(), processor })
+    }
+
+    /// Makes this the tracer of the process.
+    pub(crate) fn install(self) -> &'static Self {
+        TRACER.get_or_init(|| self)
+    }
+
+    pub(super) fn get() -> Option<&'static Self> {
+        TRACER.get()
+    }
+
+    pub(super) fn queue(&self, span: SpanData) {
+        self.processor.on_end(span);
+    }
+
+    /// Sends the remaining spans.
+    pub(crate) fn shutdown(&self) -> OTelSdkResult {
+        self.processor.shutdown_with_timeout(SHUTDOWN_TIMEOUT)
+    }
+}
+
+fn resource() -> Resource {
+    let host = nix::unistd::gethostname().unwrap_or_default();
+    let attributes = [
+        KeyValue::new("service.version", env!("CARGO_PKG_VERSION")),
+        KeyValue::new("host.name", host.to_string_lossy().into_owned()),
+        KeyValue::new("process.pid", i64::from(std::process::id())),
+    ];
+    Resource::builder()
+        .with_service_name(process::program_name())
+        .with_attributes(attributes)
+        .build()
+}
+
+/// Counts spans, and logs an outage of the collector once. The SDK would log an ERROR for every batch.
+#[derive(Debug)]
+struct CountingExporter {
+    otlp: opentelemetry_otlp::SpanExporter,
+    is_failing: AtomicBool,
+}
+
+impl SpanExporter for CountingExporter {
+    async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
+        let count = batch.len() as u64;
+        let result = self.otlp.export(batch).await;
+        SPANS.with_label_values(&[if result.is_ok() { "sent" } else { "failed" }]).inc_by(count);
+        let was_failing = self.is_failing.swap(result.is_err(), Ordering::Relaxed);
+        match result {
+            Err(error) if !was_failing => tracing::warn!(%error, "cannot send traces"),
+            Ok(()) if was_failing => tracing::info!("traces are sent again"),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn set_resource(&mut self, resource: &Resource) {
+        self.otlp.set_resource(resource);
+    }
+}

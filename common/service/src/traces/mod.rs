@@ -1,0 +1,19 @@
+//! Distributed traces (`docs/monitoring.md`).
+//!
+//! Owns: which calls are sampled, how their context reaches other tasks and processes, and the export of their spans.
+//! Must not know: what the spans measure.
+//!
+//! Invariants: only sampled work has a context; work without one allocates nothing, reads no clock and adds nothing to
+//! messages; the export never blocks a request; spans contain no keys and no values.
+
+mod calls;
+mod context;
+mod export;
+mod sampler;
+mod span;
+
+pub use calls::{Propagation, continue_traces, serve_call};
+pub use context::{CallerTrace, TraceContext, enter, follow, within};
+pub(crate) use export::Tracer;
+pub use export::sample;
+pub use span::TraceSpan;

@@ -1,0 +1,98 @@
+//! The origin of requests: who called, and with which priority.
+//!
+//! Owns: the header of a call, and how its origin reaches its requests. Must not know: what is called. The origin
+//! belongs to the task of the call, like the span of a trace, because all functions in between would only pass it on.
+//! Work that continues in another task must be wrapped again.
+
+use std::future::Future;
+use tonic::codegen::http::HeaderMap;
+
+/// The header of a call, over gRPC and HTTP alike.
+const PRIORITY_HEADER: &str = "rangedb-priority";
+const BATCH: &str = "batch";
+
+tokio::task_local! {
+    static CURRENT: Origin;
+}
+
+/// Where the requests of a task come from.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Origin {
+    pub priority: Priority,
+    /// A number for the caller. Callers take turns while a storage node is overloaded. 0: the gateway itself.
+    pub caller: u64,
+}
+
+impl Origin {
+    /// The origin of the present task.
+    #[must_use]
+    pub fn current() -> Self {
+        CURRENT.try_with(|origin| *origin).unwrap_or_default()
+    }
+
+    /// Runs work with this origin.
+    pub fn scope<F: Future>(self, work: F) -> impl Future<Output = F::Output> {
+        CURRENT.scope(self, work)
+    }
+}
+
+/// The order in which requests are sent while a storage node is overloaded.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Priority {
+    /// Requests that end transactions and release locks. They never wait.
+    System,
+    #[default]
+    Normal,
+    /// Calls that may wait: they get the capacity that the others leave.
+    Batch,
+}
+
+impl Priority {
+    pub const ALL: [Self; 3] = [Self::System, Self::Normal, Self::Batch];
+
+    /// Label of metrics.
+    #[must_use]
+    pub const fn label(self) -> &'static str {
+        match self {
+            Self::System => "system",
+            Self::Normal => "normal",
+            Self::Batch => BATCH,
+        }
+    }
+
+    /// The priority that the caller chose.
+    #[must_use]
+    pub fn of_call(headers: &HeaderMap) -> Self {
+        let chosen = headers.get(PRIORITY_HEADER).and_then(|value| value.to_str().ok());
+        if chosen == Some(BATCH) { Self::Batch } else { Self::Normal }
+    }
+
+    /// The priority of the present task.
+    #[must_use]
+    pub fn current() -> Self {
+        Origin::current().priority
+    }
+
+    /// Runs work with this priority, for the present caller.
+    pub fn scope<F: Future>(self, work: F) -> impl Future<Output = F::Output> {
+        Origin { priority: self, ..Origin::current() }.scope(work)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_call_chooses_the_priority_of_its_requests() {
+        let mut headers = HeaderMap::new();
+        assert_eq!(Priority::of_call(&headers), Priority::Normal);
+        headers.insert(PRIORITY_HEADER, "batch".parse().unwrap());
+        let priority = Priority::of_call(&headers);
+        assert_eq!(priority.scope(async { Priority::current() }).await, Priority::Batch);
+        assert_eq!(Priority::current(), Priority::Normal);
+        // Applications cannot choose the system's priority.
+        headers.insert(PRIORITY_HEADER, "system".parse().unwrap());
+        assert_eq!(Priority::of_call(&headers), Priority::Normal);
+    }
+}

@@ -1,0 +1,130 @@
+//! The rate limits of users: a token bucket each, as the generic cell rate algorithm (ITU-T I.371).
+//!
+//! Owns: the state of the buckets. Must not know: who sets the limits. Invariants: a request that is larger than the
+//! bucket is permitted if the bucket is full, and uses up future tokens; the number of buckets is bounded. Each gateway
+//! has buckets of its own.
+
+use parking_lot::Mutex;
+use rangedb_auth::Identity;
+use std::collections::HashMap;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// A bucket holds the tokens of this time.
+const BURST: Duration = Duration::from_secs(1);
+/// A request costs one unit for each operation, and one for this many bytes.
+const UNIT_BYTES: usize = 4 << 10;
+/// Writes cost this many times more.
+const WRITE_FACTOR: usize = 3;
+/// If more identities than this have used up tokens in the last second, all buckets are filled.
+const IDENTITIES_MAX: usize = 10_000;
+
+/// The cost of a request.
+#[must_use]
+pub fn request_units(operations: usize, bytes: usize, is_write: bool) -> u32 {
+    let units = operations.saturating_add(bytes / UNIT_BYTES);
+    let units = if is_write { units.saturating_mul(WRITE_FACTOR) } else { units };
+    u32::try_from(units).unwrap_or(u32::MAX)
+}
+
+/// The buckets of all identities.
+#[derive(Debug, Default)]
+pub struct RateLimiter {
+    /// When the bucket of an identity is full again. A missing one is full.
+    full_at: Mutex<HashMap<Identity, Instant>>,
+}
+
+impl RateLimiter {
+    /// Takes tokens from the bucket of an identity, which gets `limit` units a second; 0: unlimited. Requests without a
+    /// cost are always permitted.
+    ///
+    /// # Errors
+    /// The time after which the same request is permitted. No tokens were taken.
+    pub fn charge(
+        &self,
+        identity: &Identity,
+        limit: u32,
+        units: u32,
+        now: Instant,
+    ) -> Result<(), Duration> {
+        if limit == 0 || units == 0 {
+            return Ok(());
+        }
+        let cost = Duration::from_secs(units.into()) / limit;
+        let mut full_at = self.full_at.lock();
+        let known = full_at.get_mut(identity);
+        let used = known.as_ref().map_or(Duration::ZERO, |at| at.saturating_duration_since(now));
+        let exceeding = (used + cost.min(BURST)).saturating_sub(BURST);
+        if !exceeding.is_zero() {
+            return Err(exceeding);
+        }
+        let next = now + used + cost;
+        if let Some(known) = known {
+            *known = next;
+            return Ok(());
+        }
+        if full_at.len() >= IDENTITIES_MAX {
+            full_at.retain(|_, at| *at > now);
+            if full_at.len() >= IDENTITIES_MAX {
+                full_at.clear();
+            }
+        }
+        full_at.insert(identity.clone(), next);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn user(name: &str) -> Identity {
+        Identity::User(name.to_owned())
+    }
+
+    #[test]
+    fn writes_and_bytes_cost_more() {
+        assert_eq!(request_units(1, 100, false), 1);
+        assert_eq!(request_units(1, 8 << 10, false), 3);
+        assert_eq!(request_units(1, 8 << 10, true), 9);
+        assert_eq!(request_units(usize::MAX, usize::MAX, true), u32::MAX);
+    }
+
+    #[test]
+    fn a_user_gets_a_burst_of_one_second_and_then_the_limit() {
+        let (limiter, ann) = (RateLimiter::default(), user("ann"));
+        let began = Instant::now();
+        let at = |millis| began + Duration::from_millis(millis);
+        let accepted =
+            |now| (0..1_000).take_while(|_| limiter.charge(&ann, 100, 1, now).is_ok()).count();
+        assert_eq!(accepted(at(0)), 100);
+        let after = limiter.charge(&ann, 100, 1, at(0)).unwrap_err();
+        assert_eq!(after, Duration::from_millis(10));
+        assert_eq!(limiter.charge(&ann, 100, 1, at(0) + after), Ok(()));
+        assert_eq!(accepted(at(510)), 50);
+        assert_eq!(limiter.charge(&user("bob"), 100, 100, at(510)), Ok(()));
+        assert_eq!(limiter.charge(&ann, 0, u32::MAX, at(510)), Ok(()), "0 is unlimited");
+    }
+
+    #[test]
+    fn a_request_that_exceeds_the_bucket_uses_up_future_tokens() {
+        let (limiter, ann) = (RateLimiter::default(), user("ann"));
+        let now = Instant::now();
+        assert_eq!(limiter.charge(&ann, 100, 500, now), Ok(()));
+        let after = limiter.charge(&ann, 100, 1, now).unwrap_err();
+        assert_eq!(after, Duration::from_millis(4_010));
+        assert_eq!(limiter.charge(&ann, 100, 0, now), Ok(()), "it costs nothing");
+        assert_eq!(limiter.charge(&ann, 100, 1, now + after), Ok(()));
+    }
+
+    #[test]
+    fn the_number_of_buckets_is_bounded() {
+        let limiter = RateLimiter::default();
+        let now = Instant::now();
+        for number in 0..2 * IDENTITIES_MAX {
+            let user = user(&number.to_string());
+            assert_eq!(limiter.charge(&user, 100, 1, now), Ok(()));
+        }
+        assert!(limiter.full_at.lock().len() <= IDENTITIES_MAX);
+    }
+}

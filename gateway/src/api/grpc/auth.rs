@@ -1,0 +1,441 @@
+//! The public `Auth` service: logins, and the administration of users, roles and API keys.
+//!
+//! Owns: the translation between messages and changes of the records, and the secrets that are made here. Must not know:
+//! how records are stored. Invariant: passwords and API keys are hashed before they leave the gateway, and are never
+//! logged.
+
+use super::deadline;
+use crate::auth::{AuditEvent, Auth, AuthRecords, Authorized, Caller, Outcome, Protected};
+use crate::errors::Failure;
+use rangedb_auth::{
+    ADMIN_ROLE, Action, ApiKey, ApiKeyRecord, BUILT_IN_ROLES, Change, Grant, Identity, Principals,
+    Secret, TOKEN_LIFETIME, UserRecord,
+};
+use rangedb_placement_client::PlacementClient;
+use rangedb_proto::internal::v1::ChangeAuthRequest;
+use rangedb_proto::v1;
+use rangedb_proto::v1::not_authenticated::Reason;
+use rangedb_service::grpc::ConnectionInfo;
+use rangedb_types::{Random as _, SystemRandom};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+use tonic::{Code, Request, Response, Status};
+
+/// The service for users and administrators.
+pub struct AuthService {
+    auth: Arc<Auth>,
+    placement: Arc<PlacementClient>,
+    request_timeout: Duration,
+}
+
+/// A call that changes records.
+struct ChangeCall {
+    caller: Caller,
+    name: &'static str,
+    deadline: Instant,
+}
+
+fn not_available() -> Failure {
+    let message =
+        "this gateway requires no login: every caller may do everything. Start the cluster with \
+                   --certs-dir to have users"
+            .to_owned();
+    Failure::NotAvailable { feature: "login", message }
+}
+
+fn login_refused() -> Failure {
+    // The same for unknown users and wrong passwords.
+    let message = "the user name or the password is wrong".to_owned();
+    Failure::NotAuthenticated { reason: Reason::Invalid, message }
+}
+
+fn to_grant(grant: v1::Grant) -> Result<Grant, Failure> {
+    let action = grant.action.parse();
+    let action = action.map_err(|error: rangedb_auth::InvalidAction| {
+        Failure::invalid("grants.action", error.to_string())
+    })?;
+    Ok(Grant { action, prefix: grant.prefix.to_vec() })
+}
+
+fn from_grant(grant: &Grant) -> v1::Grant {
+    v1::Grant { action: grant.action.name().to_owned(), prefix: grant.prefix.clone().into() }
+}
+
+fn wire_user(name: &str, user: &UserRecord) -> v1::User {
+    v1::User {
+        name: name.to_owned(),
+        roles: user.roles.clone(),
+        rate_limit: user.rate_limit,
+        has_password: !user.password_hash.0.is_empty(),
+    }
+}
+
+fn wire_api_key(id: &str, key: &ApiKeyRecord) -> v1::ApiKey {
+    v1::ApiKey {
+        id: id.to_owned(),
+        roles: key.roles.clone(),
+        description: key.description.clone(),
+        created_at: key.created_at,
+        expires_at: key.expires_at,
+        rate_limit: key.rate_limit,
+    }
+}
+
+impl AuthService {
+    #[must_use]
+    pub const fn new(
+        auth: Arc<Auth>,
+        placement: Arc<PlacementClient>,
+        request_timeout: Duration,
+    ) -> Self {
+        Self { auth, placement, request_timeout }
+    }
+
+    fn records(&self) -> Result<&Arc<AuthRecords>, Failure> {
+        self.auth.records.as_ref().ok_or_else(not_available)
+    }
+
+    fn principals(&self) -> Result<Arc<Principals>, Failure> {
+        Ok(self.records()?.current()?.0)
+    }
+
+    async fn log_in(
+        &self,
+        request: Request<v1::LoginRequest>,
+    ) -> Result<v1::LoginResponse, Failure> {
+        let records = self.records()?;
+        let (principals, _) = records.current()?;
+        let connection = request.extensions().get::<ConnectionInfo>();
+        let address = connection.and_then(|it| it.address).map(|it| it.ip());
+        let deadline = deadline::for_call(request.metadata(), self.request_timeout)?;
+        let v1::LoginRequest { username, password, lifetime_seconds } = request.into_inner();
+        let user = principals.directory().user(&username);
+        let stored = user.map(|user| user.password_hash.0.clone()).filter(|hash| !hash.is_empty());
+        let matches = self.auth.verify_password((address, deadline), password, stored).await?;
+        let lifetime = match lifetime_seconds {
+            0 => TOKEN_LIFETIME,
+            seconds => Duration::from_secs(seconds.into()),
+        };
+        let text = address.map(|address| address.to_string()).unwrap_or_default();
+        let outcome = if matches { Outcome::LoggedIn } else { Outcome::LoginRefused };
+        self.auth.audit.record(AuditEvent::new(&username, "Login", outcome, &text));
+        if !matches {
+            return Err(login_refused());
+        }
+        // The records may have changed while the password was checked.
+        let (principals, _) = records.current()?;
+        let issued = principals.issue_token(&username, lifetime, records.now());
+        let (token, expires_at) = issued.ok_or_else(|| Failure::PlacementUnavailable {
+            why: "the cluster has no key for tokens yet".to_owned(),
+        })?;
+        Ok(v1::LoginResponse { token, expires_at })
+    }
+
+    /// Begins a call that changes records.
+    fn begin<T: Protected>(&self, request: Request<T>) -> Result<(ChangeCall, T), Failure> {
+        self.records()?;
+        let request = Authorized::check(request)?;
+        let deadline = deadline::for_call(request.metadata(), self.request_timeout)?;
+        let call = ChangeCall { caller: request.caller().clone(), name: T::NAME, deadline };
+        Ok((call, request.into_inner()))
+    }
+
+    /// Records a change in the audit log, has placement make it, and waits until this gateway knows it.
+    async fn make(&self, call: ChangeCall, change: Change) -> Result<(), Failure> {
+        call.caller.record_change(call.name, &target_of(&change)).await?;
+        let revision = self.propose(&change, call.deadline).await?;
+        self.records()?.wait_for(revision, call.deadline).await;
+        Ok(())
+    }
+
+    async fn propose(&self, change: &Change, deadline: Instant) -> Result<u64, Failure> {
+        let change = serde_json::to_string(change)
+            .map_err(|error| Failure::Internal { message: error.to_string() })?;
+        let attempt = |mut rpc: rangedb_placement_client::AdminRpc| {
+            let change = change.clone();
+            async move { rpc.change_auth(ChangeAuthRequest { change }).await }
+        };
+        // All changes can be repeated. Creating something twice fails with "exists already", which the caller sees.
+        let made = self.placement.call_admin(attempt, deadline).await;
+        Ok(made.map_err(|error| change_failure(error.into()))?.revision)
+    }
+
+    /// Checks the password too: with a stolen token alone, the password must not be changed.
+    async fn check_own_password(
+        &self,
+        call: &ChangeCall,
+        name: &str,
+        password: String,
+    ) -> Result<(), Failure> {
+        let principals = self.principals()?;
+        let user = principals.directory().user(name);
+        let stored = user.map(|user| user.password_hash.0.clone()).filter(|hash| !hash.is_empty());
+        if self.auth.verify_password((None, call.deadline), password, stored).await? {
+            return Ok(());
+        }
+        let message = "`current_password` is wrong; an administrator can set a new password";
+        Err(Failure::invalid("current_password", message))
+    }
+
+    fn check_permission(
+        &self,
+        caller: &Caller,
+        request: v1::CheckPermissionRequest,
+    ) -> Result<v1::CheckPermissionResponse, Failure> {
+        let action: Action =
+            request.action.parse().map_err(|error: rangedb_auth::InvalidAction| {
+                Failure::invalid("action", error.to_string())
+            })?;
+        let principals = self.principals()?;
+        let directory = principals.directory();
+        let identity = if request.identity.is_empty() {
+            caller.session().identity().clone()
+        } else {
+            let parsed = request.identity.parse();
+            parsed.map_err(|error: rangedb_auth::InvalidIdentity| {
+                Failure::invalid("identity", error.to_string())
+            })?
+        };
+        let roles = match &identity {
+            Identity::User(name) => directory.user(name).map(|user| user.roles.clone()),
+            Identity::ApiKey(id) => directory.api_key(id).map(|key| key.roles.clone()),
+            Identity::Anonymous => None,
+        };
+        let roles = roles.ok_or_else(|| Failure::NotFound(format!("there is no `{identity}`")))?;
+        let deciding = directory.deciding_grant(&roles, action, &request.key);
+        Ok(v1::CheckPermissionResponse {
+            allowed: deciding.is_some(),
+            role: deciding.as_ref().map(|(role, _)| (*role).to_owned()).unwrap_or_default(),
+            grant: deciding.map(|(_, grant)| from_grant(&grant)),
+        })
+    }
+
+    /// Answers from the records of this gateway.
+    fn read<T: Protected, R>(
+        &self,
+        request: Request<T>,
+        read: impl FnOnce(&Principals, T) -> Result<R, Failure>,
+    ) -> Result<Response<R>, Status> {
+        let principals = self.principals()?;
+        let request = Authorized::check(request)?;
+        Ok(Response::new(read(&principals, request.into_inner())?))
+    }
+}
+
+/// What a change concerns, for the audit log.
+fn target_of(change: &Change) -> String {
+    match change {
+        Change::PutUser { name, roles, .. } => {
+            let roles = roles.as_ref().map(|roles| format!(" roles {}", roles.join(",")));
+            format!("{name}{}", roles.unwrap_or_default())
+        }
+        Change::DeleteUser { name }
+        | Change::RevokeTokens { name }
+        | Change::DeleteRole { name } => name.clone(),
+        Change::PutRole { name, grants, .. } => {
+            let grants: Vec<String> = grants.iter().map(ToString::to_string).collect();
+            format!("{name} {}", grants.join(" "))
+        }
+        Change::CreateApiKey { id, key } => format!("{id} roles {}", key.roles.join(",")),
+        Change::DeleteApiKey { id } | Change::AddSigningKey { id, .. } => id.clone(),
+    }
+}
+
+/// A refusal by placement's rules keeps its code and text.
+fn change_failure(status: Status) -> Failure {
+    let (code, message) = (status.code(), status.message().to_owned());
+    match code {
+        Code::Unavailable | Code::DeadlineExceeded => {
+            Failure::PlacementUnavailable { why: message }
+        }
+        _ => Failure::ChangeRefused { code, message },
+    }
+}
+
+#[tonic::async_trait]
+impl v1::auth_server::Auth for AuthService {
+    async fn login(
+        &self,
+        request: Request<v1::LoginRequest>,
+    ) -> Result<Response<v1::LoginResponse>, Status> {
+        Ok(Response::new(self.log_in(request).await?))
+    }
+
+    async fn who_am_i(
+        &self,
+        request: Request<v1::WhoAmIRequest>,
+    ) -> Result<Response<v1::WhoAmIResponse>, Status> {
+        let request = Authorized::check(request)?;
+        let session = request.caller().session();
+        let grants = match self.auth.records.as_ref() {
+            Some(records) => {
+                let (principals, _) = records.current()?;
+                let roles = session.roles().iter();
+                roles.flat_map(|role| principals.directory().grants_of(role)).collect()
+            }
+            None => vec![Grant { action: Action::Admin, prefix: Vec::new() }],
+        };
+        Ok(Response::new(v1::WhoAmIResponse {
+            identity: session.identity().to_string(),
+            roles: session.roles().to_vec(),
+            grants: grants.iter().map(from_grant).collect(),
+            expires_at: session.expires_at(),
+        }))
+    }
+
+    async fn check_permission(
+        &self,
+        request: Request<v1::CheckPermissionRequest>,
+    ) -> Result<Response<v1::CheckPermissionResponse>, Status> {
+        self.records()?;
+        let request = Authorized::check(request)?;
+        let caller = request.caller().clone();
+        Ok(Response::new(self.check_permission(&caller, request.into_inner())?))
+    }
+
+    async fn revoke_tokens(
+        &self,
+        request: Request<v1::RevokeTokensRequest>,
+    ) -> Result<Response<v1::RevokeTokensResponse>, Status> {
+        let (call, v1::RevokeTokensRequest { username }) = self.begin(request)?;
+        let name = match (username.as_str(), call.caller.session().identity()) {
+            ("", Identity::User(name)) => name.clone(),
+            ("", _) => {
+                let message = "only users have tokens; delete an API key instead";
+                return Err(Failure::invalid("username", message).into());
+            }
+            _ => username,
+        };
+        self.make(call, Change::RevokeTokens { name }).await?;
+        Ok(Response::new(v1::RevokeTokensResponse {}))
+    }
+
+    async fn put_user(
+        &self,
+        request: Request<v1::PutUserRequest>,
+    ) -> Result<Response<v1::User>, Status> {
+        let (call, request) = self.begin(request)?;
+        if call.caller.may_administer().is_err() {
+            self.check_own_password(&call, &request.name, request.current_password).await?;
+        }
+        let password_hash = match request.password {
+            password if password.is_empty() => None,
+            password => Some(self.auth.hash_password(call.deadline, password).await?),
+        };
+        let name = request.name;
+        let change = Change::PutUser {
+            name: name.clone(),
+            password_hash,
+            roles: request.set_roles.then_some(request.roles),
+            rate_limit: request.rate_limit,
+            create: request.create,
+        };
+        self.make(call, change).await?;
+        let principals = self.principals()?;
+        // Another change may have followed.
+        let user = principals.directory().user(&name).map(|user| wire_user(&name, user));
+        Ok(Response::new(user.unwrap_or_else(|| v1::User { name, ..v1::User::default() })))
+    }
+
+    async fn delete_user(
+        &self,
+        request: Request<v1::DeleteUserRequest>,
+    ) -> Result<Response<v1::DeleteUserResponse>, Status> {
+        let (call, v1::DeleteUserRequest { name }) = self.begin(request)?;
+        self.make(call, Change::DeleteUser { name }).await?;
+        Ok(Response::new(v1::DeleteUserResponse {}))
+    }
+
+    async fn list_users(
+        &self,
+        request: Request<v1::ListUsersRequest>,
+    ) -> Result<Response<v1::ListUsersResponse>, Status> {
+        self.read(request, |principals, _| {
+            let users = principals.directory().users().map(|(name, user)| wire_user(name, user));
+            Ok(v1::ListUsersResponse { users: users.collect() })
+        })
+    }
+
+    async fn put_role(
+        &self,
+        request: Request<v1::PutRoleRequest>,
+    ) -> Result<Response<v1::Role>, Status> {
+        let (call, v1::PutRoleRequest { name, grants, create }) = self.begin(request)?;
+        let stored = grants.iter().cloned().map(to_grant).collect::<Result<_, _>>()?;
+        self.make(call, Change::PutRole { name: name.clone(), grants: stored, create }).await?;
+        Ok(Response::new(v1::Role { name, grants, built_in: false }))
+    }
+
+    async fn delete_role(
+        &self,
+        request: Request<v1::DeleteRoleRequest>,
+    ) -> Result<Response<v1::DeleteRoleResponse>, Status> {
+        let (call, v1::DeleteRoleRequest { name }) = self.begin(request)?;
+        self.make(call, Change::DeleteRole { name }).await?;
+        Ok(Response::new(v1::DeleteRoleResponse {}))
+    }
+
+    async fn list_roles(
+        &self,
+        request: Request<v1::ListRolesRequest>,
+    ) -> Result<Response<v1::ListRolesResponse>, Status> {
+        self.read(request, |principals, _| {
+            let roles = principals.directory().roles().into_iter().map(|(name, grants)| v1::Role {
+                name: name.to_owned(),
+                grants: grants.iter().map(from_grant).collect(),
+                built_in: BUILT_IN_ROLES.iter().any(|(built_in, _)| *built_in == name),
+            });
+            Ok(v1::ListRolesResponse { roles: roles.collect() })
+        })
+    }
+
+    async fn create_api_key(
+        &self,
+        request: Request<v1::CreateApiKeyRequest>,
+    ) -> Result<Response<v1::CreateApiKeyResponse>, Status> {
+        let (call, request) = self.begin(request)?;
+        let v1::CreateApiKeyRequest { roles, description, lifetime_seconds, rate_limit } = request;
+        if roles.is_empty() {
+            let message = format!("name at least one role, for example {ADMIN_ROLE} or reader");
+            return Err(Failure::invalid("roles", message).into());
+        }
+        let secret = [SystemRandom.next_id(), SystemRandom.next_id()];
+        let key = ApiKey::new(SystemRandom.next_u64(), secret);
+        let now = self.records()?.now();
+        let expires_at =
+            if lifetime_seconds == 0 { 0 } else { now.saturating_add(lifetime_seconds) };
+        let record = ApiKeyRecord {
+            secret_hash: Secret(key.hash()),
+            roles,
+            description,
+            created_at: now,
+            expires_at,
+            rate_limit,
+            first_admin: None,
+        };
+        let created = wire_api_key(key.id(), &record);
+        self.make(call, Change::CreateApiKey { id: key.id().to_owned(), key: record }).await?;
+        let secret = key.reveal().to_owned();
+        Ok(Response::new(v1::CreateApiKeyResponse { key: Some(created), secret }))
+    }
+
+    async fn delete_api_key(
+        &self,
+        request: Request<v1::DeleteApiKeyRequest>,
+    ) -> Result<Response<v1::DeleteApiKeyResponse>, Status> {
+        let (call, v1::DeleteApiKeyRequest { id }) = self.begin(request)?;
+        self.make(call, Change::DeleteApiKey { id }).await?;
+        Ok(Response::new(v1::DeleteApiKeyResponse {}))
+    }
+
+    async fn list_api_keys(
+        &self,
+        request: Request<v1::ListApiKeysRequest>,
+    ) -> Result<Response<v1::ListApiKeysResponse>, Status> {
+        self.read(request, |principals, _| {
+            let keys = principals.directory().api_keys().map(|(id, key)| wire_api_key(id, key));
+            Ok(v1::ListApiKeysResponse { keys: keys.collect() })
+        })
+    }
+}

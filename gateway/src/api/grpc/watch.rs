@@ -1,0 +1,121 @@
+//! The stream of a Watch call.
+//!
+//! Owns: when an open watch ends. Must not know: which changes it delivers.
+
+use super::call_timer::CallTimer;
+use crate::auth::OpenCall;
+use crate::errors::Failure;
+use crate::watch::Watcher;
+use futures::stream::{self, BoxStream, StreamExt as _};
+use prost::Message as _;
+use rangedb_proto::v1::{WatchRequest, WatchResponse};
+use rangedb_service::calls::{
+    CALL_BYTES, CallMemory, CallReservation, RESERVATION_TIMEOUT, ResponseReservation,
+};
+use std::time::Duration;
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
+use tokio_util::sync::CancellationToken;
+use tonic::{Code, Status};
+
+/// How often the permission of an open watch is checked again.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A watch whose client waits for changes.
+pub(super) struct OpenWatch {
+    pub watcher: Watcher,
+    pub open: OpenCall<WatchRequest>,
+    /// The deadline of the call, if it has one.
+    pub ends_at: Option<Instant>,
+}
+
+/// The end of a watch.
+enum End {
+    Failed(Failure),
+    /// The gateway stops; the client goes on at another one.
+    Stopping,
+    Deadline,
+}
+
+impl OpenWatch {
+    /// The responses, and the reservation for their memory.
+    pub(super) fn into_stream(
+        self,
+        call: CallTimer,
+        memory: CallMemory,
+        stop: CancellationToken,
+    ) -> (BoxStream<'static, Result<WatchResponse, Status>>, ResponseReservation) {
+        let reservation = ResponseReservation::of_stream();
+        let added = reservation.clone();
+        let responses = stream::unfold(Some((self, call)), move |open| {
+            let (memory, stop, added) = (memory.clone(), stop.clone(), added.clone());
+            async move {
+                let (mut watch, call) = open?;
+                match watch.next(&memory, &stop).await {
+                    Ok((response, reservation)) => {
+                        added.add(reservation);
+                        Some((Ok(response), Some((watch, call))))
+                    }
+                    Err(End::Failed(failure)) => {
+                        call.record(failure.code());
+                        Some((Err(failure.into()), None))
+                    }
+                    Err(End::Stopping) => {
+                        call.record(Code::Ok);
+                        let message = "the gateway is stopping; watch at another one, after the version of the last response";
+                        Some((Err(Status::unavailable(message)), None))
+                    }
+                    Err(End::Deadline) => {
+                        call.record(Code::Ok);
+                        Some((Err(Status::deadline_exceeded("the deadline of the watch")), None))
+                    }
+                }
+            }
+        });
+        (responses.boxed(), reservation)
+    }
+
+    async fn next(
+        &mut self,
+        memory: &CallMemory,
+        stop: &CancellationToken,
+    ) -> Result<(WatchResponse, CallReservation), End> {
+        let Self { watcher, open, ends_at } = self;
+        // Not cancelled by the other branches: it would lose changes.
+        let mut next = std::pin::pin!(watcher.next());
+        let mut checks = interval(CHECK_INTERVAL);
+        checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let ends_at = *ends_at;
+        let deadline = async {
+            match ends_at {
+                Some(ends_at) => sleep_until(ends_at).await,
+                None => std::future::pending().await,
+            }
+        };
+        let mut deadline = std::pin::pin!(deadline);
+        let response = loop {
+            tokio::select! {
+                response = &mut next => break response.map_err(End::Failed)?,
+                _ = checks.tick() => open.check_again().map_err(End::Failed)?,
+                () = stop.cancelled() => return Err(End::Stopping),
+                () = &mut deadline => return Err(End::Deadline),
+            }
+        };
+        let bytes = response.encoded_len() as u64;
+        let mut reservation = CallReservation::default();
+        // While memory is short, the changes wait in the queue of the watch.
+        while reservation.bytes() < bytes && bytes > CALL_BYTES {
+            let until = Instant::now() + RESERVATION_TIMEOUT;
+            match memory.grow(&mut reservation, bytes, until).await {
+                Ok(()) => {}
+                Err(exhausted) if exhausted.is_final() => {
+                    return Err(End::Failed(exhausted.into()));
+                }
+                Err(_) if stop.is_cancelled() => return Err(End::Stopping),
+                Err(_) => {}
+            }
+        }
+        // A watch that always has a response ready never waits for the timer above.
+        open.check_again().map_err(End::Failed)?;
+        Ok((response, reservation))
+    }
+}

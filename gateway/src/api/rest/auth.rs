@@ -1,0 +1,268 @@
+//! `/auth`: logins, and the administration of users, roles and API keys.
+//!
+//! Owns: the form of these documents. Must not know: who may do what.
+
+use super::call::Call;
+use super::problem::Problem;
+use super::{Rest, body};
+use axum::Json;
+use axum::extract::{Path, Request, State};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse as _, Response};
+use rangedb_auth::Grant;
+use rangedb_proto::v1;
+use rangedb_proto::v1::auth_server::Auth as _;
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+use tonic::Code;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct LoginJson {
+    username: String,
+    password: String,
+    #[serde(default)]
+    lifetime_seconds: u32,
+}
+
+#[derive(Serialize)]
+struct TokenJson {
+    token: String,
+    /// Unix time in seconds.
+    expires_at: u64,
+}
+
+#[derive(Serialize)]
+struct WhoAmIJson {
+    identity: String,
+    roles: Vec<String>,
+    grants: Vec<String>,
+    expires_at: u64,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct PutUserJson {
+    password: Option<String>,
+    roles: Option<Vec<String>>,
+    rate_limit: Option<u32>,
+    current_password: Option<String>,
+}
+
+#[derive(Serialize)]
+struct UserJson {
+    name: String,
+    roles: Vec<String>,
+    rate_limit: u32,
+    has_password: bool,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct PutRoleJson {
+    /// As `write:/orders/`.
+    grants: Vec<String>,
+}
+
+#[derive(Serialize)]
+struct RoleJson {
+    name: String,
+    grants: Vec<String>,
+    built_in: bool,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct CreateApiKeyJson {
+    roles: Vec<String>,
+    #[serde(default)]
+    description: String,
+    #[serde(default)]
+    lifetime_seconds: u64,
+    #[serde(default)]
+    rate_limit: u32,
+}
+
+#[derive(Serialize)]
+struct ApiKeyJson {
+    id: String,
+    roles: Vec<String>,
+    description: String,
+    created_at: u64,
+    expires_at: u64,
+    rate_limit: u32,
+    /// Only in the answer that creates the key.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    secret: Option<String>,
+}
+
+impl From<v1::User> for UserJson {
+    fn from(user: v1::User) -> Self {
+        let v1::User { name, roles, rate_limit, has_password } = user;
+        Self { name, roles, rate_limit, has_password }
+    }
+}
+
+impl From<v1::ApiKey> for ApiKeyJson {
+    fn from(key: v1::ApiKey) -> Self {
+        let v1::ApiKey { id, roles, description, created_at, expires_at, rate_limit } = key;
+        Self { id, roles, description, created_at, expires_at, rate_limit, secret: None }
+    }
+}
+
+fn texts(grants: Vec<v1::Grant>) -> Vec<String> {
+    let text = |grant: v1::Grant| format!("{}:{}", grant.action, grant.prefix.escape_ascii());
+    grants.into_iter().map(text).collect()
+}
+
+/// Exchanges a name and a password for a token.
+pub async fn log_in(State(rest): State<Arc<Rest>>, request: Request) -> Result<Response, Problem> {
+    let (call, body) = Call::new(request, &[])?;
+    let wanted: LoginJson = body::receive_short_json(&call, body, &rest.memory).await?;
+    let LoginJson { username, password, lifetime_seconds } = wanted;
+    let message = v1::LoginRequest { username, password, lifetime_seconds };
+    let v1::LoginResponse { token, expires_at } =
+        rest.auth.login(call.request(message)).await?.into_inner();
+    Ok(Json(TokenJson { token, expires_at }).into_response())
+}
+
+/// Returns the caller's identity and permissions.
+pub async fn who_am_i(
+    State(rest): State<Arc<Rest>>,
+    request: Request,
+) -> Result<Response, Problem> {
+    let (call, _) = Call::new(request, &[])?;
+    let known = rest.auth.who_am_i(call.request(v1::WhoAmIRequest {})).await?.into_inner();
+    let v1::WhoAmIResponse { identity, roles, grants, expires_at } = known;
+    let document = WhoAmIJson { identity, roles, grants: texts(grants), expires_at };
+    Ok(Json(document).into_response())
+}
+
+pub async fn list_users(
+    State(rest): State<Arc<Rest>>,
+    request: Request,
+) -> Result<Response, Problem> {
+    let (call, _) = Call::new(request, &[])?;
+    let listed = rest.auth.list_users(call.request(v1::ListUsersRequest {})).await?.into_inner();
+    let users: Vec<UserJson> = listed.users.into_iter().map(UserJson::from).collect();
+    Ok(Json(serde_json::json!({ "users": users })).into_response())
+}
+
+/// Creates a user, or changes the given fields.
+pub async fn put_user(
+    State(rest): State<Arc<Rest>>,
+    Path(name): Path<String>,
+    request: Request,
+) -> Result<Response, Problem> {
+    let (call, body) = Call::new(request, &[])?;
+    let wanted: PutUserJson = body::receive_short_json(&call, body, &rest.memory).await?;
+    let message = v1::PutUserRequest {
+        name,
+        password: wanted.password.unwrap_or_default(),
+        set_roles: wanted.roles.is_some(),
+        roles: wanted.roles.unwrap_or_default(),
+        rate_limit: wanted.rate_limit,
+        create: false,
+        current_password: wanted.current_password.unwrap_or_default(),
+    };
+    let changed = match rest.auth.put_user(call.request(message.clone())).await {
+        Err(status) if status.code() == Code::NotFound => {
+            let created = v1::PutUserRequest { create: true, ..message };
+            rest.auth.put_user(call.request(created)).await?
+        }
+        changed => changed?,
+    };
+    Ok(Json(UserJson::from(changed.into_inner())).into_response())
+}
+
+pub async fn delete_user(
+    State(rest): State<Arc<Rest>>,
+    Path(name): Path<String>,
+    request: Request,
+) -> Result<Response, Problem> {
+    let (call, _) = Call::new(request, &[])?;
+    rest.auth.delete_user(call.request(v1::DeleteUserRequest { name })).await?;
+    Ok(StatusCode::NO_CONTENT.into_response())
+}
+
+pub async fn list_roles(
+    State(rest): State<Arc<Rest>>,
+    request: Request,
+) -> Result<Response, Problem> {
+    let (call, _) = Call::new(request, &[])?;
+    let listed = rest.auth.list_roles(call.request(v1::ListRolesRequest {})).await?.into_inner();
+    let roles = listed.roles.into_iter().map(|role| RoleJson {
+        name: role.name,
+        grants: texts(role.grants),
+        built_in: role.built_in,
+    });
+    let roles: Vec<RoleJson> = roles.collect();
+    Ok(Json(serde_json::json!({ "roles": roles })).into_response())
+}
+
+/// Creates a role, or replaces its grants.
+pub async fn put_role(
+    State(rest): State<Arc<Rest>>,
+    Path(name): Path<String>,
+    request: Request,
+) -> Result<Response, Problem> {
+    let (call, body) = Call::new(request, &[])?;
+    let wanted: PutRoleJson = body::receive_short_json(&call, body, &rest.memory).await?;
+    let grant = |text: String| {
+        let grant: Grant = text.parse().map_err(|error: rangedb_auth::InvalidGrant| {
+            crate::errors::Failure::invalid("grants", error.to_string())
+        })?;
+        let (action, prefix) = (grant.action.name().to_owned(), grant.prefix.into());
+        Ok::<_, Problem>(v1::Grant { action, prefix })
+    };
+    let grants = wanted.grants.into_iter().map(grant).collect::<Result<_, _>>()?;
+    let message = v1::PutRoleRequest { name, grants, create: false };
+    let role = rest.auth.put_role(call.request(message)).await?.into_inner();
+    let v1::Role { name, grants, built_in } = role;
+    Ok(Json(RoleJson { name, grants: texts(grants), built_in }).into_response())
+}
+
+pub async fn delete_role(
+    State(rest): State<Arc<Rest>>,
+    Path(name): Path<String>,
+    request: Request,
+) -> Result<Response, Problem> {
+    let (call, _) = Call::new(request, &[])?;
+    rest.auth.delete_role(call.request(v1::DeleteRoleRequest { name })).await?;
+    Ok(StatusCode::NO_CONTENT.into_response())
+}
+
+pub async fn list_api_keys(
+    State(rest): State<Arc<Rest>>,
+    request: Request,
+) -> Result<Response, Problem> {
+    let (call, _) = Call::new(request, &[])?;
+    let listed = rest.auth.list_api_keys(call.request(v1::ListApiKeysRequest {})).await?;
+    let keys: Vec<ApiKeyJson> = listed.into_inner().keys.into_iter().map(Into::into).collect();
+    Ok(Json(serde_json::json!({ "api_keys": keys })).into_response())
+}
+
+/// Creates an API key. Its secret is in this answer only.
+pub async fn create_api_key(
+    State(rest): State<Arc<Rest>>,
+    request: Request,
+) -> Result<Response, Problem> {
+    let (call, body) = Call::new(request, &[])?;
+    let wanted: CreateApiKeyJson = body::receive_short_json(&call, body, &rest.memory).await?;
+    let CreateApiKeyJson { roles, description, lifetime_seconds, rate_limit } = wanted;
+    let message = v1::CreateApiKeyRequest { roles, description, lifetime_seconds, rate_limit };
+    let created = rest.auth.create_api_key(call.request(message)).await?.into_inner();
+    let mut document = ApiKeyJson::from(created.key.unwrap_or_default());
+    document.secret = Some(created.secret);
+    Ok((StatusCode::CREATED, Json(document)).into_response())
+}
+
+pub async fn delete_api_key(
+    State(rest): State<Arc<Rest>>,
+    Path(id): Path<String>,
+    request: Request,
+) -> Result<Response, Problem> {
+    let (call, _) = Call::new(request, &[])?;
+    rest.auth.delete_api_key(call.request(v1::DeleteApiKeyRequest { id })).await?;
+    Ok(StatusCode::NO_CONTENT.into_response())
+}

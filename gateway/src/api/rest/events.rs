@@ -1,0 +1,298 @@
+//! Writes the changes of a watch as server-sent events (WHATWG HTML, section 9.2).
+//!
+//! Owns: the form of the events. Must not know: which keys are watched. Invariants: an event has an `id` only if it
+//! completes a version, so that a client that goes on after the last `id` misses nothing; memory for the text of a
+//! response is reserved before it is made.
+
+use super::answer;
+use super::json::{EntryJson, VersionJson, serialize_bytes, string_bytes_max};
+use super::problem::Problem;
+use axum::body::Body;
+use axum::http::{HeaderName, header};
+use axum::response::{IntoResponse as _, Response};
+use bytes::Bytes;
+use futures::stream::{self, BoxStream, StreamExt as _};
+use rangedb_proto::v1::{Change, ChangeKind, WatchResponse};
+use rangedb_service::calls::{CallMemory, ResponseReservation};
+use serde::ser::SerializeMap as _;
+use serde::{Serialize, Serializer};
+use std::convert::Infallible;
+use std::time::Duration;
+use tokio::time::timeout;
+use tonic::{Code, Status};
+
+const EVENTS_TYPE: &str = "text/event-stream";
+/// Some proxies collect a response before they pass it on, unless this header forbids it.
+const BUFFERING: &str = "x-accel-buffering";
+/// Without events, a comment is sent at this interval: proxies close connections that are silent for longer.
+const COMMENT_INTERVAL: Duration = Duration::from_secs(15);
+const COMMENT: &[u8] = b":\n\n";
+/// Maximum length of an event beside its keys and values.
+const EVENT_BYTES: usize = 256;
+
+/// The changes that the service returns.
+pub struct Changes {
+    pub responses: BoxStream<'static, Result<WatchResponse, Status>>,
+    /// The memory of the responses that have arrived.
+    pub received: ResponseReservation,
+    pub memory: CallMemory,
+    /// Puts were requested without their values.
+    pub keys_only: bool,
+}
+
+/// The name of a kind, in events and in requests.
+pub const fn kind_name(kind: ChangeKind) -> &'static str {
+    match kind {
+        ChangeKind::Put => "put",
+        ChangeKind::Delete => "delete",
+        ChangeKind::Expire => "expire",
+        ChangeKind::DeleteRange => "delete_range",
+        ChangeKind::Unspecified => "unspecified",
+    }
+}
+
+/// A change in the form of `rangedb-cli`.
+struct ChangeJson<'a> {
+    change: &'a Change,
+    keys_only: bool,
+}
+
+impl Serialize for ChangeJson<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let Self { change, keys_only } = self;
+        let mut map = serializer.serialize_map(None)?;
+        map.serialize_entry("kind", kind_name(change.kind()))?;
+        serialize_bytes(&mut map, ("key", "key_base64"), &change.key)?;
+        match change.kind() {
+            ChangeKind::Put if !keys_only => {
+                serialize_bytes(&mut map, ("value", "value_base64"), &change.value)?;
+            }
+            ChangeKind::DeleteRange => {
+                serialize_bytes(&mut map, ("end", "end_base64"), &change.end)?;
+            }
+            _ => {}
+        }
+        map.serialize_entry("version", &change.version.to_string())?;
+        if change.ttl_ms > 0 {
+            map.serialize_entry("ttl_ms", &change.ttl_ms)?;
+        }
+        if let Some(previous) = &change.previous {
+            let (value, version) = (Some(&previous.value[..]), previous.version);
+            let previous = EntryJson { key: None, value, version, expires_in_ms: 0 };
+            map.serialize_entry("previous", &previous)?;
+        }
+        map.end()
+    }
+}
+
+impl Changes {
+    /// The answer with all events. A later error is the last event.
+    ///
+    /// # Errors
+    /// The problem of a watch that fails before its first event.
+    pub async fn into_events(mut self) -> Result<Response, Problem> {
+        let sent = ResponseReservation::of_stream();
+        let first = self.next_events(&sent).await?;
+        let state = first.is_some().then(|| (self, sent.clone()));
+        let later = stream::unfold(state, |state| async move {
+            let (mut changes, sent) = state?;
+            match changes.next_events(&sent).await {
+                Ok(Some(events)) => Some((events, Some((changes, sent)))),
+                Ok(None) => None,
+                Err(problem) => Some((problem.event().into(), None)),
+            }
+        });
+        let events = stream::iter(first).chain(later).map(Ok::<Bytes, Infallible>);
+        let headers =
+            [(header::CONTENT_TYPE, EVENTS_TYPE), (HeaderName::from_static(BUFFERING), "no")];
+        let mut response = (headers, Body::from_stream(events)).into_response();
+        response.extensions_mut().insert(sent);
+        Ok(response)
+    }
+
+    /// The next events, or a comment if there are none for some time; `None` after the last one.
+    async fn next_events(&mut self, sent: &ResponseReservation) -> Result<Option<Bytes>, Problem> {
+        let response = match timeout(COMMENT_INTERVAL, self.responses.next()).await {
+            Err(_) => return Ok(Some(Bytes::from_static(COMMENT))),
+            // The client has chosen when the watch ends.
+            Ok(Some(Err(status))) if status.code() == Code::DeadlineExceeded => return Ok(None),
+            Ok(response) => response.transpose()?,
+        };
+        let Some(response) = response else { return Ok(None) };
+        let length = text_bytes_max(&response);
+        let reservation = answer::reserve(&self.memory, length).await?;
+        let mut text = Vec::with_capacity(length);
+        write_events(&mut text, &response, self.keys_only);
+        drop((response, self.received.take()));
+        sent.add(reservation);
+        Ok(Some(text.into()))
+    }
+}
+
+fn write_events(text: &mut Vec<u8>, response: &WatchResponse, keys_only: bool) {
+    if response.changes.is_empty() {
+        write_event(text, response.version, "progress", &VersionJson::new(response.version));
+    }
+    for (index, change) in response.changes.iter().enumerate() {
+        let id = completed_version(response, index);
+        write_event(text, id, kind_name(change.kind()), &ChangeJson { change, keys_only });
+    }
+}
+
+/// The version up to which everything is delivered with this change; 0 if others of its transaction follow.
+fn completed_version(response: &WatchResponse, index: usize) -> u64 {
+    let version = response.changes[index].version;
+    match response.changes.get(index + 1) {
+        None => response.version,
+        // Changes are in the order of versions.
+        Some(next) if next.version > version => version,
+        Some(_) => 0,
+    }
+}
+
+/// `id` 0: none.
+fn write_event(text: &mut Vec<u8>, id: u64, name: &str, data: &impl Serialize) {
+    if id > 0 {
+        text.extend_from_slice(format!("id: {id}\n").as_bytes());
+    }
+    text.extend_from_slice(format!("event: {name}\ndata: ").as_bytes());
+    // JSON text has no line breaks, which would end the data.
+    answer::write(text, data);
+    text.extend_from_slice(b"\n\n");
+}
+
+fn text_bytes_max(response: &WatchResponse) -> usize {
+    let change = |change: &Change| {
+        let previous = change.previous.as_ref().map_or(0, |it| string_bytes_max(&it.value));
+        let bounds = string_bytes_max(&change.key) + string_bytes_max(&change.end);
+        EVENT_BYTES + bounds + string_bytes_max(&change.value) + previous
+    };
+    // An event of progress has no change.
+    EVENT_BYTES + response.changes.iter().map(change).sum::<usize>()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::errors::Failure;
+    use axum::body::to_bytes;
+    use futures::Stream;
+    use rangedb_proto::v1::PreviousValue;
+    use rangedb_service::{MemoryLimit, MemoryUsage};
+    use tokio::time::Instant;
+
+    fn change(kind: ChangeKind, key: &'static str, version: u64) -> Change {
+        Change { kind: kind.into(), key: key.into(), version, ..Change::default() }
+    }
+
+    fn text(changes: Vec<Change>, version: u64) -> String {
+        let mut text = Vec::new();
+        write_events(&mut text, &WatchResponse { changes, version }, false);
+        String::from_utf8(text).unwrap()
+    }
+
+    /// The id of each event; empty if it has none.
+    fn ids(changes: Vec<Change>, version: u64) -> Vec<String> {
+        let text = text(changes, version);
+        let events = text.split_terminator("\n\n").map(|event| event.lines().next().unwrap());
+        events.map(|line| line.strip_prefix("id: ").unwrap_or_default().to_owned()).collect()
+    }
+
+    #[test]
+    fn only_the_last_change_of_a_version_has_an_id() {
+        let put = |version| change(ChangeKind::Put, "k", version);
+        assert_eq!(ids(vec![], 9), ["9"]);
+        assert_eq!(ids(vec![put(5), put(6), put(6)], 9), ["5", "", "9"]);
+        // The next response continues version 6.
+        assert_eq!(ids(vec![put(5), put(6), put(6)], 0), ["5", "", ""]);
+    }
+
+    #[test]
+    fn events_have_one_line_of_data() {
+        let put = Change {
+            value: "1\r\n2".into(),
+            ttl_ms: 30_000,
+            previous: Some(PreviousValue { value: vec![0xff].into(), version: 4 }),
+            ..change(ChangeKind::Put, "k", 5)
+        };
+        let members = r#""kind":"put","key":"k","value":"1\r\n2","version":"5","ttl_ms":30000"#;
+        let previous = r#""previous":{"value_base64":"/w==","version":"4"}"#;
+        let event = format!("id: 7\nevent: put\ndata: {{{members},{previous}}}\n\n");
+        assert_eq!(text(vec![put], 7), event);
+        let deletion = Change { end: "b".into(), ..change(ChangeKind::DeleteRange, "a", 6) };
+        let data = r#"{"kind":"delete_range","key":"a","end":"b","version":"6"}"#;
+        assert_eq!(text(vec![deletion], 0), format!("event: delete_range\ndata: {data}\n\n"));
+        assert_eq!(text(vec![], 9), "id: 9\nevent: progress\ndata: {\"version\":\"9\"}\n\n");
+    }
+
+    #[test]
+    fn the_length_of_events_is_not_underestimated() {
+        let binary = || Bytes::from_static(b"\xff");
+        for kind in [ChangeKind::Put, ChangeKind::Expire, ChangeKind::DeleteRange] {
+            let change = Change {
+                key: binary(),
+                value: binary(),
+                end: binary(),
+                previous: Some(PreviousValue { value: binary(), version: u64::MAX }),
+                ttl_ms: u64::MAX,
+                ..change(kind, "", u64::MAX)
+            };
+            let response = WatchResponse { changes: vec![change], version: u64::MAX };
+            let mut text = Vec::new();
+            write_events(&mut text, &response, false);
+            // The other part of the estimate is for an event of progress.
+            assert!(text.len() + EVENT_BYTES <= text_bytes_max(&response), "{}", text.len());
+        }
+    }
+
+    fn progress() -> Result<WatchResponse, Status> {
+        Ok(WatchResponse { changes: Vec::new(), version: 9 })
+    }
+
+    fn watch(
+        responses: impl Stream<Item = Result<WatchResponse, Status>> + Send + 'static,
+    ) -> Changes {
+        let limit = MemoryLimit::resolve(Some(rangedb_service::Bytes(1 << 30)), 1).unwrap();
+        Changes {
+            responses: responses.boxed(),
+            received: ResponseReservation::of_stream(),
+            memory: CallMemory::new(limit, MemoryUsage::new(limit)),
+            keys_only: false,
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_silent_watch_sends_comments() {
+        let responses = stream::iter([progress()]).chain(stream::pending());
+        let response = watch(responses).into_events().await.unwrap();
+        let mut parts = response.into_body().into_data_stream();
+        assert!(parts.next().await.unwrap().unwrap().starts_with(b"id: 9\n"));
+        let began = Instant::now();
+        for _ in 0..4 {
+            assert_eq!(parts.next().await.unwrap().unwrap(), COMMENT);
+        }
+        assert!(began.elapsed() <= Duration::from_secs(61), "{:?}", began.elapsed());
+    }
+
+    #[tokio::test]
+    async fn an_error_is_the_answer_or_the_last_event() {
+        let fail = || Err(Status::from(Failure::WatchTooSlow));
+        let problem = watch(stream::iter([fail()])).into_events().await.unwrap_err();
+        assert_eq!(problem.into_response().status(), 503);
+
+        let sent = async |end| {
+            let response = watch(stream::iter([progress(), end])).into_events().await.unwrap();
+            let body = to_bytes(response.into_body(), usize::MAX).await.unwrap();
+            String::from_utf8(body.into()).unwrap()
+        };
+        let failed = sent(fail()).await;
+        let (_, last) = failed.split_once("\n\n").unwrap();
+        let data = last.strip_prefix("event: error\ndata: ").unwrap();
+        let problem: serde_json::Value = serde_json::from_str(data).unwrap();
+        assert_eq!(problem["code"], "watch_too_slow");
+        assert_eq!(problem["retry"], "safe");
+        // The timeout that the client has chosen is no error.
+        let ended = sent(Err(Status::deadline_exceeded("the deadline of the watch"))).await;
+        assert_eq!(ended, text(Vec::new(), 9));
+    }
+}

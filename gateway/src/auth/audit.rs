@@ -1,0 +1,276 @@
+//! The audit log: who did what, allowed or refused. One JSON object a line, never with values or secrets.
+//!
+//! Owns: what is written, and what happens when it cannot be. Must not know: who may do what. Invariants: a change of
+//! the cluster begins only after its line is on disk; data operations never wait for the log. A flood of refusals is
+//! summarised, and old files are removed, so that the log cannot fill the disk. Refusals have a file of their own, so that
+//! they cannot push out the changes.
+
+use crate::metrics::Metrics;
+use parking_lot::Mutex;
+use serde::Serialize;
+use std::fs::{File, OpenOptions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+use tokio::sync::{mpsc, oneshot};
+
+/// Maximum number of lines that wait for the disk. Further refusals are only counted.
+const WAITING_MAX: usize = 1024;
+/// Maximum number of refusals written in a second.
+const REFUSALS_A_SECOND: u32 = 100;
+/// A file is renamed to `.1`, `.2` and so on at this size; `.9` is the last one.
+const FILE_BYTES_MAX: u64 = 64 << 20;
+const OLD_FILES_MAX: u32 = 9;
+
+/// How a call ended, or that it begins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Outcome {
+    /// The caller may do it, and it begins now.
+    Allowed,
+    Refused,
+    /// A login with the right password.
+    LoggedIn,
+    /// A login that was refused.
+    LoginRefused,
+}
+
+/// One line.
+#[derive(Clone, Debug, Serialize)]
+pub struct AuditEvent {
+    /// UTC, RFC 3339.
+    time: String,
+    caller: String,
+    call: String,
+    outcome: Outcome,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    detail: String,
+}
+
+impl AuditEvent {
+    #[must_use]
+    pub fn new(caller: &str, call: &str, outcome: Outcome, detail: &str) -> Self {
+        let time = humantime::format_rfc3339_millis(SystemTime::now()).to_string();
+        let [caller, call, detail] = [caller, call, detail].map(shortened);
+        Self { time, caller, call, outcome, detail }
+    }
+}
+
+impl AuditEvent {
+    fn is_refusal(&self) -> bool {
+        matches!(self.outcome, Outcome::Refused | Outcome::LoginRefused)
+    }
+}
+
+/// Callers choose some of these texts.
+fn shortened(text: &str) -> String {
+    text.chars().take(200).collect()
+}
+
+/// The line could not be written.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the audit log cannot be written: {0}; changes of the cluster are refused until it can")]
+pub struct AuditError(pub String);
+
+pub struct Line {
+    event: AuditEvent,
+    /// For lines that must be on disk.
+    written: Option<oneshot::Sender<Result<(), AuditError>>>,
+}
+
+/// Where events go.
+#[derive(Clone)]
+pub enum AuditLog {
+    /// To the log of the process.
+    Process(Arc<Mutex<Second>>),
+    /// To a file, which a thread of its own writes.
+    File(mpsc::Sender<Line>),
+}
+
+impl AuditLog {
+    /// Events go to the log of the process.
+    #[must_use]
+    pub fn in_process_log() -> Self {
+        Self::Process(Arc::default())
+    }
+
+    /// Opens a file, which a thread of its own writes.
+    ///
+    /// # Errors
+    /// The file cannot be written.
+    pub fn open(path: &Path) -> io::Result<Self> {
+        let refused = PathBuf::from(format!("{}.refused", path.display()));
+        let mut files = [AuditFile::open(path.to_owned())?, AuditFile::open(refused)?];
+        let (lines, mut waiting) = mpsc::channel::<Line>(WAITING_MAX);
+        let run = move || {
+            let mut second = Second::default();
+            while let Some(Line { event, written }) = waiting.blocking_recv() {
+                let file = &mut files[usize::from(event.is_refusal())];
+                let result = match second.admit(&event) {
+                    Some(skipped) => file.write(&event, skipped, written.is_some()),
+                    None => Ok(()),
+                };
+                if let Some(written) = written {
+                    // The caller may have timed out.
+                    let _gone = written.send(result);
+                }
+            }
+        };
+        std::thread::Builder::new().name("audit-log".to_owned()).spawn(run)?;
+        Ok(Self::File(lines))
+    }
+
+    /// Records an event without waiting. If the disk is slow, events are dropped and counted.
+    pub fn record(&self, event: AuditEvent) {
+        let lines = match self {
+            Self::Process(second) => return log(&event, second),
+            Self::File(lines) => lines,
+        };
+        if lines.try_send(Line { event, written: None }).is_err() {
+            Metrics::shared().audit_dropped.inc();
+        }
+    }
+
+    /// Records a change before it is made.
+    ///
+    /// # Errors
+    /// `AuditError`: then the change must not be made.
+    pub async fn record_change(&self, event: AuditEvent) -> Result<(), AuditError> {
+        let lines = match self {
+            Self::Process(second) => {
+                log(&event, second);
+                return Ok(());
+            }
+            Self::File(lines) => lines,
+        };
+        let (written, result) = oneshot::channel();
+        let stopped = |()| AuditError("its thread has stopped".to_owned());
+        lines.send(Line { event, written: Some(written) }).await.map_err(|_| stopped(()))?;
+        result.await.map_err(|_| stopped(()))?
+    }
+}
+
+fn log(event: &AuditEvent, second: &Mutex<Second>) {
+    let Some(skipped_refusals) = second.lock().admit(event) else { return };
+    let AuditEvent { caller, call, outcome, detail, .. } = event;
+    tracing::info!(caller, call, ?outcome, detail, skipped_refusals, "audit");
+}
+
+/// Counts the refusals of one second.
+pub struct Second {
+    began: std::time::Instant,
+    refusals: u32,
+    skipped: u32,
+}
+
+impl Default for Second {
+    fn default() -> Self {
+        Self { began: std::time::Instant::now(), refusals: 0, skipped: 0 }
+    }
+}
+
+impl Second {
+    /// `None` if the event is skipped; otherwise how many were skipped before it.
+    fn admit(&mut self, event: &AuditEvent) -> Option<u32> {
+        if self.began.elapsed() >= Duration::from_secs(1) {
+            (self.began, self.refusals) = (std::time::Instant::now(), 0);
+        }
+        if event.is_refusal() {
+            self.refusals += 1;
+            if self.refusals > REFUSALS_A_SECOND {
+                self.skipped = self.skipped.saturating_add(1);
+                return None;
+            }
+        }
+        Some(std::mem::take(&mut self.skipped))
+    }
+}
+
+struct AuditFile {
+    path: PathBuf,
+    file: File,
+    metrics: Arc<Metrics>,
+}
+
+fn open(path: &Path) -> io::Result<File> {
+    OpenOptions::new().append(true).create(true).mode(0o600).open(path)
+}
+
+impl AuditFile {
+    fn open(path: PathBuf) -> io::Result<Self> {
+        let file = open(&path)?;
+        Ok(Self { path, file, metrics: Metrics::shared() })
+    }
+
+    fn write(&mut self, event: &AuditEvent, skipped: u32, sync: bool) -> Result<(), AuditError> {
+        let result = self.try_write(event, skipped, sync);
+        self.metrics.audit_failing.set(i64::from(result.is_err()));
+        result.map_err(|error| {
+            tracing::error!(%error, path = %self.path.display(), "cannot write the audit log");
+            AuditError(error.to_string())
+        })
+    }
+
+    fn try_write(&mut self, event: &AuditEvent, skipped: u32, sync: bool) -> io::Result<()> {
+        if self.file.metadata()?.len() >= FILE_BYTES_MAX {
+            self.rotate()?;
+        } else if !self.path.exists() {
+            // An administrator has moved it away.
+            self.file = open(&self.path)?;
+        }
+        let mut text = String::new();
+        if skipped > 0 {
+            text = format!("{{\"time\":\"{}\",\"skipped_refusals\":{skipped}}}\n", event.time);
+        }
+        text += &serde_json::to_string(event)?;
+        text.push('\n');
+        self.file.write_all(text.as_bytes())?;
+        if sync { self.file.sync_data() } else { Ok(()) }
+    }
+
+    fn rotate(&mut self) -> io::Result<()> {
+        let old = |number: u32| PathBuf::from(format!("{}.{number}", self.path.display()));
+        for number in (1..OLD_FILES_MAX).rev() {
+            if old(number).exists() {
+                std::fs::rename(old(number), old(number + 1))?;
+            }
+        }
+        std::fs::rename(&self.path, old(1))?;
+        self.file = open(&self.path)?;
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn event(outcome: Outcome) -> AuditEvent {
+        AuditEvent::new("user:alice", "SplitRange", outcome, "")
+    }
+
+    #[tokio::test]
+    async fn a_change_is_on_disk_before_it_is_made() {
+        let folder = std::env::temp_dir().join(format!("rangedb-audit-{}", std::process::id()));
+        std::fs::create_dir_all(&folder).unwrap();
+        let path = folder.join("audit.log");
+        let log = AuditLog::open(&path).unwrap();
+        log.record_change(event(Outcome::Allowed)).await.unwrap();
+        let text = std::fs::read_to_string(&path).unwrap();
+        assert!(text.contains("SplitRange") && text.contains("\"outcome\":\"allowed\""), "{text}");
+        std::fs::remove_dir_all(&folder).unwrap();
+        let error = log.record_change(event(Outcome::Allowed)).await.unwrap_err();
+        assert!(error.to_string().contains("cannot be written"), "{error}");
+    }
+
+    #[test]
+    fn a_flood_of_refusals_is_summarised() {
+        let mut second = Second::default();
+        let admitted = (0..1000).filter(|_| second.admit(&event(Outcome::Refused)).is_some());
+        assert_eq!(admitted.count(), REFUSALS_A_SECOND as usize);
+        assert_eq!(second.admit(&event(Outcome::Allowed)), Some(1000 - REFUSALS_A_SECOND));
+        assert_eq!(second.admit(&event(Outcome::Allowed)), Some(0));
+    }
+}

@@ -1,0 +1,103 @@
+//! A request whose caller may do what it asks for.
+
+use super::{Caller, Protected};
+use crate::errors::Failure;
+use std::ops::Deref;
+use tonic::Request;
+
+/// Only [`Authorized::check`] makes one. The functions that serve calls take this type, so a new call cannot forget its
+/// permission.
+pub struct Authorized<T> {
+    request: Request<T>,
+    caller: Caller,
+}
+
+/// The caller of a request. Streams check their messages one by one with it.
+///
+/// # Errors
+/// `Internal` if the request did not pass the identity layer: then nobody may do anything.
+pub fn caller_of<T>(request: &Request<T>) -> Result<Caller, Failure> {
+    let caller = request.extensions().get::<Caller>().cloned();
+    caller.ok_or_else(|| Failure::Internal { message: "the caller was not checked".to_owned() })
+}
+
+impl<T: Protected> Authorized<T> {
+    /// # Errors
+    /// `PermissionDenied`, `QuotaExceeded`.
+    pub fn check(request: Request<T>) -> Result<Self, Failure> {
+        let caller = caller_of(&request)?;
+        caller.authorize(request.get_ref())?;
+        Ok(Self { request, caller })
+    }
+}
+
+impl<T> Authorized<T> {
+    #[must_use]
+    pub const fn caller(&self) -> &Caller {
+        &self.caller
+    }
+
+    #[must_use]
+    pub fn into_inner(self) -> T {
+        self.request.into_inner()
+    }
+
+    #[must_use]
+    pub fn into_parts(self) -> (Caller, T) {
+        (self.caller, self.request.into_inner())
+    }
+}
+
+/// Checks a request, and serves it if it is allowed.
+///
+/// # Errors
+/// As for [`Authorized::check`], and those of `serve`.
+pub async fn authorized<T, R, F>(
+    request: Request<T>,
+    serve: impl FnOnce(Authorized<T>) -> F,
+) -> Result<R, Failure>
+where
+    T: Protected,
+    F: Future<Output = Result<R, Failure>>,
+{
+    serve(Authorized::check(request)?).await
+}
+
+/// A request whose answer is a stream. Its permission is checked again before each part.
+pub struct OpenCall<T> {
+    caller: Caller,
+    request: T,
+}
+
+impl<T: Protected> OpenCall<T> {
+    #[must_use]
+    pub const fn new(caller: Caller, request: T) -> Self {
+        Self { caller, request }
+    }
+
+    /// Checks the permission of a call that waits, without a charge.
+    ///
+    /// # Errors
+    /// `NotAuthenticated` or `PermissionDenied` if the caller may no longer do this.
+    pub fn check_again(&mut self) -> Result<(), Failure> {
+        self.caller.renew()?;
+        self.caller.check(&self.request)
+    }
+
+    /// Waits while the caller's rate limit is used up.
+    ///
+    /// # Errors
+    /// `NotAuthenticated` or `PermissionDenied` if the caller may no longer do this.
+    pub async fn check(&mut self) -> Result<(), Failure> {
+        self.caller.renew()?;
+        self.caller.authorize_part(&self.request).await
+    }
+}
+
+impl<T> Deref for Authorized<T> {
+    type Target = Request<T>;
+
+    fn deref(&self) -> &Request<T> {
+        &self.request
+    }
+}

@@ -1,0 +1,220 @@
+//! The caller of a request.
+
+use super::{AuditEvent, Auth, Outcome, Protected};
+use crate::errors::Failure;
+use rangedb_auth::{Action, CredentialError, End, Identity, Session};
+use rangedb_proto::v1::not_authenticated::Reason;
+use rangedb_service::grpc::{ConnectionInfo, PeerIdentity};
+use std::fmt;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::net::IpAddr;
+use std::sync::Arc;
+use tokio::time::Instant;
+use tonic::Code;
+use tonic::codegen::http::HeaderMap;
+use tonic::codegen::http::header::AUTHORIZATION;
+
+/// A recognised caller, in the extensions of its request.
+#[derive(Clone)]
+pub struct Caller {
+    auth: Arc<Auth>,
+    session: Arc<Session>,
+    /// The generation of the records by which the session was made.
+    generation: u64,
+}
+
+impl fmt::Debug for Caller {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Caller({})", self.session.identity())
+    }
+}
+
+fn refused(error: CredentialError) -> Failure {
+    let reason = match error {
+        CredentialError::Invalid => Reason::Invalid,
+        CredentialError::Expired => Reason::Expired,
+        CredentialError::TooNew => {
+            return Failure::PlacementUnavailable { why: error.to_string() };
+        }
+    };
+    Failure::NotAuthenticated { reason, message: error.to_string() }
+}
+
+/// The text after `Bearer`; `None` for other schemes.
+fn bearer(headers: &HeaderMap) -> Option<Result<&str, Failure>> {
+    let value = headers.get(AUTHORIZATION)?;
+    let text = value.to_str().ok().and_then(|text| {
+        let (scheme, credentials) = text.split_once(' ')?;
+        scheme.eq_ignore_ascii_case("bearer").then(|| credentials.trim())
+    });
+    Some(text.ok_or_else(|| Failure::NotAuthenticated {
+        reason: Reason::Invalid,
+        message: "write `Authorization: Bearer` and a token or an API key".to_owned(),
+    }))
+}
+
+impl Caller {
+    /// Recognises the caller by its headers, or by the certificate of its connection.
+    ///
+    /// # Errors
+    /// `NotAuthenticated`; `PlacementUnavailable` if this gateway cannot check credentials at present.
+    pub fn recognise(
+        auth: &Arc<Auth>,
+        headers: &HeaderMap,
+        connection: Option<&ConnectionInfo>,
+    ) -> Result<Self, Failure> {
+        let auth = Arc::clone(auth);
+        let Some(records) = &auth.records else {
+            let session = Arc::new(Session::anonymous());
+            return Ok(Self { auth, session, generation: 0 });
+        };
+        let (principals, generation) = records.current()?;
+        let session = match (bearer(headers), connection.and_then(|it| it.peer.as_ref())) {
+            (Some(credentials), _) => principals.bearer(credentials?, records.now()),
+            (None, Some(PeerIdentity::Client(user))) => principals.certificate(user),
+            (None, _) => {
+                return Err(Failure::NotAuthenticated {
+                    reason: Reason::Missing,
+                    message: "this cluster requires a login: send `Authorization: Bearer` with a token or an API key"
+                        .to_owned(),
+                });
+            }
+        };
+        let session = Arc::new(session.map_err(refused)?);
+        Ok(Self { auth, session, generation })
+    }
+
+    /// Checks the caller again. Calls that last long do this before each step.
+    ///
+    /// # Errors
+    /// `NotAuthenticated` if the credentials have expired or were revoked since.
+    pub fn renew(&mut self) -> Result<(), Failure> {
+        let Some(records) = &self.auth.records else { return Ok(()) };
+        let (principals, generation) = records.current()?;
+        let now = records.now();
+        let expires_at = self.session.expires_at();
+        if generation != self.generation || (expires_at != 0 && expires_at <= now) {
+            self.session = Arc::new(principals.renew(&self.session, now).map_err(refused)?);
+            self.generation = generation;
+        }
+        Ok(())
+    }
+
+    #[must_use]
+    pub fn session(&self) -> &Session {
+        &self.session
+    }
+
+    /// A number that tells callers apart: by their identity, or by their address if they have none.
+    #[must_use]
+    pub fn number(&self, address: Option<IpAddr>) -> u64 {
+        let mut hasher = DefaultHasher::new();
+        match self.session.identity() {
+            Identity::Anonymous => address.hash(&mut hasher),
+            identity => identity.hash(&mut hasher),
+        }
+        hasher.finish()
+    }
+
+    /// Who owns the transactions of this caller, with the generation of its credentials; empty if the gateway requires no identity.
+    #[must_use]
+    pub fn owner(&self) -> String {
+        match self.session.identity() {
+            Identity::Anonymous => String::new(),
+            identity => format!("{identity} {}", self.session.generation()),
+        }
+    }
+
+    /// Checks that the caller may do what the request asks for, and charges its rate limit.
+    ///
+    /// # Errors
+    /// `PermissionDenied`, `QuotaExceeded`.
+    pub fn authorize<T: Protected>(&self, request: &T) -> Result<(), Failure> {
+        self.check(request)?;
+        if matches!(self.session.identity(), Identity::Anonymous) {
+            return Ok(());
+        }
+        let (identity, limit) = (self.session.identity(), self.session.rate_limit());
+        let charged = self.auth.limiter.charge(identity, limit, request.units(), Instant::now());
+        charged.map_err(|retry_after| Failure::QuotaExceeded { retry_after })
+    }
+
+    /// Checks that the caller may do what the request asks for.
+    ///
+    /// # Errors
+    /// `PermissionDenied`.
+    pub fn check<T: Protected>(&self, request: &T) -> Result<(), Failure> {
+        if matches!(self.session.identity(), Identity::Anonymous) && self.auth.closed.is_empty() {
+            return Ok(());
+        }
+        request.check(self).inspect_err(|failure| {
+            if matches!(failure, Failure::PrefixClosed { .. }) {
+                return;
+            }
+            let call = T::NAME.trim_end_matches("Request");
+            self.auth.audit.record(self.event(call, Outcome::Refused, &failure.to_string()));
+        })
+    }
+
+    /// Like [`Self::authorize`], but waits while the rate limit is used up. For the parts of a call that has begun.
+    ///
+    /// # Errors
+    /// `PermissionDenied`.
+    pub async fn authorize_part<T: Protected>(&self, part: &T) -> Result<(), Failure> {
+        loop {
+            match self.authorize(part) {
+                Err(Failure::QuotaExceeded { retry_after }) => {
+                    tokio::time::sleep(retry_after).await;
+                }
+                checked => return checked,
+            }
+        }
+    }
+
+    /// An event of this caller for the audit log.
+    #[must_use]
+    pub fn event(&self, call: &str, outcome: Outcome, detail: &str) -> AuditEvent {
+        AuditEvent::new(&self.session.identity().to_string(), call, outcome, detail)
+    }
+
+    /// Records a change of the cluster before it is made.
+    ///
+    /// # Errors
+    /// `ChangeRefused` if the audit log cannot be written.
+    pub async fn record_change(&self, call: &str, target: &str) -> Result<(), Failure> {
+        let call = call.trim_end_matches("Request");
+        let recorded = self.auth.audit.record_change(self.event(call, Outcome::Allowed, target));
+        recorded.await.map_err(|error| Failure::ChangeRefused {
+            code: Code::FailedPrecondition,
+            message: error.to_string(),
+        })
+    }
+
+    /// # Errors
+    /// `PermissionDenied` if the action is not allowed for the key; `PrefixClosed`.
+    pub fn may(&self, action: Action, key: &[u8]) -> Result<(), Failure> {
+        let allowed = self.session.permissions().allows_key(action, key);
+        if allowed { self.auth.closed.check_key(key) } else { Err(denied(action, key)) }
+    }
+
+    /// # Errors
+    /// `PermissionDenied` if the action is not allowed for all keys from `start` to `end`; `PrefixClosed`.
+    pub fn may_in_span(&self, action: Action, start: &[u8], end: End<'_>) -> Result<(), Failure> {
+        let allowed = self.session.permissions().allows_span(action, start, end);
+        match action {
+            _ if !allowed => Err(denied(action, start)),
+            Action::Admin => Ok(()),
+            Action::Read | Action::Write => self.auth.closed.check_span(start, end),
+        }
+    }
+
+    /// # Errors
+    /// `PermissionDenied` if the caller is no administrator of the whole cluster.
+    pub fn may_administer(&self) -> Result<(), Failure> {
+        self.may_in_span(Action::Admin, b"", End::Unbounded)
+    }
+}
+
+fn denied(action: Action, key: &[u8]) -> Failure {
+    Failure::PermissionDenied { action, key: key.to_vec().into() }
+}

@@ -1,0 +1,55 @@
+//! The prefixes that no caller may use, because a restore or a rewind is replacing their keys.
+
+use crate::errors::Failure;
+use parking_lot::RwLock;
+use rangedb_auth::End;
+use rangedb_types::Span;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// The closed prefixes, as placement last reported them.
+#[derive(Default)]
+pub struct ClosedPrefixes {
+    /// With the ids of their jobs. `None` before the first report.
+    spans: RwLock<Option<Vec<(u64, Span)>>>,
+    /// False if `spans` has none, so that requests usually take no lock.
+    any: AtomicBool,
+}
+
+impl ClosedPrefixes {
+    pub fn replace<'a>(&self, prefixes: impl Iterator<Item = (u64, &'a [u8])>) {
+        let closed: Vec<_> = prefixes.map(|(job, prefix)| (job, Span::of_prefix(prefix))).collect();
+        let mut spans = self.spans.write();
+        self.any.store(!closed.is_empty(), Ordering::Release);
+        *spans = Some(closed);
+    }
+
+    #[must_use]
+    pub fn is_known(&self) -> bool {
+        self.spans.read().is_some()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        !self.any.load(Ordering::Acquire)
+    }
+
+    pub(super) fn check_key(&self, key: &[u8]) -> Result<(), Failure> {
+        self.check(|closed| closed.contains(key))
+    }
+
+    pub(super) fn check_span(&self, start: &[u8], end: End<'_>) -> Result<(), Failure> {
+        self.check(|closed| {
+            let ends_before = matches!(end, End::Before(end) if *end <= closed.start[..]);
+            !ends_before && (closed.end.is_empty() || *start < closed.end[..])
+        })
+    }
+
+    fn check(&self, overlaps: impl Fn(&Span) -> bool) -> Result<(), Failure> {
+        if self.is_empty() {
+            return Ok(());
+        }
+        match self.spans.read().iter().flatten().find(|(_, span)| overlaps(span)) {
+            Some((job_id, _)) => Err(Failure::PrefixClosed { job_id: *job_id }),
+            None => Ok(()),
+        }
+    }
+}

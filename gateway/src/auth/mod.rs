@@ -1,0 +1,79 @@
+//! Access control: who calls, and whether the caller may do what a request asks for.
+//!
+//! Owns: the check of credentials, the permission that each request needs, rate limits of callers, logins, and the audit
+//! log. Must not know: how requests are executed. Invariants: a service gets a request only as [`Authorized`]; the answer
+//! depends on records that placement has confirmed within `auth_staleness_max`; nothing is filtered: a request is allowed
+//! as a whole or refused as a whole.
+
+mod audit;
+mod authorized;
+mod caller;
+mod closed;
+mod layer;
+mod needs;
+mod passwords;
+mod records;
+
+pub use audit::{AuditEvent, AuditLog, Outcome};
+pub use authorized::{Authorized, OpenCall, authorized, caller_of};
+pub use caller::Caller;
+pub use layer::{IdentityLayer, require_identity};
+pub use needs::Protected;
+pub use records::{AuthRecords, RecordWatch};
+
+use crate::admission::RateLimiter;
+use crate::errors::Failure;
+use closed::ClosedPrefixes;
+use passwords::Passwords;
+use rangedb_auth::{Secret, hash_password, verify_password};
+use rangedb_types::{Random as _, SystemRandom};
+use std::net::IpAddr;
+use std::sync::Arc;
+use tokio::time::Instant;
+
+/// The parts of access control that all calls of a gateway share.
+pub struct Auth {
+    /// `None` if the gateway requires no identity.
+    pub records: Option<Arc<AuthRecords>>,
+    pub audit: AuditLog,
+    pub closed: ClosedPrefixes,
+    limiter: RateLimiter,
+    passwords: Passwords,
+}
+
+impl Auth {
+    #[must_use]
+    pub fn new(records: Option<Arc<AuthRecords>>, audit: AuditLog) -> Arc<Self> {
+        let (limiter, passwords) = (RateLimiter::default(), Passwords::default());
+        Arc::new(Self { records, audit, closed: ClosedPrefixes::default(), limiter, passwords })
+    }
+
+    /// Checks a password that a client at `address` sent. `stored` is the hash of the user's password; `None` if there is no such user.
+    ///
+    /// # Errors
+    /// `Overloaded` if too many logins wait.
+    pub async fn verify_password(
+        &self,
+        (address, deadline): (Option<IpAddr>, Instant),
+        password: String,
+        stored: Option<String>,
+    ) -> Result<bool, Failure> {
+        let verify = move || verify_password(&password, stored.as_deref());
+        self.passwords.run(address, deadline, verify).await
+    }
+
+    /// The text to store for a new password.
+    ///
+    /// # Errors
+    /// `Invalid` for a password that is too short or too long; `Overloaded`.
+    pub async fn hash_password(
+        &self,
+        deadline: Instant,
+        password: String,
+    ) -> Result<Secret, Failure> {
+        let hash = move || hash_password(&password, SystemRandom.next_id());
+        let hash = self.passwords.run(None, deadline, hash);
+        let hash = hash.await?.map_err(|error| Failure::invalid("password", error.to_string()))?;
+        Ok(Secret(hash))
+    }
+}

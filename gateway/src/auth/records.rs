@@ -1,0 +1,125 @@
+//! The records of access control that a gateway has.
+//!
+//! Owns: how old they may be. Must not know: who calls. Invariant: without a confirmation by placement within the maximum
+//! age, nobody is recognised: a gateway that is cut off would otherwise accept revoked credentials for ever.
+
+use crate::errors::Failure;
+use crate::placement_watch::Watch;
+use parking_lot::RwLock;
+use rangedb_auth::{Directory, Principals};
+use rangedb_placement_client::{PlacementClient, PlacementRpc, TimestampClient};
+use rangedb_proto::internal::v1::{AuthRecords as WireRecords, WatchAuthRequest};
+use rangedb_types::{MonotonicClock as _, MonotonicTime, SystemClock, WallClock as _};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
+use tonic::{Response, Status, Streaming};
+
+/// The records, and when placement last confirmed them.
+#[derive(Clone)]
+struct Confirmed {
+    principals: Arc<Principals>,
+    at: MonotonicTime,
+    /// Changes with the records.
+    generation: u64,
+}
+
+/// The users, roles and API keys as placement last sent them.
+pub struct AuthRecords {
+    confirmed: RwLock<Option<Confirmed>>,
+    /// The revision of placement's metadata that the records include.
+    revision: watch::Sender<u64>,
+    age_max: Duration,
+    clock: SystemClock,
+    timestamps: Arc<TimestampClient>,
+}
+
+impl AuthRecords {
+    #[must_use]
+    pub fn new(age_max: Duration, timestamps: Arc<TimestampClient>) -> Arc<Self> {
+        let (confirmed, clock) = (RwLock::new(None), SystemClock::new());
+        Arc::new(Self { confirmed, revision: watch::Sender::new(0), age_max, clock, timestamps })
+    }
+
+    /// The records and their generation.
+    ///
+    /// # Errors
+    /// `PlacementUnavailable` if placement has not confirmed them recently.
+    pub fn current(&self) -> Result<(Arc<Principals>, u64), Failure> {
+        let confirmed = self.confirmed.read();
+        match confirmed.as_ref() {
+            Some(known) if self.clock.now().since(known.at) <= self.age_max => {
+                Ok((Arc::clone(&known.principals), known.generation))
+            }
+            _ => Err(Failure::PlacementUnavailable {
+                why: "this gateway has no recent list of users and cannot check the caller; use another gateway"
+                    .to_owned(),
+            }),
+        }
+    }
+
+    /// Unix time in seconds: that of the oracle, because the clocks of gateways may differ.
+    #[must_use]
+    pub fn now(&self) -> u64 {
+        let now_ms = self.timestamps.estimate().map(|now| now.physical_ms());
+        now_ms.unwrap_or_else(|| self.clock.now_ms()) / 1000
+    }
+
+    /// Waits until the records include a change, so that its caller can rely on it at this gateway.
+    pub async fn wait_for(&self, revision: u64, deadline: Instant) {
+        let mut revisions = self.revision.subscribe();
+        // The change is made in any case. Other gateways may need as long.
+        let _timeout = timeout_at(deadline, revisions.wait_for(|known| *known >= revision)).await;
+    }
+
+    fn receive(&self, received: WireRecords, cluster: &str) {
+        let now = self.clock.now();
+        if received.complete {
+            let records = received.records.iter().map(|it| (it.key.as_str(), it.value.as_str()));
+            let directory = match Directory::new(records) {
+                Ok(directory) => directory,
+                Err(error) => {
+                    // The old records expire, because they are not confirmed either.
+                    tracing::error!(%error, "placement sent a record of access control that this release cannot read");
+                    return;
+                }
+            };
+            let principals = Arc::new(Principals::new(directory, received.revision, cluster));
+            let mut confirmed = self.confirmed.write();
+            let generation = confirmed.as_ref().map_or(0, |known| known.generation) + 1;
+            *confirmed = Some(Confirmed { principals, at: now, generation });
+        } else if let Some(known) = self.confirmed.write().as_mut() {
+            known.at = now;
+        }
+        self.revision.send_replace(received.revision);
+    }
+}
+
+/// Receives the records from placement.
+pub struct RecordWatch {
+    pub records: Arc<AuthRecords>,
+    pub placement: Arc<PlacementClient>,
+}
+
+impl Watch for RecordWatch {
+    type Message = WireRecords;
+
+    const NAME: &'static str = "access control";
+    // Placement sends a message every second.
+    const SILENCE_MAX: Option<Duration> = Some(Duration::from_millis(2500));
+
+    async fn open(
+        &self,
+        mut rpc: PlacementRpc,
+    ) -> Result<Response<Streaming<WireRecords>>, Status> {
+        rpc.watch_auth(WatchAuthRequest {}).await
+    }
+
+    fn receive(&mut self, message: WireRecords) {
+        // The client has verified the cluster id of the member that sent the message.
+        if let Some(cluster_id) = self.placement.cluster_id() {
+            self.records.receive(message, &cluster_id.to_string());
+        }
+    }
+}

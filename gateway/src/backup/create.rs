@@ -1,0 +1,100 @@
+//! Writes one full or incremental backup.
+
+use super::error::JobError;
+use super::run::{Activity, Run};
+use super::scan;
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
+use rangedb_backup::{
+    Archive, BackupWriter, Catalog, Manifest, MetadataFile, difference, read_state,
+};
+use rangedb_backup_jobs::Location;
+use rangedb_types::{Span, Timestamp};
+
+/// Ranges share a part until it has this size. An interrupted backup repeats the parts that were not finished.
+const PART_BYTES_MIN: u64 = 8 << 20;
+/// Parts of a full backup that are written at the same time.
+const CONCURRENT_PARTS_MAX: usize = 3;
+
+/// Writes the backup of `version`, or what is missing of it. `parent` is zero for a full backup.
+pub(super) async fn back_up(
+    run: &Run,
+    location: &Location,
+    version: Timestamp,
+    parent: Timestamp,
+) -> Result<String, JobError> {
+    let archive = run.archive(location).await?;
+    let chain =
+        if parent.is_zero() { Vec::new() } else { Catalog::read(&archive).await?.chain(parent)? };
+    let ranges = run.jobs.range_sizes().await?;
+    run.begin_phase("writing a backup", ranges.iter().map(|(_, bytes)| bytes).sum());
+    let writer = BackupWriter::begin(&archive, version, parent, part_bounds(ranges)).await?;
+    // An incremental backup keeps a file of each earlier one in memory for every part.
+    let concurrent = if chain.is_empty() { CONCURRENT_PARTS_MAX } else { 1 };
+    let backup = Backup { run, archive: &archive, writer: &writer, chain, version };
+    let parts = stream::iter(writer.parts()).map(Ok);
+    parts
+        .try_for_each_concurrent(concurrent, |(part, span)| backup.write_part(part, span))
+        .boxed()
+        .await?;
+    for file in MetadataFile::ALL {
+        let snapshot = run.jobs.export_metadata(file, archive.is_encrypted()).await?;
+        writer.write_metadata(file, snapshot).await?;
+    }
+    let Manifest { entries, stored_bytes, .. } = writer.finish().await?;
+    run.update(|progress| (progress.backing_up, progress.last_backup) = (Timestamp::ZERO, version));
+    let what = if parent.is_zero() { "keys" } else { "changed keys" };
+    Ok(format!("backed up version {version}: {entries} {what} in {stored_bytes} bytes"))
+}
+
+/// The keys at which parts begin. They increase, even if ranges have changed while they were listed.
+fn part_bounds(ranges: Vec<(Vec<u8>, u64)>) -> Vec<Vec<u8>> {
+    let (mut bounds, mut part_bytes) = (Vec::<Vec<u8>>::new(), 0);
+    for (start, bytes) in ranges {
+        if part_bytes >= PART_BYTES_MIN && start[..] > *bounds.last().map_or(&[][..], Vec::as_slice)
+        {
+            bounds.push(start);
+            part_bytes = 0;
+        }
+        part_bytes += bytes;
+    }
+    bounds
+}
+
+struct Backup<'a> {
+    run: &'a Run,
+    archive: &'a Archive,
+    writer: &'a BackupWriter,
+    /// The backups on which this one builds.
+    chain: Vec<Manifest>,
+    version: Timestamp,
+}
+
+impl Backup<'_> {
+    async fn write_part(&self, part: usize, span: Span) -> Result<(), JobError> {
+        if let Some(bytes) = self.writer.written_bytes(part).await? {
+            self.run.add_done(bytes);
+            return Ok(());
+        }
+        let mut entries = scan::entries(self.run, &span, self.version);
+        if !self.chain.is_empty() {
+            let earlier = read_state(self.archive, &self.chain, &span).err_into().boxed();
+            entries = difference(earlier, entries, |earlier, present| earlier == Some(present));
+        }
+        self.writer.write_part(part, entries).await?;
+        self.run.set_error(Activity::Main, None);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn small_ranges_share_a_part_and_bounds_increase() {
+        let half = PART_BYTES_MIN / 2;
+        let ranges = [("", 2), ("", 0), ("c", 1), ("d", 1), ("e", 2), ("d", 2), ("x", 0)];
+        let ranges = ranges.map(|(start, halves)| (start.into(), halves * half));
+        assert_eq!(part_bounds(ranges.into()), [b"c", b"e", b"x"]);
+    }
+}

@@ -1,0 +1,181 @@
+//! The jobs in placement, and what else they need from it.
+
+use super::error::JobError;
+use crate::dispatch::Dispatcher;
+use crate::errors::Failure;
+use rangedb_backup::{Archive, Catalog, MetadataFile};
+use rangedb_backup_jobs::{Change, Job, Location, Task};
+use rangedb_placement_client::{AdminRpc, MemberChannel, PlacementClient, PlacementError};
+use rangedb_proto::internal::v1 as wire;
+use rangedb_proto::internal::v1::placement_backups_client::PlacementBackupsClient;
+use rangedb_proto::v1::{Eviction, ListKeyspacesRequest, ListRangesRequest};
+use rangedb_types::{Span, Timestamp};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, timeout};
+use tonic::{Response, Status};
+
+/// The time limit of one call to placement, one read or one write.
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(60);
+
+pub(super) fn deadline() -> Instant {
+    Instant::now() + CALL_TIMEOUT
+}
+
+/// The cluster as jobs see it.
+#[derive(Clone)]
+pub struct Jobs {
+    pub placement: Arc<PlacementClient>,
+    pub dispatcher: Arc<Dispatcher>,
+}
+
+/// How jobs name an archive.
+pub(super) fn location_of(archive: &Archive) -> Location {
+    Location { url: archive.url().to_owned(), cluster: archive.cluster().to_owned() }
+}
+
+fn decode(json: &str) -> Result<Job, Failure> {
+    let unknown = |error| Failure::Internal { message: format!("a job cannot be read: {error}") };
+    serde_json::from_str(json).map_err(unknown)
+}
+
+impl Jobs {
+    async fn call<M: Clone, T, A>(
+        &self,
+        message: M,
+        method: impl Fn(PlacementBackupsClient<MemberChannel>, M) -> A,
+    ) -> Result<T, PlacementError>
+    where
+        A: Future<Output = Result<Response<T>, Status>>,
+    {
+        let attempt = |channel| method(PlacementBackupsClient::new(channel), message.clone());
+        self.placement.call_channel(attempt, deadline()).await
+    }
+
+    /// A new timestamp.
+    ///
+    /// # Errors
+    /// Placement is unavailable.
+    pub async fn now(&self) -> Result<Timestamp, JobError> {
+        Ok(self.dispatcher.timestamp(deadline()).await?)
+    }
+
+    /// All jobs, ordered by id.
+    ///
+    /// # Errors
+    /// Placement is unavailable.
+    pub async fn all(&self) -> Result<Vec<Job>, JobError> {
+        Ok(self.all_after(0).await?.1)
+    }
+
+    /// The revision of the metadata and all jobs, as soon as one has changed after this revision or a second has passed.
+    pub(super) async fn all_after(&self, after_revision: u64) -> Result<(u64, Vec<Job>), JobError> {
+        let request = wire::ListJobsRequest { after_revision };
+        let listed =
+            self.call(request, |mut rpc, it| async move { rpc.list_jobs(it).await }).await?;
+        let mut jobs =
+            listed.jobs.iter().map(|json| decode(json)).collect::<Result<Vec<_>, _>>()?;
+        jobs.sort_by_key(|job| job.id);
+        Ok((listed.revision, jobs))
+    }
+
+    /// Returns the job after the change and, for a claim, its encryption key.
+    pub(super) async fn change(&self, change: &Change) -> Result<(Job, bytes::Bytes), JobError> {
+        let change = serde_json::to_string(change).expect("plain records serialise");
+        let request = wire::ChangeJobRequest { change };
+        let changed =
+            self.call(request, |mut rpc, it| async move { rpc.change_job(it).await }).await?;
+        Ok((decode(&changed.job)?, changed.encryption_key))
+    }
+
+    /// The running jobs that use an archive.
+    pub(super) async fn using(&self, archive: &Archive) -> Result<Vec<Job>, JobError> {
+        let (mut jobs, location) = (self.all().await?, location_of(archive));
+        jobs.retain(|job| job.is_running() && job.task.location() == Some(&location));
+        Ok(jobs)
+    }
+
+    /// The id of a running job that may fail if a backup of the archive is deleted.
+    pub(super) async fn reader_of(&self, archive: &Archive) -> Result<Option<u64>, JobError> {
+        let jobs = self.using(archive).await?;
+        Ok(jobs.iter().find(|job| !matches!(job.task, Task::Schedule(_))).map(|job| job.id))
+    }
+
+    /// The catalog of an archive, without the backups that jobs are writing.
+    pub(super) async fn catalog(&self, archive: &Archive) -> Result<Catalog, JobError> {
+        // Both before and after, because a backup may end or begin while the catalog is read.
+        let mut writers = self.using(archive).await?;
+        let mut catalog = Catalog::read(archive).await?;
+        writers.extend(self.using(archive).await?);
+        catalog.ignore_unfinished(|version| {
+            writers.iter().any(|job| job.progress.backing_up == version)
+        });
+        Ok(catalog)
+    }
+
+    pub(super) async fn export_metadata(
+        &self,
+        file: MetadataFile,
+        with_secrets: bool,
+    ) -> Result<Vec<u8>, JobError> {
+        let portable = file == MetadataFile::Portable;
+        let request = wire::ExportMetadataRequest { with_secrets, portable };
+        let chunks = self.call(request, |mut rpc, it| async move { rpc.export_metadata(it).await });
+        let (mut chunks, mut snapshot) = (chunks.await?, Vec::new());
+        loop {
+            match timeout(EXPORT_TIMEOUT, chunks.message()).await {
+                Ok(Ok(Some(chunk))) => snapshot.extend_from_slice(&chunk.snapshot),
+                Ok(Ok(None)) => return Ok(snapshot),
+                _ => {
+                    let why = "the export of the metadata was interrupted".to_owned();
+                    return Err(Failure::PlacementUnavailable { why }.into());
+                }
+            }
+        }
+    }
+
+    /// Returns why entries were left out.
+    pub(super) async fn import_metadata(
+        &self,
+        snapshot: Vec<u8>,
+        with_secrets: bool,
+    ) -> Result<Vec<String>, JobError> {
+        let request = wire::ImportMetadataRequest { with_secrets, snapshot: snapshot.into() };
+        let imported =
+            self.call(request, |mut rpc, it| async move { rpc.import_metadata(it).await });
+        Ok(imported.await?.skipped)
+    }
+
+    pub(super) async fn raise_timestamps(&self, above: Timestamp) -> Result<(), JobError> {
+        let request = wire::RaiseTimestampsRequest { above: above.0 };
+        self.call(request, |mut rpc, it| async move { rpc.raise_timestamps(it).await }).await?;
+        Ok(())
+    }
+
+    /// The first key and the estimated size of every range, in key order.
+    pub(super) async fn range_sizes(&self) -> Result<Vec<(Vec<u8>, u64)>, JobError> {
+        let (mut request, mut sizes) = (ListRangesRequest::default(), Vec::new());
+        loop {
+            let message = &request;
+            let list = |mut rpc: AdminRpc| async move { rpc.list_ranges(message.clone()).await };
+            let page = self.placement.call_admin(list, deadline()).await?;
+            sizes
+                .extend(page.ranges.iter().map(|range| (range.start.to_vec(), range.size_bytes())));
+            if !page.more {
+                return Ok(sizes);
+            }
+            request.start = page.next_start;
+        }
+    }
+
+    /// The spans of the key spaces that evict, in key order.
+    pub(super) async fn caches(&self) -> Result<Vec<Span>, JobError> {
+        let list =
+            |mut rpc: AdminRpc| async move { rpc.list_keyspaces(ListKeyspacesRequest {}).await };
+        let listed = self.placement.call_admin(list, deadline()).await?.keyspaces;
+        let keyspaces = listed.into_iter().filter_map(|status| status.keyspace);
+        let caches = keyspaces.filter(|keyspace| keyspace.eviction() != Eviction::None);
+        Ok(caches.map(|cache| Span::of_prefix(&cache.prefix)).collect())
+    }
+}

@@ -1,0 +1,21 @@
+//! Executes backup jobs: backups, the change log, restores and rewinds (`docs/backup-format.md`).
+//!
+//! Owns: the steps of each kind of job. Must not know: the format of files, gRPC of clients. Invariants: all that is
+//! needed to continue a job is in placement or in the store; a gateway that has lost a job cannot overwrite what its
+//! successor has written.
+
+mod create;
+mod error;
+mod jobs;
+mod requests;
+mod restore;
+mod rewind;
+mod run;
+mod scan;
+mod schedule;
+mod target;
+mod worker;
+
+pub use error::JobError;
+pub use jobs::Jobs;
+pub use worker::execute_jobs;

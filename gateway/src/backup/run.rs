@@ -1,0 +1,150 @@
+//! A job that this gateway has claimed. Owns: its lease, its progress, and its bandwidth.
+
+use super::error::JobError;
+use super::jobs::Jobs;
+use crate::errors::Failure;
+use parking_lot::Mutex;
+use rangedb_backup::{Archive, EncryptionKey, Store};
+use rangedb_backup_jobs::{Change, Job, JobState, Location, Progress};
+use rangedb_types::{Random as _, SystemRandom, Timestamp};
+use std::time::Duration;
+use tokio::time::{Instant, sleep, sleep_until};
+
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause before a job tries again after an error.
+const ERROR_PAUSE: Duration = Duration::from_secs(2);
+/// Longer messages and errors are cut.
+const TEXT_BYTES_MAX: usize = 16 << 10;
+
+/// The parts of a job that fail independently of each other.
+#[derive(Clone, Copy)]
+pub(super) enum Activity {
+    Main,
+    ChangeLog,
+}
+
+/// The execution of a job under one lease.
+pub(super) struct Run {
+    pub jobs: Jobs,
+    /// The job at the time of the claim.
+    pub job: Job,
+    key: Option<EncryptionKey>,
+    state: Mutex<RunState>,
+}
+
+struct RunState {
+    progress: Progress,
+    /// By activity.
+    errors: [Option<String>; 2],
+    /// The number of the last report. A report contains all updates of the earlier ones.
+    sequence: u64,
+    lease_expires: Timestamp,
+    /// When the bandwidth limit allows the next byte.
+    next_byte: Instant,
+}
+
+impl Run {
+    pub(super) async fn claim(jobs: Jobs, id: u64, gateway: String) -> Result<Self, JobError> {
+        let holder = SystemRandom.next_u64().max(1);
+        let (job, key) = jobs.change(&Change::Claim { id, holder, gateway }).await?;
+        let state = Mutex::new(RunState {
+            progress: job.progress.clone(),
+            errors: Default::default(),
+            sequence: job.lease.sequence,
+            lease_expires: job.lease.expires,
+            next_byte: Instant::now(),
+        });
+        Ok(Self { jobs, job, key: EncryptionKey::from_bytes(&key)?, state })
+    }
+
+    pub(super) async fn archive(&self, location: &Location) -> Result<Archive, JobError> {
+        Ok(Archive::open(Store::open(&location.url)?, &location.cluster, self.key.clone()).await?)
+    }
+
+    pub(super) fn progress(&self) -> Progress {
+        self.state.lock().progress.clone()
+    }
+
+    /// Changes the progress. The next report stores it.
+    pub(super) fn update(&self, change: impl FnOnce(&mut Progress)) {
+        change(&mut self.state.lock().progress);
+    }
+
+    pub(super) fn begin_phase(&self, message: &str, total_bytes: u64) {
+        self.update(|progress| {
+            message.clone_into(&mut progress.message);
+            (progress.done_bytes, progress.total_bytes) = (0, total_bytes);
+        });
+    }
+
+    pub(super) fn add_done(&self, bytes: u64) {
+        self.update(|progress| progress.done_bytes += bytes);
+    }
+
+    /// Counts bytes as done, and waits until the bandwidth limit allows them.
+    pub(super) async fn throttle(&self, bytes: u64) {
+        self.add_done(bytes);
+        let Some(micros) = (bytes * 1_000_000).checked_div(self.job.bytes_per_second) else {
+            return;
+        };
+        let allowed = {
+            let mut state = self.state.lock();
+            let allowed = state.next_byte.max(Instant::now());
+            state.next_byte = allowed + Duration::from_micros(micros);
+            allowed
+        };
+        sleep_until(allowed).await;
+    }
+
+    pub(super) fn set_error(&self, activity: Activity, error: Option<&JobError>) {
+        self.state.lock().errors[activity as usize] = error.map(ToString::to_string);
+    }
+
+    /// Shows an error to administrators, and pauses before the next attempt.
+    pub(super) async fn pause_after(&self, activity: Activity, error: &JobError) {
+        if self.state.lock().errors[activity as usize].is_none() {
+            tracing::warn!(job = self.job.id, %error, "a backup job is delayed by an error");
+        }
+        self.set_error(activity, Some(error));
+        sleep(ERROR_PAUSE).await;
+    }
+
+    /// Stores the progress in placement, and renews the lease.
+    pub(super) async fn report(&self, state: JobState) -> Result<(), JobError> {
+        let (sequence, mut progress) = {
+            let mut own = self.state.lock();
+            own.sequence += 1;
+            let error = own.errors.iter().flatten().next().cloned().unwrap_or_default();
+            (own.sequence, Progress { error, ..own.progress.clone() })
+        };
+        for text in [&mut progress.message, &mut progress.error] {
+            text.truncate(text.floor_char_boundary(TEXT_BYTES_MAX));
+        }
+        let (id, holder) = (self.job.id, self.job.lease.holder);
+        let report = Change::Report { id, holder, sequence, state, progress };
+        let (job, _) = self.jobs.change(&report).await?;
+        let mut own = self.state.lock();
+        own.lease_expires = own.lease_expires.max(job.lease.expires);
+        Ok(())
+    }
+
+    /// Reports regularly. Returns when the job was cancelled or has passed to another gateway.
+    pub(super) async fn keep_lease(&self) {
+        loop {
+            sleep(REPORT_INTERVAL).await;
+            if self.report(JobState::Running).await.is_err_and(|error| !error.is_retryable()) {
+                return;
+            }
+        }
+    }
+
+    /// A new timestamp that lies below every version that a later holder of the lease writes.
+    pub(super) async fn timestamp_in_lease(&self) -> Result<Timestamp, JobError> {
+        let now = self.jobs.now().await?;
+        if now >= self.state.lock().lease_expires {
+            let why = "the lease of the job was not renewed in time".to_owned();
+            return Err(Failure::PlacementUnavailable { why }.into());
+        }
+        Ok(now)
+    }
+}

@@ -1,0 +1,189 @@
+//! Executes the schedule: regular full backups, the change log, and the removal of what is too old.
+//!
+//! Invariants: no error ends the schedule; a file is written before the checkpoint that covers it, and the checkpoint
+//! before placement learns of it.
+
+use super::create::back_up;
+use super::error::{JobError, Retries};
+use super::run::{Activity, Run};
+use crate::admission::Priority;
+use crate::dispatch::ReadPolicy;
+use crate::errors::Failure;
+use crate::watch::{HistoryFilter, HistoryReader};
+use rangedb_backup::{Catalog, ChangeLog, Checkpoint, Entry, EntryKind, FILE_BYTES, LogFile};
+use rangedb_backup_jobs::{JobState, LogPosition, Progress, Schedule};
+use rangedb_proto::internal::v1::NodeChange;
+use rangedb_proto::internal::v1::node_change::Kind;
+use rangedb_types::{Span, Timestamp};
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, sleep_until};
+
+/// How often the change log is written.
+const LOG_INTERVAL: Duration = Duration::from_secs(2);
+/// The log stays this far behind: every replica has closed such a version, so idle ranges stay quiescent.
+const LOG_DELAY: Duration = Duration::from_secs(3);
+/// Size of the changes that all ranges together return at a time.
+const HISTORY_PAGE_BYTES: u64 = 16 << 20;
+/// How often the schedule checks whether a backup is due.
+const DUE_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Never returns.
+pub(super) async fn follow(run: &Run, schedule: &Schedule) -> Result<String, JobError> {
+    let backups = async {
+        loop {
+            match back_up_if_due(run, schedule).await {
+                Ok(()) => sleep(DUE_INTERVAL).await,
+                Err(error) => run.pause_after(Activity::Main, &error).await,
+            }
+        }
+    };
+    // Not batch work: under overload the log would fall behind without end.
+    let log = Priority::Normal.scope(async {
+        loop {
+            let Err(error) = write_log(run, schedule).await;
+            if matches!(error, JobError::Cluster(Failure::VersionTooOld { .. })) {
+                tracing::error!(%error, "the change log has a gap; it begins again with a full backup");
+                run.update(|progress| progress.log = None);
+            }
+            run.pause_after(Activity::ChangeLog, &error).await;
+        }
+    });
+    tokio::select! {
+        never = backups => never,
+        never = log, if schedule.log => never,
+    }
+}
+
+fn before(version: Timestamp, time: Duration) -> Timestamp {
+    let millis = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+    Timestamp::new(version.physical_ms().saturating_sub(millis), 0)
+}
+
+/// A change log begins first, and is of use only from a backup on that is newer than its start.
+fn is_due(schedule: &Schedule, progress: &Progress, now: Timestamp) -> bool {
+    match progress.log {
+        None if schedule.log => false,
+        Some(log) if log.start > progress.last_backup => true,
+        _ => progress.last_backup <= before(now, schedule.full_interval),
+    }
+}
+
+async fn back_up_if_due(run: &Run, schedule: &Schedule) -> Result<(), JobError> {
+    let progress = run.progress();
+    let mut version = progress.backing_up;
+    if version.is_zero() {
+        if !is_due(schedule, &progress, run.jobs.dispatcher.timestamps.latest_seen()) {
+            return Ok(());
+        }
+        version = run.jobs.now().await?;
+        run.update(|progress| progress.backing_up = version);
+    }
+    // This takes the hold.
+    run.report(JobState::Running).await?;
+    match back_up(run, &schedule.location, version, Timestamp::ZERO).await {
+        Ok(message) => run.begin_phase(&message, 0),
+        Err(error) if error.is_retryable() => return Err(error),
+        Err(error) => {
+            // The next attempt begins with a new version. What this one has written stays visible as incomplete.
+            run.update(|progress| progress.backing_up = Timestamp::ZERO);
+            return Err(error);
+        }
+    }
+    run.set_error(Activity::Main, None);
+    if let Err(error) = delete_obsolete(run, schedule, version).await {
+        tracing::warn!(%error, "old backups were not deleted; the next backup tries again");
+    }
+    Ok(())
+}
+
+/// Leaves the work to the next backup if another job reads the archive.
+async fn delete_obsolete(run: &Run, schedule: &Schedule, now: Timestamp) -> Result<(), JobError> {
+    let Some(keep) = schedule.keep else { return Ok(()) };
+    let archive = run.archive(&schedule.location).await?;
+    let mut catalog = Catalog::read(&archive).await?;
+    for version in catalog.obsolete(before(now, keep)) {
+        if run.jobs.reader_of(&archive).await?.is_some() {
+            break;
+        }
+        catalog.delete(version).await?;
+        tracing::info!(%version, "deleted an old backup");
+    }
+    Ok(())
+}
+
+/// Continues the change log, or begins one.
+async fn write_log(run: &Run, schedule: &Schedule) -> Result<Infallible, JobError> {
+    let archive = run.archive(&schedule.location).await?;
+    let now = run.jobs.now().await?;
+    let mut position =
+        run.progress().log.unwrap_or(LogPosition { start: now, files_until: now, until: now });
+    run.update(|progress| progress.log = Some(position));
+    // Before the first file, so that only the holder of the lease can begin a log.
+    run.report(JobState::Running).await?;
+    let log = ChangeLog::new(&archive, position.start);
+    if position.until == position.start {
+        log.set_checkpoint(checkpoint(position)).await?;
+    }
+    let dispatcher = Arc::clone(&run.jobs.dispatcher);
+    let mut history =
+        HistoryReader::new(dispatcher, Span::all(), position.until, HISTORY_PAGE_BYTES, true);
+    loop {
+        let next_round = Instant::now() + LOG_INTERVAL;
+        let until = before(run.jobs.now().await?, LOG_DELAY);
+        while position.until < until {
+            let entries = read_changes(&mut history, until).await?;
+            position.until = history.reached();
+            // Fails if the location no longer has this log, for example because a folder is not mounted.
+            log.checkpoint().await?;
+            if !entries.is_empty() {
+                log.append(LogFile { after: position.files_until, until: position.until }, entries)
+                    .await?;
+                position.files_until = position.until;
+            }
+            log.set_checkpoint(checkpoint(position)).await?;
+            run.update(|progress| progress.log = Some(position));
+            run.set_error(Activity::ChangeLog, None);
+        }
+        if let Err(error) = history.find_log_cursors().await {
+            tracing::debug!(%error, "a range is scanned again for the change log");
+        }
+        sleep_until(next_round).await;
+    }
+}
+
+const fn checkpoint(position: LogPosition) -> Checkpoint {
+    Checkpoint { files_until: position.files_until.0, until: position.until.0 }
+}
+
+/// Reads the changes for one file: whole versions, up to `until` or until the file is full.
+async fn read_changes(
+    history: &mut HistoryReader,
+    until: Timestamp,
+) -> Result<Vec<Entry>, JobError> {
+    let spans = &[Span::all()];
+    let filter = HistoryFilter { spans, previous_values: false, policy: ReadPolicy::StaleRead };
+    let (mut entries, mut bytes, mut retries) = (Vec::new(), 0, Retries::new());
+    while history.reached() < until && bytes < FILE_BYTES {
+        match history.advance(until, filter).await {
+            Ok(changes) => {
+                let changes = changes.into_iter().map(entry);
+                entries.extend(changes.inspect(|entry| bytes += entry.memory_bytes()));
+                retries = Retries::new();
+            }
+            Err(failure) => retries.pause_after(failure.into()).await?,
+        }
+    }
+    Ok(entries)
+}
+
+fn entry(change: NodeChange) -> Entry {
+    let (kind, value) = match change.kind() {
+        Kind::Put => (EntryKind::Put, change.value),
+        Kind::Delete | Kind::Expire => (EntryKind::Delete, change.value),
+        Kind::DeleteRange => (EntryKind::DeleteRange, change.end),
+    };
+    let NodeChange { key, version, expiry_version, .. } = change;
+    Entry { kind: kind.into(), key, value, version, expiry_version }
+}

@@ -1,0 +1,128 @@
+//! Closes and writes the keys that a restore or a rewind replaces.
+//!
+//! Invariant: every batch is a transaction whose snapshot lies within the lease of the job. A gateway that takes the job
+//! over writes the keys of all unfinished batches again, above that snapshot. So a late batch of its predecessor is either
+//! overwritten or refused as a write conflict.
+
+use super::error::{JobError, Retries};
+use super::jobs::deadline;
+use super::run::{Activity, Run};
+use super::scan::Entries;
+use crate::dispatch::ReadOptions;
+use crate::errors::Failure;
+use crate::operations::{batch_get, ttl_ms};
+use crate::routing::KeyPosition;
+use crate::transaction::{Keyed as _, Write, WriteOp, commit_at_snapshot};
+use bytes::Bytes;
+use futures::future::ready;
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
+use rangedb_backup::{Entry, EntryKind};
+use rangedb_backup_jobs::JobState;
+use rangedb_types::Timestamp;
+use std::time::Duration;
+
+/// Limits of a batch that is committed in one round. A single value may be larger.
+const BATCH_KEYS_MAX: usize = 256;
+const BATCH_BYTES_MAX: u64 = 512 << 10;
+const CONCURRENT_BATCHES_MAX: usize = 4;
+/// The time in which gateways learn of a closed prefix, and calls that have passed their check end.
+const CLOSING_TIME: Duration = Duration::from_secs(1);
+
+/// Closes the target to applications.
+pub(super) async fn close(run: &Run) -> Result<(), JobError> {
+    run.update(|progress| progress.closed = true);
+    run.report(JobState::Running).await?;
+    tokio::time::sleep(CLOSING_TIME).await;
+    Ok(())
+}
+
+/// From here on, a failure of the job leaves the target closed.
+pub(super) async fn begin_writing(run: &Run) -> Result<(), JobError> {
+    run.update(|progress| progress.has_written = true);
+    run.report(JobState::Running).await
+}
+
+/// Writes puts and deletes, and returns their number. Keys get the time to live that they had at `moment`.
+pub(super) async fn write(
+    run: &Run,
+    entries: Entries<'_>,
+    moment: Timestamp,
+) -> Result<u64, JobError> {
+    let batcher = Batcher { run, entries: entries.fuse().boxed(), next: None };
+    let batches = stream::try_unfold(batcher, Batcher::next_batch).boxed();
+    let written = batches.map_ok(|batch| write_batch(run, batch, moment));
+    let written = written.try_buffer_unordered(CONCURRENT_BATCHES_MAX);
+    written.try_fold(0, |sum, keys| ready(Ok(sum + keys))).boxed().await
+}
+
+/// Divides entries into batches that each lie in one range, according to cached routes.
+struct Batcher<'a> {
+    run: &'a Run,
+    entries: Entries<'a>,
+    /// The entry that did not fit into the last batch.
+    next: Option<Entry>,
+}
+
+impl Batcher<'_> {
+    async fn next_batch(mut self) -> Result<Option<(Vec<Entry>, Self)>, JobError> {
+        if self.next.is_none() {
+            self.next = self.entries.try_next().await?;
+        }
+        let Some(first) = self.next.take() else { return Ok(None) };
+        let position = KeyPosition::At(first.key.clone());
+        let end = self.run.jobs.dispatcher.range_end(&position, deadline()).await?;
+        let (mut bytes, mut batch) = (first.size_bytes(), vec![first]);
+        while let Some(entry) = self.entries.try_next().await? {
+            bytes += entry.size_bytes();
+            let is_outside = !end.is_empty() && entry.key >= end;
+            if is_outside || bytes > BATCH_BYTES_MAX || batch.len() == BATCH_KEYS_MAX {
+                self.next = Some(entry);
+                break;
+            }
+            batch.push(entry);
+        }
+        Ok(Some((batch, self)))
+    }
+}
+
+fn to_write(entry: Entry, moment: Timestamp) -> Write {
+    let has_expired = (1..=moment.0).contains(&entry.expiry_version);
+    if entry.kind() != EntryKind::Put || has_expired {
+        return Write { key: entry.key, write_op: WriteOp::Delete, ttl_ms: 0 };
+    }
+    let ttl_ms = ttl_ms(entry.expiry_version, || moment);
+    Write { key: entry.key, write_op: WriteOp::Put(entry.value), ttl_ms }
+}
+
+async fn write_batch(run: &Run, batch: Vec<Entry>, moment: Timestamp) -> Result<u64, JobError> {
+    let writes: Vec<_> = batch.into_iter().map(|entry| to_write(entry, moment)).collect();
+    let bytes: usize = writes.iter().map(Write::byte_size).sum();
+    run.throttle(bytes as u64).await;
+    let mut retries = Retries::new();
+    while let Err(error) = commit_and_compare(run, &writes).boxed().await {
+        retries.pause_after(error).await?;
+    }
+    run.set_error(Activity::Main, None);
+    Ok(writes.len() as u64)
+}
+
+/// Commits a batch and reads it back.
+async fn commit_and_compare(run: &Run, writes: &[Write]) -> Result<(), JobError> {
+    let (dispatcher, snapshot) = (&run.jobs.dispatcher, run.timestamp_in_lease().await?);
+    let version = commit_at_snapshot(dispatcher, snapshot, writes.to_vec(), deadline()).await?;
+    let keys: Vec<Bytes> = writes.iter().map(|write| write.key.clone()).collect();
+    let at = ReadOptions { version, ..ReadOptions::default() };
+    let (values, _memory) = match batch_get(dispatcher, &keys, at, deadline(), true).await {
+        // A cache keeps versions only for seconds. The batch is written again.
+        Err(Failure::VersionTooOld { .. }) => return Err(Failure::TransactionTooOld.into()),
+        read => read?,
+    };
+    let stored = values
+        .into_iter()
+        .map(|it| if it.found { WriteOp::Put(it.value) } else { WriteOp::Delete });
+    if !stored.eq(writes.iter().map(|write| write.write_op.clone())) {
+        let message = format!("keys that were written at version {version} read back differently");
+        return Err(Failure::Corrupt { message }.into());
+    }
+    Ok(())
+}

@@ -1,0 +1,131 @@
+//! Follows the jobs in placement: applies their closed prefixes, and executes those that no gateway holds.
+
+use super::error::JobError;
+use super::jobs::Jobs;
+use super::run::{Activity, Run};
+use super::{create, restore, rewind, schedule};
+use crate::admission::Priority;
+use crate::auth::Auth;
+use crate::backoff::Backoff;
+use futures::FutureExt as _;
+use rangedb_backup::{Entry, Verifier};
+use rangedb_backup_jobs::{Job, JobState, Location, Task};
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::{AbortOnDropHandle, TaskTracker};
+use tonic::Code;
+
+const RETRY_PAUSE_FIRST: Duration = Duration::from_millis(50);
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(1);
+
+/// Runs until cancelled. Other gateways then continue the jobs of this one, whose `address` administrators see.
+pub async fn execute_jobs(
+    jobs: Jobs,
+    auth: Arc<Auth>,
+    address: String,
+    tasks: TaskTracker,
+    cancel: CancellationToken,
+) {
+    let mut running: HashMap<u64, AbortOnDropHandle<()>> = HashMap::new();
+    let mut revision = 0;
+    while let Some(listed) = cancel.run_until_cancelled(next_list(&jobs, &auth, revision)).await {
+        let mut all;
+        (revision, all) = listed;
+        auth.closed.replace(all.iter().filter_map(|job| Some((job.id, job.closed_prefix()?))));
+        all.retain(Job::is_running);
+        running.retain(|id, task| !task.is_finished() && all.iter().any(|job| job.id == *id));
+        let now = jobs.dispatcher.timestamps.latest_seen();
+        for job in all.iter().filter(|job| job.lease.expires <= now) {
+            running.entry(job.id).or_insert_with(|| {
+                let work = claim_and_execute(jobs.clone(), job.id, address.clone());
+                AbortOnDropHandle::new(tasks.spawn(Priority::Batch.scope(work)))
+            });
+        }
+    }
+}
+
+/// Asks placement until it answers.
+async fn next_list(jobs: &Jobs, auth: &Auth, revision: u64) -> (u64, Vec<Job>) {
+    let mut backoff = Backoff::new(RETRY_PAUSE_FIRST, RETRY_PAUSE_MAX);
+    loop {
+        match jobs.all_after(revision).await {
+            Ok(listed) => return listed,
+            // A placement without this service has no jobs.
+            Err(JobError::Placement(error))
+                if error.refusal().is_some_and(|status| status.code() == Code::Unimplemented) =>
+            {
+                auth.closed.replace(std::iter::empty());
+            }
+            Err(error) => tracing::debug!(%error, "could not list the backup jobs"),
+        }
+        tokio::time::sleep(backoff.pause()).await;
+    }
+}
+
+async fn claim_and_execute(jobs: Jobs, id: u64, address: String) {
+    let run = match Run::claim(jobs, id, address).await {
+        Ok(run) => run,
+        Err(error) => return tracing::debug!(job = id, %error, "did not get a backup job"),
+    };
+    tracing::info!(job = id, kind = run.job.task.kind(), "executing a backup job");
+    let result = tokio::select! {
+        result = execute(&run) => result,
+        () = run.keep_lease() => return tracing::info!(job = id, "lost the lease of a backup job"),
+    };
+    run.set_error(Activity::Main, result.as_ref().err());
+    let state = match result {
+        Ok(message) => {
+            tracing::info!(job = id, "a backup job has succeeded");
+            run.update(|progress| progress.message = message);
+            JobState::Succeeded
+        }
+        Err(error) => {
+            tracing::warn!(job = id, %error, "a backup job has failed");
+            JobState::Failed
+        }
+    };
+    if let Err(error) = run.report(state).await {
+        // The lease expires, and the next claim repeats the last step.
+        tracing::info!(job = id, %error, "could not store the end of a backup job");
+    }
+}
+
+/// Executes a job from its progress on, until it has succeeded or cannot succeed. Returns its result as text.
+async fn execute(run: &Run) -> Result<String, JobError> {
+    loop {
+        let attempt = match &run.job.task {
+            Task::Backup { location, parent } => {
+                create::back_up(run, location, run.job.started, *parent).boxed()
+            }
+            Task::Schedule(task) => schedule::follow(run, task).boxed(),
+            Task::Verify { location } => verify(run, location).boxed(),
+            Task::Restore(task) => restore::restore(run, task).boxed(),
+            Task::Rewind { prefix, to } => rewind::rewind(run, prefix, *to).boxed(),
+        };
+        match attempt.await {
+            Err(error) if error.is_retryable() => run.pause_after(Activity::Main, &error).await,
+            result => return result,
+        }
+    }
+}
+
+async fn verify(run: &Run, location: &Location) -> Result<String, JobError> {
+    let archive = run.archive(location).await?;
+    let catalog = run.jobs.catalog(&archive).await?;
+    run.set_error(Activity::Main, None);
+    run.begin_phase(
+        "checking files",
+        catalog.backups.values().flatten().map(|it| it.size_bytes).sum(),
+    );
+    let count = |entries: &[Entry]| run.add_done(entries.iter().map(Entry::size_bytes).sum());
+    let mut verifier = Verifier::new(&archive, &count);
+    verifier.check_all(&catalog).await?;
+    verifier.finish()?;
+    let (_, newest) = catalog.choose(None)?;
+    let (backups, logs) = (catalog.backups.len(), catalog.logs.len());
+    Ok(format!(
+        "all files are intact (backups: {backups}, change logs: {logs}); the newest moment is version {newest}"
+    ))
+}

@@ -1,0 +1,106 @@
+use super::super::waiter::oneshot_waiter;
+use super::*;
+use tokio::sync::oneshot::Receiver;
+
+const CALL: CallerId = CallerId::Call(1);
+const STREAM: CallerId = CallerId::Stream(7);
+
+/// Submits `count` requests; returns how many were accepted, and their receivers.
+fn submit(link: &Link, caller: CallerId, count: usize) -> (usize, Vec<Receiver<RequestOutcome>>) {
+    submit_with(link, caller, Priority::Normal, count)
+}
+
+fn submit_with(
+    link: &Link,
+    caller: CallerId,
+    priority: Priority,
+    count: usize,
+) -> (usize, Vec<Receiver<RequestOutcome>>) {
+    let expires = Instant::now() + Duration::from_secs(60);
+    let (batch, mut answers): (Vec<_>, Vec<_>) = (0..count)
+        .map(|_| {
+            let (waiter, answer) = oneshot_waiter();
+            let request = DataRequest::default();
+            let submission =
+                Submission { caller, priority, request, waiter, expires, cost_bytes: 1 };
+            (submission, answer)
+        })
+        .unzip();
+    link.submit(batch);
+    answers.retain_mut(|answer| answer.try_recv().is_err());
+    (answers.len(), answers)
+}
+
+#[test]
+fn pipeline_streams_leave_a_part_of_the_link_to_other_calls() {
+    let link = Link::manual();
+    let most = link.limits.requests_max;
+    let (pipelined, _of_stream) = submit(&link, STREAM, most);
+    assert_eq!(pipelined, most - most / CALLS_PART);
+    let (single, _answers) = submit(&link, CALL, most);
+    assert_eq!(single, most / CALLS_PART);
+    loop {
+        let sent = link.take_sent();
+        if sent.is_empty() {
+            break;
+        }
+        sent.into_iter().for_each(|request| link.end(request.tag, RequestOutcome::TimedOut));
+    }
+    let state = link.state.lock();
+    assert_eq!((state.queued_bytes, state.queued_pipelined_bytes), (0, 0));
+    assert_eq!((state.table.len(), state.table.pipelined()), (0, 0));
+}
+
+#[test]
+fn an_overloaded_node_gets_fewer_requests_and_calls_are_refused_early() {
+    let link = Link::manual();
+    let (_, _answers) = submit(&link, CALL, 400);
+    let sent = link.take_sent();
+    assert_eq!(sent.len(), 400);
+    {
+        let mut state = link.state.lock();
+        let now = Instant::now();
+        (0..10).for_each(|_| state.window.record_refusal(now + Duration::from_secs(1)));
+        assert_eq!(state.window.limit(), 300);
+    }
+    let (first, _first) = submit(&link, CALL, 1);
+    assert!(first == 1 && link.take_sent().is_empty(), "it waits for a place");
+    let (waiting, _waiting) = submit(&link, CALL, 400);
+    assert_eq!(waiting, 149, "half a window may wait");
+    let (pipelined, _pipelined) = submit(&link, STREAM, 200);
+    assert_eq!(pipelined, 200, "streams wait");
+    let (urgent, _urgent) = submit_with(&link, CALL, Priority::System, 3);
+    assert_eq!((urgent, link.take_sent().len()), (3, 3));
+    // The window has places again after it is a part emptier.
+    sent.iter().take(150).for_each(|it| link.end(it.tag, RequestOutcome::TimedOut));
+    assert_eq!(link.take_sent().len(), 50);
+    assert_eq!(link.state.lock().table.in_flight(), (300, 0));
+}
+
+#[test]
+fn a_flooding_caller_does_not_use_the_turns_of_others() {
+    let link = Link::manual();
+    let (_, _answers) = submit(&link, CALL, 400);
+    link.take_sent();
+    {
+        let mut state = link.state.lock();
+        let now = Instant::now();
+        (0..10).for_each(|_| state.window.record_refusal(now + Duration::from_secs(1)));
+    }
+    let (_, _first) = submit(&link, CALL, 1);
+    link.take_sent();
+    let (waiting, _waiting) = submit(&link, CALL, 400);
+    assert!(waiting < 400);
+    let (other, _other) = submit(&link, CallerId::Call(2), 1);
+    assert_eq!(other, 1);
+}
+
+#[test]
+fn ended_requests_leave_the_queue() {
+    let link = Link::manual();
+    let (_, _answers) = submit(&link, CALL, 100);
+    let mut state = link.state.lock();
+    state.table.take_all();
+    remove_ended(&mut state);
+    assert!(state.queues.iter().all(FairQueue::is_empty));
+}

@@ -1,0 +1,443 @@
+//! Reads the history of a span that may lie in several ranges.
+//!
+//! Owns: the position in each range, and the log index from which its next changes can be searched. Must not know: who
+//! needs the changes. Invariant: the changes that are returned are complete up to the returned version.
+
+use crate::dispatch::{
+    Dispatcher, Execution, History, HistoryPosition, LogCursor, Operation, ReadOptions, ReadPolicy,
+};
+use crate::errors::Failure;
+use crate::routing::KeyPosition;
+use bytes::Bytes;
+use futures::{StreamExt as _, stream};
+use rangedb_proto::internal::v1::data_response::Result as Answer;
+use rangedb_proto::internal::v1::node_change::Kind;
+use rangedb_proto::internal::v1::{NodeChange, NodeHistoryResult};
+use rangedb_types::{RangeDescriptor, Span, Timestamp};
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Ranges that are asked at the same time.
+const CONCURRENT_MAX: usize = 16;
+/// The time limit of one request. The caller tries again.
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// If the span has many parts, each returns less at a time, but not less than this.
+const PART_BYTES_MIN: u64 = 64 << 10;
+
+/// The part of the span that lies in one range. A range with very many versions has several parts at first.
+#[derive(Debug)]
+struct Part {
+    span: Span,
+    position: HistoryPosition,
+    /// All changes up to here were returned or are in `changes`.
+    reached: Timestamp,
+    log: Option<LogCursor>,
+    /// Becomes `log` when the part has reached the timestamp, which was allocated after the index was applied.
+    next_log: Option<(LogCursor, Timestamp)>,
+    /// Changes that other parts have not reached yet.
+    changes: VecDeque<NodeChange>,
+}
+
+/// Reads the history of a span, version by version.
+pub struct HistoryReader {
+    dispatcher: Arc<Dispatcher>,
+    parts: Vec<Part>,
+    /// Maximum size of the changes that all ranges return at a time, unless there are very many.
+    page_bytes: u64,
+    /// Look for a log index before a scan, so that no further scan is needed.
+    follows: bool,
+}
+
+/// What a read needs besides its last version.
+#[derive(Clone, Copy)]
+pub struct HistoryFilter<'a> {
+    /// Disjoint, in key order.
+    pub spans: &'a [Span],
+    pub previous_values: bool,
+    pub policy: ReadPolicy,
+}
+
+impl HistoryReader {
+    /// Begins above `after`. `follows`: the reader will be used again and again, for ever newer versions.
+    pub fn new(
+        dispatcher: Arc<Dispatcher>,
+        span: Span,
+        after: Timestamp,
+        page_bytes: u64,
+        follows: bool,
+    ) -> Self {
+        let position = HistoryPosition { after, from_key: None };
+        let part = Part {
+            span,
+            position,
+            reached: after,
+            log: None,
+            next_log: None,
+            changes: VecDeque::new(),
+        };
+        Self { dispatcher, parts: vec![part], page_bytes, follows }
+    }
+
+    /// The version up to which all changes were returned.
+    pub fn reached(&self) -> Timestamp {
+        self.parts.iter().map(|part| part.reached).min().unwrap_or_default()
+    }
+
+    /// The version behind which nothing was read yet. Changes up to there may be missing if they concern keys that were
+    /// not asked for.
+    pub(super) fn read_until(&self) -> Timestamp {
+        self.parts.iter().map(|part| part.position.after).max().unwrap_or_default()
+    }
+
+    /// True if the part must be read next. Parts that are ahead wait, so that they hold one page at most.
+    fn is_due(&self, part: &Part, until: Timestamp) -> bool {
+        part.reached < until && (part.changes.is_empty() || part.reached <= self.reached())
+    }
+
+    /// Reads on towards `until`. Returns the changes up to [`Self::reached`], which may be less: then call it again.
+    ///
+    /// # Errors
+    /// `VersionTooOld`; any failure to read. What was read is kept.
+    pub async fn advance(
+        &mut self,
+        mut until: Timestamp,
+        filter: HistoryFilter<'_>,
+    ) -> Result<Vec<NodeChange>, Failure> {
+        let mut floors = vec![None; self.parts.len()];
+        if self.follows && filter.policy == ReadPolicy::Leader {
+            for (part, floor) in self.parts.iter().zip(&mut floors) {
+                if part.log.is_none()
+                    && self.is_due(part, until)
+                    && !part.spans(filter.spans).is_empty()
+                {
+                    *floor = Some(self.log_floor(part).await?);
+                }
+            }
+            if floors.iter().any(Option::is_some) {
+                // Everything at or below the floors was applied before this timestamp was allocated.
+                until = until.max(self.dispatcher.timestamp(Instant::now() + TIMEOUT).await?);
+            }
+        }
+        let due: Vec<bool> = self.parts.iter().map(|part| self.is_due(part, until)).collect();
+        let due_count = due.iter().filter(|is_due| **is_due).count().max(1) as u64;
+        // Parts that wait with a page count, too: a new reader finds one range after the other.
+        let waiting = self.parts.iter().filter(|part| !part.changes.is_empty()).count() as u64;
+        let bytes_max = (self.page_bytes / due_count.max(waiting)).max(PART_BYTES_MIN);
+        let (parts, reader) = (std::mem::take(&mut self.parts), &*self);
+        let reads =
+            parts.into_iter().zip(floors).zip(due).map(|((part, floor), is_due)| async move {
+                if is_due {
+                    reader.read(part, floor, (until, bytes_max), filter).await
+                } else {
+                    (vec![part], Ok(()))
+                }
+            });
+        let read: Vec<_> = stream::iter(reads).buffered(CONCURRENT_MAX).collect().await;
+        let mut failure = Ok(());
+        for (parts, done) in read {
+            self.parts.extend(parts);
+            failure = failure.and(done);
+        }
+        failure?;
+        let changes = self.take_complete();
+        join_parts(&mut self.parts);
+        Ok(changes)
+    }
+
+    /// For a reader that stays behind the present: finds log indexes for the parts that had to be scanned. It asks only
+    /// the leaders of those, so idle ranges stay quiescent.
+    ///
+    /// # Errors
+    /// Any failure to read. The parts are then scanned again.
+    pub async fn find_log_cursors(&mut self) -> Result<(), Failure> {
+        let mut floors = Vec::new();
+        for (at, part) in self.parts.iter().enumerate() {
+            if part.log.is_none() && part.next_log.is_none() {
+                floors.push((at, self.log_floor(part).await?));
+            }
+        }
+        let now = self.dispatcher.timestamp(Instant::now() + TIMEOUT).await?;
+        for (at, floor) in floors {
+            self.parts[at].next_log = Some((floor, now));
+        }
+        for part in &mut self.parts {
+            let usable = part.next_log.take_if(|(_, from)| *from <= part.reached);
+            part.log = part.log.or(usable.map(|(floor, _)| floor));
+        }
+        Ok(())
+    }
+
+    /// The changes that every part has reached.
+    fn take_complete(&mut self) -> Vec<NodeChange> {
+        let reached = self.reached();
+        let mut changes = Vec::new();
+        for part in &mut self.parts {
+            let complete = part.changes.partition_point(|change| change.version <= reached.0);
+            changes.extend(part.changes.drain(..complete));
+        }
+        order_changes(&mut changes);
+        changes
+    }
+
+    /// Asks the leader for its applied index.
+    async fn log_floor(&self, part: &Part) -> Result<LogCursor, Failure> {
+        let position = KeyPosition::At(Bytes::copy_from_slice(&part.span.start));
+        let close = Operation::CloseTimestamp { position, version: part.reached };
+        let answered = self.dispatcher.execute(&close, execution()).await?;
+        match answered.answer {
+            Answer::CloseTimestamp(closed) => {
+                Ok(LogCursor::new(&answered.route.descriptor, closed.index))
+            }
+            _ => Err(Failure::unexpected_answer()),
+        }
+    }
+
+    /// Reads one page of a part. If the part lies in several ranges, it is divided.
+    async fn read(
+        &self,
+        mut part: Part,
+        floor: Option<LogCursor>,
+        (until, bytes_max): (Timestamp, u64),
+        filter: HistoryFilter<'_>,
+    ) -> (Vec<Part>, Result<(), Failure>) {
+        let spans = part.spans(filter.spans);
+        if spans.is_empty() {
+            part.skip_to(until);
+            return (vec![part], Ok(()));
+        }
+        let history = History {
+            spans: spans
+                .into_iter()
+                .map(|Span { start, end }| (Bytes::from(start), Bytes::from(end)))
+                .collect(),
+            position: part.position.clone(),
+            previous_values: filter.previous_values,
+            log: part.log,
+            bytes_max,
+            at: ReadOptions { version: until, policy: filter.policy, ..ReadOptions::default() },
+        };
+        let answered = self.dispatcher.execute(&Operation::History(history), execution()).await;
+        match answered.map(|answered| (answered.answer, answered.route)) {
+            Ok((Answer::History(result), route)) => {
+                (part.advance(result, &route.descriptor, floor, until), Ok(()))
+            }
+            Ok(_) => (vec![part], Err(Failure::unexpected_answer())),
+            Err(failure) => (vec![part], Err(failure)),
+        }
+    }
+}
+
+fn execution() -> Execution {
+    let now = Instant::now();
+    Execution::new(now, now + TIMEOUT, true)
+}
+
+impl Part {
+    /// The spans of a filter inside the part.
+    fn spans(&self, filter: &[Span]) -> Vec<Span> {
+        filter.iter().filter_map(|span| span.intersect(&self.span)).collect()
+    }
+
+    /// Passes over changes that no watch needs.
+    fn skip_to(&mut self, until: Timestamp) {
+        self.position = HistoryPosition { after: until, from_key: None };
+        self.reached = until;
+        self.log = None;
+    }
+
+    /// Adds a page that `range` has returned. Returns this part, reduced to the range, and what lies outside.
+    fn advance(
+        mut self,
+        page: NodeHistoryResult,
+        range: &RangeDescriptor,
+        floor: Option<LogCursor>,
+        until: Timestamp,
+    ) -> Vec<Self> {
+        let mut parts = Vec::new();
+        let mut searched = range.span.clone();
+        if let Some(end) = &page.searched_end {
+            searched.end = end.to_vec();
+        }
+        if let Some(inside) = self.span.intersect(&searched).filter(|inside| *inside != self.span) {
+            let before = Span { start: self.span.start.clone(), end: inside.start.clone() };
+            let after = Span { start: inside.end.clone(), end: self.span.end.clone() };
+            let is_before = before.start < before.end;
+            let is_after = !inside.end.is_empty() && inside.end != self.span.end;
+            let outside = [(is_before, before), (is_after, after)].into_iter();
+            parts.extend(outside.filter(|(exists, _)| *exists).map(|(_, span)| Self {
+                span,
+                position: self.position.clone(),
+                reached: self.reached,
+                log: None,
+                next_log: None,
+                changes: VecDeque::new(),
+            }));
+            self.span = inside;
+        }
+        self.changes.extend(page.changes);
+        match page.resume {
+            Some(resume) => {
+                let after = Timestamp(resume.after_version);
+                self.reached = self.reached.max(after.prev());
+                self.position = HistoryPosition { after, from_key: resume.from_key };
+            }
+            None => {
+                self.reached = until;
+                self.position = HistoryPosition { after: until, from_key: None };
+                let returned = LogCursor::new(range, page.log_index);
+                // What was written up to the floor is older than `until`.
+                let floor = floor.filter(|floor| floor.continues(&returned));
+                let index = returned.index.max(floor.map_or(0, |floor| floor.index));
+                self.log = (index > 0).then_some(LogCursor { index, ..returned });
+            }
+        }
+        parts.push(self);
+        parts
+    }
+}
+
+/// Joins neighbouring parts of one range that have reached the same version.
+fn join_parts(parts: &mut Vec<Part>) {
+    parts.sort_by(|a, b| a.span.start.cmp(&b.span.start));
+    parts.dedup_by(|next, before| {
+        let (Some(log), Some(next_log)) = (before.log, next.log) else { return false };
+        let is_same = before.span.end == next.span.start
+            && before.position == next.position
+            && before.reached == next.reached
+            && log.continues(&next_log)
+            && before.changes.is_empty()
+            && next.changes.is_empty();
+        if is_same {
+            before.span.end = std::mem::take(&mut next.span.end);
+            before.log = Some(LogCursor { index: log.index.min(next_log.index), ..log });
+        }
+        is_same
+    });
+}
+
+/// Sorts changes by version and key, and joins the parts of a deletion of several ranges.
+pub(super) fn order_changes(changes: &mut Vec<NodeChange>) {
+    changes.sort_by(|a, b| (a.version, &a.key).cmp(&(b.version, &b.key)));
+    changes.dedup_by(|next, before| {
+        let is_deletion = |change: &NodeChange| change.kind() == Kind::DeleteRange;
+        let continues = next.version == before.version
+            && is_deletion(next)
+            && is_deletion(before)
+            && (before.end.is_empty() || next.key <= before.end);
+        if continues && !before.end.is_empty() && (next.end.is_empty() || next.end > before.end) {
+            before.end = next.end.clone();
+        }
+        continues
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rangedb_proto::internal::v1::HistoryPosition as WirePosition;
+    use rangedb_types::{Epoch, RangeId};
+
+    fn span(start: &str, end: &str) -> Span {
+        Span { start: start.into(), end: end.into() }
+    }
+
+    fn deletion(version: u64, start: &'static str, end: &'static str) -> NodeChange {
+        let kind = Kind::DeleteRange.into();
+        NodeChange { kind, key: start.into(), end: end.into(), version, ..NodeChange::default() }
+    }
+
+    fn put(version: u64, key: &'static str) -> NodeChange {
+        NodeChange { key: key.into(), version, ..NodeChange::default() }
+    }
+
+    #[test]
+    fn the_parts_of_a_deletion_are_joined() {
+        let mut changes = vec![
+            deletion(7, "m", "x"),
+            put(7, "a"),
+            deletion(7, "c", "m"),
+            deletion(8, "x", ""),
+            put(5, "z"),
+        ];
+        order_changes(&mut changes);
+        let expected = [put(5, "z"), put(7, "a"), deletion(7, "c", "x"), deletion(8, "x", "")];
+        assert_eq!(changes, expected);
+    }
+
+    fn part() -> Part {
+        let after = Timestamp(5);
+        Part {
+            span: span("c", "x"),
+            position: HistoryPosition { after, from_key: None },
+            reached: after,
+            log: None,
+            next_log: None,
+            changes: VecDeque::new(),
+        }
+    }
+
+    fn range(start: &str, end: &str) -> RangeDescriptor {
+        let epoch = Epoch { version: 3, conf_version: 1 };
+        RangeDescriptor { range_id: RangeId(1), span: span(start, end), epoch, replicas: vec![] }
+    }
+
+    #[test]
+    fn a_part_in_several_ranges_is_divided() {
+        let page = NodeHistoryResult { log_index: 40, ..NodeHistoryResult::default() };
+        let parts = part().advance(page, &range("e", "m"), None, Timestamp(9));
+        let state: Vec<_> =
+            parts.iter().map(|it| (it.span.clone(), it.reached.0, it.log.is_some())).collect();
+        let expected =
+            [(span("c", "e"), 5, false), (span("m", "x"), 5, false), (span("e", "m"), 9, true)];
+        assert_eq!(state, expected);
+    }
+
+    #[test]
+    fn a_range_that_was_searched_in_parts_becomes_one_part_again() {
+        let page = |log_index, end: Option<&'static str>| NodeHistoryResult {
+            log_index,
+            searched_end: end.map(Into::into),
+            ..NodeHistoryResult::default()
+        };
+        let (range, until) = (range("", ""), Timestamp(9));
+        let floor = Some(LogCursor::new(&range, 30));
+        let mut parts = part().advance(page(0, Some("m")), &range, floor, until);
+        let state = |parts: &[Part]| -> Vec<_> {
+            parts
+                .iter()
+                .map(|it| (it.span.clone(), it.reached.0, it.log.map(|it| it.index)))
+                .collect()
+        };
+        let expected = [(span("m", "x"), 5, None), (span("c", "m"), 9, Some(30))];
+        assert_eq!(state(&parts), expected);
+        join_parts(&mut parts);
+        let rest = parts.pop().unwrap();
+        parts.extend(rest.advance(page(40, None), &range, None, until));
+        join_parts(&mut parts);
+        assert_eq!(state(&parts), [(span("c", "x"), 9, Some(30))]);
+    }
+
+    #[test]
+    fn the_log_index_of_another_range_is_not_used() {
+        let other = RangeDescriptor { range_id: RangeId(2), ..range("", "") };
+        let floor = Some(LogCursor::new(&other, 900));
+        let page = NodeHistoryResult { log_index: 40, ..NodeHistoryResult::default() };
+        let parts = part().advance(page, &range("", ""), floor, Timestamp(9));
+        assert_eq!(parts[0].log, Some(LogCursor::new(&range("", ""), 40)));
+    }
+
+    #[test]
+    fn an_incomplete_version_is_not_reached() {
+        let resume = WirePosition { after_version: 8, from_key: Some("k".into()) };
+        let page = NodeHistoryResult {
+            changes: vec![put(7, "a"), put(8, "a")],
+            resume: Some(resume),
+            ..NodeHistoryResult::default()
+        };
+        let parts = part().advance(page, &range("", ""), None, Timestamp(9));
+        assert_eq!((parts.len(), parts[0].reached), (1, Timestamp(7)));
+        assert_eq!(parts[0].position.from_key.as_deref(), Some(&b"k"[..]));
+    }
+}

@@ -1,0 +1,22 @@
+//! Follows the changes of keys, for all clients that watch them (`docs/watch.md`).
+//!
+//! Owns: when a change may be delivered, and to whom. Must not know: gRPC, HTTP, how a storage node finds changes.
+//!
+//! * A [`Feed`](feed) follows one span, usually that of a range, for all watches of the gateway. Storage nodes notify it
+//!   of changes ([`notifier`]); it then reads the history up to the notified version, which closes that version.
+//! * A [`Watcher`] belongs to one client. It combines the feeds of its span, and releases a version once all of them have
+//!   reached it. Before that it catches up with what happened since the version from which its client goes on.
+//!
+//! Invariants: changes are delivered in the order of versions; every change above the first version is delivered once, in
+//! whatever way feeds begin and end; clients that do not read hold a limited amount of memory, and end no other watch.
+
+mod feed;
+mod history;
+mod hub;
+mod notifier;
+mod subscriber;
+mod watcher;
+
+pub use history::{HistoryFilter, HistoryReader};
+pub use hub::Hub;
+pub use watcher::{WatchOptions, Watcher};

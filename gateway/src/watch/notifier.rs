@@ -1,0 +1,158 @@
+//! Streams on which storage nodes tell that spans have changed.
+//!
+//! Owns: one stream to every node, and the spans of the feeds on it. Must not know: what has changed. Invariant: after a
+//! change of a registered span its feed is notified, whatever happens to streams and leaders. A node reports the state of
+//! a span when the span reaches it, so nothing is missed while a stream is away.
+
+use super::feed::FeedHandle;
+use crate::backoff::Backoff;
+use crate::nodes::Nodes;
+use futures::StreamExt as _;
+use parking_lot::Mutex;
+use rangedb_proto::internal::v1::node_client::NodeClient;
+use rangedb_proto::internal::v1::{NotifiedSpan, NotifyChangesRequest};
+use rangedb_types::{NodeId, Timestamp};
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Notify, mpsc};
+use tokio::time::{Instant, timeout};
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tonic::Status;
+
+/// How often the list of nodes is compared with the streams.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
+const PAUSE_FIRST: Duration = Duration::from_millis(20);
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// Changes of the spans that wait for one node. If there are more, the stream begins again.
+const REQUESTS_QUEUED_MAX: usize = 4096;
+
+/// The registered feeds, and the streams.
+pub(super) struct Notifier {
+    nodes: Arc<Nodes>,
+    state: Mutex<State>,
+    /// Notified when the first feed is registered.
+    is_used: Notify,
+}
+
+#[derive(Default)]
+struct State {
+    feeds: BTreeMap<u64, Arc<FeedHandle>>,
+    /// The open streams.
+    streams: HashMap<NodeId, mpsc::Sender<NotifyChangesRequest>>,
+}
+
+impl State {
+    /// Sends a change of the spans to every node. A stream whose queue is full ends, and begins again with all spans.
+    fn send(&mut self, request: &NotifyChangesRequest) {
+        self.streams.retain(|_, stream| stream.try_send(request.clone()).is_ok());
+    }
+}
+
+fn notified_span(feed: &FeedHandle) -> NotifiedSpan {
+    let (start, end) = (feed.span.start.clone().into(), feed.span.end.clone().into());
+    NotifiedSpan { id: feed.id, start, end }
+}
+
+impl Notifier {
+    pub(super) fn new(nodes: Arc<Nodes>) -> Arc<Self> {
+        Arc::new(Self { nodes, state: Mutex::default(), is_used: Notify::new() })
+    }
+
+    pub(super) fn add(&self, feed: &Arc<FeedHandle>) {
+        let mut state = self.state.lock();
+        state.feeds.insert(feed.id, Arc::clone(feed));
+        let added = vec![notified_span(feed)];
+        state.send(&NotifyChangesRequest { added, removed: Vec::new() });
+        drop(state);
+        self.is_used.notify_one();
+    }
+
+    pub(super) fn remove(&self, id: u64) {
+        let mut state = self.state.lock();
+        state.feeds.remove(&id);
+        state.send(&NotifyChangesRequest { added: Vec::new(), removed: vec![id] });
+    }
+
+    /// Keeps a stream to every node, as long as there are feeds.
+    pub(super) async fn run(self: Arc<Self>, tasks: TaskTracker, stop: CancellationToken) {
+        let mut running: HashMap<NodeId, CancellationToken> = HashMap::new();
+        loop {
+            let has_feeds = !self.state.lock().feeds.is_empty();
+            let listed = if has_feeds { self.nodes.ids() } else { Vec::new() };
+            running.retain(|node, end| {
+                let stays = listed.contains(node);
+                if !stays {
+                    end.cancel();
+                }
+                stays
+            });
+            for node in listed {
+                running.entry(node).or_insert_with(|| {
+                    let end = stop.child_token();
+                    let (notifier, ended) = (Arc::clone(&self), end.clone());
+                    tasks.spawn(async move {
+                        ended.run_until_cancelled(notifier.follow(node)).await;
+                        notifier.state.lock().streams.remove(&node);
+                    });
+                    end
+                });
+            }
+            let wait = async {
+                if running.is_empty() && !has_feeds {
+                    self.is_used.notified().await;
+                } else {
+                    tokio::time::sleep(CHECK_INTERVAL).await;
+                }
+            };
+            tokio::select! {
+                () = stop.cancelled() => return,
+                () = wait => {}
+            }
+        }
+    }
+
+    /// Keeps a stream to one node.
+    async fn follow(&self, node: NodeId) {
+        let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
+        loop {
+            let began = Instant::now();
+            if let Err(status) = self.receive(node).await {
+                tracing::debug!(%node, %status, "the stream of change notifications broke");
+            }
+            if began.elapsed() > PAUSE_MAX {
+                backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
+            }
+            tokio::time::sleep(backoff.pause()).await;
+        }
+    }
+
+    async fn receive(&self, node: NodeId) -> Result<(), Status> {
+        let listed = self.nodes.get(node).ok_or_else(|| Status::not_found("no such node"))?;
+        let (requests, outgoing) = mpsc::channel(REQUESTS_QUEUED_MAX);
+        {
+            let mut state = self.state.lock();
+            let added = state.feeds.values().map(|feed| notified_span(feed)).collect();
+            let all = NotifyChangesRequest { added, removed: Vec::new() };
+            requests.try_send(all).expect("the queue is new and has room");
+            state.streams.insert(node, requests);
+        }
+        let mut client = NodeClient::new(listed.channel());
+        let opened = client.notify_changes(ReceiverStream::new(outgoing));
+        let opened = timeout(OPEN_TIMEOUT, opened).await;
+        let mut messages =
+            opened.map_err(|_| Status::deadline_exceeded("no answer"))??.into_inner();
+        while let Some(message) = messages.next().await {
+            let state = self.state.lock();
+            for span in message?.spans {
+                if let Some(feed) = state.feeds.get(&span.id) {
+                    feed.want(Timestamp(span.version));
+                }
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,434 @@
+//! The changes that wait for one watch, and the set of all watches of a feed.
+//!
+//! Owns: which watch gets which change, and how much may wait for it. Must not know: versions of other feeds.
+
+use super::history::order_changes;
+use crate::metrics::Metrics;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use prost::Message as _;
+use rangedb_proto::internal::v1::NodeChange;
+use rangedb_proto::internal::v1::node_change::Kind;
+use rangedb_types::{Span, Timestamp};
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+/// The size of the changes that may wait for one watch.
+const QUEUE_BYTES_MAX: usize = 8 << 20;
+/// The same while all watches together hold too much.
+const QUEUE_BYTES_SHORT: usize = 64 << 10;
+/// While all watches hold too much, changes are dropped that were not taken for this time.
+const UNREAD_TIME: Duration = Duration::from_secs(3);
+/// The size that a change has besides its keys and values.
+const CHANGE_OVERHEAD_BYTES: usize = 128;
+/// The maximum number of spans that storage nodes are asked for. More are combined with their neighbours.
+const FILTER_SPANS_MAX: usize = 64;
+
+/// The memory of all changes that wait in one gateway.
+#[derive(Clone)]
+pub(super) struct QueueMemory {
+    pub used: Arc<AtomicU64>,
+    pub bytes_max: u64,
+    pub metrics: Arc<Metrics>,
+}
+
+impl QueueMemory {
+    fn is_short(&self) -> bool {
+        self.used.load(Ordering::Relaxed) > self.bytes_max
+    }
+}
+
+/// Changes of one round of a feed, shared by all watches of the same span.
+pub(super) struct Batch {
+    pub changes: Vec<NodeChange>,
+    pub bytes: usize,
+    memory: QueueMemory,
+}
+
+impl Batch {
+    fn new(changes: Vec<NodeChange>, memory: &QueueMemory) -> Self {
+        let size = |change: &NodeChange| change.encoded_len() + CHANGE_OVERHEAD_BYTES;
+        let bytes = changes.iter().map(size).sum();
+        memory.used.fetch_add(bytes as u64, Ordering::Relaxed);
+        memory.metrics.watch_queue_bytes.add(to_i64(bytes));
+        Self { changes, bytes, memory: memory.clone() }
+    }
+}
+
+impl Drop for Batch {
+    fn drop(&mut self) {
+        self.memory.used.fetch_sub(self.bytes as u64, Ordering::Relaxed);
+        self.memory.metrics.watch_queue_bytes.sub(to_i64(self.bytes));
+    }
+}
+
+fn to_i64(bytes: usize) -> i64 {
+    i64::try_from(bytes).unwrap_or(i64::MAX)
+}
+
+/// Why a watch gets no more changes from a subscription.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Interruption {
+    /// It took its changes too slowly, and some were not added.
+    Lagging,
+    /// The feed is gone: the watch subscribes again.
+    Ended,
+}
+
+struct Queue {
+    batches: VecDeque<Arc<Batch>>,
+    bytes: usize,
+    /// All changes up to this version are in the queue or were taken.
+    reached: Timestamp,
+    /// The watch sleeps until this version is reached.
+    waits_for: Timestamp,
+    interruption: Option<Interruption>,
+    taken_at: Instant,
+}
+
+impl Queue {
+    fn interrupt(&mut self, interruption: Interruption) {
+        self.interruption.get_or_insert(interruption);
+        self.batches = VecDeque::new();
+        self.bytes = 0;
+    }
+}
+
+/// The connection between a feed and one watch. The watch ends it by dropping its reference.
+pub(super) struct Subscriber {
+    previous_values: bool,
+    queue: Mutex<Queue>,
+    wake: Arc<Notify>,
+}
+
+impl Subscriber {
+    pub(super) fn new(reached: Timestamp, previous_values: bool, wake: Arc<Notify>) -> Arc<Self> {
+        let queue = Queue {
+            batches: VecDeque::new(),
+            bytes: 0,
+            reached,
+            waits_for: Timestamp::MAX,
+            interruption: None,
+            taken_at: Instant::now(),
+        };
+        Arc::new(Self { previous_values, queue: Mutex::new(queue), wake })
+    }
+
+    /// The waiting changes, and the version up to which they are complete.
+    pub(super) fn take(&self) -> Result<(VecDeque<Arc<Batch>>, Timestamp), Interruption> {
+        let mut queue = self.queue.lock();
+        if let Some(interruption) = queue.interruption {
+            return Err(interruption);
+        }
+        queue.bytes = 0;
+        queue.taken_at = Instant::now();
+        Ok((std::mem::take(&mut queue.batches), queue.reached))
+    }
+
+    /// Wakes the watch as soon as this version is reached.
+    pub(super) fn wait_for(&self, version: Timestamp) {
+        let mut queue = self.queue.lock();
+        if queue.reached >= version || queue.interruption.is_some() {
+            drop(queue);
+            self.wake.notify_one();
+        } else {
+            queue.waits_for = version;
+        }
+    }
+
+    /// Adds changes, which are complete up to `reached`. Both at once, so that a watch that was woken finds both.
+    fn add(&self, batch: Option<&Arc<Batch>>, reached: Timestamp) {
+        let mut queue = self.queue.lock();
+        if queue.interruption.is_some() {
+            return;
+        }
+        if let Some(batch) = batch {
+            let bytes_max =
+                if batch.memory.is_short() { QUEUE_BYTES_SHORT } else { QUEUE_BYTES_MAX };
+            // An empty queue accepts a batch of any size.
+            if queue.bytes > 0 && queue.bytes + batch.bytes > bytes_max {
+                queue.interrupt(Interruption::Lagging);
+            } else {
+                queue.bytes += batch.bytes;
+                queue.batches.push_back(Arc::clone(batch));
+            }
+        }
+        // A watch may begin at a later version than its feed.
+        queue.reached = queue.reached.max(reached);
+        let was_awaited = queue.waits_for <= queue.reached;
+        if was_awaited {
+            queue.waits_for = Timestamp::MAX;
+        }
+        drop(queue);
+        if batch.is_some() || was_awaited {
+            self.wake.notify_one();
+        }
+    }
+
+    /// Frees the memory of a watch whose client does not read, if others need it.
+    fn relieve(&self, memory: &QueueMemory) {
+        let mut queue = self.queue.lock();
+        let is_unread = queue.bytes > QUEUE_BYTES_SHORT && queue.taken_at.elapsed() > UNREAD_TIME;
+        if is_unread && memory.is_short() {
+            queue.interrupt(Interruption::Lagging);
+            drop(queue);
+            self.wake.notify_one();
+        }
+    }
+
+    fn end(&self) {
+        self.queue.lock().interrupt(Interruption::Ended);
+        self.wake.notify_one();
+    }
+}
+
+/// All watches of the same span.
+struct Group {
+    span: Span,
+    members: Vec<Arc<Subscriber>>,
+}
+
+/// All watches of a feed.
+pub(super) struct Subscribers {
+    /// Ordered by the start of the span.
+    groups: Vec<Group>,
+    /// For each group, the greatest end of it and of those before it; `None`: unbounded.
+    ends: Vec<Option<Vec<u8>>>,
+    filter: Vec<Span>,
+    memory: QueueMemory,
+}
+
+impl Subscribers {
+    pub(super) const fn new(memory: QueueMemory) -> Self {
+        Self { groups: Vec::new(), ends: Vec::new(), filter: Vec::new(), memory }
+    }
+
+    pub(super) fn add(&mut self, span: Span, subscriber: Arc<Subscriber>) {
+        match self.groups.iter_mut().find(|group| group.span == span) {
+            Some(group) => group.members.push(subscriber),
+            None => {
+                let at = self.groups.partition_point(|group| group.span.start <= span.start);
+                self.groups.insert(at, Group { span, members: vec![subscriber] });
+                self.index();
+            }
+        }
+    }
+
+    /// Removes watches that have ended.
+    pub(super) fn prune(&mut self) {
+        for group in &mut self.groups {
+            group.members.retain(|member| Arc::strong_count(member) > 1);
+            if self.memory.is_short() {
+                group.members.iter().for_each(|member| member.relieve(&self.memory));
+            }
+        }
+        let before = self.groups.len();
+        self.groups.retain(|group| !group.members.is_empty());
+        if self.groups.len() != before {
+            self.index();
+        }
+    }
+
+    pub(super) const fn is_empty(&self) -> bool {
+        self.groups.is_empty()
+    }
+
+    /// True if one of the watches asks for the values before the changes.
+    pub(super) fn need_previous_values(&self) -> bool {
+        self.members().any(|member| member.previous_values)
+    }
+
+    fn members(&self) -> impl Iterator<Item = &Arc<Subscriber>> {
+        self.groups.iter().flat_map(|group| &group.members)
+    }
+
+    /// Spans that contain those of all watches: disjoint, in key order, and not too many.
+    pub(super) fn filter(&self) -> &[Span] {
+        &self.filter
+    }
+
+    fn index(&mut self) {
+        self.ends.clear();
+        let mut greatest: Option<Vec<u8>> = Some(Vec::new());
+        for group in &self.groups {
+            greatest = greatest
+                .filter(|_| !group.span.end.is_empty())
+                .map(|end| end.max(group.span.end.clone()));
+            self.ends.push(greatest.clone());
+        }
+        self.filter = combine(self.groups.iter().map(|group| &group.span), FILTER_SPANS_MAX);
+    }
+
+    /// The groups whose spans overlap a span.
+    fn overlapping(&self, span: &Span) -> Vec<usize> {
+        let beyond =
+            self.groups.partition_point(|group| span.end.is_empty() || group.span.start < span.end);
+        let reaches = |at: &usize| {
+            self.ends[*at].as_ref().is_none_or(|end| end.as_slice() > span.start.as_slice())
+        };
+        let candidates = (0..beyond).rev().take_while(reaches);
+        candidates.filter(|at| self.groups[*at].span.overlaps(span)).collect()
+    }
+
+    /// Gives all watches their changes up to `reached`, in the order of versions.
+    pub(super) fn publish(&self, changes: Vec<NodeChange>, reached: Timestamp) {
+        let mut parts: Vec<Vec<NodeChange>> = self.groups.iter().map(|_| Vec::new()).collect();
+        for change in changes {
+            let is_deletion = change.kind() == Kind::DeleteRange;
+            let span = if is_deletion {
+                Span { start: change.key.to_vec(), end: change.end.to_vec() }
+            } else {
+                Span::of_key(&change.key)
+            };
+            for at in self.overlapping(&span) {
+                let mut change = change.clone();
+                if is_deletion && let Some(part) = self.groups[at].span.intersect(&span) {
+                    (change.key, change.end) = (Bytes::from(part.start), Bytes::from(part.end));
+                }
+                parts[at].push(change);
+            }
+        }
+        for (group, mut changes) in self.groups.iter().zip(parts) {
+            order_changes(&mut changes);
+            let batch = (!changes.is_empty()).then(|| Arc::new(Batch::new(changes, &self.memory)));
+            group.members.iter().for_each(|member| member.add(batch.as_ref(), reached));
+        }
+    }
+
+    /// Ends all subscriptions.
+    pub(super) fn end(&self) {
+        self.members().for_each(|member| member.end());
+    }
+}
+
+/// Combines spans, which are ordered by their start, until they are disjoint and at most `count`.
+fn combine<'a>(spans: impl Iterator<Item = &'a Span>, count: usize) -> Vec<Span> {
+    let mut disjoint: Vec<Span> = Vec::new();
+    for span in spans {
+        match disjoint.last_mut() {
+            Some(last) if last.end.is_empty() => break,
+            Some(last) if span.start <= last.end => {
+                let is_further = span.end.is_empty() || span.end > last.end;
+                if is_further {
+                    last.end.clone_from(&span.end);
+                }
+            }
+            _ => disjoint.push(span.clone()),
+        }
+    }
+    let neighbours = disjoint.len().div_ceil(count).max(1);
+    let hull = |part: &[Span]| {
+        let end = part.last().map(|last| last.end.clone()).unwrap_or_default();
+        Span { start: part[0].start.clone(), end }
+    };
+    disjoint.chunks(neighbours).map(hull).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn span(start: &str, end: &str) -> Span {
+        Span { start: start.into(), end: end.into() }
+    }
+
+    fn memory() -> QueueMemory {
+        let metrics = Metrics::shared();
+        QueueMemory { used: Arc::default(), bytes_max: 1 << 20, metrics }
+    }
+
+    fn put(version: u64, key: &'static str, bytes: usize) -> NodeChange {
+        NodeChange { key: key.into(), version, value: vec![0; bytes].into(), ..Default::default() }
+    }
+
+    fn keys(subscriber: &Subscriber) -> Vec<String> {
+        let (batches, _) = subscriber.take().unwrap();
+        let changes = batches.iter().flat_map(|batch| &batch.changes);
+        changes.map(|change| String::from_utf8_lossy(&change.key).into_owned()).collect()
+    }
+
+    #[test]
+    fn every_watch_gets_the_changes_of_its_span() {
+        let mut subscribers = Subscribers::new(memory());
+        let wake = Arc::new(Notify::new());
+        let mut add = |start, end| {
+            let subscriber = Subscriber::new(Timestamp(1), false, Arc::clone(&wake));
+            subscribers.add(span(start, end), Arc::clone(&subscriber));
+            subscriber
+        };
+        let (all, middle, again, last) = (add("", ""), add("c", "m"), add("c", "m"), add("x", "y"));
+        subscribers.publish(vec![put(5, "a", 1), put(6, "d", 1), put(6, "m", 1)], Timestamp(7));
+        assert_eq!(keys(&all), ["a", "d", "m"]);
+        assert_eq!((keys(&middle), keys(&again)), (vec!["d".to_owned()], vec!["d".to_owned()]));
+        assert_eq!((keys(&last).len(), last.take().unwrap().1), (0, Timestamp(7)));
+        let (kind, version) = (Kind::DeleteRange.into(), 9);
+        let deletion = NodeChange { kind, key: "d".into(), version, ..NodeChange::default() };
+        subscribers.publish(vec![deletion], Timestamp(9));
+        let (batches, _) = middle.take().unwrap();
+        assert_eq!(
+            (&batches[0].changes[0].key[..], &batches[0].changes[0].end[..]),
+            (&b"d"[..], &b"m"[..])
+        );
+        assert_eq!(keys(&last), ["x"]);
+        drop((all, middle));
+        subscribers.prune();
+        assert_eq!(subscribers.filter(), [span("c", "m"), span("x", "y")]);
+    }
+
+    #[test]
+    fn a_watch_that_is_not_read_holds_little_and_stops_nobody() {
+        let memory = memory();
+        let mut subscribers = Subscribers::new(memory.clone());
+        let wake = Arc::new(Notify::new());
+        let [slow, fast] =
+            [(), ()].map(|()| Subscriber::new(Timestamp(1), false, Arc::clone(&wake)));
+        subscribers.add(Span::all(), Arc::clone(&slow));
+        subscribers.add(Span::all(), Arc::clone(&fast));
+        for version in 2..100 {
+            subscribers.publish(vec![put(version, "k", 1 << 20)], Timestamp(version));
+            assert_eq!(keys(&fast).len(), 1);
+        }
+        assert_eq!(slow.take().err(), Some(Interruption::Lagging));
+        assert_eq!(memory.used.load(Ordering::Relaxed), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_watch_that_is_not_read_frees_its_memory_if_others_need_it() {
+        let memory = memory();
+        let mut subscribers = Subscribers::new(memory.clone());
+        let slow = Subscriber::new(Timestamp(1), false, Arc::default());
+        subscribers.add(Span::all(), Arc::clone(&slow));
+        subscribers.publish(vec![put(5, "k", 2 << 20)], Timestamp(5));
+        subscribers.prune();
+        assert!(memory.is_short(), "it may still be read");
+        tokio::time::advance(2 * UNREAD_TIME).await;
+        subscribers.prune();
+        assert_eq!(memory.used.load(Ordering::Relaxed), 0);
+        assert_eq!(slow.take().err(), Some(Interruption::Lagging));
+    }
+
+    #[test]
+    fn a_watch_that_begins_ahead_of_its_feed_does_not_go_back() {
+        let mut subscribers = Subscribers::new(memory());
+        let ahead = Subscriber::new(Timestamp(9), false, Arc::default());
+        subscribers.add(Span::all(), Arc::clone(&ahead));
+        subscribers.publish(Vec::new(), Timestamp(7));
+        assert_eq!(ahead.take().unwrap().1, Timestamp(9));
+    }
+
+    #[test]
+    fn many_spans_are_combined() {
+        let spans: Vec<_> = (0..100_u8).map(|at| Span::of_prefix(&[b'k', at])).collect();
+        let combined = combine(spans.iter(), 64);
+        // Neighbours touch, so that they are one span.
+        assert_eq!(combined, [Span { start: vec![b'k', 0], end: vec![b'k', 100] }]);
+        let apart: Vec<_> = (0..100_u8).map(|at| Span::of_key(&[b'k', at])).collect();
+        let combined = combine(apart.iter(), 64);
+        assert_eq!(combined.len(), 50);
+        assert!(apart.iter().all(|span| combined.iter().any(|it| it.covers(span))));
+    }
+}

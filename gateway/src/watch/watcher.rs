@@ -1,0 +1,471 @@
+//! The watch of one client.
+//!
+//! Owns: what the client has got, and what it gets next. Must not know: the transport. A watch first reads what happened
+//! since the version from which its client goes on, and then takes the changes of its feeds.
+
+use super::feed::FeedHandle;
+use super::history::{HistoryFilter, HistoryReader, order_changes};
+use super::hub::Hub;
+use super::subscriber::{Batch, Interruption, Subscriber};
+use crate::backoff::Backoff;
+use crate::dispatch::ReadPolicy;
+use crate::errors::Failure;
+use crate::operations::ttl_ms;
+use prost::Message as _;
+use rangedb_proto::internal::v1::NodeChange;
+use rangedb_proto::internal::v1::node_change::Kind;
+use rangedb_proto::v1::{Change, ChangeKind, PreviousValue, WatchResponse};
+use rangedb_types::key::SYSTEM_PREFIX;
+use rangedb_types::{RangeId, Span, Timestamp};
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
+
+/// A response has at most this size, unless a single change is larger.
+const RESPONSE_BYTES: usize = 1 << 20;
+/// Maximum size of the changes that one range returns at a time while the watch catches up.
+const PAGE_BYTES: u64 = 1 << 20;
+/// Without changes, the client hears at least this often how far it has got, if the feeds have moved on.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+const PAUSE_FIRST: Duration = Duration::from_millis(10);
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// A watch of many feeds pauses this long for each of them before it asks them for the next version.
+const PAUSE_PER_FEED: Duration = Duration::from_micros(100);
+const FEW_FEEDS: u32 = 16;
+
+/// How long a watch that goes on waits for its feeds before it tries again.
+const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time that a watch has for reading a page of the past before another one has its turn. A range that does not answer
+/// must not hold up the watches of other ranges.
+const TURN_MAX: Duration = Duration::from_secs(1);
+
+/// The size of the changes that a watch holds while it waits for some of its feeds. Then the changes of the others stay in
+/// their queues, which have a limit.
+const WAITING_BYTES_MAX: usize = 8 << 20;
+
+/// What a client wants to hear.
+#[derive(Clone, Debug)]
+pub struct WatchOptions {
+    pub span: Span,
+    /// Changes above this version; zero: from now on.
+    pub after: Timestamp,
+    pub previous_values: bool,
+    /// Empty: all.
+    pub kinds: Vec<ChangeKind>,
+    pub keys_only: bool,
+}
+
+/// One feed of a watch.
+struct Part {
+    feed: Arc<FeedHandle>,
+    subscriber: Arc<Subscriber>,
+    reached: Timestamp,
+    waiting: WaitingChanges,
+    /// Its changes were left in the queue because other feeds are behind.
+    was_held: bool,
+}
+
+/// The changes that one feed has delivered, and other feeds not yet. They still count as memory of all watches.
+#[derive(Default)]
+struct WaitingChanges {
+    batches: VecDeque<Arc<Batch>>,
+    /// Changes of the first batch that were taken.
+    taken: usize,
+    bytes: usize,
+}
+
+impl WaitingChanges {
+    /// Returns the size of the new changes.
+    fn add(&mut self, batches: VecDeque<Arc<Batch>>) -> usize {
+        let bytes = batches.iter().map(|batch| batch.bytes).sum();
+        self.bytes += bytes;
+        self.batches.extend(batches);
+        bytes
+    }
+
+    fn newest(&self) -> Option<Timestamp> {
+        Some(Timestamp(self.batches.back()?.changes.last()?.version))
+    }
+
+    /// Moves the changes up to `reached` to `changes`. Those up to `after` were delivered in another way.
+    fn take(&mut self, after: Timestamp, reached: Timestamp, changes: &mut Vec<NodeChange>) {
+        while let Some(batch) = self.batches.front() {
+            let rest = &batch.changes[self.taken..];
+            let complete = rest.partition_point(|change| change.version <= reached.0);
+            let new = rest[..complete].iter().filter(|change| change.version > after.0);
+            changes.extend(new.cloned());
+            if complete < rest.len() {
+                self.taken += complete;
+                return;
+            }
+            self.bytes -= batch.bytes;
+            self.taken = 0;
+            self.batches.pop_front();
+        }
+    }
+}
+
+/// The watch of one client.
+pub struct Watcher {
+    hub: Arc<Hub>,
+    options: WatchOptions,
+    /// The client gets everything up to here with `responses`.
+    version: Timestamp,
+    responses: VecDeque<WatchResponse>,
+    /// The version of the last response.
+    sent: u64,
+    sent_at: Instant,
+    parts: Vec<Part>,
+    catch_up: Option<(HistoryReader, Timestamp)>,
+    /// Changes were taken from the feeds since the watch has connected to them.
+    is_live: bool,
+    wake: Arc<Notify>,
+    asked_at: Instant,
+}
+
+impl Watcher {
+    /// Begins a watch. The first response comes at once.
+    ///
+    /// # Errors
+    /// `Invalid` for a version in the future; `VersionTooOld`; what keeps the span from being read before the deadline.
+    pub async fn start(
+        hub: &Arc<Hub>,
+        options: WatchOptions,
+        deadline: Instant,
+    ) -> Result<Self, Failure> {
+        let now = hub.now(deadline).await?;
+        let version = if options.after.is_zero() { now } else { options.after };
+        if version > now {
+            let message = "the version is in the future; use one that was returned";
+            return Err(Failure::invalid("after_version", message));
+        }
+        let begun = Instant::now();
+        let mut watcher = Self {
+            hub: Arc::clone(hub),
+            options,
+            version,
+            responses: VecDeque::new(),
+            sent: 0,
+            sent_at: begun,
+            parts: Vec::new(),
+            catch_up: None,
+            is_live: false,
+            wake: Arc::new(Notify::new()),
+            asked_at: begun,
+        };
+        watcher.subscribe(deadline).await?;
+        watcher.read_past(deadline).await?;
+        // The client knows from the first response on from where it has to go on.
+        let first = WatchResponse { changes: Vec::new(), version: version.0 };
+        watcher.responses.push_front(first);
+        watcher.hub.memory.metrics.watches.inc();
+        Ok(watcher)
+    }
+
+    /// Connects to the feeds. What they have passed already is read from the history.
+    async fn subscribe(&mut self, deadline: Instant) -> Result<(), Failure> {
+        let Self { hub, options, wake, .. } = self;
+        let subscriptions =
+            hub.subscribe(&options.span, options.previous_values, wake, deadline).await?;
+        let reached = subscriptions.iter().map(|(_, (_, reached))| *reached).max();
+        let part = |(feed, (subscriber, reached))| Part {
+            feed,
+            subscriber,
+            reached,
+            waiting: WaitingChanges::default(),
+            was_held: false,
+        };
+        self.parts = subscriptions.into_iter().map(part).collect();
+        self.is_live = false;
+        let until = reached.unwrap_or_default();
+        self.catch_up = (until > self.version).then(|| {
+            let (dispatcher, span) = (Arc::clone(&self.hub.dispatcher), self.options.span.clone());
+            (HistoryReader::new(dispatcher, span, self.version, PAGE_BYTES, false), until)
+        });
+        Ok(())
+    }
+
+    /// Reads the first page of the past, so that a version that is too old is refused at once.
+    async fn read_past(&mut self, deadline: Instant) -> Result<(), Failure> {
+        let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
+        while self.catch_up.is_some() {
+            let read = timeout_at(deadline, self.read_page()).await;
+            let read = read.unwrap_or_else(|_| {
+                let why = "its changes cannot be read at present".to_owned();
+                Err(Failure::RangeUnavailable { range_id: RangeId(0), why })
+            });
+            match read {
+                Err(failure) if !is_temporary(&failure) => return Err(failure),
+                Err(failure) => {
+                    let pause = backoff.pause();
+                    if Instant::now() + pause >= deadline {
+                        return Err(failure);
+                    }
+                    tokio::time::sleep(pause).await;
+                }
+                Ok(()) => return Ok(()),
+            }
+        }
+        Ok(())
+    }
+
+    /// The next response. Waits until there is one.
+    ///
+    /// # Errors
+    /// `WatchTooSlow`; `VersionTooOld` after a very long interruption.
+    pub async fn next(&mut self) -> Result<WatchResponse, Failure> {
+        let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
+        loop {
+            if let Some(response) = self.responses.pop_front() {
+                self.sent = self.sent.max(response.version);
+                self.sent_at = Instant::now();
+                self.hub.memory.metrics.watch_changes.inc_by(response.changes.len() as u64);
+                return Ok(response);
+            }
+            let step = if self.catch_up.is_some() {
+                self.read_page().await
+            } else {
+                self.take_changes().await
+            };
+            match step {
+                Ok(()) => backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX),
+                Err(failure) if is_temporary(&failure) => {
+                    tracing::debug!(%failure, "a watch waits for a range");
+                    tokio::time::sleep(backoff.pause()).await;
+                }
+                Err(failure) => return Err(failure),
+            }
+        }
+    }
+
+    /// Reads a page of the past.
+    async fn read_page(&mut self) -> Result<(), Failure> {
+        let Some((reader, until)) = &mut self.catch_up else { return Ok(()) };
+        // The semaphore is never closed.
+        let hub = Arc::clone(&self.hub);
+        let turn = hub.catch_ups.acquire().await;
+        let filter = HistoryFilter {
+            spans: std::slice::from_ref(&self.options.span),
+            previous_values: self.options.previous_values,
+            policy: ReadPolicy::Leader,
+        };
+        let changes = {
+            let mut read = std::pin::pin!(reader.advance(*until, filter));
+            match timeout(TURN_MAX, &mut read).await {
+                Ok(changes) => changes?,
+                Err(_) => {
+                    drop(turn);
+                    read.await?
+                }
+            }
+        };
+        let (reached, until) = (reader.reached(), *until);
+        self.deliver(changes, reached);
+        if reached >= until {
+            self.catch_up = None;
+        }
+        Ok(())
+    }
+
+    /// Takes what the feeds have delivered, or waits for more.
+    async fn take_changes(&mut self) -> Result<(), Failure> {
+        let slowest = self.reached();
+        let mut waiting_bytes: usize = self.parts.iter().map(|part| part.waiting.bytes).sum();
+        let mut is_interrupted = false;
+        for part in &mut self.parts {
+            // What the slowest feed has is always taken, so that the watch goes on.
+            if waiting_bytes >= WAITING_BYTES_MAX && part.reached > slowest {
+                part.was_held = true;
+                continue;
+            }
+            match part.subscriber.take() {
+                Ok((batches, reached)) => {
+                    waiting_bytes += part.waiting.add(batches);
+                    part.reached = part.reached.max(reached);
+                    part.was_held = false;
+                }
+                Err(Interruption::Lagging) if self.is_live && !part.was_held => {
+                    self.hub.memory.metrics.watches_too_slow.inc();
+                    return Err(Failure::WatchTooSlow);
+                }
+                Err(_) => is_interrupted = true,
+            }
+        }
+        if is_interrupted {
+            // The feed has ended, or more has happened than its queue holds while the watch did something else. The
+            // history has what is missing.
+            return self.subscribe(Instant::now() + SUBSCRIBE_TIMEOUT).await;
+        }
+        self.is_live = true;
+        let reached = self.reached();
+        if reached > self.version {
+            let mut changes = Vec::new();
+            for part in &mut self.parts {
+                part.waiting.take(self.version, reached, &mut changes);
+            }
+            if self.parts.len() > 1 {
+                order_changes(&mut changes);
+            }
+            self.deliver(changes, reached);
+            if !self.responses.is_empty() || self.parts.iter().any(|part| part.was_held) {
+                return Ok(());
+            }
+        }
+        if self.sent_at.elapsed() >= PROGRESS_INTERVAL {
+            self.sent_at = Instant::now();
+            if self.version.0 > self.sent {
+                let version = self.version.0;
+                self.responses.push_back(WatchResponse { changes: Vec::new(), version });
+                return Ok(());
+            }
+        }
+        self.wait().await;
+        Ok(())
+    }
+
+    /// The version that all feeds have reached.
+    fn reached(&self) -> Timestamp {
+        self.parts.iter().map(|part| part.reached).min().unwrap_or_default()
+    }
+
+    /// Waits for the feeds. Those that are behind the changes of others are asked to follow.
+    async fn wait(&mut self) {
+        if let Some(newest) = self.parts.iter().filter_map(|part| part.waiting.newest()).max() {
+            let feeds = u32::try_from(self.parts.len()).unwrap_or(u32::MAX);
+            if feeds > FEW_FEEDS {
+                sleep_until(self.asked_at + PAUSE_PER_FEED * feeds).await;
+                self.asked_at = Instant::now();
+            }
+            for part in self.parts.iter().filter(|part| part.reached < newest) {
+                part.feed.want(newest);
+                part.subscriber.wait_for(newest);
+            }
+        }
+        let progress_at = self.sent_at + PROGRESS_INTERVAL;
+        tokio::select! {
+            () = self.wake.notified() => {}
+            () = sleep_until(progress_at) => {}
+        }
+    }
+
+    /// Adds the responses for all changes up to `reached`.
+    fn deliver(&mut self, changes: Vec<NodeChange>, reached: Timestamp) {
+        if reached <= self.version {
+            return;
+        }
+        self.version = reached;
+        let options = &self.options;
+        let wanted = changes.into_iter().filter(|change| is_wanted(change, options));
+        let changes = wanted.map(|change| to_public(change, options)).collect();
+        self.responses.extend(responses(changes, reached));
+    }
+}
+
+impl Drop for Watcher {
+    fn drop(&mut self) {
+        // `start` counts the watch as its last step.
+        if self.sent > 0 || !self.responses.is_empty() {
+            self.hub.memory.metrics.watches.dec();
+        }
+    }
+}
+
+/// True if the same read may succeed later.
+const fn is_temporary(failure: &Failure) -> bool {
+    matches!(
+        failure,
+        Failure::RangeUnavailable { .. }
+            | Failure::PlacementUnavailable { .. }
+            | Failure::SeveralRanges
+            | Failure::KeyLocked { .. }
+            | Failure::Overloaded
+    )
+}
+
+fn is_wanted(change: &NodeChange, options: &WatchOptions) -> bool {
+    let is_system_key = change.key.starts_with(SYSTEM_PREFIX);
+    let kind = public_kind(change.kind());
+    !is_system_key && (options.kinds.is_empty() || options.kinds.contains(&kind))
+}
+
+const fn public_kind(kind: Kind) -> ChangeKind {
+    match kind {
+        Kind::Put => ChangeKind::Put,
+        Kind::Delete => ChangeKind::Delete,
+        Kind::Expire => ChangeKind::Expire,
+        Kind::DeleteRange => ChangeKind::DeleteRange,
+    }
+}
+
+fn to_public(change: NodeChange, options: &WatchOptions) -> Change {
+    let kind = public_kind(change.kind()).into();
+    let previous = change.previous.filter(|previous| previous.found && options.previous_values);
+    Change {
+        kind,
+        // An expiry is rounded up by one millisecond.
+        ttl_ms: ttl_ms(change.expiry_version, || Timestamp(change.version)).saturating_sub(1),
+        key: change.key,
+        value: if options.keys_only { bytes::Bytes::new() } else { change.value },
+        version: change.version,
+        end: change.end,
+        previous: previous.map(|it| PreviousValue { value: it.value, version: it.version }),
+    }
+}
+
+/// Divides changes into responses. Each ends with a complete version, unless a single one does not fit.
+fn responses(changes: Vec<Change>, reached: Timestamp) -> Vec<WatchResponse> {
+    let (mut responses, mut current, mut bytes) = (Vec::new(), Vec::<Change>::new(), 0);
+    for change in changes {
+        let size = change.encoded_len();
+        if bytes + size > RESPONSE_BYTES && !current.is_empty() {
+            // The changes of the last version wait for the rest of it, if others precede them.
+            let last = current.last().map_or(0, |last| last.version);
+            let is_divided = last == change.version;
+            let complete = if is_divided {
+                current.partition_point(|change| change.version < last)
+            } else {
+                current.len()
+            };
+            let rest = if complete > 0 { current.split_off(complete) } else { Vec::new() };
+            let version = if complete > 0 { current.last().map_or(0, |it| it.version) } else { 0 };
+            responses
+                .push(WatchResponse { changes: std::mem::replace(&mut current, rest), version });
+            bytes = current.iter().map(Change::encoded_len).sum();
+        }
+        bytes += size;
+        current.push(change);
+    }
+    if !current.is_empty() {
+        responses.push(WatchResponse { changes: current, version: reached.0 });
+    }
+    responses
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn change(version: u64, kib: usize) -> Change {
+        let value = vec![0; kib << 10].into();
+        Change { version, value, key: "k".into(), ..Change::default() }
+    }
+
+    fn shape(changes: Vec<Change>) -> Vec<(usize, u64)> {
+        let responses = responses(changes, Timestamp(99));
+        responses.iter().map(|response| (response.changes.len(), response.version)).collect()
+    }
+
+    #[test]
+    fn a_response_ends_with_a_complete_version() {
+        assert_eq!(shape(vec![]), []);
+        assert_eq!(shape(vec![change(5, 1), change(6, 1)]), [(2, 99)]);
+        assert_eq!(shape(vec![change(5, 900), change(6, 900)]), [(1, 5), (1, 99)]);
+        // The first change of version 6 moves to the response with the second one.
+        assert_eq!(shape(vec![change(5, 500), change(6, 400), change(6, 300)]), [(1, 5), (2, 99)]);
+        // One version that does not fit into a response is continued by the next one.
+        let large = vec![change(6, 900), change(6, 900), change(7, 1)];
+        assert_eq!(shape(large), [(1, 0), (2, 99)]);
+    }
+}

@@ -1,0 +1,180 @@
+//! What access control needs from placement itself: a key that signs tokens, and the first administrator.
+//!
+//! Owns: when signing keys are replaced, and the file with the first admin key. Must not know: who logs in. Runs on every
+//! member: the leader proposes the records, and each member writes the file, because any of them may be lost. The key is
+//! derived from the cluster's secret, which is in each of these data folders in any case.
+//!
+//! A crash loses nothing: every round compares the records and the file with what they should be.
+
+use crate::consensus::Consensus;
+use crate::state::{Command, State};
+use rangedb_auth::{ADMIN_ROLE, ApiKey, ApiKeyRecord, Change, Secret};
+use rangedb_types::{Random as _, SystemRandom};
+use std::fs::OpenOptions;
+use std::io::{self, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::task::spawn_blocking;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+/// The file in the data folder that holds the first admin key.
+const FIRST_ADMIN_FILE: &str = "first-admin-key";
+/// A signing key is used for this time.
+const SIGNING_KEY_LIFETIME: Duration = Duration::from_secs(7 * 24 * 3600);
+/// Time between two rounds while the metadata does not change, and the shortest time.
+const ROUND_INTERVAL: Duration = Duration::from_secs(10);
+const ROUND_PAUSE: Duration = Duration::from_millis(200);
+const TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Keeps the records and the file up to date until cancelled.
+pub(crate) async fn maintain(
+    consensus: Arc<Consensus>,
+    data_dir: PathBuf,
+    cancel: CancellationToken,
+) {
+    let mut revisions = consensus.revisions();
+    let mut written = None;
+    loop {
+        revisions.mark_unchanged();
+        if consensus.leadership().borrow().is_leader {
+            propose_missing(&consensus).await;
+        }
+        let wanted = consensus.read(first_admin_key);
+        if written.as_ref() != Some(&wanted) {
+            let (folder, key) = (data_dir.clone(), wanted.clone());
+            match spawn_blocking(move || write_file(&folder, key.as_ref())).await {
+                Ok(Ok(())) => written = Some(wanted),
+                Ok(Err(error)) => {
+                    tracing::error!(%error, file = FIRST_ADMIN_FILE, "cannot write the first admin key");
+                }
+                Err(_) => return,
+            }
+        }
+        tokio::select! {
+            () = cancel.cancelled() => return,
+            () = tokio::time::sleep(ROUND_PAUSE) => {}
+        }
+        tokio::select! {
+            () = cancel.cancelled() => return,
+            () = tokio::time::sleep(ROUND_INTERVAL) => {}
+            changed = revisions.changed() => if changed.is_err() { return },
+        }
+    }
+}
+
+async fn propose_missing(consensus: &Consensus) {
+    // A new leader must have applied all earlier commands; before that, records may only seem to be missing.
+    if consensus.confirm_leadership(Instant::now() + TIMEOUT).await.is_err() {
+        return;
+    }
+    for change in consensus.read(missing_changes) {
+        let proposed = consensus.propose(Command::ChangeAuth(change), Instant::now() + TIMEOUT);
+        if let Err(error) = proposed.await {
+            tracing::debug!(%error, "a record of access control was not stored; the next round repeats it");
+        }
+    }
+}
+
+/// The cluster's secret, which signs transaction tokens as well.
+fn cluster_secret(state: &State) -> Option<&[u8]> {
+    state.token_key().map(|key| key.as_bytes())
+}
+
+fn missing_changes(state: &State) -> Vec<Change> {
+    let mut changes = Vec::new();
+    // The oracle's clock, because those of the members may differ. It is zero until the first timestamp.
+    let now = state.timestamps_until().physical_ms() / 1000;
+    let Some(secret) = cluster_secret(state).filter(|_| now > 0) else { return changes };
+    let newest = state.auth().signing_keys().map(|(_, key)| key.created_at).max();
+    if newest.is_none_or(|created_at| created_at + SIGNING_KEY_LIFETIME.as_secs() <= now) {
+        let secret = format!("{:032x}{:032x}", SystemRandom.next_id(), SystemRandom.next_id());
+        // The ids are in the order of time.
+        changes.push(Change::AddSigningKey {
+            id: format!("{now:012}"),
+            secret: Secret(secret),
+            now,
+        });
+    }
+    if !state.auth().has_admin() {
+        let number = SystemRandom.next_u64();
+        let key = ApiKey::derived(secret, number);
+        let record = ApiKeyRecord {
+            secret_hash: Secret(key.hash()),
+            roles: vec![ADMIN_ROLE.to_owned()],
+            description: "creates the first administrator".to_owned(),
+            created_at: now,
+            expires_at: 0,
+            rate_limit: 0,
+            first_admin: Some(number),
+        };
+        changes.push(Change::CreateApiKey { id: key.id().to_owned(), key: record });
+    }
+    changes
+}
+
+/// The first admin key, while it exists.
+fn first_admin_key(state: &State) -> Option<ApiKey> {
+    let number = state.auth().api_keys().find_map(|(_, key)| key.first_admin)?;
+    Some(ApiKey::derived(cluster_secret(state)?, number))
+}
+
+/// Writes the file, or removes it if there is no key.
+fn write_file(data_dir: &Path, key: Option<&ApiKey>) -> io::Result<()> {
+    let path = data_dir.join(FIRST_ADMIN_FILE);
+    let Some(key) = key else {
+        return match std::fs::remove_file(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            removed => removed,
+        };
+    };
+    // Renamed when complete: a reader sees the whole key or none.
+    let new = data_dir.join(format!("{FIRST_ADMIN_FILE}.new"));
+    let mut file =
+        OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
+    writeln!(file, "{}", key.reveal())?;
+    std::fs::rename(&new, &path)?;
+    tracing::info!(path = %path.display(), "wrote the key for creating the first administrator");
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::Response;
+    use rangedb_types::Timestamp;
+    use std::os::unix::fs::PermissionsExt as _;
+
+    #[test]
+    fn a_new_cluster_gets_a_signing_key_and_a_first_administrator() {
+        let mut state = State::default();
+        assert!(missing_changes(&state).is_empty(), "there is neither a secret nor a time");
+        state.apply(&Command::SetTokenKey { key: "a1".repeat(32) });
+        state.apply(&Command::ExtendTimestamps { until: Timestamp::new(1_000_000, 0) });
+        let missing = missing_changes(&state);
+        assert_eq!(missing.len(), 2);
+        for change in missing {
+            let (response, _) = state.apply(&Command::ChangeAuth(change));
+            assert!(matches!(response, Response::Done { .. }), "{response:?}");
+        }
+        assert!(missing_changes(&state).is_empty());
+        let week = SIGNING_KEY_LIFETIME.as_secs() * 1000;
+        state.apply(&Command::ExtendTimestamps { until: Timestamp::new(1_000_000 + week, 0) });
+        assert!(matches!(missing_changes(&state)[..], [Change::AddSigningKey { .. }]));
+    }
+
+    #[test]
+    fn the_file_is_private_and_ends_with_the_key() {
+        let folder = tempfile::tempdir().unwrap();
+        let key = ApiKey::derived(b"secret", 1);
+        write_file(folder.path(), Some(&key)).unwrap();
+        let path = folder.path().join(FIRST_ADMIN_FILE);
+        assert_eq!(std::fs::read_to_string(&path).unwrap().trim(), key.reveal());
+        assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+        write_file(folder.path(), None).unwrap();
+        assert!(!path.exists());
+        write_file(folder.path(), None).unwrap();
+    }
+}

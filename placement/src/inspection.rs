@@ -1,0 +1,34 @@
+//! The `Inspection` service: the state of this member, for administrators. Must not know: what the report contains.
+
+use crate::consensus::Consensus;
+use rangedb_proto::destination::Destination;
+use rangedb_proto::internal::v1::InspectRequest;
+use rangedb_proto::internal::v1::inspection_server::{Inspection, InspectionServer};
+use rangedb_proto::v1::InspectProcessResponse;
+use rangedb_service::inspection::Inspector;
+use std::sync::Arc;
+use tonic::{Request, Response, Status};
+
+pub(crate) struct InspectionService {
+    inspector: Arc<Inspector>,
+    consensus: Arc<Consensus>,
+}
+
+pub(crate) fn server(
+    inspector: Arc<Inspector>,
+    consensus: Arc<Consensus>,
+) -> InspectionServer<InspectionService> {
+    InspectionServer::new(InspectionService { inspector, consensus })
+}
+
+#[tonic::async_trait]
+impl Inspection for InspectionService {
+    async fn inspect(
+        &self,
+        request: Request<InspectRequest>,
+    ) -> Result<Response<InspectProcessResponse>, Status> {
+        Destination::placement(self.consensus.cluster_id()).admit(request.metadata())?;
+        let report = self.inspector.report_json(request.get_ref().details).await?;
+        Ok(Response::new(InspectProcessResponse { report }))
+    }
+}

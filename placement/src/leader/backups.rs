@@ -1,0 +1,31 @@
+//! Reports how recent the backups are. Placement does it, because the gateway that should make them may be gone.
+
+use crate::metrics::{BACKUP_OVERDUE, BACKUP_RESTORABLE_AGE};
+use crate::state::State;
+use crate::tso::WINDOW_MS;
+use rangedb_backup_jobs::{last_restorable, overdue, warnings};
+use rangedb_types::Timestamp;
+use std::time::Duration;
+
+/// The oracle's time when it last extended its window.
+fn recent_time(state: &State) -> Timestamp {
+    Timestamp::new(state.timestamps_until().physical_ms().saturating_sub(WINDOW_MS), 0)
+}
+
+/// What needs an administrator, as sentences.
+pub(crate) fn backup_warnings(state: &State) -> Vec<String> {
+    warnings(&state.backup_jobs(), recent_time(state))
+}
+
+pub(super) fn update_metrics(state: &State) {
+    let (jobs, now) = (state.backup_jobs(), recent_time(state));
+    let seconds = |time: Duration| i64::try_from(time.as_secs()).unwrap_or(i64::MAX);
+    BACKUP_OVERDUE.set(seconds(overdue(&jobs, now)));
+    BACKUP_RESTORABLE_AGE
+        .set(last_restorable(&jobs).map_or(0, |moment| seconds(now.since(moment))));
+}
+
+pub(super) fn reset_metrics() {
+    BACKUP_OVERDUE.set(0);
+    BACKUP_RESTORABLE_AGE.set(0);
+}

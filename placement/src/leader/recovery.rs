@@ -1,0 +1,341 @@
+//! Drives recoveries in rounds: sends commands to all surviving nodes, receives their surveys, and computes the next
+//! commands. See docs/recovery.md.
+//!
+//! Invariant: commands follow from the stored record and from surveys of all surviving nodes alone, so that a new
+//! leader of placement continues where the last one stopped.
+
+use super::recovery_progress::RoundResult;
+use super::state::LeaderState;
+use crate::state::{
+    Command, NodeState, RecoveredSpan, Recovery, RecoveryChange, RecoveryPhase, Response, State,
+    StoredKey,
+};
+use rangedb_planner::recovery::{Assessment, RecoveryStep, Survivor, UnavailableSpan, assess};
+use rangedb_proto::convert::Malformed;
+use rangedb_proto::internal::v1 as wire;
+use rangedb_types::{
+    Epoch, NodeId, RangeDescriptor, RangeId, Replica, ReplicaId, ReplicaRole, Span, Timestamp,
+};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// Pause between two rounds, unless there are commands to send.
+const ROUND_PAUSE: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How long a connected node may take for a round.
+const ROUND_TIMEOUT: Duration = Duration::from_secs(30);
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a range with a surviving majority may take to elect a leader before it is recovered like the others.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a recovered placement waits for further nodes after the first one has answered.
+const NODES_TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum number of replicas that are replaced in one round.
+const REPLACEMENTS_MAX: usize = 256;
+/// How far the version of a new range is above all known ones: lost nodes may have had newer descriptors.
+const VERSIONS_SKIPPED: u64 = 1_000_000;
+
+type Surveys = BTreeMap<NodeId, wire::NodeSurvey>;
+/// What a round waits for, as the end of a sentence.
+type Blocker = String;
+
+struct RecoveryDriver<'a> {
+    leader: &'a LeaderState,
+    round: u64,
+    /// For the next round.
+    commands: BTreeMap<NodeId, wire::RecoveryRound>,
+    electing_since: Option<Instant>,
+    first_survey_at: Option<Instant>,
+}
+
+/// Runs rounds whenever a recovery is unfinished. Returns only if the member stops.
+pub(super) async fn run(leader: &LeaderState) {
+    let mut driver = RecoveryDriver {
+        leader,
+        round: 0,
+        commands: BTreeMap::new(),
+        electing_since: None,
+        first_survey_at: None,
+    };
+    let mut revisions = leader.consensus.revisions();
+    loop {
+        while !leader.consensus.read(State::is_recovering) {
+            driver.electing_since = None;
+            if revisions.changed().await.is_err() {
+                return;
+            }
+        }
+        driver.run_round().await;
+        sleep(if driver.commands.is_empty() { ROUND_PAUSE } else { POLL_INTERVAL }).await;
+    }
+}
+
+impl RecoveryDriver<'_> {
+    async fn run_round(&mut self) {
+        let (recovery, generation, (lost, nodes)) = self.leader.consensus.read(|state| {
+            (state.unfinished_recovery(), state.generation(), lost_and_other_nodes(state))
+        });
+        let surveys = self.exchange(&nodes).await;
+        if generation.awaits_survey {
+            return self.raise_counters(&surveys, surveys.len() == nodes.len()).await;
+        }
+        let Some(recovery) = recovery else { return };
+        let safe_points = surveys.values().map(|survey| Timestamp(survey.safe_point));
+        let mut result = RoundResult {
+            oldest_version: safe_points.max().unwrap_or_default(),
+            ..RoundResult::default()
+        };
+        let advanced = async {
+            let survivors =
+                survivors(&surveys, &nodes, &lost).inspect_err(|_| self.electing_since = None)?;
+            let map: Vec<_> = self
+                .leader
+                .consensus
+                .read(|state| state.ranges_overlapping(&Span::all()).cloned().collect());
+            let found = assess(&survivors, &map, &lost);
+            self.wait_for_replicas(&found)?;
+            if recovery.phase == RecoveryPhase::Planned {
+                return Ok(found.unavailable.iter().map(to_record).collect());
+            }
+            // Always the same node, which refuses a second range for the same keys.
+            let first_node = *nodes.first().expect("there are surveys");
+            self.take_step(&recovery, &found, &survivors, first_node, result.oldest_version)
+                .await?;
+            Err(format!("the recovery of {} ranges", found.unavailable.len()))
+        };
+        match advanced.await {
+            Ok(planned) => result.planned = planned,
+            Err(blocker) => result.waiting_for = blocker,
+        }
+        *self.leader.recovery.last.lock() = Some((recovery, result));
+    }
+
+    /// Sends the pending commands, and returns the surveys of the nodes that answer.
+    async fn exchange(&mut self, nodes: &BTreeSet<NodeId>) -> Surveys {
+        self.round += 1;
+        let (leader, round) = (self.leader, self.round);
+        let mut commands = std::mem::take(&mut self.commands);
+        let mut pending = nodes.clone();
+        pending.retain(|node_id| {
+            let round =
+                wire::RecoveryRound { round, ..commands.remove(node_id).unwrap_or_default() };
+            let command = Some(wire::node_command::Command::Recovery(round));
+            leader.sessions.lock().send(*node_id, wire::NodeCommand { command })
+        });
+        let (mut surveys, deadline) = (Surveys::new(), Instant::now() + ROUND_TIMEOUT);
+        while !pending.is_empty() && Instant::now() < deadline {
+            sleep(POLL_INTERVAL).await;
+            let received = std::mem::take(&mut *leader.recovery.surveys.lock());
+            surveys.extend(received.into_iter().filter(|(_, survey)| survey.round == round));
+            pending.retain(|id| !surveys.contains_key(id) && leader.view.lock().is_connected(*id));
+        }
+        surveys
+    }
+
+    async fn propose(&self, command: Command) -> Result<Response, Blocker> {
+        match self.leader.consensus.propose(command, Instant::now() + PROPOSE_TIMEOUT).await {
+            Ok(Response::Rejected(rejection)) => Err(format!("placement: {rejection}")),
+            proposed => proposed.map_err(|error| format!("placement: {error}")),
+        }
+    }
+
+    /// Ends a recovery of placement. Nodes may be lost as well, so not all are awaited: every node sees a timestamp each
+    /// second, and the margins cover the rest.
+    async fn raise_counters(&mut self, surveys: &Surveys, is_complete: bool) {
+        // A node without replicas may have joined after the loss.
+        if surveys.values().all(|survey| survey.replicas.is_empty()) {
+            return;
+        }
+        if !is_complete
+            && self.first_survey_at.get_or_insert_with(Instant::now).elapsed() < NODES_TIMEOUT
+        {
+            return;
+        }
+        let ranges =
+            surveys.values().flat_map(|it| &it.replicas).filter_map(|it| it.range.as_ref());
+        let ids = ranges
+            .flat_map(|range| range.replicas.iter().map(|it| it.replica_id.max(range.range_id)));
+        let id_max = ids.max().unwrap_or(0);
+        let newest = Timestamp(surveys.values().map(|it| it.newest_version).max().unwrap_or(0));
+        if self.propose(Command::RaiseCounters { id_max, newest }).await.is_ok() {
+            tracing::info!(nodes = surveys.len(), id_max, %newest, "placement is recovered");
+        }
+    }
+
+    fn wait_for_replicas(&mut self, found: &Assessment<'_>) -> Result<(), Blocker> {
+        let since = self.electing_since.take().unwrap_or_else(Instant::now);
+        if let RecoveryStep::WaitFor(Survivor { range, node_id, .. }) = found.step {
+            return Err(format!(
+                "the replica of range {} on node {node_id} to catch up",
+                range.range_id
+            ));
+        }
+        let Some(range_id) = found.electing else { return Ok(()) };
+        self.electing_since = Some(since);
+        if since.elapsed() < ELECTION_TIMEOUT {
+            return Err(format!("range {range_id} to elect a leader"));
+        }
+        Ok(())
+    }
+
+    async fn take_step(
+        &mut self,
+        recovery: &Recovery,
+        found: &Assessment<'_>,
+        survivors: &[Survivor],
+        first_node: NodeId,
+        oldest_version: Timestamp,
+    ) -> Result<(), Blocker> {
+        match &found.step {
+            RecoveryStep::WaitFor(_) => {}
+            RecoveryStep::Seal(replicas) => {
+                for replica in replicas {
+                    let (range_id, replica_id) =
+                        (replica.range.range_id.get(), replica.replica_id.get());
+                    self.commands
+                        .entry(replica.node_id)
+                        .or_default()
+                        .seal
+                        .push(wire::SealReplica { range_id, replica_id });
+                }
+            }
+            RecoveryStep::Replace => {
+                if !recovery.create_empty && found.unavailable.iter().any(|it| it.source.is_none())
+                {
+                    return Err(
+                        "`admin recover apply --create-empty`: no replica of some keys survives"
+                            .to_owned(),
+                    );
+                }
+                self.replace(found, first_node).await?;
+            }
+            RecoveryStep::Discard(replicas) => {
+                replicas
+                    .iter()
+                    .take(REPLACEMENTS_MAX)
+                    .for_each(|it| self.add_replacement(it, Vec::new()));
+            }
+            RecoveryStep::Finish => {
+                let is_behind = |state: &State| {
+                    survivors.iter().any(|it| it.leads && state.is_newer_range(&it.range))
+                };
+                if self.leader.consensus.read(is_behind) {
+                    return Err("the range map".to_owned());
+                }
+                let lost = recovery.lost.clone();
+                self.propose(Command::Recover(RecoveryChange::Finish { lost, oldest_version }))
+                    .await?;
+                tracing::info!(lost = ?recovery.lost, "the ranges are recovered");
+            }
+        }
+        Ok(())
+    }
+
+    async fn replace(&mut self, found: &Assessment<'_>, first_node: NodeId) -> Result<(), Blocker> {
+        // All spans of a source go into one command, which deletes the rest of its keys.
+        let mut by_source: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for span in &found.unavailable {
+            by_source.entry(span.source.map(|it| it.replica_id)).or_default().push(span);
+        }
+        let groups: Vec<_> = by_source.into_values().take(REPLACEMENTS_MAX).collect();
+        let records: Vec<_> = groups.iter().flatten().copied().map(to_record).collect();
+        let count = u32::try_from(2 * records.len()).unwrap_or(u32::MAX);
+        self.propose(Command::Recover(RecoveryChange::AddSpans(records))).await?;
+        let Response::Ids { first: mut next_id } =
+            self.propose(Command::AllocateIds { count }).await?
+        else {
+            return Err("new ids".to_owned());
+        };
+        let epoch = Epoch { version: found.version_max + VERSIONS_SKIPPED, conf_version: 1 };
+        for spans in groups {
+            let source = spans[0].source;
+            let node_id = source.map_or(first_node, |it| it.node_id);
+            let mut ranges = Vec::new();
+            for UnavailableSpan { span, .. } in spans {
+                let (range_id, replica_id) = (RangeId(next_id), ReplicaId(next_id + 1));
+                next_id += 2;
+                let replicas = vec![Replica { replica_id, node_id, role: ReplicaRole::Voter }];
+                ranges.push(
+                    (&RangeDescriptor { range_id, span: span.clone(), epoch, replicas }).into(),
+                );
+            }
+            match source {
+                Some(source) => self.add_replacement(source, ranges),
+                None => self.commands.entry(node_id).or_default().create = ranges,
+            }
+        }
+        Ok(())
+    }
+
+    fn add_replacement(&mut self, replica: &Survivor, successors: Vec<wire::RangeDescriptor>) {
+        let (range_id, replica_id) = (replica.range.range_id.get(), replica.replica_id.get());
+        let round = self.commands.entry(replica.node_id).or_default();
+        round.replace.push(wire::ReplaceReplica { range_id, replica_id, successors });
+    }
+}
+
+fn lost_and_other_nodes(state: &State) -> (BTreeSet<NodeId>, BTreeSet<NodeId>) {
+    let mut lost = state.unfinished_recovery().unwrap_or_default().lost;
+    lost.extend(state.nodes().filter(|it| it.state == NodeState::Removed).map(|it| it.node_id));
+    let others = state.nodes().map(|it| it.node_id).filter(|id| !lost.contains(id)).collect();
+    (lost, others)
+}
+
+/// The replicas of all surveys, if every node that is not lost has answered, and none has contact with a lost one.
+fn survivors(
+    surveys: &Surveys,
+    nodes: &BTreeSet<NodeId>,
+    lost: &BTreeSet<NodeId>,
+) -> Result<Vec<Survivor>, Blocker> {
+    let mut survivors = Vec::new();
+    for (node_id, survey) in surveys {
+        if !survey.failure.is_empty() {
+            return Err(format!("node {node_id}, which failed: {}", survey.failure));
+        }
+        if let Some(live) = survey.live_node_ids.iter().find(|id| lost.contains(&NodeId(**id))) {
+            return Err(format!("node {live} to stop: it still sends messages to node {node_id}"));
+        }
+        for replica in &survey.replicas {
+            survivors.push(
+                survivor(*node_id, replica).map_err(|error| format!("node {node_id}: {error}"))?,
+            );
+        }
+    }
+    // A recovered placement may not know all nodes.
+    let named = survivors.iter().flat_map(|it| &it.range.replicas).map(|it| &it.node_id);
+    if let Some(silent) =
+        nodes.iter().chain(named).find(|id| !lost.contains(id) && !surveys.contains_key(id))
+    {
+        return Err(format!(
+            "node {silent}, which does not answer: start it, or name it in `admin recover plan --lost`"
+        ));
+    }
+    if nodes.is_empty() {
+        return Err("a storage node: none is left, start a new one".to_owned());
+    }
+    Ok(survivors)
+}
+
+fn survivor(node_id: NodeId, replica: &wire::ReplicaSurvey) -> Result<Survivor, Malformed> {
+    Ok(Survivor {
+        node_id,
+        replica_id: ReplicaId(replica.replica_id),
+        range: replica.range.as_ref().ok_or(Malformed("survey without a range"))?.try_into()?,
+        last_term: replica.last_term,
+        last_index: replica.last_index,
+        leads: replica.leads,
+        sealed: replica.sealed,
+        damaged: replica.damaged,
+        all_applied: replica.all_applied,
+        complete_version: Timestamp(replica.complete_version),
+    })
+}
+
+fn to_record(UnavailableSpan { span, source }: &UnavailableSpan<'_>) -> RecoveredSpan {
+    RecoveredSpan {
+        start: StoredKey(span.start.clone()),
+        end: StoredKey(span.end.clone()),
+        source: source.map(|it| (it.range.range_id, it.node_id)),
+        complete_version: source.map_or(Timestamp::ZERO, |it| it.complete_version),
+    }
+}

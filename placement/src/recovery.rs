@@ -1,0 +1,111 @@
+//! Recovers placement after the loss of its quorum: creates the data folder of a new, only member from the folder of a
+//! stopped one, or from the metadata of a backup. See docs/recovery.md. All functions block.
+//!
+//! Invariants: the source keeps its content; the new folder belongs to the cluster only once it is complete.
+
+use crate::consensus::StartError;
+use crate::consensus::recovery::{read_member, write_member};
+use crate::process::{DATA_DIR_FORMAT, DATA_DIR_KIND};
+use crate::state::{SnapshotError, State};
+use rangedb_service::data_dir::{DataDir, DataDirError, IDENTITY_FILE};
+use rangedb_service::grpc::{self, InvalidAddress};
+use rangedb_types::{ClusterId, PlacementId, SupportedLevels, SystemClock, WallClock as _};
+use std::net::{TcpStream, ToSocketAddrs as _};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Why placement was not recovered, with what to do.
+#[derive(Debug, thiserror::Error)]
+pub enum RecoveryError {
+    #[error("{} cannot be read: {source}", path.display())]
+    Read { path: PathBuf, source: std::io::Error },
+    #[error("{} has no state of placement; name the data folder of a member, or the file that `admin backup metadata` wrote", .0.display())]
+    NoState(PathBuf),
+    #[error(
+        "the quorum is not lost, because members answer at {0}; start the missing ones, or stop all if they cannot work"
+    )]
+    QuorumAlive(String),
+    #[error("{} is a data folder already; name a new one, or delete it if an attempt was interrupted", .0.display())]
+    FolderUsed(PathBuf),
+    #[error("the new member needs an id that no member has had, such as {0}")]
+    IdUsed(PlacementId),
+    #[error(transparent)]
+    Address(#[from] InvalidAddress),
+    #[error(transparent)]
+    DataDir(#[from] DataDirError),
+    #[error(transparent)]
+    Snapshot(#[from] SnapshotError),
+    #[error(transparent)]
+    Store(#[from] StartError),
+}
+
+/// What is left of placement's state.
+pub struct SurvivingState {
+    pub cluster_id: ClusterId,
+    pub state: State,
+    /// Term and index of the member's last log entry; `None` for a backup.
+    pub last_entry: Option<(u64, u64)>,
+}
+
+impl SurvivingState {
+    /// Reads the data folder of a stopped member, or a file with the metadata of a backup.
+    ///
+    /// # Errors
+    /// The source is in use or damaged, or enough members run to form a quorum with it.
+    pub fn read(path: &Path) -> Result<Self, RecoveryError> {
+        let no_state = || RecoveryError::NoState(path.to_owned());
+        let (state, last_entry) = if path.join(IDENTITY_FILE).exists() {
+            read_member(&DataDir::open(path, DATA_DIR_KIND, DATA_DIR_FORMAT)?)?
+        } else if path.is_dir() {
+            return Err(no_state());
+        } else {
+            let bytes = std::fs::read(path)
+                .map_err(|source| RecoveryError::Read { path: path.to_owned(), source })?;
+            (State::from_snapshot(&bytes, SupportedLevels::THIS_RELEASE)?, None)
+        };
+        let addresses = state.members().map(|member| member.address.as_str());
+        let running: Vec<_> = addresses.filter(|address| accepts_connections(address)).collect();
+        let left = running.len() + usize::from(last_entry.is_some());
+        if !running.is_empty() && 2 * left > state.members().count() {
+            return Err(RecoveryError::QuorumAlive(running.join(", ")));
+        }
+        Ok(Self { cluster_id: state.cluster_id().ok_or_else(no_state)?, state, last_entry })
+    }
+
+    /// An id above those of all known members.
+    #[must_use]
+    pub fn unused_id(&self) -> PlacementId {
+        PlacementId(self.state.members().map(|member| member.id.get()).max().unwrap_or(0) + 1)
+    }
+
+    /// Creates the data folder of the only member of the next generation, which others reach at `address`.
+    ///
+    /// # Errors
+    /// The folder or the id was used before, or the folder cannot be written.
+    pub fn create_member(
+        &self,
+        folder: &Path,
+        id: PlacementId,
+        address: &str,
+    ) -> Result<(), RecoveryError> {
+        grpc::endpoint(address)?;
+        if id < self.unused_id() {
+            return Err(RecoveryError::IdUsed(self.unused_id()));
+        }
+        if folder.join(IDENTITY_FILE).exists() {
+            return Err(RecoveryError::FolderUsed(folder.to_owned()));
+        }
+        let state =
+            self.state.next_generation(SystemClock::new().now_ms()).map_err(SnapshotError::from)?;
+        let data_dir = DataDir::open(folder, DATA_DIR_KIND, DATA_DIR_FORMAT)?;
+        write_member(&data_dir, id, address, &state)?;
+        Ok(data_dir.set_cluster_id(self.cluster_id)?)
+    }
+}
+
+fn accepts_connections(address: &str) -> bool {
+    let mut sockets = address.to_socket_addrs().into_iter().flatten();
+    sockets.any(|socket| TcpStream::connect_timeout(&socket, CONNECT_TIMEOUT).is_ok())
+}

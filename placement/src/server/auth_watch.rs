@@ -1,0 +1,68 @@
+//! Sends the records of access control to gateways.
+//!
+//! Owns: when a gateway may rely on its records. Must not know: what they mean. Invariant: a message that says that the
+//! records are up to date is sent only after leadership was confirmed, so a gateway that is connected to a deposed leader
+//! notices it.
+
+use super::{ResponseSender, Services, not_leader};
+use crate::leader::LeaderState;
+use crate::state::State;
+use rangedb_auth::AUTH_PREFIX;
+use rangedb_proto::internal::v1 as wire;
+use std::time::Duration;
+use tokio::time::{Instant, sleep_until};
+use tonic::Status;
+
+/// How often a gateway learns that its records are up to date.
+const CONFIRM_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Sends all records now and after every change, until the gateway disconnects or this member stops leading.
+pub(super) async fn serve(
+    services: &Services,
+    leader: &LeaderState,
+    outgoing: &ResponseSender<wire::AuthRecords>,
+) -> Result<(), Status> {
+    let consensus = &services.consensus;
+    let mut revisions = consensus.revisions();
+    services.confirmed_leader_state().await?;
+    let mut sent_revision = None;
+    let mut confirm_at = Instant::now() + CONFIRM_INTERVAL;
+    loop {
+        revisions.mark_unchanged();
+        let is_due = Instant::now() >= confirm_at;
+        if is_due {
+            services.confirmed_leader_state().await?;
+            confirm_at = Instant::now() + CONFIRM_INTERVAL;
+        }
+        let message = consensus.read(|state| message(state, sent_revision));
+        sent_revision = Some(message.revision);
+        if message.complete || is_due {
+            tokio::select! {
+                () = leader.ended().cancelled() => return Err(not_leader(consensus)),
+                sent = outgoing.send(Ok(message)) => if sent.is_err() { return Ok(()) },
+            }
+        }
+        tokio::select! {
+            () = leader.ended().cancelled() => return Err(not_leader(consensus)),
+            () = outgoing.closed() => return Ok(()),
+            () = sleep_until(confirm_at) => {}
+            changed = revisions.changed() => if changed.is_err() { return Ok(()) },
+        }
+    }
+}
+
+/// All records if one has changed since they were sent.
+fn message(state: &State, sent_revision: Option<u64>) -> wire::AuthRecords {
+    let has_changed = sent_revision.is_none_or(|sent| {
+        // If the changes since then are no longer kept, one of them may have concerned a record.
+        state.meta_events(AUTH_PREFIX, sent + 1).map_or(true, |events| !events.is_empty())
+    });
+    let records = state.meta_list(AUTH_PREFIX, "").filter(|_| has_changed);
+    wire::AuthRecords {
+        revision: state.revision(),
+        complete: has_changed,
+        records: records
+            .map(|entry| wire::AuthRecord { key: entry.key, value: entry.value })
+            .collect(),
+    }
+}

@@ -1,0 +1,93 @@
+//! Key spaces as administrators and storage nodes see them.
+//!
+//! Owns: the conversion of their rules to and from the wire. Must not know: which rules are allowed (`state`), how byte
+//! limits are divided (`view`).
+
+use crate::leader::LeaderState;
+use crate::state::{Eviction, Keyspace, StoredKey};
+use crate::view::{KeyspaceShares, KeyspaceUse, SessionId, View};
+use rangedb_proto::internal::v1 as internal;
+use rangedb_proto::v1 as wire;
+use std::time::Duration;
+use tokio::sync::watch;
+use tonic::Status;
+
+/// How long a change of rules waits for the nodes. A silent node stops counting as up within this time.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Waits until every node that is up follows the stored rules of the prefix.
+pub(super) async fn wait_until_in_force(leader: &LeaderState, prefix: &[u8]) -> Result<(), Status> {
+    let mut rounds = leader.keyspaces();
+    let deadline = tokio::time::Instant::now() + CONFIRMATION_TIMEOUT;
+    while !leader.with_state(|state, _, _| rounds.borrow_and_update().is_in_force(state, prefix)) {
+        let changed = tokio::time::timeout_at(deadline, rounds.changed());
+        if !matches!(leader.ended().run_until_cancelled(changed).await, Some(Ok(Ok(())))) {
+            return Err(Status::deadline_exceeded(
+                "the rules are stored, but not every storage node has confirmed them; repeat the call",
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// The rules of a request.
+pub(super) fn rules(request: wire::SetKeyspaceRequest) -> Result<Keyspace, Status> {
+    let missing = || Status::invalid_argument("`keyspace` is missing");
+    let wire::Keyspace { prefix, bytes_max, eviction, ttl_default_ms } =
+        request.keyspace.ok_or_else(missing)?;
+    let eviction = match wire::Eviction::try_from(eviction) {
+        Ok(wire::Eviction::None) => Eviction::None,
+        Ok(wire::Eviction::Lru) => Eviction::Lru,
+        Ok(wire::Eviction::Ttl) => Eviction::Ttl,
+        Err(_) => return Err(Status::invalid_argument("`eviction` is none, lru or ttl")),
+    };
+    Ok(Keyspace { prefix: StoredKey(prefix.into()), bytes_max, eviction, ttl_default_ms })
+}
+
+fn to_wire(keyspace: &Keyspace) -> wire::Keyspace {
+    let eviction = match keyspace.eviction {
+        Eviction::None => wire::Eviction::None,
+        Eviction::Lru => wire::Eviction::Lru,
+        Eviction::Ttl => wire::Eviction::Ttl,
+    };
+    wire::Keyspace {
+        prefix: keyspace.prefix.0.clone().into(),
+        bytes_max: keyspace.bytes_max,
+        eviction: eviction.into(),
+        ttl_default_ms: keyspace.ttl_default_ms,
+    }
+}
+
+fn status(keyspace: &Keyspace, view: &View) -> wire::KeyspaceStatus {
+    let KeyspaceUse { live_bytes, disk_bytes } = view.keyspace_use(&keyspace.prefix.0);
+    wire::KeyspaceStatus { keyspace: Some(to_wire(keyspace)), live_bytes, disk_bytes }
+}
+
+/// A key space that was set, and how much it holds.
+pub(super) fn current(leader: &LeaderState, keyspace: &Keyspace) -> wire::KeyspaceStatus {
+    leader.with_state(|_, view, _| status(keyspace, view))
+}
+
+/// All key spaces, ordered by prefix.
+pub(super) fn list(leader: &LeaderState) -> Vec<wire::KeyspaceStatus> {
+    leader.with_state(|state, view, _| {
+        state.keyspaces().map(|keyspace| status(keyspace, view)).collect()
+    })
+}
+
+/// The newest rules and shares for a node; `None` if it has none yet. It receives them after its next heartbeat.
+pub(super) fn latest_of_node(
+    changes: &mut watch::Receiver<KeyspaceShares>,
+    session: SessionId,
+) -> Option<internal::Keyspaces> {
+    let published = changes.borrow_and_update();
+    let shares = published.of_session(session)?;
+    let share = |(keyspace, allowance)| internal::KeyspaceShare {
+        keyspace: Some(to_wire(keyspace)),
+        allowance,
+    };
+    Some(internal::Keyspaces {
+        keyspaces: shares.into_iter().map(share).collect(),
+        round: published.round(),
+    })
+}

@@ -1,0 +1,108 @@
+//! Backup jobs in the metadata, and the metadata in backups.
+//!
+//! Invariant: the hold and the encryption key of a job change in the same command as the job, so neither outlives it.
+
+use super::command::{Rejection, Response};
+use super::hold::{HOLD_TTL_MAX, Hold};
+use super::meta::{Change, put};
+use super::{
+    BACKUP_JOBS, CONFIG, HOLDS, KEYSPACES, META_PREFIX, NEXT_ID, SECRETS, State, is_secret,
+};
+use rangedb_backup_jobs::{
+    Change as JobChange, Job, Rejection as JobRejection, StoredEncryptionKey, Task, decide,
+};
+use rangedb_types::Timestamp;
+
+fn key_of(job_id: impl std::fmt::Display) -> String {
+    format!("{SECRETS}backup_keys/{job_id}")
+}
+
+impl State {
+    /// All backup jobs, ordered by id.
+    #[must_use]
+    pub fn backup_jobs(&self) -> Vec<Job> {
+        self.backup_jobs.values().cloned().collect()
+    }
+
+    /// The encryption key of a running job.
+    #[must_use]
+    pub fn backup_key(&self, job_id: u64) -> Option<StoredEncryptionKey> {
+        serde_json::from_str(self.meta.get(&key_of(job_id))?.0).ok()
+    }
+
+    pub(super) fn change_backup_job(
+        &self,
+        change: &JobChange,
+        now: Timestamp,
+    ) -> (Response, Vec<Change>) {
+        if let JobChange::Start { task: Task::Rewind { to, .. }, .. } = change
+            && *to < self.oldest_kept_version(now)
+        {
+            let rejection = JobRejection::TooOld { oldest: self.oldest_kept_version(now) };
+            return (Response::Rejected(Rejection::Backup(rejection)), Vec::new());
+        }
+        let next_id = self.next_id.max(1);
+        let decision = match decide(&self.backup_jobs(), change, now, next_id) {
+            Ok(decision) => decision,
+            Err(rejection) => {
+                return (Response::Rejected(Rejection::Backup(rejection)), Vec::new());
+            }
+        };
+        let (id, job) = (decision.job.id, decision.job);
+        let mut changes = vec![put(format!("{BACKUP_JOBS}{id}"), &job)];
+        if let JobChange::Start { key, .. } = change
+            && id == next_id
+        {
+            changes.extend([put(NEXT_ID, &(id + 1)), put(key_of(id), key)]);
+        }
+        if !job.is_running() {
+            changes.push((key_of(id), None));
+        }
+        match job.held_version() {
+            None => changes.push((format!("{HOLDS}{id}"), None)),
+            Some(version) => {
+                let hold = self.hold_of_job(&job, version, now);
+                changes.extend(hold.map(|hold| put(format!("{HOLDS}{id}"), &hold)));
+            }
+        }
+        for id in decision.removed {
+            let keys = [format!("{BACKUP_JOBS}{id}"), format!("{HOLDS}{id}"), key_of(id)];
+            changes.extend(keys.map(|key| (key, None)));
+        }
+        (Response::BackupJob(Box::new(job)), changes)
+    }
+
+    /// The oldest version that the retention or a hold keeps.
+    fn oldest_kept_version(&self, now: Timestamp) -> Timestamp {
+        self.oldest_holdable_version(now).min(self.unheld_version(now))
+    }
+
+    /// The hold to store for a job. That of a job that fails is not renewed, so it keeps versions for a day at most.
+    /// Without a hold a job goes on until a range refuses its version.
+    fn hold_of_job(&self, job: &Job, version: Timestamp, now: Timestamp) -> Option<Hold> {
+        let is_kept = version >= self.oldest_kept_version(now);
+        let has_moved = self.backup_jobs.get(&job.id).and_then(Job::held_version) != Some(version);
+        (is_kept && (has_moved || job.progress.error.is_empty())).then(|| Hold {
+            hold_id: job.id,
+            version,
+            expires: Timestamp::new(now.physical_ms() + HOLD_TTL_MAX.as_secs() * 1_000, 0),
+            purpose: format!("job {} ({})", job.id, job.task.kind()),
+        })
+    }
+
+    /// The snapshot for a backup. Jobs are left out: a restore that has ended must never run again. `portable`: only
+    /// what another cluster can import.
+    #[must_use]
+    pub fn export(&self, with_secrets: bool, portable: bool) -> Vec<u8> {
+        let job_keys = key_of("");
+        let is_exported = |key: &str| {
+            let is_in = |prefixes: [&str; 3]| prefixes.iter().any(|it| key.starts_with(it));
+            (with_secrets || !is_secret(key))
+                && !is_in([BACKUP_JOBS, HOLDS, &job_keys])
+                && (!portable || is_in([CONFIG, KEYSPACES, rangedb_auth::AUTH_PREFIX]))
+        };
+        let entries = self.meta_list(META_PREFIX, "").filter(|entry| is_exported(&entry.key));
+        let exported = Self::restore(self.revision(), entries);
+        exported.expect("the state machine can read what it wrote").to_snapshot()
+    }
+}

@@ -1,0 +1,102 @@
+//! The state with which placement goes on after the loss of its quorum. See docs/recovery.md.
+//!
+//! That state may be old. Invariant: ids, timestamps and revisions of the new generation are above all of the old one.
+
+use super::meta::Change;
+use super::meta::put;
+use super::{
+    CorruptState, MEMBERS, META_PREFIX, MetaEntry, NEXT_ID, NEXT_NODE_ID, RANGE_JOBS, State,
+    TIMESTAMPS_UNTIL,
+};
+use rangedb_types::{NodeId, Timestamp};
+use serde::{Deserialize, Serialize};
+
+const GENERATION: &str = "_/cluster/generation";
+/// How many ids are left out, because the lost members may have handed them out.
+const IDS_SKIPPED: u64 = 1_000_000;
+const NODE_IDS_SKIPPED: u64 = 1_000;
+/// How far a timestamp may be ahead of the newest one that a node has seen or stored, in milliseconds.
+const TIMESTAMP_MARGIN_MS: u64 = 10_000;
+
+/// `_/cluster/generation`; absent until the first recovery of placement.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Generation {
+    /// The time of the recovery in milliseconds: a counter would repeat itself if one backup were used twice.
+    pub number: u64,
+    /// The counters are not yet above what the nodes have seen: no timestamp is handed out, and nothing is scheduled.
+    pub awaits_survey: bool,
+}
+
+impl State {
+    #[must_use]
+    pub fn generation(&self) -> Generation {
+        self.record(GENERATION).unwrap_or_default()
+    }
+
+    pub(super) fn record<T: serde::de::DeserializeOwned>(&self, key: &str) -> Option<T> {
+        serde_json::from_str(self.meta.get(key)?.0).ok()
+    }
+
+    /// The first state of the next generation, without members and range jobs. `now_ms` is the time of day.
+    ///
+    /// # Errors
+    /// `CorruptState` if an entry cannot be decoded.
+    pub fn next_generation(&self, now_ms: u64) -> Result<Self, CorruptState> {
+        let number = now_ms.max(self.generation().number + 1);
+        // There is less than one revision a millisecond.
+        let revision = number.max(self.revision() + 1);
+        let changes = [
+            put(GENERATION, &Generation { number, awaits_survey: true }),
+            put(NEXT_ID, &(self.next_id + IDS_SKIPPED)),
+            put(NEXT_NODE_ID, &(self.next_node_id + NODE_IDS_SKIPPED)),
+            put(TIMESTAMPS_UNTIL, &self.timestamps_until.max(Timestamp::new(now_ms, 0))),
+        ];
+        let changed = changes
+            .into_iter()
+            .filter_map(|(key, value)| Some(MetaEntry { key, value: value?, revision }));
+        let kept = self
+            .meta_list(META_PREFIX, "")
+            .filter(|it| !it.key.starts_with(MEMBERS) && !it.key.starts_with(RANGE_JOBS));
+        Self::restore(revision, kept.chain(changed))
+    }
+
+    pub(super) fn raise_counters(&self, id_max: u64, newest: Timestamp) -> Vec<Change> {
+        let generation = self.generation();
+        if !generation.awaits_survey {
+            return Vec::new();
+        }
+        let until = Timestamp::new(newest.physical_ms() + TIMESTAMP_MARGIN_MS, 0);
+        vec![
+            put(GENERATION, &Generation { awaits_survey: false, ..generation }),
+            put(NEXT_ID, &self.next_id.max(id_max.saturating_add(IDS_SKIPPED))),
+            put(TIMESTAMPS_UNTIL, &self.timestamps_until.max(until)),
+        ]
+    }
+
+    /// True if this or an earlier generation may have given the id to a node. Such an id has no record only if the
+    /// node joined after the recovered state was written.
+    pub(super) fn may_have_assigned(&self, node_id: NodeId) -> bool {
+        (1..self.next_node_id).contains(&node_id.get())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::{Command, Response};
+
+    #[test]
+    fn a_new_generation_begins_above_what_nodes_have_seen_even_if_its_clock_is_behind() {
+        let mut state = State::default().next_generation(5).unwrap();
+        assert_eq!(state.generation(), Generation { number: 5, awaits_survey: true });
+        let newest = Timestamp::new(900_000, 7);
+        state.apply(&Command::RaiseCounters { id_max: 3_000_000, newest });
+        assert!(state.timestamps_until() > newest && !state.generation().awaits_survey);
+        assert_eq!(
+            state.apply(&Command::AllocateIds { count: 1 }).0,
+            Response::Ids { first: 4_000_000 }
+        );
+        let next = state.next_generation(1).unwrap();
+        assert!(next.generation().number > 5 && next.revision() > state.revision());
+    }
+}

@@ -1,0 +1,222 @@
+//! Key spaces: the rules for all keys with a prefix, stored under `_/keyspaces/<prefix>`.
+//!
+//! Owns: their record, and which rules are allowed. Must not know: how much data a key space holds. Invariant: no key
+//! belongs to two key spaces.
+
+use super::{KEYSPACES, Rejection, State, StoredKey};
+use rangedb_types::Span;
+use rangedb_types::key::SYSTEM_PREFIX;
+use rangedb_types::limits::KEY_BYTES_MAX;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// Maximum number of key spaces.
+pub const KEYSPACES_MAX: usize = 1_000;
+/// The smallest byte limit of a key space.
+const BYTES_MAX_MIN: u64 = 1 << 20;
+const TTL_MS_MIN: u64 = 1_000;
+const TTL_MS_MAX: u64 = 10 * 366 * 86_400_000;
+
+/// What happens when a key space reaches its byte limit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Eviction {
+    /// New data is refused.
+    #[default]
+    None,
+    /// The keys that were not used for the longest time are removed.
+    Lru,
+    /// The keys that expire first are removed.
+    Ttl,
+}
+
+/// The rules for all keys with a prefix.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Keyspace {
+    pub prefix: StoredKey,
+    /// Maximum size of the keys and their present values; 0 without a limit.
+    pub bytes_max: u64,
+    pub eviction: Eviction,
+    /// The time to live of puts without one; 0 if they do not expire.
+    pub ttl_default_ms: u64,
+}
+
+/// The key of the metadata. Escaped, because a prefix may have any bytes.
+pub(super) fn meta_key(prefix: &[u8]) -> String {
+    format!("{KEYSPACES}{}", prefix.escape_ascii())
+}
+
+impl State {
+    /// All key spaces, ordered by prefix.
+    pub fn keyspaces(&self) -> impl Iterator<Item = &Keyspace> {
+        self.keyspaces.values()
+    }
+
+    /// The key space with this prefix.
+    #[must_use]
+    pub fn keyspace(&self, prefix: &[u8]) -> Option<&Keyspace> {
+        self.keyspaces.get(prefix)
+    }
+
+    /// The keys at which ranges must begin, so that no range holds keys of a key space with a byte limit together with
+    /// others. Such a key space has a retention of its own, and ranges have one each.
+    #[must_use]
+    pub fn keyspace_bounds(&self) -> BTreeSet<Vec<u8>> {
+        let limited = self.keyspaces().filter(|keyspace| keyspace.bytes_max > 0);
+        let spans = limited.map(|keyspace| Span::of_prefix(&keyspace.prefix.0));
+        let bounds = spans.flat_map(|span| [span.start, span.end]);
+        bounds.filter(|bound| !bound.is_empty()).collect()
+    }
+
+    pub(super) fn check_keyspace(&self, keyspace: &Keyspace) -> Result<(), Rejection> {
+        if let Some(why) = validation_error(keyspace) {
+            return Err(Rejection::InvalidKeyspace { why });
+        }
+        let prefix = &keyspace.prefix.0;
+        let is_other = |other: &&Vec<u8>| *other != prefix;
+        let mut others = self.keyspaces.keys().filter(is_other);
+        if let Some(other) =
+            others.find(|other| other.starts_with(prefix) || prefix.starts_with(other))
+        {
+            return Err(Rejection::KeyspacesOverlap {
+                prefix: prefix.escape_ascii().to_string(),
+                other: other.escape_ascii().to_string(),
+            });
+        }
+        if self.keyspace(prefix).is_none() && self.keyspaces.len() >= KEYSPACES_MAX {
+            return Err(Rejection::TooManyKeyspaces);
+        }
+        Ok(())
+    }
+}
+
+/// Why the rules are not allowed, whatever other key spaces there are; `None` if they are.
+fn validation_error(keyspace: &Keyspace) -> Option<String> {
+    let Keyspace { prefix: StoredKey(prefix), bytes_max, eviction, ttl_default_ms } = keyspace;
+    if prefix.is_empty() || prefix.len() > KEY_BYTES_MAX {
+        return Some(format!(
+            "the prefix of a key space has from 1 to {KEY_BYTES_MAX} bytes; this one has {}",
+            prefix.len()
+        ));
+    }
+    let why = if prefix.starts_with(SYSTEM_PREFIX) || SYSTEM_PREFIX.starts_with(prefix) {
+        "keys that begin with `_/` belong to the system; choose a prefix that excludes them"
+    } else if *bytes_max != 0 && *bytes_max < BYTES_MAX_MIN {
+        "the byte limit of a key space is at least 1 MiB, or 0 for no limit"
+    } else if *bytes_max == 0 && *eviction != Eviction::None {
+        "eviction needs a byte limit; set one (`--bytes-max 1GiB`), or evict nothing"
+    } else if *ttl_default_ms != 0 && !(TTL_MS_MIN..=TTL_MS_MAX).contains(ttl_default_ms) {
+        "the default time to live is from 1 second to ten years, or 0 for none"
+    } else {
+        return None;
+    };
+    Some(why.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::{Command, MetaEntry, Response};
+
+    const MIB: u64 = 1 << 20;
+
+    fn cache(prefix: &[u8]) -> Keyspace {
+        Keyspace {
+            prefix: StoredKey(prefix.to_vec()),
+            bytes_max: MIB,
+            eviction: Eviction::Lru,
+            ttl_default_ms: 0,
+        }
+    }
+
+    fn set(state: &mut State, keyspace: Keyspace) -> Result<(), String> {
+        match state.apply(&Command::SetKeyspace(keyspace)).0 {
+            Response::Done { .. } => Ok(()),
+            Response::Rejected(rejection) => Err(rejection.to_string()),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn invalid_rules_are_refused_with_advice() {
+        let mut state = State::default();
+        let with_ttl = |ttl_default_ms| Keyspace { ttl_default_ms, ..cache(b"c/") };
+        for (keyspace, words) in [
+            (cache(b""), "1 to"),
+            (cache(&[b'a'; KEY_BYTES_MAX + 1]), "1 to"),
+            (cache(b"_"), "system"),
+            (cache(b"_/cache/"), "system"),
+            (Keyspace { bytes_max: MIB - 1, ..cache(b"c/") }, "at least 1 MiB"),
+            (Keyspace { bytes_max: 0, ..cache(b"c/") }, "--bytes-max"),
+            (with_ttl(999), "1 second"),
+            (with_ttl(TTL_MS_MAX + 1), "ten years"),
+        ] {
+            let why = set(&mut state, keyspace.clone()).expect_err("refused");
+            assert!(why.contains(words), "{keyspace:?}: {why}");
+        }
+        assert_eq!((state.keyspaces().count(), state.revision()), (0, 0));
+        for keyspace in [with_ttl(1_000), with_ttl(TTL_MS_MAX), cache(b"_c"), cache(b"\xff")] {
+            assert_eq!(set(&mut state, keyspace), Ok(()));
+        }
+        let unlimited = Keyspace { bytes_max: 0, eviction: Eviction::None, ..with_ttl(5_000) };
+        assert_eq!(set(&mut state, unlimited.clone()), Ok(()));
+        assert_eq!(state.keyspace(b"c/"), Some(&unlimited), "the rules are replaced");
+    }
+
+    #[test]
+    fn an_overlapping_key_space_is_refused_and_the_other_one_named() {
+        let mut state = State::default();
+        set(&mut state, cache(b"a/b/")).unwrap();
+        for prefix in ["a", "a/", "a/b/c"] {
+            let why = set(&mut state, cache(prefix.as_bytes())).expect_err("refused");
+            assert!(why.contains("`a/b/`"), "{why}");
+        }
+        for prefix in ["a/c/", "a/b0", "b"] {
+            assert_eq!(set(&mut state, cache(prefix.as_bytes())), Ok(()));
+        }
+        let remove = Command::RemoveKeyspace { prefix: StoredKey(b"a/b/".to_vec()) };
+        assert!(matches!(state.apply(&remove).0, Response::Done { .. }));
+        let unknown = Rejection::UnknownKeyspace { prefix: "a/b/".to_owned() };
+        assert_eq!(state.apply(&remove).0, Response::Rejected(unknown));
+        assert_eq!(set(&mut state, cache(b"a/b/c")), Ok(()));
+    }
+
+    #[test]
+    fn key_spaces_are_restored_from_the_metadata() {
+        let mut state = State::default();
+        for prefix in [&b"\xff"[..], b"cache/", b"\\xff", b"\"\n"] {
+            set(&mut state, cache(prefix)).unwrap();
+        }
+        let stored: Vec<MetaEntry> = state.meta_list(KEYSPACES, "").collect();
+        assert!(stored.iter().any(|entry| entry.key == "_/keyspaces/cache/"), "{stored:?}");
+        let mut restored = State::restore(9, stored).unwrap();
+        assert!(restored.keyspaces().eq(state.keyspaces()));
+        assert_eq!(restored.keyspaces().count(), 4);
+        restored.apply(&Command::RemoveKeyspace { prefix: StoredKey(b"\xff".to_vec()) });
+        assert_eq!(restored.keyspace(b"\xff"), None);
+        assert!(restored.keyspace(b"\\xff").is_some(), "its text is not that of the other one");
+    }
+
+    #[test]
+    fn only_key_spaces_with_a_byte_limit_have_bounds() {
+        let mut state = State::default();
+        set(&mut state, cache(b"c/")).unwrap();
+        set(&mut state, cache(b"c0")).unwrap();
+        set(&mut state, cache(b"\xff")).unwrap();
+        let unlimited = Keyspace { bytes_max: 0, eviction: Eviction::None, ..cache(b"d/") };
+        set(&mut state, unlimited).unwrap();
+        let bounds: Vec<_> = state.keyspace_bounds().into_iter().collect();
+        assert_eq!(bounds, [b"c/".to_vec(), b"c0".to_vec(), b"c1".to_vec(), b"\xff".to_vec()]);
+    }
+
+    #[test]
+    fn key_spaces_are_bounded() {
+        let mut state = State::default();
+        for number in 0..KEYSPACES_MAX {
+            set(&mut state, cache(format!("{number}/").as_bytes())).unwrap();
+        }
+        let why = set(&mut state, cache(b"one more")).expect_err("refused");
+        assert!(why.contains("1000"), "{why}");
+        assert_eq!(set(&mut state, Keyspace { bytes_max: 2 * MIB, ..cache(b"7/") }), Ok(()));
+    }
+}

@@ -1,0 +1,218 @@
+//! The record of a recovery of ranges. See docs/recovery.md.
+//!
+//! It holds what the administrator has decided, and what is to be reported. The next step always follows from the
+//! replicas on the nodes.
+
+use super::command::Rejection;
+use super::hold::{HOLD_TTL_MAX, Hold};
+use super::meta::Change;
+use super::meta::put;
+use super::range_job::StoredKey;
+use super::records::{Locality, NodeRecord, NodeState, StoreId};
+use super::{HOLDS, NEXT_ID, NODES, State};
+use rangedb_types::{NodeId, RangeId, SupportedLevels, Timestamp};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+const RECOVERY: &str = "_/cluster/recovery";
+const SPANS: &str = "_/cluster/recovered/";
+/// A hold of this version stops garbage collection.
+const ALL_VERSIONS: Timestamp = Timestamp(1);
+
+/// How far a recovery is.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RecoveryPhase {
+    #[default]
+    Planned,
+    Applying,
+    Done,
+}
+
+/// `_/cluster/recovery`: the present or the last recovery.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Recovery {
+    pub phase: RecoveryPhase,
+    pub lost: BTreeSet<NodeId>,
+    /// Replicas may be sealed. It stays set if the recovery is planned again with more nodes.
+    pub is_irreversible: bool,
+    /// Keys without a survivor may get empty ranges.
+    pub create_empty: bool,
+    pub hold_id: u64,
+    /// Once it is done: the greatest safe point of any range.
+    pub oldest_version: Timestamp,
+}
+
+/// `_/cluster/recovered/<range id>/<start>`: keys, and the replica from which they are recovered.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecoveredSpan {
+    pub start: StoredKey,
+    pub end: StoredKey,
+    /// `None` if no replica survives.
+    pub source: Option<(RangeId, NodeId)>,
+    /// No write at or below this version is missing; zero if it is not known.
+    pub complete_version: Timestamp,
+}
+
+/// A change of the record.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum RecoveryChange {
+    Plan {
+        lost: BTreeSet<NodeId>,
+    },
+    Apply {
+        create_empty: bool,
+    },
+    Cancel,
+    /// Stored before the sources are replaced.
+    AddSpans(Vec<RecoveredSpan>),
+    /// Ignored unless these are the lost nodes.
+    Finish {
+        lost: BTreeSet<NodeId>,
+        oldest_version: Timestamp,
+    },
+}
+
+/// The newest version at which all sources are complete: zero if one of them does not know, `None` without sources.
+#[must_use]
+pub fn rewind_version(spans: &[RecoveredSpan]) -> Option<Timestamp> {
+    spans.iter().filter(|span| span.source.is_some()).map(|span| span.complete_version).min()
+}
+
+fn refused(why: &str) -> Rejection {
+    Rejection::Recovery { why: why.to_owned() }
+}
+
+impl State {
+    /// The present or the last recovery of ranges.
+    #[must_use]
+    pub fn recovery(&self) -> Option<Recovery> {
+        self.record(RECOVERY)
+    }
+
+    #[must_use]
+    pub fn unfinished_recovery(&self) -> Option<Recovery> {
+        self.recovery().filter(|recovery| recovery.phase != RecoveryPhase::Done)
+    }
+
+    /// True during a recovery of ranges or of placement: nothing is scheduled then.
+    #[must_use]
+    pub fn is_recovering(&self) -> bool {
+        self.unfinished_recovery().is_some() || self.generation().awaits_survey
+    }
+
+    #[must_use]
+    pub fn recovered_spans(&self) -> Vec<RecoveredSpan> {
+        self.meta_list(SPANS, "").filter_map(|entry| self.record(&entry.key)).collect()
+    }
+
+    pub(super) fn decide_recovery(
+        &self,
+        change: &RecoveryChange,
+    ) -> Result<Vec<Change>, Rejection> {
+        match (change, self.unfinished_recovery()) {
+            (RecoveryChange::Plan { lost }, known) => self.plan_recovery(lost, known),
+            (RecoveryChange::Apply { .. }, None) if self.recovery().is_some() => Ok(Vec::new()),
+            (_, None) => {
+                Err(refused("no recovery is planned; begin with `admin recover plan --lost NODES`"))
+            }
+            (&RecoveryChange::Apply { create_empty }, Some(known)) => {
+                let mut changes: Vec<_> =
+                    known.lost.iter().map(|id| self.remove_lost_node(*id)).collect();
+                changes.push(self.recovery_hold(known.hold_id, Some(ALL_VERSIONS)));
+                let (phase, create_empty) =
+                    (RecoveryPhase::Applying, create_empty || known.create_empty);
+                changes.push(put(
+                    RECOVERY,
+                    &Recovery { phase, create_empty, is_irreversible: true, ..known },
+                ));
+                Ok(changes)
+            }
+            (RecoveryChange::Cancel, Some(known)) if known.is_irreversible => Err(refused(
+                "the recovery was applied in part; finish it with `admin recover apply`",
+            )),
+            (RecoveryChange::Cancel, Some(known)) => {
+                Ok(vec![(RECOVERY.to_owned(), None), self.recovery_hold(known.hold_id, None)])
+            }
+            (RecoveryChange::AddSpans(spans), Some(_)) => {
+                Ok(spans.iter().filter_map(|span| self.add_span(span)).collect())
+            }
+            (RecoveryChange::Finish { lost, .. }, Some(known)) if *lost != known.lost => {
+                Ok(Vec::new())
+            }
+            (&RecoveryChange::Finish { oldest_version, .. }, Some(known)) => {
+                let version =
+                    rewind_version(&self.recovered_spans()).map(|it| it.max(ALL_VERSIONS));
+                let hold = self.recovery_hold(known.hold_id, version);
+                Ok(vec![
+                    hold,
+                    put(
+                        RECOVERY,
+                        &Recovery { phase: RecoveryPhase::Done, oldest_version, ..known },
+                    ),
+                ])
+            }
+        }
+    }
+
+    fn plan_recovery(
+        &self,
+        lost: &BTreeSet<NodeId>,
+        known: Option<Recovery>,
+    ) -> Result<Vec<Change>, Rejection> {
+        if let Some(&node_id) = lost.iter().find(|id| !self.may_have_assigned(**id)) {
+            return Err(Rejection::UnknownNode { node_id });
+        }
+        let mut changes = Vec::new();
+        let mut recovery = known.unwrap_or_else(|| {
+            let hold_id = self.next_id.max(1);
+            changes.push(put(NEXT_ID, &(hold_id + 1)));
+            changes.extend(self.meta_list(SPANS, "").map(|entry| (entry.key, None)));
+            Recovery { hold_id, ..Recovery::default() }
+        });
+        if !lost.is_subset(&recovery.lost) {
+            // The administrator has not seen yet what the loss of these nodes means.
+            (recovery.phase, recovery.create_empty) = (RecoveryPhase::Planned, false);
+            recovery.lost.extend(lost);
+        }
+        changes.extend([
+            put(RECOVERY, &recovery),
+            self.recovery_hold(recovery.hold_id, Some(ALL_VERSIONS)),
+        ]);
+        Ok(changes)
+    }
+
+    /// A source keeps its first record: an interrupted replacement may have applied entries that were never committed.
+    fn add_span(&self, span: &RecoveredSpan) -> Option<Change> {
+        let range_id = span.source.map_or(0, |(range_id, _)| range_id.get());
+        let key = format!("{SPANS}{range_id}/{}", span.start.0.escape_ascii());
+        let known = self.record::<RecoveredSpan>(&key);
+        known
+            .is_none_or(|it| (it.source, &it.end) != (span.source, &span.end))
+            .then(|| put(key, span))
+    }
+
+    /// Sets the recovery's hold, or releases it.
+    fn recovery_hold(&self, hold_id: u64, version: Option<Timestamp>) -> Change {
+        let key = format!("{HOLDS}{hold_id}");
+        let Some(version) = version else { return (key, None) };
+        let expires =
+            Timestamp::new(self.timestamps_until.physical_ms() + HOLD_TTL_MAX.as_secs() * 1_000, 0);
+        put(key, &Hold { hold_id, version, expires, purpose: "rewind after a recovery".to_owned() })
+    }
+
+    fn remove_lost_node(&self, node_id: NodeId) -> Change {
+        let state = NodeState::Removed;
+        let node = self.node(node_id).cloned().unwrap_or_else(|| NodeRecord {
+            node_id,
+            store_id: StoreId::default(),
+            address: String::new(),
+            locality: Locality::default(),
+            software_version: String::new(),
+            levels: SupportedLevels { min: self.levels.active, max: self.levels.target },
+            state,
+        });
+        put(format!("{NODES}{node_id}"), &NodeRecord { state, ..node })
+    }
+}

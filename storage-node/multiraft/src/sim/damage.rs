@@ -1,0 +1,90 @@
+//! Replicas that have lost their data and are marked as damaged.
+
+use super::clients::key;
+use super::regressions::LEFT;
+use super::{Plan, Result, SimCluster};
+use rangedb_engine::{Durability, Engine as _, WriteBatch};
+use rangedb_mvcc::replicated_spans;
+use rangedb_mvcc::state::{DamageMark, RangeRecord as _, RangeState};
+use rangedb_replica::command::{BoundaryChange, MergeId};
+use rangedb_types::{Random as _, RangeId};
+
+/// Number of seeds in a normal test run.
+const SEEDS: u64 = 6;
+const STEPS_BETWEEN_DAMAGE: u64 = 500;
+
+impl SimCluster {
+    /// Restarts a node without the data of some of its replicas.
+    fn damage(&mut self, at: usize, is_damaged: impl Fn(RangeId) -> bool) -> Result {
+        self.crash(at, true);
+        let (engine, mut batch) = (&self.nodes[at].engine, WriteBatch::new());
+        let states = RangeState::load_all(&*engine.snapshot()).expect("it is in memory");
+        for (range_id, state) in states.into_iter().filter(|(id, _)| is_damaged(*id)) {
+            DamageMark { replica_id: state.replica_id }.put(&mut batch, range_id);
+            for span in
+                replicated_spans(&state.descriptor).iter().filter(|it| it.family.is_range_data())
+            {
+                batch.delete_span(span.family, &span.lower, &span.upper);
+            }
+        }
+        engine.write(&batch, Durability::Synced).expect("the power is on");
+        self.start(at)
+    }
+
+    fn is_repaired(&self) -> bool {
+        let mut marks =
+            self.nodes.iter().map(|node| DamageMark::load_all(&*node.engine.snapshot()));
+        marks.all(|marks| marks.expect("it is in memory").is_empty())
+    }
+}
+
+#[test]
+fn two_damaged_replicas_elect_the_third_and_are_filled_by_it() {
+    let mut cluster = SimCluster::healthy();
+    cluster.evaluate(key(3)).expect("no invariant is violated");
+    cluster.propose_evaluated();
+    cluster.rounds(50);
+    let leader = cluster.leader(LEFT).expect("it has a leader").0;
+    for at in [leader, (leader + 1) % 3] {
+        cluster.damage(at, |_| true).expect("it starts");
+    }
+    assert!(!cluster.is_repaired());
+    cluster.until("the repair", SimCluster::is_repaired);
+    assert_eq!(cluster.leader(LEFT).expect("it has a leader").0, (leader + 2) % 3);
+}
+
+/// Regression: the damaged replica refused the thaw while it waited for a snapshot, which a frozen range does not give.
+#[test]
+fn a_damaged_replica_helps_to_thaw_its_range() {
+    let (mut cluster, right) = (SimCluster::healthy(), RangeId(2));
+    let merge_id = MergeId { left_range_id: LEFT, left_version: cluster.epoch(LEFT).version };
+    cluster.change_bounds(right, BoundaryChange::Freeze(merge_id));
+    cluster.rounds(50);
+    let leader = cluster.leader(right).expect("it has a leader").0;
+    cluster.damage((leader + 1) % 3, |range_id| range_id == right).expect("it starts");
+    cluster.rounds(50);
+    assert!(!cluster.is_repaired());
+    cluster.crash((leader + 2) % 3, true);
+    cluster.propose_boundary(leader, right, cluster.epoch(right), BoundaryChange::Thaw(merge_id));
+    cluster.until("the repair", SimCluster::is_repaired);
+}
+
+#[test]
+fn damage_does_not_spread_by_splits_merges_or_snapshots() {
+    let seeds =
+        std::env::var("RANGEDB_SIM_SEEDS").map_or(SEEDS, |it| it.parse().expect("a number"));
+    for seed in 1..=seeds {
+        eprintln!("seed {seed}");
+        let mut cluster = SimCluster::new(seed, Plan::of_seed(seed));
+        for _ in 0..std::mem::take(&mut cluster.plan.steps) {
+            cluster.step().expect("no invariant is violated");
+            if cluster.random.below(STEPS_BETWEEN_DAMAGE) == 0 && cluster.nodes[0].running.is_some()
+            {
+                let chosen = cluster.random.below(1 << 32);
+                cluster.damage(0, |id| (chosen >> (id.get() % 32)) & 1 == 1).expect("it starts");
+            }
+        }
+        cluster.run().expect("the cluster heals");
+        cluster.until("the repair", SimCluster::is_repaired);
+    }
+}

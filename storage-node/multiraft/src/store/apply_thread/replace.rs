@@ -1,0 +1,185 @@
+//! Replaces a sealed replica by new ranges, which take over its data where it is. See docs/recovery.md.
+//!
+//! Invariant: one synced batch removes the old replica and creates all of its successors. The writes before it leave a
+//! valid sealed replica, so that the replacement can be repeated after a crash.
+
+use super::ApplyThread;
+use crate::store::closed_timestamps::ClosedTimestamp;
+use crate::store::handle::ReplicaHandle;
+use crate::store::raft_task::RaftTask;
+use crate::store::range_state;
+use crate::store::recovery_task::{RecoveryTask, Replacement, Reply};
+use raft::eraftpb::Entry;
+use rangedb_engine::{Durability, Family, WriteBatch};
+use rangedb_mvcc::fence::fences_for_split;
+use rangedb_mvcc::state::{
+    DamageMark, GcState, RangeRecord as _, ReplicaTombstone, SealedReplica, range_bounds,
+};
+use rangedb_mvcc::{MvccError, replicated_spans, tombstones_for_split};
+use rangedb_replica::INITIAL_POSITION;
+use rangedb_replica::apply::{Applier, Outcome};
+use rangedb_replica::command::BOUNDARY;
+use rangedb_types::{RangeDescriptor, RangeId, Span};
+use std::sync::Arc;
+
+/// Maximum size of the log entries that are in memory at a time, unless a single one is larger.
+const PAGE_BYTES_MAX: u64 = 4 << 20;
+
+impl ApplyThread {
+    /// Gives a new range the closed timestamp of the replica whose data it takes over.
+    pub(super) fn inherit_recovery_point(&self, from: &ReplicaHandle, range_id: RangeId) {
+        let points = &self.shared.recovery_points;
+        let timestamp =
+            points.closed_at(from.range_id(), from.closed_timestamps(), from.applied_index());
+        points.add(range_id, ClosedTimestamp { timestamp, index: INITIAL_POSITION.index });
+    }
+
+    pub(super) fn replace(
+        &mut self,
+        replacement: &Replacement,
+        done: Reply<()>,
+    ) -> Result<(), String> {
+        let Replacement { range_id, replica_id, ref successors } = *replacement;
+        self.write()?;
+        let Some(mut range) = self.ranges.remove(&range_id) else { return Ok(()) };
+        self.drop_pending_merge(range_id);
+        self.shared.halted.remove(range_id);
+        if !successors.is_empty() {
+            self.apply_log_tail(&mut range.applier)?;
+        }
+        let created = self.write_successors(&range.applier, successors);
+        let created =
+            created.map_err(|error| format!("cannot recover range {range_id}: {error}"))?;
+        for applier in created {
+            let successor = applier.descriptor.range_id;
+            tracing::info!(%range_id, %successor, "recovered a range from this replica");
+            self.inherit_recovery_point(&range.handle, successor);
+            self.shared.send(successor, RaftTask::Recovery(RecoveryTask::Adopt(Box::new(applier))));
+        }
+        self.raft_thread.send(RaftTask::Destroyed { range_id, replica_id });
+        // The node may be stopping; the send error is ignored.
+        let _ = done.send(());
+        self.reject_impossible_request(range_id)
+    }
+
+    /// Applies the entries behind the commit index, because they may have been acknowledged.
+    fn apply_log_tail(&self, applier: &mut Applier) -> Result<(), String> {
+        let (log, replica_id) = (&self.shared.log, applier.replica_id);
+        let state = log.load(replica_id).map_err(|error| error.to_string())?;
+        let last = state.map_or(0, |state| state.last_index);
+        while applier.applied.index < last {
+            let entries =
+                log.entries(replica_id, applier.applied.index + 1, last + 1, PAGE_BYTES_MAX);
+            let entries = entries.unwrap_or_else(|error| {
+tracing::warn!(%replica_id, %error, "the end of the raft log cannot be read and is not recovered");
+Vec::new()
+});
+            let mut batch = WriteBatch::new();
+            let goes_on =
+                entries.iter().all(|entry| self.apply_tail_entry(applier, entry, &mut batch));
+            range_state::put(&mut batch, applier, true);
+            self.engine.write(&batch, Durability::Buffered).map_err(|error| error.to_string())?;
+            if !goes_on || entries.is_empty() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// False if the tail ends before this entry: it changes the range's version, removes the replica, or cannot be
+    /// applied. No write behind a change of the version is lost: the append that carried a write for the new version
+    /// would have shown that the change is committed.
+    fn apply_tail_entry(
+        &self,
+        applier: &mut Applier,
+        entry: &Entry,
+        batch: &mut WriteBatch,
+    ) -> bool {
+        let supported = self.shared.levels.supported();
+        if &*entry.context == BOUNDARY
+            && !matches!(applier.applicable_merge(entry, supported), Ok(None))
+        {
+            return false;
+        }
+        let mut next = applier.clone();
+        let ends =
+            matches!(next.apply(entry, supported, batch), Err(_) | Ok((Outcome::Removed(_), _)));
+        if ends || next.descriptor.epoch.version != applier.descriptor.epoch.version {
+            return false;
+        }
+        *applier = next;
+        true
+    }
+
+    fn write_successors(
+        &self,
+        old: &Applier,
+        successors: &[RangeDescriptor],
+    ) -> Result<Vec<Applier>, MvccError> {
+        let (range, old_id) = (&*old.descriptor, old.descriptor.range_id);
+        self.cut_tombstones(&range.span, successors)?;
+        let (snapshot, mut batch) = (self.engine.snapshot(), WriteBatch::new());
+        for span in uncovered(&range.span, successors) {
+            for span in replicated_spans(&RangeDescriptor { span, ..range.clone() }) {
+                batch.delete_span(span.family, &span.lower, &span.upper);
+            }
+        }
+        let own = range_bounds(old_id);
+        batch.delete_span(Family::Meta, &own.lower, &own.upper);
+        SealedReplica::remove(&mut batch, old_id);
+        DamageMark::remove(&mut batch, old_id);
+        ReplicaTombstone { replica_id: old.replica_id }.put(&mut batch, old_id);
+
+        let mut created = Vec::new();
+        for successor in successors {
+            for fence in fences_for_split(&*snapshot, old_id, successor.range_id)? {
+                fence.add_to(&mut batch);
+            }
+            if let Some(gc) = GcState::load(&*snapshot, old_id)? {
+                gc.put(&mut batch, successor.range_id);
+            }
+            let member = successor.replica_on(self.shared.node_id);
+            let applier = Applier {
+                replica_id: member.expect("the Raft thread has checked it").replica_id,
+                descriptor: Arc::new(successor.clone()),
+                applied: INITIAL_POSITION,
+                frozen: None,
+                ..old.clone()
+            };
+            range_state::put_level(&mut batch, applier.level, successor.range_id);
+            range_state::put(&mut batch, &applier, true);
+            created.push(applier);
+        }
+        self.engine.write(&batch, Durability::Synced)?;
+        Ok(created)
+    }
+
+    /// Cuts the range tombstones at the bounds of the successors, which changes no read.
+    fn cut_tombstones(&self, span: &Span, successors: &[RangeDescriptor]) -> Result<(), MvccError> {
+        let bounds = successors.iter().flat_map(|range| [&range.span.start, &range.span.end]);
+        for key in bounds.filter(|key| **key > span.start && span.contains(key)) {
+            let mut batch = WriteBatch::new();
+            for mutation in tombstones_for_split(&*self.engine.snapshot(), span, key)? {
+                mutation.add_to(&mut batch);
+            }
+            self.engine.write(&batch, Durability::Buffered)?;
+        }
+        Ok(())
+    }
+}
+
+/// The parts of a span that none of the ranges has. These lie inside it, in key order.
+fn uncovered(span: &Span, ranges: &[RangeDescriptor]) -> Vec<Span> {
+    let (mut parts, mut start) = (Vec::new(), span.start.clone());
+    for range in ranges {
+        if start < range.span.start {
+            parts.push(Span { start, end: range.span.start.clone() });
+        }
+        if range.span.end == span.end {
+            return parts;
+        }
+        start = range.span.end.clone();
+    }
+    parts.push(Span { start, end: span.end.clone() });
+    parts
+}

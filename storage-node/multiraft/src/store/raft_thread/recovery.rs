@@ -1,0 +1,118 @@
+//! The recovery of ranges, as far as it concerns a Raft thread. See docs/recovery.md.
+
+use super::RaftThread;
+use crate::store::apply_task::ApplyTask;
+use crate::store::recovery_task::{RaftSurvey, RecoveryTask, Replacement};
+use rangedb_engine::{Durability, Family, WriteBatch};
+use rangedb_mvcc::state::{RangeRecord as _, SealedReplica};
+use rangedb_replica::INITIAL_POSITION;
+use rangedb_types::{MonotonicTime, RangeDescriptor, RangeId, ReplicaId};
+
+impl RaftThread {
+    pub(super) fn handle_recovery(
+        &mut self,
+        task: RecoveryTask,
+        now: MonotonicTime,
+    ) -> Result<(), String> {
+        match task {
+            RecoveryTask::Survey(reply) => {
+                // The node may be stopping; the send error is ignored.
+                let _ = reply.send(self.survey());
+            }
+            RecoveryTask::Seal(replicas) => self.seal(&replicas, now)?,
+            RecoveryTask::Replace(replacement, done) => {
+                if self.may_replace(&replacement) {
+                    // The apply thread has ended only if the process is failing; the send error is ignored.
+                    let _ = self.apply_thread.send(ApplyTask::Replace(replacement, done));
+                }
+            }
+            RecoveryTask::Adopt(applier) => {
+                let state = self.reset_log(applier.replica_id, INITIAL_POSITION)?;
+                self.adopt(*applier, state, now)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn survey(&mut self) -> Vec<(ReplicaId, RaftSurvey)> {
+        let mut replicas = Vec::new();
+        for (range_id, driver) in &mut self.replicas {
+            let is_installing = driver.is_installing();
+            let core = &mut driver.core;
+            if !core.is_initialised() || is_installing {
+                continue;
+            }
+            // The commit index is not synced, and no leader may be left to send it again after a restart.
+            if let Some(point) = self.shared.recovery_points.get(*range_id)
+                && point.index > core.applied().index
+            {
+                core.restore_commit_index(point.index);
+                self.check_ready.insert(*range_id);
+            }
+            let survey = RaftSurvey {
+                last: core.last_position(),
+                applied_index: core.applied().index,
+                leads: core.leadership_established(),
+                sealed: core.is_sealed(),
+                all_applied: core.has_applied_commit_index(),
+            };
+            replicas.push((core.replica_id, survey));
+        }
+        replicas
+    }
+
+    fn seal(
+        &mut self,
+        replicas: &[(RangeId, ReplicaId)],
+        now: MonotonicTime,
+    ) -> Result<(), String> {
+        let mut batch = WriteBatch::new();
+        for &(range_id, replica_id) in replicas {
+            let Some(driver) = self.replicas.get_mut(&range_id) else { continue };
+            let core = &driver.core;
+            if core.replica_id == replica_id
+                && core.is_initialised()
+                && !core.is_sealed()
+                && !driver.is_installing()
+            {
+                driver.core.seal(now);
+                self.check_ready.insert(range_id);
+                SealedReplica { replica_id }.put(&mut batch, range_id);
+                tracing::info!(%range_id, %replica_id, "sealed a replica for a recovery");
+            }
+        }
+        if batch.is_empty() {
+            return Ok(());
+        }
+        self.shared.engine.write(&batch, Durability::Synced).map_err(|error| error.to_string())
+    }
+
+    pub(super) fn is_sealed_on_disk(
+        &self,
+        range_id: RangeId,
+        replica_id: ReplicaId,
+    ) -> Result<bool, String> {
+        let record = self.shared.engine.get(Family::Meta, &SealedReplica::key(range_id));
+        let Some(record) = record.map_err(|error| error.to_string())? else { return Ok(false) };
+        let sealed = SealedReplica::decode(&record).map_err(|error| error.to_string())?;
+        Ok(sealed.replica_id == replica_id)
+    }
+
+    fn may_replace(&self, replacement: &Replacement) -> bool {
+        let Some(driver) = self.replicas.get(&replacement.range_id) else { return false };
+        let (core, successors) = (&driver.core, &replacement.successors);
+        let is_valid = |range: &RangeDescriptor| {
+            core.descriptor().span.covers(&range.span)
+                && range.replica_on(self.shared.node_id).is_some()
+                && self.shared.registry.read().get(range.range_id).is_none()
+        };
+        let is_before = |left: &RangeDescriptor, right: &RangeDescriptor| {
+            !left.span.end.is_empty() && left.span.end <= right.span.start
+        };
+        core.replica_id == replacement.replica_id
+            && core.is_sealed()
+            && core.has_applied_commit_index()
+            && successors.iter().all(is_valid)
+            && successors.is_sorted_by(is_before)
+    }
+}

@@ -1,0 +1,105 @@
+//! The store's interface for the recovery of ranges. See docs/recovery.md.
+
+use super::closed_timestamps::ClosedTimestamp;
+use super::raft_task::RaftTask;
+use super::recovery_task::{RaftSurvey, RecoveryPoints, RecoveryTask, Replacement};
+use super::{Store, StoreError};
+use rangedb_proto::internal::v1::StoredPoint;
+use rangedb_replica::INITIAL_POSITION;
+use rangedb_types::{NodeId, RangeId, ReplicaId, Span, Timestamp};
+use std::collections::HashMap;
+use std::time::Duration;
+use tokio::sync::oneshot;
+
+impl Store {
+    /// Seals replicas. Does not wait: the next survey shows the result.
+    pub fn seal(&self, replicas: &[(RangeId, ReplicaId)]) {
+        for thread in self.raft_threads.iter() {
+            thread.send(RaftTask::Recovery(RecoveryTask::Seal(replicas.to_vec())));
+        }
+    }
+
+    /// Replaces a sealed replica, if that is possible now. The next survey shows the result.
+    pub async fn replace(&self, replacement: Replacement) {
+        let (done, answer) = oneshot::channel();
+        let thread = self.raft_thread(replacement.range_id);
+        thread.send(RaftTask::Recovery(RecoveryTask::Replace(replacement, done)));
+        let _refused = answer.await;
+    }
+
+    /// The Raft state of all initialised replicas.
+    ///
+    /// # Errors
+    /// `Stopping`.
+    pub async fn survey(&self) -> Result<HashMap<ReplicaId, RaftSurvey>, StoreError> {
+        let mut replicas = HashMap::new();
+        for thread in self.raft_threads.iter() {
+            let (reply, answer) = oneshot::channel();
+            thread.send(RaftTask::Recovery(RecoveryTask::Survey(reply)));
+            replicas.extend(answer.await.map_err(|_| StoreError::Stopping)?);
+        }
+        Ok(replicas)
+    }
+
+    /// The nodes that have sent a frame within this time.
+    #[must_use]
+    pub fn nodes_active_within(&self, time: Duration) -> Vec<NodeId> {
+        let (now, peers) = (self.now(), self.shared.peers.activity());
+        peers.iter().filter(|peer| now.since(peer.at) < time).map(|peer| peer.node_id).collect()
+    }
+
+    #[must_use]
+    pub fn recovery_points(&self) -> &RecoveryPoints {
+        &self.shared.recovery_points
+    }
+
+    /// The largest timestamp that is closed for a range's state with this applied index; zero if there is none.
+    #[must_use]
+    pub fn closed_at(&self, range_id: RangeId, applied: u64) -> Timestamp {
+        self.replica(range_id).map_or(Timestamp::ZERO, |handle| {
+            self.recovery_points().closed_at(range_id, handle.closed_timestamps(), applied)
+        })
+    }
+
+    /// Updates the recovery points of all replicas from their closed timestamps, and returns them.
+    #[must_use]
+    pub fn update_recovery_points(&self) -> Vec<StoredPoint> {
+        let points = self.recovery_points();
+        let updated = self.replicas().into_iter().filter_map(|handle| {
+            let (range_id, index) = (handle.range_id(), handle.applied_index());
+            let timestamp = handle.closed_timestamps().at(index);
+            points.add(range_id, ClosedTimestamp { timestamp, index });
+            let ClosedTimestamp { timestamp, index } = points.get(range_id)?;
+            // Read last: a point from after a split does not hold for the keys that were split off.
+            let Span { start, end } = handle.descriptor().span.clone();
+            Some(StoredPoint {
+                range_id: range_id.get(),
+                start: start.into(),
+                end: end.into(),
+                version: timestamp.0,
+                index,
+            })
+        });
+        updated.collect()
+    }
+
+    /// Adds a point from before a restart, also to the ranges that were split off after it was stored.
+    pub fn restore_recovery_point(&self, point: &StoredPoint) {
+        let (range_id, timestamp) = (RangeId(point.range_id), Timestamp(point.version));
+        let span = Span { start: point.start.to_vec(), end: point.end.to_vec() };
+        if let Some(handle) = self.replica(range_id) {
+            self.recovery_points().add(range_id, ClosedTimestamp { timestamp, index: point.index });
+            if handle.descriptor().span.covers(&span) {
+                return;
+            }
+        }
+        for range in self.overlapping(&span) {
+            if range.range_id != range_id && span.covers(&range.span) {
+                self.recovery_points().add(
+                    range.range_id,
+                    ClosedTimestamp { timestamp, index: INITIAL_POSITION.index },
+                );
+            }
+        }
+    }
+}

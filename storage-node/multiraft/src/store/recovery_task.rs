@@ -1,0 +1,80 @@
+//! What the threads of the store exchange for the recovery of ranges. See docs/recovery.md.
+
+use super::IdMap;
+use super::closed_timestamps::{ClosedTimestamp, ClosedTimestampTracker};
+use parking_lot::Mutex;
+use rangedb_raft_log::LogPosition;
+use rangedb_replica::apply::Applier;
+use rangedb_types::{RangeDescriptor, RangeId, ReplicaId, Timestamp};
+
+/// Receives the result of a task. It is dropped if the task is not possible now.
+pub type Reply<T> = tokio::sync::oneshot::Sender<T>;
+
+/// A task for a Raft thread.
+pub enum RecoveryTask {
+    /// Returns the state of the thread's initialised replicas.
+    Survey(Reply<Vec<(ReplicaId, RaftSurvey)>>),
+    /// Seals replicas, durably. Those of other threads are ignored.
+    Seal(Vec<(RangeId, ReplicaId)>),
+    Replace(Replacement, Reply<()>),
+    /// A successor of a replaced replica; its state is already on disk.
+    Adopt(Box<Applier>),
+}
+
+/// The Raft state of a replica, as far as a recovery depends on it.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RaftSurvey {
+    pub last: LogPosition,
+    pub applied_index: u64,
+    pub leads: bool,
+    pub sealed: bool,
+    pub all_applied: bool,
+}
+
+/// Removes a sealed replica. New ranges take over parts of its data; the rest is deleted.
+#[derive(Clone, Debug)]
+pub struct Replacement {
+    pub range_id: RangeId,
+    pub replica_id: ReplicaId,
+    /// In key order, inside the replica's bounds. Each has one replica, on this node.
+    pub successors: Vec<RangeDescriptor>,
+}
+
+/// For each range, a closed timestamp that its tracker may lack: from before a restart, inherited in a split, or of a
+/// quiescent leader. Reads do not use them.
+///
+/// Invariant: this node's replica has applied the index, possibly before a restart.
+#[derive(Default)]
+pub struct RecoveryPoints {
+    points: Mutex<IdMap<RangeId, ClosedTimestamp>>,
+}
+
+impl RecoveryPoints {
+    /// Keeps the timestamp unless a newer one is known.
+    pub fn add(&self, range_id: RangeId, closed: ClosedTimestamp) {
+        let mut points = self.points.lock();
+        let known = points.entry(range_id).or_insert(closed);
+        if closed.timestamp > known.timestamp {
+            *known = closed;
+        }
+    }
+
+    pub(super) fn get(&self, range_id: RangeId) -> Option<ClosedTimestamp> {
+        self.points.lock().get(&range_id).copied()
+    }
+
+    pub(super) fn remove(&self, range_id: RangeId) {
+        self.points.lock().remove(&range_id);
+    }
+
+    /// The largest timestamp that is closed for a state with this applied index; zero if there is none.
+    pub(super) fn closed_at(
+        &self,
+        range_id: RangeId,
+        tracker: &ClosedTimestampTracker,
+        applied: u64,
+    ) -> Timestamp {
+        let point = self.get(range_id).filter(|point| point.index <= applied);
+        tracker.at(applied).max(point.map_or(Timestamp::ZERO, |point| point.timestamp))
+    }
+}

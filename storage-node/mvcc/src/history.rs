@@ -1,0 +1,323 @@
+//! The history of spans: every committed change between two versions.
+//!
+//! Owns: which changes there are, their order, and the limits of a page. Must not know: who asks, and how it is certain
+//! that no further version can appear below the end of the history; both belong to the caller.
+//!
+//! There are two ways to find the changes: a scan of the spans, or the keys that the Raft log says were written. Both
+//! return the same, because what the log names is read from the snapshot.
+
+use crate::key::{bounds, decode_key, encode_key, encode_version, split_version};
+use crate::read::{get_committed, long_value};
+use crate::record::{WriteKind, WriteRecord};
+use crate::scan::first_blocked;
+use crate::tombstone::for_each_tombstone;
+use crate::{MvccError, ReadContext, Result, TombstoneSet, Value};
+use bytes::Bytes;
+use rangedb_engine::{Family, Snapshot};
+use rangedb_types::{Span, Timestamp};
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+
+/// The maximum number of changes that a scan remembers. If there are more, it keeps the oldest, and the page ends before
+/// the others.
+const CANDIDATES_MAX: usize = 32 << 10;
+
+/// Where a history begins: behind this version, and at `from_key` within it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Position {
+    /// Changes above this version follow.
+    pub after: Timestamp,
+    /// Changes at this version from this key on follow, too.
+    pub from_key: Option<Vec<u8>>,
+}
+
+impl Position {
+    #[must_use]
+    pub const fn after(version: Timestamp) -> Self {
+        Self { after: version, from_key: None }
+    }
+
+    fn precedes(&self, version: Timestamp, key: &[u8]) -> bool {
+        version > self.after
+            || (version == self.after && self.from_key.as_deref().is_some_and(|from| key >= from))
+    }
+}
+
+/// What happened to a key or a span.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ChangeKind {
+    Put {
+        value: Bytes,
+        expiry: Option<Timestamp>,
+    },
+    Delete,
+    /// The storage node removed the key.
+    Expire,
+    /// All keys from the change's key to this one were deleted; empty: unbounded.
+    DeleteRange {
+        end: Bytes,
+    },
+}
+
+/// One committed change.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Change {
+    pub key: Bytes,
+    pub version: Timestamp,
+    pub kind: ChangeKind,
+    /// The value before the change, if it was asked for.
+    pub previous: Option<Value>,
+}
+
+/// A question for the history.
+#[derive(Clone, Copy, Debug)]
+pub struct HistoryQuery<'a> {
+    pub range: &'a Span,
+    /// Disjoint, in key order, and inside the range.
+    pub spans: &'a [Span],
+    pub position: &'a Position,
+    /// The last version of the history. The range accepts no further writes at or below it.
+    pub until: Timestamp,
+    pub previous_values: bool,
+    /// The maximum size of keys and values. The first change is returned whatever its size.
+    pub bytes_max: usize,
+    /// A scan ends behind the key with which it has visited so many records.
+    pub records_max: usize,
+}
+
+/// One page of the history.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct HistoryPage {
+    /// Ordered by version, then by key. Each key has at most one change of a version.
+    pub changes: Vec<Change>,
+    /// Where the next page begins; `None` if the history is complete.
+    pub resume: Option<Position>,
+    /// All of this concerns only keys below this one; `None`: all keys of the query.
+    pub searched_end: Option<Vec<u8>>,
+}
+
+/// A change whose value is not read yet. Ordered like the changes of a page.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Candidate {
+    version: Timestamp,
+    key: Vec<u8>,
+    /// Of a deletion of a span.
+    end: Option<Vec<u8>>,
+}
+
+impl HistoryQuery<'_> {
+    fn includes(&self, version: Timestamp, key: &[u8]) -> bool {
+        version <= self.until && self.position.precedes(version, key)
+    }
+
+    fn asks_for(&self, key: &[u8]) -> bool {
+        let after = self.spans.partition_point(|span| span.start.as_slice() <= key);
+        after.checked_sub(1).is_some_and(|at| self.spans[at].contains(key))
+    }
+}
+
+/// Checks that no intent may still become a version in the history.
+///
+/// # Errors
+/// `KeyLocked`; engine errors and damage.
+pub fn check_settled(
+    snapshot: &dyn Snapshot,
+    tombstones: &TombstoneSet,
+    spans: &[Span],
+    context: &ReadContext<'_>,
+) -> Result<()> {
+    for span in spans {
+        if let Some((blocked, lock)) = first_blocked(snapshot, tombstones, span, context, false)? {
+            return Err(MvccError::KeyLocked { key: blocked.start, lock: Box::new(lock) });
+        }
+    }
+    Ok(())
+}
+
+/// Finds the changes by a scan of the spans.
+///
+/// # Errors
+/// Engine errors and damage.
+pub fn history_by_scan(
+    snapshot: &dyn Snapshot,
+    tombstones: &TombstoneSet,
+    query: &HistoryQuery<'_>,
+) -> Result<HistoryPage> {
+    let mut oldest = OldestChanges::default();
+    let (mut records, mut last_key, mut searched_end) = (0, Vec::new(), None);
+    'search: for span in query.spans {
+        let bounds = bounds(span);
+        let mut iter = snapshot.iterator(Family::Write, &bounds.lower, &bounds.upper)?;
+        let mut valid = iter.seek_to_first()?;
+        while valid {
+            let (encoded, version) = split_version(Family::Write, iter.key())?;
+            records += 1;
+            if records == query.records_max {
+                last_key = encoded.to_vec();
+            } else if records > query.records_max && encoded != last_key {
+                searched_end = Some(decode_key(Family::Write, encoded)?);
+                break 'search;
+            }
+            // Most versions are older, and their keys are not decoded.
+            if version >= query.position.after
+                && version <= query.until
+                && WriteRecord::decode(iter.value())?.kind.is_version()
+            {
+                let key = decode_key(Family::Write, encoded)?;
+                if query.includes(version, &key) {
+                    oldest.add(Candidate { version, key, end: None });
+                }
+            }
+            valid = iter.next()?;
+        }
+    }
+    let Some(end) = searched_end else {
+        add_deletions(snapshot, tombstones, query, &mut oldest)?;
+        return page(snapshot, tombstones, query, oldest);
+    };
+    let searched = Span { start: Vec::new(), end: end.clone() };
+    let spans: Vec<Span> = query.spans.iter().filter_map(|it| it.intersect(&searched)).collect();
+    let query = HistoryQuery { spans: &spans, ..*query };
+    add_deletions(snapshot, tombstones, &query, &mut oldest)?;
+    Ok(HistoryPage { searched_end: Some(end), ..page(snapshot, tombstones, &query, oldest)? })
+}
+
+/// Finds the changes among keys of the write family that were written since the beginning of the history. They may
+/// contain other keys and versions, also such that were never committed.
+///
+/// # Errors
+/// Engine errors and damage.
+pub fn history_of_keys(
+    snapshot: &dyn Snapshot,
+    tombstones: &TombstoneSet,
+    written: &[Bytes],
+    query: &HistoryQuery<'_>,
+) -> Result<HistoryPage> {
+    let mut oldest = OldestChanges::default();
+    for write_key in written {
+        let (encoded, version) = split_version(Family::Write, write_key)?;
+        if version < query.position.after || version > query.until {
+            continue;
+        }
+        let key = decode_key(Family::Write, encoded)?;
+        if query.asks_for(&key) && query.includes(version, &key) {
+            oldest.add(Candidate { version, key, end: None });
+        }
+    }
+    add_deletions(snapshot, tombstones, query, &mut oldest)?;
+    page(snapshot, tombstones, query, oldest)
+}
+
+/// Adds the deletions of spans, each cut to the spans of the query.
+fn add_deletions(
+    snapshot: &dyn Snapshot,
+    tombstones: &TombstoneSet,
+    query: &HistoryQuery<'_>,
+    oldest: &mut OldestChanges,
+) -> Result<()> {
+    if !tombstones.any_after(query.position.after.prev()) {
+        return Ok(());
+    }
+    for_each_tombstone(snapshot, query.range, |tombstone| {
+        if tombstone.record.intent.is_some() || tombstone.timestamp > query.until {
+            return ControlFlow::Continue(());
+        }
+        let deleted = Span { start: tombstone.start, end: tombstone.record.end.to_vec() };
+        for part in query.spans.iter().filter_map(|span| span.intersect(&deleted)) {
+            if query.includes(tombstone.timestamp, &part.start) {
+                let (version, key) = (tombstone.timestamp, part.start);
+                oldest.add(Candidate { version, key, end: Some(part.end) });
+            }
+        }
+        ControlFlow::Continue(())
+    })
+}
+
+/// The oldest changes of all that were added. The log names a key as often as its record was written.
+#[derive(Default)]
+struct OldestChanges {
+    kept: BTreeSet<Candidate>,
+    /// The oldest one that did not fit.
+    left_out: Option<Candidate>,
+}
+
+impl OldestChanges {
+    fn add(&mut self, candidate: Candidate) {
+        self.kept.insert(candidate);
+        if self.kept.len() > CANDIDATES_MAX {
+            let newest = self.kept.pop_last();
+            self.left_out = self.left_out.take().into_iter().chain(newest).min();
+        }
+    }
+}
+
+/// Reads the values of the changes, in their order, until the page is full.
+fn page(
+    snapshot: &dyn Snapshot,
+    tombstones: &TombstoneSet,
+    query: &HistoryQuery<'_>,
+    oldest: OldestChanges,
+) -> Result<HistoryPage> {
+    let resume_at =
+        |next: &Candidate| Position { after: next.version, from_key: Some(next.key.clone()) };
+    let mut page = HistoryPage::default();
+    let mut bytes = 0;
+    for candidate in &oldest.kept {
+        let Some(change) = load(snapshot, tombstones, query, candidate)? else { continue };
+        bytes += size(&change);
+        if bytes > query.bytes_max && !page.changes.is_empty() {
+            page.resume = Some(resume_at(candidate));
+            return Ok(page);
+        }
+        page.changes.push(change);
+    }
+    page.resume = oldest.left_out.as_ref().map(resume_at);
+    Ok(page)
+}
+
+fn size(change: &Change) -> usize {
+    let value = match &change.kind {
+        ChangeKind::Put { value, .. } => value.len(),
+        ChangeKind::DeleteRange { end } => end.len(),
+        ChangeKind::Delete | ChangeKind::Expire => 0,
+    };
+    change.key.len() + value + change.previous.as_ref().map_or(0, |value| value.bytes.len())
+}
+
+/// Reads a change; `None` if the record is no version or does not exist.
+fn load(
+    snapshot: &dyn Snapshot,
+    tombstones: &TombstoneSet,
+    query: &HistoryQuery<'_>,
+    candidate: &Candidate,
+) -> Result<Option<Change>> {
+    let Candidate { version, key, end } = candidate;
+    let (version, key) = (*version, Bytes::copy_from_slice(key));
+    if let Some(end) = end {
+        let kind = ChangeKind::DeleteRange { end: Bytes::copy_from_slice(end) };
+        return Ok(Some(Change { key, version, kind, previous: None }));
+    }
+    let mut write_key = encode_key(&key);
+    let encoded_len = write_key.len();
+    write_key.extend_from_slice(&encode_version(version));
+    let Some(stored) = snapshot.get(Family::Write, &write_key)? else { return Ok(None) };
+    let record = WriteRecord::decode(&stored)?;
+    let kind = match record.kind {
+        WriteKind::Put => {
+            let value = match record.short_value {
+                Some(short) => stored.slice_ref(short),
+                None => long_value(snapshot, &write_key[..encoded_len], record.start_ts)?,
+            };
+            ChangeKind::Put { value, expiry: record.expiry }
+        }
+        WriteKind::Delete => ChangeKind::Delete,
+        WriteKind::Expire => ChangeKind::Expire,
+        WriteKind::Rollback | WriteKind::CommitOnly => return Ok(None),
+    };
+    let previous = if query.previous_values {
+        get_committed(snapshot, tombstones, &key, version.prev())?
+    } else {
+        None
+    };
+    Ok(Some(Change { key, version, kind, previous }))
+}

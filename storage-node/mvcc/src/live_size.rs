@@ -1,0 +1,292 @@
+//! The live size of a span: the bytes of its keys that have a value, and of these values.
+//!
+//! Owns: which keys count, and how the size follows from the size of an earlier state and the keys that were written
+//! since. Must not know: where the states and the written keys come from. Invariant: the size depends on the stored
+//! state only, not on a clock. A value whose time to live is over counts until its removal is written.
+
+use crate::key::{bounds, decode_key, encode_version, split_version, versioned_key};
+use crate::read::{get_committed, long_value};
+use crate::record::{LockKind, LockRecord, WriteKind, WriteRecord};
+use crate::tombstone::for_each_tombstone;
+use crate::{Result, TombstoneSet};
+use bytes::Bytes;
+use rangedb_engine::{Family, Snapshot};
+use rangedb_types::{Span, Timestamp};
+use std::collections::BTreeSet;
+use std::ops::ControlFlow;
+
+/// Older versions of a key that are passed one by one. If there are more, the iterator seeks the next key.
+const OLDER_VERSIONS_MAX: usize = 8;
+/// A page visits at most this many keys for each entry that it may have: most keys of a span may be deleted.
+const KEYS_PER_ENTRY: usize = 16;
+/// Keys that are counted together.
+const PAGE: usize = 4096;
+
+/// One state of a range: a snapshot, and the range tombstones that were loaded from it.
+#[derive(Clone, Copy)]
+pub struct RangeContents<'a> {
+    pub snapshot: &'a dyn Snapshot,
+    pub tombstones: &'a TombstoneSet,
+}
+
+/// The live size of a span.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LiveSize {
+    pub keys: u64,
+    /// Of the keys and their present values.
+    pub bytes: u64,
+}
+
+/// A key that has a value.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LiveEntry {
+    pub key: Vec<u8>,
+    pub version: Timestamp,
+    pub expiry: Option<Timestamp>,
+    /// `None` for a long value, which has a record of its own that was not read.
+    pub value_bytes: Option<usize>,
+    start_ts: Timestamp,
+}
+
+/// Live entries in key order.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LivePage {
+    pub entries: Vec<LiveEntry>,
+    /// Where the next page begins; `None` at the end of the span.
+    pub resume: Option<Vec<u8>>,
+}
+
+impl LiveSize {
+    fn add(&mut self, key_bytes: usize, value_bytes: usize) {
+        self.keys += 1;
+        self.bytes += (key_bytes + value_bytes) as u64;
+    }
+
+    /// The size after a part of the span changed from `before` to `after`.
+    const fn replace(self, before: Self, after: Self) -> Self {
+        Self {
+            keys: (self.keys + after.keys).saturating_sub(before.keys),
+            bytes: (self.bytes + after.bytes).saturating_sub(before.bytes),
+        }
+    }
+}
+
+/// Returns the first live entries of a span. A page may be empty although others follow.
+///
+/// # Errors
+/// Engine errors and damage.
+pub fn live_page(contents: RangeContents<'_>, span: &Span, entries_max: usize) -> Result<LivePage> {
+    let bounds = bounds(span);
+    let mut iter = contents.snapshot.iterator(Family::Write, &bounds.lower, &bounds.upper)?;
+    let mut page = LivePage::default();
+    let keys_max = entries_max.saturating_mul(KEYS_PER_ENTRY);
+    // The current encoded key, whether its newest version was found, and how many older ones were passed.
+    let (mut current, mut is_found, mut older) = (Vec::<u8>::new(), false, 0);
+    let mut keys = 0;
+    let mut valid = iter.seek_to_first()?;
+    while valid {
+        let (encoded, version) = split_version(Family::Write, iter.key())?;
+        if encoded != current.as_slice() {
+            if page.entries.len() >= entries_max || keys >= keys_max {
+                page.resume = Some(decode_key(Family::Write, encoded)?);
+                return Ok(page);
+            }
+            current.clear();
+            current.extend_from_slice(encoded);
+            (is_found, older) = (false, 0);
+            keys += 1;
+        }
+        if is_found {
+            older += 1;
+            valid = if older < OLDER_VERSIONS_MAX {
+                iter.next()?
+            } else {
+                iter.seek(&behind_versions(&current))?
+            };
+            continue;
+        }
+        let record = WriteRecord::decode(iter.value())?;
+        if record.kind.is_version() {
+            is_found = true;
+            page.entries.extend(live_entry(contents.tombstones, &current, version, &record)?);
+        }
+        valid = iter.next()?;
+    }
+    Ok(page)
+}
+
+/// A position behind all versions of a key and before the next key.
+fn behind_versions(encoded: &[u8]) -> Vec<u8> {
+    let mut behind = encoded.to_vec();
+    behind.extend_from_slice(&encode_version(Timestamp::ZERO));
+    behind.push(0);
+    behind
+}
+
+/// The entry of the newest version of a key; `None` if the key has no value.
+fn live_entry(
+    tombstones: &TombstoneSet,
+    encoded: &[u8],
+    version: Timestamp,
+    record: &WriteRecord<'_>,
+) -> Result<Option<LiveEntry>> {
+    if record.kind != WriteKind::Put {
+        return Ok(None);
+    }
+    let key = decode_key(Family::Write, encoded)?;
+    if tombstones.hides(&key, version, Timestamp::MAX) {
+        return Ok(None);
+    }
+    let value_bytes = record.short_value.map(<[u8]>::len);
+    let (expiry, start_ts) = (record.expiry, record.start_ts);
+    Ok(Some(LiveEntry { key, version, expiry, value_bytes, start_ts }))
+}
+
+/// Measures a span by a scan. Reads the long values.
+///
+/// # Errors
+/// Engine errors and damage.
+pub fn live_size(contents: RangeContents<'_>, span: &Span) -> Result<LiveSize> {
+    let (mut size, mut rest) = (LiveSize::default(), span.clone());
+    loop {
+        let page = live_page(contents, &rest, PAGE)?;
+        for entry in &page.entries {
+            size.add(entry.key.len(), value_bytes(contents.snapshot, entry)?);
+        }
+        match page.resume {
+            Some(resume) => rest.start = resume,
+            None => return Ok(size),
+        }
+    }
+}
+
+/// The bytes of the keys and values that transactions have put into a span and not committed. Reads the long values.
+///
+/// # Errors
+/// Engine errors and damage.
+pub fn intent_bytes(snapshot: &dyn Snapshot, span: &Span) -> Result<u64> {
+    let bounds = bounds(span);
+    let mut iter = snapshot.iterator(Family::Lock, &bounds.lower, &bounds.upper)?;
+    let mut bytes = 0;
+    let mut valid = iter.seek_to_first()?;
+    while valid {
+        let lock = LockRecord::decode(iter.value())?;
+        if lock.kind == LockKind::Put {
+            bytes += decode_key(Family::Lock, iter.key())?.len();
+            bytes += match &lock.short_value {
+                Some(value) => value.len(),
+                None => long_value(snapshot, iter.key(), lock.start_ts)?.len(),
+            };
+        }
+        valid = iter.next()?;
+    }
+    Ok(bytes as u64)
+}
+
+fn value_bytes(snapshot: &dyn Snapshot, entry: &LiveEntry) -> Result<usize> {
+    match entry.value_bytes {
+        Some(bytes) => Ok(bytes),
+        None => {
+            let encoded = crate::key::encode_key(&entry.key);
+            Ok(long_value(snapshot, &encoded, entry.start_ts)?.len())
+        }
+    }
+}
+
+/// The live size of `span` in the state `after`, given its size in the state `before`. `written` has the keys of the
+/// write family that were written in between, in any order. The range had the same bounds in both states.
+///
+/// # Errors
+/// Engine errors and damage.
+pub fn updated_live_size(
+    mut size: LiveSize,
+    (before, after): (RangeContents<'_>, RangeContents<'_>),
+    (range, span): (&Span, &Span),
+    written: &[Bytes],
+) -> Result<LiveSize> {
+    let deleted = new_deletions(before, after, range)?;
+    let deleted: Vec<Span> = deleted.iter().filter_map(|deleted| deleted.intersect(span)).collect();
+    for part in &deleted {
+        size = size.replace(live_size(before, part)?, live_size(after, part)?);
+    }
+    let mut keys = BTreeSet::new();
+    for write_key in written {
+        let (encoded, _) = split_version(Family::Write, write_key)?;
+        let key = decode_key(Family::Write, encoded)?;
+        if span.contains(&key) && !deleted.iter().any(|part| part.contains(&key)) {
+            keys.insert(key);
+        }
+    }
+    let keys: Vec<Vec<u8>> = keys.into_iter().collect();
+    for part in keys.chunks(PAGE) {
+        size = size.replace(size_of_keys(before, part)?, size_of_keys(after, part)?);
+    }
+    Ok(size)
+}
+
+/// The live size of some keys, which must be sorted.
+fn size_of_keys(contents: RangeContents<'_>, keys: &[Vec<u8>]) -> Result<LiveSize> {
+    let RangeContents { snapshot, tombstones } = contents;
+    let seeks: Vec<Vec<u8>> = keys.iter().map(|key| versioned_key(key, Timestamp::MAX)).collect();
+    let borrowed: Vec<&[u8]> = seeks.iter().map(Vec::as_slice).collect();
+    let found = snapshot.first_versions(Family::Write, &borrowed)?;
+    let mut size = LiveSize::default();
+    for ((key, seek), found) in keys.iter().zip(&seeks).zip(found) {
+        let Some(found) = found else { continue };
+        let record = WriteRecord::decode(&found.value)?;
+        if !record.kind.is_version() {
+            // The newest record only concerns a transaction. This is rare.
+            if let Some(value) = get_committed(snapshot, tombstones, key, Timestamp::MAX)? {
+                size.add(key.len(), value.bytes.len());
+            }
+            continue;
+        }
+        let (encoded, _) = split_version(Family::Write, seek)?;
+        let version = crate::key::decode_version(found.version);
+        if let Some(entry) = live_entry(tombstones, encoded, version, &record)? {
+            size.add(key.len(), value_bytes(snapshot, &entry)?);
+        }
+    }
+    Ok(size)
+}
+
+/// The spans that were deleted between two states: disjoint, in key order.
+fn new_deletions(
+    before: RangeContents<'_>,
+    after: RangeContents<'_>,
+    range: &Span,
+) -> Result<Vec<Span>> {
+    if before.tombstones == after.tombstones {
+        return Ok(Vec::new());
+    }
+    let known = deletions(before.snapshot, range)?;
+    let all = deletions(after.snapshot, range)?;
+    let new = all.difference(&known).map(|(start, end, _)| (start.clone(), end.clone()));
+    let mut merged: Vec<Span> = Vec::new();
+    for (start, end) in new {
+        match merged.last_mut().filter(|last| last.end.is_empty() || start <= last.end) {
+            Some(last) if last.end.is_empty() || (!end.is_empty() && end <= last.end) => {}
+            Some(last) => last.end = end,
+            None => merged.push(Span { start, end }),
+        }
+    }
+    Ok(merged)
+}
+
+/// Start, end and timestamp of a range tombstone.
+type Deletion = (Vec<u8>, Vec<u8>, Timestamp);
+
+/// All committed range tombstones, ordered by start.
+fn deletions(snapshot: &dyn Snapshot, range: &Span) -> Result<BTreeSet<Deletion>> {
+    let mut found = BTreeSet::new();
+    for_each_tombstone(snapshot, range, |tombstone| {
+        if tombstone.record.intent.is_none() {
+            found.insert((tombstone.start, tombstone.record.end.to_vec(), tombstone.timestamp));
+        }
+        ControlFlow::Continue(())
+    })?;
+    Ok(found)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,55 @@
+//! Guards a follower's request for a snapshot, which raft-rs neither withdraws nor matches with the answer.
+//!
+//! While a request is pending, the follower refuses all entries, and a snapshot replaces its whole log. Invariant: no
+//! snapshot removes entries that the follower has acknowledged and that the snapshot does not cover.
+
+use super::Replica;
+use raft::ProgressState;
+use raft::eraftpb::{Message, MessageType};
+
+impl Replica {
+    /// Withdraws a request of an earlier term. The new leader may need this replica's acknowledgement before it can
+    /// commit, and therefore before it has a snapshot at the requested index.
+    pub(super) fn withdraw_outdated_snapshot_request(&mut self) {
+        let raft = &mut self.node.raft;
+        if raft.raft_log.last_term() != raft.term {
+            raft.pending_request_snapshot = raft::INVALID_INDEX;
+        }
+    }
+
+    /// Call for an append. A leader that works on a request sends no appends, so a late one means that the leader has no
+    /// snapshot to give. The entries are accepted, and the next tick makes a new request.
+    pub(super) fn withdraw_unserved_snapshot_request(&mut self) {
+        if self.apply.snapshot_request_ticks >= self.options.election_ticks {
+            self.node.raft.pending_request_snapshot = raft::INVALID_INDEX;
+        }
+    }
+
+    /// A frozen range gives no snapshots, and may need the followers that request one to commit its thaw. So its leader
+    /// sends them entries instead.
+    pub(super) fn decline_snapshot_requests_while_frozen(&mut self) {
+        if !self.frozen || !self.is_leader() {
+            return;
+        }
+        let (last, mut declined) = (self.last_index(), Vec::new());
+        for (id, progress) in self.node.raft.mut_prs().iter_mut() {
+            if progress.pending_request_snapshot != raft::INVALID_INDEX
+                && progress.state != ProgressState::Snapshot
+                && progress.matched < last
+            {
+                progress.pending_request_snapshot = raft::INVALID_INDEX;
+                progress.become_probe();
+                declined.push(*id);
+            }
+        }
+        for id in declined {
+            self.node.raft.send_append(id);
+        }
+    }
+
+    /// True for a snapshot that was taken before the pending request, and ends before the log does.
+    pub(super) fn is_older_than_requested(&self, message: &Message) -> bool {
+        message.get_msg_type() == MessageType::MsgSnapshot
+            && message.get_snapshot().get_metadata().index < self.node.raft.pending_request_snapshot
+    }
+}

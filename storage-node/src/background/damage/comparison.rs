@@ -1,0 +1,99 @@
+//! Compares every checksum that a replica of this node computes with those of the range's voters.
+//!
+//! Owns: the calls to the other nodes. Must not know: who started the check, and what follows from the result. Each
+//! replica decides only about itself, so no message can order a node to discard data.
+
+use super::majority::{Agreement, agreement};
+use futures::StreamExt as _;
+use futures::future::join_all;
+use futures::stream::FuturesUnordered;
+use parking_lot::Mutex;
+use rangedb_multiraft::store::consistency_checks::ComputedChecksum;
+use rangedb_multiraft::transport::{AddressBook, NodeIdentity};
+use rangedb_proto::internal::v1::ReplicaChecksumRequest;
+use rangedb_proto::internal::v1::node_client::NodeClient;
+use rangedb_types::{NodeId, Replica, ReplicaRole};
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::broadcast::error::RecvError;
+use tokio::sync::{broadcast, mpsc};
+use tokio::time::timeout;
+use tonic::transport::Channel;
+
+/// Maximum number of comparisons at a time.
+const RUNNING_MAX: usize = 8;
+/// How long another replica may take to compute its checksum, and the limit of the whole call.
+const CHECKSUM_WAIT_MS: u32 = 30_000;
+const CALL_LIMIT: Duration = Duration::from_secs(35);
+
+/// A finished comparison.
+pub(super) type Compared = (ComputedChecksum, Agreement);
+
+pub(super) struct Comparer {
+    identity: NodeIdentity,
+    addresses: Arc<AddressBook>,
+    /// By address; only while comparisons are running.
+    channels: Mutex<HashMap<String, Channel>>,
+}
+
+impl Comparer {
+    pub(super) fn new(identity: NodeIdentity, addresses: Arc<AddressBook>) -> Self {
+        Self { identity, addresses, channels: Mutex::default() }
+    }
+
+    pub(super) async fn run(
+        self,
+        mut checksums: broadcast::Receiver<ComputedChecksum>,
+        results: mpsc::Sender<Compared>,
+    ) {
+        let mut running = FuturesUnordered::new();
+        loop {
+            tokio::select! {
+                own = checksums.recv(), if running.len() < RUNNING_MAX => match own {
+                    Ok(own) => running.push(self.compare(own)),
+                    Err(RecvError::Lagged(count)) => tracing::debug!(count, "skipped comparisons"),
+                    Err(RecvError::Closed) => return,
+                },
+                Some(compared) = running.next() => {
+                    // The monitor ends only when the node stops; the send error is ignored.
+                    let _ = results.send(compared).await;
+                }
+            }
+            if running.is_empty() {
+                self.channels.lock().clear();
+            }
+        }
+    }
+
+    async fn compare(&self, own: ComputedChecksum) -> Compared {
+        let voters = own.range.replicas.iter().filter(|it| it.role != ReplicaRole::Learner);
+        let calls: Vec<_> = voters.map(|voter| self.checksum_of(*voter, &own)).collect();
+        let agreement = agreement(own.result.checksum, &join_all(calls).await);
+        (own, agreement)
+    }
+
+    async fn checksum_of(&self, voter: Replica, own: &ComputedChecksum) -> Option<u64> {
+        if voter.replica_id == own.replica_id {
+            return Some(own.result.checksum);
+        }
+        let request = ReplicaChecksumRequest {
+            range_id: own.range.range_id.get(),
+            check_id: own.check_id,
+            timeout_ms: CHECKSUM_WAIT_MS,
+            index: own.result.applied_index,
+        };
+        let destination = self.identity.destination_of(voter.node_id);
+        let mut rpc = NodeClient::with_interceptor(self.channel(voter.node_id)?, destination);
+        let answer =
+            timeout(CALL_LIMIT, rpc.replica_checksum(request)).await.ok()?.ok()?.into_inner();
+        let expected = (voter.replica_id.get(), own.result.applied_index);
+        ((answer.replica_id, answer.applied_index) == expected).then_some(answer.checksum)
+    }
+
+    fn channel(&self, node_id: NodeId) -> Option<Channel> {
+        let address = self.addresses.get(node_id)?;
+        let endpoint = self.addresses.endpoint(&address).ok()?;
+        Some(self.channels.lock().entry(address).or_insert_with(|| endpoint.connect_lazy()).clone())
+    }
+}

@@ -1,0 +1,32 @@
+//! What a node keeps about damage across the restart of a repair.
+//!
+//! Owns: the file. Invariant: no data depends on it; an unreadable file is treated as missing.
+
+use rangedb_service::data_dir::replace_json;
+use serde::{Deserialize, Serialize};
+use std::path::Path;
+
+const FILE: &str = "DAMAGE";
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct DamageJournal {
+    /// The number of detections. A counter that began at zero after the restart would rarely be scraped in time.
+    pub detected: u64,
+    /// What was detected last, and when (Unix time).
+    pub last: String,
+    pub last_at_seconds: u64,
+    /// The numbers of the table files that the next start removes, if the engine still lists them as damaged.
+    pub files_to_remove: Vec<u64>,
+}
+
+impl DamageJournal {
+    pub(super) fn load(data_dir: &Path) -> Self {
+        let bytes = std::fs::read(data_dir.join(FILE)).unwrap_or_default();
+        serde_json::from_slice(&bytes).unwrap_or_default()
+    }
+
+    pub(super) fn store(&self, data_dir: &Path) -> std::io::Result<()> {
+        replace_json(data_dir, FILE, self)
+    }
+}

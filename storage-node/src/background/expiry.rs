@@ -1,0 +1,204 @@
+//! Removes keys whose time to live is over, from the ranges that this node leads.
+//!
+//! Owns: when the index of expiring keys is searched, and which of its entries are obsolete. Must not know: whether a
+//! key is visible, which reads decide by the expiry of its version. A removal frees the space, and is a change that
+//! watches see.
+//!
+//! Each replica has its own index (`rangedb_mvcc::expiry`). An entry is removed when its version is no longer the newest
+//! one of its key, whatever has replaced it.
+
+use crate::execution::state::ExecutionStates;
+use crate::execution::txn::{StepResult, TransactionExecutor, TransactionStep};
+use crate::execution::{LocalReplicas, RequestError, TimestampSource, resolve_target};
+use bytes::Bytes;
+use futures::{StreamExt as _, stream};
+use prometheus::{IntCounter, register_int_counter};
+use rangedb_engine::{Durability, Engine, WriteBatch};
+use rangedb_multiraft::store::Store;
+use rangedb_mvcc::MvccError;
+use rangedb_mvcc::expiry::{ExpiredVersion, expired};
+use rangedb_mvcc::state::{DamageMark, RangeRecord as _, RangeState};
+use rangedb_types::{RangeDescriptor, Span, Timestamp};
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio_util::sync::CancellationToken;
+
+/// How often the index is searched. Without expired keys this reads one entry.
+const INTERVAL: Duration = Duration::from_millis(250);
+/// How often entries are visited again that were left: those of other leaders, and of keys that were locked.
+const REVISIT_INTERVAL: Duration = Duration::from_secs(10);
+/// Entries that are handled together, and the keys of one proposal.
+const PAGE: usize = 4096;
+const KEYS_PER_PROPOSAL: usize = 256;
+/// Proposals that are made at the same time.
+const PROPOSALS_MAX: usize = 8;
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// How far the oracle may be ahead of the newest timestamp that this process has seen.
+const LOOKAHEAD_MS: u64 = 2_000;
+/// The entry of a key without a local range is kept for this long: a snapshot may be bringing the range back.
+const ORPHAN_TIME: Duration = Duration::from_secs(3_600);
+
+static REMOVED: LazyLock<IntCounter> = LazyLock::new(|| {
+    register_int_counter!(
+        "rangedb_node_expired_keys_total",
+        "Keys that this node removed because their time to live was over"
+    )
+    .expect("every metric has a unique name")
+});
+
+/// Removes the expired keys of one node.
+pub struct ExpirySweeper {
+    pub store: Store,
+    pub engine: Arc<dyn Engine>,
+    pub replicas: Arc<dyn LocalReplicas>,
+    pub states: Arc<ExecutionStates>,
+    pub executor: Arc<TransactionExecutor>,
+    pub timestamps: Arc<dyn TimestampSource>,
+}
+
+/// Expired versions of one range; `None`: this node has no replica of it.
+type RangeVersions = (Option<RangeDescriptor>, Vec<ExpiredVersion>);
+
+impl ExpirySweeper {
+    /// Runs until it is cancelled.
+    pub async fn run(self, stop: CancellationToken) {
+        LazyLock::force(&REMOVED);
+        let mut ticks = interval(INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        // Everything up to here was visited since `revisited_at`.
+        let (mut visited, mut revisited_at) = (None, Instant::now());
+        loop {
+            tokio::select! {
+                () = stop.cancelled() => return,
+                _ = ticks.tick() => {}
+            }
+            if revisited_at.elapsed() >= REVISIT_INTERVAL {
+                (visited, revisited_at) = (None, Instant::now());
+            }
+            let swept = tokio::select! {
+                () = stop.cancelled() => return,
+                swept = self.sweep(&mut visited) => swept,
+            };
+            if let Err(error) = swept {
+                tracing::debug!(%error, "could not remove expired keys");
+            }
+        }
+    }
+
+    /// Visits all entries behind `visited` whose time has come.
+    async fn sweep(&self, visited: &mut Option<ExpiredVersion>) -> Result<(), RequestError> {
+        let seen_ms = self.timestamps.latest_seen().physical_ms();
+        let soon = Timestamp::new(seen_ms + LOOKAHEAD_MS, 0);
+        if self.find(visited.clone(), soon, 1).await?.is_empty() {
+            return Ok(());
+        }
+        let now = self.timestamps.get(Instant::now() + TIMEOUT).await?;
+        loop {
+            let page = self.find(visited.clone(), now, PAGE).await?;
+            let Some(last) = page.last().cloned() else { return Ok(()) };
+            let is_last_page = page.len() < PAGE;
+            let parts = stream::iter(self.by_range(page)).map(|part| self.remove(part, now));
+            let mut parts = std::pin::pin!(parts.buffer_unordered(PROPOSALS_MAX));
+            while parts.next().await.is_some() {}
+            *visited = Some(last);
+            if is_last_page {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn find(
+        &self,
+        after: Option<ExpiredVersion>,
+        until: Timestamp,
+        limit: usize,
+    ) -> Result<Vec<ExpiredVersion>, RequestError> {
+        let engine = Arc::clone(&self.engine);
+        let find = move || expired(&*engine.snapshot(), after.as_ref(), until, limit);
+        run_blocking(find).await
+    }
+
+    /// Divides versions by range, and into proposals.
+    fn by_range(&self, mut versions: Vec<ExpiredVersion>) -> Vec<RangeVersions> {
+        versions.sort_by(|a, b| a.key.cmp(&b.key));
+        let mut parts: Vec<RangeVersions> = Vec::new();
+        for version in versions {
+            let belongs = |(range, part): &RangeVersions| {
+                let range = range.as_ref().is_some_and(|range| range.span.contains(&version.key));
+                range && part.len() < KEYS_PER_PROPOSAL
+            };
+            match parts.last_mut().filter(|last| belongs(last)) {
+                Some((_, part)) => part.push(version),
+                None => {
+                    let range = self.store.overlapping(&Span::of_key(&version.key)).pop();
+                    parts.push((range, vec![version]));
+                }
+            }
+        }
+        parts
+    }
+
+    /// Removes the keys if this node leads their range, and then the obsolete entries.
+    async fn remove(&self, (range, versions): RangeVersions, now: Timestamp) {
+        if let Some(range) = &range
+            && let Err(error) = self.propose(range, &versions).await
+        {
+            // Another leader removes them, or a later visit does.
+            tracing::trace!(range_id = %range.range_id, %error, "expired keys were left");
+        }
+        let (engine, is_orphan) = (Arc::clone(&self.engine), range.is_none());
+        let clean_up = move || {
+            let snapshot = engine.snapshot();
+            if let Some(range) = &range
+                && (RangeState::load(&*snapshot, range.range_id)?.is_none()
+                    || DamageMark::load(&*snapshot, range.range_id)?.is_some())
+            {
+                // The range is being replaced by a snapshot of another replica. The index comes before the data.
+                return Ok(());
+            }
+            let mut batch = WriteBatch::new();
+            for version in &versions {
+                let is_obsolete = if is_orphan {
+                    now.since(version.expiry) > ORPHAN_TIME
+                } else {
+                    !version.is_current(&*snapshot)?
+                };
+                if is_obsolete {
+                    version.remove_entry(&mut batch);
+                }
+            }
+            if !batch.is_empty() {
+                engine.write(&batch, Durability::Buffered)?;
+            }
+            Ok(())
+        };
+        if let Err(error) = run_blocking(clean_up).await {
+            tracing::debug!(%error, "could not clean up the index of expiring keys");
+        }
+    }
+
+    async fn propose(
+        &self,
+        range: &RangeDescriptor,
+        versions: &[ExpiredVersion],
+    ) -> Result<(), RequestError> {
+        let span = || range.span.clone();
+        let target =
+            resolve_target(&self.replicas, &self.states, range.range_id, range.epoch, span)?;
+        let value = |it: &ExpiredVersion| (Bytes::copy_from_slice(&it.key), it.version);
+        let step = TransactionStep::RemoveValues { values: versions.iter().map(value).collect() };
+        let removed = self.executor.execute(target, step, Instant::now() + TIMEOUT).await?;
+        if let StepResult::Removed(count) = removed {
+            REMOVED.inc_by(count as u64);
+        }
+        Ok(())
+    }
+}
+
+async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, MvccError> + Send + 'static,
+) -> Result<T, RequestError> {
+    let done = tokio::task::spawn_blocking(work).await;
+    Ok(done.map_err(|_| RequestError::NotReady("the node is stopping"))??)
+}

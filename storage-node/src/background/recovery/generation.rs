@@ -1,0 +1,30 @@
+//! The newest generation of placement that this node has registered with, on disk. After a restart the node ignores
+//! members from before a recovery of placement, whose timestamps and ids would collide with those of the new ones.
+
+use rangedb_service::data_dir::replace_json;
+use std::io;
+use std::path::Path;
+
+const FILE: &str = "GENERATION";
+
+/// 0 if placement was never recovered. An unreadable file is replaced at the next registration.
+#[must_use]
+pub fn load(folder: &Path) -> u64 {
+    let text = std::fs::read_to_string(folder.join(FILE));
+    text.ok().and_then(|text| text.trim().parse().ok()).unwrap_or(0)
+}
+
+/// Stores the generation durably, unless the file has it already.
+///
+/// # Errors
+/// The file cannot be written.
+pub async fn store(folder: &Path, generation: u64) -> io::Result<()> {
+    if generation == 0 {
+        return Ok(());
+    }
+    let folder = folder.to_owned();
+    let write = move || {
+        if load(&folder) >= generation { Ok(()) } else { replace_json(&folder, FILE, &generation) }
+    };
+    tokio::task::spawn_blocking(write).await?
+}

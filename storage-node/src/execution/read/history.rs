@@ -1,0 +1,136 @@
+//! Reads the history of spans: the changes between two versions.
+//!
+//! Owns: whether the log or the data is searched. Must not know: which changes there are (`rangedb_mvcc::history`).
+//!
+//! A history is a read at its last version: the range is closed there, writes in flight are awaited, and intents that
+//! may still become versions refuse it. So it is complete, and no change is added later.
+
+use super::reader::{ReadAt, Reader};
+use super::view::RangeSnapshot;
+use super::{FollowerRead, metrics};
+use crate::execution::error::RequestError;
+use crate::execution::replica::LocalReplica;
+use crate::execution::target::Target;
+use rangedb_mvcc::history::{
+    HistoryPage, HistoryQuery, Position, check_settled, history_by_scan, history_of_keys,
+};
+use rangedb_mvcc::state::{AppliedState, RangeRecord as _};
+use rangedb_types::{RangeId, Span};
+use std::sync::Arc;
+use tokio::time::Instant;
+
+/// The records that one scan visits: so many that it takes less than a second. The caller asks for the other keys again.
+const RECORDS_MAX: usize = 256 << 10;
+
+/// What a history contains. The last version is that of the read.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HistoryOptions {
+    /// Disjoint, in key order.
+    pub spans: Vec<Span>,
+    pub position: Position,
+    pub previous_values: bool,
+    pub bytes_max: usize,
+    pub log: Option<LogCursor>,
+}
+
+/// A log index after which all versions above a position were written, for one range with certain bounds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LogCursor {
+    pub range_id: RangeId,
+    pub bounds_version: u64,
+    pub index: u64,
+}
+
+/// A page, and the log index from which the following history can be searched; zero: none is known.
+pub type HistoryResult = Result<(HistoryPage, u64), RequestError>;
+
+impl Reader {
+    /// Reads a page of the history on the leader.
+    ///
+    /// # Errors
+    /// Any error of a read.
+    pub async fn history(
+        &self,
+        target: &Target,
+        options: HistoryOptions,
+        at: ReadAt,
+        deadline: Instant,
+    ) -> HistoryResult {
+        self.await_writes(target, at.version, deadline).await?;
+        let leader = target.clone();
+        self.read_confirmed(target, deadline, move |view| {
+            let bounds = (leader.span(), leader.leadership.epoch.version);
+            read_history(view, leader.replica(), bounds, options, &at)
+        })
+        .await
+    }
+
+    /// Reads a page of the history on any replica.
+    ///
+    /// # Errors
+    /// As [`Self::get_from_follower`].
+    pub async fn history_from_follower(
+        &self,
+        request: FollowerRead,
+        options: HistoryOptions,
+    ) -> HistoryResult {
+        let (at, version) = (request.at.clone(), request.epoch_version);
+        let replica = Arc::clone(&request.replica);
+        self.read_from_follower(request, move |view, span| {
+            read_history(view, &*replica, (span, version), options, &at)
+        })
+        .await
+    }
+}
+
+/// Blocks on the engine and on the log.
+fn read_history(
+    view: &RangeSnapshot,
+    replica: &dyn LocalReplica,
+    (range, bounds_version): (&Span, u64),
+    options: HistoryOptions,
+    at: &ReadAt,
+) -> HistoryResult {
+    let HistoryOptions { spans, position, previous_values, bytes_max, log } = options;
+    let (snapshot, tombstones) = (&*view.snapshot, &view.metadata.tombstones);
+    let applied = AppliedState::load(snapshot, replica.range_id())?.unwrap_or_default();
+    // Without newer versions nothing can be missing, however old the position is.
+    let has_newer = applied.max_version > position.after || position.from_key.is_some();
+    if has_newer {
+        // The rest of an incomplete version is needed, too.
+        let is_incomplete = position.from_key.is_some();
+        view.check_version(if is_incomplete { position.after.prev() } else { position.after })?;
+    }
+    let applied = applied.index;
+    let spans: Vec<Span> = spans.iter().filter_map(|span| range.intersect(span)).collect();
+    check_settled(snapshot, tombstones, &spans, &at.context())?;
+    if !has_newer {
+        return Ok((HistoryPage::default(), applied));
+    }
+    let query = HistoryQuery {
+        range,
+        spans: &spans,
+        position: &position,
+        until: at.version,
+        previous_values,
+        bytes_max,
+        records_max: RECORDS_MAX,
+    };
+    let is_valid = |log: &LogCursor| {
+        (log.range_id, log.bounds_version) == (replica.range_id(), bounds_version)
+    };
+    let after = log.filter(is_valid).map(|log| log.index);
+    let written = after.and_then(|after| {
+        let written = replica.written_keys(after, applied, at.version)?;
+        Some((after, written))
+    });
+    if let Some((after, written)) = written {
+        metrics::HISTORIES.with_label_values(&["log"]).inc();
+        let page = history_of_keys(snapshot, tombstones, &written.keys, &query)?;
+        // Entries with newer versions are searched again for the next history.
+        let next = written.first_above.map_or(applied, |index| index - 1).max(after);
+        return Ok((page, next));
+    }
+    metrics::HISTORIES.with_label_values(&["scan"]).inc();
+    Ok((history_by_scan(snapshot, tombstones, &query)?, 0))
+}

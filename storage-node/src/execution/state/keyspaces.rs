@@ -1,0 +1,405 @@
+//! The rules of key spaces, and what this node knows about their use.
+//!
+//! Owns: the rules as placement sent them last, finding the key space of a key, and admitting new data. Must not know:
+//! requests, how the use is measured (`background::keyspaces`).
+//!
+//! Invariant: no key belongs to two key spaces, which placement guarantees.
+
+use super::allowance::{Allowance, LedRange, RangeSizes};
+use super::recency::Recency;
+use crate::execution::error::RequestError;
+use parking_lot::{Mutex, RwLock};
+use rangedb_proto::internal::v1::{KeyspaceAllowance, KeyspaceUse};
+use rangedb_types::Span;
+use serde::{Deserialize, Serialize};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+/// How long a write that had to wait is reported to placement. Gateways repeat it much sooner.
+const WANTED_FOR: Duration = Duration::from_secs(1);
+/// How long a cache waits for its first allowance. Then it evicts as much as it writes.
+const FIRST_ALLOWANCE_WAIT: Duration = Duration::from_secs(3);
+
+/// What happens when a key space reaches its byte limit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Eviction {
+    /// New data is refused.
+    #[default]
+    None,
+    /// The keys that were not used for the longest time are removed.
+    Lru,
+    /// The keys that expire first are removed.
+    Ttl,
+}
+
+/// The rules for all keys with a prefix.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyspaceRule {
+    pub prefix: Vec<u8>,
+    /// The limit of keys and present values in the whole cluster. Zero: there is none.
+    pub bytes_max: u64,
+    pub eviction: Eviction,
+    /// The time to live of puts without one. Zero: they do not expire.
+    pub ttl_default_ms: u64,
+}
+
+/// How much of a key space the ranges hold that this node leads.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct KeyspaceUsage {
+    /// Bytes of keys and present values.
+    pub live_bytes: u64,
+    /// Bytes on disk, with all versions.
+    pub disk_bytes: u64,
+    /// Bytes of keys and values that are not committed yet. Only measured without eviction.
+    pub intent_bytes: u64,
+    /// The number of ranges, and the sum of their digests (`rangedb_proto::coverage`).
+    pub ranges: u32,
+    pub coverage: u64,
+}
+
+/// What decides whether new data is admitted. It outlives changes of the rules, as writes in flight do.
+#[derive(Default)]
+struct LimitState {
+    allowance: Allowance,
+    /// What placement last sent for the present rules.
+    granted: Option<KeyspaceAllowance>,
+    /// `None` until it is measured.
+    usage: Option<KeyspaceUsage>,
+    /// The largest write that waits, and when one last had to.
+    wanted: Option<(u64, Instant)>,
+    /// A cache exceeds its allowance, and has no keys that may be evicted.
+    cannot_evict: bool,
+}
+
+impl LimitState {
+    fn wanted_bytes(&self) -> u64 {
+        self.wanted.filter(|(_, at)| at.elapsed() < WANTED_FOR).map_or(0, |(bytes, _)| bytes)
+    }
+}
+
+/// Admitted bytes of a write in flight. It must be kept until the write is applied or has failed.
+pub struct KeyspaceReservation {
+    state: Arc<Mutex<LimitState>>,
+    range: LedRange,
+    bytes: u64,
+}
+
+impl Drop for KeyspaceReservation {
+    fn drop(&mut self) {
+        self.state.lock().allowance.end_write(self.range, self.bytes);
+    }
+}
+
+/// One key space.
+pub struct Keyspace {
+    pub rule: KeyspaceRule,
+    /// All keys with the prefix.
+    pub span: Span,
+    /// The last reads of its keys. Only used for the eviction `Lru`.
+    pub recency: Arc<Recency>,
+    state: Arc<Mutex<LimitState>>,
+    known_since: Instant,
+}
+
+impl Keyspace {
+    /// A key space without an allowance.
+    #[must_use]
+    pub fn new(rule: KeyspaceRule) -> Self {
+        let (span, known_since) = (Span::of_prefix(&rule.prefix), Instant::now());
+        Self { span, rule, recency: Arc::default(), state: Arc::default(), known_since }
+    }
+
+    /// The same key space with other rules, for which the allowance is not valid.
+    fn with_rule(&self, rule: KeyspaceRule) -> Self {
+        let mut state = self.state.lock();
+        let mut allowance = std::mem::take(&mut state.allowance);
+        allowance.growth_max = allowance.growth;
+        *state = LimitState { allowance, ..LimitState::default() };
+        Self {
+            recency: Arc::clone(&self.recency),
+            state: Arc::clone(&self.state),
+            ..Self::new(rule)
+        }
+    }
+
+    fn begin_round(&self, granted: Option<KeyspaceAllowance>) {
+        let mut state = self.state.lock();
+        state.allowance.begin_round();
+        if let Some(granted) = granted {
+            state.allowance.growth_max = granted.growth_bytes_max;
+            state.granted = Some(granted);
+        }
+    }
+
+    /// True if keys are removed when the byte limit is reached.
+    #[must_use]
+    pub fn is_cache(&self) -> bool {
+        self.rule.bytes_max > 0 && self.rule.eviction != Eviction::None
+    }
+
+    /// Called before the snapshot is taken. True if a range was written that the last measurement did not include.
+    pub fn begin_measurement(&self) -> bool {
+        self.state.lock().allowance.begin_measurement()
+    }
+
+    pub fn end_measurement(&self, usage: KeyspaceUsage, sizes: &RangeSizes) {
+        let mut state = self.state.lock();
+        state.allowance.end_measurement(sizes);
+        state.usage = Some(usage);
+    }
+
+    /// The bytes that must be evicted.
+    #[must_use]
+    pub fn excess_bytes(&self) -> u64 {
+        let state = self.state.lock();
+        let is_known = state.granted.is_some() || self.known_since.elapsed() > FIRST_ALLOWANCE_WAIT;
+        let excess_bytes = state.allowance.unused_bytes().min(0).unsigned_abs();
+        if self.is_cache() && is_known { excess_bytes } else { 0 }
+    }
+
+    pub fn set_cannot_evict(&self, cannot_evict: bool) {
+        self.state.lock().cannot_evict = cannot_evict;
+    }
+
+    /// True if writes have recently waited for a larger allowance.
+    #[must_use]
+    pub fn has_waiting_writes(&self) -> bool {
+        self.state.lock().wanted_bytes() > 0
+    }
+
+    /// The report for placement; `None` until the key space is measured.
+    #[must_use]
+    pub fn report(&self) -> Option<KeyspaceUse> {
+        let state = self.state.lock();
+        let KeyspaceUsage { live_bytes, disk_bytes, intent_bytes, ranges, coverage } =
+            state.usage?;
+        Some(KeyspaceUse {
+            prefix: self.rule.prefix.clone().into(),
+            live_bytes,
+            disk_bytes,
+            intent_bytes,
+            ranges,
+            coverage,
+            growth_bytes: state.allowance.growth,
+            unused_bytes: state.allowance.unused_bytes(),
+            unmeasured_bytes: state.allowance.unmeasured_bytes(),
+            wanted_bytes: state.wanted_bytes(),
+        })
+    }
+}
+
+/// All key spaces.
+#[derive(Default)]
+pub struct KeyspaceTable {
+    /// False if there are no rules, so that requests need no lock then.
+    has_rules: AtomicBool,
+    /// Ordered by prefix.
+    keyspaces: RwLock<Vec<Arc<Keyspace>>>,
+    /// The last round of placement that was adopted, and the last one that a measurement has followed.
+    round: AtomicU64,
+    measured_round: AtomicU64,
+    /// Notified when the next measurement should not wait for its interval.
+    pub measurement_due: Notify,
+}
+
+impl KeyspaceTable {
+    /// Adopts the rules and allowances of a round of placement.
+    pub fn update(&self, round: u64, shares: Vec<(KeyspaceRule, Option<KeyspaceAllowance>)>) {
+        let known = self.all();
+        let find = |prefix: &Vec<u8>| {
+            let at = known.binary_search_by(|keyspace| keyspace.rule.prefix.cmp(prefix)).ok()?;
+            Some(&known[at])
+        };
+        let keyspaces = shares.into_iter().map(|(rule, granted)| {
+            let keyspace = match find(&rule.prefix) {
+                Some(keyspace) if keyspace.rule == rule => Arc::clone(keyspace),
+                Some(keyspace) => Arc::new(keyspace.with_rule(rule)),
+                None => Arc::new(Keyspace::new(rule)),
+            };
+            keyspace.begin_round(granted);
+            keyspace
+        });
+        let mut keyspaces: Vec<_> = keyspaces.collect();
+        keyspaces.sort_by(|a, b| a.rule.prefix.cmp(&b.rule.prefix));
+        let has_rules = !keyspaces.is_empty();
+        *self.keyspaces.write() = keyspaces;
+        self.has_rules.store(has_rules, Ordering::Release);
+        self.round.store(round, Ordering::Release);
+        self.measurement_due.notify_one();
+    }
+
+    #[must_use]
+    pub fn round(&self) -> u64 {
+        self.round.load(Ordering::Acquire)
+    }
+
+    #[must_use]
+    pub fn measured_round(&self) -> u64 {
+        self.measured_round.load(Ordering::Acquire)
+    }
+
+    /// Returns true if it has changed.
+    pub fn set_measured_round(&self, round: u64) -> bool {
+        self.measured_round.swap(round, Ordering::AcqRel) != round
+    }
+
+    /// Called when the stream to placement has ended, which then gives the allowances to other nodes. Caches keep
+    /// theirs: they can evict a surplus later.
+    pub fn drop_allowances(&self) {
+        for keyspace in self.all().iter().filter(|keyspace| !keyspace.is_cache()) {
+            let allowance = &mut keyspace.state.lock().allowance;
+            allowance.growth_max = allowance.growth_max.min(allowance.growth);
+        }
+    }
+
+    /// Admits `bytes` of new data to a range of a key space with a byte limit.
+    ///
+    /// # Errors
+    /// `KeyspaceFull`, or `NotReady` if evictions or a larger allowance may soon make space.
+    pub fn reserve(
+        &self,
+        keyspace: &Keyspace,
+        range: LedRange,
+        bytes: u64,
+    ) -> Result<KeyspaceReservation, RequestError> {
+        let mut state = keyspace.state.lock();
+        let (available, granted) = (state.allowance.available_bytes(), state.granted);
+        let left = available.saturating_sub_unsigned(bytes);
+        let evicts = keyspace.is_cache() && !state.cannot_evict;
+        let overdraft = granted.filter(|_| evicts).map_or(0, |granted| granted.overdraft_bytes);
+        if left.saturating_add_unsigned(overdraft / 2) < 0 {
+            self.measurement_due.notify_one();
+        }
+        // In a cache the size of the write does not count: it may be larger than the whole overdraft.
+        if left >= 0 || (evicts && available.saturating_add_unsigned(overdraft) >= 0) {
+            state.allowance.begin_write(range, bytes);
+            if let Some((wanted, _)) = state.wanted.as_mut().filter(|(it, _)| *it <= bytes) {
+                *wanted = 1;
+            }
+            return Ok(KeyspaceReservation { state: Arc::clone(&keyspace.state), range, bytes });
+        }
+        match granted {
+            Some(_) if evicts => Err(RequestError::NotReady("keys of the cache are being evicted")),
+            Some(granted) if bytes > granted.free_bytes => Err(RequestError::KeyspaceFull),
+            _ => {
+                // A waiting write that no longer fits must not hide smaller ones.
+                let fits = |wanted: &u64| granted.is_none_or(|it| *wanted <= it.free_bytes);
+                let wanted = Some(state.wanted_bytes()).filter(fits).unwrap_or_default();
+                state.wanted = Some((wanted.max(bytes), Instant::now()));
+                Err(RequestError::NotReady("this node waits for free bytes of the key space"))
+            }
+        }
+    }
+
+    /// All key spaces, ordered by prefix.
+    #[must_use]
+    pub fn all(&self) -> Vec<Arc<Keyspace>> {
+        if self.is_empty() { Vec::new() } else { self.keyspaces.read().clone() }
+    }
+
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        !self.has_rules.load(Ordering::Acquire)
+    }
+
+    /// The key space of a key.
+    #[must_use]
+    pub fn find(&self, key: &[u8]) -> Option<Arc<Keyspace>> {
+        if self.is_empty() {
+            return None;
+        }
+        let keyspaces = self.keyspaces.read();
+        // Between a prefix of the key and the key there are only keys with that prefix, so no other key space begins
+        // there.
+        let behind = keyspaces.partition_point(|it| it.rule.prefix.as_slice() <= key);
+        let last = &keyspaces[behind.checked_sub(1)?];
+        key.starts_with(&last.rule.prefix).then(|| Arc::clone(last))
+    }
+
+    /// The key space that evicts and contains all keys of a span.
+    #[must_use]
+    pub fn cache_around(&self, span: &Span) -> Option<Arc<Keyspace>> {
+        self.find(&span.start).filter(|it| it.is_cache() && it.span.covers(span))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn rule(prefix: &str) -> KeyspaceRule {
+        let eviction = Eviction::Lru;
+        KeyspaceRule { prefix: prefix.into(), bytes_max: 100, eviction, ttl_default_ms: 0 }
+    }
+
+    #[test]
+    fn a_key_has_the_key_space_with_its_prefix() {
+        let table = KeyspaceTable::default();
+        assert!(table.is_empty() && table.find(b"b/1").is_none());
+        table.update(1, ["d/", "b/", "b0"].map(|prefix| (rule(prefix), None)).to_vec());
+        let find = |key: &str| {
+            let found = table.find(key.as_bytes());
+            found.map(|keyspace| String::from_utf8(keyspace.rule.prefix.clone()).unwrap())
+        };
+        for (key, prefix) in [("b/", "b/"), ("b/zz", "b/"), ("b0", "b0"), ("d/\u{7f}", "d/")] {
+            assert_eq!(find(key).as_deref(), Some(prefix), "{key}");
+        }
+        for key in ["a", "b", "b.", "b1", "c/1", "d", "e"] {
+            assert_eq!(find(key), None, "{key}");
+        }
+        let span = |start: &str, end: &str| Span { start: start.into(), end: end.into() };
+        assert!(table.cache_around(&span("b/", "b0")).is_some());
+        assert!(table.cache_around(&span("b/5", "b/7")).is_some());
+        assert!(table.cache_around(&span("b/", "b1")).is_none());
+        assert!(table.cache_around(&span("d/", "")).is_none());
+        table.update(2, Vec::new());
+        assert!(table.is_empty() && table.find(b"b/1").is_none());
+    }
+
+    const GRANTED: Option<KeyspaceAllowance> =
+        Some(KeyspaceAllowance { growth_bytes_max: 20, overdraft_bytes: 10, free_bytes: 50 });
+
+    fn write(table: &KeyspaceTable, bytes: u64) -> &'static str {
+        let range = LedRange { range_id: rangedb_types::RangeId(1), version: 1, term: 1 };
+        match table.reserve(&table.find(b"a/1").unwrap(), range, bytes) {
+            Ok(_) => "admitted",
+            Err(RequestError::KeyspaceFull) => "full",
+            Err(_) => "waits",
+        }
+    }
+
+    #[test]
+    fn without_eviction_nothing_is_admitted_beyond_the_allowance() {
+        let table = KeyspaceTable::default();
+        let quota = KeyspaceRule { eviction: Eviction::None, ..rule("a/") };
+        table.update(1, vec![(quota.clone(), None)]);
+        assert_eq!(write(&table, 1), "waits", "there is no allowance yet");
+        table.update(2, vec![(quota.clone(), GRANTED)]);
+        assert_eq!([15, 6, 51].map(|bytes| write(&table, bytes)), ["admitted", "waits", "full"]);
+        table.drop_allowances();
+        assert_eq!(write(&table, 1), "waits");
+        table.update(3, vec![(quota.clone(), GRANTED)]);
+        assert_eq!(write(&table, 1), "admitted");
+        table.update(4, vec![(KeyspaceRule { bytes_max: 10, ..quota }, None)]);
+        assert_eq!(write(&table, 1), "waits", "the allowance was for other rules");
+    }
+
+    #[test]
+    fn writes_to_a_cache_wait_for_evictions_and_new_rules_keep_the_recency() {
+        let table = KeyspaceTable::default();
+        table.update(1, vec![(rule("a/"), GRANTED)]);
+        assert_eq!(
+            [30, 60, 1].map(|bytes| write(&table, bytes)),
+            ["admitted", "admitted", "waits"]
+        );
+        let first = table.find(b"a/1").unwrap();
+        first.set_cannot_evict(true);
+        assert_eq!(write(&table, 60), "full");
+        table.update(2, vec![(KeyspaceRule { bytes_max: 500, ..rule("a/") }, None)]);
+        assert!(Arc::ptr_eq(&table.find(b"a/1").unwrap().recency, &first.recency));
+    }
+}

@@ -1,0 +1,178 @@
+//! Serves NotifyChanges: tells a gateway which of its spans have changed in ranges that this node leads.
+//!
+//! Owns: which spans a stream has, and the pace of its messages. Must not know: what has changed. Invariant: after a
+//! change of a span there is a message about it, unless the stream ends.
+
+use futures::stream::BoxStream;
+use futures::{Stream, StreamExt as _, stream};
+use rangedb_multiraft::store::{ChangeFeed, Store};
+use rangedb_proto::internal::v1::{ChangedSpan, ChangedSpans, NotifyChangesRequest};
+use rangedb_types::{RangeId, Span, Timestamp};
+use std::collections::{BTreeMap, HashMap};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio_util::sync::CancellationToken;
+use tonic::{Status, Streaming};
+
+/// Changes within this time are combined into one message.
+const PAUSE: Duration = Duration::from_millis(1);
+/// Maximum number of spans of one stream.
+const SPANS_MAX: usize = 100_000;
+
+/// The spans of one stream by their starts. They do not overlap.
+#[derive(Default)]
+struct NotifiedSpans {
+    by_start: BTreeMap<Vec<u8>, (Vec<u8>, u64)>,
+    starts: HashMap<u64, Vec<u8>>,
+}
+
+impl NotifiedSpans {
+    fn update(&mut self, request: NotifyChangesRequest) -> Result<(), Status> {
+        for id in request.removed {
+            if let Some(start) = self.starts.remove(&id)
+                && self.by_start.get(&start).is_some_and(|(_, known)| *known == id)
+            {
+                self.by_start.remove(&start);
+            }
+        }
+        for span in request.added {
+            let (start, end) = (span.start.to_vec(), span.end.to_vec());
+            self.starts.insert(span.id, start.clone());
+            self.by_start.insert(start, (end, span.id));
+        }
+        if self.by_start.len() > SPANS_MAX {
+            return Err(Status::resource_exhausted("the stream has too many spans"));
+        }
+        Ok(())
+    }
+
+    /// The ids of the spans that overlap a range.
+    fn overlapping<'a>(&'a self, range: &'a Span) -> impl Iterator<Item = u64> + 'a {
+        let first = self.by_start.range(..=range.start.clone()).next_back();
+        let inside = self.by_start.range(range.start.clone()..);
+        let inside = inside.filter(|(start, _)| **start != range.start);
+        let inside = inside
+            .take_while(|(start, _)| range.end.is_empty() || start.as_slice() < &range.end[..]);
+        let reaches = |(_, (end, _)): &(&Vec<u8>, &(Vec<u8>, u64))| {
+            end.is_empty() || end.as_slice() > &range.start[..]
+        };
+        first.filter(reaches).into_iter().chain(inside).map(|(_, (_, id))| *id)
+    }
+}
+
+/// The state of one stream.
+struct Notifications<S> {
+    requests: Pin<Box<S>>,
+    feed: Arc<ChangeFeed>,
+    spans: NotifiedSpans,
+    store: Store,
+    stop: CancellationToken,
+}
+
+/// Serves one stream.
+pub(super) fn serve(
+    store: Store,
+    requests: Streaming<NotifyChangesRequest>,
+    stop: CancellationToken,
+) -> BoxStream<'static, Result<ChangedSpans, Status>> {
+    let feed = store.subscribe_changes();
+    let spans = NotifiedSpans::default();
+    let notifications = Notifications { requests: Box::pin(requests), feed, spans, store, stop };
+    // The gateway waits for the first message: from then on it hears of every change.
+    let first = stream::once(async { Ok(ChangedSpans::default()) });
+    let rest = stream::unfold(Some(notifications), |open| async {
+        let mut notifications = open?;
+        match notifications.next().await {
+            Ok(Some(message)) => Some((Ok(message), Some(notifications))),
+            Ok(None) => None,
+            Err(status) => Some((Err(status), None)),
+        }
+    });
+    first.chain(rest).boxed()
+}
+
+impl<S: Stream<Item = Result<NotifyChangesRequest, Status>>> Notifications<S> {
+    /// The next message; `None` at the end of the stream.
+    async fn next(&mut self) -> Result<Option<ChangedSpans>, Status> {
+        loop {
+            tokio::select! {
+                biased;
+                () = self.stop.cancelled() => return Ok(None),
+                request = self.requests.next() => {
+                    let Some(request) = request else { return Ok(None) };
+                    let request = request?;
+                    // What changed before this message arrived was not notified for the new spans.
+                    let changed = self.led_ranges(&request);
+                    self.spans.update(request)?;
+                    let spans = self.changed_spans(&changed);
+                    if !spans.is_empty() {
+                        return Ok(Some(ChangedSpans { spans }));
+                    }
+                }
+                changed = self.feed.take() => {
+                    let spans = self.changed_spans(&changed);
+                    if !spans.is_empty() {
+                        tokio::time::sleep(PAUSE).await;
+                        return Ok(Some(ChangedSpans { spans }));
+                    }
+                }
+            }
+        }
+    }
+
+    /// The ranges of new spans that this node leads, with their largest versions.
+    fn led_ranges(&self, request: &NotifyChangesRequest) -> HashMap<RangeId, Timestamp> {
+        let spans =
+            request.added.iter().map(|it| Span { start: it.start.to_vec(), end: it.end.to_vec() });
+        let ranges = spans.flat_map(|span| self.store.overlapping(&span));
+        let replicas = ranges.filter_map(|range| self.store.replica(range.range_id));
+        replicas
+            .filter(|replica| replica.is_leader())
+            .map(|replica| (replica.range_id(), replica.largest_commit()))
+            .collect()
+    }
+
+    fn changed_spans(&self, changed: &HashMap<RangeId, Timestamp>) -> Vec<ChangedSpan> {
+        let mut versions: BTreeMap<u64, Timestamp> = BTreeMap::new();
+        for (range_id, version) in changed {
+            let Some(replica) = self.store.replica(*range_id) else { continue };
+            for id in self.spans.overlapping(&replica.descriptor().span) {
+                let known = versions.entry(id).or_default();
+                *known = (*known).max(*version);
+            }
+        }
+        versions.into_iter().map(|(id, version)| ChangedSpan { id, version: version.0 }).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rangedb_proto::internal::v1::NotifiedSpan;
+
+    fn notified(id: u64, start: &'static str, end: &'static str) -> NotifiedSpan {
+        NotifiedSpan { id, start: start.into(), end: end.into() }
+    }
+
+    #[test]
+    fn a_change_concerns_the_spans_that_overlap_its_range() {
+        let mut spans = NotifiedSpans::default();
+        let added = vec![notified(1, "b", "d"), notified(2, "d", "f"), notified(3, "m", "")];
+        spans.update(NotifyChangesRequest { added, removed: Vec::new() }).unwrap();
+        let over = |start: &str, end: &str| {
+            let range = Span { start: start.into(), end: end.into() };
+            spans.overlapping(&range).collect::<Vec<_>>()
+        };
+        assert_eq!(over("", ""), [1, 2, 3]);
+        assert_eq!(over("c", "d"), [1]);
+        assert_eq!(over("d", "e"), [2]);
+        assert_eq!(over("f", "m"), [0_u64; 0]);
+        assert_eq!(over("x", "z"), [3]);
+        // A feed that replaces another one may be added before the other one is removed.
+        let added = vec![notified(4, "d", "g")];
+        spans.update(NotifyChangesRequest { added, removed: Vec::new() }).unwrap();
+        spans.update(NotifyChangesRequest { added: Vec::new(), removed: vec![1, 2] }).unwrap();
+        assert_eq!(spans.overlapping(&Span::all()).collect::<Vec<_>>(), [4, 3]);
+    }
+}

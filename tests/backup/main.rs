@@ -1,0 +1,10 @@
+//! Backups, restores and rewinds, by the commands of administrators on clusters of processes.
+
+mod broken;
+mod commands;
+mod metadata;
+mod moments;
+mod rewind;
+mod s3;
+mod schedule;
+mod state;

@@ -1,0 +1,98 @@
+//! What a new cluster gets from a backup besides keys.
+
+use crate::commands::{Administrator, folder_of, key_option, smallest};
+use anyhow::{Result, ensure};
+use rangedb_proto::internal::v1::RaiseTimestampsRequest;
+use rangedb_proto::internal::v1::placement_backups_client::PlacementBackupsClient;
+use rangedb_tests::logs::PEER_LOST;
+use rangedb_tests::processes::READY_LIMIT;
+use rangedb_tests::secured::ADMIN;
+use rangedb_tests::{ProcessCluster, Topology, wait};
+use rangedb_types::Timestamp;
+
+const PASSWORD: &str = "the password of ann";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn versions_go_on_above_those_of_a_source_whose_clock_was_ahead() -> Result<()> {
+    let allowed = [PEER_LOST, &["ahead of the clock", "behind"]].concat();
+    let source = ProcessCluster::start(smallest()).await?;
+    let (client, url) = (source.client().await?, folder_of(&source));
+    let above = client.put("key", "early").await?.0 + Timestamp::new(600_000, 0).0;
+    let mut placement =
+        PlacementBackupsClient::connect(format!("http://{}", source.placement[0].grpc)).await?;
+    placement.raise_timestamps(RaiseTimestampsRequest { above }).await?;
+    let old = wait::until("writes follow the oracle", READY_LIMIT, async || {
+        Ok(source.client().await?.put("key", "late").await?)
+    })
+    .await?;
+    ensure!(old.0 > above);
+    Administrator::of(&source.endpoints()).run(&format!("backup create {url} --wait")).await?;
+
+    let mut target = ProcessCluster::start(smallest()).await?;
+    Administrator::of(&target.endpoints()).run(&format!("backup restore {url}")).await?;
+    let delete = format!("backup delete {url} {}", old.0);
+    Administrator::of(&target.endpoints()).fails(&delete, 1, "--cluster").await?;
+    target.placement[0].kill()?;
+    target.placement[0].start()?;
+    target.wait_until_ready().await?;
+    let client = target.client().await?.with_timeout(READY_LIMIT);
+    ensure!(client.get("key").await?.is_some_and(|it| it.version > old));
+    ensure!(client.put("new", "key").await? > old);
+    target.finish(&allowed).await?;
+    source.finish(&allowed).await
+}
+
+async fn start_secured() -> Result<(ProcessCluster, Administrator)> {
+    let cluster = ProcessCluster::start(Topology { secure: true, ..smallest() }).await?;
+    let certificates = &cluster.secured()?.certificates;
+    let identity = certificates.clients.issue(&[&certificates.client_uri(ADMIN)])?;
+    let folder =
+        certificates.client_folder("administrator", &[&certificates.processes], Some(&identity))?;
+    let mut admin = Administrator::of(&cluster.endpoints());
+    admin.options.extend(["--certs-dir".to_owned(), folder.display().to_string()]);
+    Ok((cluster, admin))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn users_and_settings_come_back_and_secrets_are_stored_only_encrypted() -> Result<()> {
+    let (source, admin) = start_secured().await?;
+    let caller = source.caller(0).await?;
+    caller.create_role("orders", &[("write", b"orders/")]).await?;
+    caller.create_user("ann", PASSWORD, &["orders"]).await?;
+    admin.run("config set range_merge_size 1MiB").await?;
+    admin.run("config set range_split_size 4MiB").await?;
+    admin.run("keyspaces set sessions/ --ttl-default 1h").await?;
+    let url = folder_of(&source);
+    let encrypted = format!("{url}/encrypted {}", key_option(&source, "5")?);
+    for (place, has_secrets) in [(&format!("{url}/plain"), false), (&encrypted, true)] {
+        admin.run(&format!("backup create {place} --wait")).await?;
+        admin.run(&format!("backup metadata {place} {url}/file")).await?;
+        let text = String::from_utf8_lossy(&std::fs::read(format!("{url}/file"))?).into_owned();
+        ensure!(text.contains("_/partitions/") && !text.contains("backup"), "{text}");
+        ensure!(["_/auth/", "secrets"].iter().all(|it| text.contains(it) == has_secrets), "{text}");
+    }
+    admin.run(&format!("backup schedule {encrypted}")).await?;
+    let listed = admin.run("meta list _/").await?.to_string();
+    ensure!(
+        listed.contains("_/backups/") && !listed.contains("85,85"),
+        "the key is shown: {listed}"
+    );
+    // The key as JSON, and as the debug output of bytes.
+    let log = std::fs::read_to_string(&source.gateways[0].log)?;
+    ensure!(
+        log.contains("ScheduleBackups") && !log.contains("85,85") && !log.contains("UUUU"),
+        "{log}"
+    );
+
+    let (target, admin) = start_secured().await?;
+    admin.run(&format!("backup restore {encrypted} --metadata")).await?;
+    ensure!(admin.run("config get range_split_size").await?["value"] == "4MiB");
+    ensure!(admin.run("keyspaces list").await?[0]["prefix"] == "sessions/");
+    let caller = target.caller(0).await?;
+    wait::until("ann can log in", READY_LIMIT, async || {
+        Ok(caller.login("ann", PASSWORD, 0).await?)
+    })
+    .await?;
+    target.finish(&[]).await?;
+    source.finish(&[]).await
+}

@@ -1,0 +1,71 @@
+//! A MinIO server on loopback. `deploy/setup.sh test` installs it where that is possible.
+
+use anyhow::{Result, ensure};
+use rangedb_tests::child::Child;
+use rangedb_tests::http::HttpClient;
+use rangedb_tests::processes::READY_LIMIT;
+use rangedb_tests::{ports, wait};
+use std::env::{split_paths, var_os};
+use std::path::PathBuf;
+use tempfile::TempDir;
+
+pub const URL: &str = "s3://bucket/some/path";
+const USER: &str = "rangedb";
+const PASSWORD: &str = "only-for-this-test";
+
+/// Dropping it ends the server and deletes its data.
+pub struct S3Server {
+    _process: Child,
+    _folder: TempDir,
+    /// The variables of its clients.
+    pub environment: Vec<(String, String)>,
+}
+
+fn program() -> Option<PathBuf> {
+    let cache = var_os("XDG_CACHE_HOME").map(PathBuf::from);
+    let cache = cache.or_else(|| Some(PathBuf::from(var_os("HOME")?).join(".cache")));
+    let path = var_os("PATH").unwrap_or_default();
+    let folders = split_paths(&path).chain(cache.map(|cache| cache.join("rangedb/minio/bin")));
+    folders.map(|folder| folder.join("minio")).find(|file| file.is_file())
+}
+
+fn variables<const N: usize>(pairs: [(&str, &str); N]) -> Vec<(String, String)> {
+    pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).into()
+}
+
+impl S3Server {
+    /// `None` if MinIO is not installed.
+    pub async fn start() -> Result<Option<Self>> {
+        let Some(program) = program() else { return Ok(None) };
+        let (folder, address) = (tempfile::tempdir()?, ports::free_address()?);
+        let data = folder.path().join("data");
+        std::fs::create_dir_all(data.join("bucket"))?;
+        let arguments =
+            ["server", "--address", &address, &data.display().to_string()].map(str::to_owned);
+        let settings = variables([
+            ("HOME", &folder.path().display().to_string()),
+            ("MINIO_ROOT_USER", USER),
+            ("MINIO_ROOT_PASSWORD", PASSWORD),
+            ("MINIO_BROWSER", "off"),
+            ("MINIO_UPDATE", "off"),
+        ]);
+        let (program, log) = (program.display().to_string(), folder.path().join("log"));
+        let process = Child::spawn_in(&program, &arguments, &settings, None, &log)?;
+        wait::until("MinIO is ready", READY_LIMIT, async || {
+            let response =
+                HttpClient::default().send(&address, "GET /minio/health/cluster", &[], b"").await?;
+            ensure!(response.status == 200, "{response:?}");
+            Ok(())
+        })
+        .await?;
+        let environment = variables([
+            ("AWS_ENDPOINT_URL", &format!("http://{address}")),
+            ("AWS_ALLOW_HTTP", "true"),
+            ("AWS_REGION", "us-east-1"),
+            ("AWS_ACCESS_KEY_ID", USER),
+            ("AWS_SECRET_ACCESS_KEY", PASSWORD),
+            ("NO_PROXY", "127.0.0.1"),
+        ]);
+        Ok(Some(Self { _process: process, _folder: folder, environment }))
+    }
+}

@@ -1,0 +1,72 @@
+//! Regular and incremental backups.
+
+use crate::commands::{Administrator, JOB_ERRORS, folder_of, limit, smallest, version};
+use crate::state::{bulk_key, compare, fill};
+use anyhow::{Result, ensure};
+use rangedb_client::RangeQuery;
+use rangedb_tests::{ProcessCluster, wait};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_incremental_backup_needs_no_old_versions() -> Result<()> {
+    let cluster = ProcessCluster::start(smallest()).await?;
+    let (client, admin) = (cluster.client().await?, Administrator::of(&cluster.endpoints()));
+    let url = folder_of(&cluster);
+    fill(&client, 1_500).await?;
+    let full = version(&admin.run(&format!("backup create {url} --wait")).await?["version"])?.0;
+    let mut last = client.delete_range(bulk_key(100), bulk_key(150)).await?;
+    for number in [7, 120] {
+        client.put(bulk_key(number), "changed").await?;
+        admin.run("reclaim ''").await?;
+        last = version(
+            &admin.run(&format!("backup create {url} --incremental --wait")).await?["version"],
+        )?;
+    }
+    let listed = admin.run(&format!("backup list {url}")).await?;
+    ensure!(listed[1]["entries"] == 51 && listed[2]["entries"] == 1, "{listed}");
+    admin.fails(&format!("backup delete {url} {full}"), 1, "builds on").await?;
+    admin.run(&format!("backup restore {url} --prefix bulk/ --into new/")).await?;
+    ensure!(compare((&client, "bulk/", last), (&client, "new/")).await? == 1_451);
+    admin.run(&format!("backup restore {url} --to {full} --into old/")).await?;
+    ensure!(client.count(RangeQuery::prefix("old/bulk/")).await? == 1_500);
+    cluster.finish(&[]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_schedule_reports_a_lost_store_catches_up_and_deletes_old_backups() -> Result<()> {
+    let cluster = ProcessCluster::start(smallest()).await?;
+    let (client, admin) = (cluster.client().await?, Administrator::of(&cluster.endpoints()));
+    // A link can be replaced atomically, like a mount.
+    let (url, mounted) = (folder_of(&cluster), cluster.folder().join("mounted"));
+    let mount = |folder: &std::path::Path| {
+        std::os::unix::fs::symlink(folder, format!("{url}.new"))?;
+        std::fs::rename(format!("{url}.new"), &url)
+    };
+    std::fs::create_dir(&mounted)?;
+    mount(&mounted)?;
+    let first = client.put("data/a", "1").await?;
+    let schedule = admin.run(&format!("backup schedule {url} --log")).await?;
+    admin.wait_until_restorable(first).await?;
+    let oldest = version(&admin.run(&format!("backup list {url}")).await?[0]["version"])?;
+    admin.fails(&format!("backup delete {url} {}", oldest.0), 1, "may need this backup").await?;
+
+    mount("/dev/null".as_ref())?;
+    let during = client.put("data/a", "2").await?;
+    client.delete("data/a").await?;
+    admin.wait_for_job(&schedule, |job| job["error"] != "").await?;
+    admin.fails("backup status", 1, &url).await?;
+    // The hold of the schedule keeps what the log does not have yet.
+    admin.run("reclaim ''").await?;
+    mount(&mounted)?;
+    admin.wait_until_restorable(client.put("data/b", "3").await?).await?;
+    admin.run(&format!("backup restore {url} --to {} --into copy/", during.0)).await?;
+    ensure!(compare((&client, "", during), (&client, "copy/")).await? == 1);
+
+    admin.run(&format!("backup schedule {url} --log --full 1s --keep 1s")).await?;
+    wait::until("the first backup is deleted", limit(), async || {
+        let listed = admin.run(&format!("backup list {url}")).await?;
+        ensure!(version(&listed[0]["version"])? > oldest, "{listed}");
+        admin.run(&format!("backup verify {url}")).await
+    })
+    .await?;
+    cluster.finish(JOB_ERRORS).await
+}

@@ -1,0 +1,9 @@
+//! The procedures of administrators, through `rangedb-cli` against real processes: `admin doctor`, debug bundles,
+//! rolling restarts and upgrades, and the commands in the documentation.
+
+mod bundle;
+mod cli;
+mod doctor;
+mod documented;
+mod markdown;
+mod rolling;

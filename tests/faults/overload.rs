@@ -1,0 +1,113 @@
+//! Twice the load that a cluster can serve, from clients that do not wait for answers. The cluster refuses what is too
+//! much, serves nearly as much as at its peak, and works as before afterwards.
+//!
+//! `RANGEDB_TEST_SECONDS=60` runs the load for a minute.
+
+use anyhow::{Context as _, Result, ensure};
+use rangedb_tests::logs::PEER_LOST;
+use rangedb_tests::processes::MEMORY_LIMIT_BYTES;
+use rangedb_tests::{ProcessCluster, Topology, admin, child, seconds, usage, wait};
+use serde_json::Value;
+use std::time::{Duration, Instant};
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+
+/// Time for the load generator beyond its measurement: the warm-up and the last answers.
+const GENERATOR_LIMIT: Duration = Duration::from_secs(30);
+/// The longest accepted latency of an administrative call.
+const ADMIN_CALL_MAX: Duration = Duration::from_secs(5);
+/// The share of the peak that must be served; docs/benchmarks.md has the measured ones. The generator shares the processors with the cluster, and refused calls
+/// cost it as much as others.
+const SERVED_PERCENT_MIN: f64 = 25.0;
+/// How much longer a call may take after the overload than before, on a busy machine.
+const SLOWER_MAX: f64 = 10.0;
+/// Rising loads that are tried until one is too much.
+const LOADS_MAX: usize = 3;
+
+/// Runs the load generator, and returns its report.
+async fn bench(cluster: &ProcessCluster, time: Duration, load: &[&str]) -> Result<Value> {
+    let (endpoints, length) = (cluster.endpoints().join(","), time.as_secs().to_string());
+    // With small values the gateway and the generator, which share the processors, are the limit, not the nodes.
+    let value = ["--value-size", "8192"];
+    let common =
+        ["--endpoints", &endpoints, "--output", "json", "bench", "put", "--seconds", &length];
+    let arguments: Vec<String> =
+        common.iter().chain(&value).chain(load).map(|word| (*word).to_owned()).collect();
+    let output = child::run("rangedb-cli", &arguments, time + GENERATOR_LIMIT).await?;
+    ensure!(output.code == Some(0), "{arguments:?}: {output:?}");
+    eprintln!("{load:?}: {}{}", output.stdout, output.stderr);
+    serde_json::from_str(&output.stdout).with_context(|| output.stdout.clone())
+}
+
+fn number(report: &Value, pointer: &str) -> Result<f64> {
+    report.pointer(pointer).and_then(Value::as_f64).with_context(|| format!("{pointer}: {report}"))
+}
+
+/// Makes an administrative call every second until `stop` is cancelled. Returns their number and the longest latency.
+fn administrator(
+    client: rangedb_client::Client,
+    stop: CancellationToken,
+) -> JoinHandle<Result<(u32, Duration)>> {
+    tokio::spawn(async move {
+        let (mut calls, mut slowest) = (0, Duration::ZERO);
+        while !stop.is_cancelled() {
+            let began = Instant::now();
+            admin::nodes(&client).await.context("an administrative call failed")?;
+            calls += 1;
+            slowest = slowest.max(began.elapsed());
+            wait::let_run(Duration::from_secs(1)).await;
+        }
+        Ok((calls, slowest))
+    })
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn twice_the_possible_load_is_refused_early_and_the_rest_is_served() -> Result<()> {
+    let node_settings = format!("memory_limit = \"{MEMORY_LIMIT_BYTES}\"\n");
+    let topology = Topology { placement: 1, nodes: 3, gateways: 1, node_settings, secure: false };
+    let mut cluster = ProcessCluster::start(topology).await?;
+    cluster.wait_until_replicated().await?;
+    let short = Duration::from_secs(3);
+    let one_client = ["--clients", "1"];
+    let before = bench(&cluster, short, &one_client).await?;
+    let peak = bench(&cluster, short, &["--clients", "256"]).await?;
+    ensure!(number(&peak, "/errors")? == 0.0, "256 clients are no overload: {peak}");
+    // Clients that wait for answers may not reach the limit.
+    let closed_loop = number(&peak, "/ops_per_second")?;
+    let rate = format!("{:.0}", closed_loop * 2.0);
+    let open_loop = number(&bench(&cluster, short, &["--rate", &rate]).await?, "/ops_per_second")?;
+    let mut peak = closed_loop.max(open_loop);
+
+    let stop = CancellationToken::new();
+    let administrator = administrator(cluster.client().await?, stop.clone());
+    let mut overload = Value::Null;
+    for _ in 0..LOADS_MAX {
+        let rate = format!("{:.0}", peak * 2.0);
+        overload = bench(&cluster, seconds(10), &["--rate", &rate]).await?;
+        if number(&overload, "/open_loop/refused")? + number(&overload, "/open_loop/failed")? > 0.0
+        {
+            break;
+        }
+        // All was served: the peak was measured while the machine was busy with something else.
+        peak = peak.max(number(&overload, "/ops_per_second")?);
+    }
+    stop.cancel();
+    let (calls, slowest) = administrator.await??;
+    let served = number(&overload, "/ops_per_second")?;
+    eprintln!("{:.0} % of the peak; slowest of {calls} calls: {slowest:?}", served / peak * 100.0);
+    ensure!(served * 100.0 >= peak * SERVED_PERCENT_MIN, "{served} of {peak} a second");
+    ensure!(number(&overload, "/open_loop/failed")? == 0.0, "not only refusals: {overload}");
+    ensure!(number(&overload, "/open_loop/refused")? > 0.0, "no overload: {overload}");
+    ensure!(slowest < ADMIN_CALL_MAX, "an administrative call took {slowest:?}");
+    for server in cluster.servers() {
+        let bytes = usage::peak_resident_bytes(server.child()?.id())?;
+        ensure!(bytes < MEMORY_LIMIT_BYTES, "{} had {} MiB", server.name(), bytes >> 20);
+    }
+
+    let after = bench(&cluster, short, &one_client).await?;
+    ensure!(number(&after, "/errors")? == 0.0, "{after}");
+    let median = |report: &Value| number(report, "/latency_us/p50");
+    let (before, after) = (median(&before)?, median(&after)?);
+    ensure!(after <= before * SLOWER_MAX, "a put takes {after} µs, and took {before} µs before");
+    cluster.finish(PEER_LOST).await
+}

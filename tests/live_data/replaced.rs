@@ -1,0 +1,102 @@
+//! Later writes renew, replace and remove a time to live, and conditions treat an expired key as absent.
+
+use crate::calls::{expiry, wait_until_passed};
+use anyhow::{Context as _, Result, ensure};
+use rangedb_client::proto::condition::{Absent, Predicate};
+use rangedb_client::proto::{Condition, GetRequest, GetResponse, PutRequest};
+use rangedb_client::{Client, Version};
+use rangedb_tests::{InProcessCluster, http, wait};
+use std::time::Duration;
+use tonic::{Code, Status};
+
+/// Long enough for a few writes on a busy machine.
+const SHORT_MS: u64 = 3_000;
+const LONG_MS: u64 = 600_000;
+const LIMIT: Duration = Duration::from_secs(30);
+
+async fn put(client: &Client, request: PutRequest) -> Result<Version, Status> {
+    Ok(Version(client.key_value().put(request).await?.into_inner().version))
+}
+
+fn value(key: &'static str, ttl_ms: u64) -> PutRequest {
+    PutRequest { key: key.into(), value: key.into(), ttl_ms, ..PutRequest::default() }
+}
+
+fn renewal(key: &'static str, ttl_ms: u64) -> PutRequest {
+    PutRequest { key: key.into(), keep_value: true, ttl_ms, ..PutRequest::default() }
+}
+
+fn when(predicate: Predicate, request: PutRequest) -> PutRequest {
+    PutRequest { condition: Some(Condition { predicate: Some(predicate) }), ..request }
+}
+
+async fn get(client: &Client, key: &'static str) -> Result<GetResponse> {
+    let request = GetRequest { key: key.into(), context: None };
+    Ok(client.key_value().get(request).await?.into_inner())
+}
+
+fn is_refused(answer: &Result<Version, Status>) -> bool {
+    answer.as_ref().is_err_and(|status| status.code() == Code::FailedPrecondition)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn later_writes_renew_and_remove_a_time_to_live() -> Result<()> {
+    let (cluster, client) = InProcessCluster::start_split_at(1, &["m"]).await?;
+    let keys = ["expires", "kept", "renewed", "replaced", "stays"];
+    let mut last = Version::ZERO;
+    for key in keys {
+        last = put(&client, value(key, SHORT_MS)).await?;
+    }
+    let left = get(&client, "stays").await?.ttl_ms;
+    ensure!((1..=SHORT_MS).contains(&left), "{left} ms are left of {SHORT_MS}");
+    put(&client, value("replaced", LONG_MS)).await?;
+    put(&client, value("stays", 0)).await?;
+    let renewed = put(&client, renewal("renewed", LONG_MS)).await?;
+    // Without a time to live, the value is kept for good.
+    put(&client, renewal("kept", 0)).await?;
+    wait_until_passed(&client, 0, expiry(last, SHORT_MS)).await?;
+
+    let gone = get(&client, "expires").await?;
+    ensure!(gone == GetResponse::default(), "{gone:?}");
+    for (key, expires) in [("kept", false), ("renewed", true), ("replaced", true), ("stays", false)]
+    {
+        let found = get(&client, key).await?;
+        ensure!(found.found && found.value == key, "{key}: {found:?}");
+        let left = if expires { 1..=LONG_MS } else { 0..=0 };
+        ensure!(left.contains(&found.ttl_ms), "{key}: {found:?}");
+    }
+    ensure!(get(&client, "renewed").await?.version == renewed.0, "a renewal is a write");
+
+    // The storage node removes the key itself, too.
+    let address = cluster.http_endpoints().into_iter().next().context("a gateway")?;
+    wait::until("the storage node removes the key", LIMIT, async || {
+        let removed = http::metric(&address, "rangedb_node_expired_keys_total").await?;
+        ensure!(removed >= 1.0, "{removed}");
+        Ok(())
+    })
+    .await?;
+    ensure!(get(&client, "renewed").await?.found, "only expired keys are removed");
+    cluster.finish(&[]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn conditions_treat_an_expired_key_as_absent() -> Result<()> {
+    let (cluster, client) = InProcessCluster::start_split_at(2, &["m"]).await?;
+    for key in ["a", "z"] {
+        let absent = || when(Predicate::Absent(Absent {}), value(key, SHORT_MS));
+        let first = put(&client, absent()).await?;
+        let second = put(&client, absent()).await;
+        ensure!(is_refused(&second), "{key} exists: {second:?}");
+        wait_until_passed(&client, 0, expiry(first, SHORT_MS)).await?;
+        let is_first = || Predicate::VersionIs(first.0);
+        for request in [value(key, 0), renewal(key, LONG_MS)] {
+            let late = put(&client, when(is_first(), request)).await;
+            ensure!(is_refused(&late), "{key} has expired: {late:?}");
+        }
+        let late = put(&client, renewal(key, LONG_MS)).await;
+        ensure!(is_refused(&late), "{key} has no value to keep: {late:?}");
+        let third = put(&client, absent()).await?;
+        ensure!(third >= expiry(first, SHORT_MS), "{third} follows {first}");
+    }
+    cluster.finish(&[]).await
+}

@@ -1,0 +1,47 @@
+"""TLS, and the credentials of a client."""
+
+import pickle
+
+import pytest
+from processes import START_SECONDS, SecureDatabase
+from rangedb import Client, InvalidArgument, NotAuthenticated, PermissionDenied
+from rangedb.v1 import auth_pb2, auth_pb2_grpc
+
+
+@pytest.fixture(scope="module")
+def secure(tmp_path_factory):
+    database = SecureDatabase(tmp_path_factory.mktemp("secure"))
+    yield database
+    database.stop()
+
+
+def test_an_api_key_gives_access_over_tls(secure, monkeypatch, tmp_path):
+    with Client(secure.address, certs_dir=secure.certs, api_key=secure.admin_key, timeout=START_SECONDS) as admin:
+        admin.put("k", "v")
+        auth = auth_pb2_grpc.AuthStub(admin._gateways._gateways[0].channel)
+        key = auth.CreateApiKey(auth_pb2.CreateApiKeyRequest(roles=["reader"]), timeout=10).secret
+    (tmp_path / "key").write_text(key + "\n")
+    monkeypatch.setenv("RANGEDB_CERTS_DIR", str(secure.certs))
+    monkeypatch.setenv("RANGEDB_API_KEY_FILE", str(tmp_path / "key"))
+    with Client(secure.address) as reader:
+        assert reader.get("k") == b"v"
+        with pytest.raises(PermissionDenied):
+            reader.put("k", "w")
+
+
+def test_missing_and_wrong_credentials_are_refused(secure):
+    for key in (None, "rdb_wrong"):
+        with Client(secure.address, certs_dir=secure.certs, api_key=key) as client:
+            with pytest.raises(NotAuthenticated) as refused:
+                client.get("k")
+            assert not refused.value.expired and not refused.value.retryable
+
+
+def test_unusable_files_and_keys_are_reported(tmp_path):
+    with pytest.raises(InvalidArgument, match=r"ca\.crt"):
+        Client("127.0.0.1:1", certs_dir=tmp_path)
+    (tmp_path / "ca.crt").write_text("")
+    with pytest.raises(InvalidArgument, match="API key"):
+        Client("127.0.0.1:1", certs_dir=tmp_path, api_key="two words")
+    expired = pickle.loads(pickle.dumps(NotAuthenticated("log in again", True)))
+    assert (str(expired), expired.expired) == ("log in again", True)

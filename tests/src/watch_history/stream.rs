@@ -1,0 +1,166 @@
+//! Checks what one stream has delivered.
+
+use super::spans::joined;
+use super::truth::Truth;
+use super::{Complaint, StreamRecord, Violation, WatchRecord};
+use rangedb_client::proto::{Change, ChangeKind, WatchResponse};
+use rangedb_types::Span;
+use std::collections::BTreeMap;
+
+/// Returns the number of delivered changes. All of them must be known to `truth`.
+///
+/// # Errors
+/// The first violation.
+pub(super) fn check(
+    truth: &Truth<'_>,
+    watch: &WatchRecord,
+    stream: &StreamRecord,
+) -> Result<usize, Violation> {
+    let mut received = Received {
+        watch,
+        start: (stream.after_version > 0).then_some(stream.after_version),
+        complete: stream.after_version,
+        has_responses: false,
+        is_continued: false,
+        last: None,
+        changes: BTreeMap::new(),
+        deletions: BTreeMap::new(),
+    };
+    for response in &stream.responses {
+        received.add(response)?;
+    }
+    received.check_completeness(truth)?;
+    received.check_previous_values(truth)?;
+    Ok(received.changes.len() + received.deletions.len())
+}
+
+/// What a stream has delivered so far.
+struct Received<'a> {
+    watch: &'a WatchRecord,
+    /// Changes above this version must be delivered. Without `after_version`: that of the first response.
+    start: Option<u64>,
+    /// Changes up to this version were delivered, as the stream says.
+    complete: u64,
+    has_responses: bool,
+    /// The last response had no version.
+    is_continued: bool,
+    last: Option<&'a Change>,
+    changes: BTreeMap<(u64, &'a [u8]), &'a Change>,
+    deletions: BTreeMap<u64, Vec<Span>>,
+}
+
+impl<'a> Received<'a> {
+    fn add(&mut self, response: &'a WatchResponse) -> Result<(), Violation> {
+        let next = response.changes.first().map(|change| change.version);
+        let unfinished = self.last.filter(|_| self.is_continued);
+        if let Some(last) = unfinished.filter(|last| next != Some(last.version)) {
+            return Err(Violation::of(Complaint::NotContinued, last));
+        }
+        for change in &response.changes {
+            self.add_change(change)?;
+        }
+        self.is_continued = response.version == 0;
+        if self.is_continued {
+            return match next {
+                Some(_) => Ok(()),
+                None => Err(Violation::new(Complaint::NotContinued, "an empty response")),
+            };
+        }
+        if response.version < self.complete {
+            let detail = format!("{} after {}", response.version, self.complete);
+            return Err(Violation::new(Complaint::WentBack, detail));
+        }
+        if let Some(last) = self.last.filter(|last| last.version > response.version) {
+            return Err(Violation::of(Complaint::BeyondVersion, last));
+        }
+        self.complete = response.version;
+        self.has_responses = true;
+        self.start.get_or_insert(response.version);
+        Ok(())
+    }
+
+    fn add_change(&mut self, change: &'a Change) -> Result<(), Violation> {
+        let is_deletion = change.kind() == ChangeKind::DeleteRange;
+        let span = Span { start: change.key.to_vec(), end: change.end.to_vec() };
+        let at = (change.version, &change.key[..]);
+        let is_watched = if is_deletion {
+            self.watch.span.covers(&span)
+        } else {
+            self.watch.span.contains(&change.key)
+        };
+        let is_doubled = if is_deletion {
+            let before = self.deletions.get(&change.version);
+            before.is_some_and(|before| before.iter().any(|before| before.overlaps(&span)))
+        } else {
+            self.changes.contains_key(&at)
+        };
+        let is_ordered = self.last.is_none_or(|last| (last.version, &last.key[..]) < at);
+        let complaint = if !is_watched {
+            Some(Complaint::Outside)
+        } else if is_doubled {
+            Some(Complaint::Doubled)
+        } else if change.version <= self.complete {
+            Some(if self.has_responses { Complaint::Late } else { Complaint::BeforeStart })
+        } else if !is_ordered {
+            Some(Complaint::OutOfOrder)
+        } else {
+            None
+        };
+        if let Some(complaint) = complaint {
+            return Err(Violation::of(complaint, change));
+        }
+        if is_deletion {
+            self.deletions.entry(change.version).or_default().push(span);
+        } else {
+            self.changes.insert(at, change);
+        }
+        self.last = Some(change);
+        Ok(())
+    }
+
+    /// Everything that happened up to the last complete version was delivered.
+    fn check_completeness(&self, truth: &Truth<'_>) -> Result<(), Violation> {
+        let Some(start) = self.start else { return Ok(()) };
+        let watched = &self.watch.span;
+        for (version, key) in truth.changes(start, self.complete) {
+            if watched.contains(key) && !self.changes.contains_key(&(version, key)) {
+                return Err(self.missing(version, &format!("`{}`", key.escape_ascii())));
+            }
+        }
+        for (version, spans) in truth.deletions(start, self.complete) {
+            // A deletion is one change, however many ranges it has.
+            let wanted = joined(spans.iter().filter_map(|span| span.intersect(watched)));
+            let delivered = self.deletions.get(&version).map_or(&[][..], |spans| &spans[..]);
+            if wanted != delivered {
+                let detail = format!("the deletion of {wanted:?}, of which there is {delivered:?}");
+                return Err(self.missing(version, &detail));
+            }
+        }
+        Ok(())
+    }
+
+    fn missing(&self, version: u64, what: &str) -> Violation {
+        let first: (u64, &[u8]) = (version, &[]);
+        let next = self.changes.range(first..).next();
+        let has_parts = next.is_some_and(|((next, _), _)| *next == version)
+            || self.deletions.contains_key(&version);
+        let complaint = if has_parts { Complaint::Torn } else { Complaint::Missing };
+        let (start, complete) = (self.start, self.complete);
+        let detail = format!("{what} at {version}, delivered after {start:?} up to {complete}");
+        Violation::new(complaint, detail)
+    }
+
+    fn check_previous_values(&self, truth: &Truth<'_>) -> Result<(), Violation> {
+        for ((version, key), change) in &self.changes {
+            let found = change.previous.as_ref().map(|found| (found.version, &found.value));
+            let wanted = truth.previous(key, *version).filter(|_| self.watch.previous_values);
+            if found != wanted {
+                let mut violation = Violation::of(Complaint::WrongPrevious, change);
+                let version = wanted.map(|(version, _)| version);
+                violation.add(&format!("instead of that of version {version:?}"));
+                return Err(violation);
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,15 @@
+//! Watches on clusters of separate processes: nothing is lost, doubled or out of order, whatever happens to processes,
+//! ranges and other clients.
+//!
+//! `RANGEDB_TEST_SECONDS` sets the length of the test with faults, `RANGEDB_TEST_ROUNDS` the number of watches or ranges
+//! of the others.
+
+mod faults;
+mod gateway;
+mod idle;
+mod latency;
+mod many;
+mod recorder;
+mod slow;
+mod streams;
+mod writers;
