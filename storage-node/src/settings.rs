@@ -287,7 +287,6 @@ impl Settings {
             ..Default::default()
         };
         settings.retain_total_bytes = self.retain_total_bytes();
-        settings.log_dir = Some(self.data_dir.clone());
         settings.replica.tick = self.raft_tick.0;
         settings.replica.log_budget.retain_bytes = self.raft_retain.0;
         settings.replica.log_budget.retain_entries = self.raft_retain_entries;

@@ -74,7 +74,8 @@ pub(super) fn compact_logs(
         .handles()
         .map(|handle| (handle.range_id(), handle.applied_index()))
         .collect();
-    let keep_bytes = retention::retained_bytes_max(&shared.settings, shared.log.size_bytes());
+    let disk = shared.peers.own_disk().state();
+    let keep_bytes = retention::retained_bytes_max(&shared.settings, disk, shared.log.size_bytes());
     let keep_bytes = keep_bytes / raft_threads.len() as u64;
     shared.engine.sync_wal().map_err(|error| format!("cannot sync the data store: {error}"))?;
     let mut parts: Vec<IdMap<RangeId, u64>> =

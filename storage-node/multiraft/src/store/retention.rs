@@ -1,16 +1,12 @@
 //! How much disk space the Raft logs may use for followers that are away, so that these need no snapshot when they
 //! return.
 //!
-//! Owns: the choice of the ranges whose logs are truncated although a follower still needs them. Pure, except for
-//! reading the free disk space. Invariant: entries retained for absent followers are the first to be dropped.
+//! Owns: the choice of the ranges whose logs are truncated although a follower still needs them. Pure.
+//! Invariant: entries retained for absent followers are the first to be dropped.
 
 use super::settings::StoreSettings;
-use rangedb_types::RangeId;
+use rangedb_types::{DiskState, RangeId};
 use std::collections::BTreeSet;
-use std::path::Path;
-
-/// Below this share of free disk space nothing is retained for absent followers.
-const FREE_PERCENT_MIN: u64 = 10;
 
 /// Allowance for log files beyond the retained entries: entries that are needed in any case, and files that are not
 /// deleted yet.
@@ -18,17 +14,14 @@ const FILES_BYTES_MIN: u64 = 256 << 20;
 
 /// Bytes that may be retained now. After a restart the replicas do not know how much their logs retain, so the total
 /// size of the files is checked too.
-pub(super) fn retained_bytes_max(settings: &StoreSettings, files_bytes: u64) -> u64 {
+pub(super) fn retained_bytes_max(
+    settings: &StoreSettings,
+    disk: DiskState,
+    files_bytes: u64,
+) -> u64 {
     let total = settings.retain_total_bytes;
-    let free = settings.log_dir.as_deref().and_then(free_percent);
-    let is_low = free.is_some_and(|free| free < FREE_PERCENT_MIN);
     let is_over = files_bytes > FILES_BYTES_MIN.saturating_add(total.saturating_mul(2));
-    if is_low || is_over { 0 } else { total }
-}
-
-fn free_percent(path: &Path) -> Option<u64> {
-    let disk = rustix::fs::statvfs(path).ok()?;
-    disk.f_bavail.saturating_mul(100).checked_div(disk.f_blocks)
+    if disk >= DiskState::Low || is_over { 0 } else { total }
 }
 
 /// The ranges that stop retaining entries for absent followers: those that retain the most, until the rest is within
@@ -64,13 +57,13 @@ mod tests {
     #[test]
     fn after_a_restart_the_size_of_the_files_counts() {
         let settings = StoreSettings { retain_total_bytes: 1 << 30, ..StoreSettings::default() };
-        assert_eq!(retained_bytes_max(&settings, 2 << 30), 1 << 30);
-        assert_eq!(retained_bytes_max(&settings, 3 << 30), 0);
+        assert_eq!(retained_bytes_max(&settings, DiskState::Normal, 2 << 30), 1 << 30);
+        assert_eq!(retained_bytes_max(&settings, DiskState::Normal, 3 << 30), 0);
     }
 
     #[test]
-    fn the_free_space_is_read_from_the_disk() {
-        assert!(free_percent(Path::new("/")).is_some_and(|free| free <= 100));
-        assert_eq!(free_percent(Path::new("/nonexistent")), None);
+    fn nothing_is_retained_on_a_disk_that_is_low() {
+        let settings = StoreSettings { retain_total_bytes: 1 << 30, ..StoreSettings::default() };
+        assert_eq!(retained_bytes_max(&settings, DiskState::Low, 0), 0);
     }
 }

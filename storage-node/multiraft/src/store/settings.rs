@@ -1,7 +1,6 @@
 //! The settings of the store.
 
 use rangedb_replica::ReplicaOptions;
-use std::path::PathBuf;
 use std::time::Duration;
 
 /// Settings of the store.
@@ -17,8 +16,6 @@ pub struct StoreSettings {
     pub inbox_bytes: u64,
     /// Maximum bytes that the logs of all ranges may retain for followers that are away.
     pub retain_total_bytes: u64,
-    /// The folder of the Raft logs, whose free disk space is checked.
-    pub log_dir: Option<PathBuf>,
     /// Time between two rounds of log compaction.
     pub log_compaction_interval: Duration,
 }
@@ -31,7 +28,6 @@ impl Default for StoreSettings {
             apply_queue_bytes: 64 << 20,
             inbox_bytes: 64 << 20,
             retain_total_bytes: 0,
-            log_dir: None,
             log_compaction_interval: Duration::from_secs(1),
         }
     }
