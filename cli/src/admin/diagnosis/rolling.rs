@@ -96,7 +96,7 @@ pub fn next_step(survey: &Survey, goal: &RollingGoal) -> Result<RollingStep, Str
     blockers.extend(leaderless_blocker(cluster));
     blockers.extend(match next.kind {
         ServerKind::Placement => member_blocker(cluster, next),
-        ServerKind::Node => node_blocker(cluster, next),
+        ServerKind::Node => node_blocker(cluster, next).or_else(|| damage_blocker(cluster, next)),
         ServerKind::Gateway => gateway_blocker(survey, next, goal),
     });
     let action = RollingAction::Restart {
@@ -196,6 +196,17 @@ fn node_blocker(cluster: &ClusterFacts, node: &SurveyedProcess) -> Option<String
     Some(format!(
         "without {node}, {ranges} would have no majority of replicas that have caught up and can write"
     ))
+}
+
+/// Another node with damage may restart at any moment to repair it.
+fn damage_blocker(cluster: &ClusterFacts, node: &SurveyedProcess) -> Option<String> {
+    let own = format!("node {}: ", node.id);
+    cluster
+        .status
+        .damage
+        .iter()
+        .find(|it| !it.starts_with(&own) && !it.contains(": repaired: "))
+        .cloned()
 }
 
 fn gateway_blocker(

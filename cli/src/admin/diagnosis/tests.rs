@@ -206,6 +206,9 @@ fn a_process_that_is_needed_may_not_be_stopped() {
         ("node/1", "range 7", |it| it.facts().ranges[0].replicas[2] = replica(3, "learner")),
         ("node/1", "range 7", |it| it.facts().ranges[0].replicas[2] = replica(3, "incoming_voter")),
         ("node/1", "range 7", |it| it.facts().ranges[0].replicas[2] = replica(3, "demoting_voter")),
+        ("node/1", "is damaged", |it| {
+            it.facts().status.damage.push("node 2: a file is damaged".into())
+        }),
         ("placement/1", "1 of 3", |it| it.facts().status.placement[1].lag_entries = Some(5000)),
         ("placement/1", "1 of 2", |it| it.facts().status.placement[1].role = "learner".into()),
         ("gateway/g1", "no gateway", |it| it.processes.truncate(7)),

@@ -31,6 +31,17 @@ impl SimCluster {
         self.start(at)
     }
 
+    /// Runs two nodes in turn, and loses what the second one sends.
+    fn send_without_answers(&mut self, from: usize, to: usize) -> Result {
+        self.run_node(from, true)?;
+        for packet in std::mem::take(&mut self.packets) {
+            self.deliver(packet);
+        }
+        self.run_node(to, true)?;
+        self.packets.clear();
+        Ok(())
+    }
+
     fn is_repaired(&self) -> bool {
         let mut marks =
             self.nodes.iter().map(|node| DamageMark::load_all(&*node.engine.snapshot()));
@@ -66,6 +77,25 @@ fn a_damaged_replica_helps_to_thaw_its_range() {
     assert!(!cluster.is_repaired());
     cluster.crash((leader + 2) % 3, true);
     cluster.propose_boundary(leader, right, cluster.epoch(right), BoundaryChange::Thaw(merge_id));
+    cluster.until("the repair", SimCluster::is_repaired);
+}
+
+/// Regression: it requested a snapshot at an entry that the leader could not commit without its acknowledgement.
+#[test]
+fn a_damaged_replica_repeats_a_lost_acknowledgement() {
+    let mut cluster = SimCluster::healthy();
+    let leader = cluster.leader(LEFT).expect("it has a leader").0;
+    let follower = (leader + 1) % 3;
+    cluster.crash((leader + 2) % 3, true);
+    cluster.evaluate(key(3)).expect("no invariant is violated");
+    cluster.propose_evaluated();
+    cluster.send_without_answers(leader, follower).expect("no invariant is violated");
+    cluster.damage(follower, |range_id| range_id == LEFT).expect("it starts");
+    // It learns of the leader from a heartbeat, and makes its request before the entry is sent again.
+    for _ in 0..6 {
+        cluster.advance_time(50).expect("no invariant is violated");
+        cluster.send_without_answers(leader, follower).expect("no invariant is violated");
+    }
     cluster.until("the repair", SimCluster::is_repaired);
 }
 

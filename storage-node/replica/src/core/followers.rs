@@ -15,6 +15,7 @@ impl Replica {
     pub fn caught_up(&self) -> Vec<ReplicaId> {
         self.followers(|_, progress, last| {
             progress.state != raft::ProgressState::Snapshot
+                && progress.pending_request_snapshot == raft::INVALID_INDEX
                 && progress.matched > 0
                 && progress.matched + CAUGHT_UP_LAG_MAX >= last
         })

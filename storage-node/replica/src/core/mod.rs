@@ -228,7 +228,7 @@ impl Replica {
         }
         self.node.tick();
         self.limit_leader_transfer();
-        self.decline_snapshot_requests_while_frozen();
+        self.decline_impossible_snapshot_requests();
         if self.leadership_established() {
             let ticks = &mut self.leadership.ticks_to_lease_renewal;
             *ticks = ticks.saturating_sub(1);

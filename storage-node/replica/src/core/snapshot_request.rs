@@ -25,15 +25,17 @@ impl Replica {
         }
     }
 
-    /// A frozen range gives no snapshots, and may need the followers that request one to commit its thaw. So its leader
-    /// sends them entries instead.
-    pub(super) fn decline_snapshot_requests_while_frozen(&mut self) {
-        if !self.frozen || !self.is_leader() {
+    /// A frozen range gives no snapshots, and none covers an entry that is not committed. The leader may need the
+    /// followers that request one to commit the thaw or the entry, so it sends them entries instead.
+    pub(super) fn decline_impossible_snapshot_requests(&mut self) {
+        if !self.is_leader() {
             return;
         }
+        let covered =
+            if self.frozen { raft::INVALID_INDEX } else { self.node.raft.raft_log.committed };
         let (last, mut declined) = (self.last_index(), Vec::new());
         for (id, progress) in self.node.raft.mut_prs().iter_mut() {
-            if progress.pending_request_snapshot != raft::INVALID_INDEX
+            if progress.pending_request_snapshot > covered
                 && progress.state != ProgressState::Snapshot
                 && progress.matched < last
             {

@@ -3,6 +3,7 @@
 //! Owns: the file. Invariant: no data depends on it; an unreadable file is treated as missing.
 
 use rangedb_service::data_dir::replace_json;
+use rangedb_types::Span;
 use serde::{Deserialize, Serialize};
 use std::path::Path;
 
@@ -18,6 +19,8 @@ pub(super) struct DamageJournal {
     pub last_at_seconds: u64,
     /// The numbers of the table files that the next start removes, if the engine still lists them as damaged.
     pub files_to_remove: Vec<u64>,
+    /// The keys of outvoted replicas. The next start marks all replicas that have some of them by then.
+    pub outvoted: Vec<Span>,
 }
 
 impl DamageJournal {

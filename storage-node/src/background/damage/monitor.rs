@@ -5,7 +5,7 @@
 //! restart makes progress.
 
 use super::comparison::Compared;
-use super::files::{affects, is_replaceable};
+use super::files::{affects, has_other_voter, is_replaceable};
 use super::journal::DamageJournal;
 use super::majority::Agreement;
 use super::{DamageTasks, unix_time};
@@ -65,7 +65,8 @@ impl DamageMonitor {
             node,
             report,
             stored: journal.clone(),
-            journal,
+            // The start has marked their replicas.
+            journal: DamageJournal { outvoted: Vec::new(), ..journal },
             counted: [0, 0, snapshot::damaged_count()],
             has_unlocated_error: false,
             led_elsewhere: BTreeSet::new(),
@@ -177,7 +178,8 @@ impl DamageMonitor {
                 if replica.leader.is_some_and(|leader| leader.replica_id != replica.replica_id) {
                     self.led_elsewhere.insert((file.number, range_id));
                 }
-                let is_waiting = !self.led_elsewhere.contains(&(file.number, range_id));
+                let is_waiting = !self.led_elsewhere.contains(&(file.number, range_id))
+                    || !has_other_voter(&replica.descriptor, replica.replica_id);
                 waiting.extend(is_waiting.then_some(range_id));
                 if may_transfer && (is_waiting || has_new_errors) {
                     self.transfer_leadership(replica);
@@ -224,6 +226,9 @@ impl DamageMonitor {
                     1,
                     format!("its replica of range {range_id} differed from the majority"),
                 );
+                // The range may have split or merged since the check, or do so before the node stops.
+                self.journal.outvoted.push(own.range.span.clone());
+                self.store_journal().await;
                 let (engine, mut batch) = (Arc::clone(&self.node.engine), WriteBatch::new());
                 DamageMark { replica_id }.put(&mut batch, range_id);
                 match spawn_blocking(move || engine.write(&batch, Durability::Synced)).await {
