@@ -11,8 +11,9 @@ use rand::{Rng as _, SeedableRng as _};
 use rangedb_client::proto::{Eviction, Keyspace, ListKeyspacesRequest, RangeRequest};
 use rangedb_client::{Client, Pipeline};
 use rangedb_tests::logs::PEER_LOST;
-use rangedb_tests::{ProcessCluster, Topology, admin, seconds, seed, usage, wait};
+use rangedb_tests::{ProcessCluster, Topology, admin, http, seconds, seed, usage, wait};
 use std::collections::{BTreeMap, HashMap};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -28,8 +29,6 @@ const HIT_RATE_DIFFERENCE_MAX: f64 = 0.05;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(300);
 /// Time for the removal of evicted versions from the disk after the load.
 const REMOVAL_LIMIT: Duration = Duration::from_secs(120);
-/// How long evicted versions stay on disk under load: their retention, and as long again for the compaction.
-const ON_DISK_SECONDS: u64 = 30;
 /// Scatters the popular keys over all ranges: a prime that does not divide the number of keys.
 const SCATTER: u64 = 1_000_003;
 
@@ -119,7 +118,10 @@ struct Peak {
     samples: u64,
     live_bytes: u64,
     reported_live_bytes: u64,
+    /// As it is listed, and on any one node.
     disk_bytes: u64,
+    /// The folder of an engine, with its log and the output of a running compaction.
+    engine_bytes: u64,
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -146,8 +148,9 @@ async fn a_cache_stays_within_its_limit_and_keeps_what_is_used() -> Result<()> {
         exact_hits: 0,
     }));
     let (seed, stop) = (seed(), Arc::new(AtomicBool::new(false)));
-    let begun = Instant::now();
-    let sampling = tokio::spawn(sample(client.clone(), sizes, Arc::clone(&stop)));
+    let (begun, nodes) = (Instant::now(), cluster.nodes.iter());
+    let nodes = nodes.map(|node| (node.http.clone(), node.data_dir.join("engine"))).collect();
+    let sampling = tokio::spawn(sample(client.clone(), nodes, sizes, Arc::clone(&stop)));
     let mut clients = Vec::new();
     for number in 0..CLIENTS {
         let pipeline = cluster.client_of(number % cluster.gateways.len()).await?.pipeline();
@@ -166,7 +169,7 @@ async fn a_cache_stays_within_its_limit_and_keeps_what_is_used() -> Result<()> {
         (rate(load.hits, load.accesses), rate(load.exact_hits, load.accesses), load.accesses)
     };
     println!("{sizes:?}: hit rate {found:.3}, of an exact LRU {exact:.3}, {accesses} accesses");
-    println!("{peak:?}");
+    println!("{peak:?} in {:?}", begun.elapsed());
     ensure!(peak.samples > 3 && accesses > 1_000, "too few for a result");
     ensure!(exact > 0.2 && exact < 0.98, "the load says nothing about eviction: {exact:.3}");
     ensure!(found >= exact - HIT_RATE_DIFFERENCE_MAX, "hit rate {found:.3}, possible {exact:.3}");
@@ -174,11 +177,9 @@ async fn a_cache_stays_within_its_limit_and_keeps_what_is_used() -> Result<()> {
     let allowed_bytes = bytes_max + bytes_max / 10;
     ensure!(live_bytes <= allowed_bytes, "{live_bytes} live bytes, {bytes_max} allowed");
     ensure!(peak.live_bytes > sizes.bytes_max / 2, "the cache was never full: {peak:?}");
-    // The short run may end before the first evicted version may be removed.
+    // A small cache has more spare space than the short run writes.
     if !seconds(0).is_zero() {
-        let recent_bytes = sizes.written_bytes / begun.elapsed().as_secs().max(1) * ON_DISK_SECONDS;
-        let disk_bytes_max = 2 * bytes_max + recent_bytes;
-        ensure!(peak.disk_bytes <= disk_bytes_max, "{peak:?}, {disk_bytes_max} allowed on disk");
+        ensure!(peak.disk_bytes <= 2 * bytes_max, "more than twice the limit on disk: {peak:?}");
         check_files(&cluster, sizes).await?;
     }
     admin::verify_replicas(&client).await?;
@@ -219,8 +220,13 @@ async fn operate(pipeline: Pipeline, mut random: StdRng, load: Arc<Mutex<Load>>)
     }
 }
 
-/// Measures the size of the cache again and again.
-async fn sample(client: Client, sizes: Sizes, stop: Arc<AtomicBool>) -> Result<Peak> {
+/// Measures the size of the cache again and again. `nodes` are HTTP addresses and the folders of engines.
+async fn sample(
+    client: Client,
+    nodes: Vec<(String, PathBuf)>,
+    sizes: Sizes,
+    stop: Arc<AtomicBool>,
+) -> Result<Peak> {
     let mut peak = Peak::default();
     while !stop.load(Ordering::Relaxed) {
         // All entries have the same size.
@@ -233,6 +239,11 @@ async fn sample(client: Client, sizes: Sizes, stop: Arc<AtomicBool>) -> Result<P
         let status = listed.keyspaces.first().context("the key space")?;
         peak.reported_live_bytes = peak.reported_live_bytes.max(status.live_bytes);
         peak.disk_bytes = peak.disk_bytes.max(status.disk_bytes);
+        for (address, engine) in &nodes {
+            let bytes = http::metric(address, "rangedb_node_cache_disk_bytes").await?;
+            peak.disk_bytes = peak.disk_bytes.max(bytes as u64);
+            peak.engine_bytes = peak.engine_bytes.max(usage::written_bytes(engine)?);
+        }
         peak.samples += 1;
         wait::let_run(SAMPLE_INTERVAL).await;
     }

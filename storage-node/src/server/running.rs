@@ -246,12 +246,10 @@ pub(super) async fn start_parts(
         states: Arc::clone(&states),
         placement: Arc::clone(&context.placement),
         settings: context.cluster_settings.subscribe(),
+        timestamps: Arc::clone(&timestamps) as Arc<dyn TimestampSource>,
         abandoned,
     };
-    let caches = CacheCollector {
-        collector: collector.clone(),
-        timestamps: Arc::clone(&timestamps) as Arc<dyn TimestampSource>,
-    };
+    let caches = CacheCollector { collector: collector.clone() };
     background.spawn(caches.run(background_stop.clone()));
     background.spawn(collector.run(background_stop.clone()));
     background.spawn(points::keep(store.clone(), opened.data_dir.path(), background_stop.clone()));

@@ -310,8 +310,9 @@ impl Engine for RocksEngine {
         self.check_open()?;
         let mut options = CompactOptions::default();
         options.set_exclusive_manual_compaction(false);
-        // The bottommost level must be included, because deleted keys may be only there.
-        options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
+        // The bottommost level must be included, because deleted keys may be only there. Files that this
+        // compaction has written are not written again.
+        options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
         let families = Family::ALL.into_iter().filter(|family| family.is_range_data());
         for family in families.filter(|family| self.database.may_compact(*family)) {
             let handle = self.database.handle(family);

@@ -23,7 +23,7 @@ pub use key_status::load_intent;
 pub use prewrite::{PreparedWrite, WriteOp, prepare_write, prewrite_lock};
 pub use resolve::{
     IntentPage, commit, intents_below, mark_resolved, resolve, resolve_keys, roll_back,
-    transaction_intents,
+    scan_intents, transaction_intents,
 };
 pub use status::{
     PrimaryStatus, PrimaryStatusQuery, SecondaryStatus, check_primary, check_secondaries, renew,

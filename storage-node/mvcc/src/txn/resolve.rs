@@ -143,7 +143,11 @@ pub fn intents_below(
     scan_intents(snapshot, span, limit, |lock| lock.start_ts <= start_ts_max)
 }
 
-pub(super) fn scan_intents(
+/// The first intents of a span that pass a filter.
+///
+/// # Errors
+/// Engine errors and damage.
+pub fn scan_intents(
     snapshot: &dyn Snapshot,
     span: &Span,
     limit: usize,

@@ -1,71 +1,115 @@
 //! Garbage collection of key spaces with eviction, which replace their contents quickly and need little history.
 //!
-//! Owns: their retention, and the compactions that free the disk space of removed versions. Must not know: what a pass
-//! does. Invariants: versions that a hold protects are kept; at most one range is compacted at a time, and the next one
-//! after a pause that is as long as the compaction was.
+//! Owns: the passes and compactions that free their disk space. Must not know: what a pass does, how much space is
+//! too much (`cache_space`). Invariants: versions that a hold protects are kept; at most one range is compacted at a
+//! time.
 
-use super::GarbageCollector;
+use super::cache_space::{CacheSpace, RETENTION, SpacePressure};
 use super::pass::PassResult;
-use crate::execution::TimestampSource;
+use super::{GarbageCollector, metrics};
+use crate::execution::state::Keyspace;
 use futures::{StreamExt as _, stream};
+use parking_lot::Mutex;
 use rangedb_multiraft::store::ReplicaHandle;
 use rangedb_types::{RangeId, Timestamp};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-/// How long replaced and evicted versions are kept.
-const RETENTION: Duration = Duration::from_secs(15);
-/// How often ranges are visited.
-const INTERVAL: Duration = Duration::from_secs(2);
+/// The pause between two passes over a range, and while its retention is shortened.
+const PASS_PAUSE: Duration = Duration::from_secs(2);
+const SHORT_PASS_PAUSE: Duration = Duration::from_millis(500);
+/// The pause between two measurements.
+const MEASUREMENT_PAUSE: Duration = Duration::from_millis(250);
 /// Ranges that are collected at the same time.
 const PASSES_MAX: usize = 4;
-/// A range is compacted if its files have at least this many bytes more than its keys and values, and at least half as
-/// much again.
-const WASTE_BYTES_MIN: u64 = 4 << 20;
+
+/// A replica of this node whose range lies in a cache.
+#[derive(Clone)]
+struct CacheReplica {
+    handle: Arc<ReplicaHandle>,
+    file_bytes: u64,
+    newest_version: Timestamp,
+    /// Of the whole cache.
+    space: CacheSpace,
+}
+
+/// What the three loops share.
+#[derive(Default)]
+struct CacheMeasurements {
+    replicas: Mutex<Vec<CacheReplica>>,
+    /// A hold keeps more versions than the retention does, so waiting would free no space.
+    is_held: AtomicBool,
+}
 
 /// Collects the garbage of caches on one node.
 pub struct CacheCollector {
     pub collector: GarbageCollector,
-    pub timestamps: Arc<dyn TimestampSource>,
 }
 
 impl CacheCollector {
     /// Runs until it is cancelled.
     pub async fn run(self, stop: CancellationToken) {
-        let compact = self.compact_all();
-        let collect = self.collect_all();
+        let measured = CacheMeasurements::default();
         tokio::select! {
             () = stop.cancelled() => {}
-            () = compact => {}
-            () = collect => {}
+            () = self.measure_all(&measured) => {}
+            () = self.compact_all(&measured) => {}
+            () = self.collect_all(&measured) => {}
+        }
+    }
+
+    /// Measures the caches, and makes writes wait for disk space.
+    async fn measure_all(&self, measured: &CacheMeasurements) {
+        loop {
+            let mut caches = self.collector.states.keyspaces.all();
+            caches.retain(|keyspace| keyspace.is_cache());
+            let mut replicas = Vec::new();
+            if !caches.is_empty() {
+                let (collector, is_held) =
+                    (self.collector.clone(), measured.is_held.load(Ordering::Relaxed));
+                let measuring =
+                    tokio::task::spawn_blocking(move || measure(&collector, &caches, is_held));
+                replicas = measuring.await.unwrap_or_default();
+            }
+            let file_bytes: u64 = replicas.iter().map(|replica| replica.file_bytes).sum();
+            metrics::CACHE_DISK_BYTES.set(i64::try_from(file_bytes).unwrap_or(i64::MAX));
+            *measured.replicas.lock() = replicas;
+            sleep(MEASUREMENT_PAUSE).await;
         }
     }
 
     /// Removes old versions, in turns.
-    async fn collect_all(&self) {
-        let mut ticks = interval(INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    async fn collect_all(&self, measured: &CacheMeasurements) {
         // The applied index of each range after a pass that left nothing for later ones.
         let mut finished: HashMap<RangeId, u64> = HashMap::new();
         loop {
-            ticks.tick().await;
-            let mut ranges = self.ranges();
-            finished.retain(|range_id, _| ranges.contains_key(range_id));
-            ranges
-                .retain(|range_id, handle| finished.get(range_id) != Some(&handle.applied_index()));
-            if ranges.is_empty() {
+            let is_urgent =
+                measured.replicas.lock().iter().any(|it| it.space.retention() < RETENTION);
+            sleep(if is_urgent { SHORT_PASS_PAUSE } else { PASS_PAUSE }).await;
+            let mut replicas = measured.replicas.lock().clone();
+            finished.retain(|range_id, _| self.collector.store.replica(*range_id).is_some());
+            replicas.retain(|it| {
+                finished.get(&it.handle.range_id()) != Some(&it.handle.applied_index())
+            });
+            if replicas.is_empty() {
                 continue;
             }
             let Some(response) = self.collector.safe_point().await else { continue };
-            let ended_until = Timestamp(response.version);
-            let kept_from = before(self.timestamps.latest_seen(), RETENTION);
-            // Versions below `version` may be removed in any range.
-            let safe_point = kept_from.min(Timestamp(response.unheld_version)).max(ended_until);
-            let passes = stream::iter(ranges.into_values())
-                .map(|handle| self.collect(handle, safe_point, ended_until));
+            let (ended_until, unheld) =
+                (Timestamp(response.version), Timestamp(response.unheld_version));
+            let now = self.collector.timestamps.latest_seen();
+            measured.is_held.store(unheld < before(now, RETENTION), Ordering::Relaxed);
+            let passes = stream::iter(replicas).map(|replica| {
+                // Watches of a quiet range stay at its newest version for longer than a shortened retention.
+                let shortened = before(now, replica.space.retention()).min(replica.newest_version);
+                // Versions below `ended_until` may be removed in any range.
+                let safe_point = shortened.max(before(now, RETENTION)).min(unheld).max(ended_until);
+                self.collect(replica.handle, safe_point, ended_until)
+            });
             let mut passes = std::pin::pin!(passes.buffer_unordered(PASSES_MAX));
             while let Some((range_id, applied_index)) = passes.next().await {
                 match applied_index {
@@ -85,6 +129,10 @@ impl CacheCollector {
     ) -> (RangeId, Option<u64>) {
         let range_id = handle.range_id();
         let Some(leadership) = handle.leadership() else { return (range_id, None) };
+        // Since the measurement, the rules may have changed, or the range may have merged with other keys.
+        if self.collector.states.keyspaces.cache_around(&handle.descriptor().span).is_none() {
+            return (range_id, None);
+        }
         let state = self.collector.states.get_or_create(range_id, handle.replica_id());
         let pass = self.collector.pass(&handle, &state, leadership, safe_point, ended_until);
         match pass.await {
@@ -99,47 +147,82 @@ impl CacheCollector {
     }
 
     /// Compacts the ranges with the most removed versions in their files, also those that other nodes lead.
-    async fn compact_all(&self) {
-        let mut ticks = interval(INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    async fn compact_all(&self, measured: &CacheMeasurements) {
+        let mut rested_at = Instant::now();
+        let mut turn = 0;
         loop {
-            ticks.tick().await;
-            let ranges = self.ranges();
-            if ranges.is_empty() {
-                continue;
-            }
-            let engine = Arc::clone(&self.collector.engine);
-            let begun = Instant::now();
-            let compact = move || {
-                let sizes = ranges.into_values().filter_map(|handle| {
-                    let bounds = rangedb_mvcc::bounds(&handle.descriptor().span);
-                    let disk_bytes = engine.approximate_size(&bounds.lower, &bounds.upper);
-                    let waste_bytes = wasted_bytes(disk_bytes, handle.size_bytes()?)?;
-                    Some((waste_bytes, bounds))
-                });
-                match sizes.max_by_key(|(waste_bytes, _)| *waste_bytes) {
-                    Some((_, bounds)) => engine.compact(&bounds.lower, &bounds.upper),
-                    None => Ok(()),
-                }
-            };
+            // Long enough for a measurement that shows the last compaction.
+            sleep(MEASUREMENT_PAUSE * 2).await;
+            let is_held = measured.is_held.load(Ordering::Relaxed);
+            let mut replicas = measured.replicas.lock().clone();
+            let is_rested = Instant::now() >= rested_at;
+            replicas.retain(|it| is_rested || it.space.pressure() > SpacePressure::Normal);
+            let chosen = most_wasteful(&replicas)
+                .or_else(|| next_full(&replicas, turn).filter(|_| is_rested && !is_held));
+            let Some(replica) = chosen else { continue };
+            let bounds = rangedb_mvcc::bounds(&replica.handle.descriptor().span);
+            let (engine, begun) = (Arc::clone(&self.collector.engine), Instant::now());
+            let compact = move || engine.compact(&bounds.lower, &bounds.upper);
             if let Ok(Err(error)) = tokio::task::spawn_blocking(compact).await {
                 tracing::debug!(%error, "could not compact a range");
             }
-            tokio::time::sleep(begun.elapsed()).await;
+            turn += 1;
+            rested_at = Instant::now() + begun.elapsed().max(PASS_PAUSE);
         }
     }
+}
 
-    /// The replicas of this node whose ranges lie in key spaces with eviction.
-    fn ranges(&self) -> BTreeMap<RangeId, Arc<ReplicaHandle>> {
-        let store = &self.collector.store;
-        let mut keyspaces = self.collector.states.keyspaces.all();
-        keyspaces.retain(|keyspace| keyspace.is_cache());
-        let inside = keyspaces.iter().flat_map(|keyspace| {
-            let ranges = store.overlapping(&keyspace.span).into_iter();
-            ranges.filter(move |range| keyspace.span.covers(&range.span))
-        });
-        inside.filter_map(|range| Some((range.range_id, store.replica(range.range_id)?))).collect()
+/// Returns the replicas of the caches, and records which caches are out of space. Blocks.
+fn measure(
+    collector: &GarbageCollector,
+    caches: &[Arc<Keyspace>],
+    is_held: bool,
+) -> Vec<CacheReplica> {
+    let GarbageCollector { store, engine, .. } = collector;
+    let (unflushed_bytes, mut replicas) = (engine.disk_usage().memory_bytes, Vec::new());
+    for cache in caches {
+        let ranges = store
+            .overlapping(&cache.span)
+            .into_iter()
+            .filter(|range| cache.span.covers(&range.span));
+        let sizes: Vec<_> = ranges
+            .filter_map(|range| {
+                let bounds = rangedb_mvcc::bounds(&range.span);
+                Some((
+                    store.replica(range.range_id)?,
+                    engine.approximate_size(&bounds.lower, &bounds.upper),
+                ))
+            })
+            .collect();
+        let space = CacheSpace {
+            bytes_max: cache.rule.bytes_max,
+            file_bytes: sizes.iter().map(|(_, file_bytes)| file_bytes).sum(),
+            unflushed_bytes,
+            version_bytes: sizes.iter().filter_map(|(handle, _)| handle.size_bytes()).sum(),
+        };
+        cache.set_out_of_space(space.pressure() == SpacePressure::Full && !is_held);
+        replicas.extend(sizes.into_iter().map(|(handle, file_bytes)| CacheReplica {
+            newest_version: handle.largest_commit(),
+            handle,
+            file_bytes,
+            space,
+        }));
     }
+    replicas
+}
+
+fn most_wasteful(replicas: &[CacheReplica]) -> Option<&CacheReplica> {
+    let ranked = replicas.iter().filter_map(|it| {
+        let pressure = it.space.pressure();
+        Some(((pressure, pressure.wasted_bytes(it.file_bytes, it.handle.size_bytes()?)?), it))
+    });
+    ranked.max_by_key(|(rank, _)| *rank).map(|(_, replica)| replica)
+}
+
+/// The replicas of full caches, in turns. The size of a range is an estimate, which can hide its waste.
+fn next_full(replicas: &[CacheReplica], turn: usize) -> Option<&CacheReplica> {
+    let mut full = replicas.iter().filter(|it| it.space.pressure() == SpacePressure::Full);
+    full.nth(turn.checked_rem(full.clone().count())?)
 }
 
 fn before(now: Timestamp, retention: Duration) -> Timestamp {
@@ -147,25 +230,9 @@ fn before(now: Timestamp, retention: Duration) -> Timestamp {
     Timestamp::new(now.physical_ms().saturating_sub(retention_ms), 0)
 }
 
-/// How many bytes a compaction may free; `None` if it is not worth it. The files are compressed, so there may be more.
-fn wasted_bytes(disk_bytes: u64, size_bytes: u64) -> Option<u64> {
-    let waste_bytes = disk_bytes.checked_sub(size_bytes)?;
-    (waste_bytes >= WASTE_BYTES_MIN.max(size_bytes / 2)).then_some(waste_bytes)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn only_ranges_with_much_waste_are_compacted() {
-        const MIB: u64 = 1 << 20;
-        assert_eq!(wasted_bytes(10 * MIB, 20 * MIB), None, "compressed");
-        assert_eq!(wasted_bytes(3 * MIB, 0), None);
-        assert_eq!(wasted_bytes(5 * MIB, 0), Some(5 * MIB));
-        assert_eq!(wasted_bytes(140 * MIB, 100 * MIB), None);
-        assert_eq!(wasted_bytes(160 * MIB, 100 * MIB), Some(60 * MIB));
-    }
 
     #[test]
     fn versions_are_kept_for_the_retention() {

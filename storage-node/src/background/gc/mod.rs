@@ -12,6 +12,7 @@
 //! * Ranges of key spaces with eviction are left to [`CacheCollector`], which keeps less history.
 
 mod abandoned;
+mod cache_space;
 mod caches;
 mod metrics;
 mod pass;
@@ -22,6 +23,7 @@ pub use caches::CacheCollector;
 pub use pass::Removed;
 pub use reclaim::Reclaimer;
 
+use crate::execution::TimestampSource;
 use crate::execution::state::{ExecutionState, ExecutionStates};
 use crate::settings::ClusterSettings;
 use pass::{Pass, PassError, PassResult, monotonic_safe_point};
@@ -67,6 +69,7 @@ pub struct GarbageCollector {
     pub states: Arc<ExecutionStates>,
     pub placement: Arc<PlacementClient>,
     pub settings: watch::Receiver<ClusterSettings>,
+    pub timestamps: Arc<dyn TimestampSource>,
     pub abandoned: Arc<Abandoned>,
 }
 
@@ -162,6 +165,7 @@ impl GarbageCollector {
             safe_point: monotonic_safe_point(&self.engine, handle.range_id(), state, safe_point)
                 .await?,
             ended_until,
+            now: self.timestamps.latest_seen(),
             abandoned: &self.abandoned,
         };
         pass.run().await

@@ -5,8 +5,9 @@ use crate::execution::state::ExecutionState;
 use rangedb_engine::{Engine, Family};
 use rangedb_multiraft::store::{Leadership, ProposeError, ReplicaHandle};
 use rangedb_mvcc::gc::{GarbagePage, GcLimits, find_garbage, obsolete_tombstones, remaining_span};
+use rangedb_mvcc::record::LockRecord;
 use rangedb_mvcc::state::{GcState, RangeRecord as _};
-use rangedb_mvcc::txn::{ActionError, intents_below};
+use rangedb_mvcc::txn::{ActionError, scan_intents};
 use rangedb_mvcc::{Mutation, MvccError, TombstoneSet};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_types::{RangeId, Span, Timestamp};
@@ -61,6 +62,8 @@ pub(super) struct Pass<'a> {
     pub(super) safe_point: Timestamp,
     /// Transactions that began at or below it have ended.
     pub(super) ended_until: Timestamp,
+    /// A recent timestamp, with which the lifetimes of intents are compared.
+    pub(super) now: Timestamp,
     pub(super) abandoned: &'a Abandoned,
 }
 
@@ -137,24 +140,22 @@ impl Pass<'_> {
     /// Reports intents of transactions that have ended. True if the range has any intents, which a later pass may have
     /// to report.
     async fn find_expired_intents(&self, whole: Span) -> Result<bool, PassError> {
-        let (engine, ended_until) = (Arc::clone(self.engine), self.ended_until);
+        let (engine, ended_until, now) = (Arc::clone(self.engine), self.ended_until, self.now);
+        // A prewritten intent does not wait for the safe point: it limits the version up to which a recovery is complete.
+        let is_over = move |lock: &LockRecord| {
+            lock.start_ts <= ended_until || (!lock.pessimistic && lock.expires_at() < now)
+        };
         let scan = tokio::task::spawn_blocking(move || {
             let snapshot = engine.snapshot();
-            let mut expired = intents_below(&*snapshot, &whole, ended_until, INTENTS_MAX)?.intents;
+            let mut expired = scan_intents(&*snapshot, &whole, INTENTS_MAX, is_over)?.intents;
             let tombstones = TombstoneSet::load(&*snapshot, &whole)?;
-            let deletions = tombstones.intents().iter();
+            let deletions = tombstones.intents().iter().filter(|lock| is_over(lock));
             expired.extend(
                 deletions
-                    .filter(|lock| lock.start_ts <= ended_until)
                     .filter_map(|lock| Some((lock.span.as_ref()?.start.clone(), lock.clone()))),
             );
-            let has_intents = match expired.as_slice() {
-                [] => {
-                    !tombstones.intents().is_empty()
-                        || !intents_below(&*snapshot, &whole, Timestamp::MAX, 1)?.intents.is_empty()
-                }
-                _ => true,
-            };
+            let has_intents = !tombstones.intents().is_empty()
+                || !scan_intents(&*snapshot, &whole, 1, |_| true)?.intents.is_empty();
             Ok::<_, ActionError>((expired, has_intents))
         });
         let (expired, has_intents) = scan.await.map_err(|_| PassError::Stopping)??;

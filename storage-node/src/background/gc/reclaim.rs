@@ -57,6 +57,7 @@ impl Reclaimer {
                 .await
                 .map_err(|error| request_error(&error, &handle))?,
             ended_until: Timestamp::ZERO,
+            now: Timestamp::ZERO,
             abandoned: &abandoned,
         };
         let limit = Instant::now() + IN_FLIGHT_LIMIT;

@@ -22,6 +22,8 @@ use tokio::time::Instant;
 const WANTED_FOR: Duration = Duration::from_secs(1);
 /// How long a cache waits for its first allowance. Then it evicts as much as it writes.
 const FIRST_ALLOWANCE_WAIT: Duration = Duration::from_secs(3);
+/// How long writes to a cache wait for disk space. If none becomes free, the cache exceeds its bound instead.
+const SPACE_WAIT_MAX: Duration = Duration::from_secs(15);
 
 /// What happens when a key space reaches its byte limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,6 +75,8 @@ struct LimitState {
     wanted: Option<(u64, Instant)>,
     /// A cache exceeds its allowance, and has no keys that may be evicted.
     cannot_evict: bool,
+    /// Since when the files of a cache are as large as they may be.
+    out_of_space_since: Option<Instant>,
 }
 
 impl LimitState {
@@ -163,6 +167,11 @@ impl Keyspace {
 
     pub fn set_cannot_evict(&self, cannot_evict: bool) {
         self.state.lock().cannot_evict = cannot_evict;
+    }
+
+    pub fn set_out_of_space(&self, is_out_of_space: bool) {
+        let since = &mut self.state.lock().out_of_space_since;
+        *since = is_out_of_space.then(|| since.unwrap_or_else(Instant::now));
     }
 
     /// True if writes have recently waited for a larger allowance.
@@ -259,7 +268,7 @@ impl KeyspaceTable {
     /// Admits `bytes` of new data to a range of a key space with a byte limit.
     ///
     /// # Errors
-    /// `KeyspaceFull`, or `NotReady` if evictions or a larger allowance may soon make space.
+    /// `KeyspaceFull`, or `NotReady` if evictions, compactions or a larger allowance may soon make space.
     pub fn reserve(
         &self,
         keyspace: &Keyspace,
@@ -267,6 +276,9 @@ impl KeyspaceTable {
         bytes: u64,
     ) -> Result<KeyspaceReservation, RequestError> {
         let mut state = keyspace.state.lock();
+        if state.out_of_space_since.is_some_and(|since| since.elapsed() < SPACE_WAIT_MAX) {
+            return Err(RequestError::NotReady("old versions of the cache are being removed"));
+        }
         let (available, granted) = (state.allowance.available_bytes(), state.granted);
         let left = available.saturating_sub_unsigned(bytes);
         let evicts = keyspace.is_cache() && !state.cannot_evict;
@@ -401,5 +413,18 @@ mod tests {
         assert_eq!(write(&table, 60), "full");
         table.update(2, vec![(KeyspaceRule { bytes_max: 500, ..rule("a/") }, None)]);
         assert!(Arc::ptr_eq(&table.find(b"a/1").unwrap().recency, &first.recency));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn writes_to_a_cache_wait_for_disk_space_but_not_without_end() {
+        let table = KeyspaceTable::default();
+        table.update(1, vec![(rule("a/"), GRANTED)]);
+        let write_after = |is_out_of_space| {
+            table.find(b"a/1").unwrap().set_out_of_space(is_out_of_space);
+            write(&table, 1)
+        };
+        assert_eq!([true, false, true].map(write_after), ["waits", "admitted", "waits"]);
+        tokio::time::advance(SPACE_WAIT_MAX).await;
+        assert_eq!(write_after(true), "admitted");
     }
 }
