@@ -1,6 +1,7 @@
 //! Backups that are incomplete or damaged, wrong commands, and gateways that fail in the middle of a job.
 
 use crate::commands::{Administrator, JOB_ERRORS, folder_of, key_option, smallest, version};
+use crate::s3::{self, S3Server};
 use crate::state::{bulk_key, compare, fill};
 use anyhow::{Context as _, Result, ensure};
 use rangedb_client::RangeQuery;
@@ -142,4 +143,25 @@ async fn another_gateway_continues_a_job_and_the_first_one_overwrites_nothing() 
     wait::let_run(Duration::from_secs(2)).await;
     ensure!(client.count(RangeQuery::prefix("copy/")).await? == 0, "the paused gateway wrote");
     cluster.finish(&[UNDER_FAULTS, JOB_ERRORS].concat()).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_gateway_without_access_to_the_store_leaves_the_job_to_another() -> Result<()> {
+    let Some(server) = S3Server::start().await? else {
+        eprintln!("skipped: minio is not installed");
+        return Ok(());
+    };
+    let mut cluster = ProcessCluster::prepare(&Topology { gateways: 2, ..smallest() })?;
+    cluster.gateways.iter_mut().for_each(|it| it.environment.clone_from(&server.environment));
+    cluster.gateways[1].environment.push(("AWS_SECRET_ACCESS_KEY".into(), "wrong".into()));
+    let mut cluster = cluster.start_all().await?;
+    let endpoints = cluster.endpoints();
+    let command = format!("backup schedule {} --log", s3::URL);
+    let schedule = Administrator::of(&endpoints[..1]).run(&command).await?;
+    cluster.gateways[0].kill()?;
+    let admin = Administrator::of(&endpoints[1..]);
+    admin.wait_for_job(&schedule, |job| job["error"] != "").await?;
+    cluster.gateways[0].start()?;
+    admin.wait_until_restorable(cluster.client_of(1).await?.put("key", "value").await?).await?;
+    cluster.finish(JOB_ERRORS).await
 }

@@ -1,9 +1,10 @@
 //! Undoing a mistake without a backup.
 
-use crate::commands::{Administrator, JOB_ERRORS, smallest};
+use crate::commands::{Administrator, JOB_ERRORS, limit, smallest};
 use crate::state::{bulk_key, compare, fill};
 use anyhow::{Result, ensure};
-use rangedb_tests::{ProcessCluster, admin};
+use rangedb_client::TransactionOptions;
+use rangedb_tests::{ProcessCluster, admin, wait};
 use std::time::Duration;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -36,5 +37,32 @@ async fn a_rewind_brings_back_a_moment_and_touches_nothing_else() -> Result<()> 
     admin.run("reclaim bulk/s").await?;
     admin.fails(&format!("rewind bulk/ --to {}", before.0), 1, "older than").await?;
     ensure!(client.get(bulk_key(100)).await?.is_none(), "the refused rewind has written");
+    cluster.finish(JOB_ERRORS).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transaction_with_a_lock_in_a_closed_prefix_can_only_roll_back() -> Result<()> {
+    let cluster = ProcessCluster::start(smallest()).await?;
+    let (client, admin) = (cluster.client().await?, Administrator::of(&cluster.endpoints()));
+    let before = client.put("data/key", "right").await?;
+    client.put("data/key", "wrong").await?;
+    let impatient = client.with_timeout(Duration::from_secs(2));
+    // The rewind waits for this one, so that the prefix stays closed.
+    let blocker = client.begin_pessimistic(TransactionOptions::default()).await?;
+    blocker.put("data/key", "locked").await?;
+    let late = impatient.begin_pessimistic(TransactionOptions::default()).await?;
+    late.put("data/late", "value").await?;
+    let rewind = admin.run(&format!("rewind data/ --to {} --no-wait", before.0)).await?;
+    wait::until("the prefix is closed", limit(), async || {
+        ensure!(impatient.get("data/other").await.is_err());
+        Ok(())
+    })
+    .await?;
+    let committed = late.commit().await;
+    ensure!(format!("{committed:?}").contains("are closed"), "{committed:?}");
+    blocker.rollback().await?;
+    ensure!(client.transaction_status(blocker.id(), "data/key").await?.is_none());
+    admin.wait_for_success(&rewind).await?;
+    ensure!(compare((&client, "data/", before), (&client, "data/")).await? == 1);
     cluster.finish(JOB_ERRORS).await
 }

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 use rangedb_types::Span;
 use std::cmp::Ordering;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 type EntryStream<'a, E> = BoxStream<'a, Result<Entry, E>>;
 
@@ -58,9 +58,11 @@ pub fn difference<'a, E: Send + 'a>(
 /// The effect of consecutive changes: first delete `deleted_spans`, then write `keys`.
 #[derive(Debug, Default)]
 pub struct ChangeSet {
-    pub deleted_spans: Vec<Span>,
+    deleted_spans: Vec<Span>,
     /// The last put or delete of every key that a change has named.
     pub keys: BTreeMap<Bytes, Entry>,
+    /// The keys that no deletion of a span has visited since their last change.
+    undeleted: BTreeSet<Bytes>,
 }
 
 impl ChangeSet {
@@ -68,18 +70,36 @@ impl ChangeSet {
     pub fn add(&mut self, change: Entry, within: &Span) {
         if change.kind() != EntryKind::DeleteRange {
             if within.contains(&change.key) {
+                self.undeleted.insert(change.key.clone());
                 self.keys.insert(change.key.clone(), change);
             }
             return;
         }
         let deleted = Span { start: change.key.to_vec(), end: change.value.to_vec() };
         let Some(deleted) = deleted.intersect(within) else { return };
-        let following = self.keys.range_mut(change.key..);
+        let following = self.undeleted.range(change.key..);
+        let covered: Vec<_> = following.take_while(|key| deleted.contains(key)).cloned().collect();
         // The keys stay in the set: a gateway that has lost its job may still be writing one of them, and only a newer
         // write of the same key prevents that.
-        for (key, entry) in following.take_while(|(key, _)| deleted.contains(key)) {
-            *entry = Entry::delete(key.clone());
+        for key in covered {
+            self.undeleted.remove(&key);
+            self.keys.insert(key.clone(), Entry::delete(key));
         }
         self.deleted_spans.push(deleted);
+    }
+
+    /// The union of the deleted spans, in key order.
+    #[must_use]
+    pub fn deleted_spans(&self) -> Vec<Span> {
+        let mut spans = self.deleted_spans.clone();
+        spans.sort_unstable_by(|a, b| a.start.cmp(&b.start));
+        spans.dedup_by(|next, last| {
+            let joins = last.end.is_empty() || next.start <= last.end;
+            if joins && !last.covers(next) {
+                last.end = std::mem::take(&mut next.end);
+            }
+            joins
+        });
+        spans
     }
 }

@@ -2,17 +2,20 @@
 
 use crate::envelope::CONTENT_BYTES_MAX;
 use crate::error::{Error, Result};
-use futures::{StreamExt as _, TryStreamExt as _, stream};
+use futures::{StreamExt as _, stream};
 use object_store::aws::AmazonS3Builder;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{ObjectStore, ObjectStoreExt as _, PutMode, RetryConfig};
 use std::sync::Arc;
+use std::time::Duration;
 
 const URL_BYTES_MAX: usize = 1_024;
 /// Few, so that an administrator soon sees the error. Jobs try again by themselves.
 const RETRIES_MAX: usize = 3;
+/// The time limit of one call. A network folder whose server is down blocks without an error.
+const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The files below a URL. Names are relative to it.
 #[derive(Clone)]
@@ -73,14 +76,22 @@ impl Store {
         Error::Unavailable { file: self.shown(name), why: error.to_string() }
     }
 
+    async fn timed<T>(&self, name: &str, call: impl Future<Output = T>) -> Result<T> {
+        tokio::time::timeout(CALL_TIMEOUT, call).await.map_err(|_| Error::Unavailable {
+            file: self.shown(name),
+            why: format!("no answer within {CALL_TIMEOUT:?}"),
+        })
+    }
+
     pub(crate) async fn read(&self, name: &str) -> Result<Vec<u8>> {
         let file = self.shown(name);
-        match self.objects.get(&Path::from(name)).await {
+        match self.timed(name, self.objects.get(&Path::from(name))).await? {
             Ok(found) if found.meta.size > CONTENT_BYTES_MAX => {
                 Err(Error::Damaged { file, why: "it is too long" })
             }
             Ok(found) => {
-                found.bytes().await.map(Vec::from).map_err(|error| self.error(name, &error))
+                let bytes = self.timed(name, found.bytes()).await?;
+                bytes.map(Vec::from).map_err(|error| self.error(name, &error))
             }
             Err(object_store::Error::NotFound { .. }) => Err(Error::Missing { file }),
             Err(error) => Err(self.error(name, &error)),
@@ -89,7 +100,8 @@ impl Store {
 
     /// Writes a file atomically and durably. With `PutMode::Create`, a file that exists stays as it is.
     pub(crate) async fn write(&self, name: &str, bytes: Vec<u8>, mode: PutMode) -> Result<()> {
-        match self.objects.put_opts(&Path::from(name), bytes.into(), mode.into()).await {
+        let path = Path::from(name);
+        match self.timed(name, self.objects.put_opts(&path, bytes.into(), mode.into())).await? {
             Ok(_) | Err(object_store::Error::AlreadyExists { .. }) => Ok(()),
             Err(error) => Err(self.error(name, &error)),
         }
@@ -97,28 +109,49 @@ impl Store {
 
     /// The names of the folders in a folder, without their path.
     pub(crate) async fn folders(&self, folder: &str) -> Result<Vec<String>> {
-        let listed = self.objects.list_with_delimiter(Some(&Path::from(folder))).await;
+        let listed =
+            self.timed(folder, self.objects.list_with_delimiter(Some(&Path::from(folder)))).await?;
         let folders = listed.map_err(|error| self.error(folder, &error))?.common_prefixes;
         Ok(folders.iter().filter_map(Path::filename).map(str::to_owned).collect())
     }
 
     /// The names and sizes of all files below a folder.
     pub(crate) async fn files(&self, folder: &str) -> Result<Vec<(String, u64)>> {
-        let files = self.objects.list(Some(&Path::from(folder)));
-        let files = files.map_ok(|file| (file.location.to_string(), file.size));
-        files.try_collect().await.map_err(|error| self.error(folder, &error))
+        let (mut listed, mut files) = (self.objects.list(Some(&Path::from(folder))), Vec::new());
+        while let Some(file) = self.timed(folder, listed.next()).await? {
+            let file = file.map_err(|error| self.error(folder, &error))?;
+            files.push((file.location.to_string(), file.size));
+        }
+        Ok(files)
     }
 
     /// Deletes files, if they exist.
     pub(crate) async fn delete(&self, names: Vec<String>) -> Result<()> {
         let paths = stream::iter(names).map(|name| Ok(Path::from(name)));
         let mut deleted = self.objects.delete_stream(paths.boxed());
-        while let Some(result) = deleted.next().await {
+        while let Some(result) = self.timed("", deleted.next()).await? {
             match result {
                 Ok(_) | Err(object_store::Error::NotFound { .. }) => {}
                 Err(error) => return Err(self.error("", &error)),
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_folder_that_blocks_is_unavailable() {
+        let folder = tempfile::tempdir().unwrap();
+        // Opening a pipe blocks until its other end is opened.
+        let pipe = folder.path().join("file");
+        assert!(std::process::Command::new("mkfifo").arg(&pipe).status().unwrap().success());
+        let store = Store::open(folder.path().to_str().unwrap()).unwrap();
+        let (read, ()) = tokio::join!(store.read("file"), tokio::time::advance(CALL_TIMEOUT * 2));
+        std::fs::write(pipe, "").unwrap();
+        assert!(read.unwrap_err().to_string().contains("no answer"));
     }
 }

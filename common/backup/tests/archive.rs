@@ -184,7 +184,9 @@ proptest! {
             set.add(change, &within);
         }
         expected.retain(|key, _| within.contains(key));
-        actual.retain(|key, _| !set.deleted_spans.iter().any(|span| span.contains(key)));
+        let deleted = set.deleted_spans();
+        prop_assert!(deleted.windows(2).all(|pair| pair[0].end < pair[1].start), "keys are deleted twice");
+        actual.retain(|key, _| !deleted.iter().any(|span| span.contains(key)));
         set.keys.values().for_each(|change| apply(&mut actual, change));
         prop_assert_eq!(actual, expected);
     }

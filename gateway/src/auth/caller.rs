@@ -193,8 +193,22 @@ impl Caller {
     /// # Errors
     /// `PermissionDenied` if the action is not allowed for the key; `PrefixClosed`.
     pub fn may(&self, action: Action, key: &[u8]) -> Result<(), Failure> {
+        self.may_even_if_closed(action, key)?;
+        self.auth.closed.check_key(key)
+    }
+
+    /// For calls that only end an earlier write, which a restore or rewind may be waiting for.
+    pub(super) fn may_even_if_closed(&self, action: Action, key: &[u8]) -> Result<(), Failure> {
         let allowed = self.session.permissions().allows_key(action, key);
-        if allowed { self.auth.closed.check_key(key) } else { Err(denied(action, key)) }
+        if allowed { Ok(()) } else { Err(denied(action, key)) }
+    }
+
+    /// For keys whose permissions an earlier call has checked. An empty `end` is unbounded.
+    ///
+    /// # Errors
+    /// `PrefixClosed`.
+    pub fn check_open(&self, start: &[u8], end: &[u8]) -> Result<(), Failure> {
+        self.auth.closed.check_span(start, End::from_wire(end))
     }
 
     /// # Errors

@@ -62,8 +62,6 @@ macro_rules! needs_key {
 needs_key! {
     GetRequest: Read, |_| 1;
     PutRequest: Write, |put| units_of_write(put.key.len() + put.value.len());
-    // Its answer tells about the write, and it can prevent one.
-    CommitStatusRequest: Write, |_| 1;
     DeleteRequest: Write, |delete| units_of_write(delete.key.len());
 }
 
@@ -159,9 +157,20 @@ impl Protected for AcquireRequest {
     }
 }
 
+impl Protected for CommitStatusRequest {
+    fn check(&self, caller: &Caller) -> Result<(), Failure> {
+        // Its answer tells about the write, and it can prevent one.
+        caller.may_even_if_closed(Action::Write, &self.key)
+    }
+}
+
 impl Protected for RollbackRequest {
     fn check(&self, caller: &Caller) -> Result<(), Failure> {
-        if self.key.is_empty() { Ok(()) } else { caller.may(Action::Write, &self.key) }
+        if self.key.is_empty() {
+            Ok(())
+        } else {
+            caller.may_even_if_closed(Action::Write, &self.key)
+        }
     }
 
     /// Others wait for its locks.

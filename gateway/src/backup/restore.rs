@@ -186,7 +186,7 @@ impl Restorer<'_> {
 
     async fn apply(&self, changes: ChangeSet, until: Timestamp) -> Result<(), JobError> {
         let Self { run, task, .. } = self;
-        for span in &changes.deleted_spans {
+        for span in &changes.deleted_spans() {
             // Key by key, because a late deletion of a span would not conflict with newer writes.
             let keys = scan::keys(&run.jobs, &self.target_span(span), run.jobs.now().await?);
             let deletes = keys.map_ok(|entry| Entry::delete(entry.key)).boxed();

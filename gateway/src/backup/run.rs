@@ -13,6 +13,8 @@ use tokio::time::{Instant, sleep, sleep_until};
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause before a job tries again after an error.
 const ERROR_PAUSE: Duration = Duration::from_secs(2);
+/// After this time without access to the store, another gateway gets to try.
+const STORE_OUTAGE_MAX: Duration = Duration::from_secs(10);
 /// Longer messages and errors are cut.
 const TEXT_BYTES_MAX: usize = 16 << 10;
 
@@ -36,6 +38,12 @@ struct RunState {
     progress: Progress,
     /// By activity.
     errors: [Option<String>; 2],
+    /// By activity: the first and the last of consecutive attempts that could not reach the store.
+    store_outages: [Option<(Instant, Instant)>; 2],
+    /// The error of the last holder, until this one makes progress. A job with an error does not renew its hold.
+    inherited_error: String,
+    /// False after a failure to open the archive, for example in a folder that is not mounted.
+    has_archive: bool,
     /// The number of the last report. A report contains all updates of the earlier ones.
     sequence: u64,
     lease_expires: Timestamp,
@@ -50,6 +58,9 @@ impl Run {
         let state = Mutex::new(RunState {
             progress: job.progress.clone(),
             errors: Default::default(),
+            store_outages: Default::default(),
+            inherited_error: job.progress.error.clone(),
+            has_archive: true,
             sequence: job.lease.sequence,
             lease_expires: job.lease.expires,
             next_byte: Instant::now(),
@@ -58,7 +69,10 @@ impl Run {
     }
 
     pub(super) async fn archive(&self, location: &Location) -> Result<Archive, JobError> {
-        Ok(Archive::open(Store::open(&location.url)?, &location.cluster, self.key.clone()).await?)
+        let opened =
+            Archive::open(Store::open(&location.url)?, &location.cluster, self.key.clone()).await;
+        self.state.lock().has_archive = opened.is_ok();
+        Ok(opened?)
     }
 
     pub(super) fn progress(&self) -> Progress {
@@ -97,7 +111,19 @@ impl Run {
     }
 
     pub(super) fn set_error(&self, activity: Activity, error: Option<&JobError>) {
-        self.state.lock().errors[activity as usize] = error.map(ToString::to_string);
+        let (mut state, now) = (self.state.lock(), Instant::now());
+        state.errors[activity as usize] = error.map(ToString::to_string);
+        state.inherited_error.clear();
+        let is_outage =
+            matches!(error, Some(JobError::Archive(it)) if it.is_retryable() || !state.has_archive);
+        let outage = &mut state.store_outages[activity as usize];
+        *outage = is_outage.then(|| (outage.map_or(now, |(first, _)| first), now));
+    }
+
+    /// True if this gateway should leave the job to one that may have better access to the store.
+    pub(super) fn has_lost_store(&self) -> bool {
+        let outages = self.state.lock().store_outages;
+        outages.into_iter().flatten().any(|(first, last)| last - first >= STORE_OUTAGE_MAX)
     }
 
     /// Shows an error to administrators, and pauses before the next attempt.
@@ -114,7 +140,7 @@ impl Run {
         let (sequence, mut progress) = {
             let mut own = self.state.lock();
             own.sequence += 1;
-            let error = own.errors.iter().flatten().next().cloned().unwrap_or_default();
+            let error = own.errors.iter().flatten().next().unwrap_or(&own.inherited_error).clone();
             (own.sequence, Progress { error, ..own.progress.clone() })
         };
         for text in [&mut progress.message, &mut progress.error] {
@@ -128,9 +154,9 @@ impl Run {
         Ok(())
     }
 
-    /// Reports regularly. Returns when the job was cancelled or has passed to another gateway.
+    /// Reports regularly. Returns when the job was cancelled, has passed to another gateway, or should.
     pub(super) async fn keep_lease(&self) {
-        loop {
+        while !self.has_lost_store() {
             sleep(REPORT_INTERVAL).await;
             if self.report(JobState::Running).await.is_err_and(|error| !error.is_retryable()) {
                 return;

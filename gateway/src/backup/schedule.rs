@@ -75,6 +75,9 @@ async fn back_up_if_due(run: &Run, schedule: &Schedule) -> Result<(), JobError> 
     let mut version = progress.backing_up;
     if version.is_zero() {
         if !is_due(schedule, &progress, run.jobs.dispatcher.timestamps.latest_seen()) {
+            if !schedule.log {
+                run.set_error(Activity::Main, None);
+            }
             return Ok(());
         }
         version = run.jobs.now().await?;

@@ -9,7 +9,7 @@ use crate::auth::Auth;
 use crate::backoff::Backoff;
 use futures::FutureExt as _;
 use rangedb_backup::{Entry, Verifier};
-use rangedb_backup_jobs::{Job, JobState, Location, Task};
+use rangedb_backup_jobs::{Job, JobState, LEASE, Location, Task};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,6 +19,8 @@ use tonic::Code;
 
 const RETRY_PAUSE_FIRST: Duration = Duration::from_millis(50);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(1);
+/// The time in which another gateway claims a job whose lease has expired.
+const CLAIM_TIME: Duration = Duration::from_secs(3);
 
 /// Runs until cancelled. Other gateways then continue the jobs of this one, whose `address` administrators see.
 pub async fn execute_jobs(
@@ -71,8 +73,16 @@ async fn claim_and_execute(jobs: Jobs, id: u64, address: String) {
     };
     tracing::info!(job = id, kind = run.job.task.kind(), "executing a backup job");
     let result = tokio::select! {
-        result = execute(&run) => result,
-        () = run.keep_lease() => return tracing::info!(job = id, "lost the lease of a backup job"),
+        result = execute(&run) => Some(result),
+        () = run.keep_lease() => None,
+    };
+    let Some(result) = result else {
+        tracing::info!(job = id, "no longer executing a backup job");
+        if run.has_lost_store() {
+            // This gateway does not claim the job again while this task runs.
+            tokio::time::sleep(LEASE + CLAIM_TIME).await;
+        }
+        return;
     };
     run.set_error(Activity::Main, result.as_ref().err());
     let state = match result {

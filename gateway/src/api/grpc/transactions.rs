@@ -156,7 +156,12 @@ impl TransactionsService {
         };
         let is_first = received.is_first;
         let (writes, reads, digest) = received.writes.sorted_with_digest(reads).await?;
-        if token.pessimistic.is_some() {
+        if let Some(state) = &token.pessimistic {
+            state
+                .spans
+                .as_slice()
+                .iter()
+                .try_for_each(|(start, end)| caller.check_open(start, end))?;
             return self
                 .commit_pessimistic(token, writes, (reads, is_first), memory, deadline)
                 .await;
