@@ -3,6 +3,7 @@
 use anyhow::{Context as _, Result, ensure};
 use rangedb_client::Version;
 use rangedb_tests::child::{self, Output};
+use rangedb_tests::secured::ADMIN;
 use rangedb_tests::{ProcessCluster, Topology, full, wait};
 use serde_json::Value;
 use std::time::Duration;
@@ -18,6 +19,18 @@ pub fn limit() -> Duration {
 /// One process of each kind.
 pub fn smallest() -> Topology {
     Topology { placement: 1, nodes: 1, gateways: 1, ..Topology::default() }
+}
+
+/// Starts a cluster with TLS and logins.
+pub async fn start_secured(nodes: usize) -> Result<(ProcessCluster, Administrator)> {
+    let cluster = ProcessCluster::start(Topology { secure: true, nodes, ..smallest() }).await?;
+    let certificates = &cluster.secured()?.certificates;
+    let identity = certificates.clients.issue(&[&certificates.client_uri(ADMIN)])?;
+    let folder =
+        certificates.client_folder("administrator", &[&certificates.processes], Some(&identity))?;
+    let mut admin = Administrator::of(&cluster.endpoints());
+    admin.options.extend(["--certs-dir".to_owned(), folder.display().to_string()]);
+    Ok((cluster, admin))
 }
 
 /// A folder for backups, beside the data of a cluster.

@@ -4,6 +4,7 @@ mod broken;
 mod commands;
 mod metadata;
 mod moments;
+mod recovery;
 mod rewind;
 mod s3;
 mod schedule;

@@ -1,13 +1,12 @@
 //! What a new cluster gets from a backup besides keys.
 
-use crate::commands::{Administrator, folder_of, key_option, smallest};
+use crate::commands::{Administrator, folder_of, key_option, smallest, start_secured};
 use anyhow::{Result, ensure};
 use rangedb_proto::internal::v1::RaiseTimestampsRequest;
 use rangedb_proto::internal::v1::placement_backups_client::PlacementBackupsClient;
 use rangedb_tests::logs::PEER_LOST;
 use rangedb_tests::processes::READY_LIMIT;
-use rangedb_tests::secured::ADMIN;
-use rangedb_tests::{ProcessCluster, Topology, wait};
+use rangedb_tests::{ProcessCluster, wait};
 use rangedb_types::Timestamp;
 
 const PASSWORD: &str = "the password of ann";
@@ -42,20 +41,9 @@ async fn versions_go_on_above_those_of_a_source_whose_clock_was_ahead() -> Resul
     source.finish(&allowed).await
 }
 
-async fn start_secured() -> Result<(ProcessCluster, Administrator)> {
-    let cluster = ProcessCluster::start(Topology { secure: true, ..smallest() }).await?;
-    let certificates = &cluster.secured()?.certificates;
-    let identity = certificates.clients.issue(&[&certificates.client_uri(ADMIN)])?;
-    let folder =
-        certificates.client_folder("administrator", &[&certificates.processes], Some(&identity))?;
-    let mut admin = Administrator::of(&cluster.endpoints());
-    admin.options.extend(["--certs-dir".to_owned(), folder.display().to_string()]);
-    Ok((cluster, admin))
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn users_and_settings_come_back_and_secrets_are_stored_only_encrypted() -> Result<()> {
-    let (source, admin) = start_secured().await?;
+    let (source, admin) = start_secured(1).await?;
     let caller = source.caller(0).await?;
     caller.create_role("orders", &[("write", b"orders/")]).await?;
     caller.create_user("ann", PASSWORD, &["orders"]).await?;
@@ -84,7 +72,7 @@ async fn users_and_settings_come_back_and_secrets_are_stored_only_encrypted() ->
         "{log}"
     );
 
-    let (target, admin) = start_secured().await?;
+    let (target, admin) = start_secured(1).await?;
     admin.run(&format!("backup restore {encrypted} --metadata")).await?;
     ensure!(admin.run("config get range_split_size").await?["value"] == "4MiB");
     ensure!(admin.run("keyspaces list").await?[0]["prefix"] == "sessions/");

@@ -11,7 +11,7 @@ use rangedb_client::proto::{GetRangeRequest, MoveReplicaRequest, TransferLeaderR
 use rangedb_client::{Client, RangeQuery, TransactionOptions, Version};
 use rangedb_proto::internal::v1::StoredPoints;
 use rangedb_tests::child::{self, Output};
-use rangedb_tests::logs::UNDER_FAULTS;
+use rangedb_tests::logs::{MAJORITY_LOST, UNDER_FAULTS};
 use rangedb_tests::{ProcessCluster, Topology, admin, rounds, seed, wait};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -22,13 +22,6 @@ use tokio::task::JoinSet;
 pub const LIMIT: Duration = Duration::from_secs(90);
 const ACCOUNTS: usize = 80;
 const CLIENTS: u64 = 4;
-/// Messages that are expected while a majority is missing, and when a lost process returns.
-pub const MAJORITY_LOST: &[&str] = &[
-    "ready although some ranges have no leader",
-    "other nodes cannot reach a storage node",
-    "was declared lost",
-    "was removed from the cluster",
-];
 
 /// Runs `rangedb-cli admin` with these words.
 pub async fn cli(cluster: &ProcessCluster, words: &str) -> Result<Output> {

@@ -1,9 +1,9 @@
 //! Placement loses its quorum for good, and is recovered from an outdated member, or from a backup.
 
-use crate::recover::{LIMIT, MAJORITY_LOST, has, node_ids, plan, put, refuse, succeed};
+use crate::recover::{LIMIT, has, node_ids, plan, put, refuse, succeed};
 use anyhow::{Context as _, Result, ensure};
 use rangedb_client::Client;
-use rangedb_tests::logs::UNDER_FAULTS;
+use rangedb_tests::logs::{MAJORITY_LOST, UNDER_FAULTS};
 use rangedb_tests::{ProcessCluster, Topology, admin, wait};
 use std::path::Path;
 use std::time::Instant;

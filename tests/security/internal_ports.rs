@@ -4,6 +4,8 @@
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
+use prost::Message as _;
+use rangedb_proto::internal::v1::HelloRequest;
 use rangedb_tests::ProcessCluster;
 use rangedb_tests::certificates::{Authority, Issued};
 use rangedb_tests::secured::{ADMIN, Secured};
@@ -94,7 +96,16 @@ pub async fn check(cluster: &ProcessCluster) -> Result<()> {
         }
     }
     ensure!(wrong.is_empty(), "{} wrong answers:\n  {}", wrong.len(), wrong.join("\n  "));
-    Ok(())
+    claim_newer_generation(cluster).await
+}
+
+/// Regression: this made the member exit with an error, which the end of the test notices.
+async fn claim_newer_generation(cluster: &ProcessCluster) -> Result<()> {
+    let secured = cluster.secured()?;
+    let node = secured.certificates.processes.issue(&[&secured.certificates.process_uri(NODE)])?;
+    let caller = secured.connect(&cluster.placement[0].grpc, Some(&node)).await?;
+    let hello = HelloRequest { generation: u64::MAX }.encode_to_vec();
+    Ok(caller.attempt("rangedb.internal.v1.Placement/Hello", hello.into()).await?)
 }
 
 /// A log filter of `trace` would write keys and values into the logs.

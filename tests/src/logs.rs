@@ -41,6 +41,14 @@ pub const UNDER_FAULTS: &[&str] = &[
     "remotely-reset pending-accept streams reached limit",
 ];
 
+/// Messages that are expected while a majority is missing, and when a lost process returns.
+pub const MAJORITY_LOST: &[&str] = &[
+    "ready although some ranges have no leader",
+    "other nodes cannot reach a storage node",
+    "was declared lost",
+    "was removed from the cluster",
+];
+
 /// Messages of healthy clusters: openraft warns of votes that arrive late in an election.
 const HARMLESS: &[&str] = &["A message will be ignored because vote changed"];
 

@@ -84,9 +84,19 @@ pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
             return print(&admin, &status);
         }
     };
+    // Its report would offer a rewind to the moment of that recovery.
+    if action == Action::Apply && fetch(&mut admin).await?.phase() == Phase::Done {
+        return Err(Failure::not_met(
+            "nothing was applied: the last recovery has ended (`admin recover status`); after another loss, begin with `admin recover plan --lost NODES`",
+        ));
+    }
     let request =
         admin.request(RecoverRequest { action: action.into(), lost_node_ids, create_empty });
     let mut status = written(admin.client.recover(request).await)?;
+    if action == Action::Cancel {
+        // Not the report of an earlier recovery.
+        return print(&admin, &RecoveryStatus::default());
+    }
     let (deadline, mut printed) = (admin.wait_until(LIMIT), String::new());
     while !status.waiting_for.is_empty() {
         if Instant::now() >= deadline {
@@ -199,7 +209,7 @@ fn text(status: &RecoveryStatus) -> String {
         lines.push("no range has lost its majority".to_owned());
     }
     if has_empty {
-        lines.push("keys without a survivor can only be restored from a backup".to_owned());
+        lines.push("keys without a survivor can only be restored from a backup, with --to a moment before the loss".to_owned());
     }
     if status.ranges.iter().any(|range| range.node_id != 0) {
         lines.push(rewind_advice(status));
@@ -207,8 +217,8 @@ fn text(status: &RecoveryStatus) -> String {
     if status.phase() == Phase::Planned {
         let flag = if has_empty { " --create-empty" } else { "" };
         lines.push(format!(
-"scheduling and garbage collection are paused until one of:\n  rangedb-cli admin recover apply{flag}\n  rangedb-cli admin recover cancel"
-));
+            "scheduling and garbage collection are paused until one of:\n  rangedb-cli admin recover apply{flag}\n  rangedb-cli admin recover cancel"
+        ));
     } else {
         lines.push("all ranges serve again".to_owned());
     }

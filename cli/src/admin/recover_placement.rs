@@ -73,10 +73,18 @@ fn print(
         let mut lines =
             vec![format!("cluster {cluster_id} as of {time}: {nodes} nodes, {ranges} ranges")];
         lines.extend(source.last_entry.map(|(term, index)| {
-format!("last log entry: term {term}, index {index}; of several members, use the one with the greatest")
-}));
+            format!("last log entry: term {term}, index {index}; of several members, use the one with the greatest")
+        }));
         lines.push(
             "later changes of settings, key spaces, holds, users and API keys are lost".to_owned(),
+        );
+        lines.push(if source.last_entry.is_some() {
+            "backups, restores and rewinds that were running fail: see `admin backup status` afterwards".to_owned()
+        } else {
+            "a backup has no holds and no schedule: run `admin backup schedule` again afterwards".to_owned()
+        });
+        lines.push(
+            "the new member needs --certs-dir or --insecure if the old ones had it".to_owned(),
         );
         if !json.has_secrets {
             lines.push(

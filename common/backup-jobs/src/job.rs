@@ -169,6 +169,27 @@ impl Job {
         self.is_running() || self.progress.closed
     }
 
+    /// The job after a recovery, which may have lost what it has read or written; `None` if it is not affected. A schedule
+    /// begins again under a new lease, and other jobs fail.
+    #[must_use]
+    pub fn after_recovery(mut self) -> Option<Self> {
+        match self.task {
+            _ if !self.is_running() => return None,
+            Task::Verify { .. } => return None,
+            Task::Schedule(_) => {
+                (self.progress.backing_up, self.progress.log) = (Timestamp::ZERO, None);
+                self.lease.holder = 0;
+            }
+            Task::Backup { .. } | Task::Restore(_) | Task::Rewind { .. } => {
+                self.state = JobState::Failed;
+                self.progress.closed &= self.progress.has_written;
+                "it was ended by a recovery from the loss of a majority"
+                    .clone_into(&mut self.progress.error);
+            }
+        }
+        Some(self)
+    }
+
     /// The prefix that applications cannot use.
     #[must_use]
     pub fn closed_prefix(&self) -> Option<&[u8]> {

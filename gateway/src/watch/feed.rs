@@ -160,7 +160,8 @@ impl Feed {
                     tokio::time::sleep(ROUND_PAUSE).await;
                 }
                 Err(Failure::VersionTooOld { .. }) => {
-                    // This gateway was suspended or cut off for very long. Each watch goes on from its own version.
+                    // This gateway was suspended or cut off for very long, or a range was recovered.
+                    // Each watch goes on from its own version.
                     self.hub.remove(&self.handle, || true);
                     self.subscribers.end();
                     return;

@@ -21,8 +21,8 @@ impl Consensus {
             self.read(|state| (state.cluster_id().is_some(), state.generation().number));
         if has_state && known > own {
             self.core.fail(Failure(
-"placement was recovered without this member; delete its data folder, and add it again under a new id".to_owned(),
-));
+                "placement was recovered without this member; move its data folder away, and add it again under a new id".to_owned(),
+            ));
         }
         own
     }

@@ -6,6 +6,7 @@ use crate::state::{Command, Response as CommandResponse};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::placement_server::Placement;
 use rangedb_proto::v1::PlacementMember;
+use rangedb_service::grpc::{ConnectionInfo, PeerIdentity, ProcessKind, ProcessKinds};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
@@ -60,8 +61,14 @@ impl Placement for Services {
         request: Request<wire::HelloRequest>,
     ) -> Result<Response<wire::HelloResponse>, Status> {
         let cluster_id = self.consensus.cluster_id();
+        // The certificate of a storage node must not be enough to stop a member.
+        let peer = request.extensions().get::<ConnectionInfo>().and_then(|it| it.peer.as_ref());
+        let gateways = ProcessKinds::of(ProcessKind::Gateway);
+        let is_node =
+            matches!(peer, Some(PeerIdentity::Process(kinds)) if !kinds.intersects(gateways));
+        let known = if is_node { 0 } else { request.get_ref().generation };
         Ok(Response::new(wire::HelloResponse {
-            generation: self.consensus.check_generation(request.get_ref().generation),
+            generation: self.consensus.check_generation(known),
             cluster_id: cluster_id.map(|id| id.to_string()).unwrap_or_default(),
             member_id: self.id.get(),
             leader_address: self.leader_address(),

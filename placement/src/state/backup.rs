@@ -9,7 +9,8 @@ use super::{
     BACKUP_JOBS, CONFIG, HOLDS, KEYSPACES, META_PREFIX, NEXT_ID, SECRETS, State, is_secret,
 };
 use rangedb_backup_jobs::{
-    Change as JobChange, Job, Rejection as JobRejection, StoredEncryptionKey, Task, decide,
+    Change as JobChange, Job, JobState, Rejection as JobRejection, StoredEncryptionKey, Task,
+    decide,
 };
 use rangedb_types::Timestamp;
 
@@ -70,6 +71,27 @@ impl State {
             changes.extend(keys.map(|key| (key, None)));
         }
         (Response::BackupJob(Box::new(job)), changes)
+    }
+
+    /// Ends the jobs that must not continue across a recovery.
+    pub(super) fn interrupt_backup_jobs(&self) -> Vec<Change> {
+        let mut changes = Vec::new();
+        for job in self.backup_jobs().into_iter().filter_map(Job::after_recovery) {
+            let id = job.id;
+            changes
+                .extend([put(format!("{BACKUP_JOBS}{id}"), &job), (format!("{HOLDS}{id}"), None)]);
+            changes.extend((!job.is_running()).then(|| (key_of(id), None)));
+        }
+        changes
+    }
+
+    /// True if a rewind of all keys has succeeded that began after this id was allocated.
+    pub(super) fn is_rewound_since(&self, id: u64) -> bool {
+        let is_rewind =
+            |job: &Job| matches!(&job.task, Task::Rewind { prefix, .. } if prefix.is_empty());
+        self.backup_jobs
+            .values()
+            .any(|job| job.id > id && job.state == JobState::Succeeded && is_rewind(job))
     }
 
     /// The oldest version that the retention or a hold keeps.

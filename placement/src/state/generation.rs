@@ -2,14 +2,17 @@
 //!
 //! That state may be old. Invariant: ids, timestamps and revisions of the new generation are above all of the old one.
 
+use super::hold::Hold;
 use super::meta::Change;
 use super::meta::put;
+use super::recovery::ALL_VERSIONS;
 use super::{
-    CorruptState, MEMBERS, META_PREFIX, MetaEntry, NEXT_ID, NEXT_NODE_ID, RANGE_JOBS, State,
+    CorruptState, HOLDS, MEMBERS, META_PREFIX, MetaEntry, NEXT_ID, NEXT_NODE_ID, RANGE_JOBS, State,
     TIMESTAMPS_UNTIL,
 };
 use rangedb_types::{NodeId, Timestamp};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 
 const GENERATION: &str = "_/cluster/generation";
 /// How many ids are left out, because the lost members may have handed them out.
@@ -17,6 +20,8 @@ const IDS_SKIPPED: u64 = 1_000_000;
 const NODE_IDS_SKIPPED: u64 = 1_000;
 /// How far a timestamp may be ahead of the newest one that a node has seen or stored, in milliseconds.
 const TIMESTAMP_MARGIN_MS: u64 = 10_000;
+/// How long all versions are kept, in milliseconds: a recovery of ranges could not be planned while placement was down.
+const HOLD_MS: u64 = 3_600_000;
 
 /// `_/cluster/generation`; absent until the first recovery of placement.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,7 +42,8 @@ impl State {
         serde_json::from_str(self.meta.get(key)?.0).ok()
     }
 
-    /// The first state of the next generation, without members and range jobs. `now_ms` is the time of day.
+    /// The first state of the next generation, without members, range jobs and running backup jobs, all of which may
+    /// have ended since. `now_ms` is the time of day.
     ///
     /// # Errors
     /// `CorruptState` if an entry cannot be decoded.
@@ -45,18 +51,28 @@ impl State {
         let number = now_ms.max(self.generation().number + 1);
         // There is less than one revision a millisecond.
         let revision = number.max(self.revision() + 1);
-        let changes = [
+        let (hold_id, until) =
+            (self.next_id + IDS_SKIPPED, self.timestamps_until.max(Timestamp::new(now_ms, 0)));
+        let (expires, purpose) =
+            (Timestamp::new(until.physical_ms() + HOLD_MS, 0), "recovery of placement".to_owned());
+        let mut changes = BTreeMap::from([
             put(GENERATION, &Generation { number, awaits_survey: true }),
-            put(NEXT_ID, &(self.next_id + IDS_SKIPPED)),
+            put(NEXT_ID, &(hold_id + 1)),
             put(NEXT_NODE_ID, &(self.next_node_id + NODE_IDS_SKIPPED)),
-            put(TIMESTAMPS_UNTIL, &self.timestamps_until.max(Timestamp::new(now_ms, 0))),
-        ];
-        let changed = changes
-            .into_iter()
-            .filter_map(|(key, value)| Some(MetaEntry { key, value: value?, revision }));
+            put(TIMESTAMPS_UNTIL, &until),
+            put(
+                format!("{HOLDS}{hold_id}"),
+                &Hold { hold_id, version: ALL_VERSIONS, expires, purpose },
+            ),
+        ]);
+        changes.extend(self.interrupt_backup_jobs());
+        let changed = changes.iter().filter_map(|(key, value)| {
+            Some(MetaEntry { key: key.clone(), value: value.clone()?, revision })
+        });
         let kept = self
             .meta_list(META_PREFIX, "")
-            .filter(|it| !it.key.starts_with(MEMBERS) && !it.key.starts_with(RANGE_JOBS));
+            .filter(|it| !it.key.starts_with(MEMBERS) && !it.key.starts_with(RANGE_JOBS))
+            .filter(|it| !changes.contains_key(&it.key));
         Self::restore(revision, kept.chain(changed))
     }
 

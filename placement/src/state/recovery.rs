@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 const RECOVERY: &str = "_/cluster/recovery";
 const SPANS: &str = "_/cluster/recovered/";
 /// A hold of this version stops garbage collection.
-const ALL_VERSIONS: Timestamp = Timestamp(1);
+pub(super) const ALL_VERSIONS: Timestamp = Timestamp(1);
 
 /// How far a recovery is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,6 +41,8 @@ pub struct Recovery {
     pub hold_id: u64,
     /// Once it is done: the greatest safe point of any range.
     pub oldest_version: Timestamp,
+    /// The recovery before this one, if its spans were kept. `Cancel` returns to it.
+    pub previous: Option<Box<Self>>,
 }
 
 /// `_/cluster/recovered/<range id>/<start>`: keys, and the replica from which they are recovered.
@@ -121,6 +123,9 @@ impl State {
                 let mut changes: Vec<_> =
                     known.lost.iter().map(|id| self.remove_lost_node(*id)).collect();
                 changes.push(self.recovery_hold(known.hold_id, Some(ALL_VERSIONS)));
+                if known.phase == RecoveryPhase::Planned {
+                    changes.extend(self.interrupt_backup_jobs());
+                }
                 let (phase, create_empty) =
                     (RecoveryPhase::Applying, create_empty || known.create_empty);
                 changes.push(put(
@@ -133,7 +138,9 @@ impl State {
                 "the recovery was applied in part; finish it with `admin recover apply`",
             )),
             (RecoveryChange::Cancel, Some(known)) => {
-                Ok(vec![(RECOVERY.to_owned(), None), self.recovery_hold(known.hold_id, None)])
+                let previous =
+                    known.previous.map_or((RECOVERY.to_owned(), None), |it| put(RECOVERY, &it));
+                Ok(vec![previous, self.recovery_hold(known.hold_id, None)])
             }
             (RecoveryChange::AddSpans(spans), Some(_)) => {
                 Ok(spans.iter().filter_map(|span| self.add_span(span)).collect())
@@ -149,7 +156,12 @@ impl State {
                     hold,
                     put(
                         RECOVERY,
-                        &Recovery { phase: RecoveryPhase::Done, oldest_version, ..known },
+                        &Recovery {
+                            phase: RecoveryPhase::Done,
+                            oldest_version,
+                            previous: None,
+                            ..known
+                        },
                     ),
                 ])
             }
@@ -164,12 +176,22 @@ impl State {
         if let Some(&node_id) = lost.iter().find(|id| !self.may_have_assigned(**id)) {
             return Err(Rejection::UnknownNode { node_id });
         }
+        let done = self.recovery().filter(|_| known.is_none());
+        if done.as_ref().is_some_and(|done| lost.is_subset(&done.lost)) {
+            return Err(refused(
+                "the loss of these nodes is recovered already; `admin recover status` shows the result",
+            ));
+        }
         let mut changes = Vec::new();
         let mut recovery = known.unwrap_or_else(|| {
             let hold_id = self.next_id.max(1);
             changes.push(put(NEXT_ID, &(hold_id + 1)));
-            changes.extend(self.meta_list(SPANS, "").map(|entry| (entry.key, None)));
-            Recovery { hold_id, ..Recovery::default() }
+            // Until its rewind, the transactions that the last recovery has torn are in every later version.
+            let previous = done.filter(|done| self.awaits_rewind(done)).map(Box::new);
+            if previous.is_none() {
+                changes.extend(self.meta_list(SPANS, "").map(|entry| (entry.key, None)));
+            }
+            Recovery { hold_id, previous, ..Recovery::default() }
         });
         if !lost.is_subset(&recovery.lost) {
             // The administrator has not seen yet what the loss of these nodes means.
@@ -181,6 +203,12 @@ impl State {
             self.recovery_hold(recovery.hold_id, Some(ALL_VERSIONS)),
         ]);
         Ok(changes)
+    }
+
+    fn awaits_rewind(&self, done: &Recovery) -> bool {
+        let hold = self.record::<Hold>(&format!("{HOLDS}{}", done.hold_id));
+        hold.is_some_and(|hold| hold.expires > self.timestamps_until)
+            && !self.is_rewound_since(done.hold_id)
     }
 
     /// A source keeps its first record: an interrupted replacement may have applied entries that were never committed.
@@ -214,5 +242,74 @@ impl State {
             state,
         });
         put(format!("{NODES}{node_id}"), &NodeRecord { state, ..node })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::Command;
+    use rangedb_backup_jobs::{Change as JobChange, JobState, StoredEncryptionKey, Task};
+
+    /// A new generation accepts the ids of nodes that it has no record of.
+    fn state_with_nodes() -> State {
+        State::default().next_generation(1).unwrap()
+    }
+
+    fn recover(state: &mut State, node: u64, complete_version: Timestamp) -> Option<Timestamp> {
+        let (lost, source) = (BTreeSet::from([NodeId(node)]), Some((RangeId(node), NodeId(1))));
+        let (start, end) = (StoredKey(Vec::new()), StoredKey(Vec::new()));
+        for change in [
+            RecoveryChange::Plan { lost: lost.clone() },
+            RecoveryChange::Apply { create_empty: false },
+            RecoveryChange::AddSpans(vec![RecoveredSpan { start, end, source, complete_version }]),
+            RecoveryChange::Finish { lost, oldest_version: Timestamp::ZERO },
+        ] {
+            state.apply(&Command::Recover(change));
+        }
+        rewind_version(&state.recovered_spans())
+    }
+
+    fn change_job(state: &mut State, change: JobChange) {
+        state.apply(&Command::ChangeBackupJob { change: change.into(), now: Timestamp(100) });
+    }
+
+    fn start_rewind(state: &mut State) -> u64 {
+        let (task, key) = (
+            Task::Rewind { prefix: Vec::new(), to: Timestamp(10) },
+            StoredEncryptionKey::default(),
+        );
+        change_job(state, JobChange::Start { request: 1, task, bytes_per_second: 0, key });
+        state.backup_jobs()[0].id
+    }
+
+    #[test]
+    fn a_second_recovery_keeps_the_moment_of_the_first_until_its_rewind() {
+        let mut state = state_with_nodes();
+        assert_eq!(recover(&mut state, 2, Timestamp(10)), Some(Timestamp(10)));
+        let repeated = RecoveryChange::Plan { lost: [NodeId(2)].into() };
+        assert!(state.decide_recovery(&repeated).is_err());
+        state.apply(&Command::Recover(RecoveryChange::Plan { lost: [NodeId(3)].into() }));
+        state.apply(&Command::Recover(RecoveryChange::Cancel));
+        assert_eq!(recover(&mut state, 3, Timestamp(20)), Some(Timestamp(10)));
+        let (id, holder, progress) = (start_rewind(&mut state), 1, Default::default());
+        change_job(&mut state, JobChange::Claim { id, holder, gateway: String::new() });
+        change_job(
+            &mut state,
+            JobChange::Report { id, holder, sequence: 1, state: JobState::Succeeded, progress },
+        );
+        assert_eq!(recover(&mut state, 4, Timestamp(30)), Some(Timestamp(30)));
+    }
+
+    #[test]
+    fn no_rewind_continues_across_a_recovery_of_ranges_or_of_placement() {
+        let mut state = state_with_nodes();
+        let id = start_rewind(&mut state);
+        let next_generation = state.next_generation(2).unwrap();
+        recover(&mut state, 2, Timestamp(10));
+        for state in [state, next_generation] {
+            assert_eq!(state.backup_jobs()[0].state, JobState::Failed);
+            assert_eq!(state.backup_key(id), None);
+        }
     }
 }

@@ -71,6 +71,7 @@ impl SimCluster {
             range_id,
             replica_id: survivor.replica_id,
             successors: successors.collect(),
+            history_floor: rangedb_mvcc::state::HistoryFloor(rangedb_types::Timestamp(1)),
         };
         self.nodes[at].power.fail_after(self.random.below(6), self.random.below(2) == 0);
         for _ in 0..2 {

@@ -3,8 +3,8 @@
 use rangedb_engine::{Durability, Engine, Family, Snapshot, WriteBatch};
 use rangedb_mvcc::fence::fences_for_split;
 use rangedb_mvcc::state::{
-    AppliedState, DamageMark, FreezeState, GcState, LevelState, RangeRecord, RangeState,
-    ReplicaTombstone, range_bounds,
+    AppliedState, DamageMark, FreezeState, GcState, HistoryFloor, LevelState, RangeRecord,
+    RangeState, ReplicaTombstone, range_bounds,
 };
 use rangedb_mvcc::tombstones_for_split;
 use rangedb_raft_log::LogPosition;
@@ -180,6 +180,7 @@ pub fn split_off(
     if let Some(gc) = GcState::load(snapshot.as_ref(), left).map_err(text)? {
         gc.put(batch, right.range_id);
     }
+    inherit_history_floor(snapshot.as_ref(), batch, left, right.range_id)?;
     put_level(batch, level, right.range_id);
     let applier = Applier {
         replica_id,
@@ -221,10 +222,25 @@ pub fn apply_merge(
     if theirs.safe_point > ours.safe_point {
         theirs.put(batch, left);
     }
+    inherit_history_floor(snapshot.as_ref(), batch, right_id, left)?;
     put_level(batch, level, left);
     let own = range_bounds(right_id);
     batch.delete_span(Family::Meta, &own.lower, &own.upper);
     ReplicaTombstone { replica_id: right.replica_id }.put(batch, right_id);
+    Ok(())
+}
+
+/// Raises the history floor of a range that gets keys of another one.
+fn inherit_history_floor(
+    snapshot: &dyn Snapshot,
+    batch: &mut WriteBatch,
+    from: RangeId,
+    to: RangeId,
+) -> Result<(), String> {
+    let load = |range_id| HistoryFloor::load(snapshot, range_id).map_err(|error| error.to_string());
+    if let Some(floor) = load(from)?.max(load(to)?) {
+        floor.put(batch, to);
+    }
     Ok(())
 }
 

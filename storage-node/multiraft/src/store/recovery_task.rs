@@ -3,6 +3,7 @@
 use super::IdMap;
 use super::closed_timestamps::{ClosedTimestamp, ClosedTimestampTracker};
 use parking_lot::Mutex;
+use rangedb_mvcc::state::HistoryFloor;
 use rangedb_raft_log::LogPosition;
 use rangedb_replica::apply::Applier;
 use rangedb_types::{RangeDescriptor, RangeId, ReplicaId, Timestamp};
@@ -38,6 +39,8 @@ pub struct Replacement {
     pub replica_id: ReplicaId,
     /// In key order, inside the replica's bounds. Each has one replica, on this node.
     pub successors: Vec<RangeDescriptor>,
+    /// For the successors: a timestamp from after the replica was sealed.
+    pub history_floor: HistoryFloor,
 }
 
 /// For each range, a closed timestamp that its tracker may lack: from before a restart, inherited in a split, or of a

@@ -1,8 +1,7 @@
 //! The record of a replica whose data must not be used.
 
-use super::{DAMAGE_MARK, FORMAT, RangeRecord, key_of, open};
+use super::{DAMAGE_MARK, RangeRecord, decode_number, encode_number, key_of};
 use crate::Result;
-use crate::codec::seal;
 use rangedb_engine::Snapshot;
 use rangedb_types::{RangeId, ReplicaId};
 
@@ -33,15 +32,10 @@ impl RangeRecord for DamageMark {
     }
 
     fn encode(&self) -> Vec<u8> {
-        let mut record = vec![FORMAT];
-        record.extend_from_slice(&self.replica_id.0.to_be_bytes());
-        seal(record)
+        encode_number(self.replica_id.0)
     }
 
     fn decode(record: &[u8]) -> Result<Self> {
-        let mut reader = open(record)?;
-        let replica_id = ReplicaId(reader.u64()?);
-        reader.end()?;
-        Ok(Self { replica_id })
+        Ok(Self { replica_id: ReplicaId(decode_number(record)?) })
     }
 }

@@ -12,6 +12,7 @@
 //! | `02` id `04` | [`FreezeState`]: only while the range is frozen for a merge |
 //! | `02` id `05` | [`GcState`]: the safe point of garbage collection |
 //! | `02` id `06` | [`LevelState`]: the feature level that the range's data needs; absent: the first |
+//! | `02` id `07` | [`HistoryFloor`]: only if a recovery may have lost writes of its keys |
 //! | `03` id | [`ReplicaTombstone`] |
 //! | `04` id | [`PendingInstall`] |
 //! | `06` id | [`DamageMark`] |
@@ -24,13 +25,14 @@ mod store;
 
 pub use damage_mark::DamageMark;
 pub use range::{
-    AppliedState, FreezeState, GcState, LevelState, PendingInstall, RangeState, ReplicaTombstone,
+    AppliedState, FreezeState, GcState, HistoryFloor, LevelState, PendingInstall, RangeState,
+    ReplicaTombstone,
 };
 pub use sealed::SealedReplica;
 pub use store::StoreRecord;
 
 use crate::SpanBounds;
-use crate::codec::{Reader, unseal};
+use crate::codec::{Reader, seal, unseal};
 use crate::{MvccError, Result};
 use rangedb_engine::{Family, Snapshot, WriteBatch};
 use rangedb_types::{RangeId, RequestId};
@@ -51,6 +53,7 @@ const FENCE: u8 = 3;
 const FREEZE_STATE: u8 = 4;
 const GC_STATE: u8 = 5;
 const LEVEL_STATE: u8 = 6;
+const HISTORY_FLOOR: u8 = 7;
 
 fn key_of(kind: u8, range_id: RangeId) -> Vec<u8> {
     let mut key = Vec::with_capacity(1 + 8 + 1 + 16);
@@ -157,6 +160,18 @@ fn range_id_of(key: &[u8]) -> Result<RangeId> {
         .and_then(|id| id.try_into().ok())
         .map(|id| RangeId(u64::from_be_bytes(id)))
         .ok_or(MvccError::Damaged { family: Family::Meta, detail: "a key is too short" })
+}
+
+/// A record whose only field is a number.
+fn encode_number(number: u64) -> Vec<u8> {
+    seal([&[FORMAT][..], &number.to_be_bytes()].concat())
+}
+
+fn decode_number(record: &[u8]) -> Result<u64> {
+    let mut reader = open(record)?;
+    let number = reader.u64()?;
+    reader.end()?;
+    Ok(number)
 }
 
 /// Verifies a sealed record and returns a reader of its fields.

@@ -1,8 +1,9 @@
 //! The records that belong to one range.
 
 use super::{
-    APPLIED_STATE, FORMAT, FREEZE_STATE, GC_STATE, LEVEL_STATE, PENDING_INSTALL, RANGE_STATE,
-    REPLICA_TOMBSTONE, RangeRecord, key_of, open, range_key,
+    APPLIED_STATE, FORMAT, FREEZE_STATE, GC_STATE, HISTORY_FLOOR, LEVEL_STATE, PENDING_INSTALL,
+    RANGE_STATE, REPLICA_TOMBSTONE, RangeRecord, decode_number, encode_number, key_of, open,
+    range_key,
 };
 use crate::codec::{Reader, put_bytes, seal};
 use crate::{MvccError, Result};
@@ -45,6 +46,11 @@ pub struct FreezeState {
 pub struct GcState {
     pub safe_point: Timestamp,
 }
+
+/// The time of the last recovery of the range's keys. No history begins below it: its reader may have seen writes that
+/// are lost, and no later change would undo them. Reads of single versions stay possible, for the rewind.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct HistoryFloor(pub Timestamp);
 
 /// The feature level that reading the range's data requires: the highest one of all applied commands. It is
 /// identical on all replicas, and absent while it is the first level.
@@ -145,16 +151,25 @@ impl RangeRecord for GcState {
     }
 
     fn encode(&self) -> Vec<u8> {
-        let mut record = vec![FORMAT];
-        record.extend_from_slice(&self.safe_point.0.to_be_bytes());
-        seal(record)
+        encode_number(self.safe_point.0)
     }
 
     fn decode(record: &[u8]) -> Result<Self> {
-        let mut reader = open(record)?;
-        let safe_point = Timestamp(reader.u64()?);
-        reader.end()?;
-        Ok(Self { safe_point })
+        Ok(Self { safe_point: Timestamp(decode_number(record)?) })
+    }
+}
+
+impl RangeRecord for HistoryFloor {
+    fn key(range_id: RangeId) -> Vec<u8> {
+        range_key(range_id, HISTORY_FLOOR)
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        encode_number(self.0.0)
+    }
+
+    fn decode(record: &[u8]) -> Result<Self> {
+        Ok(Self(Timestamp(decode_number(record)?)))
     }
 }
 
@@ -181,16 +196,11 @@ impl RangeRecord for ReplicaTombstone {
     }
 
     fn encode(&self) -> Vec<u8> {
-        let mut record = vec![FORMAT];
-        record.extend_from_slice(&self.replica_id.0.to_be_bytes());
-        seal(record)
+        encode_number(self.replica_id.0)
     }
 
     fn decode(record: &[u8]) -> Result<Self> {
-        let mut reader = open(record)?;
-        let replica_id = ReplicaId(reader.u64()?);
-        reader.end()?;
-        Ok(Self { replica_id })
+        Ok(Self { replica_id: ReplicaId(decode_number(record)?) })
     }
 }
 

@@ -1,8 +1,7 @@
 //! The record of a replica that a recovery has sealed.
 
-use super::{FORMAT, RangeRecord, SEALED_REPLICA, key_of, open};
+use super::{RangeRecord, SEALED_REPLICA, decode_number, encode_number, key_of};
 use crate::Result;
-use crate::codec::seal;
 use rangedb_types::{RangeId, ReplicaId};
 
 /// This replica takes no part in its Raft group any more, and waits to be replaced (`docs/recovery.md`).
@@ -17,15 +16,10 @@ impl RangeRecord for SealedReplica {
     }
 
     fn encode(&self) -> Vec<u8> {
-        let mut record = vec![FORMAT];
-        record.extend_from_slice(&self.replica_id.0.to_be_bytes());
-        seal(record)
+        encode_number(self.replica_id.0)
     }
 
     fn decode(record: &[u8]) -> Result<Self> {
-        let mut reader = open(record)?;
-        let replica_id = ReplicaId(reader.u64()?);
-        reader.end()?;
-        Ok(Self { replica_id })
+        Ok(Self { replica_id: ReplicaId(decode_number(record)?) })
     }
 }

@@ -8,12 +8,14 @@ pub mod generation;
 pub mod points;
 
 use crate::execution::state::ExecutionStates;
-use rangedb_engine::{Engine, Snapshot};
+use rangedb_engine::{Durability, Engine, Snapshot, WriteBatch};
 use rangedb_multiraft::store::Store;
 use rangedb_multiraft::store::recovery_task::{RaftSurvey, Replacement};
 use rangedb_mvcc::TombstoneSet;
 use rangedb_mvcc::record::LockRecord;
-use rangedb_mvcc::state::{AppliedState, DamageMark, GcState, RangeRecord as _, RangeState};
+use rangedb_mvcc::state::{
+    AppliedState, DamageMark, GcState, HistoryFloor, RangeRecord as _, RangeState,
+};
 use rangedb_mvcc::txn::{ActionError, intents_below};
 use rangedb_placement_client::TimestampClient;
 use rangedb_proto::internal::v1 as wire;
@@ -21,9 +23,11 @@ use rangedb_types::{NodeId, RangeDescriptor, RangeId, ReplicaId, Span, Timestamp
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// A node that has sent a frame within this time is reported as live.
 const LIVE_WITHIN: Duration = Duration::from_secs(5);
+const TIMESTAMP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of intents in memory at a time.
 const PAGE_INTENTS_MAX: usize = 1_000;
 
@@ -67,6 +71,11 @@ impl RecoveryExecutor {
     ) -> Result<wire::NodeSurvey, Box<dyn std::error::Error + Send + Sync>> {
         let ids = |it: &wire::SealReplica| (RangeId(it.range_id), ReplicaId(it.replica_id));
         self.store.seal(&round.seal.iter().map(ids).collect::<Vec<_>>());
+        let mut history_floor = HistoryFloor(Timestamp::ZERO);
+        // A recovered placement hands out no timestamps before its first survey.
+        if !round.replace.is_empty() || !round.create.is_empty() {
+            history_floor.0 = self.timestamps.get(Instant::now() + TIMESTAMP_TIMEOUT).await?;
+        }
         for replace in &round.replace {
             let successors = replace
                 .successors
@@ -74,9 +83,14 @@ impl RecoveryExecutor {
                 .map(RangeDescriptor::try_from)
                 .collect::<Result<_, _>>()?;
             let (range_id, replica_id) = (RangeId(replace.range_id), ReplicaId(replace.replica_id));
-            self.store.replace(Replacement { range_id, replica_id, successors }).await;
+            self.store
+                .replace(Replacement { range_id, replica_id, successors, history_floor })
+                .await;
         }
         for range in &round.create {
+            let (engine, mut batch) = (Arc::clone(&self.engine), WriteBatch::new());
+            history_floor.put(&mut batch, RangeId(range.range_id));
+            tokio::task::spawn_blocking(move || engine.write(&batch, Durability::Synced)).await??;
             self.store.bootstrap(range.try_into()?).await?;
         }
         let (raft, executor) = (self.store.survey().await?, self.clone());

@@ -14,7 +14,7 @@ use crate::execution::target::Target;
 use rangedb_mvcc::history::{
     HistoryPage, HistoryQuery, Position, check_settled, history_by_scan, history_of_keys,
 };
-use rangedb_mvcc::state::{AppliedState, RangeRecord as _};
+use rangedb_mvcc::state::{AppliedState, HistoryFloor, RangeRecord as _};
 use rangedb_types::{RangeId, Span};
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -93,6 +93,11 @@ fn read_history(
 ) -> HistoryResult {
     let HistoryOptions { spans, position, previous_values, bytes_max, log } = options;
     let (snapshot, tombstones) = (&*view.snapshot, &view.metadata.tombstones);
+    if let Some(HistoryFloor(oldest)) = HistoryFloor::load(snapshot, replica.range_id())?
+        && position.after < oldest
+    {
+        return Err(RequestError::TooOld { oldest });
+    }
     let applied = AppliedState::load(snapshot, replica.range_id())?.unwrap_or_default();
     // Without newer versions nothing can be missing, however old the position is.
     let has_newer = applied.max_version > position.after || position.from_key.is_some();

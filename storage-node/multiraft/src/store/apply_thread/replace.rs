@@ -13,7 +13,8 @@ use raft::eraftpb::Entry;
 use rangedb_engine::{Durability, Family, WriteBatch};
 use rangedb_mvcc::fence::fences_for_split;
 use rangedb_mvcc::state::{
-    DamageMark, GcState, RangeRecord as _, ReplicaTombstone, SealedReplica, range_bounds,
+    DamageMark, GcState, HistoryFloor, RangeRecord as _, ReplicaTombstone, SealedReplica,
+    range_bounds,
 };
 use rangedb_mvcc::{MvccError, replicated_spans, tombstones_for_split};
 use rangedb_replica::INITIAL_POSITION;
@@ -39,7 +40,7 @@ impl ApplyThread {
         replacement: &Replacement,
         done: Reply<()>,
     ) -> Result<(), String> {
-        let Replacement { range_id, replica_id, ref successors } = *replacement;
+        let Replacement { range_id, replica_id, ref successors, history_floor } = *replacement;
         self.write()?;
         let Some(mut range) = self.ranges.remove(&range_id) else { return Ok(()) };
         self.drop_pending_merge(range_id);
@@ -47,7 +48,7 @@ impl ApplyThread {
         if !successors.is_empty() {
             self.apply_log_tail(&mut range.applier)?;
         }
-        let created = self.write_successors(&range.applier, successors);
+        let created = self.write_successors(&range.applier, successors, history_floor);
         let created =
             created.map_err(|error| format!("cannot recover range {range_id}: {error}"))?;
         for applier in created {
@@ -71,9 +72,9 @@ impl ApplyThread {
             let entries =
                 log.entries(replica_id, applier.applied.index + 1, last + 1, PAGE_BYTES_MAX);
             let entries = entries.unwrap_or_else(|error| {
-tracing::warn!(%replica_id, %error, "the end of the raft log cannot be read and is not recovered");
-Vec::new()
-});
+                tracing::warn!(%replica_id, %error, "the end of the raft log cannot be read and is not recovered");
+                Vec::new()
+            });
             let mut batch = WriteBatch::new();
             let goes_on =
                 entries.iter().all(|entry| self.apply_tail_entry(applier, entry, &mut batch));
@@ -115,6 +116,7 @@ Vec::new()
         &self,
         old: &Applier,
         successors: &[RangeDescriptor],
+        history_floor: HistoryFloor,
     ) -> Result<Vec<Applier>, MvccError> {
         let (range, old_id) = (&*old.descriptor, old.descriptor.range_id);
         self.cut_tombstones(&range.span, successors)?;
@@ -138,6 +140,7 @@ Vec::new()
             if let Some(gc) = GcState::load(&*snapshot, old_id)? {
                 gc.put(&mut batch, successor.range_id);
             }
+            history_floor.put(&mut batch, successor.range_id);
             let member = successor.replica_on(self.shared.node_id);
             let applier = Applier {
                 replica_id: member.expect("the Raft thread has checked it").replica_id,
