@@ -5,6 +5,7 @@
 //! * It panics on gaps between entries: they are refused here before.
 //! * It may lose truncations: see `recover`.
 //! * It removes files because of writes that are not on disk yet: see `PurgeGate`.
+//! * It reports entries that a purge has just moved as corrupt: they are read again.
 //! * It cuts off a damaged end of the log with only a warning. The `l` records reveal the loss, as far as they survive;
 //!   otherwise the leader reveals it, because it knows which entries the replica has acknowledged.
 //!
@@ -38,6 +39,8 @@ pub type FatalHook = Arc<dyn Fn(&str) + Send + Sync>;
 const RECOVERY_THREADS: usize = 2;
 /// The maximum size of one read, because raft-engine sums up sizes in 32 bits.
 const READ_BYTES_MAX: u64 = 1 << 30;
+/// One purge moves an entry at most twice.
+const READ_RETRIES_MAX: u32 = 2;
 
 /// A group of raft-engine that belongs to no replica.
 const NO_GROUP: u64 = 0;
@@ -238,8 +241,35 @@ impl<F: FileSystem> EngineLog<F> {
         reason
     }
 
+    /// raft-engine looks entries up and then reads them without a lock. If a purge moves them in between, it reports the
+    /// old file as corrupt, so a failed read is repeated.
+    fn read_entries(
+        &self,
+        replica_id: ReplicaId,
+        indexes: std::ops::Range<u64>,
+        bytes_max: usize,
+        entries: &mut Vec<Entry>,
+    ) -> raft_engine::Result<usize> {
+        let mut read = || {
+            entries.clear();
+            self.engine().fetch_entries_to::<RaftEntry>(
+                replica_id.0,
+                indexes.start,
+                indexes.end,
+                Some(bytes_max),
+                entries,
+            )
+        };
+        for _ in 0..READ_RETRIES_MAX {
+            match read() {
+                Err(raft_engine::Error::Corruption(_)) => {}
+                read => return read,
+            }
+        }
+        read()
+    }
+
     fn count_checksum_error(&self, error: &raft_engine::Error) {
-        // raft-engine also reports a read of a file that was just purged as corruption.
         if matches!(error, raft_engine::Error::Corruption(detail) if detail.contains("Checksum")) {
             self.checksum_errors.fetch_add(1, Ordering::Relaxed);
         }
@@ -312,13 +342,7 @@ impl<F: FileSystem> RaftLog for EngineLog<F> {
             return Ok(entries);
         }
         let read = catch_unwind(AssertUnwindSafe(|| {
-            self.engine().fetch_entries_to::<RaftEntry>(
-                replica_id.0,
-                low,
-                high,
-                Some(bytes_max),
-                &mut entries,
-            )
+            self.read_entries(replica_id, low..high, bytes_max, &mut entries)
         }));
         match read {
             Ok(Ok(_)) if !entries.is_empty() => Ok(entries),

@@ -275,6 +275,26 @@ fn a_flipped_bit_in_a_payload_is_damage_of_that_replica() {
     assert_eq!(log.entries(other, 11, 13, 1 << 20).expect("readable"), entries(11..=12, 1));
 }
 
+/// Regression: they were reported as damaged, and the follower that needed them got a snapshot.
+#[test]
+fn entries_can_be_read_while_a_purge_moves_them() {
+    for _ in 0..10 {
+        let dir = tempfile::tempdir().expect("a folder");
+        let log = open(dir.path(), &FaultFileSystem::new()).expect("opens");
+        log.write(reset(REPLICA, 0, 0), false).expect("written");
+        for index in 1..=400 {
+            log.write(append(REPLICA, vec![entry(index, 1, 4 << 10)]), false).expect("written");
+        }
+        std::thread::scope(|scope| {
+            // The first purges only ask for a truncation.
+            let purges = scope.spawn(|| (0..12).for_each(|_| drop(log.purge().expect("purged"))));
+            while !purges.is_finished() {
+                assert_eq!(log.entries(REPLICA, 1, 401, u64::MAX).expect("readable").len(), 400);
+            }
+        });
+    }
+}
+
 #[test]
 fn a_purge_does_not_depend_on_unsynced_writes() {
     let dir = tempfile::tempdir().expect("a folder");
