@@ -46,7 +46,7 @@ impl Sizes {
         if seconds(0).is_zero() {
             Self { bytes_max: 8 << 20, written_bytes: 40 << 20, value_bytes: 4 << 10 }
         } else {
-            Self { bytes_max: 256 << 20, written_bytes: 5 << 30, value_bytes: 16 << 10 }
+            Self { bytes_max: 256 << 20, written_bytes: 5 << 30, value_bytes: 64 << 10 }
         }
     }
 
