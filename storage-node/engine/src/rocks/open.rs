@@ -5,7 +5,7 @@ use super::options::Tuning;
 use super::synced_sequence::SyncedSequence;
 use super::{Database, Handles, Instance, damaged_files, stats};
 use crate::{EngineError, Family, Result};
-use rocksdb::{ColumnFamilyDescriptor, DB, DEFAULT_COLUMN_FAMILY_NAME, Env, Options, WriteOptions};
+use rocksdb::{ColumnFamilyDescriptor, DB, DEFAULT_COLUMN_FAMILY_NAME, Options, WriteOptions};
 use std::io;
 use std::path::Path;
 use std::sync::Mutex;
@@ -33,7 +33,6 @@ pub(super) fn open(path: &Path, tuning: &Tuning) -> Result<Opened> {
         FolderContents::Nothing | FolderContents::Database => tuning.database(),
     };
     stats::enable(&mut options);
-    lower_priorities()?;
     let mut families =
         vec![ColumnFamilyDescriptor::new(DEFAULT_COLUMN_FAMILY_NAME, tuning.family(Family::Meta))];
     let damaged = damaged_files::marked_numbers(path)?;
@@ -52,16 +51,6 @@ pub(super) fn open(path: &Path, tuning: &Tuning) -> Result<Opened> {
         database.load_damaged_files(&damaged)?;
     }
     Ok(Opened { database, synced_sequence, options })
-}
-
-/// Lowers the CPU priority of the threads for flushes and compactions, in the whole process. The replicas of a
-/// range fill their buffers at the same time, and writes would otherwise wait for all of their flushes. If writes
-/// get too far ahead of flushes, RocksDB stalls them, which leaves the CPU to the flushes.
-fn lower_priorities() -> Result<()> {
-    let mut env = Env::new().map_err(convert)?;
-    env.lower_high_priority_thread_pool_cpu_priority();
-    env.lower_thread_pool_cpu_priority();
-    Ok(())
 }
 
 fn handles<'a>(path: &Path, db: &'a DB) -> Result<Handles<'a>> {
