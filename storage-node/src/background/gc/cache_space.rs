@@ -1,7 +1,7 @@
 //! The disk space of a cache on one node, and what keeps it within its bound. Pure.
 //!
 //! A cache has spare space beyond its limit, for old versions and for removed ones that are not compacted yet. As that
-//! space fills, the retention becomes shorter, then compactions run without a pause, and at last writes wait.
+//! space fills, the retention becomes shorter; then compactions run without a pause, and writes are slowed down.
 
 use std::time::Duration;
 
@@ -10,6 +10,9 @@ pub(super) const RETENTION: Duration = Duration::from_secs(15);
 const SHORT_RETENTION: Duration = Duration::from_secs(5);
 /// The spare space equals the limit, but is at least this. Less would limit the write rate of small caches.
 const SPARE_BYTES_MIN: u64 = 256 << 20;
+/// Under pressure, a leader may fill the rest of the space in this time. The rate falls as the space fills, so that
+/// writes do not stop for the length of a compaction.
+const FILL_SECONDS: u64 = 32;
 /// A compaction must free at least this.
 const WASTE_BYTES_MIN: u64 = 4 << 20;
 
@@ -17,9 +20,9 @@ const WASTE_BYTES_MIN: u64 = 4 << 20;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum SpacePressure {
     Normal,
-    /// More than half: ranges are compacted earlier, and without a pause.
+    /// More than half: ranges are compacted earlier and without a pause, and the write rate is limited.
     High,
-    /// More than seven eighths: writes wait. The rest is for those in flight.
+    /// More than seven eighths: ranges are compacted even if no waste is known.
     Full,
 }
 
@@ -53,6 +56,13 @@ impl CacheSpace {
         }
     }
 
+    /// The bytes a second that the ranges which this node leads may be written; `None` without a limit.
+    pub(super) fn write_rate_max(self) -> Option<u64> {
+        let free_bytes =
+            self.bytes_max.saturating_add(self.spare_bytes()).saturating_sub(self.expected_bytes());
+        (self.pressure() > SpacePressure::Normal).then_some(free_bytes / FILL_SECONDS)
+    }
+
     pub(super) fn retention(self) -> Duration {
         let kept_bytes = self.version_bytes.min(self.expected_bytes());
         let is_much = kept_bytes.saturating_sub(self.bytes_max) > self.spare_bytes() / 4;
@@ -81,7 +91,10 @@ mod tests {
     }
 
     #[test]
-    fn writes_wait_before_the_files_reach_twice_the_limit() {
+    fn writes_slow_down_before_the_files_reach_twice_the_limit() {
+        let rates =
+            [1535, 1536, 2016, 2048].map(|files| space([1024, files, 0, 0]).write_rate_max());
+        assert_eq!(rates, [None, Some(16 << 20), Some(1 << 20), Some(0)]);
         let pressure = |files, unflushed| space([1024, files, unflushed, 0]).pressure();
         assert_eq!(
             [1000, 1535, 1536, 1920].map(|it| pressure(it, 0)),

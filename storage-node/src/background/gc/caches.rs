@@ -172,7 +172,7 @@ impl CacheCollector {
     }
 }
 
-/// Returns the replicas of the caches, and records which caches are out of space. Blocks.
+/// Returns the replicas of the caches, and limits their write rates. Blocks.
 fn measure(
     collector: &GarbageCollector,
     caches: &[Arc<Keyspace>],
@@ -200,7 +200,10 @@ fn measure(
             unflushed_bytes,
             version_bytes: sizes.iter().filter_map(|(handle, _)| handle.size_bytes()).sum(),
         };
-        cache.set_out_of_space(space.pressure() == SpacePressure::Full && !is_held);
+        cache.limit_write_rate(
+            space.write_rate_max().filter(|_| !is_held),
+            space.pressure() == SpacePressure::Full,
+        );
         replicas.extend(sizes.into_iter().map(|(handle, file_bytes)| CacheReplica {
             newest_version: handle.largest_commit(),
             handle,

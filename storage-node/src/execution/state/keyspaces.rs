@@ -7,6 +7,7 @@
 
 use super::allowance::{Allowance, LedRange, RangeSizes};
 use super::recency::Recency;
+use super::write_pacer::WritePacer;
 use crate::execution::error::RequestError;
 use parking_lot::{Mutex, RwLock};
 use rangedb_proto::internal::v1::{KeyspaceAllowance, KeyspaceUse};
@@ -22,8 +23,6 @@ use tokio::time::Instant;
 const WANTED_FOR: Duration = Duration::from_secs(1);
 /// How long a cache waits for its first allowance. Then it evicts as much as it writes.
 const FIRST_ALLOWANCE_WAIT: Duration = Duration::from_secs(3);
-/// How long writes to a cache wait for disk space. If none becomes free, the cache exceeds its bound instead.
-const SPACE_WAIT_MAX: Duration = Duration::from_secs(15);
 
 /// What happens when a key space reaches its byte limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,8 +74,7 @@ struct LimitState {
     wanted: Option<(u64, Instant)>,
     /// A cache exceeds its allowance, and has no keys that may be evicted.
     cannot_evict: bool,
-    /// Since when the files of a cache are as large as they may be.
-    out_of_space_since: Option<Instant>,
+    pacer: WritePacer,
 }
 
 impl LimitState {
@@ -169,9 +167,9 @@ impl Keyspace {
         self.state.lock().cannot_evict = cannot_evict;
     }
 
-    pub fn set_out_of_space(&self, is_out_of_space: bool) {
-        let since = &mut self.state.lock().out_of_space_since;
-        *since = is_out_of_space.then(|| since.unwrap_or_else(Instant::now));
+    /// Call regularly for a cache. `is_full`: it has nearly no disk space left.
+    pub fn limit_write_rate(&self, bytes_per_second: Option<u64>, is_full: bool) {
+        self.state.lock().pacer.refill(bytes_per_second, is_full, Instant::now());
     }
 
     /// True if writes have recently waited for a larger allowance.
@@ -276,7 +274,7 @@ impl KeyspaceTable {
         bytes: u64,
     ) -> Result<KeyspaceReservation, RequestError> {
         let mut state = keyspace.state.lock();
-        if state.out_of_space_since.is_some_and(|since| since.elapsed() < SPACE_WAIT_MAX) {
+        if keyspace.is_cache() && state.pacer.is_exhausted() {
             return Err(RequestError::NotReady("old versions of the cache are being removed"));
         }
         let (available, granted) = (state.allowance.available_bytes(), state.granted);
@@ -289,6 +287,7 @@ impl KeyspaceTable {
         // In a cache the size of the write does not count: it may be larger than the whole overdraft.
         if left >= 0 || (evicts && available.saturating_add_unsigned(overdraft) >= 0) {
             state.allowance.begin_write(range, bytes);
+            state.pacer.record_write(bytes);
             if let Some((wanted, _)) = state.wanted.as_mut().filter(|(it, _)| *it <= bytes) {
                 *wanted = 1;
             }
@@ -419,12 +418,18 @@ mod tests {
     async fn writes_to_a_cache_wait_for_disk_space_but_not_without_end() {
         let table = KeyspaceTable::default();
         table.update(1, vec![(rule("a/"), GRANTED)]);
-        let write_after = |is_out_of_space| {
-            table.find(b"a/1").unwrap().set_out_of_space(is_out_of_space);
-            write(&table, 1)
-        };
-        assert_eq!([true, false, true].map(write_after), ["waits", "admitted", "waits"]);
-        tokio::time::advance(SPACE_WAIT_MAX).await;
-        assert_eq!(write_after(true), "admitted");
+        let steps = [
+            (0, Some(2), "admitted"),
+            (1, Some(2), "waits"),
+            (1, Some(2), "admitted"),
+            (0, None, "admitted"),
+            (0, Some(0), "waits"),
+            (60, Some(0), "admitted"),
+        ];
+        for (seconds, rate, expected) in steps {
+            tokio::time::advance(Duration::from_secs(seconds)).await;
+            table.find(b"a/1").unwrap().limit_write_rate(rate, rate == Some(0));
+            assert_eq!(write(&table, 5), expected, "after {seconds} s at {rate:?}");
+        }
     }
 }

@@ -10,6 +10,7 @@ mod range_metadata;
 mod recency;
 mod timestamp_gate;
 mod traffic;
+mod write_pacer;
 
 pub use allowance::{LedRange, RangeSizes};
 pub use keyspaces::{
