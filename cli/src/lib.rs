@@ -36,6 +36,8 @@ use exit::Failure;
 /// The error message and the exit code.
 pub fn run(arguments: Arguments) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
+        // Otherwise tasks that overflow a thread's queue starve while `bench` keeps starting new ones.
+        .global_queue_interval(2)
         .enable_all()
         .build()
         .map_err(|error| Failure::other(format!("cannot start threads: {error}")))?;

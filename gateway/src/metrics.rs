@@ -147,7 +147,7 @@ impl Metrics {
         retries.with_label_values(&["overloaded"]);
         let refused = counters(
             "rangedb_gateway_refused_total",
-            "Requests that were refused because a storage node is overloaded.",
+            "Requests that were refused because a storage node or the gateway is overloaded.",
             &["priority"],
         );
         Self {

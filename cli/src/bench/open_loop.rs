@@ -118,6 +118,10 @@ impl Scheduled {
                 measured.late += u64::from(Instant::now() >= end);
             }
             Err(OperationError { is_refused, message }) => {
+                // The first failure says more than the refusals before it.
+                if !is_refused && measured.errors == measured.refused {
+                    measured.first_error = None;
+                }
                 measured.refused += u64::from(is_refused);
                 measured.error(message);
             }

@@ -6,10 +6,12 @@
 
 mod priority;
 mod rate_limit;
+mod shedding;
 mod window;
 
 pub use priority::{Origin, Priority};
 pub use rate_limit::{RateLimiter, request_units};
+pub use shedding::LoadShedder;
 pub use window::{Window, WindowClass};
 
 #[cfg(test)]

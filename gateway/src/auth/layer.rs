@@ -3,7 +3,7 @@
 //! Owns: which calls need no identity. Must not know: permissions.
 
 use super::{AuditEvent, Auth, Caller, Outcome};
-use crate::admission::{Origin, Priority};
+use crate::admission::{LoadShedder, Origin, Priority};
 use crate::errors::Failure;
 use axum::Router;
 use axum::extract::{Request, State};
@@ -22,6 +22,8 @@ pub struct IdentityLayer {
     pub open_paths: &'static [&'static str],
     /// Converts the status of a refused call into its response.
     pub refuse: fn(Status) -> Response,
+    /// Only for gRPC. It is applied here, because a layer of its own would cost every call.
+    pub shedder: Option<Arc<LoadShedder>>,
 }
 
 /// Refuses calls without valid credentials. The others have their [`Caller`] in their extensions.
@@ -41,9 +43,19 @@ async fn serve(State(layer): State<IdentityLayer>, mut request: Request, next: N
                 priority: Priority::of_call(request.headers()),
                 caller: caller.number(address),
             };
+            let backlog = tokio::runtime::Handle::current().metrics().global_queue_depth();
+            if let Some(shedder) = &layer.shedder
+                && shedder.sheds(origin.caller, request.uri().path(), backlog)
+            {
+                return shedder.refuse(request).await;
+            }
             request.extensions_mut().insert(caller);
             // Only known callers can have their calls traced.
-            origin.scope(traces::serve_call(request, next)).await
+            let response = origin.scope(traces::serve_call(request, next)).await;
+            if let Some(shedder) = &layer.shedder {
+                shedder.record_response(origin.caller, &response);
+            }
+            response
         }
         Err(failure) => {
             if matches!(failure, Failure::NotAuthenticated { .. }) {

@@ -5,6 +5,7 @@
 mod feature_levels;
 mod readiness;
 
+use crate::admission::{LoadShedder, Priority};
 use crate::api::grpc::{
     AdminService, AuthService, BackupsService, DiagnosticsService, KeyValueService, PipelineLimits,
     ServiceLimits, TransactionsService,
@@ -214,6 +215,7 @@ async fn start_server(
         auth: Arc::clone(&users),
         memory: memory.clone(),
     };
+    let refused = dispatcher.metrics.refused[Priority::Normal as usize].clone();
     let admin =
         AdminService::new(Arc::clone(&placement), dispatcher, request_timeout, stop.clone());
     let services = TonicRoutes::default()
@@ -239,6 +241,7 @@ async fn start_server(
         auth: Arc::clone(&auth),
         open_paths: &OPEN_PATHS,
         refuse: |status| status.into_http(),
+        shedder: Some(Arc::new(LoadShedder::new(refused))),
     };
     let services = require_identity(services.into_axum_router(), identity).into();
     let (failed, failure) = watch::channel(None);

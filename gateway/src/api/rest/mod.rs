@@ -81,7 +81,7 @@ pub fn router(rest: Rest, calls: HttpCalls, auth: Arc<Auth>, is_loopback: bool) 
     // The route of a key does not match an empty one, whose error is more helpful than 404.
     let router = router.route("/keys/", key_methods());
     let router = router.method_not_allowed_fallback(refuse_method).with_state(Arc::new(rest));
-    let identity = IdentityLayer { auth, open_paths: &OPEN_PATHS, refuse };
+    let identity = IdentityLayer { auth, open_paths: &OPEN_PATHS, refuse, shedder: None };
     require_identity(limit_http(router, calls), identity)
         .layer(from_fn_with_state(is_loopback, browser::guard))
         .layer(from_fn(unread::receive_rest))
