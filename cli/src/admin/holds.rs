@@ -58,7 +58,7 @@ impl HoldJson {
     }
 
     fn row(&self) -> Vec<String> {
-        let (id, expires) = (self.hold_id.to_string(), self.expires_ms.to_string());
+        let (id, expires) = (self.hold_id.to_string(), crate::clock::date(self.expires_ms / 1_000));
         vec![id, self.version.clone(), expires, self.purpose.clone()]
     }
 }
@@ -85,7 +85,7 @@ pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
     })
 }
 
-const HEAD: [&str; 4] = ["HOLD", "VERSION", "EXPIRES (ms)", "PURPOSE"];
+const HEAD: [&str; 4] = ["HOLD", "VERSION", "EXPIRES", "PURPOSE"];
 
 fn hold(hold_id: u64, version: u64, ttl: Duration, purpose: String) -> HoldVersionRequest {
     let ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);

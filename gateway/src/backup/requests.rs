@@ -131,6 +131,13 @@ impl Jobs {
         let archive = self.find_archive(&given).await?;
         let catalog = self.catalog(&archive).await?;
         let (backup, to) = catalog.choose((version > 0).then_some(Timestamp(version)))?;
+        if let Ok(end) = catalog.restorable_until(backup)
+            && let Some(next) = catalog.usable().into_iter().find(|next| end < to && to < *next)
+        {
+            return Err(JobError::Refused(format!(
+                "version {to} lies in a gap of the change log; restore a version up to {end}, or from {next} on"
+            )));
+        }
         check_empty(self, &into).await?;
         // Only in an empty cluster: a jump of the time would let the keys of a live one expire early.
         let (newest, now) = (catalog.newest_version(), self.now().await?);

@@ -61,6 +61,9 @@ pub(super) async fn restore(run: &Run, task: &Restore) -> Result<String, JobErro
     restorer.write_backups().await?;
     restorer.replay_log().await?;
     let mut message = format!("restored version {}", task.to);
+    if is_empty(&run.jobs, &task.into).await? {
+        message += "\nNO KEYS were restored: the backup has none with this prefix at that moment";
+    }
     if task.metadata {
         let snapshot =
             read_metadata(&restorer.archive, task.backup, MetadataFile::Portable).await?;

@@ -44,7 +44,11 @@ pub(super) async fn follow(run: &Run, schedule: &Schedule) -> Result<String, Job
         loop {
             let Err(error) = write_log(run, schedule).await;
             if matches!(error, JobError::Cluster(Failure::VersionTooOld { .. })) {
-                tracing::error!(%error, "the change log has a gap; it begins again with a full backup");
+                // A log without a backup, as the one that begins during a recovery, has no restorable moment to lose.
+                let Progress { log, last_backup, .. } = run.progress();
+                if log.is_some_and(|log| log.start <= last_backup) {
+                    tracing::error!(%error, "the change log has a gap; it begins again with a full backup");
+                }
                 run.update(|progress| progress.log = None);
             }
             run.pause_after(Activity::ChangeLog, &error).await;
