@@ -42,6 +42,7 @@ async fn only_permitted_calls_are_served() -> Result<()> {
     report.add("forbidden keys beside permitted ones", attacks::mixed_keys(&cluster).await);
     report.add("cursors", attacks::cursors(&cluster).await);
     report.add("transactions of others", transactions::check(&cluster).await);
+    report.add("invented transaction ids", transactions::invented_ids(&cluster).await);
     report.add("forged tokens", forged::check(&cluster).await);
     report.add("client certificates", forged::certificates(&cluster).await);
     report.add("records of access control", leaks::records(&cluster).await);

@@ -81,6 +81,29 @@ pub async fn check(cluster: &ProcessCluster) -> Result<()> {
     Ok(())
 }
 
+/// Asks for the outcome of transactions that never existed.
+///
+/// # Errors
+/// An id in the future was accepted, or a committed value is gone.
+pub async fn invented_ids(cluster: &ProcessCluster) -> Result<()> {
+    let caller = cluster.caller(0).await?;
+    let messages = stream::iter([commit(begin(&caller, false).await?, vec![write(WRITTEN)])]);
+    let version =
+        caller.transactions().commit(caller.request(messages)).await?.into_inner().version;
+    let ask = async |transaction_id| {
+        let key = WRITTEN.into();
+        let request = CommitStatusRequest { key, transaction_id, ..CommitStatusRequest::default() };
+        caller.key_value().commit_status(caller.request(request)).await
+    };
+    let future = ask(u64::MAX - 1).await;
+    ensure!(future.as_ref().is_err_and(|it| it.code() == Code::InvalidArgument), "{future:?}");
+    ensure!(!ask(version).await?.into_inner().committed, "a version is no transaction");
+    let get = GetRequest { key: WRITTEN.into(), context: None };
+    let found = caller.key_value().get(caller.request(get)).await?.into_inner();
+    ensure!(found.version == version, "the write of version {version} is gone: {found:?}");
+    Ok(())
+}
+
 async fn steal(thief: &Caller, token: &Bytes) -> Result<()> {
     let (mut rpc, token) = (thief.transactions(), token.clone());
     let renew = RenewRequest { token: token.clone() };

@@ -247,6 +247,13 @@ impl KeyValueService {
         validation::key("key", &request.key)?;
         if request.transaction_id != 0 {
             let id = TransactionId::new(Timestamp(request.transaction_id));
+            // The id becomes the version of a rollback record. One in the future would block the writes of its range.
+            if id.start_ts > self.dispatcher.timestamps.latest_seen()
+                && id.start_ts > self.dispatcher.timestamp(deadline).await?
+            {
+                let message = "the id is in the future; use one that Begin returned";
+                return Err(Failure::invalid("transaction_id", message));
+            }
             let version = decide_outcome(&self.dispatcher, id, &request.key, deadline).await?;
             let (committed, version) = (version.is_some(), version.unwrap_or_default().0);
             return Ok(CommitStatusResponse { committed, version });

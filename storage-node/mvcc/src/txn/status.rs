@@ -4,7 +4,7 @@ use super::key_status::{KeyStatus, key_status};
 use super::resolve::{roll_back_intent, rollback_record};
 use super::{ActionError, Result};
 use crate::Mutation;
-use crate::key::encode_key;
+use crate::key::{encode_key, versioned_key};
 use crate::record::LockRecord;
 use rangedb_engine::{Family, Snapshot};
 use rangedb_types::{Timestamp, TransactionId};
@@ -50,8 +50,12 @@ pub fn check_primary(
         }
         KeyStatus::RolledBack => return Ok((PrimaryStatus::RolledBack, Vec::new())),
         KeyStatus::Absent if *rollback_if_absent => {
-            let mutations = vec![rollback_record(primary, id.start_ts)];
-            return Ok((PrimaryStatus::RolledBack, mutations));
+            // Clients choose the id. If it is the version of a write, no transaction has it, and a rollback record would
+            // replace that write.
+            let is_free =
+                snapshot.get(Family::Write, &versioned_key(primary, id.start_ts))?.is_none();
+            let record = is_free.then(|| rollback_record(primary, id.start_ts));
+            return Ok((PrimaryStatus::RolledBack, record.into_iter().collect()));
         }
         KeyStatus::Absent => return Ok((PrimaryStatus::Absent, Vec::new())),
     };
