@@ -302,6 +302,7 @@ impl Execution {
             Failure::Corrupt { .. }
             | Failure::StorageFull { .. }
             | Failure::KeyspaceFull { .. }
+            | Failure::TransactionTooOld
                 if self.has_unknown_outcome(operation) =>
             {
                 self.final_failure(operation)
@@ -531,5 +532,8 @@ mod tests {
         let full = || Failure::StorageFull { message: "full".to_owned() };
         assert_eq!(execution.failure_after_refusal(&put(false), full()), full());
         assert_eq!(execution.failure_after_refusal(&put(true), full()).code(), Code::Unknown);
+        // Nor a range that no longer keeps what the earlier attempt may have written.
+        let too_old = execution.failure_after_refusal(&put(true), Failure::TransactionTooOld);
+        assert_eq!(too_old.code(), Code::Unknown);
     }
 }

@@ -160,7 +160,9 @@ impl StatusCheck<'_> {
             commit_primary(self.dispatcher, id, primary, version, true, self.deadline).await;
         let version = match committed {
             Ok(version) => version,
-            Err(Failure::Aborted) => return Ok(TransactionOutcome::RolledBack),
+            Err(Failure::Aborted | Failure::TransactionTooOld) => {
+                return Ok(TransactionOutcome::RolledBack);
+            }
             Err(failure) => return Err(failure),
         };
         if resolve_others && let Err(error) = self.resolve_secondaries(keys, version).await {

@@ -16,7 +16,7 @@ use rangedb_mvcc::txn::{
     resolve, resolve_keys, roll_back, transaction_intents,
 };
 use rangedb_mvcc::{Mutation, Value, expire};
-use rangedb_types::{Span, Timestamp};
+use rangedb_types::{Span, Timestamp, TransactionId};
 
 /// Intents of one page of `PrewriteSpan`, and the maximum for `CommitSpan`.
 const PREWRITE_PAGE: usize = 256;
@@ -127,8 +127,35 @@ impl TransactionStep {
     }
 
     /// Evaluates the step on a snapshot. Blocks on the engine.
-    // tidy: long because it is one list: an arm for every step.
     pub(super) fn evaluate(
+        &self,
+        view: &RangeSnapshot,
+        now: Timestamp,
+    ) -> Result<Evaluation, RequestError> {
+        let is_too_old =
+            self.committed_id().is_some_and(|id| id.start_ts <= view.metadata.safe_point);
+        self.evaluate_records(view, now).map_err(|error| match error {
+            // An earlier attempt of this step may have committed, and its version may have been collected since.
+            RequestError::WriteConflict { .. } | RequestError::Aborted if is_too_old => {
+                RequestError::TransactionTooOld
+            }
+            error => error,
+        })
+    }
+
+    /// The transaction that this step may commit.
+    const fn committed_id(&self) -> Option<TransactionId> {
+        match self {
+            Self::Prewrite { transaction, .. }
+            | Self::OnePhaseCommit { transaction, .. }
+            | Self::CommitSpan { transaction, .. } => Some(transaction.id),
+            Self::Commit { id, .. } => Some(*id),
+            _ => None,
+        }
+    }
+
+    // tidy: long because it is one list: an arm for every step.
+    fn evaluate_records(
         &self,
         view: &RangeSnapshot,
         now: Timestamp,
@@ -186,7 +213,9 @@ impl TransactionStep {
             Self::CheckStatus { query, without_intent } => {
                 let query = PrimaryStatusQuery { now, ..query.clone() };
                 let (status, mutations) = check_primary(snapshot, &query)?;
-                let unknown = status == PrimaryStatus::Absent || !mutations.is_empty();
+                // A rollback record may be younger than the collection of the committed primary.
+                let unknown = matches!(status, PrimaryStatus::Absent | PrimaryStatus::RolledBack)
+                    || !mutations.is_empty();
                 if *without_intent && unknown && query.id.start_ts <= view.metadata.safe_point {
                     return Err(STATUS_UNKNOWN);
                 }

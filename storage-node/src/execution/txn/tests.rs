@@ -455,4 +455,8 @@ async fn a_transaction_older_than_the_safe_point_places_no_intents() {
     assert_eq!(node.prewrite(id, &["c"], "1").await, Err(RequestError::TransactionTooOld));
     let commit = one_phase_commit(id, &["c"], ReadSet::default());
     assert_eq!(node.execute(commit).await, Err(RequestError::TransactionTooOld));
+    // A newer version is no proof of a conflict: it may have replaced that of an earlier attempt.
+    node.execute(one_phase_commit(node.oracle.now(), &["c"], ReadSet::default())).await.unwrap();
+    let commit = one_phase_commit(id, &["c"], ReadSet::default());
+    assert_eq!(node.execute(commit).await, Err(RequestError::TransactionTooOld));
 }
