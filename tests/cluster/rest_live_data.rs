@@ -1,7 +1,8 @@
 //! Live data over REST: watches as server-sent events, keys that expire, and counts.
 
 use anyhow::{Context as _, Result, ensure};
-use rangedb_tests::{InProcessCluster, http};
+use rangedb_client::proto::{Eviction, Keyspace, SetKeyspaceRequest};
+use rangedb_tests::{InProcessCluster, admin, http, wait};
 use serde_json::{Value, json};
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, Lines};
@@ -215,5 +216,41 @@ async fn a_key_expires_unless_it_is_renewed() -> Result<()> {
     ensure!(absent.status == 404, "{absent:?}");
     let counted = send(&address, "GET /keys?prefix=session/&count=true", &[], "").await?.json()?;
     ensure!(counted["count"] == 1 && counted["version"].is_string(), "{counted}");
+    cluster.finish(&[]).await
+}
+
+/// A cache keeps fewer versions than an idempotency key is remembered for, and than an idle gateway has last seen.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cache_accepts_idempotency_keys_and_writes_of_idle_gateways() -> Result<()> {
+    let cluster = InProcessCluster::start(1, 1, 2).await?;
+    let (client, addresses) = (cluster.client().await?, cluster.http_endpoints());
+    let [busy, idle] = [&addresses[0], &addresses[1]];
+    let (prefix, eviction) = ("cache/".into(), Eviction::Lru.into());
+    let keyspace = Some(Keyspace { prefix, bytes_max: 8 << 20, eviction, ttl_default_ms: 0 });
+    client.admin().set_keyspace(SetKeyspaceRequest { keyspace }).await?;
+    wait::until("the cache has a range of its own", LIMIT, async || {
+        ensure!(admin::ranges(&client).await?.len() == 3);
+        Ok(())
+    })
+    .await?;
+    let first = send(busy, "PUT /keys/cache/a", &[], "first").await?.json()?;
+    let read_first =
+        format!("GET /keys/cache/a?at={}", first["version"].as_str().context("version")?);
+    wait::until("the first version is collected", 2 * LIMIT, async || {
+        send(busy, "PUT /keys/cache/a", &[], "later").await?;
+        let old = http::send(busy, &read_first, &[], b"").await?;
+        ensure!(old.status == 410, "{old:?}");
+        Ok(())
+    })
+    .await?;
+
+    let repeated = [("Idempotency-Key", "once")];
+    let written = send(busy, "PUT /keys/cache/a", &repeated, "once").await?;
+    ensure!(send(busy, "PUT /keys/cache/a", &repeated, "once").await?.body == written.body);
+    let create = [("Idempotency-Key", "create"), ("If-None-Match", "*")];
+    let refused = http::send(busy, "PUT /keys/cache/a", &create, b"new").await?;
+    ensure!(refused.status == 412, "{refused:?}");
+    send(idle, "DELETE /keys?start=b&end=d", &[], "").await?;
+    send(busy, "DELETE /keys?start=b&end=d", &[("Idempotency-Key", "delete")], "").await?;
     cluster.finish(&[]).await
 }

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 /// Before a write, a version older than this is renewed: to find an earlier attempt, servers scan all newer versions of
-/// the key.
-const RENEW_AFTER: Duration = Duration::from_secs(10);
+/// the key, and a cache may keep only those of five seconds.
+const RENEW_AFTER: Duration = Duration::from_secs(2);
 /// A version older than this is not used for writes. Servers refuse retries after ten minutes.
 const USELESS_AFTER: Duration = Duration::from_secs(300);
 /// The time of `renewed` changes only if a version is newer by this much, so that most writes take no lock.

@@ -84,13 +84,13 @@ pub fn write_identity(
         if context.is_some_and(|context| context.retry) {
             return Err(Failure::invalid("context.request_id", "a retry needs its request id"));
         }
-        return Ok(WriteIdentity { request_id: new_request_id(), seen: recent, retry: false });
+        return Ok(WriteIdentity::first(new_request_id(), recent));
     };
     let request_id = request_id("context.request_id", &context.request_id)?;
     let seen = seen_version("context.seen_version", context.seen_version)?;
-    let retry = context.retry;
+    let RequestContext { retry, search_kept_only, .. } = *context;
     match (is_too_old(seen, recent), retry) {
-        (false, _) => Ok(WriteIdentity { request_id, seen, retry }),
+        (false, _) => Ok(WriteIdentity { request_id, seen, retry, search_kept_only }),
         (true, true) => Err(Failure::OutcomeUnknown { request_id, seen }),
         (true, false) => {
             let message = "the seen version is more than ten minutes old; nothing was written. Use a newer \

@@ -350,9 +350,8 @@ mod tests {
             content: PutContent { value: Some(Bytes::new()), ttl_ms: 0 },
             condition: None,
             identity: WriteIdentity {
-                request_id: Bytes::from_static(&[1; 16]),
-                seen: Timestamp(1),
                 retry,
+                ..WriteIdentity::first(Bytes::from_static(&[1; 16]), Timestamp(1))
             },
         }
     }

@@ -25,6 +25,8 @@ pub struct WriteIdentity {
     pub seen: Timestamp,
     /// True if an earlier attempt by the caller may have been applied.
     pub retry: bool,
+    /// True if the write is applied although an earlier attempt may have been collected.
+    pub search_kept_only: bool,
 }
 
 /// The precondition of a write.
@@ -404,15 +406,24 @@ impl Operation {
 }
 
 impl WriteIdentity {
+    /// The identity of a first attempt.
+    #[must_use]
+    pub const fn first(request_id: Bytes, seen: Timestamp) -> Self {
+        Self { request_id, seen, retry: false, search_kept_only: false }
+    }
+
     fn detached(self) -> Self {
         Self { request_id: detached(&self.request_id), ..self }
     }
 
-    fn into_wire(self, repeated: bool) -> wire::WriteIdentity {
+    /// `repeated`: this gateway has sent the write before.
+    #[must_use]
+    pub fn into_wire(self, repeated: bool) -> wire::WriteIdentity {
         wire::WriteIdentity {
             request_id: self.request_id,
             seen_version: self.seen.0,
             retry: self.retry || repeated,
+            search_kept_only: self.search_kept_only,
         }
     }
 }
@@ -433,11 +444,7 @@ mod tests {
 
     #[test]
     fn a_retried_write_keeps_its_id_and_is_marked() {
-        let identity = WriteIdentity {
-            request_id: Bytes::from_static(&[7; 16]),
-            seen: Timestamp(5),
-            retry: false,
-        };
+        let identity = WriteIdentity::first(Bytes::from_static(&[7; 16]), Timestamp(5));
         let put = Operation::Put {
             key: Bytes::from_static(b"k"),
             content: PutContent { value: Some(Bytes::from_static(b"v")), ttl_ms: 0 },

@@ -94,7 +94,7 @@ mod tests {
         let delete = |end: &'static str| Operation::DeleteRange {
             start: "n".into(),
             end: end.into(),
-            identity: WriteIdentity { request_id: Bytes::new(), seen: Timestamp(1), retry: false },
+            identity: WriteIdentity::first(Bytes::new(), Timestamp(1)),
         };
         let route = route();
         assert_eq!(out_of_range(&delete("t"), &route), None);

@@ -16,7 +16,6 @@ use crate::backoff::Backoff;
 use crate::dispatch::{AttemptFailures, Dispatcher, KeyBound, TransactionStep, WriteIdentity};
 use crate::errors::Failure;
 use bytes::Bytes;
-use rangedb_proto::internal::v1::WriteIdentity as WireIdentity;
 use rangedb_proto::internal::v1::transaction_step::{self, Kind};
 use rangedb_types::{Timestamp, TransactionId};
 use std::sync::Arc;
@@ -427,8 +426,7 @@ impl Committer {
     /// Places the intents of the deletion, one in each range.
     async fn prewrite_deletion(&self) -> Result<(), Failure> {
         let Some(deletion) = &self.deletion else { return Ok(()) };
-        let WriteIdentity { request_id, seen, retry } = deletion.identity.clone();
-        let identity = WireIdentity { request_id, seen_version: seen.0, retry };
+        let identity = deletion.identity.clone().into_wire(false);
         let step = |start: &Bytes, end: &Bytes| {
             Kind::DeleteSpan(transaction_step::DeleteSpan {
                 transaction: Some(self.transaction()),

@@ -301,6 +301,7 @@ pub(super) fn identity(
         request_id: request_id(&identity.request_id)?,
         seen_version: Timestamp(identity.seen_version),
         retry: identity.retry,
+        search_kept_only: identity.search_kept_only,
     })
 }
 
@@ -370,7 +371,8 @@ mod tests {
             let (key, value) = (Bytes::from_static(key.as_bytes()), Bytes::new());
             let operation = WriteOperation::Put { key, value, ttl_ms, condition: Condition::None };
             let request_id = RequestId(1);
-            let identity = WriteIdentity { request_id, seen_version: Timestamp(1), retry };
+            let identity =
+                WriteIdentity { retry, ..WriteIdentity::first(request_id, Timestamp(1)) };
             DataOperation::Write { operation, identity }
         };
         let ttl_of = |key, ttl_ms, retry| -> Result<u64, RequestError> {

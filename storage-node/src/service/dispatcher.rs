@@ -11,7 +11,9 @@ use crate::background::keyspaces::CacheReads;
 use crate::execution::read::{FollowerRead, Get, GetResult, HistoryOptions, ReadAt, Reader, Scan};
 use crate::execution::state::ExecutionStates;
 use crate::execution::txn::{TransactionExecutor, TransactionStep};
-use crate::execution::write::{Batch, CommitStatusQuery, Write, WriteRequest, WriteResult, Writer};
+use crate::execution::write::{
+    Batch, CommitStatusQuery, Write, WriteIdentity, WriteRequest, WriteResult, Writer,
+};
 use crate::execution::{LocalReplicas, RequestError, Target, resolve_target};
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _};
@@ -313,7 +315,8 @@ impl RequestDispatcher {
             }
             DataOperation::CommitStatus { key, request_id, seen_version } => {
                 target.check_key(&key)?;
-                let query = CommitStatusQuery { target, key, request_id, seen_version, deadline };
+                let identity = WriteIdentity::first(request_id, seen_version);
+                let query = CommitStatusQuery { target, key, identity, deadline };
                 routed.add_write(tag, kind, WriteRequest::CommitStatus(query));
             }
             DataOperation::History { options, at } => {

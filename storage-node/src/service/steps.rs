@@ -55,7 +55,7 @@ pub(super) fn decode(step: wire::TransactionStep) -> Result<TransactionStep, Req
             TransactionStep::DeleteSpan {
                 transaction: transaction(delete.transaction)?,
                 span: span(&delete.start, &delete.end)?,
-                request: (identity.request_id, identity.seen_version),
+                identity,
             }
         }
         Kind::MarkResolved(finish) => TransactionStep::MarkResolved {

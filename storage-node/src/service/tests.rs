@@ -67,7 +67,7 @@ fn put(node: &TestNode, key: &str, value: &str) -> Operation {
         identity: Some(wire::WriteIdentity {
             request_id: u128::from(seen.0).to_be_bytes().to_vec().into(),
             seen_version: seen.0,
-            retry: false,
+            ..wire::WriteIdentity::default()
         }),
         ..wire::NodePut::default()
     })

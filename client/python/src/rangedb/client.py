@@ -26,8 +26,8 @@ from rangedb.v1 import transactions_pb2 as transactions
 Result = TypeVar("Result")
 WriteRequest = Union[wire.PutRequest, wire.DeleteRequest]
 
-# Before a write, a seen version older than this many seconds is renewed. Servers refuse retries after ten minutes.
-_SEEN_AGE_MAX = 60.0
+# Before a write, a seen version older than this many seconds is renewed: a cache may keep versions for five only.
+_SEEN_AGE_MAX = 2.0
 # Minimum and maximum pause in seconds before a transaction is run again.
 _RETRY_PAUSE_FIRST = 0.002
 _RETRY_PAUSE_LONGEST = 0.2

@@ -44,6 +44,10 @@ use tokio_util::task::TaskTracker;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Response, Status, Streaming};
 
+/// The seen version of a write must be younger than the versions that a cache keeps, which may be five seconds.
+const SEEN_AGE_MAX: Duration = Duration::from_secs(1);
+const SEEN_RENEWAL_TIMEOUT: Duration = Duration::from_millis(250);
+
 /// The service's settings.
 #[derive(Clone, Copy, Debug)]
 pub struct ServiceLimits {
@@ -86,11 +90,28 @@ impl KeyValueService {
         context: Option<&RequestContext>,
         deadline: Instant,
     ) -> Result<WriteIdentity, Failure> {
-        let mut recent = self.dispatcher.timestamps.latest_seen();
-        if recent.is_zero() && !validation::has_request_id(context) {
-            recent = self.dispatcher.timestamp(deadline).await?;
+        let timestamps = &self.dispatcher.timestamps;
+        if !validation::has_request_id(context) {
+            if timestamps.latest_seen().is_zero() {
+                self.dispatcher.timestamp(deadline).await?;
+            }
+            self.renew_seen_version(deadline).await;
         }
-        validation::write_identity(context, recent)
+        validation::write_identity(context, timestamps.latest_seen())
+    }
+
+    /// Fetches a timestamp if this gateway was idle. If that fails, the old one is used.
+    async fn renew_seen_version(&self, deadline: Instant) {
+        let timestamps = &self.dispatcher.timestamps;
+        if timestamps
+            .estimate()
+            .is_some_and(|now| now.since(timestamps.latest_seen()) > SEEN_AGE_MAX)
+        {
+            let deadline = deadline.min(Instant::now() + SEEN_RENEWAL_TIMEOUT);
+            if let Err(error) = self.dispatcher.timestamp(deadline).await {
+                tracing::debug!(%error, "could not fetch a recent version");
+            }
+        }
     }
 
     async fn read_options(
@@ -185,6 +206,10 @@ impl KeyValueService {
         let deadline = self.deadline(request.metadata())?;
         let (caller, request) = request.into_parts();
         validation::batch_get(&request)?;
+        if request.keys.is_empty() {
+            // This is how clients ask for the seen version of a write.
+            self.renew_seen_version(deadline).await;
+        }
         let at = self.read_options(&caller, request.context.as_ref(), deadline).await?;
         let version = at.version;
         let (values, reservation) =
@@ -377,8 +402,8 @@ impl KeyValue for KeyValueService {
         request: Request<BatchGetRequest>,
     ) -> Result<Response<BatchGetResponse>, Status> {
         let call = CallTimer::start(&self.dispatcher.metrics, Method::BatchGet);
-        let seen = self.dispatcher.timestamps.latest_seen();
         let result = authorized(request, |request| self.handle_batch_get(request)).await;
+        let seen = self.dispatcher.timestamps.latest_seen();
         let mut response = call.finish(result).map(ReadAnswer::response)?;
         set_version_metadata(&mut response, SEEN_VERSION_METADATA, seen);
         Ok(response)

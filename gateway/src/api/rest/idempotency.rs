@@ -5,7 +5,7 @@
 //!
 //! A client of this interface does not say whether a request is its first attempt, and knows no version from before it.
 //! So every attempt is sent as a retry, with a seen version that is [`LIFETIME`] old: the first attempt of any retry
-//! within that time is newer, and is found.
+//! within that time is newer, and is found. Where versions are kept for a shorter time, so is the key.
 
 use super::call::Call;
 use crate::errors::Failure;
@@ -56,6 +56,7 @@ pub fn context(id: RequestId, now: Timestamp) -> RequestContext {
         request_id: Bytes::copy_from_slice(&id.to_bytes()),
         seen_version: seen.0.max(1),
         retry: true,
+        search_kept_only: true,
         ..RequestContext::default()
     }
 }

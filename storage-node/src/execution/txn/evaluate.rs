@@ -173,21 +173,20 @@ impl TransactionStep {
                 let reads = check_reads_unchanged(view, transaction, reads)?;
                 Ok(Evaluation::Writes { writes, reads })
             }
-            Self::DeleteSpan { transaction, span, request: (request_id, above) } => {
+            Self::DeleteSpan { transaction, span, identity } => {
                 let RangeSnapshot { metadata, .. } = view;
-                if metadata.fences.get(*request_id).is_some() {
+                if metadata.fences.get(identity.request_id).is_some() {
                     return Err(RequestError::Fenced);
                 }
                 let (tombstones, span) = (&metadata.tombstones, span.clone());
-                let request = (*request_id, *above);
+                let request = (identity.request_id, identity.seen_version);
                 let deletion = prepare_deletion(snapshot, tombstones, transaction, span, request)?;
                 if transaction.id.start_ts <= metadata.safe_point && deletion.is_new() {
                     return Err(RequestError::TransactionTooOld);
                 }
-                if *above < metadata.safe_point && deletion.is_new() {
+                if deletion.is_new() {
                     // An earlier attempt may have deleted the span, and its tombstone may be collected.
-                    let why = "the versions that it may have written are no longer kept";
-                    return Err(RequestError::OutcomeUnknown(why));
+                    identity.check_searched(metadata.safe_point)?;
                 }
                 Ok(Evaluation::Deletion(deletion))
             }

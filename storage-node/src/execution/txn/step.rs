@@ -1,10 +1,11 @@
 //! The steps of transactions, and the keys that each one latches.
 
 use crate::execution::latch::{Mode, Part, Scope};
+use crate::execution::write::WriteIdentity;
 use bytes::Bytes;
 use rangedb_mvcc::Value;
 use rangedb_mvcc::txn::{PrimaryStatus, PrimaryStatusQuery, SecondaryStatus, Transaction, WriteOp};
-use rangedb_types::{RequestId, Span, Timestamp, TransactionId};
+use rangedb_types::{Span, Timestamp, TransactionId};
 
 /// Keys and spans that a serializable transaction has read, all of them in this range.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -103,8 +104,7 @@ pub enum TransactionStep {
     DeleteSpan {
         transaction: Transaction,
         span: Span,
-        /// The request, and a timestamp from before its first attempt.
-        request: (RequestId, Timestamp),
+        identity: WriteIdentity,
     },
     /// Removes values whose time to live is over, or that are evicted: each key whose newest version is still the given
     /// one. Only the storage node itself makes this step.

@@ -1,5 +1,6 @@
 //! The requests that the writer executes.
 
+use crate::execution::error::RequestError;
 use crate::execution::latch::{Mode, Scope};
 use crate::execution::target::Target;
 use bytes::Bytes;
@@ -77,6 +78,28 @@ pub struct WriteIdentity {
     pub seen_version: Timestamp,
     /// True if an earlier attempt may have been applied.
     pub retry: bool,
+    /// True if the write is applied although an earlier attempt may have been collected.
+    pub search_kept_only: bool,
+}
+
+impl WriteIdentity {
+    /// The identity of a first attempt.
+    #[must_use]
+    pub const fn first(request_id: RequestId, seen_version: Timestamp) -> Self {
+        Self { request_id, seen_version, retry: false, search_kept_only: false }
+    }
+
+    /// Called after a search has found no earlier attempt.
+    ///
+    /// # Errors
+    /// `OutcomeUnknown` if one may have been collected.
+    pub fn check_searched(&self, safe_point: Timestamp) -> Result<(), RequestError> {
+        if self.seen_version < safe_point && !self.search_kept_only {
+            let why = "the versions that it may have written are no longer kept";
+            return Err(RequestError::OutcomeUnknown(why));
+        }
+        Ok(())
+    }
 }
 
 /// One attempt of a write.
@@ -105,7 +128,6 @@ pub struct CommitStatusQuery {
     pub target: Target,
     /// The key of the write, or the start of the deleted span.
     pub key: Bytes,
-    pub request_id: RequestId,
-    pub seen_version: Timestamp,
+    pub identity: WriteIdentity,
     pub deadline: Instant,
 }

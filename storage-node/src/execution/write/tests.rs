@@ -19,7 +19,7 @@ fn put(key: &str, value: &str, condition: Condition) -> WriteOperation {
 }
 
 fn first(request_id: u128, seen_version: Timestamp) -> WriteIdentity {
-    WriteIdentity { request_id: RequestId(request_id), seen_version, retry: false }
+    WriteIdentity::first(RequestId(request_id), seen_version)
 }
 
 fn again(identity: WriteIdentity) -> WriteIdentity {
@@ -83,8 +83,7 @@ impl TestNode {
         let query = CommitStatusQuery {
             target: self.target(),
             key: Bytes::copy_from_slice(key.as_bytes()),
-            request_id: identity.request_id,
-            seen_version: identity.seen_version,
+            identity,
             deadline: Instant::now() + SOON,
         };
         self.run(vec![WriteRequest::CommitStatus(query)]).await.remove(0)

@@ -157,8 +157,7 @@ impl Writer {
     ) -> Result<Timestamp, RequestError> {
         let (key, _) = write.operation.first_key_and_size();
         let Write { target, identity, deadline, .. } = write;
-        let WriteIdentity { request_id, seen_version, .. } = identity;
-        let query = CommitStatusQuery { target, key, request_id, seen_version, deadline };
+        let query = CommitStatusQuery { target, key, identity, deadline };
         self.commit_status_latched(query, latch).await?.ok_or(error)
     }
 
@@ -210,11 +209,11 @@ impl Writer {
         query: CommitStatusQuery,
         latch: Latch,
     ) -> Result<Option<Timestamp>, RequestError> {
-        let CommitStatusQuery { target, key, request_id, seen_version, deadline } = query;
+        let CommitStatusQuery { target, key, identity, deadline } = query;
+        let WriteIdentity { request_id, seen_version, .. } = identity;
         // Fetched before the check: fences that have expired by this timestamp are not needed by later attempts.
         let now = self.timestamp(deadline).await?;
-        let evaluate =
-            move |view: &RangeSnapshot| evaluate_status(view, &key, request_id, seen_version, now);
+        let evaluate = move |view: &RangeSnapshot| evaluate_status(view, &key, identity, now);
         // Most answers need no proposal, so they need a confirmed leader.
         let expired = match self.reader.read_confirmed(&target, deadline, evaluate).await? {
             CommitStatus::Committed(version) => return Ok(Some(version)),
@@ -353,7 +352,6 @@ fn evaluate_preconditions(
     now: Timestamp,
 ) -> Result<WriteDecision, RequestError> {
     let RangeSnapshot { snapshot, metadata, .. } = view;
-    let WriteIdentity { request_id, seen_version, .. } = *identity;
     let mut decision = WriteDecision::Propose;
     if lookup {
         if let Some(found) = find_earlier(&**snapshot, operation, identity)? {
@@ -362,12 +360,9 @@ fn evaluate_preconditions(
         if let WriteDecision::AlreadyApplied(_) = decision {
             return Ok(decision);
         }
-        if seen_version < metadata.safe_point {
-            let why = "the versions that it may have written are no longer kept";
-            return Err(RequestError::OutcomeUnknown(why));
-        }
+        identity.check_searched(metadata.safe_point)?;
     }
-    let is_fenced_off = is_fenced(metadata, request_id);
+    let is_fenced_off = is_fenced(metadata, identity.request_id);
     if is_fenced_off && !operation.reads_value() {
         return Err(RequestError::Fenced);
     }
@@ -470,10 +465,10 @@ enum CommitStatus {
 fn evaluate_status(
     view: &RangeSnapshot,
     key: &[u8],
-    request_id: RequestId,
-    seen_version: Timestamp,
+    identity: WriteIdentity,
     now: Timestamp,
 ) -> Result<CommitStatus, RequestError> {
+    let WriteIdentity { request_id, seen_version, .. } = identity;
     let RangeSnapshot { snapshot, metadata, .. } = view;
     let mut found = find_request(&**snapshot, key, request_id, seen_version)?;
     if found.is_none() {
@@ -488,10 +483,7 @@ fn evaluate_status(
         let key = Bytes::copy_from_slice(key);
         return Err(RequestError::KeyLocked { key, lock: Box::new(lock.clone()) });
     }
-    if seen_version < metadata.safe_point {
-        let why = "the versions that it may have written are no longer kept";
-        return Err(RequestError::OutcomeUnknown(why));
-    }
+    identity.check_searched(metadata.safe_point)?;
     if is_fenced(metadata, request_id) {
         return Ok(CommitStatus::Fenced);
     }
