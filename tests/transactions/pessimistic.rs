@@ -171,3 +171,19 @@ async fn the_cli_keeps_a_transaction_between_its_calls() -> Result<()> {
     }
     cluster.finish(&[]).await
 }
+
+/// Watches and the change log of backups keep all writes of one version in memory.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_size_limit_counts_all_calls_of_a_transaction() -> Result<()> {
+    let cluster = InProcessCluster::start(1, 1, 1).await?;
+    let client = cluster.client().await?.with_timeout(LIMIT);
+    let txn = client.begin_pessimistic(TransactionOptions::default()).await?;
+    let value = bytes::Bytes::from(vec![7; 4 << 20]);
+    for number in 0..15 {
+        txn.put(format!("large/{number}"), value.clone()).await?;
+    }
+    let refused = txn.put("large/last", value).await.err().context("it was accepted")?;
+    ensure!(refused.to_string().contains("at most 67108864 bytes in all"), "{refused}");
+    txn.rollback().await?;
+    cluster.finish(&[]).await
+}

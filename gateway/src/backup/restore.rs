@@ -7,6 +7,7 @@ use super::error::JobError;
 use super::jobs::Jobs;
 use super::run::Run;
 use super::{scan, target};
+use crate::errors::Failure;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
@@ -193,7 +194,13 @@ impl Restorer<'_> {
             // Key by key, because a late deletion of a span would not conflict with newer writes.
             let keys = scan::keys(&run.jobs, &self.target_span(span), run.jobs.now().await?);
             let deletes = keys.map_ok(|entry| Entry::delete(entry.key)).boxed();
-            target::write(run, deletes, task.to).await?;
+            target::write(run, deletes, task.to).await.map_err(|error| match error {
+                // A cache keeps the version of the scan only for seconds. The next attempt deletes the rest.
+                JobError::Cluster(Failure::VersionTooOld { .. }) => {
+                    Failure::TransactionTooOld.into()
+                }
+                error => error,
+            })?;
         }
         self.write(changes.keys.into_values().collect()).await?;
         run.update(|progress| progress.replayed_until = until);

@@ -4,6 +4,7 @@ use super::error::{JobError, Retries};
 use super::jobs::Jobs;
 use super::run::Run;
 use crate::dispatch::{ReadOptions, ReadPolicy};
+use crate::errors::Failure;
 use crate::operations::{PageDeadline, RangeQuery, RangeReader};
 use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 use rangedb_backup::{Entry, EntryKind};
@@ -15,6 +16,7 @@ use std::time::Duration;
 /// Small, because the answers to applications share a stream with these pages.
 const PAGE_BYTES: u64 = 256 << 10;
 const PAGE_TIMEOUT: Duration = Duration::from_secs(10);
+const OVERLOAD_PAUSE: Duration = Duration::from_millis(250);
 
 /// Puts and deletes in key order.
 pub(super) type Entries<'a> = BoxStream<'a, Result<Entry, JobError>>;
@@ -48,6 +50,8 @@ fn pages(
                     return Ok(Some((page.entries.into_iter().map(put).collect(), reader)));
                 }
                 Ok(None) => return Ok(None),
+                // The reader keeps its position. An error would make the job begin all its unfinished parts again.
+                Err(Failure::Overloaded) => tokio::time::sleep(OVERLOAD_PAUSE).await,
                 Err(failure) => retries.pause_after(failure.into()).await?,
             }
         }

@@ -2,6 +2,7 @@
 //!
 //! Owns: the state of these transactions in their tokens. Must not know: how nodes queue waiting transactions.
 
+use super::Keyed as _;
 use super::commit::{CLEAN_UP_TIMEOUT, INTENT_LIFETIME};
 use super::outcome::resolve_failed_commit;
 use super::range_batches::{for_each_batch, for_each_range};
@@ -15,6 +16,7 @@ use crate::errors::Failure;
 use bytes::Bytes;
 use rangedb_proto::internal::v1::NodeValue;
 use rangedb_proto::internal::v1::transaction_step::{self, Kind, LockedSpan};
+use rangedb_types::limits::BATCH_BYTES_MAX;
 use rangedb_types::{Timestamp, TransactionId};
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,7 +36,7 @@ const ONE_PHASE_KEYS_MAX: u32 = 256;
 ///
 /// # Errors
 /// `WriteConflict`, `Aborted`, `KeyLocked`: some of the intents may have been written. `Deadlock`: the transaction is
-/// rolled back.
+/// rolled back. `TooLarge`: nothing was written.
 pub async fn acquire(
     dispatcher: &Arc<Dispatcher>,
     token: &Token,
@@ -54,6 +56,13 @@ pub async fn acquire(
             );
             return Err(Failure::invalid("writes.key", message));
         }
+    }
+    state.write_bytes += writes.iter().map(Write::byte_size).sum::<usize>() as u64;
+    if state.write_bytes > BATCH_BYTES_MAX as u64 {
+        let message = format!(
+            "a transaction may write at most {BATCH_BYTES_MAX} bytes in all; divide it into several"
+        );
+        return Err(Failure::TooLarge { message });
     }
     state.calls += 1;
     state.keys = state.keys.saturating_add(u32::try_from(writes.len()).unwrap_or(u32::MAX));

@@ -52,6 +52,8 @@ pub struct PessimisticState {
     pub calls: u32,
     /// Number of locked keys; repeated ones count again.
     pub keys: u32,
+    /// Size of the locked keys and their new values; repeated ones count again.
+    pub write_bytes: u64,
     /// The spans that contain its intents.
     pub spans: CondensedSpans,
 }
@@ -151,6 +153,7 @@ fn signed(key: &hmac::Key, token: &Token) -> Bytes {
         snapshot_version: state.snapshot.0,
         calls: state.calls,
         keys: state.keys,
+        write_bytes: state.write_bytes,
         spans: spans.map(|(start, end)| TokenSpan { start, end }).collect(),
         owner: token.owner.clone(),
     };
@@ -171,6 +174,7 @@ fn verified(key: &hmac::Key, token: &[u8]) -> Option<Token> {
         snapshot: Timestamp(message.snapshot_version),
         calls: message.calls,
         keys: message.keys,
+        write_bytes: message.write_bytes,
         spans: CondensedSpans::new(spans),
     };
     Some(Token {
@@ -210,6 +214,7 @@ mod tests {
             snapshot: Timestamp(12_346),
             calls: u32::MAX,
             keys: u32::MAX,
+            write_bytes: 64 << 20,
             spans,
         };
         let token = Token { pessimistic: Some(state), ..token };

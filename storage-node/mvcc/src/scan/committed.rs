@@ -12,6 +12,8 @@ use rangedb_types::{Span, Timestamp};
 
 /// The number of versions of one key that are stepped over before the iterator seeks instead.
 const STEPS_BEFORE_SEEK: usize = 8;
+/// The number of keys that one page visits, including those that the read does not see. It bounds the time of a page.
+const VISITED_KEYS_MAX: usize = if cfg!(test) { 16 } else { 2 * COUNT_PER_PAGE };
 
 /// Reads one page of committed versions. Intents of the reader itself are ignored.
 pub(super) fn scan(
@@ -42,6 +44,7 @@ pub(super) fn scan(
         read_ts,
         options,
         bytes: 0,
+        visited: 0,
         last: Bytes::new(),
         page: Page::default(),
     };
@@ -81,6 +84,9 @@ fn scan_forward(mut cursor: Cursor<'_>, builder: &mut PageBuilder<'_>) -> Result
             return Ok(());
         }
         let newest = cursor.enter_key()?;
+        if builder.visit(&cursor.encoded)? == PageState::Full {
+            return Ok(());
+        }
         if let Some(version) = cursor.seek_visible(newest, builder.read_ts)? {
             let record = WriteRecord::decode(cursor.iter.value())?;
             if builder.add(&cursor.encoded, version, &record)? == PageState::Full {
@@ -102,6 +108,9 @@ fn scan_reverse(mut cursor: Cursor<'_>, builder: &mut PageBuilder<'_>) -> Result
             return Ok(());
         }
         let oldest = cursor.enter_key()?;
+        if builder.visit(&cursor.encoded)? == PageState::Full {
+            return Ok(());
+        }
         if let Some(version) = cursor.copy_visible_back(oldest, builder.read_ts, &mut copy)? {
             let record = WriteRecord::decode(&copy)?;
             if builder.add(&cursor.encoded, version, &record)? == PageState::Full {
@@ -244,12 +253,24 @@ struct PageBuilder<'a> {
     read_ts: Timestamp,
     options: &'a ScanOptions,
     bytes: usize,
+    visited: usize,
     /// The last key of the page.
     last: Bytes,
     page: Page,
 }
 
 impl PageBuilder<'_> {
+    /// Counts a key, and ends the page before it if there were too many.
+    fn visit(&mut self, encoded: &[u8]) -> Result<PageState> {
+        self.visited += 1;
+        if self.visited <= VISITED_KEYS_MAX {
+            return Ok(PageState::Open);
+        }
+        let key = decode_key(Family::Write, encoded)?;
+        self.page.resume = Some(if self.options.reverse { next_key(&key) } else { key }.into());
+        Ok(PageState::Full)
+    }
+
     /// Adds a key to the page, unless the record that the read sees is a deletion or the page is full.
     fn add(
         &mut self,
@@ -310,6 +331,41 @@ mod tests {
     use crate::{Mutation, put, scan};
     use rangedb_engine::{Durability, EngineKind, EngineSettings, WriteBatch};
     use rangedb_types::{RequestId, TransactionId};
+
+    #[test]
+    fn a_page_ends_after_many_keys_that_the_read_does_not_see() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("data");
+        let engine =
+            rangedb_engine::open(EngineKind::RocksDb, &path, &EngineSettings::default()).unwrap();
+        // The first key of the second page in either direction is visible, and so is that of the last page.
+        let (keys, visible) =
+            (4 * VISITED_KEYS_MAX, [0, VISITED_KEYS_MAX, 3 * VISITED_KEYS_MAX - 1]);
+        let key = |number: usize| Bytes::from(format!("{number:03}"));
+        let mut batch = WriteBatch::new();
+        for number in 0..keys {
+            let version = Timestamp(if visible.contains(&number) { 1 } else { 9 });
+            for mutation in put(&key(number), b"v", 0, version, RequestId(1)) {
+                mutation.add_to(&mut batch);
+            }
+        }
+        engine.write(&batch, Durability::Buffered).unwrap();
+        let (snapshot, tombstones) = (engine.snapshot(), TombstoneSet::empty());
+        for reverse in [false, true] {
+            let options = ScanOptions { reverse, ..ScanOptions::default() };
+            let (mut rest, mut found, mut pages) = (Span::all(), Vec::new(), 0);
+            loop {
+                let read = ReadContext::at(Timestamp(5));
+                let page = scan(&*snapshot, &tombstones, &rest, read, &options).unwrap();
+                found.extend(page.entries.into_iter().map(|entry| entry.key));
+                pages += 1;
+                let Some(resume) = page.resume else { break };
+                *(if reverse { &mut rest.end } else { &mut rest.start }) = resume.to_vec();
+            }
+            found.sort();
+            assert_eq!((found, pages), (visible.map(key).to_vec(), 4));
+        }
+    }
 
     #[test]
     fn a_key_that_many_transactions_only_checked_is_passed_in_both_directions() {

@@ -63,7 +63,7 @@ pub struct Page {
     /// Some of them have a time to live.
     pub has_expiring: bool,
     /// Where the next page continues: its start (forward) or its end (reverse). `None` if the span has no more
-    /// entries; a page without entries never has a resume key.
+    /// entries. A page that has passed many keys that the read does not see may have a resume key and no entries.
     pub resume: Option<Bytes>,
 }
 

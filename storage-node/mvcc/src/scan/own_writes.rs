@@ -41,7 +41,7 @@ pub(super) fn scan(
         let Some(resume) = page.resume.as_ref().filter(|_| page.entries.is_empty()) else {
             return Ok(page);
         };
-        // The transaction deleted every key of this part. A page with a resume key must have entries, so continue.
+        // The transaction sees no key of this part.
         if options.reverse {
             remaining.end = resume.to_vec();
         } else {
