@@ -30,8 +30,11 @@ use tonic::service::Routes;
 /// The name in metrics.
 const NAME: &str = "placement";
 /// Streaming calls whose clients may pause between messages for any time.
-const STREAMS: [&str; 2] =
-    ["/rangedb.internal.v1.Placement/NodeSession", "/rangedb.internal.v1.Placement/Timestamps"];
+const STREAMS: [&str; 3] = [
+    "/rangedb.internal.v1.Placement/NodeSession",
+    "/rangedb.internal.v1.Placement/Timestamps",
+    "/rangedb.internal.v1.Placement/SyncLevels",
+];
 pub(crate) const DATA_DIR_KIND: &str = "placement";
 pub(crate) const DATA_DIR_FORMAT: u32 = 1;
 /// How long connections and streams may take to end at shutdown.

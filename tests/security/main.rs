@@ -59,6 +59,8 @@ async fn attackers_stay_outside_and_delay_nobody() -> Result<()> {
     report.add("open streams of revoked users", revocation::open_streams(&cluster).await);
     report.add("failed logins", overload::failed_logins(&cluster).await);
     report.add("stalled handshakes", overload::stalled_handshakes(&cluster).await);
+    report.add("idle streams", overload::idle_streams(&cluster).await);
+    report.add("endless logins", overload::endless_logins(&cluster).await);
     report.add("a flood of logins", overload::login_flood(&cluster).await);
     report.add("metrics", leaks::metrics(&cluster).await);
     report.finish()?;

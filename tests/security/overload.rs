@@ -1,8 +1,11 @@
 //! Clients that want to learn names, or to keep others from being served.
 
+use crate::users::limited;
 use anyhow::{Context as _, Result, ensure};
 use futures::future::join_all;
-use rangedb_client::proto::GetRequest;
+use futures::stream::{self, StreamExt as _};
+use rangedb_client::proto::{GetRequest, PipelineRequest};
+use rangedb_tests::bytes_codec::BytesCodec;
 use rangedb_tests::secured::{ADMIN, ADMIN_PASSWORD, Caller};
 use rangedb_tests::{ProcessCluster, wait};
 use std::time::{Duration, Instant};
@@ -10,6 +13,8 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
+use tonic::client::Grpc;
+use tonic::codegen::http::uri::PathAndQuery;
 
 /// Failed logins of each kind.
 const LOGINS: usize = 7;
@@ -18,6 +23,9 @@ const RATIO_MAX: f64 = 1.8;
 /// A real difference shows in every measurement, and noise does not.
 const MEASUREMENTS_MAX: usize = 3;
 const STALLED: usize = 300;
+/// More streams than the memory of the gateway allows, and how many of them share a connection.
+const IDLE_STREAMS: usize = 5_000;
+const STREAMS_PER_CONNECTION: usize = 500;
 const ATTACKERS: usize = 32;
 const ATTACK: Duration = Duration::from_secs(3);
 /// The longest accepted latency of another client's call: well below the timeout of a stalled handshake.
@@ -164,5 +172,50 @@ pub async fn login_flood(cluster: &ProcessCluster) -> Result<()> {
         Ok(caller.login(ADMIN, ADMIN_PASSWORD, 0).await?)
     })
     .await?;
+    Ok(())
+}
+
+/// An application opens as many idle streams as it can.
+///
+/// # Errors
+/// It is not limited, or others are refused.
+pub async fn idle_streams(cluster: &ProcessCluster) -> Result<()> {
+    let admin = cluster.caller(0).await?;
+    let greedy = limited(&admin, "greedy", &[("read", b"greedy/")]).await?;
+    let mut streams = Vec::new();
+    for _ in 0..IDLE_STREAMS / STREAMS_PER_CONNECTION {
+        let connection = cluster.caller(0).await?;
+        let open = async |_| {
+            let request = greedy.request(stream::pending::<PipelineRequest>());
+            connection.key_value().pipeline(request).await
+        };
+        streams
+            .extend(stream::iter(0..STREAMS_PER_CONNECTION).then(open).collect::<Vec<_>>().await);
+    }
+    let refused = streams.iter().filter_map(|opened| opened.as_ref().err());
+    let refused = refused.filter(|status| status.code() == Code::ResourceExhausted).count();
+    ensure!((1..IDLE_STREAMS / 2).contains(&refused), "{refused} streams were refused");
+    let get = GetRequest { key: "anything".into(), context: None };
+    admin.key_value().get(admin.request(get)).await.context("another caller reads")?;
+    admin.anonymous().login(ADMIN, ADMIN_PASSWORD, 0).await.context("a user logs in")?;
+    Ok(())
+}
+
+/// An outsider sends a login that never ends, or that goes on with more messages.
+///
+/// # Errors
+/// The gateway keeps the call.
+pub async fn endless_logins(cluster: &ProcessCluster) -> Result<()> {
+    let channel = cluster.caller(0).await?.channel;
+    for message_bytes in [0, 64 << 10] {
+        let mut rpc = Grpc::new(channel.clone());
+        rpc.ready().await?;
+        let messages = [bytes::Bytes::new(), vec![0; message_bytes].into()];
+        let request = tonic::Request::new(stream::iter(messages).chain(stream::pending()));
+        let path = PathAndQuery::from_static("/rangedb.v1.Auth/Login");
+        let ended =
+            tokio::time::timeout(LOGIN_LIMIT / 2, rpc.client_streaming(request, path, BytesCodec));
+        ensure!(ended.await.context("the login is still open")?.is_err(), "it was accepted");
+    }
     Ok(())
 }

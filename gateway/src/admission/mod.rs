@@ -4,11 +4,13 @@
 //! connections (`nodes` applies the limits to them), and what is requested. Invariants: requests of the system are
 //! never limited; a node that is not overloaded gets every request at once.
 
+mod call_places;
 mod priority;
 mod rate_limit;
 mod shedding;
 mod window;
 
+pub use call_places::CallPlaces;
 pub use priority::{Origin, Priority};
 pub use rate_limit::{RateLimiter, request_units};
 pub use shedding::LoadShedder;

@@ -17,7 +17,7 @@ mod records;
 pub use audit::{AuditEvent, AuditLog, Outcome};
 pub use authorized::{Authorized, OpenCall, authorized, caller_of};
 pub use caller::Caller;
-pub use layer::{IdentityLayer, require_identity};
+pub use layer::{IdentityLayer, OpenCalls, require_identity};
 pub use needs::Protected;
 pub use records::{AuthRecords, RecordWatch};
 

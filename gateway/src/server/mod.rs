@@ -11,7 +11,9 @@ use crate::api::grpc::{
     ServiceLimits, TransactionsService,
 };
 use crate::api::rest::{self, Rest};
-use crate::auth::{AuditLog, Auth, AuthRecords, IdentityLayer, RecordWatch, require_identity};
+use crate::auth::{
+    AuditLog, Auth, AuthRecords, IdentityLayer, OpenCalls, RecordWatch, require_identity,
+};
 use crate::backup::{Jobs, execute_jobs};
 use crate::dispatch::{BackgroundTasks, Dispatcher, OperationLimits};
 use crate::errors::Failure;
@@ -214,6 +216,7 @@ async fn start_server(
         transactions: Arc::clone(&transactions),
         auth: Arc::clone(&users),
         memory: memory.clone(),
+        open_calls: OpenCalls::new(&memory),
     };
     let refused = dispatcher.metrics.refused[Priority::Normal as usize].clone();
     let admin =
@@ -242,6 +245,7 @@ async fn start_server(
         open_paths: &OPEN_PATHS,
         refuse: |status| status.into_http(),
         shedder: Some(Arc::new(LoadShedder::new(refused))),
+        open_calls: rest.open_calls.clone(),
     };
     let services = require_identity(services.into_axum_router(), identity).into();
     let (failed, failure) = watch::channel(None);

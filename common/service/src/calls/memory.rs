@@ -131,6 +131,12 @@ impl CallMemory {
         self.0.large.bytes_max()
     }
 
+    /// The number of small calls that can be open at the same time.
+    #[must_use]
+    pub fn calls_max(&self) -> usize {
+        usize::try_from(self.0.small.bytes_max() / CALL_BYTES).unwrap_or(usize::MAX)
+    }
+
     pub(super) fn budgets(&self) -> [(&'static str, &ByteBudget); 3] {
         let Shared { small, large, administrators, .. } = &*self.0;
         [("small", small), ("large", large), ("administrators", administrators)]

@@ -237,7 +237,8 @@ impl RequestBody {
 
     /// Ready if the transfer was cancelled because the client stalled.
     fn poll_stalled(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if !self.framing.is_inside() && (self.is_stream || self.framing.messages > 0) {
+        // Other calls wait for the end of their request, also after a complete message.
+        if !self.framing.is_inside() && self.is_stream {
             return Poll::Pending;
         }
         let (transfer, _) = self.transfer.get_or_insert_with(|| {
@@ -249,7 +250,7 @@ impl RequestBody {
         if transfer.ended.load(Ordering::Acquire) {
             return Poll::Ready(());
         }
-        let message_due = self.message_due;
+        let message_due = self.message_due.filter(|_| self.framing.is_inside());
         transfer
             .awaited
             .lock()

@@ -71,6 +71,21 @@ async fn a_stalled_request_is_cancelled_and_its_memory_released() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_request_that_does_not_end_after_its_message_is_cancelled() {
+    let limits = limits();
+    let stop = CancellationToken::new();
+    let watching = tokio::spawn(limits.memory.clone().watch("test", stop.clone()));
+    let reservation = RequestReservation::new(CallReservation::default());
+    let expected = MessageRules { is_stream: false, ..OF_STREAM };
+    let mut body = RequestBody::new(unfinished(100, 100), reservation, limits, expected);
+    assert_eq!(next(&mut body).await, Some(Ok(105)));
+    let ended = tokio::time::timeout(Duration::from_secs(30), next(&mut body)).await;
+    assert!(matches!(ended, Ok(Some(Err(_)))), "{ended:?}");
+    stop.cancel();
+    watching.await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_message_without_memory_is_refused_unread() {
     let limits = limits();
     let mut others = CallReservation::default();

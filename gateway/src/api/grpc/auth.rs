@@ -17,6 +17,7 @@ use rangedb_proto::v1;
 use rangedb_proto::v1::not_authenticated::Reason;
 use rangedb_service::grpc::ConnectionInfo;
 use rangedb_types::{Random as _, SystemRandom};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -33,7 +34,12 @@ pub struct AuthService {
 struct ChangeCall {
     caller: Caller,
     name: &'static str,
+    address: Option<IpAddr>,
     deadline: Instant,
+}
+
+fn client_address<T>(request: &Request<T>) -> Option<IpAddr> {
+    Some(request.extensions().get::<ConnectionInfo>()?.address?.ip())
 }
 
 fn not_available() -> Failure {
@@ -106,8 +112,7 @@ impl AuthService {
     ) -> Result<v1::LoginResponse, Failure> {
         let records = self.records()?;
         let (principals, _) = records.current()?;
-        let connection = request.extensions().get::<ConnectionInfo>();
-        let address = connection.and_then(|it| it.address).map(|it| it.ip());
+        let address = client_address(&request);
         let deadline = deadline::for_call(request.metadata(), self.request_timeout)?;
         let v1::LoginRequest { username, password, lifetime_seconds } = request.into_inner();
         let user = principals.directory().user(&username);
@@ -135,9 +140,11 @@ impl AuthService {
     /// Begins a call that changes records.
     fn begin<T: Protected>(&self, request: Request<T>) -> Result<(ChangeCall, T), Failure> {
         self.records()?;
+        let address = client_address(&request);
         let request = Authorized::check(request)?;
         let deadline = deadline::for_call(request.metadata(), self.request_timeout)?;
-        let call = ChangeCall { caller: request.caller().clone(), name: T::NAME, deadline };
+        let call =
+            ChangeCall { caller: request.caller().clone(), name: T::NAME, address, deadline };
         Ok((call, request.into_inner()))
     }
 
@@ -171,9 +178,11 @@ impl AuthService {
         let principals = self.principals()?;
         let user = principals.directory().user(name);
         let stored = user.map(|user| user.password_hash.0.clone()).filter(|hash| !hash.is_empty());
-        if self.auth.verify_password((None, call.deadline), password, stored).await? {
+        if self.auth.verify_password((call.address, call.deadline), password, stored).await? {
             return Ok(());
         }
+        let address = call.address.map(|address| address.to_string()).unwrap_or_default();
+        self.auth.audit.record(AuditEvent::new(name, call.name, Outcome::LoginRefused, &address));
         let message = "`current_password` is wrong; an administrator can set a new password";
         Err(Failure::invalid("current_password", message))
     }

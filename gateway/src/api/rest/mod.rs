@@ -25,7 +25,7 @@ mod unread;
 mod watch;
 
 use super::grpc::{AuthService, KeyValueService, SEEN_VERSION_METADATA, TransactionsService};
-use crate::auth::{Auth, IdentityLayer, require_identity};
+use crate::auth::{Auth, IdentityLayer, OpenCalls, require_identity};
 use axum::Router;
 use axum::http::{StatusCode, header};
 use axum::middleware::{from_fn, from_fn_with_state};
@@ -50,6 +50,7 @@ pub struct Rest {
     pub auth: Arc<AuthService>,
     /// The memory of all calls of the server.
     pub memory: CallMemory,
+    pub open_calls: OpenCalls,
 }
 
 impl Rest {
@@ -74,14 +75,15 @@ const OPEN_PATHS: [&str; 2] = ["/auth/login", "/openapi.json"];
 
 /// The routes. `calls` limits them, and `auth` knows the callers; `is_loopback`: the server listens on loopback only.
 pub fn router(rest: Rest, calls: HttpCalls, auth: Arc<Auth>, is_loopback: bool) -> Router {
-    let mut router = Router::new();
+    let (mut router, open_calls) = (Router::new(), rest.open_calls.clone());
     for (path, methods) in routes() {
         router = router.route(path, methods);
     }
     // The route of a key does not match an empty one, whose error is more helpful than 404.
     let router = router.route("/keys/", key_methods());
     let router = router.method_not_allowed_fallback(refuse_method).with_state(Arc::new(rest));
-    let identity = IdentityLayer { auth, open_paths: &OPEN_PATHS, refuse, shedder: None };
+    let identity =
+        IdentityLayer { auth, open_paths: &OPEN_PATHS, refuse, shedder: None, open_calls };
     require_identity(limit_http(router, calls), identity)
         .layer(from_fn_with_state(is_loopback, browser::guard))
         .layer(from_fn(unread::receive_rest))

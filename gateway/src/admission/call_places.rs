@@ -1,0 +1,114 @@
+//! Limits the open calls of each caller, so that idle or stalled calls cannot use up the memory of all calls.
+//!
+//! Invariant: a caller holds at most three quarters of the places that the others have left.
+
+use axum::body::{Body, HttpBody};
+use axum::response::Response;
+use bytes::Bytes;
+use http_body::{Frame, SizeHint};
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+/// A caller gets a place if it holds fewer than this many times the free ones.
+const HELD_PER_FREE_MAX: usize = 3;
+
+/// A number of places for open calls. Cheap to clone.
+#[derive(Clone)]
+pub struct CallPlaces(Arc<Mutex<PlacesState>>);
+
+struct PlacesState {
+    free: usize,
+    /// By caller; no entry is zero.
+    held: HashMap<u64, usize>,
+}
+
+/// The place of one call, until it is dropped.
+pub struct CallPlace {
+    places: CallPlaces,
+    caller: u64,
+}
+
+impl CallPlaces {
+    #[must_use]
+    pub fn new(count: usize) -> Self {
+        Self(Arc::new(Mutex::new(PlacesState { free: count, held: HashMap::new() })))
+    }
+
+    /// `None` if the caller has its share already.
+    #[must_use]
+    pub fn take(&self, caller: u64) -> Option<CallPlace> {
+        let mut state = self.0.lock();
+        let held = state.held.get(&caller).copied().unwrap_or(0);
+        if held >= HELD_PER_FREE_MAX * state.free {
+            return None;
+        }
+        state.held.insert(caller, held + 1);
+        state.free -= 1;
+        Some(CallPlace { places: self.clone(), caller })
+    }
+}
+
+impl CallPlace {
+    /// Keeps the place until the response is sent or dropped.
+    #[must_use]
+    pub fn hold_during(self, response: Response) -> Response {
+        response.map(|body| Body::new(PlacedBody { body, _place: self }))
+    }
+}
+
+impl Drop for CallPlace {
+    fn drop(&mut self) {
+        let mut state = self.places.0.lock();
+        state.free += 1;
+        match state.held.get_mut(&self.caller) {
+            Some(held) if *held > 1 => *held -= 1,
+            _ => drop(state.held.remove(&self.caller)),
+        }
+    }
+}
+
+struct PlacedBody {
+    body: Body,
+    _place: CallPlace,
+}
+
+impl HttpBody for PlacedBody {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        Pin::new(&mut self.body).poll_frame(cx)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_caller_leaves_places_for_others() {
+        let places = CallPlaces::new(64);
+        let take_all = |caller| std::iter::from_fn(|| places.take(caller)).collect::<Vec<_>>();
+        let (mut first, second) = (take_all(1), take_all(2));
+        assert_eq!((first.len(), second.len()), (48, 12));
+        let response = first.remove(0).hold_during(Response::default());
+        drop((first, second));
+        assert_eq!(places.0.lock().free, 63);
+        drop(response);
+        assert!(places.0.lock().held.is_empty());
+    }
+}
