@@ -25,6 +25,8 @@ const QUEUE_BYTES_SHORT: usize = 64 << 10;
 const UNREAD_TIME: Duration = Duration::from_secs(3);
 /// The size that a change has besides its keys and values.
 const CHANGE_OVERHEAD_BYTES: usize = 128;
+/// One round of a feed may make this many copies of changes for different spans, however little memory is free.
+const COPIES_MIN: usize = 16 << 10;
 /// The maximum number of spans that storage nodes are asked for. More are combined with their neighbours.
 const FILTER_SPANS_MAX: usize = 64;
 
@@ -39,6 +41,13 @@ pub(super) struct QueueMemory {
 impl QueueMemory {
     fn is_short(&self) -> bool {
         self.used.load(Ordering::Relaxed) > self.bytes_max
+    }
+
+    /// The number of copies that may be made of `changes` changes. A copy shares the key and the value.
+    fn copies_max(&self, changes: usize) -> usize {
+        let free_bytes = self.bytes_max.saturating_sub(self.used.load(Ordering::Relaxed));
+        let free = usize::try_from(free_bytes).unwrap_or(usize::MAX) / size_of::<NodeChange>();
+        free.max(2 * changes).max(COPIES_MIN)
     }
 }
 
@@ -75,7 +84,7 @@ fn to_i64(bytes: usize) -> i64 {
 pub(super) enum Interruption {
     /// It took its changes too slowly, and some were not added.
     Lagging,
-    /// The feed is gone: the watch subscribes again.
+    /// The feed is gone, or had no memory for its changes: the watch subscribes again.
     Ended,
 }
 
@@ -276,7 +285,9 @@ impl Subscribers {
 
     /// Gives all watches their changes up to `reached`, in the order of versions.
     pub(super) fn publish(&self, changes: Vec<NodeChange>, reached: Timestamp) {
-        let mut parts: Vec<Vec<NodeChange>> = self.groups.iter().map(|_| Vec::new()).collect();
+        // `None`: dropped, because overlapping spans need too many copies. Its watches read the history instead.
+        let mut parts = vec![Some(Vec::new()); self.groups.len()];
+        let (mut copies, copies_max) = (0, self.memory.copies_max(changes.len()));
         for change in changes {
             let is_deletion = change.kind() == Kind::DeleteRange;
             let span = if is_deletion {
@@ -285,14 +296,24 @@ impl Subscribers {
                 Span::of_key(&change.key)
             };
             for at in self.overlapping(&span) {
+                let Some(copied) = &mut parts[at] else { continue };
                 let mut change = change.clone();
                 if is_deletion && let Some(part) = self.groups[at].span.intersect(&span) {
                     (change.key, change.end) = (Bytes::from(part.start), Bytes::from(part.end));
                 }
-                parts[at].push(change);
+                copied.push(change);
+                copies += 1;
+                if copies > copies_max {
+                    let largest = parts.iter_mut().max_by_key(|part| part.as_ref().map(Vec::len));
+                    copies -= largest.and_then(Option::take).map_or(0, |part| part.len());
+                }
             }
         }
-        for (group, mut changes) in self.groups.iter().zip(parts) {
+        for (group, changes) in self.groups.iter().zip(parts) {
+            let Some(mut changes) = changes else {
+                group.members.iter().for_each(|member| member.end());
+                continue;
+            };
             order_changes(&mut changes);
             let batch = (!changes.is_empty()).then(|| Arc::new(Batch::new(changes, &self.memory)));
             group.members.iter().for_each(|member| member.add(batch.as_ref(), reached));
@@ -409,6 +430,30 @@ mod tests {
         subscribers.prune();
         assert_eq!(memory.used.load(Ordering::Relaxed), 0);
         assert_eq!(slow.take().err(), Some(Interruption::Lagging));
+    }
+
+    #[test]
+    fn overlapping_spans_do_not_multiply_the_changes_without_limit() {
+        let mut subscribers = Subscribers::new(memory());
+        let mut add = |span| {
+            let subscriber = Subscriber::new(Timestamp(1), false, Arc::default());
+            subscribers.add(span, Arc::clone(&subscriber));
+            subscriber
+        };
+        let wide: Vec<_> = (0..100).map(|number| add(span(&format!("a{number}"), "x"))).collect();
+        let other = add(span("x", "z"));
+        let mut changes = vec![put(5, "k", 1); COPIES_MIN / 4];
+        changes.push(put(6, "y", 1));
+        subscribers.publish(changes, Timestamp(7));
+        assert_eq!(keys(&other), ["y"]);
+        let taken =
+            wide.iter().map(|watch| watch.take().map(|(batches, _)| batches[0].changes.len()));
+        let (served, ended): (Vec<_>, Vec<_>) = taken.partition(Result::is_ok);
+        assert!(
+            served.len() <= 4 && served.iter().all(|it| *it == Ok(COPIES_MIN / 4)),
+            "{served:?}"
+        );
+        assert!(ended.iter().all(|it| *it == Err(Interruption::Ended)));
     }
 
     #[test]

@@ -15,6 +15,7 @@ use prost::Message as _;
 use rangedb_proto::internal::v1::NodeChange;
 use rangedb_proto::internal::v1::node_change::Kind;
 use rangedb_proto::v1::{Change, ChangeKind, PreviousValue, WatchResponse};
+use rangedb_service::calls::{CALL_BYTES, CallReservation};
 use rangedb_types::key::SYSTEM_PREFIX;
 use rangedb_types::{RangeId, Span, Timestamp};
 use std::collections::VecDeque;
@@ -40,6 +41,8 @@ const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time that a watch has for reading a page of the past before another one has its turn. A range that does not answer
 /// must not hold up the watches of other ranges.
 const TURN_MAX: Duration = Duration::from_secs(1);
+/// How long a watch waits for memory. Clients that do not read are cancelled meanwhile.
+const MEMORY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The size of the changes that a watch holds while it waits for some of its feeds. Then the changes of the others stay in
 /// their queues, which have a limit.
@@ -85,6 +88,10 @@ impl WaitingChanges {
         bytes
     }
 
+    fn count(&self) -> usize {
+        self.batches.iter().map(|batch| batch.changes.len()).sum::<usize>() - self.taken
+    }
+
     fn newest(&self) -> Option<Timestamp> {
         Some(Timestamp(self.batches.back()?.changes.last()?.version))
     }
@@ -119,8 +126,12 @@ pub struct Watcher {
     sent_at: Instant,
     parts: Vec<Part>,
     catch_up: Option<(HistoryReader, Timestamp)>,
+    /// The memory of `responses`, without the keys and values that other watches share.
+    memory: CallReservation,
     /// Changes were taken from the feeds since the watch has connected to them.
     is_live: bool,
+    /// The metric of open watches includes this one.
+    is_counted: bool,
     wake: Arc<Notify>,
     asked_at: Instant,
 }
@@ -151,7 +162,9 @@ impl Watcher {
             sent_at: begun,
             parts: Vec::new(),
             catch_up: None,
+            memory: CallReservation::default(),
             is_live: false,
+            is_counted: false,
             wake: Arc::new(Notify::new()),
             asked_at: begun,
         };
@@ -161,6 +174,7 @@ impl Watcher {
         let first = WatchResponse { changes: Vec::new(), version: version.0 };
         watcher.responses.push_front(first);
         watcher.hub.memory.metrics.watches.inc();
+        watcher.is_counted = true;
         Ok(watcher)
     }
 
@@ -211,18 +225,22 @@ impl Watcher {
         Ok(())
     }
 
-    /// The next response. Waits until there is one.
+    /// The next response, and the memory that is reserved for it so far. Waits until there is one.
     ///
     /// # Errors
     /// `WatchTooSlow`; `VersionTooOld` after a very long interruption.
-    pub async fn next(&mut self) -> Result<WatchResponse, Failure> {
+    pub async fn next(&mut self) -> Result<(WatchResponse, CallReservation), Failure> {
         let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
         loop {
             if let Some(response) = self.responses.pop_front() {
                 self.sent = self.sent.max(response.version);
                 self.sent_at = Instant::now();
                 self.hub.memory.metrics.watch_changes.inc_by(response.changes.len() as u64);
-                return Ok(response);
+                // The response takes its part along. So a watch that must wait for more memory holds none.
+                let rest = self.memory.bytes().saturating_sub(response.encoded_len() as u64);
+                let memory =
+                    self.memory.split_surplus(if self.responses.is_empty() { 0 } else { rest });
+                return Ok((response, memory));
             }
             let step = if self.catch_up.is_some() {
                 self.read_page().await
@@ -245,7 +263,7 @@ impl Watcher {
         let Some((reader, until)) = &mut self.catch_up else { return Ok(()) };
         // The semaphore is never closed.
         let hub = Arc::clone(&self.hub);
-        let turn = hub.catch_ups.acquire().await;
+        let mut turn = Some(hub.catch_ups.acquire().await);
         let filter = HistoryFilter {
             spans: std::slice::from_ref(&self.options.span),
             previous_values: self.options.previous_values,
@@ -256,7 +274,7 @@ impl Watcher {
             match timeout(TURN_MAX, &mut read).await {
                 Ok(changes) => changes?,
                 Err(_) => {
-                    drop(turn);
+                    drop(turn.take());
                     read.await?
                 }
             }
@@ -266,7 +284,20 @@ impl Watcher {
         if reached >= until {
             self.catch_up = None;
         }
-        Ok(())
+        // Within the turn, so that no more pages are read while memory is short.
+        self.reserve(self.responses.iter().map(WatchResponse::encoded_len).sum()).await
+    }
+
+    /// Waits for the memory of `responses`.
+    async fn reserve(&mut self, bytes: usize) -> Result<(), Failure> {
+        let memory = &self.hub.dispatcher.memory;
+        // A single version may be larger than the budget.
+        let bytes = (bytes as u64).min(memory.large_bytes_max() / 4);
+        if bytes <= CALL_BYTES {
+            return Ok(());
+        }
+        let deadline = Instant::now() + MEMORY_TIMEOUT;
+        memory.grow(&mut self.memory, bytes, deadline).await.map_err(|_| Failure::WatchTooSlow)
     }
 
     /// Takes what the feeds have delivered, or waits for more.
@@ -301,6 +332,8 @@ impl Watcher {
         self.is_live = true;
         let reached = self.reached();
         if reached > self.version {
+            let count: usize = self.parts.iter().map(|part| part.waiting.count()).sum();
+            self.reserve(count * size_of::<Change>()).await?;
             let mut changes = Vec::new();
             for part in &mut self.parts {
                 part.waiting.take(self.version, reached, &mut changes);
@@ -309,6 +342,9 @@ impl Watcher {
                 order_changes(&mut changes);
             }
             self.deliver(changes, reached);
+            if self.responses.is_empty() {
+                self.memory = CallReservation::default();
+            }
             if !self.responses.is_empty() || self.parts.iter().any(|part| part.was_held) {
                 return Ok(());
             }
@@ -365,8 +401,7 @@ impl Watcher {
 
 impl Drop for Watcher {
     fn drop(&mut self) {
-        // `start` counts the watch as its last step.
-        if self.sent > 0 || !self.responses.is_empty() {
+        if self.is_counted {
             self.hub.memory.metrics.watches.dec();
         }
     }

@@ -92,7 +92,7 @@ impl OpenWatch {
             }
         };
         let mut deadline = std::pin::pin!(deadline);
-        let response = loop {
+        let (response, mut reservation) = loop {
             tokio::select! {
                 response = &mut next => break response.map_err(End::Failed)?,
                 _ = checks.tick() => open.check_again().map_err(End::Failed)?,
@@ -101,7 +101,6 @@ impl OpenWatch {
             }
         };
         let bytes = response.encoded_len() as u64;
-        let mut reservation = CallReservation::default();
         // While memory is short, the changes wait in the queue of the watch.
         while reservation.bytes() < bytes && bytes > CALL_BYTES {
             let until = Instant::now() + RESERVATION_TIMEOUT;
