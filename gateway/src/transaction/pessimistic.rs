@@ -57,16 +57,7 @@ pub async fn acquire(
             return Err(Failure::invalid("writes.key", message));
         }
     }
-    state.write_bytes += writes.iter().map(Write::byte_size).sum::<usize>() as u64;
-    if state.write_bytes > BATCH_BYTES_MAX as u64 {
-        let message = format!(
-            "a transaction may write at most {BATCH_BYTES_MAX} bytes in all; divide it into several"
-        );
-        return Err(Failure::TooLarge { message });
-    }
-    state.calls += 1;
-    state.keys = state.keys.saturating_add(u32::try_from(writes.len()).unwrap_or(u32::MAX));
-    writes.iter().for_each(|write| state.spans.add(&write.key));
+    record_call(state, &writes)?;
     let transaction = wire(&token, now);
     let step = |part: &[usize]| {
         Kind::Acquire(transaction_step::Acquire {
@@ -199,6 +190,21 @@ pub async fn commit_pessimistic(
         Err(_) => {}
     }
     done
+}
+
+/// Adds the writes of one call to the state of a transaction.
+fn record_call(state: &mut PessimisticState, writes: &[Write]) -> Result<(), Failure> {
+    state.write_bytes += writes.iter().map(Write::byte_size).sum::<usize>() as u64;
+    if state.write_bytes > BATCH_BYTES_MAX as u64 {
+        let message = format!(
+            "a transaction may write at most {BATCH_BYTES_MAX} bytes in all; divide it into several"
+        );
+        return Err(Failure::TooLarge { message });
+    }
+    state.calls += 1;
+    state.keys = state.keys.saturating_add(u32::try_from(writes.len()).unwrap_or(u32::MAX));
+    writes.iter().for_each(|write| state.spans.add(&write.key));
+    Ok(())
 }
 
 /// Rolls a transaction back after the client has its answer.
