@@ -4,7 +4,7 @@ use crate::calls::{expiry, wait_until_passed};
 use anyhow::{Context as _, Result, ensure};
 use rangedb_client::proto::condition::{Absent, Predicate};
 use rangedb_client::proto::{Condition, GetRequest, GetResponse, PutRequest};
-use rangedb_client::{Client, Version};
+use rangedb_client::{Client, Conditional, Operations, TransactionOptions, Version};
 use rangedb_tests::{InProcessCluster, http, wait};
 use std::time::Duration;
 use tonic::{Code, Status};
@@ -98,5 +98,35 @@ async fn conditions_treat_an_expired_key_as_absent() -> Result<()> {
         let third = put(&client, absent()).await?;
         ensure!(third >= expiry(first, SHORT_MS), "{third} follows {first}");
     }
+    cluster.finish(&[]).await
+}
+
+/// The write to the other range waits for a lock until the key of the condition has expired.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_condition_must_hold_until_the_last_range_has_its_write() -> Result<()> {
+    let (cluster, client) = InProcessCluster::start_split_at(1, &["m"]).await?;
+    let client = client.with_timeout(LIMIT);
+    let fenced = |version| {
+        Conditional::new().version_is("lease", version).then(Operations::new().put("z", "fenced"))
+    };
+    let version = client.put_with_ttl("lease", "mine", Duration::from_millis(LONG_MS)).await?;
+    ensure!(client.conditional(fenced(version)).await?.succeeded, "the lease is valid");
+
+    let holder = client.begin_pessimistic(TransactionOptions::default()).await?;
+    holder.get_for_update("z").await?;
+    let version = client.put_with_ttl("lease", "mine", Duration::from_secs(1)).await?;
+    let release = async {
+        wait::until("the lease has expired", LIMIT, async || {
+            ensure!(
+                client.put("clock", "tick").await?.since(version) > Duration::from_millis(1_010)
+            );
+            Ok(())
+        })
+        .await?;
+        anyhow::Ok(holder.rollback().await?)
+    };
+    let (outcome, released) = tokio::join!(client.conditional(fenced(version)), release);
+    released?;
+    ensure!(!outcome?.succeeded, "it was committed after the lease had expired");
     cluster.finish(&[]).await
 }

@@ -3,6 +3,7 @@
 //! Owns: the choice between them, and resolving intents after the client has its answer. Must not know: how steps are
 //! executed.
 
+use super::commit_window::CommitWindow;
 use super::outcome::resolve_failed_commit;
 use super::range_batches::{Keyed, first_batch, for_each_batch, for_each_range, is_large};
 use super::read_set::{ReadCheck, ReadSet};
@@ -335,10 +336,11 @@ impl Committer {
     async fn async_commit(&self) -> Result<Timestamp, Failure> {
         let others: Vec<_> = self.writes[1..].iter().map(|write| write.key.clone()).collect();
         let others = Some(transaction_step::Keys { keys: others });
-        match self.prewrite(self.all_writes(), others.as_ref()).await {
-            Ok(version) => {
-                self.resolve_in_background(CommitState::AllPrewritten(version));
-                Ok(version)
+        let mut window = CommitWindow::default();
+        match self.prewrite(self.all_writes(), others.as_ref(), &mut window).await {
+            Ok(()) => {
+                self.resolve_in_background(CommitState::AllPrewritten(window.start));
+                Ok(window.start)
             }
             Err(failure) => {
                 self.resolve_in_background(CommitState::Unknown);
@@ -347,26 +349,46 @@ impl Committer {
         }
     }
 
-    /// Writes intents. Returns the largest of their minimum commit timestamps.
+    /// Writes intents, and narrows the window of the commit timestamp.
+    ///
+    /// A range does not accept keys whose values expire before the coordinator knows that. So their intents are written
+    /// last, each below the earliest expiry, and an async commit cannot become complete at or above it.
     async fn prewrite(
         &self,
-        indexes: Vec<usize>,
+        mut indexes: Vec<usize>,
         secondaries: Option<&transaction_step::Keys>,
-    ) -> Result<Timestamp, Failure> {
-        let step = |part: &[usize]| {
-            Kind::Prewrite(transaction_step::Prewrite {
-                transaction: Some(self.transaction()),
-                writes: self.writes_to_wire(part),
-                secondaries: secondaries.filter(|_| part[0] == 0).cloned(),
-            })
-        };
-        let done =
-            for_each_batch(&self.dispatcher, &self.writes, indexes, self.deadline, &step).await;
-        if let Some(failure) = done.failure {
-            return Err(failure);
+        window: &mut CommitWindow,
+    ) -> Result<(), Failure> {
+        // A further round follows only if the end of the window has moved down.
+        while !indexes.is_empty() {
+            let commit_before = window.end().map_or(0, |end| end.0);
+            let step = |part: &[usize]| {
+                Kind::Prewrite(transaction_step::Prewrite {
+                    transaction: Some(self.transaction()),
+                    writes: self.writes_to_wire(part),
+                    secondaries: secondaries.filter(|_| part[0] == 0).cloned(),
+                    commit_before,
+                })
+            };
+            let wanted = std::mem::take(&mut indexes);
+            let done =
+                for_each_batch(&self.dispatcher, &self.writes, wanted, self.deadline, &step).await;
+            if let Some(failure) = done.failure {
+                return Err(failure);
+            }
+            for (part, result) in done.results {
+                window.start = window.start.max(Timestamp(result.version));
+                if result.expiry_version != 0 {
+                    window.add_expiry(Timestamp(result.expiry_version), &self.writes[part[0]].key);
+                    indexes.extend(part);
+                }
+            }
+            indexes.sort_unstable();
+            if !indexes.is_empty() {
+                window.check(window.start)?;
+            }
         }
-        let versions = done.results.iter().map(|(_, result)| Timestamp(result.version));
-        Ok(versions.max().unwrap_or_default())
+        Ok(())
     }
 
     /// Two-phase commit: first all intents, then the primary.
@@ -396,11 +418,13 @@ impl Committer {
             },
             failure => failure,
         };
-        self.prewrite(first, None).await.map_err(undecided)?;
-        self.prewrite(rest, None).await.map_err(undecided)?;
+        let mut window = CommitWindow::default();
+        self.prewrite(first, None, &mut window).await.map_err(undecided)?;
+        self.prewrite(rest, None, &mut window).await.map_err(undecided)?;
         self.prewrite_deletion().await.map_err(undecided)?;
         loop {
             let version = self.dispatcher.timestamp(self.deadline).await?;
+            window.check(version)?;
             if let Some(reads) = &self.reads {
                 let check = ReadCheck {
                     dispatcher: &self.dispatcher,

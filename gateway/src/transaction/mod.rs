@@ -8,6 +8,7 @@
 mod abandoned;
 mod batch_size;
 mod commit;
+mod commit_window;
 mod condensed_spans;
 mod conditional;
 mod delete_range;

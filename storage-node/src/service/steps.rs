@@ -25,6 +25,8 @@ pub(super) fn decode(step: wire::TransactionStep) -> Result<TransactionStep, Req
             secondaries: prewrite
                 .secondaries
                 .map(|others| others.keys.iter().map(|key| key.to_vec()).collect()),
+            commit_before: (prewrite.commit_before > 0)
+                .then_some(Timestamp(prewrite.commit_before)),
         },
         Kind::OnePhaseCommit(commit) => TransactionStep::OnePhaseCommit {
             transaction: transaction(commit.transaction)?,
@@ -205,6 +207,7 @@ pub(super) fn encode_result(step: StepResult) -> Answer {
         StepResult::Prewritten(version) | StepResult::Committed(version) => {
             result.version = version.0
         }
+        StepResult::Expiring(expiry) => result.expiry_version = expiry.0,
         StepResult::PrimaryStatus(status) => result.state = Some(encode_primary_status(status)),
         StepResult::SecondaryStatuses(states) => {
             result.states = states.into_iter().map(encode_secondary_status).collect()

@@ -96,11 +96,12 @@ pub fn prepare_write(
         Some(lock) if !lock.pessimistic => Content::Existing,
         _ => Content::New(write_op),
     };
-    let snapshot_expiry = if txn.snapshot_ts.is_zero() || own.is_some() {
-        None
-    } else {
-        expiry_at(snapshot, &key, txn.snapshot_ts)?.filter(|expiry| *expiry > txn.snapshot_ts)
-    };
+    let snapshot_expiry =
+        if txn.snapshot_ts.is_zero() || own.as_ref().is_some_and(|own| own.pessimistic) {
+            None
+        } else {
+            expiry_at(snapshot, &key, txn.snapshot_ts)?.filter(|expiry| *expiry > txn.snapshot_ts)
+        };
     Ok(PreparedWrite { key, content, own, snapshot_expiry })
 }
 
@@ -157,12 +158,23 @@ impl PreparedWrite {
         &self.key
     }
 
-    /// Checks that the value that the transaction's snapshot shows has not expired at `version`.
+    /// When the value that the transaction's snapshot shows expires.
+    #[must_use]
+    pub const fn snapshot_expiry(&self) -> Option<Timestamp> {
+        self.snapshot_expiry
+    }
+
+    /// Replaces it by the earliest expiry of all keys of the transaction.
+    pub const fn set_snapshot_expiry(&mut self, expiry: Option<Timestamp>) {
+        self.snapshot_expiry = expiry;
+    }
+
+    /// Checks that the value that the transaction's snapshot shows has not expired if the key is written at `version`.
     ///
     /// # Errors
     /// `WriteConflict`.
     pub fn check_expiry(&self, version: Timestamp) -> Result<()> {
-        match self.snapshot_expiry.filter(|expiry| *expiry <= version) {
+        match self.snapshot_expiry.filter(|expiry| *expiry <= self.min_commit_ts_at(version)) {
             Some(version) => Err(ActionError::WriteConflict { key: self.key.to_vec(), version }),
             None => Ok(()),
         }

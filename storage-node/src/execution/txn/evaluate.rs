@@ -164,8 +164,15 @@ impl TransactionStep {
         let ready =
             |mutations, version, result| Ok(Evaluation::Ready { mutations, version, result });
         match self {
-            Self::Prewrite { transaction, writes, .. } => {
-                let writes = prepare_writes(view, transaction, writes, false)?;
+            Self::Prewrite { transaction, writes, commit_before, .. } => {
+                let mut writes = prepare_writes(view, transaction, writes, false)?;
+                let expiry = writes.iter().filter_map(PreparedWrite::snapshot_expiry).min();
+                if let Some(expiry) =
+                    expiry.filter(|it| commit_before.is_none_or(|known| *it < known))
+                {
+                    return ready(Vec::new(), Timestamp::ZERO, StepResult::Expiring(expiry));
+                }
+                writes.iter_mut().for_each(|write| write.set_snapshot_expiry(*commit_before));
                 Ok(Evaluation::Writes { writes, reads: CheckedReads::default() })
             }
             Self::OnePhaseCommit { transaction, writes, reads } => {

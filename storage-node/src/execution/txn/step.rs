@@ -36,6 +36,8 @@ pub enum TransactionStep {
         writes: Vec<(Bytes, WriteOp)>,
         /// Of the primary, if it is among the writes: all other keys of the transaction.
         secondaries: Option<Vec<Vec<u8>>>,
+        /// The earliest expiry of a value in the snapshot that the coordinator knows.
+        commit_before: Option<Timestamp>,
     },
     /// Commits without intents. `reads` must be unchanged since the transaction's snapshot, and stay so until the
     /// commit is applied.
@@ -131,6 +133,8 @@ pub enum TransactionStep {
 pub enum StepResult {
     /// The largest minimum commit timestamp of the intents.
     Prewritten(Timestamp),
+    /// Nothing was prewritten: a value in the snapshot expires at this timestamp, which the coordinator did not know.
+    Expiring(Timestamp),
     /// Of one page: the largest minimum commit timestamp, and where the next page begins.
     SpanPrewritten {
         min_commit_ts: Timestamp,

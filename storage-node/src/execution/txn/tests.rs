@@ -62,7 +62,13 @@ impl TestNode {
     ) -> Result<StepResult, RequestError> {
         let writes = puts(keys, value);
         let transaction = transaction(id, keys[0]);
-        self.execute(TransactionStep::Prewrite { transaction, writes, secondaries: None }).await
+        self.execute(TransactionStep::Prewrite {
+            transaction,
+            writes,
+            secondaries: None,
+            commit_before: None,
+        })
+        .await
     }
 
     async fn get(&self, key: &str, version: Timestamp) -> Result<Option<Bytes>, RequestError> {
@@ -264,6 +270,7 @@ async fn a_replaced_leader_answers_no_transaction_step_from_its_old_state() {
             transaction: transaction.clone(),
             writes: puts(&["c"], "1"),
             secondaries: None,
+            commit_before: None,
         },
         TransactionStep::CommitSpan {
             transaction,
