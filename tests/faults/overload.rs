@@ -23,6 +23,10 @@ const SERVED_PERCENT_MIN: f64 = 25.0;
 const SLOWER_MAX: f64 = 10.0;
 /// Rising loads that are tried until one is too much.
 const LOADS_MAX: usize = 3;
+/// If other virtual machines take more of the processors, the load is not twice what the cluster can serve, but more.
+const STOLEN_PERCENT_MAX: u64 = 5;
+/// Runs that may fail for this reason.
+const DISTURBED_RUNS_MAX: usize = 2;
 
 /// Runs the load generator, and returns its report.
 async fn bench(cluster: &ProcessCluster, time: Duration, load: &[&str]) -> Result<Value> {
@@ -63,6 +67,20 @@ fn administrator(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn twice_the_possible_load_is_refused_early_and_the_rest_is_served() -> Result<()> {
+    for _ in 0..DISTURBED_RUNS_MAX {
+        let before = usage::total_and_stolen_ticks()?;
+        let Err(error) = overload_a_cluster().await else { return Ok(()) };
+        let after = usage::total_and_stolen_ticks()?;
+        let stolen_percent = 100 * (after.1 - before.1) / (after.0 - before.0).max(1);
+        if stolen_percent <= STOLEN_PERCENT_MAX {
+            return Err(error);
+        }
+        eprintln!("other virtual machines took {stolen_percent} % of the processors: {error:#}");
+    }
+    overload_a_cluster().await
+}
+
+async fn overload_a_cluster() -> Result<()> {
     let node_settings = format!("memory_limit = \"{MEMORY_LIMIT_BYTES}\"\n");
     let topology = Topology { placement: 1, nodes: 3, gateways: 1, node_settings, secure: false };
     let mut cluster = ProcessCluster::start(topology).await?;
