@@ -30,6 +30,7 @@ pub enum JobCommand {
     },
     /// Merge a range with its right neighbour
     Merge {
+        /// The left range, as `admin ranges list` shows it
         #[arg(value_name = "ID")]
         range_id: u64,
         #[command(flatten)]
