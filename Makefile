@@ -17,7 +17,7 @@ endif
 RUN_CARGO = $(WITH_CACHE) $(CARGO)
 
 .PHONY: help setup setup-test setup-compose run demo test chaos sim python-test verify fix bench cluster clean deny \
-	image up down compose-test systemd-test load-test
+	blackbox image up down compose-test systemd-test load-test
 
 help: ## Show the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -85,6 +85,10 @@ chaos: setup-test ## Inject faults into clusters for forty minutes and check eve
 		--test-threads=1 --nocapture every_acknowledged_commit_is_complete transfers_keep_the_total_balance \
 		no_isolation_level_shows_an_anomaly_that_it_forbids versions_order_all_writes_of_one_key \
 		watches_deliver_every_change_once
+
+blackbox: setup ## Check watches, expiry and backups under faults from outside, over REST; RANGEDB_TEST_SECONDS, at most 300
+	$(RUN_CARGO) build --workspace --all-targets --locked
+	RANGEDB_BIN_DIR=$(TARGET_DIR)/debug python3 -B tests/blackbox/main.py --doctor --seconds $${RANGEDB_TEST_SECONDS:-120}
 
 # `test` runs each of these in a small form.
 load-test: setup-test ## A minute of overload, 5,000 watches, 1,000 idle ranges, 5 GiB through a cache, backups of 1 GiB
