@@ -58,6 +58,8 @@ async fn watches_deliver_every_change_once_under_all_faults() -> Result<()> {
     cluster.wait_until_replicated().await?;
     let client = cluster.client().await?.with_timeout(CALL_LIMIT);
     admin::set_config(&client, "range_merge_size", "0B").await?;
+    // Watches go back to any version of the run.
+    admin::set_config(&client, "gc_retention", "2h").await?;
     for number in (0..KEYS).step_by(KEYS / RANGES) {
         split_at(&client, key(number).as_bytes()).await?;
     }

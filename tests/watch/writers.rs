@@ -27,6 +27,8 @@ const TTL_MS: std::ops::RangeInclusive<u64> = 300..=3_000;
 /// The maximum number of keys of a transaction, and of those between the bounds of a deletion.
 const TRANSACTION_KEYS_MAX: usize = 6;
 const DELETED_KEYS_MAX: usize = 30;
+/// The keys of a batch that writes consecutive ones.
+const NEIGHBOURS: usize = 40;
 
 pub fn key(number: usize) -> String {
     format!("k/{number:03}")
@@ -82,7 +84,11 @@ impl Writer {
     fn choose(&mut self) -> (Call, Vec<Operation>) {
         let number = self.random.random_range(0..KEYS);
         match self.random.random_range(0..100) {
-            0..48 => (Call::Single, vec![self.put(number, 0)]),
+            0..10 => {
+                let neighbours = number..KEYS.min(number + NEIGHBOURS);
+                (Call::Batch, neighbours.map(|number| self.put(number, 0)).collect())
+            }
+            10..48 => (Call::Single, vec![self.put(number, 0)]),
             48..58 => {
                 let ttl_ms = self.random.random_range(TTL_MS);
                 (Call::Single, vec![self.put(number, ttl_ms)])
