@@ -27,8 +27,8 @@ const TTL_MS: std::ops::RangeInclusive<u64> = 300..=3_000;
 /// The maximum number of keys of a transaction, and of those between the bounds of a deletion.
 const TRANSACTION_KEYS_MAX: usize = 6;
 const DELETED_KEYS_MAX: usize = 30;
-/// The keys of a batch that writes consecutive ones.
-const NEIGHBOURS: usize = 40;
+/// The keys of a batch that writes below one key. It lies in one range, and rarely waits for other writers.
+const CHILDREN: usize = 100;
 
 pub fn key(number: usize) -> String {
     format!("k/{number:03}")
@@ -85,8 +85,8 @@ impl Writer {
         let number = self.random.random_range(0..KEYS);
         match self.random.random_range(0..100) {
             0..10 => {
-                let neighbours = number..KEYS.min(number + NEIGHBOURS);
-                (Call::Batch, neighbours.map(|number| self.put(number, 0)).collect())
+                let keys = (0..CHILDREN).map(|child| format!("{}/{child:02}", key(number)));
+                (Call::Batch, keys.map(|key| self.put_key(key, 0)).collect())
             }
             10..48 => (Call::Single, vec![self.put(number, 0)]),
             48..58 => {
@@ -105,9 +105,13 @@ impl Writer {
     }
 
     fn put(&mut self, number: usize, ttl_ms: u64) -> Operation {
+        self.put_key(key(number), ttl_ms)
+    }
+
+    fn put_key(&mut self, key: String, ttl_ms: u64) -> Operation {
         self.values += 1;
         let value = Bytes::from(format!("{}-{}", self.number, self.values));
-        Operation::Put { key: key(number).into(), value, ttl_ms }
+        Operation::Put { key: key.into(), value, ttl_ms }
     }
 
     /// Puts and deletions of keys in several ranges. The first one is a put, by whose value the transaction is known.
