@@ -1,8 +1,8 @@
 //! The index of keys with a time to live, in the order in which they expire.
 //!
 //! It belongs to one node: each replica adds an entry with every version that expires, whether or not it leads, so that
-//! a new leader needs no search. An entry stays when its key is written again, and is removed when its time has come.
-//! Reads do not use it: they compare the expiry of each version.
+//! a new leader needs no search. An entry stays when its key is written again. It is removed when its time has come,
+//! or together with its version by garbage collection. Reads do not use it: they compare the expiry of each version.
 
 use crate::key::{decode_key, split_version, versioned_key};
 use crate::record::{WriteKind, WriteRecord};
@@ -26,7 +26,7 @@ pub fn add_entry(batch: &mut WriteBatch, write_key: &[u8], record: &[u8]) {
 }
 
 /// The key of an entry: when the version expires, and the key of its record.
-fn entry_key(expiry: Timestamp, write_key: &[u8]) -> Vec<u8> {
+pub(crate) fn entry_key(expiry: Timestamp, write_key: &[u8]) -> Vec<u8> {
     let mut key = Vec::with_capacity(8 + write_key.len());
     key.extend_from_slice(&expiry.0.to_be_bytes());
     key.extend_from_slice(write_key);

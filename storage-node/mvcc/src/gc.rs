@@ -5,6 +5,7 @@
 //! unresolved primary is replaced by a commit-only record, which proves the commit until all other keys of the
 //! transaction are resolved. A range tombstone is removed once a complete pass over its span has removed what it hides.
 
+use crate::expiry::entry_key;
 use crate::key::{bounds, decode_key, encode_key, split_version, versioned_key};
 use crate::record::{WriteKind, WriteRecord};
 use crate::tombstone::for_each_tombstone;
@@ -161,6 +162,11 @@ fn visit(
                 let value = snapshot.get(Family::Data, &data_key)?;
                 page.bytes += value.map_or(0, |value| (data_key.len() + value.len()) as u64);
                 page.removals.push(Mutation::remove(Family::Data, data_key));
+            }
+            // With a long time to live, the entries of replaced versions would outgrow the data.
+            if let Some(expiry) = record.expiry.filter(|expiry| *expiry > safe_point) {
+                page.removals
+                    .push(Mutation::remove(Family::Expiry, entry_key(expiry, &removal.key)));
             }
             page.removals.push(remove_or_reduce(removal, record));
         }

@@ -352,3 +352,31 @@ fn the_index_lists_versions_in_the_order_in_which_they_expire() {
     assert_eq!(rest.expect("a page").len(), left);
     assert!(left > 0 && left < expected.len(), "{left} of {}", expected.len());
 }
+
+/// Regression: a key with a long time to live left an entry for each of its versions until that time.
+#[test]
+fn garbage_collection_removes_the_index_entries_of_its_versions() {
+    use rangedb_mvcc::gc::{GcLimits, find_garbage};
+    let dir = tempfile::tempdir().expect("a folder");
+    let engine = open(EngineKind::RocksDb, dir.path(), &EngineSettings::default()).expect("open");
+    let apply = |mutations: Vec<Mutation>| {
+        let mut batch = WriteBatch::new();
+        for Mutation { family, key, value } in mutations {
+            match &value {
+                Some(value) => batch.put(family, &key, value),
+                None => batch.delete(family, &key),
+            }
+            value.inspect(|record| add_entry(&mut batch, &key, record));
+        }
+        engine.write(&batch, Durability::Buffered).expect("write");
+    };
+    for ms in 1..=3 {
+        apply(put(b"k", b"v", 60_000, Timestamp::new(ms, 0), RequestId(1)).into_iter().collect());
+    }
+    let (tombstones, safe_point) = (TombstoneSet::default(), Timestamp::new(4, 0));
+    let limits = GcLimits { versions_max: 100, removals_max: 100 };
+    let page = find_garbage(&*engine.snapshot(), &tombstones, &Span::all(), safe_point, limits);
+    apply(page.expect("a page").removals);
+    let entries = expired(&*engine.snapshot(), None, Timestamp::new(100_000, 0), 10).expect("read");
+    assert_eq!(entries.iter().map(|it| it.version.physical_ms()).collect::<Vec<_>>(), [3]);
+}
