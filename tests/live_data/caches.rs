@@ -15,8 +15,8 @@ use rangedb_tests::{ProcessCluster, Topology, admin, http, seconds, seed, usage,
 use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
+use tokio_util::sync::CancellationToken;
 
 const PREFIX: &str = "cache/";
 const RANGES: u64 = 4;
@@ -27,8 +27,10 @@ const KEYS_FACTOR: u64 = 4;
 const HIT_RATE_DIFFERENCE_MAX: f64 = 0.05;
 /// Pause between two samples of the cache's size.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(300);
-/// Time for the removal of evicted versions from the disk after the load.
-const REMOVAL_LIMIT: Duration = Duration::from_secs(120);
+/// Pause between two samples of the data folders: shorter than a compaction.
+const FOLDER_INTERVAL: Duration = Duration::from_millis(25);
+/// Files without data that a node creates at its start, for the case of a full disk.
+const RESERVE_FILES: [&str; 2] = ["RESERVE", "raft-log/SPARE"];
 /// Scatters the popular keys over all ranges: a prime that does not divide the number of keys.
 const SCATTER: u64 = 1_000_003;
 
@@ -120,8 +122,6 @@ struct Peak {
     reported_live_bytes: u64,
     /// As it is listed, and on any one node.
     disk_bytes: u64,
-    /// The folder of an engine, with its log and the output of a running compaction.
-    engine_bytes: u64,
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -147,10 +147,14 @@ async fn a_cache_stays_within_its_limit_and_keeps_what_is_used() -> Result<()> {
         hits: 0,
         exact_hits: 0,
     }));
-    let (seed, stop) = (seed(), Arc::new(AtomicBool::new(false)));
+    let (seed, stop) = (seed(), CancellationToken::new());
     let (begun, nodes) = (Instant::now(), cluster.nodes.iter());
-    let nodes = nodes.map(|node| (node.http.clone(), node.data_dir.join("engine"))).collect();
-    let sampling = tokio::spawn(sample(client.clone(), nodes, sizes, Arc::clone(&stop)));
+    let (nodes, folders): (_, Vec<_>) =
+        nodes.map(|node| (node.http.clone(), node.data_dir.clone())).unzip();
+    let stopped = stop.clone();
+    let measuring = tokio::task::spawn_blocking(move || largest_folder_bytes(&folders, &stopped));
+    let sampling = tokio::spawn(sample(client.clone(), nodes, sizes, stop.clone()));
+    let stop = stop.drop_guard();
     let mut clients = Vec::new();
     for number in 0..CLIENTS {
         let pipeline = cluster.client_of(number % cluster.gateways.len()).await?.pipeline();
@@ -160,8 +164,8 @@ async fn a_cache_stays_within_its_limit_and_keeps_what_is_used() -> Result<()> {
     for client in clients {
         client.await??;
     }
-    stop.store(true, Ordering::Relaxed);
-    let peak = sampling.await??;
+    drop(stop);
+    let (peak, folder_bytes) = (sampling.await??, measuring.await??);
 
     let rate = |hits: u64, accesses: u64| hits as f64 / accesses.max(1) as f64;
     let (found, exact, accesses) = {
@@ -169,7 +173,7 @@ async fn a_cache_stays_within_its_limit_and_keeps_what_is_used() -> Result<()> {
         (rate(load.hits, load.accesses), rate(load.exact_hits, load.accesses), load.accesses)
     };
     println!("{sizes:?}: hit rate {found:.3}, of an exact LRU {exact:.3}, {accesses} accesses");
-    println!("{peak:?} in {:?}", begun.elapsed());
+    println!("{peak:?}, largest folder {folder_bytes} bytes, in {:?}", begun.elapsed());
     ensure!(peak.samples > 3 && accesses > 1_000, "too few for a result");
     ensure!(exact > 0.2 && exact < 0.98, "the load says nothing about eviction: {exact:.3}");
     ensure!(found >= exact - HIT_RATE_DIFFERENCE_MAX, "hit rate {found:.3}, possible {exact:.3}");
@@ -180,7 +184,7 @@ async fn a_cache_stays_within_its_limit_and_keeps_what_is_used() -> Result<()> {
     // A small cache has more spare space than the short run writes.
     if !seconds(0).is_zero() {
         ensure!(peak.disk_bytes <= 2 * bytes_max, "more than twice the limit on disk: {peak:?}");
-        check_files(&cluster, sizes).await?;
+        ensure!(folder_bytes <= 2 * bytes_max, "a node had {folder_bytes} bytes on disk");
     }
     admin::verify_replicas(&client).await?;
     cluster.finish(PEER_LOST).await
@@ -220,15 +224,15 @@ async fn operate(pipeline: Pipeline, mut random: StdRng, load: Arc<Mutex<Load>>)
     }
 }
 
-/// Measures the size of the cache again and again. `nodes` are HTTP addresses and the folders of engines.
+/// Measures the size of the cache again and again. `nodes` are HTTP addresses.
 async fn sample(
     client: Client,
-    nodes: Vec<(String, PathBuf)>,
+    nodes: Vec<String>,
     sizes: Sizes,
-    stop: Arc<AtomicBool>,
+    stop: CancellationToken,
 ) -> Result<Peak> {
     let mut peak = Peak::default();
-    while !stop.load(Ordering::Relaxed) {
+    while !stop.is_cancelled() {
         // All entries have the same size.
         let (start, end) = (PREFIX.into(), "cache0".into());
         let request = RangeRequest { start, end, count_only: true, ..RangeRequest::default() };
@@ -239,10 +243,9 @@ async fn sample(
         let status = listed.keyspaces.first().context("the key space")?;
         peak.reported_live_bytes = peak.reported_live_bytes.max(status.live_bytes);
         peak.disk_bytes = peak.disk_bytes.max(status.disk_bytes);
-        for (address, engine) in &nodes {
+        for address in &nodes {
             let bytes = http::metric(address, "rangedb_node_cache_disk_bytes").await?;
             peak.disk_bytes = peak.disk_bytes.max(bytes as u64);
-            peak.engine_bytes = peak.engine_bytes.max(usage::written_bytes(engine)?);
         }
         peak.samples += 1;
         wait::let_run(SAMPLE_INTERVAL).await;
@@ -250,16 +253,19 @@ async fn sample(
     Ok(peak)
 }
 
-/// Checks the files of the storage engines, each of which holds a replica of the whole cache.
-async fn check_files(cluster: &ProcessCluster, sizes: Sizes) -> Result<()> {
-    wait::until("evicted versions have left the disk", REMOVAL_LIMIT, async || {
-        for node in &cluster.nodes {
-            let bytes = usage::written_bytes(&node.data_dir.join("engine"))?;
-            ensure!(bytes <= 2 * sizes.bytes_max, "{} has {bytes} bytes on disk", node.name());
+/// The largest size of any of these data folders until `stop`, with all logs and the output of running compactions.
+/// Blocks.
+fn largest_folder_bytes(folders: &[PathBuf], stop: &CancellationToken) -> Result<u64> {
+    let (runtime, mut largest) = (tokio::runtime::Handle::current(), 0);
+    while !stop.is_cancelled() {
+        for folder in folders {
+            let reserves = RESERVE_FILES.iter().filter_map(|it| folder.join(it).metadata().ok());
+            let reserved_bytes: u64 = reserves.map(|file| file.len()).sum();
+            largest = largest.max(usage::written_bytes(folder)?.saturating_sub(reserved_bytes));
         }
-        Ok(())
-    })
-    .await
+        runtime.block_on(wait::let_run(FOLDER_INTERVAL));
+    }
+    Ok(largest)
 }
 
 #[cfg(test)]

@@ -70,6 +70,21 @@ pub trait Engine: Send + Sync {
         Ok(())
     }
 
+    /// Makes later compactions so small that they need about `bytes` of disk space at a time, which costs more
+    /// rewriting. `u64::MAX` ends the limit, and so does closing the engine. Cheap if the limit is nearly the same.
+    ///
+    /// # Errors
+    /// `Closed`, `Full` or `Io`; the call may be repeated.
+    fn limit_compactions(&self, _bytes: u64) -> Result<()> {
+        Ok(())
+    }
+
+    /// The disk space that running or next compactions need beyond the present table files. It exceeds their limit
+    /// while they are behind the writes.
+    fn compaction_bytes(&self) -> u64 {
+        0
+    }
+
     /// Starts loading many sorted keys at once. The files are built in `dir`, which must exist, be empty, and be on the
     /// engine's file system.
     ///

@@ -175,3 +175,41 @@ fn the_compression_ratio_restores_the_uncompressed_size() {
     let restored = stored as f64 * engine.compression_ratio() / written as f64;
     assert!((0.8..1.25).contains(&restored), "{restored} of the written size");
 }
+
+/// Without the limit, RocksDB compacts so little data all at once, and needs twice its size.
+#[test]
+fn limited_compactions_need_little_more_space_than_the_data() {
+    const MIB: u64 = 1 << 20;
+    let dir = tempfile::tempdir().expect("a folder");
+    let engine = open_at(dir.path(), true);
+    engine.limit_compactions(16 * MIB).expect("a limit");
+    let (mut random, mut value) = (1_u64, vec![0; 64 << 10]);
+    for round in 0..32_u16 {
+        for number in 0..64_u16 {
+            // Random, because the engine compresses.
+            for bytes in value.chunks_mut(4) {
+                random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+                bytes.copy_from_slice(&random.to_be_bytes()[..4]);
+            }
+            let key = [&number.to_be_bytes()[..], &round.to_be_bytes(), &[0; 8]].concat();
+            put(&*engine, Family::Data, &key, &value);
+        }
+        engine.flush().expect("flush");
+        if round % 4 == 3 && round < 31 {
+            engine.compact(&[], &[0xff]).expect("compact");
+        }
+    }
+    let folder_bytes = || {
+        let files = std::fs::read_dir(dir.path()).expect("the folder").flatten();
+        files.filter_map(|file| Some(file.metadata().ok()?.len())).sum::<u64>()
+    };
+    let (expected, mut largest) = (engine.compaction_bytes(), 0);
+    std::thread::scope(|scope| {
+        let compaction = scope.spawn(|| engine.compact(&[], &[0xff]).expect("compact"));
+        while !compaction.is_finished() {
+            largest = largest.max(folder_bytes());
+        }
+    });
+    assert!((16 * MIB..=40 * MIB).contains(&expected), "{expected}");
+    assert!((128 * MIB..=168 * MIB).contains(&largest), "{largest}");
+}

@@ -249,7 +249,7 @@ pub(super) async fn start_parts(
         timestamps: Arc::clone(&timestamps) as Arc<dyn TimestampSource>,
         abandoned,
     };
-    let caches = CacheCollector { collector: collector.clone() };
+    let caches = CacheCollector::new(collector.clone(), &context.settings.raft_log);
     background.spawn(caches.run(background_stop.clone()));
     background.spawn(collector.run(background_stop.clone()));
     background.spawn(points::keep(store.clone(), opened.data_dir.path(), background_stop.clone()));

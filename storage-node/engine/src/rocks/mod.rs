@@ -6,6 +6,7 @@
 //! the disk is full was not applied, and is repeated until RocksDB has recovered (`docs/disk-states.md`).
 
 mod bulk;
+mod compaction_size;
 mod damaged_files;
 mod error;
 mod manifest;
@@ -31,7 +32,7 @@ use rocksdb::{
 use self_cell::self_cell;
 use snapshot::RocksSnapshot;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use synced_sequence::SyncedSequence;
@@ -87,6 +88,9 @@ pub(crate) struct RocksEngine {
     /// The options that the database was opened with. They own its counters.
     counters: Options,
     closed: AtomicBool,
+    /// The limit of all compactions together, and the present `max_compaction_bytes`.
+    compactions_total_bytes: AtomicU64,
+    compaction_bytes_max: AtomicU64,
     /// Cloned into every snapshot: the reference count is the number of snapshots plus one.
     snapshots: Arc<()>,
 }
@@ -113,6 +117,8 @@ impl RocksEngine {
             synced_sequence,
             counters,
             closed: AtomicBool::new(false),
+            compactions_total_bytes: AtomicU64::new(u64::MAX),
+            compaction_bytes_max: AtomicU64::new(compaction_size::COMPACTION_BYTES_MAX),
             snapshots: Arc::new(()),
         })
     }
@@ -320,6 +326,15 @@ impl Engine for RocksEngine {
         }
         // Log files remain until every family has flushed its part of them.
         self.flush()
+    }
+
+    fn limit_compactions(&self, bytes: u64) -> Result<()> {
+        self.check_open()?;
+        self.set_compaction_limit(bytes)
+    }
+
+    fn compaction_bytes(&self) -> u64 {
+        self.estimate_compaction_bytes()
     }
 
     fn bulk_loader(&self, dir: &Path) -> Result<Box<dyn BulkLoader>> {

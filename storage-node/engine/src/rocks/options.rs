@@ -26,6 +26,8 @@ const COMPACTION_READAHEAD_BYTES: usize = 2 << 20;
 const MORE_OPTIONS: &str = "allow_fallocate=false;track_and_verify_wals=true";
 /// For a database whose creation was interrupted before it had a log: verification would report the log as lost.
 const WITHOUT_LOG: &str = "allow_fallocate=false;track_and_verify_wals=false";
+/// The manifest grows with every flush and compaction. It is rewritten at this size, or later if it lists many files.
+const MANIFEST_BYTES: usize = 1 << 20;
 const INFO_LOG_BYTES_MAX: usize = 8 << 20;
 const INFO_LOGS_KEPT: usize = 3;
 /// A file is compacted early if `DELETIONS_TRIGGER` of `DELETIONS_WINDOW` consecutive keys are deletions, or
@@ -97,6 +99,7 @@ impl Tuning {
         options.set_wal_bytes_per_sync(BYTES_PER_SYNC);
         options.set_compaction_readahead_size(COMPACTION_READAHEAD_BYTES);
         options.set_write_buffer_manager(&self.write_buffers);
+        options.set_max_manifest_file_size(MANIFEST_BYTES);
         options.set_stats_dump_period_sec(0);
         options.set_log_level(LogLevel::Warn);
         options.set_max_log_file_size(INFO_LOG_BYTES_MAX);

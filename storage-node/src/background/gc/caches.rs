@@ -1,16 +1,18 @@
 //! Garbage collection of key spaces with eviction, which replace their contents quickly and need little history.
 //!
-//! Owns: the passes and compactions that free their disk space. Must not know: what a pass does, how much space is
+//! Owns: the passes, flushes and compactions that free their disk space. Must not know: what a pass does, how much space is
 //! too much (`cache_space`). Invariants: versions that a hold protects are kept; at most one range is compacted at a
 //! time.
 
-use super::cache_space::{CacheSpace, RETENTION, SpacePressure};
+use super::cache_space::{CacheSpace, NodeSpace, RETENTION, SpacePressure};
 use super::pass::PassResult;
 use super::{GarbageCollector, metrics};
 use crate::execution::state::Keyspace;
 use futures::{StreamExt as _, stream};
 use parking_lot::Mutex;
+use rangedb_engine::DiskUsage;
 use rangedb_multiraft::store::ReplicaHandle;
+use rangedb_raft_log::RaftLogSettings;
 use rangedb_types::{RangeId, Timestamp};
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -37,7 +39,7 @@ struct CacheReplica {
     space: CacheSpace,
 }
 
-/// What the three loops share.
+/// What the loops share.
 #[derive(Default)]
 struct CacheMeasurements {
     replicas: Mutex<Vec<CacheReplica>>,
@@ -47,16 +49,23 @@ struct CacheMeasurements {
 
 /// Collects the garbage of caches on one node.
 pub struct CacheCollector {
-    pub collector: GarbageCollector,
+    collector: GarbageCollector,
+    raft_log_bytes: u64,
 }
 
 impl CacheCollector {
+    #[must_use]
+    pub const fn new(collector: GarbageCollector, raft_log: &RaftLogSettings) -> Self {
+        Self { collector, raft_log_bytes: raft_log.recycled_bytes() }
+    }
+
     /// Runs until it is cancelled.
     pub async fn run(self, stop: CancellationToken) {
         let measured = CacheMeasurements::default();
         tokio::select! {
             () = stop.cancelled() => {}
             () = self.measure_all(&measured) => {}
+            () = self.limit_engine(&measured) => {}
             () = self.compact_all(&measured) => {}
             () = self.collect_all(&measured) => {}
         }
@@ -71,14 +80,39 @@ impl CacheCollector {
             if !caches.is_empty() {
                 let (collector, is_held) =
                     (self.collector.clone(), measured.is_held.load(Ordering::Relaxed));
-                let measuring =
-                    tokio::task::spawn_blocking(move || measure(&collector, &caches, is_held));
+                let raft_log_bytes = self.raft_log_bytes;
+                let measuring = tokio::task::spawn_blocking(move || {
+                    measure(&collector, &caches, raft_log_bytes, is_held)
+                });
                 replicas = measuring.await.unwrap_or_default();
             }
             let file_bytes: u64 = replicas.iter().map(|replica| replica.file_bytes).sum();
             metrics::CACHE_DISK_BYTES.set(i64::try_from(file_bytes).unwrap_or(i64::MAX));
             *measured.replicas.lock() = replicas;
             sleep(MEASUREMENT_PAUSE).await;
+        }
+    }
+
+    /// Keeps the engine's log and its compactions as small as the caches need them.
+    async fn limit_engine(&self, measured: &CacheMeasurements) {
+        let mut is_limited = false;
+        loop {
+            sleep(MEASUREMENT_PAUSE).await;
+            let spaces: Vec<_> = measured.replicas.lock().iter().map(|it| it.space).collect();
+            let bytes_max = spaces.iter().map(|space| space.compaction_bytes_max()).min();
+            if bytes_max.is_none() && !is_limited {
+                continue;
+            }
+            let engine = Arc::clone(&self.collector.engine);
+            let limit = move || {
+                engine.limit_compactions(bytes_max.unwrap_or(u64::MAX))?;
+                if spaces.iter().any(|space| space.needs_flush()) { engine.flush() } else { Ok(()) }
+            };
+            is_limited = bytes_max.is_some();
+            if let Ok(Err(error)) = tokio::task::spawn_blocking(limit).await {
+                tracing::debug!(%error, "could not limit the disk space of the engine");
+                is_limited = true;
+            }
         }
     }
 
@@ -176,10 +210,14 @@ impl CacheCollector {
 fn measure(
     collector: &GarbageCollector,
     caches: &[Arc<Keyspace>],
+    raft_log_bytes: u64,
     is_held: bool,
 ) -> Vec<CacheReplica> {
     let GarbageCollector { store, engine, .. } = collector;
-    let (unflushed_bytes, mut replicas) = (engine.disk_usage().memory_bytes, Vec::new());
+    let DiskUsage { file_bytes, log_bytes, .. } = engine.disk_usage();
+    let compaction_bytes = engine.compaction_bytes();
+    let node = NodeSpace { file_bytes, log_bytes, compaction_bytes, raft_log_bytes };
+    let mut replicas = Vec::new();
     for cache in caches {
         let ranges = store
             .overlapping(&cache.span)
@@ -197,11 +235,12 @@ fn measure(
         let space = CacheSpace {
             bytes_max: cache.rule.bytes_max,
             file_bytes: sizes.iter().map(|(_, file_bytes)| file_bytes).sum(),
-            unflushed_bytes,
+            entry_bytes: cache.mean_entry_bytes().unwrap_or(f64::INFINITY),
+            node,
             version_bytes: sizes.iter().filter_map(|(handle, _)| handle.size_bytes()).sum(),
         };
         cache.limit_write_rate(
-            space.write_rate_max().filter(|_| !is_held),
+            (!is_held).then(|| space.write_rate_max()),
             space.pressure() == SpacePressure::Full,
         );
         replicas.extend(sizes.into_iter().map(|(handle, file_bytes)| CacheReplica {

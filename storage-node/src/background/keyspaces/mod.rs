@@ -159,9 +159,9 @@ async fn measure(
     let (mut cache_bytes, mut all_parts) = (0, Vec::new());
     for keyspace in keyspaces {
         let (mut usage, mut range_sizes) = (KeyspaceUsage::default(), RangeSizes::new());
-        let (mut keys, mut parts) = (0, CurrentParts::new());
+        let mut parts = CurrentParts::new();
         for (range, part) in sizes.lock().parts_of(&keyspace.rule.prefix) {
-            keys += part.size.keys;
+            usage.keys += part.size.keys;
             usage.live_bytes += part.size.bytes;
             usage.intent_bytes += part.intent_bytes;
             usage.disk_bytes += part.disk_bytes.unwrap_or_default();
@@ -176,7 +176,7 @@ async fn measure(
             cache_bytes += usage.live_bytes;
         }
         if is_lru(&keyspace) && usage.ranges > 0 {
-            keyspace.recency.fit(keys, slots_max);
+            keyspace.recency.fit(usage.keys, slots_max);
         } else {
             keyspace.recency.clear();
         }

@@ -24,6 +24,9 @@ const WANTED_FOR: Duration = Duration::from_secs(1);
 /// How long a cache waits for its first allowance. Then it evicts as much as it writes.
 const FIRST_ALLOWANCE_WAIT: Duration = Duration::from_secs(3);
 
+const NO_DISK_SPACE: RequestError =
+    RequestError::NotReady("old versions of the cache are being removed");
+
 /// What happens when a key space reaches its byte limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -53,6 +56,8 @@ pub struct KeyspaceRule {
 pub struct KeyspaceUsage {
     /// Bytes of keys and present values.
     pub live_bytes: u64,
+    /// The number of keys with a value.
+    pub keys: u64,
     /// Bytes on disk, with all versions.
     pub disk_bytes: u64,
     /// Bytes of keys and values that are not committed yet. Only measured without eviction.
@@ -163,6 +168,14 @@ impl Keyspace {
         if self.is_cache() && is_known { excess_bytes } else { 0 }
     }
 
+    /// The mean size of a key with its value; `None` if this node leads no range with keys.
+    #[must_use]
+    pub fn mean_entry_bytes(&self) -> Option<f64> {
+        let usage =
+            self.state.lock().usage.filter(|usage| usage.keys > 0 && usage.live_bytes > 0)?;
+        Some(usage.live_bytes as f64 / usage.keys as f64)
+    }
+
     pub fn set_cannot_evict(&self, cannot_evict: bool) {
         self.state.lock().cannot_evict = cannot_evict;
     }
@@ -170,6 +183,19 @@ impl Keyspace {
     /// Call regularly for a cache. `is_full`: it has nearly no disk space left.
     pub fn limit_write_rate(&self, bytes_per_second: Option<u64>, is_full: bool) {
         self.state.lock().pacer.refill(bytes_per_second, is_full, Instant::now());
+    }
+
+    /// Admits a value that is stored again. It needs disk space, but no allowance.
+    ///
+    /// # Errors
+    /// `NotReady` if it exceeds the write rate of a cache.
+    pub fn admit_renewal(&self, bytes: u64) -> Result<(), RequestError> {
+        let pacer = &mut self.state.lock().pacer;
+        if self.is_cache() && pacer.is_exhausted() {
+            return Err(NO_DISK_SPACE);
+        }
+        pacer.record_write(bytes);
+        Ok(())
     }
 
     /// True if writes have recently waited for a larger allowance.
@@ -182,7 +208,7 @@ impl Keyspace {
     #[must_use]
     pub fn report(&self) -> Option<KeyspaceUse> {
         let state = self.state.lock();
-        let KeyspaceUsage { live_bytes, disk_bytes, intent_bytes, ranges, coverage } =
+        let KeyspaceUsage { live_bytes, disk_bytes, intent_bytes, ranges, coverage, .. } =
             state.usage?;
         Some(KeyspaceUse {
             prefix: self.rule.prefix.clone().into(),
@@ -275,7 +301,7 @@ impl KeyspaceTable {
     ) -> Result<KeyspaceReservation, RequestError> {
         let mut state = keyspace.state.lock();
         if keyspace.is_cache() && state.pacer.is_exhausted() {
-            return Err(RequestError::NotReady("old versions of the cache are being removed"));
+            return Err(NO_DISK_SPACE);
         }
         let (available, granted) = (state.allowance.available_bytes(), state.granted);
         let left = available.saturating_sub_unsigned(bytes);
