@@ -14,6 +14,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use rangedb_engine::{Durability, Engine, EngineKind, EngineSettings, Family, WriteBatch};
 use rangedb_multiraft::store::{Leadership, ProposeError, ReadError};
+use rangedb_mvcc::state::{AppliedState, RangeRecord as _};
 use rangedb_proto::internal::v1::WriteCommand;
 use rangedb_types::{
     Epoch, NodeId, RangeDescriptor, RangeId, Replica, ReplicaId, ReplicaRole, Span, Timestamp,
@@ -166,6 +167,9 @@ impl FakeReplica {
                 None => batch.delete(family, &mutation.key),
             }
         }
+        let max_version =
+            Timestamp(self.largest_commit.load(Ordering::SeqCst).max(write.commit_version));
+        AppliedState { max_version, ..AppliedState::default() }.put(&mut batch, RANGE);
         let bump = || {
             if metadata {
                 self.metadata_generation.fetch_add(1, Ordering::SeqCst);
@@ -309,6 +313,13 @@ impl TimestampSource for FakeOracle {
 
     fn latest_seen(&self) -> Timestamp {
         Timestamp(self.last.load(Ordering::SeqCst))
+    }
+
+    fn disconnected(&self) -> BoxFuture<'_, ()> {
+        if self.is_unavailable.load(Ordering::SeqCst) {
+            return std::future::ready(()).boxed();
+        }
+        std::future::pending().boxed()
     }
 }
 

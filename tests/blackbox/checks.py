@@ -135,44 +135,35 @@ class Checker:
             self.expect("bank total", sum(balances) == BALANCE_AT_START * len(ACCOUNTS), *where, balances)
 
     def check_real_time(self) -> None:
-        """Gives each operation the earliest possible moment that is not before any operation that had ended.
-
-        A read may miss a write in progress whose version is below that of an acknowledged write of another key.
-        Therefore reads are compared with the operations on the same keys, and only their expiries with all others.
-        `check_counters` checks the order across keys.
-        """
+        """Gives each operation the earliest possible moment that is not before any operation that had ended."""
         operations: list[Write | Get | Snapshot] = [*self.history.gets]
         operations += [write for write in self.history.writes if write.outcome == "applied"]
         operations += [snapshot for snapshot in self.history.snapshots if snapshot.linearizable]
-        running: list[tuple[float, int, list[str]]] = []
+        running: list[tuple[float, int]] = []
         floor = 0
-        key_floors: Counter[str] = Counter()
         for operation in sorted(operations, key=lambda each: each.began):
             while running and running[0][0] < operation.began:
-                _, moment, keys = heapq.heappop(running)
-                floor = max(floor, moment)
-                key_floors |= Counter(dict.fromkeys(keys, moment))
+                floor = max(floor, heapq.heappop(running)[1])
             if isinstance(operation, Write):
-                moment, keys = operation.version, [key for change in operation.changes for key in keys_of(change)]
+                moment = operation.version
                 holds = moment > operation.floor and moment >= floor
                 self.expect("version agrees with real time", holds, "not before", floor, operation)
             elif isinstance(operation, Get):
-                keys = [operation.key]
-                moment = self.check_read("get", operation.key, operation.version, key_floors[operation.key], floor)
+                moment = self.check_read("get", operation.key, operation.version, floor)
                 value = self.model.record_at(operation.key, operation.version).value
                 self.expect("get has the value of its version", operation.value in (None, value), operation, value)
             else:
-                moment, keys = operation.version, list(filter(operation.span.contains, ACCOUNTS + KEYS))
-                for key in keys:
+                moment = operation.version
+                for key in filter(operation.span.contains, ACCOUNTS + KEYS):
                     entry = self.model.entry_at(key, moment)
-                    self.check_read("listed key", key, entry.version if entry else ABSENT, key_floors[key], floor)
-            heapq.heappush(running, (operation.ended, moment, keys))
+                    self.check_read("listed key", key, entry.version if entry else ABSENT, floor)
+            heapq.heappush(running, (operation.ended, moment))
 
-    def check_read(self, name: str, key: str, version: int, key_floor: int, floor: int) -> int:
+    def check_read(self, name: str, key: str, version: int, floor: int) -> int:
         """Returns the earliest moment at which the read can have taken effect."""
-        moment = self.model.first_moment(key, version, key_floor)
+        moment = self.model.first_moment(key, version, floor)
         record = self.model.record_at(key, version)
-        self.expect(f"{name} is not stale", moment is not None, key, version, "not before", key_floor)
+        self.expect(f"{name} is not stale", moment is not None, key, version, "not before", floor)
         if record.expiry != NEVER:
             self.expect(f"{name} has not expired", floor < record.expiry, key, record, "not before", floor)
         return moment or 0
@@ -213,10 +204,6 @@ class Checker:
 
 def is_renewal(write: Write) -> bool:
     return write.changes[0].kind == "put" and write.changes[0].value is None
-
-
-def keys_of(change: Change) -> list[str]:
-    return list(filter(Span(change.key, change.end).contains, KEYS)) if change.end else [change.key]
 
 
 def take_changes(changes: list[Change], write: Write) -> bool:

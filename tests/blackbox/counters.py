@@ -2,8 +2,6 @@
 
 Two keys count up, each with one writer. The writer of the second key reads the first one after each of its puts.
 If that get returns n, no list may show the first key above n together with the second key before that put.
-
-The get is made in a transaction. A plain get fails this check (docs/consistency.md, "Order across keys").
 """
 
 import itertools
@@ -22,9 +20,7 @@ def count_up(counters: Counters, ports: list[int], rng: random.Random, key: str,
         # After an unknown outcome, the values might not grow in the order of the puts.
         if stop.is_set() or client.call("PUT", f"/keys/{key}", body=str(number)).status != 200:
             return
-        if key != SECOND or (begun := client.call("POST", "/transactions", body="")).status != 200:
-            continue
-        if (answer := client.call("GET", f"/keys/{FIRST}", {"at": begun.json()["id"]})).status == 200:
+        if key == SECOND and (answer := client.call("GET", f"/keys/{FIRST}")).status == 200:
             counters.first_after_put[number] = int(answer.body)
 
 

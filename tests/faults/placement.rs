@@ -72,7 +72,16 @@ async fn reads_continue_and_writes_wait_while_all_of_placement_is_down() -> Resu
     let impatient_client =
         rangedb_client::Client::connect_with(cluster.endpoints(), options).await?;
     let begun = Instant::now();
-    let refused = impatient_client.put("unknown", "v").await;
+    // The write holds the latch of its key all the time.
+    let mut write = std::pin::pin!(impatient_client.put("known", "w"));
+    let refused = loop {
+        let read_begun = Instant::now();
+        tokio::select! {
+            refused = &mut write => break refused,
+            found = client.get("known") => ensure!(found?.context("a value")?.version == version),
+        }
+        reads.push(read_begun.elapsed());
+    };
     let took = begun.elapsed();
     let Err(error) = refused else { anyhow::bail!("a write without a timestamp") };
     ensure!(error.retry_advice() == RetryAdvice::Safe, "nothing was applied: {error}");

@@ -71,7 +71,9 @@ async fn fetch_forever(client: &TimestampClient, placement: &PlacementClient) {
                 continue;
             }
         };
+        client.has_stream.send_replace(true);
         let status = session.serve(client, &mut backoff).await;
+        client.has_stream.send_replace(false);
         debug!(address = %leader.address, %status, "timestamp stream ended");
         placement.invalidate(&leader, Some(&status));
         next_tag = session.next_tag;

@@ -8,7 +8,7 @@ use rangedb_service::traces::{TraceContext, TraceSpan};
 use rangedb_types::{MonotonicClock, MonotonicTime, SystemClock, Timestamp};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -29,6 +29,8 @@ pub(crate) struct Waiter {
 pub struct TimestampClient {
     pub(crate) queue: Mutex<Queue>,
     pub(crate) arrived: Notify,
+    /// False while no fetch can be in flight.
+    pub(crate) has_stream: watch::Sender<bool>,
     latest_seen: AtomicU64,
     /// The newest fetched timestamp, and when its fetch was sent.
     fetched: Mutex<Option<(Timestamp, MonotonicTime)>>,
@@ -66,6 +68,7 @@ impl TimestampClient {
             clock,
             queue: Mutex::new(Queue::default()),
             arrived: Notify::new(),
+            has_stream: watch::Sender::new(false),
             latest_seen: AtomicU64::new(0),
             fetched: Mutex::new(None),
             task: tokio::sync::Mutex::new(None),
@@ -112,6 +115,13 @@ impl TimestampClient {
     #[must_use]
     pub fn latest_seen(&self) -> Timestamp {
         Timestamp(self.latest_seen.load(Ordering::Acquire))
+    }
+
+    /// Resolves at a moment without a stream to the oracle. Every timestamp that [`Self::get`] returns is either at or
+    /// below [`Self::latest_seen`] at that moment, or allocated after it.
+    pub async fn disconnected(&self) {
+        let mut has_stream = self.has_stream.subscribe();
+        has_stream.wait_for(|has_stream| !has_stream).await.expect("this client is the sender");
     }
 
     /// Estimates the current time of the oracle from the last fetch and the local clock. As long as both clocks run at

@@ -18,6 +18,9 @@ pub trait TimestampSource: Send + Sync {
 
     /// The largest timestamp that this process has received.
     fn latest_seen(&self) -> Timestamp;
+
+    /// Resolves when the oracle cannot be reached: see [`TimestampClient::disconnected`].
+    fn disconnected(&self) -> BoxFuture<'_, ()>;
 }
 
 impl TimestampSource for TimestampClient {
@@ -39,5 +42,9 @@ impl TimestampSource for TimestampClient {
 
     fn latest_seen(&self) -> Timestamp {
         TimestampClient::latest_seen(self)
+    }
+
+    fn disconnected(&self) -> BoxFuture<'_, ()> {
+        TimestampClient::disconnected(self).boxed()
     }
 }

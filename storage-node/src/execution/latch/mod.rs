@@ -9,11 +9,12 @@
 //! * A latch waits only for overlapping latches that were requested earlier. A request takes one latch, of any number
 //!   of parts. So there is neither deadlock nor starvation, in any mode.
 //! * Dropping a latch releases it, whether it is held or still waits.
+//! * Reads take no latch. They wait for [`Writers`], which delays no write.
 
 mod scope;
 mod table;
 
-pub use scope::{LatchError, Mode, Part, Scope};
+pub use scope::{LatchError, Mode, Part, ReadKeys, Scope};
 
 use parking_lot::Mutex;
 use rangedb_service::traces::TraceSpan;
@@ -54,6 +55,32 @@ impl Latches {
         Ok(Latch { ticket, parts, granted, table: Arc::clone(&self.table) })
     }
 
+    /// The requests that may be writing these keys now.
+    #[must_use]
+    pub fn writers(&self, keys: ReadKeys<'_>) -> Writers {
+        let table = self.table.lock();
+        Writers { last: table.last_writer(keys, Ticket::MAX), grants: table.grants() }
+    }
+
+    /// Resolves when the writers of these keys have released their latches.
+    pub async fn released(&self, keys: ReadKeys<'_>, writers: Writers) {
+        let Some(last) = writers.last else { return };
+        // Writes mostly end in their order, so few rounds are needed.
+        let next_release = || {
+            let mut table = self.table.lock();
+            table.last_writer(keys, last).map(|ticket| table.release_of(ticket))
+        };
+        while let Some(release) = next_release() {
+            release.await.expect("the table notifies when the latch is released");
+        }
+    }
+
+    /// True if the keys of `writers` cannot have been written since that moment.
+    #[must_use]
+    pub fn had_no_writers_since(&self, writers: Writers) -> bool {
+        writers.is_empty() && self.table.lock().grants() == writers.grants
+    }
+
     /// The number of latches that are held or waiting.
     #[must_use]
     pub fn len(&self) -> usize {
@@ -64,6 +91,21 @@ impl Latches {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
+    }
+}
+
+/// The holders of latches on some keys at one moment, without read latches.
+#[derive(Clone, Copy)]
+pub struct Writers {
+    last: Option<Ticket>,
+    /// How many latches of the range had been granted.
+    grants: u64,
+}
+
+impl Writers {
+    #[must_use]
+    pub const fn is_empty(self) -> bool {
+        self.last.is_none()
     }
 }
 

@@ -43,6 +43,22 @@ impl Scope {
     }
 }
 
+/// What a read covers.
+#[derive(Clone, Copy, Debug)]
+pub enum ReadKeys<'a> {
+    Listed(&'a [Bytes]),
+    Span(&'a Span),
+}
+
+impl ReadKeys<'_> {
+    pub(super) fn overlaps(self, other: &Span) -> bool {
+        match self {
+            Self::Listed(keys) => keys.iter().any(|key| other.contains(key)),
+            Self::Span(span) => span.overlaps(other),
+        }
+    }
+}
+
 /// Which other latches a latch excludes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {

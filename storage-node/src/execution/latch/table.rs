@@ -5,14 +5,18 @@
 //! later latch that it excludes has one blocker less. Two latches over several keys count each other once for every key
 //! they share. Latches that may be held at the same time do not count each other.
 
-use super::scope::{LatchError, Mode, Part, Scope};
+use super::scope::{LatchError, Mode, Part, ReadKeys, Scope};
 use bytes::Bytes;
+use futures::future::{FutureExt as _, Shared};
 use rangedb_types::Span;
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use tokio::sync::oneshot;
 
 /// The order of arrival.
 pub(super) type Ticket = u64;
+
+/// Resolves when a latch is released.
+pub(super) type Release = Shared<oneshot::Receiver<()>>;
 
 struct WaitingLatch {
     /// Earlier latches that exclude it.
@@ -86,7 +90,11 @@ pub(super) struct LatchTable {
     /// Keyed by ticket and by the index of the part in the latch.
     spans: BTreeMap<(Ticket, usize), (Span, Mode)>,
     waiting: HashMap<Ticket, WaitingLatch>,
+    /// The latches for whose release reads wait.
+    awaited: HashMap<Ticket, (oneshot::Sender<()>, Release)>,
     count: usize,
+    /// How many latches were granted so far.
+    grants: u64,
 }
 
 type Enqueued = (Ticket, Option<oneshot::Receiver<()>>);
@@ -94,6 +102,51 @@ type Enqueued = (Ticket, Option<oneshot::Receiver<()>>);
 impl LatchTable {
     pub(super) fn len(&self) -> usize {
         self.count
+    }
+
+    pub(super) const fn grants(&self) -> u64 {
+        self.grants
+    }
+
+    /// The last latch up to a ticket under which some of these keys may be written now.
+    pub(super) fn last_writer(&self, keys: ReadKeys<'_>, up_to: Ticket) -> Option<Ticket> {
+        let is_held = |ticket: &Ticket| !self.waiting.contains_key(ticket);
+        let of_queue = |queue: &KeyQueue| match queue.first.mode {
+            _ if queue.first.ticket > up_to => None,
+            // One latch may have a part for reading and one for writing the same key.
+            Mode::Read | Mode::Exclusive => {
+                let all = std::iter::once(&queue.first).chain(&queue.later);
+                let mut parts = all.take_while(|part| part.ticket == queue.first.ticket);
+                parts.find(|part| part.mode != Mode::Read).map(|part| part.ticket).filter(is_held)
+            }
+            // Any number of these may be held, so waiting latches are not told apart.
+            Mode::Shared => {
+                let count = queue.later.partition_point(|queued| queued.ticket <= up_to);
+                Some(count.checked_sub(1).map_or(queue.first, |at| queue.later[at]).ticket)
+            }
+        };
+        let on_keys = match keys {
+            ReadKeys::Listed(keys) => {
+                keys.iter().filter_map(|key| of_queue(self.keys.get(key)?)).max()
+            }
+            ReadKeys::Span(span) => {
+                let queues = self.keys.iter().filter(|(key, _)| span.contains(key));
+                queues.filter_map(|(_, queue)| of_queue(queue)).max()
+            }
+        };
+        let spans =
+            self.conflicting_spans(0, Mode::Read).take_while(|(ticket, _)| *ticket <= up_to);
+        let held = spans.filter(|(ticket, span)| is_held(ticket) && keys.overlaps(span));
+        held.map(|(ticket, _)| ticket).chain(on_keys).max()
+    }
+
+    /// Resolves when a latch of this table is released.
+    pub(super) fn release_of(&mut self, ticket: Ticket) -> Release {
+        let channel = || {
+            let (sender, receiver) = oneshot::channel();
+            (sender, receiver.shared())
+        };
+        self.awaited.entry(ticket).or_insert_with(channel).1.clone()
     }
 
     /// Adds a latch. Returns a receiver if it has to wait.
@@ -119,6 +172,7 @@ impl LatchTable {
             }
         }
         if blockers == 0 {
+            self.grants += 1;
             return Ok((ticket, None));
         }
         let (wake, granted) = oneshot::channel();
@@ -126,7 +180,7 @@ impl LatchTable {
         Ok((ticket, Some(granted)))
     }
 
-    /// Removes a latch. Returns the wakers of those that are held from now on.
+    /// Removes a latch. Returns the wakers of those that are held from now on, and of the reads that wait for it.
     pub(super) fn release(&mut self, ticket: Ticket, parts: &[Part]) -> Vec<oneshot::Sender<()>> {
         self.count -= 1;
         for (at, Part { scope, mode }) in parts.iter().enumerate() {
@@ -136,17 +190,18 @@ impl LatchTable {
                 keys => keys.listed().iter().for_each(|key| self.remove_key(queued, key)),
             }
         }
+        let mut freed = Vec::from_iter(self.awaited.remove(&ticket).map(|(sender, _)| sender));
         if self.waiting.is_empty() {
-            return Vec::new();
+            return freed;
         }
         self.waiting.remove(&ticket);
-        let mut freed = Vec::new();
         let later = parts.iter().flat_map(|part| self.later_overlapping(ticket, part));
         for later in later.collect::<Vec<_>>() {
             let waiting = self.waiting.get_mut(&later).expect("a later overlapping latch waits");
             waiting.blockers -= 1;
             if waiting.blockers == 0 {
                 let waiting = self.waiting.remove(&later).expect("found just above");
+                self.grants += 1;
                 freed.push(waiting.wake);
             }
         }

@@ -159,3 +159,49 @@ fn overlaps(a: &Scope, b: &Scope) -> bool {
         }
     }
 }
+
+#[tokio::test]
+async fn reads_wait_only_for_the_writers_that_hold_their_keys() {
+    use futures::FutureExt as _;
+    let (latches, keys) = (Latches::default(), [Bytes::from("a"), Bytes::from("c")]);
+    let keys = ReadKeys::Listed(&keys);
+    let reading = latches.enqueue(key("a"), Mode::Read).unwrap();
+    let _other_key = exclusive(&latches, key("b")).unwrap();
+    let parts = [Mode::Read, Mode::Exclusive].map(|mode| Part { scope: key("a"), mode });
+    let first = latches.enqueue_all(parts.into()).unwrap();
+    let writers = latches.writers(keys);
+    assert!(writers.is_empty() && latches.had_no_writers_since(writers));
+    drop(reading);
+    assert!(!latches.had_no_writers_since(writers), "the waiting latch was granted");
+
+    let deleting = latches.enqueue(span("bb", "d"), Mode::Shared).unwrap();
+    let _second = exclusive(&latches, key("a")).unwrap();
+    let mut released = Box::pin(latches.released(keys, latches.writers(keys)));
+    let later = latches.enqueue(key("c"), Mode::Shared).unwrap();
+    assert!(later.is_held(), "a read delays no write");
+    assert!((&mut released).now_or_never().is_none());
+    drop(deleting);
+    assert!((&mut released).now_or_never().is_none());
+    drop(first);
+    assert!(released.now_or_never().is_some());
+
+    let of_span =
+        |start: &str| latches.writers(ReadKeys::Span(&Span { start: start.into(), end: vec![] }));
+    assert_eq!([of_span("c").is_empty(), of_span("d").is_empty()], [false, true]);
+}
+
+#[tokio::test]
+async fn reads_wait_for_all_shared_writers_in_any_order() {
+    use futures::FutureExt as _;
+    let (latches, keys) = (Latches::default(), [Bytes::from("a")]);
+    let keys = ReadKeys::Listed(&keys);
+    let put = || latches.enqueue(key("a"), Mode::Shared).unwrap();
+    let [first, second, third] = [put(), put(), put()];
+    let mut released = Box::pin(latches.released(keys, latches.writers(keys)));
+    let _later = put();
+    for latch in [third, first, second] {
+        assert!((&mut released).now_or_never().is_none());
+        drop(latch);
+    }
+    assert!(released.now_or_never().is_some());
+}

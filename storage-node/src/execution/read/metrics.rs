@@ -39,7 +39,7 @@ pub static CONFIRMED: LazyLock<IntCounterVec> = LazyLock::new(|| {
 pub static WRITES_AWAITED: LazyLock<Histogram> = LazyLock::new(|| {
     register_histogram!(
         "rangedb_node_read_writes_awaited_seconds",
-        "Time reads at a timestamp wait for writes below it",
+        "Time reads wait for writes that they must show",
         buckets()
     )
     .expect(ONCE)

@@ -1,7 +1,7 @@
 //! Reads: of the latest state, under the leader's lease or after a ReadIndex round, and at a timestamp.
 //!
 //! Owns: the threads that read the engine, and the rules by which a snapshot may be returned to a client. Must not
-//! know: the wire, latches.
+//! know: the wire.
 //!
 //! Invariants:
 //!
@@ -9,11 +9,13 @@
 //!   or after the request arrived (ReadIndex), and if the bounds were still those of the request.
 //! * Before a read at T is served, the range is closed at T: no write gets a timestamp at or below T any more, and
 //!   those in flight have ended. So every page at T shows the same state.
+//! * A read of the latest state waits for the writes that hold latches on its keys when it begins.
 //! * The range metadata (fences, range tombstones, safe point) used with a snapshot belongs to that snapshot.
 //! * The async runtime is never blocked.
 
 mod follower_read;
 mod history;
+mod latest;
 pub mod metrics;
 mod pool;
 mod reader;

@@ -1,11 +1,11 @@
-//! Executes reads: gets and scans, of the latest state or at a timestamp.
+//! Executes scans and reads at a timestamp, and confirms the leadership for all reads.
 
 use super::ReadPool;
 use super::metrics;
-use super::values::{GetResult, JOB_BYTES_MAX, page, value_bytes, values, values_within_job};
+use super::values::{GetResult, page, values};
 use super::view::{LeadershipCheck, RangeSnapshot};
 use crate::execution::error::RequestError;
-use crate::execution::state::{Generations, SnapshotGenerations};
+use crate::execution::latch::{ReadKeys, Writers};
 use crate::execution::state::{ReadStart, TimestampGateError};
 use crate::execution::target::Target;
 use crate::execution::timestamps::TimestampSource;
@@ -14,14 +14,11 @@ use rangedb_engine::Engine;
 use rangedb_multiraft::store::ReadError;
 use rangedb_mvcc::state::{AppliedState, RangeRecord as _};
 use rangedb_mvcc::{Page, ReadContext, ScanOptions};
-use rangedb_service::traces;
 use rangedb_types::{Span, Timestamp, TransactionId};
 use std::sync::Arc;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::task::TaskTracker;
 
-/// Keys that one job of the pool reads, unless a single request asks for more. A longer job would delay other requests.
-const KEYS_PER_JOB_MAX: usize = 256;
 /// Attempts of a scan of the latest state, which starts again if a newer version was applied meanwhile.
 const LATEST_ATTEMPTS_MAX: usize = 4;
 
@@ -89,10 +86,10 @@ pub struct LocalRead<T> {
 pub struct Reader {
     pub(super) engine: Arc<dyn Engine>,
     pub(super) pool: Arc<ReadPool>,
-    timestamps: Arc<dyn TimestampSource>,
-    /// Owns the tasks of reads that need a ReadIndex round.
-    tasks: TaskTracker,
-    runtime: tokio::runtime::Handle,
+    pub(super) timestamps: Arc<dyn TimestampSource>,
+    /// Owns the tasks of gets that have to wait.
+    pub(super) tasks: TaskTracker,
+    pub(super) runtime: tokio::runtime::Handle,
 }
 
 impl Reader {
@@ -106,165 +103,6 @@ impl Reader {
     ) -> Arc<Self> {
         let runtime = tokio::runtime::Handle::current();
         Arc::new(Self { engine, pool, timestamps, tasks, runtime })
-    }
-
-    /// Executes many gets with as few jobs and snapshots as possible. `answer` receives the result of every tag once,
-    /// in one or more calls.
-    pub fn get_batch<A>(self: &Arc<Self>, mut gets: Vec<Get>, answer: A)
-    where
-        A: Fn(Vec<(u64, GetResult)>) + Clone + Send + 'static,
-    {
-        while !gets.is_empty() {
-            let mut keys = 0;
-            let fits = gets.iter().take_while(|get| {
-                keys += get.keys.len();
-                keys <= KEYS_PER_JOB_MAX
-            });
-            let rest = gets.split_off(fits.count().max(1));
-            let job = std::mem::replace(&mut gets, rest);
-            let tags: Vec<u64> = job.iter().map(|get| get.tag).collect();
-            let (reader, sink) = (Arc::clone(self), answer.clone());
-            if let Err(error) = self.pool.submit(move || reader.get_under_lease(job, sink)) {
-                answer(tags.into_iter().map(|tag| (tag, Err(error.clone()))).collect());
-            }
-        }
-    }
-
-    /// One job of `get_batch`. All of its gets read the same snapshot.
-    fn get_under_lease<A>(self: &Arc<Self>, gets: Vec<Get>, answer: A)
-    where
-        A: Fn(Vec<(u64, GetResult)>) + Clone + Send + 'static,
-    {
-        let now = Instant::now();
-        let mut ranges: Vec<(&Target, SnapshotGenerations, bool)> = Vec::new();
-        for get in &gets {
-            let known = ranges.iter().any(|(target, ..)| is_same_target(target, &get.target));
-            if !known {
-                let before = Generations::of(get.target.replica());
-                let leased = get.target.replica().lease_holds(get.target.term());
-                ranges.push((&get.target, SnapshotGenerations { before, after: before }, leased));
-            }
-        }
-        let snapshot = self.engine.snapshot();
-        for (target, generations, leased) in &mut ranges {
-            generations.after = Generations::of(target.replica());
-            *leased = *leased && target.replica().lease_holds(target.term());
-        }
-        let views: Vec<Option<Result<RangeSnapshot, RequestError>>> = ranges
-            .iter()
-            .map(|(target, generations, leased)| {
-                leased.then(|| {
-                    RangeSnapshot::from_snapshot(Arc::clone(&snapshot), target, *generations)
-                })
-            })
-            .collect();
-        let at: Vec<usize> = gets
-            .iter()
-            .map(|get| {
-                let found =
-                    ranges.iter().position(|(target, ..)| is_same_target(target, &get.target));
-                found.expect("every target was added above")
-            })
-            .collect();
-        drop(ranges);
-        let mut answers = Vec::with_capacity(gets.len());
-        let (mut unconfirmed, mut expiring) = (Vec::new(), Vec::new());
-        let (mut bytes, confirmed) = (0, metrics::CONFIRMED.with_label_values(&["lease"]));
-        for (get, at) in gets.into_iter().zip(at) {
-            let result = match &views[at] {
-                _ if get.deadline <= now => Err(DEADLINE_PASSED),
-                Some(Ok(view)) => values(view, &get.keys, ReadContext::LATEST, get.bytes_max),
-                Some(Err(error)) => Err(error.clone()),
-                None => {
-                    unconfirmed.push(get);
-                    continue;
-                }
-            };
-            if has_expiring(&result) {
-                expiring.push(get);
-                continue;
-            }
-            bytes += value_bytes(&result);
-            answers.push((get.tag, result));
-            confirmed.inc();
-            if bytes >= JOB_BYTES_MAX {
-                bytes = 0;
-                answer(std::mem::take(&mut answers));
-            }
-        }
-        if !answers.is_empty() {
-            answer(answers);
-        }
-        self.get_after_read_index(unconfirmed, &answer);
-        self.get_at_present(expiring, &answer);
-    }
-
-    /// Reads values that may have expired. Only the oracle knows the time: a local clock that is late could show a
-    /// value again that is gone already.
-    fn get_at_present<A>(self: &Arc<Self>, gets: Vec<Get>, answer: &A)
-    where
-        A: Fn(Vec<(u64, GetResult)>) + Clone + Send + 'static,
-    {
-        for get in gets {
-            let (reader, answer, tag) = (Arc::clone(self), answer.clone(), get.tag);
-            let read = async move {
-                let result = match reader.timestamps.get(get.deadline).await {
-                    Ok(version) => {
-                        reader.get_at(get, ReadAt { version, ..ReadAt::default() }).await
-                    }
-                    Err(error) => Err(error),
-                };
-                answer(vec![(tag, result)]);
-            };
-            self.tasks.spawn_on(traces::follow(read), &self.runtime);
-        }
-    }
-
-    /// Confirms the leadership of each range by one ReadIndex round for all of its gets.
-    fn get_after_read_index<A>(self: &Arc<Self>, mut gets: Vec<Get>, answer: &A)
-    where
-        A: Fn(Vec<(u64, GetResult)>) + Clone + Send + 'static,
-    {
-        while let Some(first) = gets.first() {
-            let target = first.target.clone();
-            let (same, others) =
-                gets.into_iter().partition(|get: &Get| is_same_target(&get.target, &target));
-            gets = others;
-            let same: Vec<Get> = same;
-            let (reader, answer) = (Arc::clone(self), answer.clone());
-            let read = async move {
-                let deadline = same.iter().map(|get| get.deadline).max();
-                let deadline = deadline.expect("a partition holds at least its first");
-                let pending = same.iter().map(|get| (get.keys.clone(), get.bytes_max)).collect();
-                let mut gets = same.into_iter();
-                let some = move |view: &RangeSnapshot| Ok(values_within_job(view, pending));
-                let mut read = reader.read_after_read_index(&target, deadline, some).await;
-                loop {
-                    let (results, rest) = match read {
-                        Ok(read) => read,
-                        Err(error) => {
-                            answer(gets.map(|get| (get.tag, Err(error.clone()))).collect());
-                            return;
-                        }
-                    };
-                    // `results` comes first in the zip, because it may be shorter: no get is consumed without a result.
-                    let results = results.into_iter().zip(gets.by_ref());
-                    let (expiring, results): (Vec<_>, Vec<_>) =
-                        results.partition(|(result, _)| has_expiring(result));
-                    answer(results.into_iter().map(|(result, get)| (get.tag, result)).collect());
-                    let expiring = expiring.into_iter().map(|(_, get)| get).collect();
-                    reader.get_at_present(expiring, &answer);
-                    if rest.is_empty() {
-                        return;
-                    }
-                    let some = move |view: &RangeSnapshot| Ok(values_within_job(view, rest));
-                    read = reader
-                        .run_on_view(&target, deadline, LeadershipCheck::Confirmed, some)
-                        .await;
-                }
-            };
-            self.tasks.spawn_on(traces::follow(read), &self.runtime);
-        }
     }
 
     /// Reads some keys at a timestamp.
@@ -290,12 +128,27 @@ impl Reader {
             let version = scan.at.version;
             return Ok((self.scan_at(&scan, version).await?, version));
         }
+        let keys = ReadKeys::Span(&scan.span);
+        let writers = scan.target.state().latches.writers(keys);
+        self.await_writers(&scan.target, keys, writers, scan.deadline).await?;
         // All acknowledged writes have versions at or below this one. Later pages are read at the same version and must
         // show the same state, so this page must wait for writes in flight, too.
         let mut version = self.latest_version(&scan.target);
         for _ in 0..LATEST_ATTEMPTS_MAX {
             match self.scan_latest(&scan, version).await? {
-                Ok(page) => return Ok((page, version)),
+                Ok(page) if page.resume.is_none() || page.count == scan.options.limit => {
+                    return Ok((page, version));
+                }
+                // Values of later pages may have expired since this version.
+                Ok(page) => tokio::select! {
+                    biased;
+                    () = self.timestamps.disconnected() => return Ok((page, version)),
+                    now = self.timestamps.get(scan.deadline) => {
+                        drop(page);
+                        let now = now?;
+                        return Ok((self.scan_at(&scan, now).await?, now));
+                    }
+                },
                 Err(Some(newer)) => version = newer,
                 Err(None) => break,
             }
@@ -350,6 +203,31 @@ impl Reader {
         if seen > commit && seen.since(commit) > COMMIT_AGE_MAX { seen } else { commit }
     }
 
+    /// Waits until every write of some keys has ended whose version was allocated before their `writers` were listed.
+    /// A write holds its latch from before it requests its version until it is applied.
+    pub(super) async fn await_writers(
+        &self,
+        target: &Target,
+        keys: ReadKeys<'_>,
+        writers: Writers,
+        deadline: Instant,
+    ) -> Result<(), RequestError> {
+        if writers.is_empty() {
+            return Ok(());
+        }
+        let _timer = metrics::WRITES_AWAITED.start_timer();
+        tokio::select! {
+            biased;
+            released = timeout_at(deadline, target.state().latches.released(keys, writers)) => {
+                released.map_err(|_| RequestError::NotReady("writes of the keys did not end in time"))
+            }
+            // Writes that still wait for a version will get one that is allocated later.
+            () = self.timestamps.disconnected() => {
+                self.await_writes(target, self.timestamps.latest_seen(), deadline).await
+            }
+        }
+    }
+
     /// Closes the range at `version` and waits until the writes at or below it have ended.
     ///
     /// # Errors
@@ -368,6 +246,16 @@ impl Reader {
                 return Err(RequestError::Invalid(message.to_owned()));
             }
         }
+        self.close_and_await(target, version, deadline).await
+    }
+
+    /// As [`Self::await_writes`], for a version that is known to be in the past.
+    pub(super) async fn close_and_await(
+        &self,
+        target: &Target,
+        version: Timestamp,
+        deadline: Instant,
+    ) -> Result<(), RequestError> {
         let start = target.state().timestamp_gate.begin_read(target.term(), version);
         let ended = match start {
             Ok(ReadStart::Now) => return Ok(()),
@@ -451,7 +339,7 @@ impl Reader {
         timeout_at(deadline, job).await.map_err(|_| DEADLINE_PASSED)??
     }
 
-    async fn read_after_read_index<T, F>(
+    pub(super) async fn read_after_read_index<T, F>(
         &self,
         target: &Target,
         deadline: Instant,
@@ -475,7 +363,7 @@ impl Reader {
         self.run_on_view(target, deadline, LeadershipCheck::Confirmed, read).await
     }
 
-    async fn run_on_view<T, F>(
+    pub(super) async fn run_on_view<T, F>(
         &self,
         target: &Target,
         deadline: Instant,
@@ -493,13 +381,4 @@ impl Reader {
         });
         timeout_at(deadline, job).await.map_err(|_| DEADLINE_PASSED)??
     }
-}
-
-fn has_expiring(result: &GetResult) -> bool {
-    let mut values = result.iter().flatten().flatten();
-    values.any(|value| value.expiry.is_some())
-}
-
-fn is_same_target(a: &Target, b: &Target) -> bool {
-    Arc::ptr_eq(a.state(), b.state()) && a.leadership == b.leadership
 }

@@ -2,10 +2,12 @@
 
 use crate::execution::error::RequestError;
 use crate::execution::latch::{Mode, Scope};
+use crate::execution::state::Keyspace;
 use crate::execution::target::Target;
 use bytes::Bytes;
 use rangedb_mvcc::Condition;
 use rangedb_types::{RequestId, Span, Timestamp};
+use std::sync::Arc;
 use tokio::time::Instant;
 
 /// What a write does.
@@ -109,6 +111,8 @@ pub struct Write {
     pub identity: WriteIdentity,
     /// A retry into a full key space. It is refused, unless an earlier attempt was applied.
     pub is_keyspace_full: bool,
+    /// The key space of the key. It admits a renewal only when the size of the value is known.
+    pub keyspace: Option<Arc<Keyspace>>,
     pub deadline: Instant,
 }
 

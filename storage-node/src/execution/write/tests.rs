@@ -1,3 +1,5 @@
+mod latest_reads;
+
 use super::*;
 use crate::execution::read::{Get, ReadAt};
 use crate::execution::{LocalReplica as _, RequestError, Target, resolve_target};
@@ -44,6 +46,7 @@ impl TestNode {
             operation,
             identity,
             is_keyspace_full: false,
+            keyspace: self.states.keyspaces.find(b"cache/"),
             deadline: Instant::now() + timeout,
         })
     }
@@ -515,4 +518,22 @@ async fn a_write_that_exceeds_a_log_entry_is_refused_with_the_limit() {
     };
     assert!(message.contains("a write may have"), "{message}");
     assert_eq!(node.replica.proposals.load(Ordering::SeqCst), 0);
+}
+
+#[tokio::test]
+async fn renewals_in_a_cache_wait_for_disk_space() {
+    use crate::execution::state::{Eviction, KeyspaceRule};
+    let node = TestNode::start();
+    node.put("cache/k", &"x".repeat(100)).await;
+    let (prefix, eviction) = ("cache/".into(), Eviction::Lru);
+    let rule = KeyspaceRule { prefix, bytes_max: 1 << 20, eviction, ttl_default_ms: 0 };
+    node.states.keyspaces.update(1, vec![(rule, None)]);
+    node.states.keyspaces.all()[0].limit_write_rate(Some(50), false);
+    let key = Bytes::from("cache/k");
+    let renew = WriteOperation::Renew { key, ttl_ms: 60_000, condition: Condition::None };
+    let identity = first(1, node.oracle.now());
+    let version = node.write(renew.clone(), identity).await.unwrap();
+    let second = node.write(renew.clone(), first(2, version)).await;
+    assert!(matches!(second, Err(RequestError::NotReady(_))), "{second:?}");
+    assert_eq!(node.write(renew, again(identity)).await, Ok(version));
 }

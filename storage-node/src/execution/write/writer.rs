@@ -84,6 +84,9 @@ impl Writer {
             Ok(WriteDecision::Propose) => {}
             Ok(WriteDecision::ProposeBefore(expiry)) => expires = Some(expiry),
             Ok(WriteDecision::Renew { value, expiry }) => {
+                if let Some(keyspace) = &write.keyspace {
+                    keyspace.admit_renewal(value.len() as u64)?;
+                }
                 expires = expiry;
                 write.operation = renewed(write.operation, value);
             }

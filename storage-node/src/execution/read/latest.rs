@@ -1,0 +1,262 @@
+//! Executes gets of the latest state, which usually need no timestamp.
+//!
+//! Invariant: a get returns the state of one version, which is not below any that was allocated before the get began.
+//! So gets have one order with all other reads and writes, on any keys (`docs/decisions/049-reads-wait-for-writers.md`).
+
+use super::metrics;
+use super::reader::{DEADLINE_PASSED, Get, ReadAt, Reader};
+use super::values::{GetResult, JOB_BYTES_MAX, value_bytes, values, values_within_job};
+use super::view::{LeadershipCheck, RangeSnapshot};
+use crate::execution::error::RequestError;
+use crate::execution::latch::{ReadKeys, Writers};
+use crate::execution::state::{Generations, SnapshotGenerations};
+use crate::execution::target::Target;
+use rangedb_mvcc::ReadContext;
+use rangedb_mvcc::state::{AppliedState, RangeRecord as _};
+use rangedb_service::traces;
+use std::sync::Arc;
+use tokio::time::Instant;
+
+/// Keys that one job of the pool reads, unless a single request asks for more. A longer job would delay other requests.
+const KEYS_PER_JOB_MAX: usize = 256;
+
+/// The view of a range in the snapshot of a job; `None` without a lease.
+type LeasedView = Option<Result<RangeSnapshot, RequestError>>;
+
+impl Reader {
+    /// Executes many gets with as few jobs and snapshots as possible. `answer` receives the result of every tag once,
+    /// in one or more calls.
+    pub fn get_batch<A>(self: &Arc<Self>, mut gets: Vec<Get>, answer: A)
+    where
+        A: Fn(Vec<(u64, GetResult)>) + Clone + Send + 'static,
+    {
+        while !gets.is_empty() {
+            let mut keys = 0;
+            let fits = gets.iter().take_while(|get| {
+                keys += get.keys.len();
+                keys <= KEYS_PER_JOB_MAX
+            });
+            let rest = gets.split_off(fits.count().max(1));
+            let job = std::mem::replace(&mut gets, rest);
+            let tags: Vec<u64> = job.iter().map(|get| get.tag).collect();
+            let (reader, sink) = (Arc::clone(self), answer.clone());
+            if let Err(error) = self.pool.submit(move || reader.get_under_lease(job, sink)) {
+                answer(tags.into_iter().map(|tag| (tag, Err(error.clone()))).collect());
+            }
+        }
+    }
+
+    /// One job of `get_batch`. All of its gets read the same snapshot.
+    fn get_under_lease<A>(self: &Arc<Self>, gets: Vec<Get>, answer: A)
+    where
+        A: Fn(Vec<(u64, GetResult)>) + Clone + Send + 'static,
+    {
+        let now = Instant::now();
+        let writers =
+            gets.iter().map(|get| get.target.state().latches.writers(ReadKeys::Listed(&get.keys)));
+        let writers: Vec<Writers> = writers.collect();
+        let (views, at) = self.leased_views(&gets);
+        // Writes of different keys may be applied in another order than their versions.
+        let is_ordered = gets.iter().zip(&writers).zip(&at).map(|((get, writers), at)| {
+            let latches = &get.target.state().latches;
+            match get.keys.len() {
+                1 => writers.is_empty(),
+                _ => views[*at].is_some() && latches.had_no_writers_since(*writers),
+            }
+        });
+        let is_ordered: Vec<bool> = is_ordered.collect();
+        let mut answers = Vec::with_capacity(gets.len());
+        let (mut unconfirmed, mut expiring) = (Vec::new(), Vec::new());
+        let (mut bytes, confirmed) = (0, metrics::CONFIRMED.with_label_values(&["lease"]));
+        for (((get, at), writers), is_ordered) in
+            gets.into_iter().zip(at).zip(writers).zip(is_ordered)
+        {
+            let result = match &views[at] {
+                _ if get.deadline <= now => Err(DEADLINE_PASSED),
+                _ if !is_ordered => {
+                    self.get_after_writers(get, writers, &answer);
+                    continue;
+                }
+                Some(Ok(view)) => values(view, &get.keys, ReadContext::LATEST, get.bytes_max),
+                Some(Err(error)) => Err(error.clone()),
+                None => {
+                    unconfirmed.push(get);
+                    continue;
+                }
+            };
+            if has_expiring(&result) {
+                expiring.push(get);
+                continue;
+            }
+            bytes += value_bytes(&result);
+            answers.push((get.tag, result));
+            confirmed.inc();
+            if bytes >= JOB_BYTES_MAX {
+                bytes = 0;
+                answer(std::mem::take(&mut answers));
+            }
+        }
+        if !answers.is_empty() {
+            answer(answers);
+        }
+        self.get_after_read_index(unconfirmed, &answer);
+        self.get_at_present(expiring, &answer);
+    }
+
+    /// Takes one snapshot. Returns its views of the ranges, and for each get the index of its view.
+    fn leased_views(&self, gets: &[Get]) -> (Vec<LeasedView>, Vec<usize>) {
+        let mut ranges: Vec<(&Target, SnapshotGenerations, bool)> = Vec::new();
+        for get in gets {
+            let known = ranges.iter().any(|(target, ..)| is_same_target(target, &get.target));
+            if !known {
+                let before = Generations::of(get.target.replica());
+                let leased = get.target.replica().lease_holds(get.target.term());
+                ranges.push((&get.target, SnapshotGenerations { before, after: before }, leased));
+            }
+        }
+        let snapshot = self.engine.snapshot();
+        for (target, generations, leased) in &mut ranges {
+            generations.after = Generations::of(target.replica());
+            *leased = *leased && target.replica().lease_holds(target.term());
+        }
+        let views: Vec<LeasedView> = ranges
+            .iter()
+            .map(|(target, generations, leased)| {
+                leased.then(|| {
+                    RangeSnapshot::from_snapshot(Arc::clone(&snapshot), target, *generations)
+                })
+            })
+            .collect();
+        let at: Vec<usize> = gets
+            .iter()
+            .map(|get| {
+                let found =
+                    ranges.iter().position(|(target, ..)| is_same_target(target, &get.target));
+                found.expect("every target was added above")
+            })
+            .collect();
+        (views, at)
+    }
+
+    /// Answers a get in a task of its own, when the writes that it must show have ended.
+    fn get_after_writers<A>(self: &Arc<Self>, get: Get, writers: Writers, answer: &A)
+    where
+        A: Fn(Vec<(u64, GetResult)>) + Clone + Send + 'static,
+    {
+        let (reader, answer) = (Arc::clone(self), answer.clone());
+        let read = async move {
+            match reader.read_after_writers(&get, writers).await {
+                // The safe point has passed the version between two reads.
+                Err(RequestError::TooOld { .. }) => reader.get_at_present(vec![get], &answer),
+                result if has_expiring(&result) => reader.get_at_present(vec![get], &answer),
+                result => answer(vec![(get.tag, result)]),
+            }
+        };
+        self.tasks.spawn_on(traces::follow(read), &self.runtime);
+    }
+
+    async fn read_after_writers(&self, get: &Get, writers: Writers) -> GetResult {
+        let (target, bytes_max, deadline) = (&get.target, get.bytes_max, get.deadline);
+        self.await_writers(target, ReadKeys::Listed(&get.keys), writers, deadline).await?;
+        let (keys, range) = (get.keys.clone(), target.clone());
+        let later = target.state().latches.writers(ReadKeys::Listed(&keys));
+        let latest = self.read_confirmed(target, deadline, move |view| {
+            let is_ordered = keys.len() == 1 || range.state().latches.had_no_writers_since(later);
+            // Fails for intents, whose transactions may be acknowledged at a version above the applied one.
+            let found = values(view, &keys, ReadContext::LATEST, bytes_max)?;
+            if is_ordered {
+                return Ok(Ok(found));
+            }
+            let applied =
+                AppliedState::load(&*view.snapshot, range.range_id())?.unwrap_or_default();
+            Ok(Err((keys, applied.max_version.max(view.metadata.safe_point))))
+        });
+        let (keys, version) = match latest.await? {
+            Ok(found) => return Ok(found),
+            Err(unordered) => unordered,
+        };
+        self.close_and_await(target, version, deadline).await?;
+        self.read_confirmed(target, deadline, move |view| {
+            view.check_version(version)?;
+            values(view, &keys, ReadAt::default().context_at(version), bytes_max)
+        })
+        .await
+    }
+
+    /// Reads values that may have expired. Only the oracle knows the time: a local clock that is late could show a
+    /// value again that is gone already.
+    fn get_at_present<A>(self: &Arc<Self>, gets: Vec<Get>, answer: &A)
+    where
+        A: Fn(Vec<(u64, GetResult)>) + Clone + Send + 'static,
+    {
+        for get in gets {
+            let (reader, answer, tag) = (Arc::clone(self), answer.clone(), get.tag);
+            let read = async move {
+                let result = match reader.timestamps.get(get.deadline).await {
+                    Ok(version) => {
+                        reader.get_at(get, ReadAt { version, ..ReadAt::default() }).await
+                    }
+                    Err(error) => Err(error),
+                };
+                answer(vec![(tag, result)]);
+            };
+            self.tasks.spawn_on(traces::follow(read), &self.runtime);
+        }
+    }
+
+    /// Confirms the leadership of each range by one ReadIndex round for all of its gets.
+    fn get_after_read_index<A>(self: &Arc<Self>, mut gets: Vec<Get>, answer: &A)
+    where
+        A: Fn(Vec<(u64, GetResult)>) + Clone + Send + 'static,
+    {
+        while let Some(first) = gets.first() {
+            let target = first.target.clone();
+            let (same, others) =
+                gets.into_iter().partition(|get: &Get| is_same_target(&get.target, &target));
+            gets = others;
+            let same: Vec<Get> = same;
+            let (reader, answer) = (Arc::clone(self), answer.clone());
+            let read = async move {
+                let deadline = same.iter().map(|get| get.deadline).max();
+                let deadline = deadline.expect("a partition holds at least its first");
+                let pending = same.iter().map(|get| (get.keys.clone(), get.bytes_max)).collect();
+                let mut gets = same.into_iter();
+                let some = move |view: &RangeSnapshot| Ok(values_within_job(view, pending));
+                let mut read = reader.read_after_read_index(&target, deadline, some).await;
+                loop {
+                    let (results, rest) = match read {
+                        Ok(read) => read,
+                        Err(error) => {
+                            answer(gets.map(|get| (get.tag, Err(error.clone()))).collect());
+                            return;
+                        }
+                    };
+                    // `results` comes first in the zip, because it may be shorter: no get is consumed without a result.
+                    let results = results.into_iter().zip(gets.by_ref());
+                    let (expiring, results): (Vec<_>, Vec<_>) =
+                        results.partition(|(result, _)| has_expiring(result));
+                    answer(results.into_iter().map(|(result, get)| (get.tag, result)).collect());
+                    let expiring = expiring.into_iter().map(|(_, get)| get).collect();
+                    reader.get_at_present(expiring, &answer);
+                    if rest.is_empty() {
+                        return;
+                    }
+                    let some = move |view: &RangeSnapshot| Ok(values_within_job(view, rest));
+                    read = reader
+                        .run_on_view(&target, deadline, LeadershipCheck::Confirmed, some)
+                        .await;
+                }
+            };
+            self.tasks.spawn_on(traces::follow(read), &self.runtime);
+        }
+    }
+}
+
+fn has_expiring(result: &GetResult) -> bool {
+    let mut values = result.iter().flatten().flatten();
+    values.any(|value| value.expiry.is_some())
+}
+
+fn is_same_target(a: &Target, b: &Target) -> bool {
+    Arc::ptr_eq(a.state(), b.state()) && a.leadership == b.leadership
+}

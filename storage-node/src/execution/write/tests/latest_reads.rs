@@ -1,0 +1,100 @@
+//! Reads of the latest state beside writes of the same keys.
+
+use super::*;
+use crate::execution::read::{GetResult, Scan};
+use rangedb_mvcc::ScanOptions;
+use tokio::task::JoinHandle;
+
+const SHORT: Duration = Duration::from_millis(100);
+
+impl TestNode {
+    async fn get_latest(&self, keys: &[&'static str], timeout: Duration) -> GetResult {
+        let (keys, deadline) =
+            (keys.iter().copied().map(Bytes::from).collect(), Instant::now() + timeout);
+        let get = Get { tag: 0, target: self.target(), keys, bytes_max: usize::MAX, deadline };
+        let (sender, mut answers) = tokio::sync::mpsc::unbounded_channel();
+        self.reader.get_batch(vec![get], move |results| sender.send(results).unwrap());
+        loop {
+            if let Some((_, result)) = answers.recv().await.expect("an answer").pop() {
+                return result;
+            }
+        }
+    }
+
+    async fn scan_latest_state(&self, timeout: Duration) -> Result<usize, RequestError> {
+        let (target, at, deadline) = (self.target(), ReadAt::default(), Instant::now() + timeout);
+        let scan =
+            Scan { target, span: Span::all(), options: ScanOptions::default(), at, deadline };
+        Ok(self.reader.scan(scan).await?.0.entries.len())
+    }
+
+    fn spawn_put(self: &Arc<Self>, key: &'static str) -> JoinHandle<Timestamp> {
+        let node = Arc::clone(self);
+        tokio::spawn(async move { node.put(key, "new").await })
+    }
+}
+
+fn found(result: GetResult) -> Vec<bool> {
+    result.unwrap().iter().map(Option::is_some).collect()
+}
+
+/// Regression: the read missed a write whose version was below that of an acknowledged write in another range.
+#[tokio::test]
+async fn reads_wait_for_writes_of_their_keys_that_have_a_version() {
+    let node = Arc::new(TestNode::start());
+    node.put("b", "old").await;
+    node.replica.hold_proposals();
+    let write = node.spawn_put("a");
+    until("the write is proposed", || node.replica.has_held_proposals()).await;
+    assert_eq!(found(node.get_latest(&["b"], SOON).await), [true], "another key");
+    assert!(node.get_latest(&["a"], SHORT).await.is_err());
+    assert!(node.get_latest(&["a", "b"], SHORT).await.is_err());
+    assert!(node.scan_latest_state(SHORT).await.is_err());
+    node.oracle.set_unavailable(true);
+    assert!(node.get_latest(&["a"], SHORT).await.is_err(), "also without the oracle");
+
+    let release = async {
+        assert!(node.get_latest(&["a"], SHORT).await.is_err());
+        node.replica.release_proposals();
+    };
+    node.oracle.set_unavailable(false);
+    let (one, two, scanned, ()) = tokio::join!(
+        node.get_latest(&["a"], SOON),
+        node.get_latest(&["a", "b"], SOON),
+        node.scan_latest_state(SOON),
+        release,
+    );
+    assert_eq!((found(one), found(two), scanned), (vec![true], vec![true, true], Ok(2)));
+    write.await.unwrap();
+}
+
+#[tokio::test]
+async fn reads_do_not_wait_for_writes_that_cannot_reach_the_oracle() {
+    let node = Arc::new(TestNode::start());
+    node.put("b", "old").await;
+    node.oracle.set_unavailable(true);
+    let write = node.spawn_put("a");
+    until("the write has its latch", || node.state().latches.len() == 1).await;
+    assert_eq!(found(node.get_latest(&["a"], SOON / 2).await), [false]);
+    assert_eq!(found(node.get_latest(&["a", "b"], SOON / 2).await), [false, true]);
+    assert_eq!(node.scan_latest_state(SOON / 2).await, Ok(1));
+    assert!(!write.is_finished());
+}
+
+/// Regression: only the first page was checked for values that expire, so later ones showed expired values.
+#[tokio::test]
+async fn a_scan_of_several_pages_reads_at_the_present_time() {
+    let node = TestNode::start();
+    node.put("a", "1").await;
+    let written = node.put("b", "2").await;
+    let version = async |limit| {
+        let options = ScanOptions { limit, bytes_max: 1, ..ScanOptions::default() };
+        let (target, at, deadline) = (node.target(), ReadAt::default(), Instant::now() + SOON);
+        let scan = Scan { target, span: Span::all(), options, at, deadline };
+        node.reader.scan(scan).await.unwrap().1
+    };
+    assert_eq!(version(1).await, written, "there is no later page");
+    assert!(version(0).await > written);
+    node.oracle.set_unavailable(true);
+    assert_eq!(version(0).await, written);
+}
