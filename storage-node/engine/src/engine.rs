@@ -99,7 +99,7 @@ pub trait Engine: Send + Sync {
     /// `Io` or `Full`.
     fn checkpoint(&self, path: &Path) -> Result<()>;
 
-    /// The sizes of the engine on disk and in memory.
+    /// The sizes of the engine on disk.
     fn disk_usage(&self) -> DiskUsage;
 
     /// Statistics. Cheap enough to be read every few seconds.
@@ -240,8 +240,6 @@ pub struct DiskUsage {
     pub file_bytes: u64,
     /// The write-ahead log.
     pub log_bytes: u64,
-    /// In-memory tables.
-    pub memory_bytes: u64,
 }
 
 /// The amount of data that a verification has read.

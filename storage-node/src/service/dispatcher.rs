@@ -310,7 +310,7 @@ impl RequestDispatcher {
                 target.check_scope(&operation.scope())?;
                 let (key, bytes) = operation.first_key_and_size();
                 target.state().traffic.record_write(&key, bytes);
-                let keyspace = self.states.keyspaces.find(&key);
+                let keyspace = operation.renewal_keyspace(&self.states.keyspaces);
                 let write =
                     Write { target, operation, identity, is_keyspace_full, keyspace, deadline };
                 routed.add_write(tag, kind, WriteRequest::Write(write));

@@ -350,12 +350,8 @@ impl Engine for RocksEngine {
     }
 
     fn disk_usage(&self) -> DiskUsage {
-        let sum = |name: &str| Family::ALL.into_iter().map(|f| self.property(f, name)).sum();
-        DiskUsage {
-            file_bytes: sum("rocksdb.total-sst-files-size"),
-            log_bytes: log_bytes(&self.path),
-            memory_bytes: sum("rocksdb.size-all-mem-tables"),
-        }
+        let files = Family::ALL.map(|family| self.property(family, "rocksdb.total-sst-files-size"));
+        DiskUsage { file_bytes: files.into_iter().sum(), log_bytes: log_bytes(&self.path) }
     }
 
     fn stats(&self) -> EngineStats {

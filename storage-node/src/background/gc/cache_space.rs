@@ -82,18 +82,20 @@ impl CacheSpace {
         spare_bytes - self.share_of(self.node.raft_log_bytes).min(spare_bytes / 8 * 5)
     }
 
+    fn bound_bytes(self) -> u64 {
+        self.full_bytes().saturating_add(self.spare_bytes())
+    }
+
     /// The space that is left when the next flush and the next compactions are about to end.
     fn free_bytes(self) -> u64 {
         let temporary_bytes = self.share_of(2 * self.node.log_bytes + self.node.compaction_bytes);
-        let bound_bytes = self.full_bytes().saturating_add(self.spare_bytes());
-        bound_bytes.saturating_sub(self.file_bytes + temporary_bytes)
+        self.bound_bytes().saturating_sub(self.file_bytes + temporary_bytes)
     }
 
     /// The size for the whole node at which the share of the cache is one of `parts` of the spare space.
     fn node_bytes_max(self, parts: u64) -> u64 {
         // Under a hold the cache may be far beyond its bound, and the engine must grow with it.
-        let bound_bytes = self.full_bytes().saturating_add(self.spare_bytes());
-        let share = Self { file_bytes: self.file_bytes.min(bound_bytes), ..self }.share();
+        let share = Self { file_bytes: self.file_bytes.min(self.bound_bytes()), ..self }.share();
         // Without a share the quotient is infinite, which becomes `u64::MAX`.
         ((self.spare_bytes() / parts) as f64 / share) as u64
     }

@@ -176,11 +176,8 @@ impl Reader {
             Err(unordered) => unordered,
         };
         self.close_and_await(target, version, deadline).await?;
-        self.read_confirmed(target, deadline, move |view| {
-            view.check_version(version)?;
-            values(view, &keys, ReadAt::default().context_at(version), bytes_max)
-        })
-        .await
+        let at = ReadAt { version, ..ReadAt::default() };
+        self.get_at_closed(target, keys, bytes_max, at, deadline).await
     }
 
     /// Reads values that may have expired. Only the oracle knows the time: a local clock that is late could show a

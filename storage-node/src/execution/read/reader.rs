@@ -110,9 +110,20 @@ impl Reader {
     /// # Errors
     /// Any error of a read.
     pub async fn get_at(&self, get: Get, at: ReadAt) -> GetResult {
-        let Get { target, keys, bytes_max, deadline, .. } = get;
-        self.await_writes(&target, at.version, deadline).await?;
-        self.read_confirmed(&target, deadline, move |view| {
+        self.await_writes(&get.target, at.version, get.deadline).await?;
+        self.get_at_closed(&get.target, get.keys, get.bytes_max, at, get.deadline).await
+    }
+
+    /// Reads some keys at a timestamp at which the range is closed.
+    pub(super) async fn get_at_closed(
+        &self,
+        target: &Target,
+        keys: Vec<Bytes>,
+        bytes_max: usize,
+        at: ReadAt,
+        deadline: Instant,
+    ) -> GetResult {
+        self.read_confirmed(target, deadline, move |view| {
             view.check_version(at.version)?;
             values(view, &keys, at.context(), bytes_max)
         })

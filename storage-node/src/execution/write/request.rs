@@ -2,7 +2,7 @@
 
 use crate::execution::error::RequestError;
 use crate::execution::latch::{Mode, Scope};
-use crate::execution::state::Keyspace;
+use crate::execution::state::{Keyspace, KeyspaceTable};
 use crate::execution::target::Target;
 use bytes::Bytes;
 use rangedb_mvcc::Condition;
@@ -55,6 +55,12 @@ impl WriteOperation {
             Self::Renew { key, .. } | Self::Delete { key, .. } => (key.clone(), key.len()),
             Self::DeleteRange { span } => (Bytes::copy_from_slice(&span.start), 0),
         }
+    }
+
+    /// The key space of the key, if this is a renewal.
+    #[must_use]
+    pub fn renewal_keyspace(&self, keyspaces: &KeyspaceTable) -> Option<Arc<Keyspace>> {
+        if let Self::Renew { key, .. } = self { keyspaces.find(key) } else { None }
     }
 
     pub(super) const fn condition(&self) -> Condition {
@@ -111,7 +117,7 @@ pub struct Write {
     pub identity: WriteIdentity,
     /// A retry into a full key space. It is refused, unless an earlier attempt was applied.
     pub is_keyspace_full: bool,
-    /// The key space of the key. It admits a renewal only when the size of the value is known.
+    /// For a renewal: its key space, which admits it when the size of the value is known.
     pub keyspace: Option<Arc<Keyspace>>,
     pub deadline: Instant,
 }
