@@ -1,0 +1,52 @@
+#!/usr/bin/env bash
+# Runs cargo with a prebuilt RocksDB, which saves most of the first build: `deploy/cargo.sh test -p rangedb-mvcc`.
+# The library is conda-forge's build of the version that the crate bundles, and is installed on first use. Without
+# micromamba, or with RANGEDB_ROCKSDB=bundled, cargo compiles RocksDB. Programs that are linked with the prebuilt
+# library load it from the cache folder, so they only run on this machine.
+set -euo pipefail
+repository=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
+cargo=${CARGO:-cargo}
+
+# The crate's version ends with that of RocksDB: 0.19.0+11.8.1.
+version=$(sed -n '/^name = "librocksdb-sys"$/{n;s/.*+\(.*\)"/\1/p;}' "$repository/Cargo.lock")
+prefix=${XDG_CACHE_HOME:-$HOME/.cache}/rangedb/rocksdb-$version
+
+install_prebuilt() {
+    [ ! -e "$prefix/complete" ] || return 0
+    echo "installing RocksDB $version from conda-forge into $prefix" >&2
+    rm -rf "$prefix"
+    micromamba create -q -y -p "$prefix" --override-channels -c conda-forge "rocksdb==$version" </dev/null >&2 &&
+        [ -e "$prefix/lib/librocksdb.so" ] && touch "$prefix/complete"
+}
+
+case ${RANGEDB_ROCKSDB:-prebuilt} in
+    prebuilt) ;;
+    bundled) exec "$cargo" "$@" ;;
+    *)
+        echo "RANGEDB_ROCKSDB must be prebuilt or bundled" >&2
+        exit 2
+        ;;
+esac
+if [ -n "${ROCKSDB_LIB_DIR:-}" ] || [ "$(uname -s)" != Linux ] || ! command -v micromamba >/dev/null 2>&1; then
+    exec "$cargo" "$@"
+fi
+if ! install_prebuilt; then
+    echo "RocksDB $version could not be installed from conda-forge, so it is compiled" >&2
+    exec "$cargo" "$@"
+fi
+
+export ROCKSDB_LIB_DIR=$prefix/lib
+# The library also needs the newer libstdc++ beside it. Cargo takes flags from the first of these three sources that
+# is set; the last one adds to `.cargo/config.toml`.
+rpath=-Clink-arg=-Wl,-rpath,$ROCKSDB_LIB_DIR
+if [ -n "${CARGO_ENCODED_RUSTFLAGS:-}" ]; then
+    export CARGO_ENCODED_RUSTFLAGS=$CARGO_ENCODED_RUSTFLAGS$'\x1f'$rpath
+elif [ -n "${RUSTFLAGS+set}" ] || [[ $rpath == *[[:space:]]* ]]; then
+    read -r -a flags <<<"${RUSTFLAGS:-}"
+    CARGO_ENCODED_RUSTFLAGS=$(IFS=$'\x1f' && flags+=("$rpath") && echo "${flags[*]}")
+    export CARGO_ENCODED_RUSTFLAGS
+else
+    host=$(rustc -vV | sed -n 's/^host: //p' | tr 'a-z-' 'A-Z_')
+    export "CARGO_TARGET_${host}_RUSTFLAGS=$rpath"
+fi
+exec "$cargo" "$@"

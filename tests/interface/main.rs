@@ -1,0 +1,1 @@
+//! Programs keep working: nothing that a release offered disappears.

@@ -1,0 +1,1 @@
+//! Stored data keeps opening: folders and backups that released programs wrote.
