@@ -36,6 +36,11 @@ pub enum DataDirError {
         path.display()
     )]
     NewerFormat { path: PathBuf, found: u32, known: u32 },
+    #[error(
+        "data folder {path} has the format of a release before feature levels; convert it with `rangedb-cli migrate {path}`",
+        path = path.display()
+    )]
+    NeedsMigration { path: PathBuf },
     #[error("data folder {} was written by a newer or older release: {source}", path.display())]
     Level { path: PathBuf, source: UnsupportedLevel },
     #[error(

@@ -16,6 +16,10 @@ const IDENTITY_FILE_NEXT: &str = "RANGEDB.next";
 /// system.
 const HARMLESS_CONTENT: [&str; 3] = [LOCK_FILE, IDENTITY_FILE_NEXT, "lost+found"];
 
+/// Follows the kind of a folder while it is being converted. Every release refuses a kind that it does not know, so
+/// none serves such a folder.
+pub const HALF_MIGRATED: &str = " whose `rangedb-cli migrate` is unfinished";
+
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Identity {
     kind: String,
@@ -63,6 +67,13 @@ pub(super) fn foreign_content(path: &Path) -> Result<bool, DataDirError> {
         }
     }
     Ok(false)
+}
+
+/// True if the conversion of a data folder has begun and not ended. Blocks on the disk.
+#[must_use]
+pub fn is_half_migrated(path: &Path) -> bool {
+    let bytes = std::fs::read(path.join(IDENTITY_FILE)).unwrap_or_default();
+    serde_json::from_slice(&bytes).is_ok_and(|header: Header| header.kind.ends_with(HALF_MIGRATED))
 }
 
 /// Reads the identity, if there is one. Refuses another kind of process, a format above `known` and unsupported feature

@@ -14,7 +14,7 @@ mod identity;
 mod permissions;
 
 pub use error::DataDirError;
-pub use identity::replace_json;
+pub use identity::{HALF_MIGRATED, is_half_migrated, replace_json};
 
 use identity::Identity;
 use parking_lot::Mutex;
