@@ -19,7 +19,7 @@ const COMPACTION_READAHEAD_BYTES: usize = 2 << 20;
 /// Options for which the binding has no setter.
 ///
 /// `allow_fallocate`: every new log file would preallocate the size of a whole write buffer. That only speeds up
-/// logs that are synced with each write, which they are not here (`docs/decisions/025-no-preallocation.md`).
+/// logs that are synced with each write, which they are not here, and waiting flushes keep several such files.
 ///
 /// `track_and_verify_wals`: each log file records where the previous one ended. Without it, recovery would not
 /// notice that a log file has lost whole records at its end, and would continue with the next file.
