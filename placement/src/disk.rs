@@ -2,6 +2,7 @@
 //!
 //! Owns: when the disk is checked, and the thresholds for a database that is always small. Must not know: consensus.
 
+use crate::consensus::{DATABASE_DIR, WRITE_BUFFER_BYTES};
 use rangedb_service::disk::{self, DiskGuard, Reserve};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -25,7 +26,7 @@ impl Disk {
     #[must_use]
     pub fn released(data_dir: &Path) -> Self {
         let reserve = Reserve::released(data_dir.join(RESERVE_FILE));
-        let guard = Arc::new(DiskGuard::new(reserve, RESERVE_BYTES_MAX));
+        let guard = Arc::new(DiskGuard::new(reserve));
         Self { guard, folder: data_dir.to_owned() }
     }
 
@@ -33,13 +34,7 @@ impl Disk {
     pub async fn watch(self, stop: CancellationToken) {
         loop {
             let (guard, folder) = (Arc::clone(&self.guard), self.folder.clone());
-            let checking = tokio::task::spawn_blocking(move || match disk::space(&folder) {
-                // Only the free space counts, not how much others use of a large disk.
-                Ok(space) => {
-                    guard.update(space.limited_to(SHARE_BYTES, 0));
-                }
-                Err(error) => tracing::debug!(%error, "the size of the disk cannot be read"),
-            });
+            let checking = tokio::task::spawn_blocking(move || check(&guard, &folder));
             if let Err(error) = checking.await {
                 tracing::error!(%error, "the disk cannot be checked");
             }
@@ -49,4 +44,24 @@ impl Disk {
             }
         }
     }
+}
+
+fn check(guard: &DiskGuard, folder: &Path) {
+    match disk::space(folder) {
+        Ok(space) => {
+            // Only the free space counts, not how much others use of a large disk.
+            let space = space.limited_to(SHARE_BYTES, 0);
+            let stored_bytes = table_file_bytes(&folder.join(DATABASE_DIR));
+            let reserve_bytes = space.reserve_bytes(WRITE_BUFFER_BYTES as u64, stored_bytes);
+            guard.update(space, reserve_bytes.min(RESERVE_BYTES_MAX));
+        }
+        Err(error) => tracing::debug!(%error, "the size of the disk cannot be read"),
+    }
+}
+
+/// The size of the database without its write-ahead log, which is no larger than a write buffer.
+fn table_file_bytes(database: &Path) -> u64 {
+    let entries = std::fs::read_dir(database).into_iter().flatten().flatten();
+    let tables = entries.filter(|entry| entry.path().extension().is_some_and(|it| it == "sst"));
+    tables.filter_map(|entry| entry.metadata().ok()).map(|file| file.len()).sum()
 }

@@ -182,8 +182,8 @@ async fn start_member(
         &CancellationToken::new(),
     );
     let (leader_state, current_leader) = watch::channel(None);
-    let leading =
-        tokio::spawn(leader::run(consensus.clone(), clock, leader_state, serving.clone()));
+    let (is_dev, stop) = (settings.is_dev, serving.clone());
+    let leading = tokio::spawn(leader::run(consensus.clone(), clock, is_dev, leader_state, stop));
     let streams = TaskTracker::new();
     streams.spawn(disk.watch(serving.clone()));
     let services =

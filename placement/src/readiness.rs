@@ -2,6 +2,7 @@
 //! Invariant: the last members of a quorum that has lost its majority are not ready.
 
 use crate::consensus::Consensus;
+use crate::state::State;
 use rangedb_service::{Health, Readiness};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,10 +21,12 @@ pub(crate) async fn watch(consensus: Arc<Consensus>, health: Health, stop: Cance
         loop {
             let result = if !consensus.is_formed() {
                 Err("the quorum is not formed yet".to_owned())
-            } else if consensus.has_working_quorum().await {
-                Ok(())
-            } else {
+            } else if !consensus.has_working_quorum().await {
                 Err(no_quorum(&consensus))
+            } else if consensus.read(State::cluster_id).is_none() {
+                Err("the cluster's metadata has not arrived yet".to_owned())
+            } else {
+                Ok(())
             };
             if let Some(change) = readiness.update(result, Instant::now()) {
                 tracing::info!(?change, reason = health.reason(), "readiness changed");

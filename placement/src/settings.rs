@@ -40,6 +40,10 @@ pub struct Settings {
     /// Threads that serve the network; 0 means half of the machine's processors.
     pub async_threads: usize,
     pub log: LogSettings,
+    /// True within `rangedb-cli dev`: while `replication_factor` has its default, ranges need no more replicas than
+    /// there are nodes. Not a setting of files or flags.
+    #[serde(skip)]
+    pub is_dev: bool,
 }
 
 impl Default for Settings {
@@ -60,6 +64,7 @@ impl Default for Settings {
             memory_limit: None,
             async_threads: 0,
             log: LogSettings::default(),
+            is_dev: false,
         }
     }
 }

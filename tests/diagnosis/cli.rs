@@ -15,7 +15,11 @@ pub struct Cli(Vec<String>);
 
 impl Cli {
     pub fn of(cluster: &ProcessCluster) -> Self {
-        Self(Vec::new()).with("RANGEDB_ENDPOINTS", &cluster.endpoints().join(","))
+        Self::at(&cluster.endpoints().join(","))
+    }
+
+    pub fn at(endpoints: &str) -> Self {
+        Self(Vec::new()).with("RANGEDB_ENDPOINTS", endpoints)
     }
 
     pub fn with(&self, variable: &str, value: &str) -> Self {

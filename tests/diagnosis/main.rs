@@ -3,7 +3,9 @@
 
 mod bundle;
 mod cli;
+mod dev;
 mod doctor;
 mod documented;
 mod markdown;
+mod previous_release;
 mod rolling;

@@ -5,7 +5,8 @@ use crate::cli::{Cli, LIMIT};
 use anyhow::{Context as _, Result, ensure};
 use rangedb_client::{Client, Error, Options, TransactionOptions, TransactionScope};
 use rangedb_tests::logs::PEER_LOST;
-use rangedb_tests::{ProcessCluster, Topology, admin, rounds, wait};
+use rangedb_tests::{ProcessCluster, ServerProcess, Topology, admin, rounds, wait};
+use rangedb_types::SupportedLevels;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,13 +23,13 @@ enum Method {
 }
 
 /// Clients with default options. Any error of any call ends the client and fails the test.
-struct Load {
+pub struct Load {
     clients: Vec<(Arc<AtomicU64>, JoinHandle<Result<()>>)>,
     stop: CancellationToken,
 }
 
 impl Load {
-    async fn start(mut endpoints: Vec<String>) -> Result<Self> {
+    pub async fn start(mut endpoints: Vec<String>) -> Result<Self> {
         let mut load = Self { clients: Vec::new(), stop: CancellationToken::new() };
         for gateway in 0..endpoints.len() {
             for method in [Method::Puts, Method::Pipeline, Method::Transaction] {
@@ -47,7 +48,7 @@ impl Load {
     }
 
     /// Waits until every client has completed another round.
-    async fn check_progress(&mut self) -> Result<()> {
+    pub async fn check_progress(&mut self) -> Result<()> {
         let before: Vec<_> = self.clients.iter().map(|it| it.0.load(Ordering::Relaxed)).collect();
         for ((count, task), before) in self.clients.iter_mut().zip(before) {
             wait::until("the client continues", LIMIT, async || {
@@ -62,7 +63,7 @@ impl Load {
         Ok(())
     }
 
-    async fn stop(self) -> Result<()> {
+    pub async fn stop(self) -> Result<()> {
         self.stop.cancel();
         for (count, task) in self.clients {
             task.await??;
@@ -107,8 +108,12 @@ async fn count_up(
     Ok(())
 }
 
-/// Restarts every process with this release. Returns the action that the check names after that.
-async fn roll(cluster: &mut ProcessCluster, load: &mut Load, is_next: bool) -> Result<String> {
+/// Restarts every process; `replace` chooses its program. Returns the action that the check names after that.
+pub async fn roll(
+    cluster: &mut ProcessCluster,
+    load: &mut Load,
+    replace: impl Fn(&mut ServerProcess),
+) -> Result<String> {
     let (cli, since) = (Cli::of(cluster), humantime::format_rfc3339_millis(SystemTime::now()));
     let check = format!("admin upgrade check --since {since} --wait --timeout 60s");
     let mut restarted = BTreeSet::new();
@@ -125,7 +130,7 @@ async fn roll(cluster: &mut ProcessCluster, load: &mut Load, is_next: bool) -> R
         let server = cluster.servers().find(|it| next["address"] == it.grpc).context("unknown")?;
         server.stop().await?;
         load.check_progress().await.with_context(|| format!("without {}", server.name()))?;
-        server.is_next = is_next;
+        replace(server);
         server.start()?;
         restarted.insert(server.process());
     }
@@ -142,11 +147,12 @@ async fn a_rolling_restart_and_upgrade_by_the_check_fail_no_operation() -> Resul
     let mut load = Load::start(cluster.endpoints()).await?;
     for _ in 0..rounds(1) {
         // In the first round this is a restart, in later ones a rollback.
-        ensure!(roll(&mut cluster, &mut load, false).await? == "done");
-        ensure!(roll(&mut cluster, &mut load, true).await? == "finalise");
+        ensure!(roll(&mut cluster, &mut load, |it| it.is_next = false).await? == "done");
+        ensure!(roll(&mut cluster, &mut load, |it| it.is_next = true).await? == "finalise");
     }
     let (code, status) = cli.json("admin upgrade finalise").await?;
-    ensure!(code == 0 && status["active_level"] == 2, "{status:#}");
+    let next = SupportedLevels::THIS_RELEASE.max.next().get();
+    ensure!(code == 0 && status["active_level"] == next, "{status:#}");
     let (code, check) = cli.json("admin upgrade check --wait --timeout 60s").await?;
     ensure!(code == 0 && check["next"]["action"] == "done", "{check:#}");
     load.check_progress().await?;

@@ -244,3 +244,38 @@ async fn disks_without_a_free_byte_stop_no_process() -> Result<()> {
     admin::verify_replicas(&client).await?;
     small.finish().await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_smallest_reserve_pays_for_deletes_on_a_disk_that_others_have_filled() -> Result<()> {
+    let node_settings = "write_buffer = \"4MiB\"\n".to_owned();
+    let topology = Topology { placement: 1, nodes: 1, gateways: 1, node_settings, secure: false };
+    let cluster = ProcessCluster::prepare(&topology)?;
+    let folder = cluster.nodes[0].data_dir.clone();
+    let Some(disks) = SmallDisk::mount_all([&*folder], DISK_BYTES)? else { return Ok(()) };
+    let mut cluster = cluster.start_all().await?;
+    let client = cluster.client().await?.with_timeout(RECOVERY_LIMIT);
+    for key in ["kept", "deleted"] {
+        client.put(key, "value").await?;
+    }
+    wait::until("the reserves exist", TOOL_LIMIT, async || {
+        // A write buffer and one step, of at most 8 MiB on this disk.
+        ensure!(folder.join("RESERVE").metadata()?.len() == 5 << 20);
+        Ok(folder.join("raft-log/SPARE").metadata()?)
+    })
+    .await?;
+    // Frozen, so that the other data does not get the space of the reserve. It is never deleted.
+    cluster.nodes[0].child()?.signal("-STOP")?;
+    disks[0].fill_to_the_last_byte()?;
+    cluster.nodes[0].child()?.signal("-CONT")?;
+    client.delete("deleted").await?;
+    ensure!(client.get("deleted").await?.is_none() && client.get("kept").await?.is_some());
+    wait::until("the reserve is released", TOOL_LIMIT, async || {
+        ensure!(!folder.join("RESERVE").exists());
+        Ok(())
+    })
+    .await?;
+    // The engine has room for its flush at the stop, and for opening again.
+    cluster.nodes[0].restart_as(false).await?;
+    ensure!(client.get("deleted").await?.is_none() && client.get("kept").await?.is_some());
+    SmallCluster { cluster, disks, client }.finish().await
+}

@@ -8,9 +8,13 @@ use rangedb_tests::child::{Output, run};
 use rangedb_tests::logs::PEER_LOST;
 use rangedb_tests::workload::Profile;
 use rangedb_tests::{ProcessCluster, ServerProcess, Topology, Workload, admin, http, seed, wait};
+use rangedb_types::SupportedLevels;
 use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(60);
+/// The newest feature levels of this release and of the next one.
+const THIS: u32 = SupportedLevels::THIS_RELEASE.max.get() as u32;
+const NEXT: u32 = THIS + 1;
 /// Messages that are expected when a process reads an unknown format, and when others lose their connection to it.
 const HALTED: &[&str] = &[
     "a replica stopped applying its log",
@@ -74,10 +78,10 @@ async fn an_upgrade_and_a_rollback_fail_no_operation() -> Result<()> {
     let workload = Workload::start(&cluster.endpoints(), Profile::new(seed())).await?;
     rolling_restart(&mut cluster, &client, true).await?;
     let upgraded = status(&client).await?;
-    ensure!((upgraded.active_level, upgraded.newest_level) == (1, 2), "{upgraded:?}");
+    ensure!((upgraded.active_level, upgraded.newest_level) == (THIS, NEXT), "{upgraded:?}");
     rolling_restart(&mut cluster, &client, false).await?;
     let back = status(&client).await?;
-    ensure!((back.active_level, back.newest_level) == (1, 1), "{back:?}");
+    ensure!((back.active_level, back.newest_level) == (THIS, THIS), "{back:?}");
     let (reads, refused) = workload.reads();
     let summary = workload.stop().await?.verify(&client).await?;
     println!("{summary:?}, {reads} reads");
@@ -88,13 +92,20 @@ async fn an_upgrade_and_a_rollback_fail_no_operation() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_upgrade_is_finalised_only_when_every_process_supports_it() -> Result<()> {
-    let mut cluster = ProcessCluster::prepare(&topology(1, 1, 1))?;
-    cluster.placement[0].is_next = true;
-    cluster.gateways[0].is_next = true;
-    let mut cluster = cluster.start_all().await?;
+    let mut cluster = ProcessCluster::start(topology(1, 1, 1)).await?;
     let client = cluster.client().await?;
+    let founded = status(&client).await?;
+    ensure!((founded.active_level, founded.target_level) == (THIS, THIS), "{founded:?}");
+    cluster.placement[0].restart_as(true).await?;
+    cluster.gateways[0].restart_as(true).await?;
     client.put("before", "v").await?;
 
+    wait::until("the node is connected again", LIMIT, async || {
+        let status = status(&client).await?;
+        ensure!(status.processes.iter().all(|process| process.persisted_level == THIS));
+        Ok(())
+    })
+    .await?;
     let check = cli(&cluster, &["admin", "upgrade", "check"]).await?;
     ensure!(check.code == Some(1) && check.stdout.contains("BLOCKERS"), "{check:?}");
     let refused = cli(&cluster, &["admin", "upgrade", "finalise"]).await?;
@@ -110,10 +121,13 @@ async fn an_upgrade_is_finalised_only_when_every_process_supports_it() -> Result
     })
     .await?;
     let done = cli(&cluster, &["admin", "upgrade", "finalise"]).await?;
-    ensure!(done.code == Some(0) && done.stdout.contains("feature level 2"), "{done:?}");
+    ensure!(
+        done.code == Some(0) && done.stdout.contains(&format!("feature level {NEXT}")),
+        "{done:?}"
+    );
     let status = status(&client).await?;
-    ensure!((status.active_level, status.target_level) == (2, 2), "{status:?}");
-    ensure!(status.processes.iter().all(|process| process.persisted_level == 2), "{status:?}");
+    ensure!((status.active_level, status.target_level) == (NEXT, NEXT), "{status:?}");
+    ensure!(status.processes.iter().all(|process| process.persisted_level == NEXT), "{status:?}");
     client.put("after", "v").await?;
     // Repeating it is harmless.
     client.admin().finalise_upgrade(FinaliseUpgradeRequest {}).await?;
@@ -126,7 +140,7 @@ async fn an_upgrade_is_finalised_only_when_every_process_supports_it() -> Result
     cluster.wait_until_ready().await?;
     client.get("before").await?.context("it was acknowledged")?;
     client.get("after").await?.context("it was acknowledged")?;
-    cluster.finish(REFUSED).await
+    cluster.finish(&[REFUSED, PEER_LOST].concat()).await
 }
 
 /// The previous release exits at once with a remedy; the next release continues with the same data.
@@ -137,7 +151,7 @@ async fn check_downgrade_is_refused(server: &mut ServerProcess) -> Result<()> {
     server.wait_for_failure(LIMIT).await?;
     let log = std::fs::read_to_string(&server.log)?;
     let last = log.lines().next_back().context("it logs the reason")?;
-    ensure!(last.contains("feature level 2 is needed"), "{last}");
+    ensure!(last.contains(&format!("feature level {NEXT} is needed")), "{last}");
     ensure!(last.contains("start a RangeDB release that supports"), "{last}");
     server.is_next = true;
     server.start()
@@ -163,9 +177,10 @@ async fn leader(cluster: &ProcessCluster, client: &Client) -> Result<usize> {
 async fn a_replica_that_does_not_know_a_command_stops_and_the_others_continue() -> Result<()> {
     let mut cluster = ProcessCluster::prepare(&topology(1, 3, 1))?;
     let old = 2;
-    cluster.placement[0].is_next = true;
     cluster.nodes[..old].iter_mut().for_each(|node| node.is_next = true);
     let mut cluster = cluster.start_all().await?;
+    // Only now, or it would found the cluster at the next level.
+    cluster.placement[0].restart_as(true).await?;
     cluster.wait_until_replicated().await?;
     let client = cluster.client().await?;
     while leader(&cluster, &client).await? == old {
@@ -185,7 +200,7 @@ async fn a_replica_that_does_not_know_a_command_stops_and_the_others_continue() 
         let halted = status.processes.iter().find(|process| !process.halted.is_empty());
         let halted = halted.with_context(|| format!("{status:?}"))?;
         ensure!(halted.address == cluster.nodes[old].grpc, "{halted:?}");
-        ensure!(halted.halted[0].contains("feature level 2 is needed"), "{halted:?}");
+        ensure!(halted.halted[0].contains(&format!("level {NEXT} is needed")), "{halted:?}");
         Ok(())
     })
     .await?;
@@ -214,6 +229,8 @@ async fn a_placement_member_that_does_not_know_a_command_exits_and_the_others_co
     cluster.placement[..old].iter_mut().for_each(|member| member.is_next = true);
     let mut cluster = cluster.start_all().await?;
     let client = cluster.client().await?;
+    let founded = status(&client).await?;
+    ensure!(founded.target_level == THIS, "the oldest member decides: {founded:?}");
     while admin::placement_leader(&client).await? == cluster.placement[old].grpc {
         cluster.placement[old].restart_as(false).await?;
     }

@@ -113,9 +113,11 @@ async fn dashboards_have_data_and_slow_parts_raise_their_alerts() -> Result<()> 
 #[tokio::test(flavor = "multi_thread")]
 async fn lost_processes_raise_their_alerts() -> Result<()> {
     let mut cluster = ProcessCluster::prepare(&topology(3, false))?;
-    cluster.placement[0].is_next = true;
     cluster.nodes[..2].iter_mut().for_each(|node| node.is_next = true);
     let mut cluster = cluster.start_all().await?;
+    // Only now, or it would found the cluster at the next level.
+    cluster.placement[0].restart_as(true).await?;
+    cluster.wait_until_ready().await?;
     let mut drill = Drill::start(&cluster).await?;
     drill.expect_quiet(LOST).await?;
     halt_replica(&mut drill, &mut cluster).await?;

@@ -12,7 +12,8 @@ pub const REFUSAL_LIMIT: Duration = Duration::from_secs(30);
 /// A user without permissions.
 const UNPRIVILEGED_USER: u32 = 65_534;
 
-/// Returns the path of a program of this workspace, next to the test's own executable.
+/// Returns the path of a program of this workspace, next to the test's own executable. An absolute path names
+/// a program elsewhere.
 ///
 /// # Errors
 /// It was not built.

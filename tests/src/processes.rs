@@ -110,6 +110,8 @@ pub struct ServerProcess {
     pub http_client: HttpClient,
     /// True if it is started as the next release.
     pub is_next: bool,
+    /// The folder with the programs of another commit, which are started instead of this one's.
+    pub program_dir: Option<PathBuf>,
     /// Limit of open files; `None`: the limit of the test itself.
     pub open_files_max: Option<u32>,
     /// With fault injection: other processes connect through a proxy of this network.
@@ -144,8 +146,9 @@ impl ServerProcess {
         } else {
             (self.program(), self.arguments.clone())
         };
-        let files = self.open_files_max;
-        let child = Child::spawn_in(program, &arguments, &self.environment, files, &self.log)?;
+        let program = self.program_dir.clone().unwrap_or_default().join(program);
+        let (program, files) = (program.to_string_lossy(), self.open_files_max);
+        let child = Child::spawn_in(&program, &arguments, &self.environment, files, &self.log)?;
         if let Some(network) = &self.network {
             network.register(self.process(), child.id());
         }
@@ -393,6 +396,7 @@ impl ProcessCluster {
             environment,
             http_client,
             is_next,
+            program_dir: None,
             open_files_max,
             network,
             child,

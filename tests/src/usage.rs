@@ -71,6 +71,14 @@ pub fn written_bytes(folder: &Path) -> Result<u64> {
     sum_of_files(folder, &|file| (file.blocks() * 512).min(file.len()))
 }
 
+/// The sum of the lengths of a folder's files.
+///
+/// # Errors
+/// The folder cannot be read.
+pub fn apparent_bytes(folder: &Path) -> Result<u64> {
+    sum_of_files(folder, &fs::Metadata::len)
+}
+
 fn sum_of_files(folder: &Path, size: &dyn Fn(&fs::Metadata) -> u64) -> Result<u64> {
     let mut total = 0;
     for entry in fs::read_dir(folder)? {

@@ -45,6 +45,7 @@ impl Cluster {
             peers: vec![format!("1={placement_address}")],
             advertise: None,
             memory_limit: settings.placement.memory_limit.or(shares.placement),
+            is_dev: true,
             ..settings.placement.clone()
         };
         let placement = rangedb_placement::start_within(placement, shares.usage.clone())

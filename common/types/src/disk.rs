@@ -10,9 +10,13 @@ const MARGIN_BYTES_MIN: u64 = GIB;
 const MARGIN_BYTES_MAX: u64 = 16 * GIB;
 /// … and at most the disk size divided by this number.
 const MARGIN_PART_MAX: u64 = 4;
-/// The reserve file has the size of the margin divided by this number. It is deleted when no other space is left.
+/// The reserve file grows up to the margin divided by this number. It is deleted when no other space is left.
 const RESERVE_PART: u64 = 4;
 const RESERVE_BYTES_MAX: u64 = GIB;
+/// A flush and a compaction each need at most as much as is stored, and that may double before the next check.
+const RESERVE_PER_STORED_BYTE: u64 = 4;
+/// The reserve grows in steps, so that not every write changes it.
+const RESERVE_STEP_BYTES: u64 = 1 << 20;
 
 /// The size and free space of a disk, or of the part of it that a process may use.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -57,10 +61,19 @@ impl DiskSpace {
         part.clamp(MARGIN_BYTES_MIN, MARGIN_BYTES_MAX).min(self.size_bytes / MARGIN_PART_MAX)
     }
 
-    /// The size of the reserve file, which is deleted when no other space is left.
+    /// The largest size of the reserve file, which is deleted when no other space is left.
     #[must_use]
-    pub fn reserve_bytes(self) -> u64 {
+    pub fn reserve_bytes_max(self) -> u64 {
         (self.margin_bytes() / RESERVE_PART).min(RESERVE_BYTES_MAX)
+    }
+
+    /// The size of the reserve file for a store of `stored_bytes`. It is larger than `resume_bytes`, the free space
+    /// without which even an empty store does not write again after it has met a full disk.
+    #[must_use]
+    pub fn reserve_bytes(self, resume_bytes: u64, stored_bytes: u64) -> u64 {
+        let needed = stored_bytes.saturating_mul(RESERVE_PER_STORED_BYTE);
+        let steps = needed.saturating_add(resume_bytes) / RESERVE_STEP_BYTES + 1;
+        steps.saturating_mul(RESERVE_STEP_BYTES).min(self.reserve_bytes_max())
     }
 
     /// The disk is in this state, or a worse one, if less than this is free.
@@ -79,7 +92,7 @@ impl DiskSpace {
     /// True if the remaining space is needed to complete running operations.
     #[must_use]
     pub fn is_exhausted(self) -> bool {
-        self.size_bytes > 0 && self.free_bytes < self.reserve_bytes()
+        self.size_bytes > 0 && self.free_bytes < self.reserve_bytes_max()
     }
 }
 
@@ -149,8 +162,18 @@ mod tests {
         assert_eq!(thresholds_mib(20 * GIB), [2_048, 1_536, 1_024, 512], "one GiB at least");
         assert_eq!(thresholds_mib(100 * GIB), [10_240, 5_120, 3_072, 1_536]);
         assert_eq!(thresholds_mib(1_000 * GIB)[2..], [16_384, 8_192], "16 GiB at most");
-        assert_eq!(space(2 * GIB, 0).reserve_bytes(), 128 * MIB);
-        assert_eq!(space(10_000 * GIB, 0).reserve_bytes(), GIB);
+        assert_eq!(space(2 * GIB, 0).reserve_bytes_max(), 128 * MIB);
+        assert_eq!(space(10_000 * GIB, 0).reserve_bytes_max(), GIB);
+    }
+
+    #[test]
+    fn the_reserve_grows_with_the_data_up_to_a_limit_that_depends_on_the_disk() {
+        let reserve_mib =
+            |size_bytes, stored| space(size_bytes, 0).reserve_bytes(32 * MIB, stored) / MIB;
+        let stored = [0, 100 << 10, 10 * MIB, 100 * MIB, GIB, u64::MAX];
+        assert_eq!(stored.map(|it| reserve_mib(1_000 * GIB, it)), [33, 33, 73, 433, 1_024, 1_024]);
+        assert_eq!(stored.map(|it| reserve_mib(2 * GIB, it)), [33, 33, 73, 128, 128, 128]);
+        assert_eq!(reserve_mib(0, GIB), 0, "the size of the disk is unknown");
     }
 
     #[test]

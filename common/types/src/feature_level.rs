@@ -17,7 +17,16 @@ use std::sync::atomic::{AtomicU8, Ordering};
 pub struct FeatureLevel(pub u8);
 
 impl FeatureLevel {
+    /// The level of everything that names none.
     pub const FIRST: Self = Self(1);
+    /// Not released yet: its formats may still change.
+    pub const SECOND: Self = Self(2);
+
+    /// The level after this one.
+    #[must_use]
+    pub const fn next(self) -> Self {
+        Self(self.0.saturating_add(1))
+    }
 
     /// The plain number, for network messages and files.
     #[must_use]
@@ -54,7 +63,7 @@ pub struct SupportedLevels {
 
 impl SupportedLevels {
     /// The levels that this release supports.
-    pub const THIS_RELEASE: Self = Self { min: FeatureLevel::FIRST, max: FeatureLevel::FIRST };
+    pub const THIS_RELEASE: Self = Self { min: FeatureLevel::FIRST, max: FeatureLevel::SECOND };
 
     #[must_use]
     pub fn contains(self, level: FeatureLevel) -> bool {
@@ -176,12 +185,11 @@ impl FeatureGate {
 mod tests {
     use super::*;
 
-    const SECOND: FeatureLevel = FeatureLevel(2);
+    const SECOND: FeatureLevel = FeatureLevel::SECOND;
 
     #[test]
     fn a_feature_is_off_until_its_level_is_active_everywhere() {
-        let supported = SupportedLevels { max: SECOND, ..SupportedLevels::THIS_RELEASE };
-        let levels = FeatureGate::new(supported, ClusterLevels::default());
+        let levels = FeatureGate::new(SupportedLevels::THIS_RELEASE, ClusterLevels::default());
         let elsewhere = levels.clone();
         assert!(elsewhere.is_active(FeatureLevel::FIRST) && !elsewhere.is_active(SECOND));
         levels.raise(ClusterLevels { target: SECOND, active: FeatureLevel::FIRST });
@@ -194,8 +202,9 @@ mod tests {
 
     #[test]
     fn a_refusal_names_both_levels_and_what_to_do() {
-        let text = SupportedLevels::THIS_RELEASE.check(SECOND).unwrap_err().to_string();
-        assert!(text.contains("level 2") && text.contains("supports feature level 1"), "{text}");
+        let supported = SupportedLevels { min: FeatureLevel::FIRST, max: SECOND };
+        let text = supported.check(SECOND.next()).unwrap_err().to_string();
+        assert!(text.contains("level 3") && text.contains("feature levels 1 to 2"), "{text}");
         assert!(text.contains("start a RangeDB release"), "{text}");
         assert_eq!(FeatureLevel::from_wire(0), FeatureLevel::FIRST);
         assert_eq!(FeatureLevel::from_wire(70_000), FeatureLevel(u8::MAX));

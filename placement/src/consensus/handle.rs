@@ -76,7 +76,7 @@ impl Consensus {
         peers.insert(id, advertise);
         let config = Arc::new(tuning.config()?);
         data_dir.set_node_id(NodeId(id.get()))?;
-        let path = data_dir.private_dir("consensus")?;
+        let path = data_dir.private_dir(super::DATABASE_DIR)?;
         let had_cluster = data_dir.cluster_id().is_some();
         let own = Arc::new(Identity::new(id, peers, data_dir));
         let store_id = own.store_id;

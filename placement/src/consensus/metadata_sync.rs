@@ -1,9 +1,11 @@
-//! Keeps the metadata in line with the quorum: cluster id, token secret, and members. Runs on the leader.
+//! Keeps the metadata in line with the quorum: cluster id, first feature level, token secret, and members. Runs on the
+//! leader.
 
 use super::core::Core;
 use super::error::ProposeError;
+use super::founding;
 use super::propose::propose;
-use crate::state::{Command, MemberRecord};
+use crate::state::{Command, MemberRecord, State};
 use rangedb_types::{Random as _, SystemRandom};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -58,7 +60,8 @@ pub(super) async fn run(core: &Core, cancel: &CancellationToken) {
     let mut changes = core.raft.server_metrics();
     loop {
         changes.mark_unchanged();
-        let done = !core.leadership().is_leader || sync(core).await.is_ok();
+        let syncing = async { !core.leadership().is_leader || sync(core).await.is_ok() };
+        let Some(done) = cancel.run_until_cancelled(syncing).await else { return };
         tokio::select! {
             () = cancel.cancelled() => return,
             changed = changes.changed() => if changed.is_err() { return },
@@ -73,7 +76,9 @@ async fn sync(core: &Core) -> Result<(), ProposeError> {
         Ok(Ok(_)) => {}
         _ => return Err(ProposeError::NotLeader { address: None }),
     }
-    for command in missing_commands(core) {
+    let is_new = core.shared.read(State::cluster_id).is_none();
+    let first = if is_new { founding::level_commands(core).await } else { Vec::new() };
+    for command in first.into_iter().chain(missing_commands(core)) {
         propose(core, command, tokio::time::Instant::now() + TIMEOUT).await?;
     }
     Ok(())

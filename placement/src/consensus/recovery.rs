@@ -4,7 +4,7 @@
 use super::error::{Failure, StartError};
 use super::handle::Consensus;
 use super::state_machine::{OpenError, replay_log, stage};
-use super::store::{Store, VOTE};
+use super::store::{DATABASE_DIR, Store, VOTE};
 use super::types::{LogId, Member, Membership, SnapshotMeta, StoredMembership, Vote};
 use crate::state::{State, StoreId};
 use openraft::CommittedLeaderId;
@@ -30,7 +30,7 @@ impl Consensus {
 
 fn open(data_dir: &DataDir) -> Result<Store, StartError> {
     let id = PlacementId(data_dir.node_id().map_or(0, NodeId::get));
-    let (path, store_id) = (data_dir.private_dir("consensus")?, StoreId(data_dir.store_id()));
+    let (path, store_id) = (data_dir.private_dir(DATABASE_DIR)?, StoreId(data_dir.store_id()));
     Ok(Store::open(&path, id, store_id, data_dir.cluster_id().is_some())?)
 }
 

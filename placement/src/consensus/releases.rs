@@ -1,8 +1,10 @@
 //! The releases and feature levels of the quorum's members (`docs/upgrades.md`).
 
+use super::core::Core;
 use super::handle::Consensus;
-use super::members::QuorumMember;
+use super::types::Member;
 use rangedb_types::{FeatureLevel, PlacementId, SupportedLevels};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// How long a member may take to answer.
@@ -28,31 +30,32 @@ pub struct MemberLevels {
 impl Consensus {
     /// Asks every member of the quorum for its release. The result is ordered by id.
     pub async fn member_levels(&self) -> Vec<MemberLevels> {
-        let (core, members) = (&self.core, self.members());
-        let others = members.iter().filter(|member| member.id != core.own.id);
-        let others = others.map(|member| (member.id, member.address.clone()));
-        let answers = core.network.probe_all(others, PROBE_TIMEOUT).await;
-        let release = |id: PlacementId| {
-            if id == core.own.id {
-                return Some(Release {
-                    software_version: env!("CARGO_PKG_VERSION").to_owned(),
-                    supported: core.own.levels().supported(),
-                    persisted_level: core.own.levels().cluster().target,
-                });
-            }
-            let (_, answer) = answers.iter().find(|(from, _)| *from == id)?;
-            let answer = answer.as_ref().filter(|answer| core.is_member(id, answer))?;
-            Some(Release {
-                software_version: answer.software_version.clone(),
-                supported: answer.levels.unwrap_or_default().into(),
-                persisted_level: FeatureLevel::from_wire(answer.persisted_level),
-            })
-        };
-        let with_release = |member: QuorumMember| MemberLevels {
-            release: release(member.id),
-            id: member.id,
-            address: member.address,
-        };
-        members.into_iter().map(with_release).collect()
+        member_levels(&self.core).await
     }
+}
+
+pub(super) async fn member_levels(core: &Core) -> Vec<MemberLevels> {
+    let membership = Arc::clone(&core.raft.server_metrics().borrow().membership_config);
+    let address = |id, member: &Member| core.address_of(id).unwrap_or(member.address.clone());
+    let members: Vec<_> = membership.nodes().map(|(id, it)| (*id, address(*id, it))).collect();
+    let others = members.iter().filter(|(id, _)| *id != core.own.id).cloned();
+    let answers = core.network.probe_all(others, PROBE_TIMEOUT).await;
+    let release = |id: PlacementId| {
+        if id == core.own.id {
+            return Some(Release {
+                software_version: env!("CARGO_PKG_VERSION").to_owned(),
+                supported: core.own.levels().supported(),
+                persisted_level: core.own.levels().cluster().target,
+            });
+        }
+        let (_, answer) = answers.iter().find(|(from, _)| *from == id)?;
+        let answer = answer.as_ref().filter(|answer| core.is_member(id, answer))?;
+        Some(Release {
+            software_version: answer.software_version.clone(),
+            supported: answer.levels.unwrap_or_default().into(),
+            persisted_level: FeatureLevel::from_wire(answer.persisted_level),
+        })
+    };
+    let with_release = |(id, address)| MemberLevels { id, address, release: release(id) };
+    members.into_iter().map(with_release).collect()
 }

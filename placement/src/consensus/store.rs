@@ -13,7 +13,8 @@ use crate::state::{StoreId, UnsupportedCommand};
 use openraft::{AnyError, StorageIOError};
 use rangedb_types::PlacementId;
 use rocksdb::{
-    ColumnFamily, ColumnFamilyDescriptor, DB, DBRecoveryMode, Options, WriteBatch, WriteOptions,
+    ColumnFamily, ColumnFamilyDescriptor, DB, DBRecoveryMode, DEFAULT_COLUMN_FAMILY_NAME, Options,
+    WriteBatch, WriteOptions,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -28,7 +29,13 @@ pub(super) const STAGED_META: &str = "staged_meta";
 pub(super) const STAGED_DATA: &str = "staged_data";
 const OWNER: &str = "owner";
 
-const WRITE_BUFFER_BYTES: usize = 8 << 20;
+/// The folder of the database, in the data folder.
+pub const DATABASE_DIR: &str = "consensus";
+/// The size of a write buffer, and of the write-ahead log. After a full disk RocksDB waits for this much free space,
+/// which is also enough to flush what the log holds.
+pub const WRITE_BUFFER_BYTES: usize = 8 << 20;
+/// RocksDB's default is 4 MiB, more than the manifest of so few files ever needs.
+const MANIFEST_PREALLOCATION_BYTES: usize = 64 << 10;
 /// Pause between two attempts to write while the disk is full. RocksDB recovers by itself.
 const DISK_FULL_PAUSE: Duration = Duration::from_millis(50);
 
@@ -132,8 +139,10 @@ impl Store {
         if had_cluster && !path.join("CURRENT").exists() {
             return Err(StoreError::Lost { path: path.display().to_string() });
         }
-        let tables =
-            Table::ALL.map(|table| ColumnFamilyDescriptor::new(table.name(), table_options()));
+        // The unused default table is named too: the largest write buffer of all tables decides how much is
+        // preallocated for the log, and how much space RocksDB waits for after a full disk.
+        let names = Table::ALL.map(Table::name).into_iter().chain([DEFAULT_COLUMN_FAMILY_NAME]);
+        let tables = names.map(|name| ColumnFamilyDescriptor::new(name, table_options()));
         let db = DB::open_cf_descriptors(&database_options(), path, tables)
             .map_err(|source| StoreError::Open { path: path.display().to_string(), source })?;
         let store = Self { db: Arc::new(db) };
@@ -337,7 +346,8 @@ fn database_options() -> Options {
     // long as WAL files are not recycled, which is the default.
     options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
     options.set_paranoid_checks(true);
-    options.set_max_total_wal_size(4 * WRITE_BUFFER_BYTES as u64);
+    options.set_max_total_wal_size(WRITE_BUFFER_BYTES as u64);
+    options.set_manifest_preallocation_size(MANIFEST_PREALLOCATION_BYTES);
     options.set_keep_log_file_num(4);
     options.set_max_background_jobs(2);
     options

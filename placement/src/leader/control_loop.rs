@@ -9,7 +9,7 @@ use crate::metrics;
 use crate::operator::planner_seed;
 use crate::range_jobs::FinishedJob;
 use crate::state::{Command, NodeState, RANGES_PER_REPORT_MAX, RangeJob, Response, State};
-use crate::view::policy;
+use crate::view::{dev_policy, policy};
 use rangedb_planner::{ClusterView, Explanation, Liveness, plan};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_types::{ClusterLevels, Epoch, MonotonicTime, NodeId, RangeDescriptor, RangeId, Span};
@@ -232,7 +232,7 @@ impl ControlLoop<'_> {
         let dead_after = leader.consensus.read(State::node_dead_after);
         leader.view.lock().update_learners(dead_after, leader.now());
         let (mut view, policy, seed, jobs) = leader.with_state(|state, view, now| {
-            let policy = policy(state);
+            let policy = if leader.is_dev { dev_policy(state) } else { policy(state) };
             let seed = state.cluster_id().map_or(0, planner_seed);
             let jobs: Vec<RangeJob> = state.range_jobs().cloned().collect();
             (view.cluster_view(state, now), policy, seed, jobs)

@@ -24,6 +24,7 @@ pub use upgrade::{Process, Upgrade};
 
 use crate::consensus::Consensus;
 use crate::metrics::{IS_LEADER, LEADER_TERMS};
+use crate::state::State;
 use rangedb_types::{MonotonicClock, SystemClock};
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,9 +44,15 @@ pub type CurrentLeaderState = watch::Receiver<Option<Arc<LeaderState>>>;
 pub(crate) async fn run(
     consensus: Arc<Consensus>,
     clock: SystemClock,
+    is_dev: bool,
     current: watch::Sender<Option<Arc<LeaderState>>>,
     cancel: CancellationToken,
 ) {
+    // The feature level of a new cluster is chosen before any other process joins it.
+    let mut revisions = consensus.revisions();
+    while consensus.read(State::cluster_id).is_none() {
+        let Some(Ok(())) = cancel.run_until_cancelled(revisions.changed()).await else { return };
+    }
     let mut leadership = consensus.leadership();
     loop {
         tokio::select! {
@@ -65,7 +72,7 @@ pub(crate) async fn run(
             },
         };
         let ended = cancel.child_token();
-        let leader = LeaderState::new(consensus.clone(), clock, clock.now(), ended.clone());
+        let leader = LeaderState::new(consensus.clone(), clock, clock.now(), is_dev, ended.clone());
         let leader = Arc::new(leader);
         tracing::info!(term = term.0, "serving as placement's leader");
         LEADER_TERMS.inc();

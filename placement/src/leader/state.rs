@@ -32,6 +32,8 @@ pub struct LeaderState {
     clock: SystemClock,
     /// When the term began.
     pub(super) since: MonotonicTime,
+    /// [`crate::Settings::is_dev`].
+    pub(super) is_dev: bool,
     pub(super) gateways: Mutex<Gateways>,
     pub(super) view: Mutex<View>,
     pub(super) sessions: Mutex<Sessions>,
@@ -59,6 +61,7 @@ impl LeaderState {
         consensus: Arc<Consensus>,
         clock: SystemClock,
         now: MonotonicTime,
+        is_dev: bool,
         ended: CancellationToken,
     ) -> Self {
         let (config, addresses) = config_and_addresses(&consensus);
@@ -67,6 +70,7 @@ impl LeaderState {
             consensus,
             clock,
             since: now,
+            is_dev,
             gateways: Mutex::default(),
             view: Mutex::new(View::new(now)),
             sessions: Mutex::default(),

@@ -270,8 +270,8 @@ fn only_a_draining_node_becomes_drained() {
     assert_eq!(set(NodeState::Active), NodeState::Active);
 }
 
-const SECOND: FeatureLevel = FeatureLevel(2);
-const NEXT: SupportedLevels = SupportedLevels { max: SECOND, ..SupportedLevels::THIS_RELEASE };
+const LATER: FeatureLevel = SupportedLevels::THIS_RELEASE.max.next();
+const NEXT: SupportedLevels = SupportedLevels { max: LATER, ..SupportedLevels::THIS_RELEASE };
 
 #[test]
 fn a_command_that_is_not_known_is_kept_and_never_applied() {
@@ -285,12 +285,12 @@ fn a_command_that_is_not_known_is_kept_and_never_applied() {
     };
     let known = r#"{"level":1,"command":{"allocate_ids":{"count":3}}}"#;
     assert_eq!(open(known), Ok(Command::AllocateIds { count: 3 }));
-    let newer = open(&known.replace("\"level\":1", "\"level\":2")).unwrap_err();
-    assert!(newer.contains("level 2 is needed"), "{newer}");
+    let newer = open(&known.replace("\"level\":1", &format!("\"level\":{LATER}"))).unwrap_err();
+    assert!(newer.contains(&format!("level {LATER} is needed")), "{newer}");
     for unknown in [
         r#"{"level":1,"command":{"allocate_names":{"count":3}}}"#,
         r#"{"level":1,"command":{"allocate_ids":{"count":3,"of":"x"}}}"#,
-        r#"{"level":1,"command":{"set_target_level":{"level":2}}}"#,
+        r#"{"level":1,"command":{"set_target_level":{"level":200}}}"#,
     ] {
         assert!(open(unknown).unwrap_err().contains("start a"), "{unknown}");
     }
@@ -310,7 +310,7 @@ fn old_nodes_keep_an_upgrade_from_being_finalised_and_are_refused_after_it() {
     };
     state.apply(&register(1));
     state.apply(&next(2));
-    let target = Command::SetTargetLevel { level: SECOND };
+    let target = Command::SetTargetLevel { level: LATER };
     let refused = state.apply(&target).0;
     assert!(
         matches!(refused, Response::Rejected(Rejection::NodeTooOld { node_id: NodeId(1), .. })),
@@ -318,30 +318,30 @@ fn old_nodes_keep_an_upgrade_from_being_finalised_and_are_refused_after_it() {
     );
     assert_eq!(state.levels(), ClusterLevels::default());
     state.apply(&next(1));
-    state.apply(&Command::ActivateLevel { level: SECOND });
+    state.apply(&Command::ActivateLevel { level: LATER });
     assert_eq!(state.levels(), ClusterLevels::default(), "the level is not the target yet");
     state.apply(&target);
-    assert_eq!(state.levels().target, SECOND);
+    assert_eq!(state.levels().target, LATER);
     // Although the level is not active yet.
     let refused = state.apply(&register(1)).0;
     assert!(matches!(refused, Response::Rejected(Rejection::Level(_))), "{refused:?}");
-    state.apply(&Command::ActivateLevel { level: SECOND });
-    assert_eq!(state.levels(), ClusterLevels { target: SECOND, active: SECOND });
+    state.apply(&Command::ActivateLevel { level: LATER });
+    assert_eq!(state.levels(), ClusterLevels { target: LATER, active: LATER });
     state.apply(&Command::SetTargetLevel { level: FeatureLevel::FIRST });
-    assert_eq!(state.levels().target, SECOND, "the target never decreases");
+    assert_eq!(state.levels().target, LATER, "the target never decreases");
 }
 
 #[test]
 fn a_state_needs_the_highest_level_that_was_ever_applied() {
     let mut state = State::default();
     let allocate = Command::AllocateIds { count: 1 };
-    state.apply_at(SECOND, &allocate);
+    state.apply_at(LATER, &allocate);
     state.apply(&allocate);
-    assert_eq!(state.written_level(), SECOND);
+    assert_eq!(state.written_level(), LATER);
     let bytes = state.to_snapshot();
     let refused = State::from_snapshot(&bytes, SupportedLevels::THIS_RELEASE).unwrap_err();
     assert!(matches!(refused, SnapshotError::Level(_)), "{refused}");
-    assert_eq!(State::from_snapshot(&bytes, NEXT).unwrap().written_level(), SECOND);
+    assert_eq!(State::from_snapshot(&bytes, NEXT).unwrap().written_level(), LATER);
 }
 
 fn put_user(name: u8, create: bool) -> rangedb_auth::Change {

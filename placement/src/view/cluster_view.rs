@@ -22,6 +22,18 @@ pub fn policy(state: &State) -> Policy {
     }
 }
 
+/// The policy of a development database. It cannot get more nodes while it runs, so a replica on each of them is
+/// enough, unless an administrator has asked for more.
+#[must_use]
+pub fn dev_policy(state: &State) -> Policy {
+    let mut policy = policy(state);
+    if state.setting(settings::REPLICATION_FACTOR).is_some_and(|factor| factor.version == 0) {
+        let nodes = state.nodes().filter(|node| node.state != NodeState::Removed).count();
+        policy.replication_factor = policy.replication_factor.min(nodes.max(1));
+    }
+    policy
+}
+
 impl View {
     /// The whole cluster, as input of one plan.
     #[must_use]

@@ -12,7 +12,7 @@ mod keyspaces;
 mod learners;
 mod reachability;
 
-pub use cluster_view::policy;
+pub use cluster_view::{dev_policy, policy};
 pub use keyspaces::{KeyspaceShares, KeyspaceUse};
 
 use crate::state::State;

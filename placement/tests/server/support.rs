@@ -156,6 +156,7 @@ pub fn registration(store: u128) -> wire::RegisterNode {
         store_id: format!("{store:032x}"),
         address: format!("127.0.0.1:{}", 20_000 + store),
         software_version: "test".to_owned(),
+        levels: Some(rangedb_types::SupportedLevels::THIS_RELEASE.into()),
         ..wire::RegisterNode::default()
     }
 }

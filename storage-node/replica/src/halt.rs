@@ -46,9 +46,10 @@ mod tests {
             split_feature_level(7, &Bytes::from_static(data), SupportedLevels::THIS_RELEASE)
         };
         assert_eq!(split(b"\x01ab"), Ok((FeatureLevel::FIRST, Bytes::from_static(b"ab"))));
+        assert_eq!(split(b"\x02ab"), Ok((FeatureLevel::SECOND, Bytes::from_static(b"ab"))));
         assert!(matches!(split(b""), Err(Halt::Damaged(_))));
         assert!(matches!(split(b"\x00ab"), Err(Halt::Damaged(_))));
-        let text = split(b"\x02ab").unwrap_err().to_string();
-        assert!(text.contains("log entry 7") && text.contains("level 2 is needed"), "{text}");
+        let text = split(b"\x63ab").unwrap_err().to_string();
+        assert!(text.contains("log entry 7") && text.contains("level 99 is needed"), "{text}");
     }
 }

@@ -24,7 +24,7 @@ const LOG_SPARE_PART: u64 = 4;
 /// Deletes the reserve of a data folder, so that the stores in it have space while they are opened.
 #[must_use]
 pub fn release_reserve(data_dir: &Path) -> DiskGuard {
-    DiskGuard::new(Reserve::released(data_dir.join(RESERVE_FILE)), u64::MAX)
+    DiskGuard::new(Reserve::released(data_dir.join(RESERVE_FILE)))
 }
 
 /// Checks the disks and reports their state to the store and to other nodes.
@@ -38,6 +38,8 @@ pub struct DiskMonitor {
     pub folders: [PathBuf; 2],
     /// The part of the disk that the node may use; 0: all of it.
     pub capacity_bytes: u64,
+    /// The engine needs this much free space to write again after it has met a full disk.
+    pub write_buffer_bytes: u64,
     /// Consecutive checks that found the disk full.
     pub full_checks: AtomicU32,
 }
@@ -59,18 +61,19 @@ impl DiskMonitor {
     }
 
     fn check(&self) {
-        let Some(space) = self.folders.iter().filter_map(|folder| self.space(folder)).reduce(worse)
-        else {
-            return;
-        };
-        let state = self.guard.update(space);
+        let usage = self.engine.disk_usage();
+        let stored_bytes = usage.file_bytes + usage.log_bytes;
+        let spaces = self.folders.iter().filter_map(|folder| self.space(folder, stored_bytes));
+        let Some(space) = spaces.reduce(worse) else { return };
+        let reserve_bytes = space.reserve_bytes(self.write_buffer_bytes, stored_bytes);
+        let state = self.guard.update(space, reserve_bytes);
         for gauge in [self.store.own_disk(), self.outbox.disk()] {
             gauge.set(state, space.is_exhausted());
         }
         // The leaders of this node cannot append, so followers must elect others.
         self.outbox.set_heartbeats_paused(self.log.is_waiting_for_space());
         if state < DiskState::Tight {
-            self.log.reserve_space(space.reserve_bytes() / LOG_SPARE_PART);
+            self.log.reserve_space(reserve_bytes / LOG_SPARE_PART);
         }
         if state < DiskState::Full {
             self.full_checks.store(0, Ordering::Relaxed);
@@ -83,15 +86,14 @@ impl DiskMonitor {
         }
     }
 
-    fn space(&self, folder: &Path) -> Option<DiskSpace> {
+    fn space(&self, folder: &Path, stored_bytes: u64) -> Option<DiskSpace> {
         let whole = disk::space(folder).inspect_err(|error| {
             tracing::debug!(folder = %folder.display(), %error, "could not read the size of the disk");
         });
         if self.capacity_bytes == 0 {
             return whole.ok();
         }
-        let usage = self.engine.disk_usage();
-        let used_bytes = usage.file_bytes + usage.log_bytes + self.log.size_bytes();
+        let used_bytes = stored_bytes + self.log.size_bytes();
         whole.ok().map(|whole| whole.limited_to(self.capacity_bytes, used_bytes))
     }
 }

@@ -27,6 +27,8 @@ pub(super) struct Opened {
     pub engine: Arc<dyn Engine>,
     pub log: Arc<dyn RaftLog>,
     pub disk: Arc<DiskGuard>,
+    /// The size of the engine's largest write buffer.
+    pub write_buffer_bytes: u64,
     /// The last known addresses of other nodes and of placement.
     pub addresses: KnownAddresses,
 }
@@ -67,7 +69,7 @@ fn open_blocking(
     data_dir.private_dir(SNAPSHOT_DIR)?;
     let addresses = known_addresses::load(data_dir.path());
     let disk = Arc::new(disk_monitor::release_reserve(data_dir.path()));
-    Ok(Opened { data_dir, engine, log, disk, addresses })
+    Ok(Opened { data_dir, engine, log, disk, write_buffer_bytes: memory.write_buffer, addresses })
 }
 
 impl Opened {

@@ -302,6 +302,7 @@ fn disk_monitor(
         outbox: Arc::clone(&connections.outbox),
         folders: [ENGINE_DIR, LOG_DIR].map(|folder| opened.data_dir.join(folder)),
         capacity_bytes: context.settings.disk_capacity.0,
+        write_buffer_bytes: opened.write_buffer_bytes,
         full_checks: AtomicU32::new(0),
     }
 }

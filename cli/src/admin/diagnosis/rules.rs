@@ -12,6 +12,7 @@ use rangedb_service::inspection::{ERROR_AGE_MAX, ProcessReport};
 use rangedb_types::Timestamp;
 use serde::Serialize;
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 const DAY_SECONDS: u64 = 24 * 3600;
@@ -184,7 +185,11 @@ impl Diagnoses {
                 self.add(Warning, "member_lags", problem, remedy);
             }
         }
-        if cluster.voting_members().count() < 3 {
+        // Members on other machines could not reach a member on loopback, such as that of `dev`.
+        let is_local =
+            |address: &str| address.parse().is_ok_and(|it: SocketAddr| it.ip().is_loopback());
+        let is_alone = matches!(&cluster.status.placement[..], [only] if is_local(&only.address));
+        if cluster.voting_members().count() < 3 && !is_alone {
             let problem = "placement has fewer than three members; writes fail while one is down";
             let remedy = "add members with `admin placement add` (docs/operating.md)";
             self.add(Note, "few_members", problem.to_owned(), remedy);

@@ -233,3 +233,15 @@ fn a_node_with_halted_replicas_is_upgraded_first() {
     assert!(matches!(&step.action, RollingAction::Restart { address, .. } if address == "n3"));
     assert!(step.blockers.is_empty(), "{step:?}");
 }
+
+#[test]
+fn a_single_member_is_noted_unless_it_serves_only_its_own_machine() {
+    let rules = |address: &str| {
+        let mut survey = healthy();
+        survey.facts().status.placement.truncate(1);
+        survey.facts().status.placement[0].address = address.to_owned();
+        diagnose(&survey).iter().map(|found| found.rule).collect::<Vec<_>>()
+    };
+    assert_eq!([rules("10.0.0.1:8281"), rules("a:8281")], [["few_members"]; 2]);
+    assert!(rules("127.0.0.1:8281").is_empty() && rules("[::1]:8281").is_empty());
+}

@@ -72,13 +72,13 @@ fn a_newer_format_is_refused_even_if_the_rest_is_unreadable() {
 #[test]
 fn a_folder_of_a_finalised_upgrade_is_refused_by_the_release_before() {
     use rangedb_types::FeatureLevel;
-    let (path, second) = (folder(), FeatureLevel(2));
-    let next = SupportedLevels { max: second, ..SupportedLevels::THIS_RELEASE };
+    let (path, level) = (folder(), SupportedLevels::THIS_RELEASE.max.next());
+    let next = SupportedLevels { max: level, ..SupportedLevels::THIS_RELEASE };
     let dir = DataDir::open_at(&path, KIND, 1, next).unwrap();
     drop(dir);
     let dir =
         DataDir::open(&path, KIND, 1).expect("going back is free before the upgrade is finalised");
-    let levels = ClusterLevels { target: second, active: FeatureLevel::FIRST };
+    let levels = ClusterLevels { target: level, active: FeatureLevel::FIRST };
     assert!(dir.persist_levels(levels).is_err(), "this program does not know the level");
     assert_eq!(dir.levels().cluster(), ClusterLevels::default());
     drop(dir);
@@ -89,7 +89,8 @@ fn a_folder_of_a_finalised_upgrade_is_refused_by_the_release_before() {
     drop(dir);
     // The target level alone is enough, because other members may already write in the new format.
     let line = refused(DataDir::open(&path, KIND, 1));
-    assert!(line.contains("level 2 is needed") && line.contains("start a RangeDB"), "{line}");
+    assert!(line.contains(&format!("level {level} is needed")), "{line}");
+    assert!(line.contains("start a RangeDB"), "{line}");
     assert_eq!(DataDir::open_at(&path, KIND, 1, next).unwrap().levels().cluster(), levels);
 }
 

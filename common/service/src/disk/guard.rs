@@ -50,14 +50,12 @@ impl SharedDiskState {
 pub struct DiskGuard {
     gauge: std::sync::Arc<SharedDiskState>,
     reserve: Reserve,
-    reserve_bytes_max: u64,
 }
 
 impl DiskGuard {
-    /// The size of `reserve` follows from the size of the disk; `reserve_bytes_max` limits it.
     #[must_use]
-    pub fn new(reserve: Reserve, reserve_bytes_max: u64) -> Self {
-        Self { gauge: std::sync::Arc::default(), reserve, reserve_bytes_max }
+    pub fn new(reserve: Reserve) -> Self {
+        Self { gauge: std::sync::Arc::default(), reserve }
     }
 
     #[must_use]
@@ -65,8 +63,9 @@ impl DiskGuard {
         std::sync::Arc::clone(&self.gauge)
     }
 
-    /// Computes the new state from the free space, and adjusts the reserve. Blocks on the disk if the reserve grows.
-    pub fn update(&self, space: DiskSpace) -> DiskState {
+    /// Computes the new state from the free space, and lets the reserve grow towards `reserve_bytes`
+    /// ([`DiskSpace::reserve_bytes`]). Blocks on the disk if it grows.
+    pub fn update(&self, space: DiskSpace, reserve_bytes: u64) -> DiskState {
         let before = self.gauge.state();
         let now = before.next(space);
         self.gauge.set(now, space.is_exhausted());
@@ -82,16 +81,16 @@ impl DiskGuard {
                 "the disk has free space again"
             );
         }
-        self.adjust_reserve(space);
+        self.adjust_reserve(space, reserve_bytes);
         now
     }
 
-    fn adjust_reserve(&self, space: DiskSpace) {
-        let target = reserve_target(space, self.reserve.held_bytes(), self.reserve_bytes_max);
+    fn adjust_reserve(&self, space: DiskSpace, wanted_bytes: u64) {
+        let target = reserve_target(space, self.reserve.held_bytes(), wanted_bytes);
         if target == 0 {
             self.reserve.release();
         } else if let Err(error) = self.reserve.grow_to(target) {
-            tracing::debug!(%error, "could not create the reserve file");
+            tracing::debug!(%error, "could not enlarge the reserve file");
         }
         RESERVE.set(i64::try_from(self.reserve.held_bytes()).unwrap_or(i64::MAX));
     }
@@ -103,16 +102,16 @@ impl DiskGuard {
     }
 }
 
-/// The target size of the reserve, which now holds `held_bytes`.
-fn reserve_target(space: DiskSpace, held_bytes: u64, bytes_max: u64) -> u64 {
-    let whole = space.reserve_bytes().min(bytes_max);
+/// The target size of the reserve, which now holds `held_bytes`. It does not shrink with the data, whose size changes
+/// with every flush.
+fn reserve_target(space: DiskSpace, held_bytes: u64, wanted_bytes: u64) -> u64 {
     if space.is_exhausted() {
         return 0;
     }
     // The reserve itself must not fill the disk.
     let min_free = space.threshold_bytes(DiskState::Full) / 4 * 5;
-    let missing = whole.saturating_sub(held_bytes);
-    if space.free_bytes >= min_free.saturating_add(missing) { whole } else { held_bytes }
+    let missing = wanted_bytes.saturating_sub(held_bytes);
+    held_bytes + missing.min(space.free_bytes.saturating_sub(min_free))
 }
 
 #[cfg(test)]
@@ -126,10 +125,13 @@ mod tests {
         let target = |free_mib: u64, held_mib: u64| {
             // The disk is full below 100 MiB; the reserve is 25 MiB.
             let space = DiskSpace { size_bytes: 400 * MIB, free_bytes: free_mib * MIB };
-            reserve_target(space, held_mib * MIB, u64::MAX) / MIB
+            reserve_target(space, held_mib * MIB, 25 * MIB) / MIB
         };
         assert_eq!(target(200, 0), 25);
-        assert_eq!(target(149, 0), 0, "it would make the disk full");
+        assert_eq!(target(200, 10), 25);
+        assert_eq!(target(200, 30), 30, "it does not shrink with the data");
+        assert_eq!(target(130, 10), 15, "more would make the disk full");
+        assert_eq!(target(124, 0), 0);
         assert_eq!(target(149, 25), 25);
         assert_eq!(target(30, 25), 25);
         assert_eq!(target(24, 25), 0);
@@ -144,9 +146,9 @@ mod tests {
     fn an_update_sets_the_state_and_creates_the_reserve() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("RESERVE");
-        let guard = DiskGuard::new(Reserve::released(path.clone()), MIB);
+        let guard = DiskGuard::new(Reserve::released(path.clone()));
         let update = |free_mib: u64| {
-            guard.update(DiskSpace { size_bytes: 400 * MIB, free_bytes: free_mib * MIB })
+            guard.update(DiskSpace { size_bytes: 400 * MIB, free_bytes: free_mib * MIB }, MIB)
         };
         assert_eq!((update(390), path.exists()), (DiskState::Normal, true));
         assert_eq!(guard.interval(), CHECK_INTERVAL);

@@ -4,7 +4,8 @@
 
 use parking_lot::Mutex;
 use std::fs::{File, OpenOptions};
-use std::io::{self, Write as _};
+use std::io;
+use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 /// Every release frees at least this much, so that not every write has to release space.
@@ -36,15 +37,15 @@ impl Reserve {
     /// Grows the file to `bytes`. Blocks on the disk.
     ///
     /// # Errors
-    /// There is not enough space, or the file cannot be written. The reserve is then empty.
+    /// There is not enough space, or the file cannot be written. The reserve then keeps its size.
     pub fn grow_to(&self, bytes: u64) -> io::Result<()> {
         let mut held = self.held_bytes.lock();
         if *held >= bytes {
             return Ok(());
         }
-        let filled = fill(&self.path, bytes);
-        *held = if filled.is_ok() { bytes } else { 0 };
-        filled.inspect_err(|_| remove(&self.path))
+        let filled = fill(&self.path, *held, bytes);
+        *held = if filled.is_ok() { bytes } else { cut(&self.path, *held) };
+        filled
     }
 
     /// Releases at least `bytes`. Returns false if the reserve was already empty.
@@ -53,12 +54,7 @@ impl Reserve {
         if *held == 0 {
             return false;
         }
-        *held = held.saturating_sub(bytes.max(PART_BYTES_MIN));
-        let cut = OpenOptions::new().write(true).open(&self.path);
-        if *held == 0 || cut.and_then(|file| file.set_len(*held)).is_err() {
-            *held = 0;
-            remove(&self.path);
-        }
+        *held = cut(&self.path, held.saturating_sub(bytes.max(PART_BYTES_MIN)));
         true
     }
 
@@ -68,22 +64,32 @@ impl Reserve {
     }
 }
 
-fn fill(path: &Path, bytes: u64) -> io::Result<()> {
+/// Extends the file from `held` to `bytes`.
+fn fill(path: &Path, held: u64, bytes: u64) -> io::Result<()> {
     let file = OpenOptions::new().create(true).truncate(false).write(true).open(path)?;
     match rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, bytes) {
-        Err(rustix::io::Errno::OPNOTSUPP) => write_out(file, bytes),
+        Err(rustix::io::Errno::OPNOTSUPP) => write_out(&file, held, bytes),
         reserved => Ok(reserved?),
     }
 }
 
-fn write_out(mut file: File, bytes: u64) -> io::Result<()> {
-    let mut left = bytes;
-    while left > 0 {
-        let part = left.min(ZEROS.len() as u64);
-        file.write_all(&ZEROS[..usize::try_from(part).expect("at most a buffer")])?;
-        left -= part;
+fn write_out(file: &File, mut offset: u64, end: u64) -> io::Result<()> {
+    while offset < end {
+        let part = (end - offset).min(ZEROS.len() as u64);
+        file.write_all_at(&ZEROS[..usize::try_from(part).expect("at most a buffer")], offset)?;
+        offset += part;
     }
     Ok(())
+}
+
+/// Shortens the file to `bytes`, or removes it if that fails. Returns its size.
+fn cut(path: &Path, bytes: u64) -> u64 {
+    let file = OpenOptions::new().write(true).open(path);
+    if bytes == 0 || file.and_then(|file| file.set_len(bytes)).is_err() {
+        remove(path);
+        return 0;
+    }
+    bytes
 }
 
 fn remove(path: &Path) {
@@ -111,6 +117,18 @@ mod tests {
         assert_eq!((reserve.held_bytes(), on_disk()), (4 << 20, 4 << 20));
         assert!(reserve.shrink_by(3 << 20) && reserve.shrink_by(1 << 20));
         assert!(!path.exists() && !reserve.shrink_by(1));
+    }
+
+    #[test]
+    fn a_reserve_that_cannot_grow_keeps_its_size() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("RESERVE");
+        let reserve = Reserve::released(path.clone());
+        reserve.grow_to(1 << 20).unwrap();
+        reserve.grow_to(2 << 20).unwrap();
+        // The kernel refuses this length before it allocates anything.
+        assert!(reserve.grow_to(u64::MAX).is_err());
+        assert_eq!((reserve.held_bytes(), path.metadata().unwrap().len()), (2 << 20, 2 << 20));
     }
 
     #[test]

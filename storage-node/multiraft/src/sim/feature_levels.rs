@@ -8,13 +8,13 @@ use rangedb_replica::Input;
 use rangedb_types::{ClusterLevels, FeatureGate, FeatureLevel, RangeId, SupportedLevels};
 
 const ROUNDS: u32 = 400;
-const SECOND: FeatureLevel = FeatureLevel(2);
+const NEXT: FeatureLevel = SupportedLevels::THIS_RELEASE.max.next();
 
 impl SimCluster {
     /// Restarts a node with the next release.
     fn replace(&mut self, at: usize) {
         self.crash(at, true);
-        let supported = SupportedLevels { max: SECOND, ..SupportedLevels::THIS_RELEASE };
+        let supported = SupportedLevels { max: NEXT, ..SupportedLevels::THIS_RELEASE };
         self.nodes[at].levels = FeatureGate::new(supported, ClusterLevels::default());
         self.start(at).expect("it starts");
     }
@@ -72,12 +72,12 @@ fn a_replica_halts_at_an_unknown_command_and_continues_with_the_next_release() {
 
     // A bug of the next release: it writes with a level that is not active.
     for node in &cluster.nodes[..old] {
-        node.levels.raise(ClusterLevels { target: SECOND, active: SECOND });
+        node.levels.raise(ClusterLevels { target: NEXT, active: NEXT });
     }
     cluster.write_until("the halt", |cluster| !cluster.halted(old).is_empty());
     let halted = cluster.halted(old);
     assert_eq!((halted.len(), halted[0].range_id), (1, LEFT), "other ranges continue");
-    assert!(halted[0].why.contains("feature level 2 is needed"), "{halted:?}");
+    assert!(halted[0].why.contains(&format!("feature level {NEXT} is needed")), "{halted:?}");
     let stopped_at = cluster.applied(old, LEFT);
 
     // Its log and its vote still count: one of the other replicas may fail.
@@ -110,5 +110,5 @@ fn a_replica_halts_at_an_unknown_command_and_continues_with_the_next_release() {
     cluster.crash(old, true);
     cluster.nodes[old].levels = FeatureGate::default();
     let refused = cluster.nodes[old].start().unwrap_err();
-    assert!(refused.contains("cannot be read: feature level 2"), "{refused}");
+    assert!(refused.contains(&format!("cannot be read: feature level {NEXT}")), "{refused}");
 }

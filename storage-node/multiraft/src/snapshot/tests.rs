@@ -510,11 +510,11 @@ async fn foreign_damaged_and_incomplete_streams_are_rejected() {
     assert_eq!(refused.code(), tonic::Code::FailedPrecondition);
     let mut newer = header(identity(1));
     if let Some(Part::Header(header)) = &mut newer.part {
-        header.feature_level = 2;
+        header.feature_level = 99;
     }
     let refused = call(&pair.address, vec![newer]).await.expect_err("refused");
     assert_eq!(refused.code(), tonic::Code::FailedPrecondition);
-    assert!(refused.message().contains("feature level 2 is needed"), "{refused}");
+    assert!(refused.message().contains("feature level 99 is needed"), "{refused}");
     let mut chunks = Vec::new();
     read_range(pair.source.snapshot().as_ref(), &descriptor(), |chunk| {
         chunks.push(wire::SnapshotPart { part: Some(Part::Chunk(chunk)) });

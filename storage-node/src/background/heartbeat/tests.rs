@@ -422,19 +422,21 @@ async fn a_node_adopts_the_rules_of_key_spaces_and_reports_their_use() {
 async fn a_node_persists_the_target_level_before_it_confirms_it_and_ends_if_it_is_not_supported() {
     let mut node = Fixture::start(None).await;
     let (register, mut reports, commands) = node.accept().await;
-    let supported = wire::SupportedLevels { min: 1, max: 1 };
-    assert_eq!(register.levels, Some(supported));
-    send(&commands, Command::Levels(wire::ClusterLevels { target: 1, active: 1 })).await;
+    let supported = rangedb_types::SupportedLevels::THIS_RELEASE;
+    assert_eq!(register.levels, Some(supported.into()));
+    let newest = u32::from(supported.max.get());
+    let levels = |target| Command::Levels(wire::ClusterLevels { target, active: 1 });
+    send(&commands, levels(newest)).await;
     let kept = loop {
         if let Report::PersistedLevel(kept) = next(&mut reports).await {
             break kept.target;
         }
     };
-    assert_eq!(kept, 1);
-    send(&commands, Command::Levels(wire::ClusterLevels { target: 2, active: 1 })).await;
+    assert_eq!((kept, node.data_dir.levels().cluster().target), (newest, supported.max));
+    send(&commands, levels(99)).await;
     let error = timeout(LIMIT, node.running).await.unwrap().unwrap().unwrap_err();
-    assert!(error.is_final() && error.to_string().contains("level 2 is needed"), "{error}");
-    assert!(!node.data_dir.levels().is_active(rangedb_types::FeatureLevel(2)));
+    assert!(error.is_final() && error.to_string().contains("level 99 is needed"), "{error}");
+    assert!(!node.data_dir.levels().is_active(supported.max));
 }
 
 #[tokio::test]
