@@ -85,6 +85,7 @@ pub struct Metrics {
     pub route_hits: IntCounter,
     pub route_misses: IntCounter,
     pub abandoned_resolved: IntCounter,
+    pub commits_without_reads: IntCounter,
     pub audit_dropped: IntCounter,
     pub audit_failing: IntGauge,
     pub route_fetches: IntCounterVec,
@@ -190,6 +191,10 @@ impl Metrics {
             abandoned_resolved: counter(
                 "rangedb_gateway_abandoned_resolved_total",
                 "Intents and primaries of abandoned transactions that this gateway resolved.",
+            ),
+            commits_without_reads: counter(
+                "rangedb_gateway_commits_without_reads_total",
+                "Commit calls that were checked as snapshot: Begin named no level, and they had no reads.",
             ),
             route_misses: counter(
                 "rangedb_gateway_route_misses_total",
@@ -319,6 +324,7 @@ mod tests {
             "rangedb_gateway_abandoned_resolved_total",
             "rangedb_gateway_audit_dropped_total",
             "rangedb_gateway_audit_failing",
+            "rangedb_gateway_commits_without_reads_total",
             "rangedb_gateway_node_messages_total",
             "rangedb_gateway_node_queue_bytes",
             "rangedb_gateway_node_requests_held_back",

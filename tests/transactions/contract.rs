@@ -75,12 +75,9 @@ async fn a_second_commit_with_other_writes_is_refused() -> Result<()> {
     }
     let none = Bytes::new();
     ensure!(gateway.get("a", &none).await?.value == "1" && !gateway.get("b", &none).await?.found);
-    let request = RollbackRequest { token, ..RollbackRequest::default() };
+    let request = RollbackRequest { token, key: "a".into() };
     let refused = gateway.transactions.clone().rollback(request).await;
-    ensure!(
-        refused.is_err_and(|status| status.code() == Code::InvalidArgument),
-        "a rollback without a key"
-    );
+    ensure!(refused.is_err_and(|status| status.code() == Code::Aborted), "it is committed");
     cluster.finish(&[]).await
 }
 

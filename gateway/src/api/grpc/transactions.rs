@@ -85,8 +85,14 @@ impl TransactionsService {
             return Err(Failure::invalid("timeout_ms", message));
         }
         let id = self.dispatcher.timestamp(deadline).await?;
-        let state = request.pessimistic.then(PessimisticState::default);
-        let token = Token { id, isolation, timeout, owner: caller.owner(), pessimistic: state };
+        let token = Token {
+            id,
+            isolation,
+            default_isolation: known == v1::Isolation::Unspecified,
+            timeout,
+            owner: caller.owner(),
+            pessimistic: request.pessimistic.then(PessimisticState::default),
+        };
         let token = self.tokens.sign(&token, deadline).await?;
         Ok(BeginResponse { token, id: id.0 })
     }
@@ -145,15 +151,7 @@ impl TransactionsService {
         deadline: Instant,
     ) -> Result<CommitResponse, Failure> {
         let token = self.tokens.read(&received.token, &caller.owner(), deadline).await?;
-        let reads = match (token.isolation, received.reads) {
-            (Isolation::Serializable, None) => {
-                let message = "the Commit of a serializable transaction must contain its reads: send `reads`, \
-                             even if empty, or use a weaker isolation level";
-                return Err(Failure::invalid("reads", message));
-            }
-            (Isolation::Serializable, reads) => reads.map(|seen| sort_reads(seen.reads)),
-            _ => None,
-        };
+        let reads = self.reads_to_check(&token, received.reads)?;
         let is_first = received.is_first;
         let (writes, reads, digest) = received.writes.sorted_with_digest(reads).await?;
         if let Some(state) = &token.pessimistic {
@@ -183,6 +181,27 @@ impl TransactionsService {
         };
         let version = self.dispatcher.run_to_completion(committing).await?;
         Ok(CommitResponse { version: version.0 })
+    }
+
+    /// The reads that a Commit checks. Without any, a serializable transaction is checked like one at `snapshot`.
+    fn reads_to_check(
+        &self,
+        token: &Token,
+        reads: Option<ReadBuffer>,
+    ) -> Result<Option<ReadSet>, Failure> {
+        match (token.isolation, reads) {
+            (Isolation::Serializable, Some(seen)) => Ok(Some(sort_reads(seen.reads))),
+            (Isolation::Serializable, None) if token.default_isolation => {
+                self.dispatcher.metrics.commits_without_reads.inc();
+                Ok(None)
+            }
+            (Isolation::Serializable, None) => {
+                let message = "the Commit of a serializable transaction must contain its reads: send `reads`, \
+                             even if empty, or use a weaker isolation level";
+                Err(Failure::invalid("reads", message))
+            }
+            (Isolation::Snapshot | Isolation::ReadCommitted, _) => Ok(None),
+        }
     }
 
     async fn commit_pessimistic(
@@ -339,9 +358,8 @@ impl TransactionsService {
             return Ok(RollbackResponse {});
         }
         if request.key.is_empty() {
-            let message = "name a key that the Commit writes; before its Commit, an optimistic transaction has \
-                         no intents and needs no Rollback";
-            return Err(Failure::invalid("key", message));
+            // Before its Commit, an optimistic transaction has no intents.
+            return Ok(RollbackResponse {});
         }
         roll_back(&self.dispatcher, TransactionId::new(token.id), &request.key, deadline).await?;
         Ok(RollbackResponse {})

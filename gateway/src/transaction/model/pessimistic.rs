@@ -52,6 +52,7 @@ impl Client {
         let mut token = Token {
             id,
             isolation: how.isolation(),
+            default_isolation: false,
             timeout,
             owner: String::new(),
             pessimistic: state,
