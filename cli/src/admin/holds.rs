@@ -21,7 +21,7 @@ pub enum Command {
         #[arg(long, value_name = "TIME", value_parser = timeout, default_value = "1h")]
         ttl: Duration,
         /// Description of the hold
-        #[arg(long, default_value = "")]
+        #[arg(long, alias = "what", default_value = "")]
         purpose: String,
     },
     /// Extend a hold; the time starts now
@@ -45,6 +45,8 @@ struct HoldJson {
     /// Milliseconds since 1970.
     expires_ms: u64,
     purpose: String,
+    /// Deprecated name of `purpose`.
+    what: String,
 }
 
 impl HoldJson {
@@ -54,6 +56,7 @@ impl HoldJson {
             version: hold.version.to_string(),
             expires_ms: hold.expires_ms,
             purpose: hold.purpose.clone(),
+            what: hold.purpose.clone(),
         }
     }
 
@@ -108,7 +111,7 @@ mod tests {
         let hold = VersionHold { hold_id: 3, version: 1 << 60, expires_ms: 5, purpose: "w".into() };
         assert_eq!(
             serde_json::to_string(&HoldJson::new(&hold)).unwrap(),
-            r#"{"hold_id":3,"version":"1152921504606846976","expires_ms":5,"purpose":"w"}"#
+            r#"{"hold_id":3,"version":"1152921504606846976","expires_ms":5,"purpose":"w","what":"w"}"#
         );
     }
 }
