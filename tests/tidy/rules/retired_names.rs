@@ -8,6 +8,9 @@ use std::collections::HashMap;
 
 pub const LIST: &str = include_str!("retired_names.tsv");
 const CHECKED: [&str; 6] = [".rs", ".proto", ".md", ".py", ".sh", ".toml"];
+/// The deprecated aliases of the Rust client, their test, and the page that lists them.
+const EXEMPT: [&str; 3] =
+    ["client/rust/src/deprecated.rs", "tests/interface/deprecated.rs", "docs/compatibility.md"];
 
 /// The replacements by old name.
 pub struct RetiredNames<'a> {
@@ -60,7 +63,8 @@ fn parts(identifier: &str) -> Vec<String> {
 
 pub fn check(text: &Text, retired: &RetiredNames<'_>) -> Vec<Finding> {
     let mut findings = Vec::new();
-    if !CHECKED.iter().any(|ending| text.path.ends_with(ending)) {
+    let is_checked = CHECKED.iter().any(|ending| text.path.ends_with(ending));
+    if !is_checked || EXEMPT.contains(&text.path.as_str()) {
         return findings;
     }
     for (index, line) in text.content.lines().enumerate() {
@@ -107,6 +111,12 @@ mod tests {
     fn longer_words_and_other_files_are_free() {
         assert!(found("a.rs", "Gizmos zap_all_of_it doodads Doodadish").is_empty());
         assert!(found("a.svg", "Gizmo").is_empty());
+    }
+
+    #[test]
+    fn only_deprecated_aliases_may_have_retired_names() {
+        assert!(found("client/rust/src/deprecated.rs", "pub type Gizmo = Device;").is_empty());
+        assert_eq!(found("client/rust/src/lib.rs", "pub type Gizmo = Device;").len(), 1);
     }
 
     #[test]
