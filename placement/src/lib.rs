@@ -12,6 +12,7 @@ mod disk;
 mod inspection;
 mod leader;
 mod metrics;
+pub mod old_format;
 mod operator;
 mod process;
 mod range_jobs;

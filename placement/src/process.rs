@@ -5,7 +5,7 @@ use crate::disk::Disk;
 use crate::server::Services;
 use crate::settings::{InvalidSettings, Settings};
 use crate::tso::TimestampService;
-use crate::{auth, inspection, leader, readiness};
+use crate::{auth, inspection, leader, old_format, readiness};
 use rangedb_service::calls::{self, CallLimits, CallMemory};
 use rangedb_service::data_dir::{DataDir, DataDirError, IDENTITY_FILE};
 use rangedb_service::grpc::{ClientKind, ProcessKind, Security};
@@ -138,6 +138,7 @@ async fn start_member(
     let mut peers = settings.peer_map()?;
     let path = settings.data_dir.clone();
     let open = move || {
+        old_format::check(&path)?;
         // Opening writes to the disk, so the reserve must be released first.
         if path.join(IDENTITY_FILE).exists() {
             drop(Disk::released(&path));

@@ -5,6 +5,7 @@
 
 use crate::consensus::StartError;
 use crate::consensus::recovery::{read_member, write_member};
+use crate::old_format;
 use crate::process::{DATA_DIR_FORMAT, DATA_DIR_KIND};
 use crate::state::{SnapshotError, State};
 use rangedb_service::data_dir::{DataDir, DataDirError, IDENTITY_FILE};
@@ -57,6 +58,7 @@ impl SurvivingState {
     pub fn read(path: &Path) -> Result<Self, RecoveryError> {
         let no_state = || RecoveryError::NoState(path.to_owned());
         let (state, last_entry) = if path.join(IDENTITY_FILE).exists() {
+            old_format::check(path)?;
             read_member(&DataDir::open(path, DATA_DIR_KIND, DATA_DIR_FORMAT)?)?
         } else if path.is_dir() {
             return Err(no_state());

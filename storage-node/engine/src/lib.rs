@@ -10,6 +10,7 @@ mod damage;
 mod engine;
 mod error;
 mod family;
+mod old_format;
 mod rocks;
 mod settings;
 mod stats;
@@ -21,6 +22,7 @@ pub use engine::{
 };
 pub use error::EngineError;
 pub use family::{Family, VERSION_BYTES};
+pub use old_format::{OLD_FAMILIES, has_old_format};
 pub use settings::{EngineKind, EngineSettings, open, remove_damaged_files};
 pub use stats::EngineStats;
 

@@ -7,7 +7,7 @@ use rangedb_engine::Engine;
 use rangedb_multiraft::transport::known_addresses::{self, KnownAddresses};
 use rangedb_raft_log::{CachedLog, RaftLog};
 use rangedb_service::DataDir;
-use rangedb_service::data_dir::IDENTITY_FILE;
+use rangedb_service::data_dir::{DataDirError, IDENTITY_FILE, is_half_migrated};
 use rangedb_service::disk::DiskGuard;
 use rangedb_types::SupportedLevels;
 use std::sync::Arc;
@@ -54,6 +54,10 @@ fn open_blocking(
     open_log: OpenLog,
 ) -> Result<Opened, StartError> {
     let kind = settings.engine_kind()?;
+    let folder = &settings.data_dir;
+    if is_half_migrated(folder) || rangedb_engine::has_old_format(&folder.join(ENGINE_DIR)) {
+        return Err(DataDirError::NeedsMigration { path: folder.clone() }.into());
+    }
     // Opening the stores writes to disk, so the reserve is released first.
     if settings.data_dir.join(IDENTITY_FILE).exists() {
         drop(disk_monitor::release_reserve(&settings.data_dir));

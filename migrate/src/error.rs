@@ -1,0 +1,44 @@
+//! Errors of a migration. Owns: their texts.
+
+use std::fmt::Display;
+use std::path::PathBuf;
+
+/// Why a folder was not converted. Every variant is one line that says what to do.
+#[derive(Debug, thiserror::Error)]
+pub enum MigrateError {
+    #[error(
+        "{} is not a data folder of RangeDB; name the --data-dir of `dev`, of a storage node or of a placement member",
+        path.display()
+    )]
+    NotADataFolder { path: PathBuf },
+    #[error("data folder {} is in use by another process; stop it first", path.display())]
+    InUse { path: PathBuf },
+    #[error(
+        "data folder {} belongs to user {owner}; run the command as that user, so that the server can use the new files",
+        path.display()
+    )]
+    OtherOwner { path: PathBuf, owner: u32 },
+    #[error("cannot use {}: {source}; correct that and run the command again", path.display())]
+    Io { path: PathBuf, source: std::io::Error },
+    #[error("cannot convert {}: {source}; correct that and run the command again", path.display())]
+    Convert { path: PathBuf, source: ConvertError },
+}
+
+/// Why the records of a folder were not converted.
+#[derive(Debug, thiserror::Error)]
+pub enum ConvertError {
+    #[error(transparent)]
+    Database(#[from] rocksdb::Error),
+    #[error(transparent)]
+    Log(#[from] rangedb_raft_log::LogError),
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+    #[error("{record} cannot be read ({why})")]
+    Record { record: String, why: String },
+}
+
+impl ConvertError {
+    pub(crate) fn record(record: impl Display, why: impl Display) -> Self {
+        Self::Record { record: record.to_string(), why: why.to_string() }
+    }
+}
