@@ -45,6 +45,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "rangedb.internal.v1.TokenKeyResponse",
     ]);
     tonic_prost_build::configure()
+        .build_server(std::env::var_os("CARGO_FEATURE_SERVER").is_some())
         .bytes(".")
         .codec_path("crate::codec::BoundedCodec")
         .compile_fds_with_config(all, config)?;

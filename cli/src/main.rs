@@ -4,8 +4,7 @@ use clap::Parser as _;
 use rangedb_cli::Arguments;
 use rangedb_service::process;
 
-#[global_allocator]
-static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+rangedb_service::use_jemalloc!();
 
 fn main() {
     // For invalid arguments clap exits with code 2.

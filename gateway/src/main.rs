@@ -6,8 +6,7 @@ use rangedb_service::{CommonArgs, SecurityArgs, logging, process, settings, shut
 use serde::Serialize;
 use std::path::PathBuf;
 
-#[global_allocator]
-static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+rangedb_service::use_jemalloc!();
 
 /// The stateless front of RangeDB: serves applications over gRPC and HTTP. Every setting can also be given in the --config
 /// file or in a variable RANGEDB_<NAME>; flags override variables, and variables override the file.

@@ -7,8 +7,7 @@ use serde::Serialize;
 use std::path::PathBuf;
 use std::time::Duration;
 
-#[global_allocator]
-static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+rangedb_service::use_jemalloc!();
 
 /// How long a clean stop may take.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);

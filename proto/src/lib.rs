@@ -2,12 +2,17 @@
 //!
 //! Owns: the definition of every message. Must not know: servers. Servers use the generated types only at their network
 //! interfaces, and the types of `rangedb_types` everywhere else.
+//!
+//! The servers of the public API and everything internal need the feature `server`, which clients leave out.
 
 #![allow(clippy::all, reason = "generated code")]
 
 pub mod codec;
+#[cfg(feature = "server")]
 pub mod convert;
+#[cfg(feature = "server")]
 pub mod coverage;
+#[cfg(feature = "server")]
 pub mod destination;
 pub mod error;
 mod secrets;
@@ -21,6 +26,7 @@ pub mod v1 {
 }
 
 /// Messages between the processes of a cluster.
+#[cfg(feature = "server")]
 pub mod internal {
     pub mod v1 {
         tonic::include_proto!("rangedb.internal.v1");

@@ -1,9 +1,5 @@
 //! Debug output of messages that contain secrets. Owns: what it shows. Invariant: no field that is or contains a secret.
 
-use crate::internal::v1::{
-    AuthRecord, ChangeAuthRequest, ChangeJobRequest, ChangeJobResponse, ImportMetadataRequest,
-    MetadataBytes, TokenKeyResponse,
-};
 use crate::v1::{
     BackupLocation, CreateApiKeyResponse, LoginRequest, LoginResponse, PutUserRequest,
 };
@@ -25,14 +21,24 @@ debug_without_secrets!(LoginRequest { username });
 debug_without_secrets!(LoginResponse { expires_at });
 debug_without_secrets!(PutUserRequest { name, roles, set_roles, rate_limit, create });
 debug_without_secrets!(CreateApiKeyResponse { key });
-debug_without_secrets!(AuthRecord { key });
-debug_without_secrets!(ChangeAuthRequest {});
-debug_without_secrets!(TokenKeyResponse {});
 debug_without_secrets!(BackupLocation { url, cluster_id });
-debug_without_secrets!(ChangeJobRequest {});
-debug_without_secrets!(ChangeJobResponse { job });
-debug_without_secrets!(MetadataBytes {});
-debug_without_secrets!(ImportMetadataRequest { with_secrets });
+
+#[cfg(feature = "server")]
+mod internal {
+    use crate::internal::v1::{
+        AuthRecord, ChangeAuthRequest, ChangeJobRequest, ChangeJobResponse, ImportMetadataRequest,
+        MetadataBytes, TokenKeyResponse,
+    };
+    use std::fmt;
+
+    debug_without_secrets!(AuthRecord { key });
+    debug_without_secrets!(ChangeAuthRequest {});
+    debug_without_secrets!(TokenKeyResponse {});
+    debug_without_secrets!(ChangeJobRequest {});
+    debug_without_secrets!(ChangeJobResponse { job });
+    debug_without_secrets!(MetadataBytes {});
+    debug_without_secrets!(ImportMetadataRequest { with_secrets });
+}
 
 #[cfg(test)]
 mod tests {

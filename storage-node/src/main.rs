@@ -7,8 +7,7 @@ use serde::Serialize;
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 
-#[global_allocator]
-static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+rangedb_service::use_jemalloc!();
 
 /// A storage node of RangeDB: stores replicas of ranges on disk and serves them. Every setting can also be given in
 /// --config or in a variable RANGEDB_<NAME>. Flags take precedence over variables, and variables over the file.

@@ -13,6 +13,7 @@ use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, BufWriter, ReadBuf};
+#[cfg(feature = "server")]
 use tonic::transport::server::Connected;
 
 /// Maximum number of buffered bytes; more are written immediately. The HTTP/2 library buffers the same amount.
@@ -81,6 +82,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin> AsyncRead for Corked<T> {
     }
 }
 
+#[cfg(feature = "server")]
 impl<T: AsyncWrite + Connected> Connected for Corked<T> {
     type ConnectInfo = T::ConnectInfo;
 

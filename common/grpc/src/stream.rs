@@ -10,6 +10,7 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
+#[cfg(feature = "server")]
 use tonic::transport::server::Connected;
 
 /// Resolves when a connection must end.
@@ -56,6 +57,7 @@ impl fmt::Debug for Stream {
     }
 }
 
+#[cfg(feature = "server")]
 impl Connected for Stream {
     type ConnectInfo = ConnectionInfo;
 

@@ -4,6 +4,7 @@
 //! Owns: how a process is configured, observed, started and stopped. Must not know: ranges, Raft, storage engines, or
 //! what the process serves. Invariant: every start-up error is one line that says what to do next.
 
+mod allocator;
 pub mod calls;
 pub mod cli_common;
 mod connection_metrics;

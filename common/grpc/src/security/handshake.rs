@@ -3,20 +3,26 @@
 //! Owns: their time limit, and the end of connections whose certificate is no longer accepted. Must not know: the data.
 
 use super::files;
-use super::identity::{ConnectionInfo, PeerIdentity, ProcessKinds};
+use super::identity::{ConnectionInfo, ProcessKinds};
 use super::loaded::Loaded;
 use super::{Security, Shared};
-use crate::connections::{COUNTS, ConnectionSlot};
 use crate::stream::{EndSignal, Stream};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
+use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::client::danger::ServerCertVerifier as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use tokio_rustls::{TlsAcceptor, TlsConnector};
+#[cfg(feature = "server")]
+use {
+    super::identity::PeerIdentity,
+    crate::connections::{COUNTS, ConnectionSlot},
+    tokio::time::timeout,
+    tokio_rustls::TlsAcceptor,
+};
 
 /// Maximum time for the handshake of an accepted connection.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -39,12 +45,14 @@ pub(crate) enum Port {
 impl Security {
     /// Completes the handshake of a connection to an HTTP port. `None` if it fails, takes too long, or the slot is
     /// needed. Without certificates there is none.
+    #[cfg(feature = "server")]
     pub async fn accept_http(&self, io: TcpStream, slot: &ConnectionSlot) -> Option<Stream> {
         self.refresh();
         self.accept(io, slot, Port::Http).await
     }
 
     /// Completes the handshake of an accepted connection. `None` if it fails, takes too long, or the slot is needed.
+    #[cfg(feature = "server")]
     pub(crate) async fn accept(
         &self,
         io: TcpStream,

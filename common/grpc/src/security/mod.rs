@@ -29,6 +29,7 @@ mod tests;
 mod verifier;
 
 pub use files::CertificateError;
+#[cfg(feature = "server")]
 pub(crate) use handshake::Port;
 pub use identity::{ConnectionInfo, PeerIdentity, ProcessKind, ProcessKinds};
 

@@ -1,0 +1,183 @@
+//! Servers with the transport settings, and the loop that hands them connections. Must not know: their services.
+
+use crate::accept::Acceptor;
+use crate::{
+    APPLICATION_CONNECTION_WINDOW_BYTES, APPLICATION_STREAM_WINDOW_BYTES, APPLICATION_STREAMS_MAX,
+    CONCURRENT_STREAMS_MAX, CONNECTION_WINDOW_BYTES, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT,
+    STREAM_WINDOW_BYTES, Security,
+};
+use futures::stream::{FuturesUnordered, StreamExt as _, poll_fn};
+use std::convert::Infallible;
+use tokio::net::TcpListener;
+use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
+use tonic::transport::server::Router;
+use tonic::transport::{Error, Server};
+
+/// The kind of clients that a server has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClientKind {
+    /// Any number of clients in any language, which may misbehave.
+    Applications,
+    /// The other processes of the cluster, and administration tools.
+    Servers,
+}
+
+impl ClientKind {
+    /// The percentage of the process's open files that connections may use. Storage engines need many files, and the
+    /// HTTP server always needs some.
+    pub(crate) const fn percent_of_open_files(self) -> usize {
+        match self {
+            Self::Applications => 70,
+            Self::Servers => 25,
+        }
+    }
+}
+
+/// A server for the processes of the cluster, with the transport settings and without services.
+#[must_use]
+pub fn server_builder() -> Server {
+    Server::builder()
+        .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
+        .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .max_concurrent_streams(CONCURRENT_STREAMS_MAX)
+}
+
+/// A server for applications, with the transport settings and without services.
+#[must_use]
+pub fn application_server_builder() -> Server {
+    server_builder()
+        .initial_stream_window_size(APPLICATION_STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(APPLICATION_CONNECTION_WINDOW_BYTES)
+        .max_concurrent_streams(APPLICATION_STREAMS_MAX)
+}
+
+/// Serves the processes of the cluster over plain TCP until `stop` is cancelled, then waits for open calls. The caller
+/// must limit this wait.
+///
+/// # Errors
+/// The server failed.
+pub async fn serve(
+    router: Router,
+    listener: TcpListener,
+    stop: CancellationToken,
+) -> Result<(), Error> {
+    serve_clients(router, listener, ClientKind::Servers, Security::default(), stop).await
+}
+
+/// Like [`serve`], for the given kind of clients, and with TLS if `security` has certificates.
+///
+/// # Errors
+/// The server failed.
+pub async fn serve_clients(
+    router: Router,
+    listener: TcpListener,
+    clients: ClientKind,
+    security: Security,
+    stop: CancellationToken,
+) -> Result<(), Error> {
+    let mut removals = security.removals();
+    let mut acceptor = Acceptor::new(listener, clients, security.clone(), stop.clone());
+    let mut servers = FuturesUnordered::new();
+    while !stop.is_cancelled() {
+        let (accepted, mut connections) = mpsc::unbounded_channel();
+        let connections = poll_fn(move |cx| {
+            connections.poll_recv(cx).map(|connection| connection.map(Ok::<_, Infallible>))
+        });
+        let stopped = stop.clone().cancelled_owned();
+        servers.push(router.clone().serve_with_incoming_shutdown(connections, stopped));
+        // After the removal of a certificate authority, all clients must connect again. Without further connections the
+        // present server asks them to, completes the open calls, and ends. The next one serves new connections.
+        loop {
+            tokio::select! {
+                () = acceptor.run(&accepted) => {}
+                () = security.wait_for_removal(&mut removals) => break,
+                () = stop.cancelled() => break,
+                Some(ended) = servers.next() => ended?,
+            }
+        }
+    }
+    drop(acceptor);
+    while let Some(ended) = servers.next().await {
+        ended?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::endpoint;
+    use std::time::Duration;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::TcpStream;
+    use tonic::service::Routes;
+
+    #[tokio::test]
+    async fn silent_connections_do_not_delay_shutdown() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let stop = CancellationToken::new();
+        let server = server_builder().add_routes(Routes::default());
+        let server = tokio::spawn(serve(server, listener, stop.clone()));
+        let mut silent = TcpStream::connect(address).await.unwrap();
+        // Connections are accepted in order: when this one is served, the other one was accepted as well.
+        let speaking = endpoint(&address.to_string()).unwrap().connect().await.unwrap();
+        // The HTTP/2 settings of the server. Now it waits for the preface.
+        assert!(silent.read(&mut [0; 64]).await.unwrap() > 0);
+        stop.cancel();
+        server.await.unwrap().unwrap();
+        drop((silent, speaking));
+    }
+
+    /// Sends a request for an unknown method and returns the type of the first frame of the response.
+    async fn answered(address: std::net::SocketAddr, authority: Option<&[u8]>) -> u8 {
+        // Header fields without table updates: POST, http, /x/Y.
+        let mut block = vec![0x83, 0x86, 0x04, 4];
+        block.extend_from_slice(b"/x/Y");
+        if let Some(authority) = authority {
+            block.extend_from_slice(&[0x01, u8::try_from(authority.len()).unwrap()]);
+            block.extend_from_slice(authority);
+        }
+        let length = u8::try_from(block.len()).unwrap();
+        // A HEADERS frame that ends the stream.
+        let head = [0, 0, length, 1, 0x5, 0, 0, 0, 1];
+        let mut client = TcpStream::connect(address).await.unwrap();
+        let opening = [&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &[0, 0, 0, 4, 0, 0, 0, 0, 0]];
+        client.write_all(&[&opening.concat()[..], &head, &block].concat()).await.unwrap();
+        loop {
+            let mut head = [0; 9];
+            client.read_exact(&mut head).await.unwrap();
+            let length = usize::from(head[1]) << 8 | usize::from(head[2]);
+            client.read_exact(&mut vec![0; length]).await.unwrap();
+            if head[8] == 1 {
+                return head[3];
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn applications_may_send_any_authority() {
+        const HEADERS: u8 = 1;
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let stop = CancellationToken::new();
+        let server = application_server_builder().add_routes(Routes::default());
+        let (clients, plain) = (ClientKind::Applications, Security::default());
+        let server = tokio::spawn(serve_clients(server, listener, clients, plain, stop.clone()));
+        for authority in [
+            None,
+            Some(&b"gateway.example:8081"[..]),
+            Some(b"10.0.0.1:8081,10.0.0.2:8081"),
+            Some(b"[::1]:8081,[::1]:8082"),
+            Some(b"%2Frun%2Frangedb.sock"),
+            Some(b"my cluster"),
+        ] {
+            assert_eq!(answered(address, authority).await, HEADERS, "{authority:?}");
+        }
+        stop.cancel();
+        server.await.unwrap().unwrap();
+    }
+}
