@@ -1,7 +1,9 @@
 //! The command line. Owns: the global options and the list of commands. The arguments of a command are beside its code.
 
 use crate::output::OutputFormat;
-use crate::{admin, auth, batch, bench, cert, data, dev, health, import, login, txn, watch};
+use crate::{
+    admin, auth, batch, bench, cert, data, dev, health, import, login, migrate, txn, watch,
+};
 use rangedb_service::Period;
 use std::ffi::OsString;
 use std::path::Path;
@@ -146,6 +148,8 @@ pub enum Command {
     Cert(cert::CertArguments),
     /// Check whether a server is ready, for example in a container
     Health(health::HealthArguments),
+    /// Convert a data folder of the release before feature levels
+    Migrate(migrate::MigrateArguments),
 }
 
 #[cfg(test)]

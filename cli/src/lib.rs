@@ -1,7 +1,7 @@
 //! The command-line client, for administrators and scripts.
 //!
 //! Owns: arguments, output, exit codes, certificates, and the composition of a complete database in one process
-//! (`dev`). Must not know: the internals of servers; all commands except `dev` use a server like any other client.
+//! (`dev`). Must not know: the internals of servers; only `dev` and `migrate` do not use a server as a client does.
 //! Invariants: stdout contains only data, all messages go to stderr; exit codes are those of [`exit::Exit`].
 
 mod admin;
@@ -19,6 +19,7 @@ mod files;
 mod health;
 mod import;
 mod login;
+mod migrate;
 mod output;
 mod password;
 mod txn;
@@ -66,6 +67,7 @@ async fn dispatch(Arguments { options, command }: Arguments) -> Result<(), Failu
         Command::Auth(arguments) => auth::run(arguments, options).await,
         Command::Cert(arguments) => cert::run(arguments, options),
         Command::Health(arguments) => health::run(arguments, options).await,
+        Command::Migrate(arguments) => migrate::run(&arguments, options),
     }
 }
 

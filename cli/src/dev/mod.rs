@@ -68,6 +68,7 @@ pub async fn run(arguments: DevArguments) -> Result<(), Failure> {
     rangedb_service::settings::log_unknown_variables::<Settings>();
     rangedb_service::open_files::raise_limit();
     let signals = shutdown::signals();
+    crate::migrate::check_not_needed(&settings.data_dir)?;
     // Locked until the end. Two processes with one folder would overwrite each other's addresses.
     let mut folder = DataFolder::open(&settings.data_dir)?;
     let addresses = folder.addresses(settings.nodes)?;

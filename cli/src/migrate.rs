@@ -1,0 +1,59 @@
+//! `migrate`: converts a data folder of the release before feature levels. Owns: the arguments and the output. Must
+//! not know: the formats.
+
+use crate::arguments::Options;
+use crate::exit::Failure;
+use crate::output;
+use rangedb_migrate::MigrateError;
+use rangedb_service::data_dir::DataDirError;
+use serde::Serialize;
+use std::path::{Path, PathBuf};
+
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "Stop the process first. If the command is interrupted, run it again. The old release cannot use \
+                  the folder afterwards."
+)]
+pub struct MigrateArguments {
+    /// The --data-dir of `dev`, of a storage node or of a placement member
+    #[arg(value_name = "FOLDER")]
+    folder: PathBuf,
+}
+
+#[derive(Debug, Serialize)]
+struct MigratedJson {
+    /// The data folders that were converted; none if there was nothing to do.
+    migrated: Vec<String>,
+}
+
+/// Blocks on the disk.
+///
+/// # Errors
+/// The folder is not a data folder, is in use, or cannot be read or written.
+pub fn run(arguments: &MigrateArguments, options: &Options) -> Result<(), Failure> {
+    let folder = &arguments.folder;
+    let migrated = rangedb_migrate::migrate(folder).map_err(|error| match error {
+        MigrateError::NotADataFolder { .. } => Failure::usage(error.to_string()),
+        _ => Failure::other(error.to_string()),
+    })?;
+    let migrated = migrated.iter().map(|path| path.display().to_string()).collect();
+    output::print(options.output, &MigratedJson { migrated }, |json| {
+        if json.migrated.is_empty() {
+            return format!("nothing to do: {} needs no migration", folder.display());
+        }
+        let lines: Vec<_> = json.migrated.iter().map(|path| format!("migrated {path}")).collect();
+        lines.join("\n")
+    })
+}
+
+/// Refuses the folder of `dev` as a whole, before any of its components changes a file. Blocks on the disk.
+///
+/// # Errors
+/// The folder needs a migration.
+pub fn check_not_needed(folder: &Path) -> Result<(), Failure> {
+    if rangedb_migrate::needs_migration(folder) {
+        let error = DataDirError::NeedsMigration { path: folder.to_owned() };
+        return Err(Failure::other(error.to_string()));
+    }
+    Ok(())
+}
