@@ -5,6 +5,7 @@
 //! only the standard library, read the repository and write nothing.
 
 mod lexer;
+mod markdown;
 mod modules;
 mod regions;
 mod repository;
@@ -96,6 +97,16 @@ fn no_retired_name_returns() {
 fn no_file_names_a_place_outside_the_project() {
     let repository = Repository::open();
     report(repository.texts().iter().flat_map(rules::words::check_text).collect());
+}
+
+#[test]
+fn documents_name_only_files_tests_and_targets_that_exist() {
+    use rules::references::{Index, check};
+    let repository = Repository::open();
+    let texts = repository.texts();
+    assert!(texts.iter().any(|text| text.path == "README.md"), "the documents were not found");
+    let index = Index::new(repository.paths(), &texts);
+    report(texts.iter().flat_map(|text| check(text, &index)).collect());
 }
 
 #[test]

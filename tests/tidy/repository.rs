@@ -43,6 +43,11 @@ impl Repository {
         Self { root, paths: paths.into_iter().collect() }
     }
 
+    /// The paths of all files, relative to the root.
+    pub fn paths(&self) -> &[String] {
+        &self.paths
+    }
+
     /// All Rust files; those that belong to tests are marked as such.
     pub fn sources(&self) -> Vec<Source> {
         let mut sources: Vec<Source> = self

@@ -6,6 +6,7 @@ pub mod dependencies;
 pub mod docs;
 pub mod metrics;
 pub mod module_cycles;
+pub mod references;
 pub mod retired_names;
 pub mod size;
 pub mod sleeps;
