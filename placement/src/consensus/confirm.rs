@@ -119,15 +119,12 @@ fn not_leader(core: &Core) -> LeadershipError {
     LeadershipError::NotLeader { address: core.leader_address() }
 }
 
-/// The vote by which this member leads, and the membership. openraft reads both in order with its other work.
+/// The vote by which this member leads, and the membership.
 async fn vote_and_membership(
     core: &Core,
 ) -> Result<(Vote, Arc<EffectiveMembership>), LeadershipError> {
-    let state = core.raft.with_raft_state(|state| {
-        let membership = Arc::clone(state.membership_state.effective());
-        (*state.vote_ref(), membership)
-    });
-    let (vote, membership) = state.await.map_err(|_| LeadershipError::Stopped)?;
+    let (vote, membership) =
+        core.vote_and_membership().await.map_err(|_| LeadershipError::Stopped)?;
     if !vote.committed || vote.leader_id.voted_for() != Some(core.own.id) {
         return Err(not_leader(core));
     }

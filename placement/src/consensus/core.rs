@@ -8,15 +8,21 @@ use super::newest_vote::NewestVote;
 use super::state_machine::SharedState;
 use super::store::{Store, StoreError};
 use super::tuning::Tuning;
-use super::types::Raft;
+use super::types::{EffectiveMembership, Raft, Vote};
 use crate::state::StoreId;
 use openraft::ServerState;
+use openraft::error::Fatal;
 use parking_lot::Mutex;
 use rangedb_proto::internal::v1::ProbeResponse;
 use rangedb_types::PlacementId;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
+use tokio_util::task::TaskTracker;
+use tokio_util::task::task_tracker::TaskTrackerToken;
+
+/// How long a stopping member waits for openraft's answers. Without a quorum, proposals get none.
+const CALLS_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// When this member last had contact with a leader, or with a candidate that may become one.
 #[derive(Clone, Copy, Default)]
@@ -34,6 +40,8 @@ pub(super) struct Core {
     pub(super) network: Network,
     pub(super) tuning: Tuning,
     pub(super) newest_vote: NewestVote,
+    /// The calls that wait for openraft. Closed once shutdown has begun.
+    calls: TaskTracker,
     started: Instant,
     leader_contact: Mutex<LeaderContact>,
     /// `None` after shutdown began, so that the database can be closed.
@@ -58,6 +66,7 @@ impl Core {
             network,
             tuning,
             newest_vote,
+            calls: TaskTracker::new(),
             started: Instant::now(),
             leader_contact: Mutex::default(),
             store: Mutex::new(Some(store)),
@@ -71,6 +80,36 @@ impl Core {
 
     pub(super) fn take_store(&self) -> Option<Store> {
         self.store.lock().take()
+    }
+
+    /// Admits a call to openraft, which runs for as long as the token lives. openraft logs an error for each call that
+    /// meets its shutdown.
+    pub(super) fn begin_call(&self) -> Result<TaskTrackerToken, Fatal<PlacementId>> {
+        // The token comes first, so that `drain_calls` either waits for this call or has already closed.
+        let token = self.calls.token();
+        if self.calls.is_closed() { Err(Fatal::Stopped) } else { Ok(token) }
+    }
+
+    /// Refuses new calls to openraft, and waits for those in progress.
+    pub(super) async fn drain_calls(&self) {
+        self.calls.close();
+        if tokio::time::timeout(CALLS_DRAIN_TIMEOUT, self.calls.wait()).await.is_err() {
+            tracing::info!(calls = self.calls.len(), "stopping although calls wait for a quorum");
+        }
+    }
+
+    /// The vote and the membership, which openraft reads in order with its other work. Unlike its `with_raft_state`,
+    /// this logs no error if the caller is cancelled.
+    pub(super) async fn vote_and_membership(
+        &self,
+    ) -> Result<(Vote, Arc<EffectiveMembership>), Fatal<PlacementId>> {
+        let (reply, answer) = oneshot::channel();
+        self.raft.external_request(move |state| {
+            let membership = Arc::clone(state.membership_state.effective());
+            // The caller may have timed out or stopped; the send error is ignored.
+            let _cancelled = reply.send((*state.vote_ref(), membership));
+        });
+        answer.await.map_err(|_| Fatal::Stopped)
     }
 
     /// Records that the member must stop. Only the first reason is kept.

@@ -241,8 +241,8 @@ impl Consensus {
         }
     }
 
-    /// Stops the member and closes its database. openraft 0.9 cannot transfer leadership, so the other members elect a
-    /// new leader after the lease has expired.
+    /// Stops the member: its tasks, the calls to openraft, openraft, and then its database. openraft 0.9 cannot transfer
+    /// leadership, so the other members elect a new leader after the lease has expired.
     pub async fn shutdown(&self) {
         let first = !std::mem::replace(&mut *self.stopped.lock(), true);
         self.cancel.cancel();
@@ -250,6 +250,7 @@ impl Consensus {
         if !first {
             return;
         }
+        self.core.drain_calls().await;
         if let Err(error) = self.core.raft.shutdown().await {
             tracing::warn!(%error, "consensus did not stop cleanly");
         }

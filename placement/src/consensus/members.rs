@@ -221,6 +221,7 @@ impl Consensus {
         deadline: Instant,
         change: impl Future<Output = MembershipWriteResult>,
     ) -> Result<(), MembershipError> {
+        let _call = self.core.begin_call().map_err(|_| ProposeError::Stopped)?;
         match tokio::time::timeout_at(deadline, change).await {
             Err(_) => Err(ProposeError::OutcomeUnknown.into()),
             Ok(Ok(_)) => Ok(()),

@@ -14,9 +14,16 @@ pub(super) async fn propose(
     command: Command,
     deadline: Instant,
 ) -> Result<(Response, Term), ProposeError> {
-    // openraft can hang in rare cases, so every wait for it has a limit.
+    let call = core.begin_call().map_err(|_| ProposeError::Stopped)?;
     let logged = LoggedCommand::new(core.own.levels().active(), command);
-    let result = match tokio::time::timeout_at(deadline, core.raft.client_write(logged)).await {
+    let raft = core.raft.clone();
+    // The task outlives a cancelled caller, so that shutdown waits for the write, and openraft can deliver its answer.
+    let writing = tokio::spawn(async move {
+        let _call = call;
+        // openraft can hang in rare cases, so every wait for it has a limit.
+        tokio::time::timeout_at(deadline, raft.client_write(logged)).await
+    });
+    let result = match writing.await.map_err(|_| ProposeError::Stopped)? {
         Err(_) => Err(ProposeError::OutcomeUnknown),
         Ok(Ok(written)) => Ok((written.data, Term(written.log_id.leader_id.term))),
         // openraft returns this only for commands that were not appended, or were truncated again.

@@ -93,7 +93,8 @@ impl Service {
     ) -> Result<InstallSnapshotResponse<PlacementId>, RaftError<InstallSnapshotError>> {
         let vote = chunk.vote;
         let raft = &self.core.raft;
-        let own = raft.with_raft_state(|state| *state.vote_ref()).await?;
+        let _call = self.core.begin_call()?;
+        let (own, _) = self.core.vote_and_membership().await?;
         if vote < own {
             return Ok(InstallSnapshotResponse { vote: own });
         }
@@ -200,7 +201,10 @@ impl ConsensusService for Service {
             REFUSED.with_label_values(&["gap"]).inc();
             return Err(Status::invalid_argument("the entries do not follow each other"));
         }
-        let result = self.core.raft.append_entries(message).await;
+        let result = match self.core.begin_call() {
+            Ok(_call) => self.core.raft.append_entries(message).await,
+            Err(stopped) => Err(stopped.into()),
+        };
         if !matches!(result, Err(_) | Ok(AppendEntriesResponse::HigherVote(_))) {
             self.core.record_leader_message();
         }
@@ -212,7 +216,10 @@ impl ConsensusService for Service {
         request: Request<wire::ConsensusRequest>,
     ) -> Result<Response<wire::ConsensusResponse>, Status> {
         let message: VoteRequest<PlacementId> = self.open(request).await?;
-        let result = self.core.raft.vote(message).await;
+        let result = match self.core.begin_call() {
+            Ok(_call) => self.core.raft.vote(message).await,
+            Err(stopped) => Err(stopped.into()),
+        };
         if result.as_ref().is_ok_and(|vote| vote.vote_granted) {
             self.core.record_granted_vote();
         }

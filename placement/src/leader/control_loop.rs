@@ -10,6 +10,7 @@ use crate::operator::planner_seed;
 use crate::range_jobs::FinishedJob;
 use crate::state::{Command, NodeState, RANGES_PER_REPORT_MAX, RangeJob, Response, State};
 use crate::view::{dev_policy, policy};
+use parking_lot::Mutex;
 use rangedb_planner::{ClusterView, Explanation, Liveness, plan};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_types::{ClusterLevels, Epoch, MonotonicTime, NodeId, RangeDescriptor, RangeId, Span};
@@ -52,6 +53,7 @@ struct ControlLoop<'a> {
     /// How long the last plan took.
     plan_duration: Duration,
     idle_plan: IdlePlan,
+    last_rejection: Mutex<Option<String>>,
 }
 
 /// Runs until leadership is lost.
@@ -62,6 +64,7 @@ pub(super) async fn run(leader: &LeaderState) {
         confirmed_at: Instant::now(),
         plan_duration: Duration::ZERO,
         idle_plan: IdlePlan::default(),
+        last_rejection: Mutex::default(),
     };
     let mut revisions = leader.consensus.revisions();
     loop {
@@ -123,7 +126,15 @@ impl ControlLoop<'_> {
         let deadline = Instant::now() + TIMEOUT;
         match self.leader.consensus.propose(command, deadline).await {
             Ok(Response::Rejected(rejection)) => {
-                tracing::warn!(%rejection, "placement's own command was rejected");
+                // Another command may have changed the state since this one was planned; the next round sees that.
+                let rejection = rejection.to_string();
+                if self.last_rejection.lock().replace(rejection.clone()).as_ref()
+                    == Some(&rejection)
+                {
+                    tracing::warn!(rejection, "placement's own command was rejected again");
+                } else {
+                    tracing::info!(rejection, "placement's own command was rejected");
+                }
                 Ok(None)
             }
             Ok(response) => Ok(Some(response)),

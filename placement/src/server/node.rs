@@ -1,5 +1,6 @@
 //! The stream of one storage node: first its registration, then its reports and the commands for it.
 
+use super::status::LEADER_METADATA;
 use super::{ResponseSender, Services, keyspaces, not_leader, rejection_status, unexpected};
 use crate::leader::{LeaderState, Session};
 use crate::metrics::REGISTRATIONS;
@@ -11,7 +12,7 @@ use rangedb_service::grpc;
 use rangedb_types::{FeatureLevel, NodeId};
 use std::time::Duration;
 use tokio::sync::watch;
-use tonic::{Status, Streaming};
+use tonic::{Code, Status, Streaming};
 
 /// How long a node may take to register after it opened its stream.
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -32,6 +33,10 @@ pub(super) async fn serve(
     let node = match registered {
         Ok(Some(node)) => node,
         Ok(None) => return Ok(()),
+        Err(status) if is_leader_change(&status) => {
+            tracing::info!(reason = status.message(), "a storage node must register again");
+            return Err(status);
+        }
         Err(status) => {
             tracing::warn!(reason = status.message(), "refused a storage node");
             return Err(status);
@@ -46,6 +51,11 @@ pub(super) async fn serve(
     leader.close_session(&session);
     tracing::info!(node_id = %node.node_id, "a storage node disconnected");
     result
+}
+
+/// True if a proposal failed because this member stops or no longer leads. The node retries at the next leader.
+fn is_leader_change(status: &Status) -> bool {
+    status.code() == Code::Unknown || status.metadata().contains_key(LEADER_METADATA)
 }
 
 async fn serve_session(

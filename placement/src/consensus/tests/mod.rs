@@ -2,4 +2,5 @@
 
 pub(crate) mod harness;
 mod quorum;
+mod stopping;
 mod storage;
