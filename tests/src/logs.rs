@@ -29,13 +29,11 @@ pub const UNDER_FAULTS: &[&str] = &[
     "no leader of placement responds",
     "cannot send raft messages",
     "a snapshot was not sent",
-    "too many snapshots wait to be sent",
     "Truncating log file due to broken batch",
     r#""target":"openraft"#,
     "a quorum of placement cannot be reached",
     "placement member",
-    // A node that was killed while it installed a snapshot continues the installation.
-    "finishing an interrupted snapshot",
+    // A node that was killed while it installed a snapshot may have lost the files.
     "dropping a snapshot that changed nothing yet",
     // A paused process finds calls that were cancelled in the meantime.
     "remotely-reset pending-accept streams reached limit",

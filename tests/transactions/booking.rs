@@ -85,6 +85,5 @@ async fn every_seat_is_sold_once_also_while_a_node_is_killed() -> Result<()> {
     ensure!(sold(&client, "unquiet").await? == SEATS);
     cluster.nodes[killed.context("one was killed")?].start()?;
     cluster.wait_until_ready().await?;
-    let expected = [PEER_LOST, &["finishing an interrupted snapshot"]].concat();
-    cluster.finish(&expected).await
+    cluster.finish(PEER_LOST).await
 }

@@ -255,7 +255,7 @@ fn recover_one(
         return Ok(Some(position));
     }
     let staged = dir.join(&pending.staged);
-    tracing::warn!(%range_id, index = pending.index, "finishing an interrupted snapshot");
+    tracing::info!(%range_id, index = pending.index, "finishing an interrupted snapshot");
     let Err(detail) = stage::read(&staged, &pending.descriptor, |_, _, _| Ok(())) else {
         let _data_bytes =
             complete(engine, &staged, pending, &mut |_| Ok(())).map_err(RecoverError::Engine)?;

@@ -148,11 +148,17 @@ impl Sender {
         kind: FailureKind,
         reason: &str,
     ) {
-        let (pause, is_first) = self.attempts.failed(to_replica, kind, reason, StdInstant::now());
+        let now = StdInstant::now();
+        let (pause, is_first) = self.attempts.failed(to_replica, kind, reason, now);
         match kind {
             FailureKind::Failed => {
                 Metrics::get().failures.with_label_values(&[failed::SEND]).inc();
-                tracing::warn!(%range_id, %to_node, %to_replica, reason, "a snapshot was not sent");
+                // Single failures are expected: the receiver has not applied a split yet, was removed, or stops.
+                if self.attempts.keeps_failing(to_replica, now) {
+                    tracing::warn!(%range_id, %to_node, %to_replica, reason, "a snapshot was not sent");
+                } else {
+                    tracing::info!(%range_id, %to_node, %to_replica, reason, "a snapshot was not sent");
+                }
             }
             FailureKind::Busy if is_first => {
                 tracing::info!(%range_id, %to_node, %to_replica, reason, "a snapshot must wait");

@@ -19,6 +19,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(5);
 const BUSY_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// After this many failures a new attempt is reported as failing until it has lasted longer than the failed ones.
 const FAILURES_TOLERATED: u32 = 3;
+/// Failures that last this long are no race with a split, a merge or a move. Less than the time after which placement
+/// removes a new replica.
+const PERSISTING_AFTER: Duration = Duration::from_secs(15);
 /// An entry without a new attempt for this long is dropped: the replica was removed, or another one leads.
 const RETENTION: Duration = Duration::from_secs(60);
 /// Maximum number of entries. A replica without an entry is neither delayed nor reported.
@@ -38,6 +41,8 @@ struct Attempt {
     in_progress: bool,
     /// Since the last success.
     failures: u32,
+    /// When the first attempt failed for another reason than a busy node.
+    failing_since: Option<Instant>,
     /// Duration of the longest failed attempt.
     longest: Duration,
     /// Why the last attempt failed; empty if it did not fail, or only because the sender or the receiver was busy.
@@ -64,6 +69,7 @@ impl SendAttempts {
                 range_id,
                 in_progress: true,
                 failures: 0,
+                failing_since: None,
                 longest: Duration::ZERO,
                 reason: String::new(),
                 at: now,
@@ -91,12 +97,23 @@ impl SendAttempts {
             FailureKind::Busy => ("", BUSY_PAUSE_MAX),
             FailureKind::Failed => (reason, PAUSE_MAX),
         };
+        if kind == FailureKind::Failed {
+            attempt.failing_since.get_or_insert(now);
+        }
         let doubled = PAUSE_MIN.saturating_mul(1 << attempt.failures.min(10));
         attempt.failures = attempt.failures.saturating_add(1);
         attempt.longest = attempt.longest.max(now.duration_since(attempt.at));
         (attempt.in_progress, attempt.at) = (false, now);
         reason.clone_into(&mut attempt.reason);
         (doubled.min(longest), is_first)
+    }
+
+    /// True if the attempts for a replica have failed repeatedly and for a long time.
+    pub(super) fn keeps_failing(&self, to: ReplicaId, now: Instant) -> bool {
+        self.replicas.lock().get(&to).is_some_and(|attempt| {
+            let since = attempt.failing_since.unwrap_or(now);
+            attempt.failures > 1 && now.duration_since(since) >= PERSISTING_AFTER
+        })
     }
 
     /// The report for placement, which removes a new replica that never receives its snapshot.
@@ -181,6 +198,25 @@ mod tests {
         attempts.succeeded(TO);
         attempts.begin(RANGE, TO, at(90));
         assert_eq!(failure(90), "");
+    }
+
+    /// Regression: a snapshot that arrived before its receiver had applied a split caused a warning.
+    #[test]
+    fn a_refusal_for_overlapping_keys_is_trouble_only_if_it_persists() {
+        let (attempts, begun) = (SendAttempts::default(), Instant::now());
+        let keeps_failing = |seconds, kind| {
+            let now = begun + Duration::from_secs(seconds);
+            attempts.begin(RANGE, TO, now);
+            attempts.failed(TO, kind, "its keys overlap those of range 2", now);
+            attempts.keeps_failing(TO, now)
+        };
+        assert!(!keeps_failing(0, FailureKind::Busy));
+        for seconds in [20, 21, 25, 34] {
+            assert!(!keeps_failing(seconds, FailureKind::Failed), "waiting does not count");
+        }
+        assert!(keeps_failing(35, FailureKind::Failed));
+        attempts.succeeded(TO);
+        assert!(!keeps_failing(40, FailureKind::Failed));
     }
 
     #[test]

@@ -41,6 +41,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 mod old_log;
+mod refusal;
 mod resume;
 
 const LIMIT: Duration = Duration::from_secs(30);

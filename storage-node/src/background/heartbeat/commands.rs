@@ -218,6 +218,8 @@ impl CommandHandler {
                 let result = wire::BootstrapDone { range_id: range_id.get() };
                 Ok(Some(Report::BootstrapDone(result)))
             }
+            // Placement repeats the command after the next start.
+            Err(StoreError::Stopping) => Ok(None),
             Err(error) => {
                 tracing::warn!(%range_id, %error, "could not create the first range");
                 Ok(None)
