@@ -38,6 +38,8 @@ struct RunState {
     progress: Progress,
     /// By activity.
     errors: [Option<String>; 2],
+    /// By activity: the current errors were logged as a warning.
+    has_warned: [bool; 2],
     /// By activity: the first and the last of consecutive attempts that could not reach the store.
     store_outages: [Option<(Instant, Instant)>; 2],
     /// The error of the last holder, until this one makes progress. A job with an error does not renew its hold.
@@ -58,6 +60,7 @@ impl Run {
         let state = Mutex::new(RunState {
             progress: job.progress.clone(),
             errors: Default::default(),
+            has_warned: [false; 2],
             store_outages: Default::default(),
             inherited_error: job.progress.error.clone(),
             has_archive: true,
@@ -128,11 +131,24 @@ impl Run {
 
     /// Shows an error to administrators, and pauses before the next attempt.
     pub(super) async fn pause_after(&self, activity: Activity, error: &JobError) {
-        if self.state.lock().errors[activity as usize].is_none() {
-            tracing::warn!(job = self.job.id, %error, "a backup job is delayed by an error");
-        }
+        self.log_error(activity, error);
         self.set_error(activity, Some(error));
         sleep(ERROR_PAUSE).await;
+    }
+
+    /// Warns once about consecutive errors. A change of leaders fails single attempts, so the first error of the cluster
+    /// is no warning yet.
+    fn log_error(&self, activity: Activity, error: &JobError) {
+        let mut state = self.state.lock();
+        let is_first = state.errors[activity as usize].is_none();
+        let has_warned = &mut state.has_warned[activity as usize];
+        if is_first && error.is_retryable() && !matches!(error, JobError::Archive(_)) {
+            *has_warned = false;
+            tracing::info!(job = self.job.id, %error, "a backup job repeats a step");
+        } else if is_first || !*has_warned {
+            *has_warned = true;
+            tracing::warn!(job = self.job.id, %error, "a backup job is delayed by an error");
+        }
     }
 
     /// Stores the progress in placement, and renews the lease.
