@@ -147,10 +147,7 @@ async fn another_gateway_continues_a_job_and_the_first_one_overwrites_nothing() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_gateway_without_access_to_the_store_leaves_the_job_to_another() -> Result<()> {
-    let Some(server) = S3Server::start().await? else {
-        eprintln!("skipped: minio is not installed");
-        return Ok(());
-    };
+    let server = S3Server::start().await?;
     let mut cluster = ProcessCluster::prepare(&Topology { gateways: 2, ..smallest() })?;
     cluster.gateways.iter_mut().for_each(|it| it.environment.clone_from(&server.environment));
     cluster.gateways[1].environment.push(("AWS_SECRET_ACCESS_KEY".into(), "wrong".into()));

@@ -33,10 +33,7 @@ async fn every_moment_under_faults_is_restored_from_a_folder() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_moment_under_faults_is_restored_from_s3() -> Result<()> {
-    let Some(server) = S3Server::start().await? else {
-        eprintln!("skipped: minio is not installed");
-        return Ok(());
-    };
+    let server = S3Server::start().await?;
     restore_random_moments(s3::URL, &server.environment).await
 }
 

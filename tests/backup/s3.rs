@@ -1,6 +1,6 @@
 //! A MinIO server on loopback. `deploy/setup.sh test` installs it where that is possible.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use rangedb_tests::child::Child;
 use rangedb_tests::http::HttpClient;
 use rangedb_tests::processes::READY_LIMIT;
@@ -34,9 +34,9 @@ fn variables<const N: usize>(pairs: [(&str, &str); N]) -> Vec<(String, String)> 
 }
 
 impl S3Server {
-    /// `None` if MinIO is not installed.
-    pub async fn start() -> Result<Option<Self>> {
-        let Some(program) = program() else { return Ok(None) };
+    /// Fails if MinIO is not installed: a test without it would prove nothing.
+    pub async fn start() -> Result<Self> {
+        let program = program().context("minio is not installed; run `deploy/setup.sh test`")?;
         let (folder, address) = (tempfile::tempdir()?, ports::free_address()?);
         let data = folder.path().join("data");
         std::fs::create_dir_all(data.join("bucket"))?;
@@ -66,6 +66,6 @@ impl S3Server {
             ("AWS_SECRET_ACCESS_KEY", PASSWORD),
             ("NO_PROXY", "127.0.0.1"),
         ]);
-        Ok(Some(Self { _process: process, _folder: folder, environment }))
+        Ok(Self { _process: process, _folder: folder, environment })
     }
 }

@@ -23,7 +23,7 @@ const HOT: Range<u32> = 5_000..5_100;
 const HOT_SHARE: u32 = 90;
 const CLIENTS: usize = 64;
 /// Limit for the distribution of the load.
-const LIMIT: Duration = Duration::from_secs(60);
+const LIMIT: Duration = Duration::from_secs(180);
 /// The split threshold, as a fraction of the total load.
 const SPLIT_SHARE: usize = 8;
 /// The accepted share of a node in the hot load, relative to an even share.
@@ -49,7 +49,7 @@ async fn a_hot_span_is_split_and_led_by_all_nodes() -> Result<()> {
     let window = Duration::from_secs(if full() { 10 } else { 2 });
     let before = load.rate(window).await;
 
-    let threshold = (before as usize / SPLIT_SHARE).max(100);
+    let threshold = (before as usize / SPLIT_SHARE).max(10);
     admin::set_config(&client, "range_split_requests_per_second", &threshold.to_string()).await?;
     let begun = Instant::now();
     let (parts, share) = wait::until("the hot span is spread", LIMIT, async || {

@@ -6,7 +6,7 @@ use rangedb_client::Client;
 use rangedb_client::proto::{RangeStatus, SplitRangeRequest, split_range_request::At};
 use rangedb_tests::admin::split_at;
 use rangedb_tests::logs::PEER_LOST;
-use rangedb_tests::{ProcessCluster, Topology, admin, http, rounds, usage, wait};
+use rangedb_tests::{ProcessCluster, Topology, admin, http, rounds, speed, usage, wait};
 use std::time::{Duration, Instant};
 
 /// The number of ranges in continuous integration; a full run has 10,000.
@@ -139,14 +139,20 @@ fn middle(range: &RangeStatus, wanted: usize) -> Option<(u64, Vec<u8>)> {
     (at > start).then(|| (range.range_id, key(at)))
 }
 
+/// The numbers of all replicas and of the active ones, on all nodes.
+async fn replicas_and_active(cluster: &ProcessCluster) -> Result<(f64, f64)> {
+    let (mut replicas, mut active) = (0.0, 0.0);
+    for node in &cluster.nodes {
+        replicas += http::metric(&node.http, REPLICAS).await.context("a node")?;
+        active += http::metric(&node.http, ACTIVE_REPLICAS).await.context("a node")?;
+    }
+    Ok((replicas, active))
+}
+
 /// Waits until the nodes have all replicas, and all are quiescent.
 async fn wait_until_quiescent(cluster: &ProcessCluster, ranges: usize) -> Result<()> {
     wait::until("all replicas are quiescent", LIMIT, async || {
-        let (mut replicas, mut active) = (0.0, 0.0);
-        for node in &cluster.nodes {
-            replicas += http::metric(&node.http, REPLICAS).await.context("a node")?;
-            active += http::metric(&node.http, ACTIVE_REPLICAS).await.context("a node")?;
-        }
+        let (replicas, active) = replicas_and_active(cluster).await?;
         let all = 3 * ranges;
         ensure!(replicas >= all as f64, "{replicas} replicas of {all}");
         ensure!(active == 0.0, "{active} of {replicas} are active");
@@ -158,11 +164,13 @@ async fn wait_until_quiescent(cluster: &ProcessCluster, ranges: usize) -> Result
 /// The number of ranges that are written to.
 const ACTIVE: usize = 10;
 const CONCURRENT_PUTS: usize = 64;
+/// Limit for placement to finish moving leaders.
+const BALANCED_LIMIT: Duration = Duration::from_secs(90);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_ranges_do_not_slow_those_in_use() -> Result<()> {
     let idle = rounds(RANGES);
-    let (turns, turn) = if idle > RANGES { (10, 5) } else { (2, 1) };
+    let (turns, turn) = if speed::is_judged() { (10, 5) } else { (2, 1) };
     let without_idle = active(0).await?;
     let with_idle = active(idle).await?;
     let clusters = [&without_idle, &with_idle];
@@ -180,7 +188,19 @@ async fn idle_ranges_do_not_slow_those_in_use() -> Result<()> {
     let [without, with] = medians;
     let ratio = with / without;
     println!("{without:.0} puts/s alone, {with:.0} beside {idle} idle ranges: {ratio:.3}");
-    ensure!(idle == RANGES || ratio >= 0.9, "idle ranges cost {:.0} %", (1.0 - ratio) * 100.0);
+    speed::check(ratio >= 0.9, format!("idle ranges cost {:.0} %", (1.0 - ratio) * 100.0))?;
+    // They cost little because they stay quiescent. Placement may wake a few, to move their leaders.
+    let client = with_idle.client().await?;
+    wait::until("only the ranges in use are active", BALANCED_LIMIT, async || {
+        let (written, counts) = tokio::join!(puts(&client, Duration::from_secs(2)), async {
+            wait::let_run(Duration::from_secs(1)).await;
+            replicas_and_active(&with_idle).await
+        });
+        let (_rate, (replicas, active)) = (written?, counts?);
+        ensure!(active > 0.0 && active <= 3.0 * ACTIVE as f64, "{active} of {replicas} are active");
+        Ok(())
+    })
+    .await?;
     without_idle.finish(PEER_LOST).await?;
     with_idle.finish(PEER_LOST).await
 }

@@ -7,7 +7,7 @@ use rangedb_client::proto::{DrainNodeRequest, RangeStatus, RemoveNodeRequest};
 use rangedb_tests::admin::check_contiguous_ranges;
 use rangedb_tests::logs::PEER_LOST;
 use rangedb_tests::workload::Profile;
-use rangedb_tests::{ProcessCluster, Topology, Workload, admin, http, rounds, seed, wait};
+use rangedb_tests::{ProcessCluster, Topology, Workload, admin, http, rounds, seed, speed, wait};
 use std::time::{Duration, Instant};
 
 /// The number of ranges; a full run has 200.
@@ -259,6 +259,6 @@ async fn verify_and_finish(
     check_contiguous_ranges(client).await?;
     admin::verify_replicas(client).await?;
     ensure!(summary.refused == 0, "{} writes failed in spite of retries", summary.refused);
-    ensure!(slowest <= OPERATION_LIMIT, "a write took {slowest:?}");
+    speed::at_most("the slowest write", slowest, OPERATION_LIMIT)?;
     cluster.finish(PEER_LOST).await
 }

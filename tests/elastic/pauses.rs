@@ -6,7 +6,7 @@ use rand::{SeedableRng as _, rngs::StdRng};
 use rangedb_tests::admin::{check_contiguous_ranges, split_at, transfer_leader_of_first_range};
 use rangedb_tests::logs::PEER_LOST;
 use rangedb_tests::workload::{Profile, percentile_ms};
-use rangedb_tests::{ProcessCluster, Topology, Workload, admin, full, rounds, seed, wait};
+use rangedb_tests::{ProcessCluster, Topology, Workload, admin, full, rounds, seed, speed, wait};
 use std::time::{Duration, Instant};
 
 /// The number of splits and transfers; a full run has 200.
@@ -61,8 +61,11 @@ async fn splits_and_transfers_hardly_delay_writes() -> Result<()> {
     println!("{summary:?}");
     check_contiguous_ranges(&client).await?;
     ensure!(summary.refused == 0, "{} writes failed in spite of retries", summary.refused);
-    ensure!(split_ms <= SPLIT_MS_MAX * factor, "a split delays writes by {split_ms} ms");
-    ensure!(transfer_ms <= TRANSFER_MS_MAX * factor, "a transfer takes {transfer_ms} ms");
+    speed::check(split_ms <= SPLIT_MS_MAX * factor, format!("a split: {split_ms:.1} ms"))?;
+    speed::check(
+        transfer_ms <= TRANSFER_MS_MAX * factor,
+        format!("a transfer: {transfer_ms:.1} ms"),
+    )?;
     cluster.finish(PEER_LOST).await
 }
 

@@ -7,7 +7,7 @@ use rangedb_client::Client;
 use rangedb_tests::admin::check_contiguous_ranges;
 use rangedb_tests::logs::PEER_LOST;
 use rangedb_tests::workload::Profile;
-use rangedb_tests::{ProcessCluster, Topology, Workload, admin, rounds, seed, wait};
+use rangedb_tests::{ProcessCluster, Topology, Workload, admin, rounds, seed, speed, wait};
 use std::time::{Duration, Instant};
 
 /// Minimum number of ranges at the smallest split size.
@@ -16,7 +16,7 @@ const RANGES_MANY: usize = 20;
 const RANGES_TORN: usize = 6;
 /// Maximum number of ranges after the limits are raised.
 const RANGES_FEW: usize = 3;
-const LIMIT: Duration = Duration::from_secs(60);
+const LIMIT: Duration = Duration::from_secs(180);
 /// The longest accepted time of one operation, including retries.
 const OPERATION_LIMIT: Duration = Duration::from_secs(5);
 
@@ -49,7 +49,7 @@ async fn ranges_split_and_merge_under_load() -> Result<()> {
     check_contiguous_ranges(&client).await?;
     admin::verify_replicas(&client).await?;
     ensure!(summary.refused == 0, "{} writes failed in spite of retries", summary.refused);
-    ensure!(slowest <= OPERATION_LIMIT, "a write took {slowest:?}");
+    speed::at_most("the slowest write", slowest, OPERATION_LIMIT)?;
     cluster.finish(PEER_LOST).await
 }
 

@@ -4,7 +4,7 @@ use anyhow::{Result, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use rangedb_tests::logs::PEER_LOST;
 use rangedb_tests::workload::{Profile, percentile_ms};
-use rangedb_tests::{ProcessCluster, Topology, Workload, admin, full, http, seed, wait};
+use rangedb_tests::{ProcessCluster, Topology, Workload, admin, full, http, seed, speed, wait};
 use std::time::{Duration, Instant};
 
 /// Writes while the node is down.
@@ -73,14 +73,14 @@ async fn a_returning_node_catches_up_by_snapshot_without_delaying_writes() -> Re
     ensure!(admin::verify_replicas(&client).await? == 3, "three replicas");
     println!(
         "ready {:?} after the start; p50/p99 before {:.1}/{:.1} ms, during catch-up \
-         {:.1}/{:.1} ms; longest pause {pause:?}",
+         {:.1}/{:.1} ms",
         caught_up - started,
         percentile_ms(&before, 5000),
         percentile_ms(&before, 9900),
         percentile_ms(&during, 5000),
         percentile_ms(&during, 9900),
     );
-    ensure!(pause <= PAUSE_LIMIT, "writes paused for {pause:?}");
+    speed::at_most("the longest pause of writes", pause, PAUSE_LIMIT)?;
     cluster.finish(PEER_LOST).await
 }
 

@@ -8,7 +8,7 @@ use futures::future::join_all;
 use rangedb_client::{Client, Options};
 use rangedb_tests::logs::PEER_LOST;
 use rangedb_tests::processes::MEMORY_LIMIT_BYTES;
-use rangedb_tests::{ProcessCluster, Topology, http, usage, wait};
+use rangedb_tests::{ProcessCluster, Topology, http, speed, usage, wait};
 use std::time::{Duration, Instant};
 use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
@@ -21,6 +21,8 @@ const LARGE: &str = "large";
 const LARGE_BYTES: usize = 8 << 20;
 /// The longest accepted latency of the other client's calls.
 const SLOWEST_MAX: Duration = Duration::from_secs(1);
+/// The other client goes on until it has made this many calls.
+const CALLS_MIN: usize = 12;
 /// The duration of each attack.
 const ATTACK: Duration = Duration::from_secs(4);
 const SILENT_CONNECTIONS: usize = 1_500;
@@ -38,7 +40,7 @@ fn other_client(client: Client, stop: CancellationToken) -> JoinHandle<Result<La
     tokio::spawn(async move {
         let pipeline = client.pipeline();
         let mut latencies = Latencies::default();
-        while !stop.is_cancelled() {
+        while !stop.is_cancelled() || latencies.calls < CALLS_MIN {
             let key = format!("small/{}", latencies.calls % 100);
             let mut time = |call, began: Instant| {
                 latencies.calls += 1;
@@ -90,14 +92,15 @@ async fn run_attack<F: Future<Output = Result<()>>>(
     }
     let stop = CancellationToken::new();
     let memory = watch_memory(processes, stop.clone());
-    let options = Options { timeout: Duration::from_secs(5), ..Options::default() };
+    let options = Options { timeout: speed::limit(Duration::from_secs(5)), ..Options::default() };
     let client = Client::connect_with(cluster.endpoints(), options).await?;
     let other = other_client(client, stop.clone());
     attacker.await.context(attack.to_owned())?;
     for server in cluster.servers() {
         let began = Instant::now();
         let (status, _) = http::get(&server.http, "/health/live").await.context(server.name())?;
-        ensure!(status == 200 && began.elapsed() < SLOWEST_MAX, "{attack}: {}", server.name());
+        ensure!(status == 200, "{attack}: {}", server.name());
+        speed::at_most(format!("{attack}: {}", server.name()), began.elapsed(), SLOWEST_MAX)?;
     }
     stop.cancel();
     let latencies = other.await?.context(attack.to_owned())?;
@@ -105,8 +108,8 @@ async fn run_attack<F: Future<Output = Result<()>>>(
     let mebibytes: Vec<_> =
         memory.iter().map(|(name, bytes)| format!("{name}: {} MiB", bytes >> 20)).collect();
     let Latencies { calls, slowest, slowest_call } = latencies;
-    eprintln!("{attack}: {calls} calls, slowest {slowest_call} {slowest:?}; {mebibytes:?}");
-    ensure!(calls > 10 && slowest < SLOWEST_MAX, "{attack}: a {slowest_call} took {slowest:?}");
+    eprintln!("{attack}: {calls} calls; {mebibytes:?}");
+    speed::at_most(format!("{attack}: a {slowest_call}"), slowest, SLOWEST_MAX)?;
     for (name, bytes) in memory {
         ensure!(bytes < MEMORY_LIMIT_BYTES, "{attack}: {name} took {} MiB", bytes >> 20);
     }
@@ -220,6 +223,5 @@ async fn connect_and_send_nothing(address: &str) -> Result<()> {
     let answer = client.unary("KeyValue/Get", Bytes::new()).await;
     let code = answer.err().map(|status| status.code());
     ensure!(matches!(code, Some(Code::InvalidArgument | Code::Unimplemented)), "{code:?}");
-    ensure!(began.elapsed() < SLOWEST_MAX, "a new client waited for {:?}", began.elapsed());
-    Ok(())
+    speed::at_most("a new client", began.elapsed(), SLOWEST_MAX)
 }

@@ -4,7 +4,7 @@ use anyhow::{Context as _, Result, ensure};
 use rangedb_tests::logs::PEER_LOST;
 use rangedb_tests::processes::ServerProcess;
 use rangedb_tests::workload::{Profile, format_times};
-use rangedb_tests::{ProcessCluster, Topology, Workload, admin, rounds, seed, wait};
+use rangedb_tests::{ProcessCluster, Topology, Workload, admin, rounds, seed, speed, wait};
 use std::time::{Duration, Instant};
 
 /// Writes must resume within this time after every kill.
@@ -46,7 +46,7 @@ async fn no_acknowledged_write_is_lost_when_each_process_is_killed_in_turn() -> 
     println!("{summary:?}");
     println!("{}", format_times("writes resumed after a kill", &durations));
     let slow: Vec<_> = times.iter().filter(|(_, time)| *time > RESUME_LIMIT).collect();
-    ensure!(slow.is_empty(), "writes did not resume in {RESUME_LIMIT:?}: {slow:?}");
+    speed::check(slow.is_empty(), format!("resumed later than {RESUME_LIMIT:?}: {slow:?}"))?;
     cluster.finish(PEER_LOST).await
 }
 
@@ -84,6 +84,6 @@ async fn a_gateway_killed_in_the_middle_of_a_stream_loses_nothing() -> Result<()
     let finished = workload.stop().await?;
     println!("{:?}", finished.verify(&cluster.client().await?).await?);
     println!("{}", format_times("streams resumed after a gateway was killed", &times));
-    ensure!(times.iter().all(|time| *time <= RESUME_LIMIT), "{times:?}");
+    speed::at_most("resuming", times.into_iter().max().unwrap_or_default(), RESUME_LIMIT)?;
     cluster.finish(PEER_LOST).await
 }

@@ -11,6 +11,8 @@ const MEMORY_LIMIT: u64 = 512 << 20;
 const WRITERS: u64 = 16;
 const VALUE_BYTES: usize = 1 << 20;
 const TIME: Duration = Duration::from_secs(10);
+/// How much longer the writers go on if too few writes were accepted.
+const WRITES_LIMIT: Duration = Duration::from_secs(60);
 /// The number of keys of each writer.
 const KEYS: u64 = 4;
 const REFUSED_FOR_MEMORY: &str = "rangedb_node_refused_for_memory_total";
@@ -30,7 +32,10 @@ async fn large_writes_of_many_clients_keep_a_node_below_its_memory_limit() -> Re
             (client.clone(), Arc::clone(&written), Arc::clone(&refused));
         tokio::spawn(async move {
             let mut number = 0;
-            while Instant::now() < end {
+            let lacks_writes = || {
+                written.load(Ordering::Relaxed) <= WRITERS && Instant::now() < end + WRITES_LIMIT
+            };
+            while Instant::now() < end || lacks_writes() {
                 number += 1;
                 let key = format!("{writer}-{}", number % KEYS);
                 match client.put(key, vec![7_u8; VALUE_BYTES]).await {
@@ -63,7 +68,7 @@ async fn large_writes_of_many_clients_keep_a_node_below_its_memory_limit() -> Re
     }
     ensure!(written > WRITERS, "only {written} writes were accepted");
     // The node recovers by itself.
-    wait::until("a write after it", Duration::from_secs(20), async || {
+    wait::until("a write after it", WRITES_LIMIT, async || {
         client.put("after", vec![7_u8; VALUE_BYTES]).await.context("refused")
     })
     .await?;

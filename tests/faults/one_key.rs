@@ -25,6 +25,8 @@ const SPLIT_KEYS: [&str; 8] =
 const CALL_LIMIT: Duration = Duration::from_secs(4);
 /// Timeout of the reads at the end.
 const FINAL_READ_LIMIT: Duration = Duration::from_secs(20);
+/// How long the clients may go on after the faults, until they have recorded enough events.
+const EVENTS_LIMIT: Duration = Duration::from_secs(90);
 /// Maximum number of versions read again at the end.
 const OLD_READS_MAX: usize = 500;
 
@@ -47,9 +49,14 @@ enum Kind {
 }
 
 /// State shared by all clients.
+#[derive(Default)]
 struct Shared {
     stop: AtomicBool,
     next: AtomicU64,
+    /// The numbers of events of each kind.
+    puts: AtomicU64,
+    replaced: AtomicU64,
+    reads: AtomicU64,
 }
 
 /// The record of one client.
@@ -86,6 +93,8 @@ async fn write(gateways: Arc<Gateways>, number: usize, shared: Arc<Shared>) -> R
         };
         match written {
             Ok(version) => {
+                let count = if kind == Kind::Put { &shared.puts } else { &shared.replaced };
+                count.fetch_add(1, Ordering::Relaxed);
                 record.events.push(Event { begun, ended: Instant::now(), version, value, kind });
             }
             Err(Error::OutcomeUnknown { .. }) => {}
@@ -118,6 +127,7 @@ async fn read(gateways: Arc<Gateways>, number: usize, shared: Arc<Shared>) -> Re
         match found(client.get(KEY).await)? {
             Some(found) => {
                 let (version, value, kind) = (found.version, found.value, Kind::Read);
+                shared.reads.fetch_add(1, Ordering::Relaxed);
                 record.events.push(Event { begun, ended: Instant::now(), version, value, kind });
             }
             None => wait::let_run(Duration::from_millis(5)).await,
@@ -197,7 +207,7 @@ async fn versions_order_all_writes_of_one_key_under_all_faults() -> Result<()> {
     let options = rangedb_client::Options { timeout: CALL_LIMIT, ..Default::default() };
     let gateways = Gateways::connect(cluster.endpoints(), options).await?;
     let workload = Workload::start(&cluster.endpoints(), Profile::new(seed)).await?;
-    let shared = Arc::new(Shared { stop: AtomicBool::new(false), next: AtomicU64::new(0) });
+    let shared = Arc::new(Shared::default());
     let both = || (Arc::clone(&gateways), Arc::clone(&shared));
     let mut tasks = Vec::new();
     for number in 0..WRITERS {
@@ -209,6 +219,13 @@ async fn versions_order_all_writes_of_one_key_under_all_faults() -> Result<()> {
         tasks.push(tokio::spawn(read(gateways, number, shared)));
     }
     chaos::inject(&mut cluster, seed, seconds(SECONDS), &SPLIT_KEYS.map(str::to_owned)).await?;
+    let enough = wait::until("there are enough events for a result", EVENTS_LIMIT, async || {
+        let [puts, reads, replaced] =
+            [&shared.puts, &shared.reads, &shared.replaced].map(|it| it.load(Ordering::Relaxed));
+        ensure!(puts > 100 && reads > 100 && replaced > 10, "{puts}, {reads} and {replaced}");
+        Ok(())
+    })
+    .await;
     shared.stop.store(true, Ordering::Relaxed);
     let (mut events, mut refused) = (Vec::new(), Vec::new());
     for task in tasks {
@@ -226,7 +243,7 @@ async fn versions_order_all_writes_of_one_key_under_all_faults() -> Result<()> {
         "{puts} puts, {replaced} conditional writes, {} refused, {reads} reads; {reread} versions read again",
         refused.len()
     );
-    ensure!(puts > 100 && reads > 100 && replaced > 10, "too few events for a result");
+    enough?;
     admin::check_contiguous_ranges(&client).await?;
     admin::verify_replicas(&client).await?;
     cluster.finish(UNDER_FAULTS).await

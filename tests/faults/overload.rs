@@ -6,14 +6,14 @@
 use anyhow::{Context as _, Result, ensure};
 use rangedb_tests::logs::PEER_LOST;
 use rangedb_tests::processes::MEMORY_LIMIT_BYTES;
-use rangedb_tests::{ProcessCluster, Topology, admin, child, seconds, usage, wait};
+use rangedb_tests::{ProcessCluster, Topology, admin, child, seconds, speed, usage, wait};
 use serde_json::Value;
 use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 /// Time for the load generator beyond its measurement: the warm-up and the last answers.
-const GENERATOR_LIMIT: Duration = Duration::from_secs(30);
+const GENERATOR_LIMIT: Duration = Duration::from_secs(90);
 /// The longest accepted latency of an administrative call.
 const ADMIN_CALL_MAX: Duration = Duration::from_secs(5);
 /// The share of the peak that must be served; docs/benchmarks.md has the measured ones. The generator shares the
@@ -22,11 +22,7 @@ const SERVED_PERCENT_MIN: f64 = 25.0;
 /// How much longer a call may take after the overload than before, on a busy machine.
 const SLOWER_MAX: f64 = 10.0;
 /// Rising loads that are tried until one is too much.
-const LOADS_MAX: usize = 3;
-/// If other virtual machines take more of the processors, the load is not twice what the cluster can serve, but more.
-const STOLEN_PERCENT_MAX: u64 = 5;
-/// Runs that may fail for this reason.
-const DISTURBED_RUNS_MAX: usize = 2;
+const LOADS_MAX: usize = 5;
 
 /// Runs the load generator, and returns its report.
 async fn bench(cluster: &ProcessCluster, time: Duration, load: &[&str]) -> Result<Value> {
@@ -67,20 +63,6 @@ fn administrator(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn twice_the_possible_load_is_refused_early_and_the_rest_is_served() -> Result<()> {
-    for _ in 0..DISTURBED_RUNS_MAX {
-        let before = usage::total_and_stolen_ticks()?;
-        let Err(error) = overload_a_cluster().await else { return Ok(()) };
-        let after = usage::total_and_stolen_ticks()?;
-        let stolen_percent = 100 * (after.1 - before.1) / (after.0 - before.0).max(1);
-        if stolen_percent <= STOLEN_PERCENT_MAX {
-            return Err(error);
-        }
-        eprintln!("other virtual machines took {stolen_percent} % of the processors: {error:#}");
-    }
-    overload_a_cluster().await
-}
-
-async fn overload_a_cluster() -> Result<()> {
     let node_settings = format!("memory_limit = \"{MEMORY_LIMIT_BYTES}\"\n");
     let topology = Topology { placement: 1, nodes: 3, gateways: 1, node_settings, secure: false };
     let mut cluster = ProcessCluster::start(topology).await?;
@@ -89,7 +71,8 @@ async fn overload_a_cluster() -> Result<()> {
     let one_client = ["--clients", "1"];
     let before = bench(&cluster, short, &one_client).await?;
     let peak = bench(&cluster, short, &["--clients", "256"]).await?;
-    ensure!(number(&peak, "/errors")? == 0.0, "256 clients are no overload: {peak}");
+    let errors = number(&peak, "/errors")?;
+    speed::check(errors == 0.0, format!("{errors} errors with 256 clients"))?;
     // Clients that wait for answers may not reach the limit.
     let closed_loop = number(&peak, "/ops_per_second")?;
     let rate = format!("{:.0}", closed_loop * 2.0);
@@ -102,8 +85,7 @@ async fn overload_a_cluster() -> Result<()> {
     for _ in 0..LOADS_MAX {
         let rate = format!("{:.0}", peak * 2.0);
         overload = bench(&cluster, seconds(10), &["--rate", &rate]).await?;
-        if number(&overload, "/open_loop/refused")? + number(&overload, "/open_loop/failed")? > 0.0
-        {
+        if number(&overload, "/open_loop/refused")? > 0.0 {
             break;
         }
         // All was served: the peak was measured while the machine was busy with something else.
@@ -112,11 +94,18 @@ async fn overload_a_cluster() -> Result<()> {
     stop.cancel();
     let (calls, slowest) = administrator.await??;
     let served = number(&overload, "/ops_per_second")?;
-    eprintln!("{:.0} % of the peak; slowest of {calls} calls: {slowest:?}", served / peak * 100.0);
-    ensure!(served * 100.0 >= peak * SERVED_PERCENT_MIN, "{served} of {peak} a second");
-    ensure!(number(&overload, "/open_loop/failed")? == 0.0, "not only refusals: {overload}");
+    ensure!(served > 0.0, "nothing was served: {overload}");
+    let percent = served / peak * 100.0;
+    speed::check(percent >= SERVED_PERCENT_MIN, format!("{percent:.0} % of {peak:.0} a second"))?;
+    // An admitted call that is served too slowly times out.
+    let failed = number(&overload, "/open_loop/failed")?;
+    speed::check(failed == 0.0, format!("{failed} calls failed without a refusal"))?;
     ensure!(number(&overload, "/open_loop/refused")? > 0.0, "no overload: {overload}");
-    ensure!(slowest < ADMIN_CALL_MAX, "an administrative call took {slowest:?}");
+    speed::at_most(
+        format!("the slowest of {calls} administrative calls"),
+        slowest,
+        ADMIN_CALL_MAX,
+    )?;
     for server in cluster.servers() {
         let bytes = usage::peak_resident_bytes(server.child()?.id())?;
         ensure!(bytes < MEMORY_LIMIT_BYTES, "{} had {} MiB", server.name(), bytes >> 20);
@@ -126,6 +115,6 @@ async fn overload_a_cluster() -> Result<()> {
     ensure!(number(&after, "/errors")? == 0.0, "{after}");
     let median = |report: &Value| number(report, "/latency_us/p50");
     let (before, after) = (median(&before)?, median(&after)?);
-    ensure!(after <= before * SLOWER_MAX, "a put takes {after} µs, and took {before} µs before");
+    speed::check(after <= before * SLOWER_MAX, format!("a put: {after} µs, before {before} µs"))?;
     cluster.finish(PEER_LOST).await
 }

@@ -4,7 +4,7 @@ use anyhow::{Context as _, Result, ensure};
 use rangedb_client::{Options, RetryAdvice};
 use rangedb_tests::logs::PEER_LOST;
 use rangedb_tests::workload::{Profile, format_times};
-use rangedb_tests::{ProcessCluster, Topology, Workload, admin, rounds, seed, wait};
+use rangedb_tests::{ProcessCluster, Topology, Workload, admin, rounds, seed, speed, wait};
 use std::time::{Duration, Instant};
 
 const RESUME_LIMIT: Duration = Duration::from_secs(5);
@@ -45,8 +45,8 @@ async fn timestamps_never_go_back_when_the_placement_leader_is_killed() -> Resul
     println!("{:?}", finished.verify(&client).await?);
     println!("{}", format_times("writes resumed after placement's leader was killed", &times));
     println!("{}", format_times("reads meanwhile", &reads));
-    ensure!(times.iter().all(|time| *time <= RESUME_LIMIT), "{times:?}");
-    ensure!(reads.iter().all(|time| *time <= READ_LIMIT), "{reads:?}");
+    speed::at_most("resuming", times.into_iter().max().unwrap_or_default(), RESUME_LIMIT)?;
+    speed::at_most("a read", reads.into_iter().max().unwrap_or_default(), READ_LIMIT)?;
     cluster.finish(PEER_LOST).await
 }
 
@@ -85,7 +85,8 @@ async fn reads_continue_and_writes_wait_while_all_of_placement_is_down() -> Resu
     let took = begun.elapsed();
     let Err(error) = refused else { anyhow::bail!("a write without a timestamp") };
     ensure!(error.retry_advice() == RetryAdvice::Safe, "nothing was applied: {error}");
-    ensure!((1500..3500).contains(&took.as_millis()), "not at its deadline: {took:?}");
+    ensure!(took >= Duration::from_millis(1500), "refused before its deadline: {took:?}");
+    speed::at_most("a write with a timeout of 2 s", took, Duration::from_millis(3500))?;
 
     let returned = Instant::now();
     for member in &mut cluster.placement {
@@ -101,8 +102,8 @@ async fn reads_continue_and_writes_wait_while_all_of_placement_is_down() -> Resu
         "writes resumed {resumed:?} after the start of placement, which was ready after {:?}",
         ready - returned
     );
-    ensure!(resumed <= RETURN_LIMIT, "{resumed:?}");
-    ensure!(reads.iter().all(|time| *time <= READ_LIMIT), "{reads:?}");
+    speed::at_most("resuming", resumed, RETURN_LIMIT)?;
+    speed::at_most("a read", reads.into_iter().max().unwrap_or_default(), READ_LIMIT)?;
     let finished = workload.stop().await?;
     println!("{:?}", finished.verify(&client).await?);
     cluster.finish(PEER_LOST).await

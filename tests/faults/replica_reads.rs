@@ -8,7 +8,7 @@ use rangedb_client::proto::TransferLeaderRequest;
 use rangedb_client::{Client, Consistency, Error, Options, RangeQuery};
 use rangedb_tests::admin::split_at;
 use rangedb_tests::logs::PEER_LOST;
-use rangedb_tests::{ProcessCluster, Topology, admin, http, rounds, seed, wait};
+use rangedb_tests::{ProcessCluster, Topology, admin, http, rounds, seed, speed, wait};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -21,8 +21,8 @@ const RANGES: usize = 12;
 /// Time without use after which a range is quiescent.
 const QUIESCENT_AFTER: Duration = Duration::from_secs(6);
 const ROUNDS: usize = 8;
-/// Maximum time between two writes, on a busy machine.
-const TURN_MAX_MS: u64 = 1_500;
+/// Allowance for the difference between the oracle's time and the clock of this test.
+const CLOCK_ALLOWANCE: Duration = Duration::from_secs(1);
 
 fn key(number: usize) -> String {
     format!("key/{number:03}")
@@ -71,7 +71,7 @@ async fn every_range_closes_timestamps_also_when_quiescent() -> Result<()> {
     let limit = CLOSED_AGE_MAX.as_secs_f64();
     wait::until(
         "all replicas have a recent closed timestamp",
-        Duration::from_secs(20),
+        speed::limit(Duration::from_secs(20)),
         async || {
             let age = closed_age(&cluster).await?;
             ensure!(age < limit, "{age} s");
@@ -97,10 +97,9 @@ async fn every_range_closes_timestamps_also_when_quiescent() -> Result<()> {
         }
     }
     let answered = answered_by_replicas(&cluster).await? - before;
-    println!(
-        "oldest closed timestamp {oldest:.2} s; replicas answered {answered} of {asked} reads"
-    );
-    ensure!(oldest < (CLOSED_AGE_MAX + ALLOWANCE).as_secs_f64(), "{oldest} s old");
+    println!("replicas answered {answered} of {asked} reads");
+    let oldest = Duration::from_secs_f64(oldest);
+    speed::at_most("the age of a closed timestamp", oldest, CLOSED_AGE_MAX + ALLOWANCE)?;
     ensure!(answered >= asked * 0.9, "leaders answered too many reads: {answered} of {asked}");
     cluster.finish(&[]).await
 }
@@ -120,12 +119,15 @@ async fn stale_reads_need_no_leader_and_are_no_older_than_asked() -> Result<()> 
     let millis = |at: Instant| u64::try_from((at - began).as_millis()).unwrap_or_default();
     // Each value is the time before it was written.
     let other = cluster.client_of(1).await?;
+    let mut acknowledged = Vec::new();
     for _ in 0..rounds(20) {
-        client.put(key(3), millis(Instant::now()).to_string()).await?;
+        let value = millis(Instant::now());
+        client.put(key(3), value.to_string()).await?;
         let at = Instant::now();
+        acknowledged.push((at, value));
         let found = read(&other).await?;
-        // The value for that time was written at most one turn earlier.
-        let oldest = millis(at).saturating_sub(u64::try_from(age.as_millis())? + TURN_MAX_MS);
+        let old_enough = acknowledged.iter().rfind(|(then, _)| at - *then > age + CLOCK_ALLOWANCE);
+        let oldest = old_enough.map_or(0, |(_, value)| *value);
         ensure!(found >= oldest, "a value of {found} ms, asked at {} ms", millis(at));
         ensure!(read(&client).await? >= found, "the writer reads at least its own writes");
         wait::let_run(Duration::from_millis(500)).await;
@@ -141,8 +143,9 @@ async fn stale_reads_need_no_leader_and_are_no_older_than_asked() -> Result<()> 
     let found = read(&other).await?;
     let took = at.elapsed();
     server.child()?.signal("-CONT")?;
-    println!("{took:?} for a stale read while its leader was paused: {found}");
-    ensure!(took < Duration::from_secs(1), "{took:?}");
+    let old_enough = acknowledged.iter().rfind(|(then, _)| at - *then > age + CLOCK_ALLOWANCE);
+    ensure!(old_enough.is_none_or(|(_, value)| found >= *value), "a value of {found} ms");
+    speed::at_most("a stale read while its leader is paused", took, Duration::from_secs(1))?;
     cluster.finish(PEER_LOST).await
 }
 

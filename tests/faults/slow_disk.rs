@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result, ensure};
 use rangedb_raft_log::fault::SyncBehaviour;
 use rangedb_tests::workload::Profile;
-use rangedb_tests::{InProcessCluster, Workload, admin, seed, wait};
+use rangedb_tests::{InProcessCluster, Workload, admin, seed, speed, wait};
 use std::time::{Duration, Instant};
 
 const SLOW: Duration = Duration::from_millis(400);
@@ -26,7 +26,7 @@ async fn a_node_with_a_slow_disk_hands_its_leaderships_over() -> Result<()> {
     let slow = cluster.nodes.iter().find(|node| node.address() == address).context("it is ours")?;
     slow.disk.set_sync(SyncBehaviour::Slow(SLOW));
     let begun = Instant::now();
-    wait::until("another node leads", LIMIT, async || {
+    wait::until("another node leads", speed::limit(LIMIT), async || {
         let now = admin::ranges(&client).await?;
         ensure!(now[0].leader_node_id != range.leader_node_id, "it still leads");
         Ok(())
@@ -38,9 +38,8 @@ async fn a_node_with_a_slow_disk_hands_its_leaderships_over() -> Result<()> {
     wait::let_run(STEADY_TIME).await;
     let latencies = workload.latencies(steady_since, Instant::now());
     let median = latencies.get(latencies.len() / 2).copied().context("nothing is written")?;
-    println!("a write takes {median:?}");
     // The two other nodes are a majority.
-    ensure!(median < SLOW / 2, "writes wait for the slow disk: {median:?}");
+    speed::at_most("the median write beside a slow disk", median, SLOW / 2)?;
     slow.disk.set_sync(SyncBehaviour::Normal);
     let summary = workload.stop().await?.verify(&client).await?;
     ensure!(summary.refused == 0, "{} writes failed in spite of retries", summary.refused);

@@ -166,7 +166,7 @@ fn is_whole(versions: &[Version]) -> Result<bool> {
 /// Reads the span in all ways. Returns the number of reads.
 async fn read(client: Client, reader: usize, stop: Arc<AtomicBool>) -> Result<usize> {
     let mut reads = 0;
-    while !stop.load(Ordering::Relaxed) {
+    while !stop.load(Ordering::Relaxed) || reads * READERS <= OPERATIONS_MIN {
         match read_once(&client, reader + reads).await {
             Ok(()) => reads += 1,
             // The gateway of a range read may be killed between two pages.

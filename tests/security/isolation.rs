@@ -7,7 +7,7 @@ use rangedb_client::proto::{
 };
 use rangedb_tests::logs::UNDER_FAULTS;
 use rangedb_tests::secured::Caller;
-use rangedb_tests::{ProcessCluster, Topology, wait};
+use rangedb_tests::{ProcessCluster, Topology, speed, wait};
 use std::time::{Duration, Instant};
 use tonic::{Code, Status};
 
@@ -83,7 +83,7 @@ async fn revoke(gateways: &[Caller; 2]) -> Result<()> {
             Ok(())
         })
         .await?;
-        ensure!(revoked.elapsed() < REVOKED_WITHIN, "{what} was valid for {:?}", revoked.elapsed());
+        speed::at_most(format!("the revocation of {what}"), revoked.elapsed(), REVOKED_WITHIN)?;
     }
     // A new login works, and the user is still who it was.
     let again = admin.with(&admin.login("traveller", PASSWORD, 0).await?);
@@ -136,7 +136,7 @@ async fn cut_off(cluster: &mut ProcessCluster, gateways: &[Caller; 2]) -> Result
     }
     let refused_after = stopped.elapsed();
     cluster.placement[0].child()?.signal("-CONT")?;
-    ensure!(refused_after < STALENESS_MAX * 2, "it took {refused_after:?}");
+    speed::at_most("until gateways refuse everybody", refused_after, STALENESS_MAX * 2)?;
     for gateway in gateways {
         wait::until("a gateway knows its callers again", LIMIT, async || Ok(put(gateway).await?))
             .await?;

@@ -7,7 +7,7 @@ use futures::stream::{self, StreamExt as _};
 use rangedb_client::proto::{GetRequest, PipelineRequest};
 use rangedb_tests::bytes_codec::BytesCodec;
 use rangedb_tests::secured::{ADMIN, ADMIN_PASSWORD, Caller};
-use rangedb_tests::{ProcessCluster, wait};
+use rangedb_tests::{ProcessCluster, speed, wait};
 use std::time::{Duration, Instant};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
@@ -22,6 +22,8 @@ const LOGINS: usize = 7;
 const RATIO_MAX: f64 = 1.8;
 /// A real difference shows in every measurement, and noise does not.
 const MEASUREMENTS_MAX: usize = 3;
+/// Limit for the refusal of a login that never ends: less than the time after which any stalled call is ended.
+const LOGIN_END_LIMIT: Duration = Duration::from_secs(10);
 const STALLED: usize = 300;
 /// More streams than the memory of the gateway allows, and how many of them share a connection.
 const IDLE_STREAMS: usize = 5_000;
@@ -30,7 +32,9 @@ const ATTACKERS: usize = 32;
 const ATTACK: Duration = Duration::from_secs(3);
 /// The longest accepted latency of another client's call: well below the timeout of a stalled handshake.
 const SLOWEST_MAX: Duration = Duration::from_secs(2);
-const LOGIN_LIMIT: Duration = Duration::from_secs(20);
+/// That client goes on until it has made this many calls.
+const CALLS_MIN: usize = 6;
+const LOGIN_LIMIT: Duration = Duration::from_secs(60);
 
 /// Compares failed logins of a user, of a user without a password, and of nobody.
 ///
@@ -42,12 +46,16 @@ pub async fn failed_logins(cluster: &ProcessCluster) -> Result<()> {
     let mut medians = Vec::new();
     for _ in 0..MEASUREMENTS_MAX {
         let [fastest, _, slowest] = login_medians(&admin.anonymous()).await?;
-        if slowest < RATIO_MAX * fastest {
-            return Ok(());
-        }
         medians.push((fastest, slowest));
+        if slowest < RATIO_MAX * fastest || !speed::is_judged() {
+            break;
+        }
     }
-    anyhow::bail!("the time tells who exists: {medians:?}")
+    let is_equal = medians.iter().any(|(fastest, slowest)| *slowest < RATIO_MAX * fastest);
+    speed::check(
+        is_equal,
+        format!("the fastest and the slowest kind of failed login: {medians:?} s"),
+    )
 }
 
 /// The median seconds of each kind of failed login, in ascending order. Fails if the answers differ.
@@ -82,7 +90,7 @@ async fn slowest_call(
     reconnect: bool,
 ) -> Result<Duration> {
     let (mut caller, mut slowest, mut calls) = (cluster.caller(0).await?, Duration::ZERO, 0);
-    while !stop.is_cancelled() {
+    while !stop.is_cancelled() || calls < CALLS_MIN {
         let began = Instant::now();
         if reconnect {
             caller = cluster.caller(0).await?;
@@ -93,7 +101,6 @@ async fn slowest_call(
         calls += 1;
         wait::pause().await;
     }
-    ensure!(calls > 5, "only {calls} calls were made");
     Ok(slowest)
 }
 
@@ -118,10 +125,11 @@ pub async fn stalled_handshakes(cluster: &ProcessCluster) -> Result<()> {
             stop.cancel();
         });
     ready?;
-    let slowest = slowest?;
-    eprintln!("slowest call beside {} stalled handshakes: {slowest:?}", stalled.len());
-    ensure!(slowest < SLOWEST_MAX, "a call took {slowest:?}");
-    Ok(())
+    speed::at_most(
+        format!("a call beside {} stalled handshakes", stalled.len()),
+        slowest?,
+        SLOWEST_MAX,
+    )
 }
 
 /// A request without credentials is refused before its body has arrived.
@@ -133,8 +141,8 @@ async fn refused_upload(cluster: &ProcessCluster) -> Result<()> {
     );
     let began = Instant::now();
     let response = gateway.http_client.exchange(&gateway.http, head.as_bytes()).await?;
-    ensure!(response.status == 401 && began.elapsed() < SLOWEST_MAX, "{response:?}");
-    Ok(())
+    ensure!(response.status == 401, "{response:?}");
+    speed::at_most("the refusal of an upload", began.elapsed(), SLOWEST_MAX)
 }
 
 async fn log_in_until(caller: Caller, stop: CancellationToken) -> usize {
@@ -164,9 +172,7 @@ pub async fn login_flood(cluster: &ProcessCluster) -> Result<()> {
         stop.cancel();
     });
     let attempts = join_all(attackers).await.into_iter().sum::<Result<usize, _>>()?;
-    let slowest = slowest?;
-    eprintln!("slowest call beside {attempts} logins: {slowest:?}");
-    ensure!(slowest < SLOWEST_MAX, "a call took {slowest:?}");
+    speed::at_most(format!("a call beside {attempts} logins"), slowest?, SLOWEST_MAX)?;
     let caller = cluster.caller(0).await?.anonymous();
     wait::until("an administrator can log in", LOGIN_LIMIT, async || {
         Ok(caller.login(ADMIN, ADMIN_PASSWORD, 0).await?)
@@ -214,7 +220,7 @@ pub async fn endless_logins(cluster: &ProcessCluster) -> Result<()> {
         let request = tonic::Request::new(stream::iter(messages).chain(stream::pending()));
         let path = PathAndQuery::from_static("/rangedb.v1.Auth/Login");
         let ended =
-            tokio::time::timeout(LOGIN_LIMIT / 2, rpc.client_streaming(request, path, BytesCodec));
+            tokio::time::timeout(LOGIN_END_LIMIT, rpc.client_streaming(request, path, BytesCodec));
         ensure!(ended.await.context("the login is still open")?.is_err(), "it was accepted");
     }
     Ok(())

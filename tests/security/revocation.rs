@@ -8,7 +8,7 @@ use rangedb_client::proto::{
     RevokeTokensRequest, WatchRequest,
 };
 use rangedb_tests::secured::Caller;
-use rangedb_tests::{ProcessCluster, wait};
+use rangedb_tests::{ProcessCluster, speed, wait};
 use std::time::Duration;
 use tokio::time::timeout;
 use tonic::{Code, Status};
@@ -49,7 +49,7 @@ async fn watch(admin: &Caller) -> Result<()> {
     let put = PutRequest { key: "after the revocation".into(), ..PutRequest::default() };
     admin.key_value().put(admin.request(put)).await?;
     loop {
-        let next = timeout(REVOKED_WITHIN, responses.message()).await;
+        let next = timeout(speed::limit(REVOKED_WITHIN), responses.message()).await;
         match next.context("a watch of a revoked key is still open")? {
             Ok(Some(response)) => ensure!(response.changes.is_empty(), "it got {response:?}"),
             end => return ensure_refused("a watch", end),
@@ -70,7 +70,7 @@ async fn pipeline(admin: &Caller) -> Result<()> {
     let mut results = caller.key_value().pipeline(request).await?.into_inner();
     results.message().await?.context("a result")?;
     admin.auth().delete_api_key(admin.request(DeleteApiKeyRequest { id })).await?;
-    let end = timeout(REVOKED_WITHIN, results.message()).await;
+    let end = timeout(speed::limit(REVOKED_WITHIN), results.message()).await;
     ensure_refused("a pipeline", end.context("a pipeline of a revoked key is still open")?)
 }
 

@@ -21,6 +21,7 @@ pub mod ports;
 pub mod processes;
 pub mod secured;
 pub mod small_disk;
+pub mod speed;
 pub mod spread;
 pub mod usage;
 pub mod wait;
@@ -31,6 +32,7 @@ pub use in_process::InProcessCluster;
 pub use processes::{ProcessCluster, ServerProcess, Topology};
 pub use workload::Workload;
 
+use std::io::Write as _;
 use std::time::Duration;
 
 /// The number of rounds of a test, or the size of its full run: `RANGEDB_TEST_ROUNDS`, or `default`, which fits
@@ -53,6 +55,25 @@ pub fn seconds(default: u64) -> Duration {
 #[must_use]
 pub fn full() -> bool {
     std::env::var_os("RANGEDB_TEST_ROUNDS").is_some()
+}
+
+/// Reports a part of a test that cannot run on this machine. The runner hides the output of a test that passes, so the
+/// line is also appended to the file that `RANGEDB_TEST_SKIPPED` names.
+///
+/// # Errors
+/// `CI=true`, where everything must run, or the file cannot be written.
+pub fn skip(why: &str) -> anyhow::Result<()> {
+    let line = format!("SKIPPED in {}: {why}\n", std::thread::current().name().unwrap_or("a test"));
+    anyhow::ensure!(!std::env::var("CI").is_ok_and(|ci| ci == "true"), "with CI=true: {line}");
+    eprint!("{line}");
+    if let Some(path) = std::env::var_os("RANGEDB_TEST_SKIPPED") {
+        std::fs::File::options()
+            .create(true)
+            .append(true)
+            .open(path)?
+            .write_all(line.as_bytes())?;
+    }
+    Ok(())
 }
 
 /// Returns a seed and prints it, so that a failure can be replayed with `RANGEDB_TEST_SEED`.

@@ -20,11 +20,11 @@ pub struct SmallDisk {
 }
 
 impl SmallDisk {
-    /// Creates each folder and mounts a file system in memory over it. Returns `None`, with a line on stderr, where
-    /// mounting is not permitted.
+    /// Creates each folder and mounts a file system in memory over it. Returns `None`, after [`skip`](crate::skip),
+    /// where mounting is not permitted.
     ///
     /// # Errors
-    /// A folder cannot be created.
+    /// A folder cannot be created, or the test may not be skipped.
     pub fn mount_all<'a>(
         folders: impl IntoIterator<Item = &'a Path>,
         size_bytes: u64,
@@ -37,9 +37,7 @@ impl SmallDisk {
             mount.args(["-t", "tmpfs", "-o", &size, "rangedb-test"]).arg(folder);
             let mounted = mount.output();
             if !mounted.as_ref().is_ok_and(|ended| ended.status.success()) {
-                eprintln!(
-                    "skipped: mounting small file systems is not permitted here: {mounted:?}"
-                );
+                crate::skip(&format!("small file systems cannot be mounted here: {mounted:?}"))?;
                 return Ok(None);
             }
             disks.push(Self { path: folder.to_owned() });

@@ -21,18 +21,6 @@ pub fn processor_time(process_id: u32) -> Result<Duration> {
     Ok(total)
 }
 
-/// The time of all processors since the start of the machine, and the part of it that other virtual machines took, in
-/// ticks.
-///
-/// # Errors
-/// The kernel does not report them.
-pub fn total_and_stolen_ticks() -> Result<(u64, u64)> {
-    let text = fs::read_to_string("/proc/stat")?;
-    let ticks = text.split_whitespace().skip(1).take(8).map(str::parse);
-    let ticks: Vec<u64> = ticks.collect::<Result<_, _>>()?;
-    Ok((ticks.iter().sum(), *ticks.get(7).context("no stolen time")?))
-}
-
 /// Anonymous resident memory, without mapped files.
 ///
 /// # Errors

@@ -16,18 +16,22 @@ use rangedb_tests::admin::{check_contiguous_ranges, split_at};
 use rangedb_tests::isolation::{Anomaly, Level, Transaction, check};
 use rangedb_tests::logs::UNDER_FAULTS;
 use rangedb_tests::spread::Gateways;
-use rangedb_tests::{ProcessCluster, Topology, admin, chaos, seconds, seed};
+use rangedb_tests::{ProcessCluster, Topology, admin, chaos, seconds, seed, wait};
 use shared::{Mode, Shared};
 use std::fmt::Write as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
+use tokio::task::JoinHandle;
 
 /// Clients of each mode.
 const CLIENTS: u32 = 16;
 /// The run time in continuous integration.
 const SECONDS: u64 = 15;
+/// Rounds without faults that follow while an allowed anomaly is missing, and the length of each.
+const MORE_ROUNDS_MAX: u64 = 12;
+const MORE_TIME: Duration = Duration::from_secs(5);
 /// Limit of the final reads, which must succeed in spite of the faults.
 const CALL_LIMIT: Duration = Duration::from_secs(30);
 /// Limit of one call of the workload. Short, so that some outcomes stay unknown.
@@ -76,25 +80,29 @@ async fn no_isolation_level_shows_an_anomaly_that_it_forbids() -> Result<()> {
     }
     let workload_options = Options { timeout: WORKLOAD_CALL_LIMIT, ..options };
     let gateways = Gateways::connect(cluster.endpoints(), workload_options).await?;
-    let mut running = Vec::new();
-    for (at, shared) in all_shared.iter().enumerate() {
-        let run = |process| {
-            let random = StdRng::seed_from_u64(seed ^ ((at as u64) << 32) ^ u64::from(process));
-            let (shared, gateways) = (Arc::clone(shared), Arc::clone(&gateways));
-            tokio::spawn(workload::run(shared, gateways, process, random))
-        };
-        running.push((0..CLIENTS).map(run).collect::<Vec<_>>());
-    }
+    let running = start_clients(&all_shared, &gateways, seed);
     let keys: Vec<String> = all_shared.iter().flat_map(|shared| shared.split_keys()).collect();
     chaos::inject(&mut cluster, seed, seconds(SECONDS), &keys).await?;
-    stop.store(true, Ordering::Relaxed);
+    let mut histories = MODES.map(|_| Vec::new());
+    stop_clients(running, &stop, &mut histories).await?;
+    // A slow machine may not have run enough transactions to show every anomaly that a level allows.
+    for round in 1..=MORE_ROUNDS_MAX {
+        let shows_all = |(mode, history): (&Mode, &Vec<Transaction>)| {
+            let report = check(history);
+            report.statistics.committed > 0
+                && expected(*mode).into_iter().all(|kind| report.count(kind) > 0)
+        };
+        if MODES.iter().zip(&histories).all(shows_all) {
+            break;
+        }
+        stop.store(false, Ordering::Relaxed);
+        let running = start_clients(&all_shared, &gateways, seed ^ (round << 48));
+        wait::let_run(MORE_TIME).await;
+        stop_clients(running, &stop, &mut histories).await?;
+    }
     let final_gateways = Gateways::connect(cluster.endpoints(), options).await?;
     let mut violations = String::new();
-    for (shared, tasks) in all_shared.iter().zip(running) {
-        let mut history = Vec::new();
-        for task in tasks {
-            history.extend(task.await?.context(shared.mode.name)?);
-        }
+    for (shared, mut history) in all_shared.iter().zip(histories) {
         history.push(workload::read_everything(shared, &final_gateways, FINAL_CLIENT).await?);
         violations.push_str(&describe_violations(shared.mode, &history, cluster.folder())?);
     }
@@ -102,6 +110,35 @@ async fn no_isolation_level_shows_an_anomaly_that_it_forbids() -> Result<()> {
     check_contiguous_ranges(&client).await?;
     admin::verify_replicas(&client).await?;
     cluster.finish(UNDER_FAULTS).await
+}
+
+/// The tasks of the clients, by mode.
+type Clients = Vec<Vec<JoinHandle<Result<Vec<Transaction>>>>>;
+
+fn start_clients(all_shared: &[Arc<Shared>], gateways: &Arc<Gateways>, seed: u64) -> Clients {
+    let of_mode = |(at, shared): (usize, &Arc<Shared>)| {
+        let run = |process| {
+            let random = StdRng::seed_from_u64(seed ^ ((at as u64) << 32) ^ u64::from(process));
+            tokio::spawn(workload::run(Arc::clone(shared), Arc::clone(gateways), process, random))
+        };
+        (0..CLIENTS).map(run).collect()
+    };
+    all_shared.iter().enumerate().map(of_mode).collect()
+}
+
+/// Adds the transactions of the clients to the history of their mode.
+async fn stop_clients(
+    running: Clients,
+    stop: &AtomicBool,
+    histories: &mut [Vec<Transaction>],
+) -> Result<()> {
+    stop.store(true, Ordering::Relaxed);
+    for ((tasks, history), mode) in running.into_iter().zip(histories).zip(MODES) {
+        for task in tasks {
+            history.extend(task.await?.context(mode.name)?);
+        }
+    }
+    Ok(())
 }
 
 /// Describes the anomalies in the history of a mode that its level forbids.

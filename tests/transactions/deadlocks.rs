@@ -7,7 +7,7 @@ use rangedb_client::proto::error_detail::Kind;
 use rangedb_client::proto::key_value_client::KeyValueClient;
 use rangedb_client::{Client, Error, PessimisticTransaction, TransactionOptions};
 use rangedb_proto::error::detail_of;
-use rangedb_tests::{InProcessCluster, wait};
+use rangedb_tests::{InProcessCluster, speed, wait};
 use std::time::{Duration, Instant};
 use tonic::{Request, Status};
 
@@ -41,7 +41,7 @@ async fn a_deadlock_is_found_through_old_locks_and_its_victim_holds_nothing() ->
     println!("found after {took:?}: {locked:?}, {lost:?}");
     locked.context("the older one continues")?;
     ensure!(matches!(lost, Err(Error::Conflict { .. })), "{lost:?}");
-    ensure!(took < FOUND_LIMIT, "{took:?}");
+    speed::at_most("a deadlock", took, FOUND_LIMIT)?;
     let version = older.commit().await?;
     for key in ["a", "b", "z"] {
         let found = client.get(key).await?.context("it was committed")?;
@@ -82,7 +82,7 @@ async fn a_commit_and_a_transaction_that_holds_keys_do_not_wait_for_each_other()
         println!("older: {holder_is_older}; {took:?}: {held:?}, {committed:?}");
         ensure!(held.is_ok() == holder_is_older, "{held:?}");
         ensure!(committed.is_ok() != holder_is_older, "{committed:?}");
-        ensure!(took < FOUND_LIMIT, "{took:?}");
+        speed::at_most("a deadlock", took, FOUND_LIMIT)?;
         let winner: &[u8] = if held.is_ok() { b"holder" } else { b"other" };
         for key in ["a", "z"] {
             let found = client.get(key).await?.context("it was committed")?;

@@ -5,7 +5,7 @@ use futures::future::join_all;
 use rangedb_client::{Client, Error, Options, PessimisticTransaction, TransactionOptions};
 use rangedb_tests::admin::{request_leader_transfer_of_first_range, split_at};
 use rangedb_tests::logs::PEER_LOST;
-use rangedb_tests::{ProcessCluster, Topology, admin, rounds, wait};
+use rangedb_tests::{ProcessCluster, Topology, admin, rounds, speed, wait};
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -126,7 +126,7 @@ async fn deadlocks_are_found_after_the_detector_was_killed() -> Result<()> {
         server.wait_until_ready().await?;
         cluster.wait_until_replicated().await?;
     }
-    ensure!(slowest < FOUND_WITHIN, "{slowest:?}");
+    speed::at_most("the detection of a deadlock", slowest, FOUND_WITHIN)?;
     cluster.finish(PEER_LOST).await
 }
 
@@ -147,6 +147,6 @@ async fn deadlocks_are_found_while_the_detector_moves() -> Result<()> {
         println!("a deadlock while the leader moves: {found}");
         slowest = slowest.max(found.after);
     }
-    ensure!(slowest < FOUND_WITHIN, "{slowest:?}");
+    speed::at_most("the detection of a deadlock", slowest, FOUND_WITHIN)?;
     cluster.finish(&[]).await
 }

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use rangedb_client::{Client, Error, TransactionOptions, TransactionScope};
 use rangedb_tests::child::{Output, run};
 use rangedb_tests::logs::PEER_LOST;
-use rangedb_tests::{InProcessCluster, ProcessCluster, Topology, ports, wait};
+use rangedb_tests::{InProcessCluster, ProcessCluster, Topology, ports, speed, wait};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
@@ -35,7 +35,7 @@ async fn check_refusal(endpoints: &str, code: i32, wanted: &[&str]) -> Result<()
         for part in wanted {
             ensure!(output.stderr.contains(part), "{arguments:?}: `{part}` is not in {output:?}");
         }
-        ensure!(begun.elapsed() < AT_ONCE, "{arguments:?} took {:?}", begun.elapsed());
+        speed::at_most(arguments.join(" "), begun.elapsed(), AT_ONCE)?;
     }
     Ok(())
 }
@@ -46,7 +46,7 @@ async fn a_wrong_address_is_named_at_once_and_a_gateway_that_restarts_is_waited_
     let absent = [ports::free_address()?, ports::free_address()?];
     let begun = Instant::now();
     let refused = Client::connect(absent.clone()).await.err().context("nothing listens there")?;
-    ensure!(begun.elapsed() < AT_ONCE, "it took {:?}", begun.elapsed());
+    speed::at_most("the refusal", begun.elapsed(), AT_ONCE)?;
     ensure!(matches!(refused, Error::NoGateway { refused: true, .. }), "{refused:?}");
     ensure!(absent.iter().all(|address| refused.to_string().contains(address)), "{refused}");
     check_refusal(&absent.join(","), 3, &[&absent[0], &absent[1], "--endpoints"]).await?;
@@ -89,7 +89,7 @@ async fn what_is_too_large_is_refused_before_it_is_sent() -> Result<()> {
         let Some(Error::Invalid { field, message }) = &error else { bail!("{what}: {error:?}") };
         ensure!(field == "value" && message.contains("26214400"), "{what}: {field}: {message}");
     }
-    ensure!(begun.elapsed() < AT_ONCE, "it took {:?}", begun.elapsed());
+    speed::at_most("the refusal", begun.elapsed(), AT_ONCE)?;
     // The transaction holds no lock of the refused put, and continues.
     held.put("k", vec![7; 8 << 20]).await?;
     held.commit().await?;

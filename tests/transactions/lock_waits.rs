@@ -12,7 +12,7 @@ use rangedb_client::proto::{
 };
 use rangedb_client::{Client, Error, Isolation, Options, TransactionOptions};
 use rangedb_proto::error::detail_of;
-use rangedb_tests::{InProcessCluster, rounds};
+use rangedb_tests::{InProcessCluster, rounds, speed};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 use tonic::Status;
@@ -229,8 +229,9 @@ async fn one_of_two_transactions_with_write_skew_aborts_at_once() -> Result<()> 
     let took = begun.elapsed();
     println!("decided after {took:?}: {older:?}, {younger:?}");
     ensure!(older.is_ok() != younger.is_ok(), "{older:?} and {younger:?}");
-    ensure!(took < Duration::from_secs(2), "{took:?}");
+    speed::at_most("the decision", took, Duration::from_secs(2))?;
     let again = client.batch(["a", "z"].map(|key| (Bytes::from(key), None)));
-    tokio::time::timeout(Duration::from_secs(2), again).await.context("no lock is left")??;
+    let limit = speed::limit(Duration::from_secs(2));
+    tokio::time::timeout(limit, again).await.context("no lock is left")??;
     cluster.cluster.finish(&[]).await
 }

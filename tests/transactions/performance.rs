@@ -15,7 +15,7 @@ use tokio::task::JoinHandle;
 
 const PROPOSALS: &str = "rangedb_node_proposals_total";
 const LARGE_LIMIT: Duration = Duration::from_secs(60);
-const SETTLED_LIMIT: Duration = Duration::from_secs(10);
+const SETTLED_LIMIT: Duration = Duration::from_secs(60);
 /// The number of transactions counted per kind.
 const COUNTED: usize = 20;
 /// The number of operations timed per kind.

@@ -2,8 +2,8 @@
 
 use anyhow::{Context as _, Result, ensure};
 use rangedb_client::{Error, Isolation, RangeQuery, TransactionOptions};
-use rangedb_tests::InProcessCluster;
 use rangedb_tests::child::{Output, run_with_state};
+use rangedb_tests::{InProcessCluster, speed};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -126,8 +126,7 @@ async fn locks_of_a_dead_client_expire() -> Result<()> {
     let patient = client.with_timeout(LIMIT);
     patient.put("z", "alive").await?;
     patient.put("a", "alive").await?;
-    println!("free after {:?}", begun.elapsed());
-    ensure!(begun.elapsed() < LIFETIME + Duration::from_secs(5), "{:?}", begun.elapsed());
+    speed::at_most("until the keys are free", begun.elapsed(), LIFETIME + Duration::from_secs(5))?;
     for key in ["a", "z"] {
         let found = client.get(key).await?.context("it was written")?;
         ensure!(&found.value[..] == b"alive", "{key}: {found:?}");

@@ -7,7 +7,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use rangedb_client::Client;
 use rangedb_tests::admin::split_at;
 use rangedb_tests::logs::PEER_LOST;
-use rangedb_tests::{ProcessCluster, Topology, admin, http, rounds, usage, wait};
+use rangedb_tests::{ProcessCluster, Topology, admin, http, rounds, speed, usage, wait};
 use rangedb_types::Span;
 use std::time::{Duration, Instant};
 use tokio::time::timeout;
@@ -48,17 +48,18 @@ async fn a_watch_of_idle_ranges_lets_them_sleep_and_gets_changes_at_once() -> Re
     let with = cores(&mut cluster, ranges).await?;
     println!("{ranges} idle ranges: {without:.4} cores, with a watch {with:.4}");
     let cores_max = CORES_MAX * (ranges as f64 / RANGES as f64).max(1.0);
-    ensure!(with - without < cores_max, "the watch takes {:.3} cores", with - without);
+    speed::check(with - without < cores_max, format!("the watch: {:.3} cores", with - without))?;
 
     let first_version = stream.complete;
-    let progress = timeout(PROGRESS_MAX, stream.receive_until(first_version + 1)).await;
+    let progress =
+        timeout(speed::limit(PROGRESS_MAX), stream.receive_until(first_version + 1)).await;
     progress.context("the watch does not say how far it has got")??;
 
     for number in [0, ranges / 2, ranges - 1] {
         let begun = Instant::now();
         let version = client.put(key(number), "changed").await?.0;
         let acknowledged = begun.elapsed();
-        let arrived = timeout(ARRIVAL_MAX, stream.receive_until(version)).await;
+        let arrived = timeout(speed::limit(ARRIVAL_MAX), stream.receive_until(version)).await;
         arrived
             .with_context(|| format!("the change of range {number} did not arrive in time"))??;
         println!("written after {acknowledged:?}, delivered after {:?}", begun.elapsed());

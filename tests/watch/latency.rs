@@ -6,7 +6,7 @@ use crate::streams::{OpenStream, open_now, watch};
 use anyhow::{Context as _, Result, ensure};
 use rangedb_client::Client;
 use rangedb_tests::logs::PEER_LOST;
-use rangedb_tests::{ProcessCluster, Topology, admin, rounds};
+use rangedb_tests::{ProcessCluster, Topology, admin, rounds, speed};
 use rangedb_types::Span;
 use std::time::{Duration, Instant};
 use tokio::time::timeout;
@@ -43,7 +43,7 @@ async fn changes_arrive_soon_after_their_writes() -> Result<()> {
             let version = client.put(key(number % ranges), "changed").await?.0;
             let answered = Instant::now();
             written.push(answered - begun);
-            let arrived = timeout(ARRIVAL_MAX, stream.receive_until(version)).await;
+            let arrived = timeout(speed::limit(ARRIVAL_MAX), stream.receive_until(version)).await;
             arrived.with_context(|| format!("change {number} did not arrive in time"))??;
             delivered.push(answered.elapsed());
         }

@@ -7,7 +7,7 @@ use rangedb_client::Client;
 use rangedb_tests::logs::PEER_LOST;
 use rangedb_tests::processes::MEMORY_LIMIT_BYTES;
 use rangedb_tests::watch_history::{History, Operation, Outcome, Write, check};
-use rangedb_tests::{ProcessCluster, Topology, usage};
+use rangedb_tests::{ProcessCluster, Topology, speed, usage};
 use rangedb_types::Span;
 use std::time::{Duration, Instant};
 use tokio::time::timeout;
@@ -38,7 +38,8 @@ async fn a_watch_that_is_not_read_delays_nobody_and_goes_on_without_a_loss() -> 
     for number in 1..PUTS {
         let write = put(&client, number).await?;
         let written = Instant::now();
-        let arrived = timeout(ARRIVAL_MAX, stream.receive_until(version(&write))).await;
+        let arrived =
+            timeout(speed::limit(ARRIVAL_MAX), stream.receive_until(version(&write))).await;
         arrived.with_context(|| format!("change {number} did not arrive in time"))??;
         slowest = slowest.max(written.elapsed());
         writes.push(write);

@@ -97,10 +97,9 @@ async fn without_a_leader_calls_end_at_their_deadline() {
     let fake = Fake::start(2).await;
     fake.quorum.leader.send_replace(usize::MAX);
     let client = PlacementClient::new(fake.addresses());
-    let begun = Instant::now();
-    let error = allocate(&client, 1, begun + Duration::from_millis(300)).await.unwrap_err();
+    let call = allocate(&client, 1, Instant::now() + Duration::from_millis(300));
+    let error = tokio::time::timeout(LIMIT, call).await.expect("it ends").unwrap_err();
     assert!(matches!(&error, PlacementError::NoLeader { .. }) && error.is_retryable(), "{error}");
-    assert!(begun.elapsed() < Duration::from_secs(5));
     fake.quorum.leader.send_replace(0);
     assert_eq!(allocate(&client, 1, soon()).await.unwrap(), 1);
 }

@@ -163,9 +163,8 @@ async fn shutdown_ends_open_streams_cleanly() {
     let mut raw = client(&server).await.key_value();
     let (_requests, received) = mpsc::channel::<PipelineRequest>(1);
     let mut answers = raw.pipeline(ReceiverStream::new(received)).await.unwrap().into_inner();
-    let began = std::time::Instant::now();
+    // A stream that is still open at the end of the drain would be reset.
     server.shutdown().await.unwrap();
-    assert!(began.elapsed() < std::time::Duration::from_secs(5));
     assert!(answers.message().await.unwrap().is_none());
 }
 

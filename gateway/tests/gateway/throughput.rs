@@ -1,83 +1,92 @@
-//! The gateway's own cost: a fake node that answers immediately, and the client, share the processors. By default
-//! this is a short test that nothing fails under load. To measure, run it longer in the release profile:
-//! `RANGEDB_MEASURE_MS=3000 cargo test --release -p rangedb-gateway --test gateway throughput -- --nocapture`
+//! The gateway's own cost: a fake node that answers immediately, and the client, share the processors. Every run checks
+//! that each of many concurrent clients gets its own answers. With `RANGEDB_TEST_SPEED=1` it runs longer, and checks
+//! that concurrency pays; `RANGEDB_MEASURE_MS` sets the length of each measurement.
 
 use crate::fake::{Fake, client};
 use futures::future::join_all;
-use rangedb_client::{Client, Pipeline};
-use std::future::Future;
+use rangedb_client::{Client, Pipeline, Value, Version};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-const SMOKE_MS: u64 = 60;
+const SHORT_MS: u64 = 60;
+const MEASURED_MS: u64 = 3_000;
 const VALUE_BYTES: usize = 256;
-const KEYS: usize = 10_000;
+/// The rate of 64 clients of one stream, relative to that of one client.
+const SPEEDUP_MIN: f64 = 2.0;
 
-/// Runs `clients` tasks in a closed loop; returns operations per second.
-async fn rate<F, A>(clients: usize, operation: F) -> f64
-where
-    F: Fn(usize) -> A + Clone + Send + 'static,
-    A: Future<Output = ()> + Send,
-{
+fn is_speed_judged() -> bool {
+    std::env::var_os("RANGEDB_TEST_SPEED").is_some_and(|value| value == "1")
+}
+
+#[derive(Clone)]
+enum Caller {
+    Stream(Pipeline),
+    Unary(Client),
+}
+
+impl Caller {
+    async fn put(&self, key: String, value: Vec<u8>) -> Version {
+        match self {
+            Self::Stream(pipeline) => pipeline.put(key, value).await.unwrap(),
+            Self::Unary(client) => client.put(key, value).await.unwrap(),
+        }
+    }
+
+    async fn get(&self, key: String) -> Option<Value> {
+        match self {
+            Self::Stream(pipeline) => pipeline.get(key).await.unwrap(),
+            Self::Unary(client) => client.get(key).await.unwrap(),
+        }
+    }
+}
+
+fn key(worker: usize) -> String {
+    format!("key/{worker:06}")
+}
+
+fn value(worker: usize, count: usize) -> Vec<u8> {
+    format!("{:VALUE_BYTES$}", format!("{worker}/{count}")).into_bytes()
+}
+
+/// Lets each client overwrite its key, and then read it, at least once each. Returns puts and gets per second.
+async fn rates(caller: &Caller, clients: usize) -> (f64, f64) {
     let millis = std::env::var("RANGEDB_MEASURE_MS").ok().and_then(|text| text.parse().ok());
-    let length = Duration::from_millis(millis.unwrap_or(SMOKE_MS));
+    let default = if is_speed_judged() { MEASURED_MS } else { SHORT_MS };
+    let length = Duration::from_millis(millis.unwrap_or(default));
+
     let began = Instant::now();
-    let tasks = (0..clients).map(|worker| {
-        let operation = operation.clone();
+    let writers = (0..clients).map(|worker| {
+        let caller = caller.clone();
         tokio::spawn(async move {
-            let mut count = 0_usize;
-            while began.elapsed() < length {
-                operation(worker * 7919 + count).await;
+            let (mut count, mut last) = (0, Version(0));
+            while count == 0 || began.elapsed() < length {
                 count += 1;
+                let version = caller.put(key(worker), value(worker, count)).await;
+                assert!(version > last, "client {worker}: {version} after {last}");
+                last = version;
             }
-            count
+            (count, last)
         })
     });
-    let counts = join_all(tasks).await;
-    let total: usize = counts.into_iter().map(|count| count.unwrap()).sum();
-    total as f64 / began.elapsed().as_secs_f64()
-}
+    let written: Vec<_> = join_all(writers).await.into_iter().map(Result::unwrap).collect();
+    let puts: usize = written.iter().map(|(count, _)| count).sum();
+    let puts = puts as f64 / began.elapsed().as_secs_f64();
 
-fn key(number: usize) -> String {
-    format!("key/{:06}", number % KEYS)
-}
-
-async fn stream(pipeline: &Pipeline, clients: usize) -> (f64, f64) {
-    let writer = pipeline.clone();
-    let puts = rate(clients, move |number| {
-        let pipeline = writer.clone();
-        async move {
-            pipeline.put(key(number), vec![0; VALUE_BYTES]).await.unwrap();
-        }
+    let began = Instant::now();
+    let readers = written.into_iter().enumerate().map(|(worker, (count, version))| {
+        let (caller, expected) = (caller.clone(), value(worker, count));
+        tokio::spawn(async move {
+            let mut gets = 0_usize;
+            while gets == 0 || began.elapsed() < length {
+                let found = caller.get(key(worker)).await.expect("it was written");
+                assert!(found.version == version && found.value == expected, "{worker}: {found:?}");
+                gets += 1;
+            }
+            gets
+        })
     });
-    let puts = puts.await;
-    let reader = pipeline.clone();
-    let gets = rate(clients, move |number| {
-        let pipeline = reader.clone();
-        async move {
-            pipeline.get(key(number)).await.unwrap();
-        }
-    });
-    (puts, gets.await)
-}
-
-async fn unary(client: &Client, clients: usize) -> (f64, f64) {
-    let writer = client.clone();
-    let puts = rate(clients, move |number| {
-        let client = writer.clone();
-        async move {
-            client.put(key(number), vec![0; VALUE_BYTES]).await.unwrap();
-        }
-    });
-    let puts = puts.await;
-    let reader = client.clone();
-    let gets = rate(clients, move |number| {
-        let client = reader.clone();
-        async move {
-            client.get(key(number)).await.unwrap();
-        }
-    });
-    (puts, gets.await)
+    let gets: usize = join_all(readers).await.into_iter().map(Result::unwrap).sum();
+    (puts, gets as f64 / began.elapsed().as_secs_f64())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -85,15 +94,20 @@ async fn throughput_with_a_fake_node() {
     let fake = Fake::start(1).await;
     let server = fake.gateway(fake.settings()).await;
     fake.store.keeps_requests.store(false, Ordering::Relaxed);
-    let client = client(&server).await;
-    let pipeline = client.pipeline();
+    let client = client(&server).await.with_timeout(Duration::from_secs(60));
+    let (stream, unary) = (Caller::Stream(client.pipeline()), Caller::Unary(client));
+    let mut streamed = Vec::new();
     for clients in [1, 64, 256, 1024] {
-        let (puts, gets) = stream(&pipeline, clients).await;
+        let (puts, gets) = rates(&stream, clients).await;
         println!("stream {clients:>5} clients: {puts:>8.0} puts/s {gets:>8.0} gets/s");
+        streamed.push(puts.min(gets));
     }
     for clients in [1, 64, 256] {
-        let (puts, gets) = unary(&client, clients).await;
+        let (puts, gets) = rates(&unary, clients).await;
         println!("unary  {clients:>5} clients: {puts:>8.0} puts/s {gets:>8.0} gets/s");
+    }
+    if is_speed_judged() {
+        assert!(streamed[1] >= SPEEDUP_MIN * streamed[0], "{streamed:?} a second");
     }
     server.shutdown().await.unwrap();
 }

@@ -247,7 +247,10 @@ fn a_damaged_file_is_an_error_and_not_an_absence() {
     flip(&newest(&path, "sst"), 20_000);
 
     // The damage may be detected when the engine is opened, or only when the block is read.
-    let Ok(engine) = try_open(&path) else { return };
+    let engine = match try_open(&path) {
+        Ok(engine) => engine,
+        Err(error) => return assert!(error.is_corruption(), "{error}"),
+    };
     let snapshot = engine.snapshot();
     let mut errors = 0;
     for n in 0..2_000 {

@@ -399,12 +399,16 @@ fn faulty_executions_are_detected() {
 
 #[test]
 fn long_histories_are_checked_in_seconds() {
-    for execution in [Execution::Serial, Execution::Snapshot, Execution::ReadCommitted] {
+    for (execution, level) in [
+        (Execution::Serial, Level::Serializable),
+        (Execution::Snapshot, Level::Snapshot),
+        (Execution::ReadCommitted, Level::ReadCommitted),
+    ] {
         let history = toy::run(execution, Keys { lists: 10, registers: 200 }, 50_000, 7);
         let begun = Instant::now();
         let report = check(&history);
         let took = begun.elapsed();
-        println!("{execution:?} in {took:?}: {report}");
-        assert!(took < Duration::from_secs(30), "{took:?}");
+        assert!(report.statistics.committed > 0 && report.violations(level).is_none(), "{report}");
+        crate::speed::at_most(format!("{execution:?}"), took, Duration::from_secs(30)).unwrap();
     }
 }

@@ -258,7 +258,7 @@ async fn a_node_that_ends_all_connections_is_tried_less_and_less_often() {
     let outbox = outbox();
     outbox.set_addresses(addresses(listener.local_addr().expect("bound")));
     let (mut attempts, end) = (0, Instant::now() + Duration::from_secs(2));
-    while Instant::now() < end {
+    while Instant::now() < end || (attempts < 3 && Instant::now() < end + LIMIT) {
         outbox.send(vec![outbound(message(MessageType::MsgHeartbeat, 1))]);
         let accepted = timeout(Duration::from_millis(5), listener.accept()).await;
         attempts += u32::from(accepted.is_ok());
