@@ -14,13 +14,18 @@ TARGET_DIR := $(or $(CARGO_TARGET_DIR),$(CARGO_BUILD_TARGET_DIR),target)
 ifeq ($(origin RUSTC_WRAPPER),undefined)
 WITH_CACHE = $(if $(shell command -v sccache 2>/dev/null),env RUSTC_WRAPPER=sccache)
 endif
-RUN_CARGO = $(WITH_CACHE) $(CARGO)
+RUN_CARGO = $(WITH_CACHE) deploy/cargo.sh
+RUN_TESTS = $(WITH_CACHE) tests/run.sh
+# A script that cannot run on this machine says so and exits with 77. That fails only in continuous integration.
+OR_SKIPPED = || { code=$$?; [[ $$code -eq 77 && $${CI:-} != true ]] || exit $$code; }
 
-.PHONY: help setup setup-test setup-compose run demo test chaos sim python-test verify fix bench cluster clean deny \
-	blackbox image up down compose-test systemd-test load-test
+.PHONY: help setup setup-test setup-compose run demo check test test-long chaos sim python-test verify fix bench \
+	cluster clean deny blackbox image up down compose-test systemd-test load-test upgrade-test package package-test
+# The steps of `test` share the processors and one build.
+.NOTPARALLEL:
 
 help: ## Show the targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 setup: ## Install what a build needs and this machine lacks (Debian, Ubuntu)
 	@deploy/setup.sh build
@@ -32,8 +37,8 @@ setup-compose:
 	@deploy/setup.sh compose
 
 run: setup ## Build and serve the whole database in one process, data in ./data
-	@$(WITH_CACHE) deploy/build.sh
-	@exec $(TARGET_DIR)/release/rangedb-cli dev --data-dir $(DATA_DIR)
+	@$(WITH_CACHE) deploy/build.sh quick
+	@exec $(TARGET_DIR)/quick/rangedb-cli dev --data-dir $(DATA_DIR)
 
 cluster: setup ## Start 3 placement, 3 storage-node and 2 gateway processes on loopback
 	@exec $(WITH_CACHE) deploy/cluster.sh
@@ -50,82 +55,65 @@ down: ## Stop it and keep its data; DATA=delete deletes them
 demo: setup ## Import a real data set into a cluster while a node is killed, and check every byte
 	@exec $(WITH_CACHE) deploy/demo.sh
 
-bench: setup ## Measure speed, beside a peer where one is installed
-	@exec $(WITH_CACHE) deploy/bench.sh
+bench: setup-test ## Measure speed beside etcd, then run the tests that have bounds on speed; PART=etcd or PART=bounds
+	@[ "$(PART)" = bounds ] || $(WITH_CACHE) deploy/bench.sh
+	@[ "$(PART)" = etcd ] || $(RUN_TESTS) speed
 
-# `verify` and `test` share the dev profile, the flags and the whole workspace's features, so that
-# every dependency, RocksDB above all, is compiled once. That is why tidy is not run by --package.
-verify: setup ## Check format, lints and the house rules
-	$(RUN_CARGO) fmt --all --check
+package: setup ## Write an archive, a Debian package and the Python packages to dist/
+	@deploy/setup.sh package
+	@exec $(WITH_CACHE) deploy/package.sh
+
+verify: setup-test ## Check format, lints and types
+	$(CARGO) fmt --all --check
+	deploy/lint.sh $(OR_SKIPPED)
 	$(RUN_CARGO) clippy --workspace --all-targets --locked -- -D warnings
-	$(RUN_CARGO) test --workspace --locked --test tidy
 
-test: setup-test ## Run every test
-	@# Plain binaries too: tests start them as processes. All targets, for the same set of features.
-	$(RUN_CARGO) build --workspace --all-targets --locked
-	@if $(CARGO) nextest --version >/dev/null 2>&1; then \
-		echo "$(CARGO) nextest run --workspace --locked"; \
-		$(RUN_CARGO) nextest run --workspace --locked; \
-	else \
-		echo "cargo-nextest is not here: $(CARGO) test --workspace --locked"; \
-		$(RUN_CARGO) test --workspace --locked --lib --bins --tests; \
-	fi
-	@# Examples in comments are rare and cost a link each, so they run only where there are any.
-	@if git grep -qE '^ *//[/!] ```(rust)?$$' -- '*.rs'; then \
-		echo "$(CARGO) test --workspace --locked --doc"; \
-		$(RUN_CARGO) test --workspace --locked --doc; \
-	fi
+check: verify ## Lints, house rules, unit tests and simulations
+	@$(RUN_TESTS) unit
 
-# The tests with fault injection at full length, RANGEDB_TEST_SECONDS each. They run under `cargo test`, because nextest
-# is configured to end tests after five minutes.
-chaos: setup-test ## Inject faults into clusters for forty minutes and check every answer
-	$(RUN_CARGO) build --workspace --all-targets --locked
-	@export RANGEDB_TEST_SECONDS=$${RANGEDB_TEST_SECONDS:-450}; \
-	$(RUN_CARGO) test --workspace --locked --no-fail-fast --test transactions --test faults --test watch -- \
-		--test-threads=1 --nocapture every_acknowledged_commit_is_complete transfers_keep_the_total_balance \
-		no_isolation_level_shows_an_anomaly_that_it_forbids versions_order_all_writes_of_one_key \
-		watches_deliver_every_change_once
+test: verify ## Those, and the tests of whole clusters and of the Python client
+	@$(RUN_TESTS) short
+	@$(RUN_TESTS) python $(OR_SKIPPED)
 
-blackbox: setup ## Check watches, expiry and backups under faults from outside, over REST; RANGEDB_TEST_SECONDS, at most 300
-	$(RUN_CARGO) build --workspace --all-targets --locked
-	RANGEDB_BIN_DIR=$(TARGET_DIR)/debug python3 -B tests/blackbox/main.py --doctor --seconds $${RANGEDB_TEST_SECONDS:-120}
+LONG_PARTS := remaining chaos-transactions chaos-keys rounds load blackbox model sim upgrade packages install \
+	compose systemd
+test-long: setup-test ## The remaining tests and the long forms; PART=name runs one part of at most 30 minutes
+	@for part in $(or $(PART),$(LONG_PARTS)); do $(RUN_TESTS) "$$part" $(OR_SKIPPED); done
 
-# `test` runs each of these in a small form.
-load-test: setup-test ## A minute of overload, 5,000 watches, 1,000 idle ranges, 5 GiB through a cache, backups of 1 GiB
-	$(RUN_CARGO) build --workspace --all-targets --locked
-	RANGEDB_TEST_SECONDS=60 $(RUN_CARGO) test --workspace --locked --test faults -- --nocapture twice_the_possible_load
-	RANGEDB_TEST_ROUNDS=5000 $(RUN_CARGO) test --workspace --locked --test watch -- --nocapture many_watches
-	RANGEDB_TEST_ROUNDS=1000 $(RUN_CARGO) test --workspace --locked --test watch -- --nocapture a_watch_of_idle_ranges
-	RANGEDB_TEST_SECONDS=60 $(RUN_CARGO) test --workspace --locked --test live_data -- --nocapture a_cache_stays_within
-	RANGEDB_TEST_ROUNDS=1024 RANGEDB_TEST_SECONDS=120 $(RUN_CARGO) test --workspace --locked --test backup -- \
-		--test-threads=1 --nocapture every_moment_under_faults
+upgrade-test: ## Upgrade a cluster of the previous release under load, and go back
+	@$(MAKE) --no-print-directory test-long PART=upgrade
 
-sim: setup ## Simulate replicas and the planner on a thousand seeds, and a hundred thousand ranges
-	RANGEDB_SIM_SEEDS=$${RANGEDB_SIM_SEEDS:-1000} RANGEDB_SIM_RANGES=100000 $(RUN_CARGO) test --locked --release \
-		-p rangedb-planner --test simulation -- --nocapture
-	RANGEDB_SIM_SEEDS=$${RANGEDB_SIM_SEEDS:-1000} $(RUN_CARGO) test --locked --release \
-		-p rangedb-replica -p rangedb-multiraft --lib sim::
+package-test: ## Use each package, and an installation from git, outside the checkout
+	@$(MAKE) --no-print-directory test-long PART="packages install"
 
-# Not a part of `test`, which must not need a package index. Where there is none it is skipped with a word (code 77).
-python-test: setup ## Build the Python package, and test it against a real database
-	@deploy/setup.sh python
-	$(RUN_CARGO) build --workspace --all-targets --locked
-	@CARGO_TARGET_DIR=$(TARGET_DIR) tests/python/run.sh debug || [ $$? -eq 77 ]
+chaos: ## Inject faults into clusters for forty minutes and check every answer
+	@$(MAKE) --no-print-directory test-long PART="chaos-transactions chaos-keys"
 
-# Skipped with a word where there is no Docker (code 77).
-compose-test: ## Kill a gateway and a storage node of the cluster in containers, and check every write
-	@$(WITH_CACHE) deploy/compose/test.sh || [ $$? -eq 77 ]
+blackbox: ## Check watches, expiry and backups under faults from outside, over REST; RANGEDB_TEST_SECONDS, at most 300
+	@$(MAKE) --no-print-directory test-long PART=blackbox
 
-systemd-test: setup ## Run the systemd units under a systemd of their own (root; skipped where that is not possible)
-	@$(WITH_CACHE) deploy/systemd/test.sh || [ $$? -eq 77 ]
+load-test: ## A minute of overload, 5,000 watches, 1,000 idle ranges, 5 GiB through a cache, backups of 1 GiB
+	@$(MAKE) --no-print-directory test-long PART=load
+
+sim: ## Simulate replicas and the planner on a thousand seeds, and a hundred thousand ranges
+	@$(MAKE) --no-print-directory test-long PART=sim
+
+python-test: setup-test ## Build the Python package, and test it against a real database
+	@$(RUN_TESTS) python $(OR_SKIPPED)
+
+compose-test: ## Kill a gateway and a storage node of the cluster in containers, and check every write (Docker)
+	@$(RUN_TESTS) compose $(OR_SKIPPED)
+
+systemd-test: setup ## Run the systemd units under a systemd of their own (root)
+	@$(RUN_TESTS) systemd $(OR_SKIPPED)
 
 fix: setup ## Format, and apply what the linter can mend by itself
-	$(RUN_CARGO) fmt --all
+	$(CARGO) fmt --all
 	$(RUN_CARGO) clippy --workspace --all-targets --fix --allow-dirty --allow-staged
-	$(RUN_CARGO) fmt --all
+	$(CARGO) fmt --all
 
 deny: ## Check licences, bans and sources of all dependencies
-	@$(CARGO) deny --version >/dev/null 2>&1 || $(RUN_CARGO) install --locked cargo-deny
+	@$(CARGO) deny --version >/dev/null 2>&1 || $(CARGO) install --locked cargo-deny
 	$(CARGO) deny --locked check licenses bans sources
 
 clean: ## Remove build output; data is left alone

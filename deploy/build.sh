@@ -1,11 +1,19 @@
 #!/usr/bin/env bash
-# Builds the release binaries for `make run`, `make cluster` and the other scripts: always the same packages with the
-# same features, so that nothing is compiled twice. Every half minute it says what is being compiled.
+# Builds the release binaries for `make cluster`, `make package` and the other scripts: always the same packages with
+# the same features, so that nothing is compiled twice. With the argument `quick` it builds the one program of
+# `make run` instead. Every half minute it says what is being compiled.
 set -euo pipefail
 # shellcheck source=deploy/lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
 
-packages=(-p rangedb-cli -p rangedb-placement -p rangedb-storage-node -p rangedb-gateway)
+if [ "${1:-}" = quick ]; then
+    binaries=$target_dir/quick
+    command=(deploy/cargo.sh build --profile quick -p rangedb-cli)
+    first_build="some 350 libraries: about ten minutes on two cores, and twice that without micromamba"
+else
+    command=("${CARGO:-cargo}" build --release -p rangedb-cli -p rangedb-placement -p rangedb-storage-node -p rangedb-gateway)
+    first_build="some 350 libraries and RocksDB: about half an hour on two cores"
+fi
 
 # The crates that rustc compiles at this moment, and how far RocksDB is.
 current_work() {
@@ -28,10 +36,10 @@ report() {
 
 started=$(mktemp)
 if [ ! -x "$binaries/rangedb-cli" ]; then
-    say "build: the first build compiles some 300 libraries and RocksDB: up to half an hour on two cores, once"
+    say "build: the first build compiles $first_build"
 fi
 report &
 reporter=$!
 trap 'kill "$reporter" 2>/dev/null || true; rm -f "$started"' EXIT
 cd "$repository"
-"${CARGO:-cargo}" build --release --locked --bins "${packages[@]}" </dev/null
+"${command[@]}" --locked --bins </dev/null

@@ -5,7 +5,8 @@
 
 # The repository's root folder.
 repository=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)
-binaries=${RANGEDB_BIN_DIR:-${CARGO_TARGET_DIR:-${CARGO_BUILD_TARGET_DIR:-$repository/target}}/release}
+target_dir=${CARGO_TARGET_DIR:-${CARGO_BUILD_TARGET_DIR:-$repository/target}}
+binaries=${RANGEDB_BIN_DIR:-$target_dir/release}
 servers=(rangedb-placement rangedb-storage-node rangedb-gateway)
 
 say() { echo "$*" >&2; }
@@ -106,3 +107,12 @@ cpu_seconds() { # PID…
 
 # Prints the first field of this name in a JSON document on stdin: a number, a string or a boolean.
 json_field() { sed -n "s/.*\"$1\":\"\{0,1\}\([^\",}]*\).*/\1/p" | head -n 1; }
+
+# Copies the Python package and the .proto files, because setuptools writes files next to the sources and would
+# include those of an earlier build.
+copy_python_source() { # FOLDER
+    mkdir -p "$1/client"
+    cp -r "$repository/client/python" "$1/client/"
+    cp -r "$repository/proto" "$1/"
+    rm -rf "$1"/client/python/{build,src/*.egg-info}
+}

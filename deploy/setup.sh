@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Installs missing packages for a build (and with "test" or "python" for a test run, with "compose" for container
-# images). Prints nothing and takes a moment if nothing is missing. Supports apt (Debian, Ubuntu); on other systems it
+# Installs missing packages for a build (with "test" or "python" for a test run, with "package" for packages, with
+# "compose" for container images). Prints nothing and takes a moment if nothing is missing. Supports apt (Debian, Ubuntu); on other systems it
 # names the packages to install.
 set -euo pipefail
 purpose=${1:-build}
@@ -27,7 +27,17 @@ have_clang_headers() {
 missing=()
 command -v g++ >/dev/null 2>&1 || missing+=(g++)
 command -v git >/dev/null 2>&1 || missing+=(git)
-[ "$purpose" != python ] || python3 -c 'import ensurepip, venv' 2>/dev/null || missing+=(python3-venv)
+case $purpose in test | python | package)
+    python3 -c 'import ensurepip, venv' 2>/dev/null || missing+=(python3-venv) ;;
+esac
+if [ "$purpose" = test ]; then
+    command -v shellcheck >/dev/null 2>&1 || missing+=(shellcheck)
+    command -v curl >/dev/null 2>&1 || missing+=(curl)
+fi
+if [ "$purpose" = package ]; then
+    command -v xz >/dev/null 2>&1 || missing+=(xz-utils)
+    ! command -v dpkg >/dev/null 2>&1 || command -v dpkg-shlibdeps >/dev/null 2>&1 || missing+=(dpkg-dev)
+fi
 if [ "$purpose" = compose ] && [ -z "${RANGEDB_HAPROXY_IMAGE:-}" ]; then
     PATH=$PATH:/usr/sbin command -v haproxy >/dev/null || missing+=(haproxy)
 fi
@@ -41,7 +51,7 @@ have_libclang && have_clang_headers || need_clang=yes
 
 if [ ${#missing[@]} -gt 0 ] || [ "$need_clang" = yes ]; then
     command -v apt-get >/dev/null 2>&1 ||
-        die "please install a C++ compiler, libclang with its headers, git, for 'make test' Prometheus, and for 'make python-test' Python with venv (apt is not available)"
+        die "please install a C++ compiler, libclang with its headers, git, and for 'make test' Prometheus, ShellCheck, curl and Python with venv (apt is not available)"
     as_root=()
     if [ "$(id -u)" -ne 0 ]; then
         command -v sudo >/dev/null 2>&1 ||
@@ -74,10 +84,10 @@ fi
 if [ "$purpose" = test ] && ! cargo nextest --version >/dev/null 2>&1; then
     echo "setup: installing cargo-nextest" >&2
     cargo install --locked cargo-nextest </dev/null >&2 ||
-        echo "setup: cargo-nextest could not be installed; cargo test is used instead" >&2
+        die "cargo-nextest could not be installed; the tests need it"
 fi
 
-# The test of backups in S3 starts MinIO, which Debian does not have. Without it that test is skipped.
+# The tests of backups in S3 start MinIO, which Debian does not have. Without it `tests/run.sh` leaves them out.
 minio=${XDG_CACHE_HOME:-$HOME/.cache}/rangedb/minio
 if [ "$purpose" = test ] && ! PATH=$PATH:$minio/bin command -v minio >/dev/null 2>&1; then
     { command -v micromamba >/dev/null 2>&1 && micromamba create -q -y -p "$minio" -c conda-forge minio-server </dev/null >&2; } ||

@@ -4,7 +4,8 @@
 # Exits with 77 (skipped) if no package index is reachable, so that this differs from a failure.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-repository=$PWD
+# shellcheck source=deploy/lib.sh
+. deploy/lib.sh
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 profile=${1:-debug}
 shift || true
@@ -21,19 +22,12 @@ if ! timeout 120 pip download --quiet --no-deps --retries 1 --dest index typing-
     exit 77
 fi
 
-# From a copy, because setuptools writes files next to the sources and would include those of an earlier build.
-mkdir -p source/client
-cp -r "$repository/client/python" source/client/
-cp -r "$repository/proto" source/
-rm -rf source/client/python/build
+copy_python_source source
 pip wheel --quiet --no-deps --wheel-dir wheel source/client/python
 pip install --quiet wheel/*.whl
 # The package must work with its declared dependencies only.
 python -c 'import rangedb'
 pip install --quiet --requirement "$repository/tests/python/requirements.txt"
-
-python -m zipfile --extract wheel/*.whl types
-(cd types && mypy --config-file "$repository/client/python/pyproject.toml" rangedb "$repository/client/python/examples")
 
 # SIGINT instead of SIGTERM, so that the tests stop the processes they started. No caches are left in the
 # repository.

@@ -1,0 +1,35 @@
+#!/usr/bin/env bash
+# Lints the shell and Python files, and checks the types of the Python client. Exits with 77 (skipped) if the Python
+# tools cannot be installed.
+set -euo pipefail
+# shellcheck source=deploy/lib.sh
+. "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
+cd "$repository"
+
+# Scripts that are older than this check. The Python files are listed in ruff.toml.
+unchecked=(
+    .ci/run deploy/bench.sh deploy/build.sh deploy/cluster.sh deploy/compose/cluster.sh deploy/compose/test.sh
+    deploy/cxx.sh deploy/demo.sh deploy/image.sh deploy/lib.sh deploy/setup.sh deploy/systemd/test.sh
+    tests/python/run.sh
+)
+scripts=()
+while IFS= read -r -d '' file; do
+    [[ -f $file && " ${unchecked[*]} " != *" $file "* ]] || continue
+    first_line=
+    [ ! -x "$file" ] && [[ $file == *.* ]] || read -r first_line <"$file" || true
+    if [[ $file == *.sh || $first_line == '#!'*sh ]]; then scripts+=("$file"); fi
+done < <(git ls-files -z --cached --others --exclude-standard)
+shellcheck --external-sources "${scripts[@]}"
+
+tools=$(deploy/python-tools.sh)
+"$tools/ruff" check --quiet --no-cache
+"$tools/ruff" format --check --quiet --no-cache
+
+# The client imports generated modules, so its types are checked in a built package.
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+copy_python_source "$work/source"
+"$tools/pip" install --quiet --disable-pip-version-check --no-index --no-deps --no-build-isolation --no-compile \
+    --target "$work/built" "$work/source/client/python"
+cd "$work/built"
+"$tools/mypy" --config-file "$repository/client/python/pyproject.toml" rangedb "$repository/client/python/examples"

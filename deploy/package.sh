@@ -1,0 +1,101 @@
+#!/usr/bin/env bash
+# Writes the packages to dist/ (or RANGEDB_DIST_DIR): an archive of the programs, a Debian package, the Python wheel
+# and source package, and their checksums. The programs are fully optimised and contain RocksDB.
+set -euo pipefail
+# shellcheck source=deploy/lib.sh
+. "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
+
+dist=$(realpath -m "${RANGEDB_DIST_DIR:-$repository/dist}")
+version=$(sed -n 's/^version = "\(.*\)"$/\1/p' "$repository/Cargo.toml" | head -n 1)
+name=rangedb-$version-linux-$(uname -m)
+SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git -C "$repository" log -1 --format=%ct 2>/dev/null || date +%s)}
+export SOURCE_DATE_EPOCH
+umask 022
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+# The contents of the archive, from which the Debian package is filled too.
+tree=$work/$name
+mkdir -p "$tree/bin" "$work/out"
+
+copy_programs() {
+    local program
+    for program in rangedb-cli "${servers[@]}"; do
+        if [[ $(readelf --dynamic "$binaries/$program") == *librocksdb* ]]; then
+            die "$binaries/$program loads RocksDB from this machine; packages need programs that contain it"
+        fi
+        strip --remove-section=.comment -o "$tree/bin/$program" "$binaries/$program"
+    done
+    ln -s rangedb-cli "$tree/bin/rangedb"
+}
+
+copy_documents() {
+    cp "$repository"/{README.md,CHANGELOG.md,LICENSE} "$tree/"
+    cp -r "$repository/docs" "$repository/deploy/systemd" "$repository/deploy/monitoring" "$tree/"
+    rm "$tree/systemd/test.sh"
+    {
+        echo "The programs contain RocksDB (Apache-2.0), jemalloc (BSD-2-Clause), LZ4 (BSD-2-Clause),"
+        echo "Zstandard (BSD-3-Clause), and these Rust crates:"
+        echo
+        (cd "$repository" && "${CARGO:-cargo}" tree --locked -p rangedb-cli --edges normal,no-proc-macro \
+            --prefix none --format '{p}: {l}') | sed '/^rangedb-/d; s/ (\*)$//' | sort -u
+    } >"$tree/THIRD-PARTY"
+}
+
+write_archive() {
+    # The programs share much code, which a window of their size finds.
+    tar --sort=name --mtime="@$SOURCE_DATE_EPOCH" --owner=0 --group=0 --numeric-owner -C "$work" -c "$name" |
+        xz --threads=1 --lzma2=preset=6,dict=64MiB >"$work/out/$name.tar.xz"
+}
+
+write_debian_package() {
+    local root=$work/debian/rangedb depends
+    local units=$root/lib/systemd/system documents=$root/usr/share/doc/rangedb
+    mkdir -p "$root"/{DEBIAN,etc/rangedb,usr/lib/sysusers.d,usr/share/rangedb} "$units" "$documents"
+    cp -a "$tree/bin" "$root/usr/"
+    cp -r "$tree"/systemd/rangedb-* "$units/"
+    sed -i 's|=/usr/local/bin/|=/usr/bin/|' "$units"/*.service
+    cp "$tree"/systemd/*.toml "$root/etc/rangedb/"
+    cp "$tree/systemd/sysusers.conf" "$root/usr/lib/sysusers.d/rangedb.conf"
+    cp -r "$tree/monitoring" "$root/usr/share/rangedb/"
+    cp -r "$tree"/{README.md,THIRD-PARTY,docs} "$documents/"
+    cp "$tree/LICENSE" "$documents/copyright"
+    gzip -9n <"$tree/CHANGELOG.md" >"$documents/changelog.gz"
+
+    install -m 755 "$repository"/deploy/debian/{postinst,prerm,postrm} "$root/DEBIAN/"
+    (cd "$root" && find etc -type f -printf '/%p\n' | sort) >"$root/DEBIAN/conffiles"
+    (cd "$root" && find lib usr -type f -print0 | sort -z | xargs -0 md5sum) >"$root/DEBIAN/md5sums"
+    # dpkg-shlibdeps wants the layout of a source package.
+    touch "$work/debian/control"
+    depends=$(cd "$work" && dpkg-shlibdeps -O "$root"/usr/bin/rangedb-* | sed 's/^shlibs:Depends=//')
+    sed -e "s/@VERSION@/$version/" -e "s/@ARCHITECTURE@/$(dpkg --print-architecture)/" -e "s/@DEPENDS@/$depends/" \
+        -e "s/@SIZE@/$(du -sk "$root" | cut -f1)/" "$repository/deploy/debian/control" >"$root/DEBIAN/control"
+    dpkg-deb --root-owner-group -Zxz --build "$root" "$work/out" >/dev/null
+}
+
+write_python_packages() {
+    local tools
+    tools=$("$repository/deploy/python-tools.sh")
+    copy_python_source "$work/source"
+    # The wheel is built from the source package, which shows that it is complete.
+    "$tools/python" -m build --no-isolation --outdir "$work/out" "$work/source/client/python" >"$work/python.log" 2>&1 ||
+        die "the Python packages could not be built: $(tail -n 20 "$work/python.log")"
+}
+
+unset ROCKSDB_LIB_DIR
+build
+copy_programs
+copy_documents
+write_archive
+if command -v dpkg-shlibdeps >/dev/null 2>&1; then
+    write_debian_package
+else
+    say "package: NO DEBIAN PACKAGE IS WRITTEN, because dpkg-dev is not installed"
+fi
+write_python_packages
+checksums=$(cd "$work/out" && sha256sum -- *)
+echo "$checksums" >"$work/out/SHA256SUMS"
+
+mkdir -p "$dist"
+rm -f "$dist"/rangedb[-_]*.{tar.xz,deb,whl,tar.gz}
+cp "$work"/out/* "$dist/"
+(cd "$dist" && du -h --apparent-size -- *)

@@ -1,0 +1,124 @@
+#!/usr/bin/env bash
+# Builds and runs one tier or part of the tests; CONTRIBUTING.md lists them. Further arguments are for nextest.
+# Exits with 77 if the part cannot run on this machine.
+set -euo pipefail
+# shellcheck source=deploy/lib.sh
+. "$(dirname "${BASH_SOURCE[0]}")/../deploy/lib.sh"
+cd "$repository"
+part=${1:-}
+shift || true
+nextest_arguments=("$@")
+programs=$(realpath -m "$target_dir/debug")
+
+# The filter of nextest for the tests that a file in tests/tiers lists.
+listed() { grep -vE '^(#|$)' "tests/tiers/$1.txt" | sed 's/.*/(&)/' | paste -sd '|'; }
+
+# Always the whole workspace with its tests: another selection has other features, and compiles much again.
+build_tests() { # PROFILE
+    profile=$1
+    deploy/cargo.sh build --workspace --locked --profile "$profile" --bins --examples --tests
+}
+
+run_tests() { # NEXTEST_ARGUMENT…
+    deploy/cargo.sh nextest run --workspace --locked --cargo-profile "${profile:-dev}" "$@" "${nextest_arguments[@]}"
+}
+
+# One test at a time, with its output, and for up to half an hour.
+run_long() { # FILTER
+    run_tests --profile long --no-capture -E "($1) & $available"
+}
+
+# The integration tests of the crates, which start no programs.
+test_targets_of_crates() {
+    git ls-files --cached --others --exclude-standard -- '*/tests/*.rs' | grep -vE '^tests/|/src/' |
+        sed -nE 's#.*/tests/([^/]+)(/main)?\.rs$#--test=\1#p' | sort -u
+}
+
+RANGEDB_TEST_SKIPPED=$(mktemp)
+export RANGEDB_TEST_SKIPPED
+trap 'sort -u "$RANGEDB_TEST_SKIPPED" >&2; rm -f "$RANGEDB_TEST_SKIPPED"' EXIT
+
+available="not test(/^previous_release::/)"
+if ! PATH=$PATH:${XDG_CACHE_HOME:-$HOME/.cache}/rangedb/minio/bin command -v minio >/dev/null; then
+    available+=" & not ($(listed s3))"
+    case $part in short | remaining | load)
+        echo "SKIPPED: BACKUPS WERE NOT TESTED WITH S3. Install minio, or micromamba" >>"$RANGEDB_TEST_SKIPPED" ;;
+    esac
+fi
+
+say "=== tests: $part"
+case $part in
+    unit)
+        mapfile -t targets < <(test_targets_of_crates)
+        run_tests --lib --test tidy "${targets[@]}" -E "not ($(listed remaining))"
+        ;;
+    short)
+        build_tests dev
+        run_tests -E "not ($(listed remaining)) & $available"
+        deploy/cargo.sh test --workspace --locked --doc --quiet
+        ;;
+    python)
+        build_tests dev
+        CARGO_TARGET_DIR=$target_dir tests/python/run.sh debug
+        ;;
+    remaining)
+        build_tests long
+        run_tests -E "($(listed remaining)) & $available"
+        ;;
+    chaos-transactions)
+        build_tests long
+        RANGEDB_TEST_SECONDS=${RANGEDB_TEST_SECONDS:-450} run_long 'test(every_acknowledged_commit_is_complete)
+            | test(transfers_keep_the_total_balance) | test(no_isolation_level_shows_an_anomaly_that_it_forbids)'
+        ;;
+    chaos-keys)
+        build_tests long
+        RANGEDB_TEST_SECONDS=${RANGEDB_TEST_SECONDS:-450} run_long 'test(versions_order_all_writes_of_one_key)
+            | test(watches_deliver_every_change_once)'
+        ;;
+    rounds)
+        build_tests long
+        RANGEDB_TEST_ROUNDS=${RANGEDB_TEST_ROUNDS:-20} run_long '(binary(faults) & test(/^(kills|placement|power)::/))
+            | (binary(released) & test(killed))'
+        ;;
+    load)
+        build_tests long
+        RANGEDB_TEST_SECONDS=60 run_long 'test(twice_the_possible_load)'
+        RANGEDB_TEST_ROUNDS=5000 run_long 'test(many_watches)'
+        RANGEDB_TEST_ROUNDS=1000 run_long 'test(a_watch_of_idle_ranges)'
+        RANGEDB_TEST_SECONDS=60 run_long 'test(a_cache_stays_within)'
+        RANGEDB_TEST_ROUNDS=1024 RANGEDB_TEST_SECONDS=120 run_long 'test(every_moment_under_faults)'
+        ;;
+    blackbox)
+        build_tests dev
+        RANGEDB_BIN_DIR=$programs python3 -B tests/blackbox/main.py --doctor --seconds "${RANGEDB_TEST_SECONDS:-120}"
+        ;;
+    model)
+        build_tests long
+        RANGEDB_TEST_ROUNDS=${RANGEDB_TEST_ROUNDS:-1} run_long 'test(transaction::model)'
+        ;;
+    sim)
+        export RANGEDB_SIM_SEEDS=${RANGEDB_SIM_SEEDS:-1000}
+        RANGEDB_SIM_RANGES=100000 deploy/cargo.sh test --locked --release -p rangedb-planner --test simulation -- --nocapture
+        deploy/cargo.sh test --locked --release -p rangedb-replica -p rangedb-multiraft --lib sim::
+        ;;
+    upgrade)
+        RANGEDB_PREVIOUS_BIN_DIR=$(deploy/build-commit.sh c098985)
+        export RANGEDB_PREVIOUS_BIN_DIR
+        build_tests dev
+        run_tests -E 'test(/^previous_release::/)'
+        ;;
+    packages)
+        deploy/setup.sh package
+        deploy/package.sh
+        tests/packages/run.sh packages
+        ;;
+    install) tests/packages/run.sh install ;;
+    compose) deploy/compose/test.sh ;;
+    systemd) deploy/systemd/test.sh ;;
+    speed)
+        build_tests speed
+        RANGEDB_TEST_SPEED=1 run_long "$(listed speed)"
+        ;;
+    *) die "there is no part '$part'; CONTRIBUTING.md lists them" ;;
+esac
+say "=== tests: $part passed after $((SECONDS / 60)) min $((SECONDS % 60)) s"
