@@ -23,6 +23,10 @@ pub(crate) fn check(folder: &Path) -> Result<(), DataDirError> {
 }
 
 fn has_old_records(path: &Path) -> Option<bool> {
+    // RocksDB creates a missing folder even if it only reads, and the data folder would no longer be empty.
+    if !path.join("CURRENT").exists() {
+        return Some(false);
+    }
     let tables = ["log", "raft", "metadata"];
     let db = DB::open_cf_for_read_only(&Options::default(), path, tables, false).ok()?;
     let rows = |table| {
