@@ -27,10 +27,6 @@ fn has_old_records(path: &Path) -> Option<bool> {
     if !path.join("CURRENT").exists() {
         return Some(false);
     }
-    // The binding creates a missing folder even for reading.
-    if !path.join("CURRENT").exists() {
-        return None;
-    }
     let tables = ["log", "raft", "metadata"];
     let db = DB::open_cf_for_read_only(&Options::default(), path, tables, false).ok()?;
     let rows = |table| {
