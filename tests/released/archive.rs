@@ -1,0 +1,119 @@
+//! The archives of released folders, and the record of what they contain.
+
+use anyhow::{Context as _, Result, ensure};
+use rangedb_tests::ports;
+use rangedb_types::Timestamp;
+use serde::Deserialize;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use tempfile::TempDir;
+
+pub const NODES: [&str; 3] = ["node-1", "node-2", "node-3"];
+pub const MEMBERS: [&str; 3] = ["placement-1", "placement-2", "placement-3"];
+
+/// What the released programs acknowledged.
+#[derive(Deserialize)]
+pub struct Expected {
+    /// In the order of their versions.
+    pub writes: Vec<Write>,
+    /// Keys of writes without an answer. They may exist.
+    pub undecided: Vec<String>,
+    /// Later writes are in no engine.
+    pub only_in_logs_after: Option<u64>,
+    pub settings: BTreeMap<String, String>,
+    pub range_starts: Vec<String>,
+    pub keyspace: Option<Keyspace>,
+    pub users: Option<Users>,
+    /// The version of the last write that the backup's change log has.
+    pub backup_version: Option<u64>,
+}
+
+#[derive(Deserialize)]
+pub struct Write {
+    pub key: String,
+    /// `None` for a deletion.
+    pub value: Option<String>,
+    pub version: u64,
+    pub ttl_seconds: Option<u64>,
+}
+
+#[derive(Deserialize)]
+pub struct Keyspace {
+    pub prefix: String,
+    pub bytes_max: u64,
+}
+
+#[derive(Deserialize)]
+pub struct Users {
+    pub admin_key: String,
+    /// This user may write below `a/` only.
+    pub name: String,
+    pub password: String,
+}
+
+impl Expected {
+    /// The last writes up to `version` of the keys that have a value at the time `now_ms`.
+    pub fn live(&self, version: u64, now_ms: u64) -> BTreeMap<&str, &Write> {
+        let writes = self.writes.iter().filter(|write| write.version <= version);
+        let mut last: BTreeMap<_, _> = writes.map(|write| (write.key.as_str(), write)).collect();
+        last.retain(|_, write| {
+            let written_ms = Timestamp(write.version).physical_ms();
+            let expired = write.ttl_seconds.is_some_and(|ttl| written_ms + ttl * 1000 <= now_ms);
+            write.value.is_some() && !expired
+        });
+        last
+    }
+}
+
+/// An unpacked archive.
+pub struct Folders {
+    root: TempDir,
+    pub expected: Expected,
+}
+
+impl Folders {
+    pub fn unpack(name: &str) -> Result<Self> {
+        let root = tempfile::tempdir()?;
+        let archive = format!("{}/released/{name}.tar.gz", env!("CARGO_MANIFEST_DIR"));
+        let mut tar = Command::new("tar");
+        tar.args(["--no-same-owner", "-xmzf", &archive, "-C"]).arg(root.path());
+        ensure!(tar.status().context("tar")?.success(), "{tar:?} failed");
+        let expected = serde_json::from_slice(&std::fs::read(root.path().join("expected.json"))?)?;
+        // Tests that run at the same time would all find the stored ports free.
+        let ports_file = root.path().join("dev/dev.json");
+        if ports_file.exists() {
+            let mut stored: serde_json::Value =
+                serde_json::from_slice(&std::fs::read(&ports_file)?)?;
+            for port in ["/placement/grpc", "/placement/http", "/nodes/0/grpc", "/nodes/0/http"] {
+                *stored.pointer_mut(port).context(port)? = ports::free()?.into();
+            }
+            std::fs::write(ports_file, stored.to_string())?;
+        }
+        Ok(Self { root, expected })
+    }
+
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.root.path().join(name)
+    }
+
+    /// A path as an argument of a program.
+    pub fn text(&self, name: &str) -> String {
+        self.path(name).display().to_string()
+    }
+}
+
+/// The contents of all files below a folder.
+pub fn files(folder: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>> {
+    let mut found = BTreeMap::new();
+    for entry in std::fs::read_dir(folder)? {
+        let path = entry?.path();
+        if path.is_dir() {
+            found.extend(files(&path)?);
+            found.insert(path, Vec::new());
+        } else {
+            found.insert(path.clone(), std::fs::read(path)?);
+        }
+    }
+    Ok(found)
+}

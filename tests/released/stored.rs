@@ -1,0 +1,92 @@
+//! Reads the folder of a stopped node. Only there do old versions still exist, and intents before they are resolved.
+
+use crate::archive::{Expected, Folders, NODES};
+use anyhow::{Context as _, Result, ensure};
+use rangedb_engine::{Engine, EngineKind, EngineSettings, Family};
+use rangedb_mvcc::key::encode_key;
+use rangedb_mvcc::record::LockRecord;
+use rangedb_mvcc::state::{AppliedState, RangeRecord as _, RangeState};
+use rangedb_mvcc::{ReadContext, TombstoneSet};
+use rangedb_raft_log::{EngineLog, RaftLog as _, RaftLogSettings};
+use rangedb_types::{Span, Timestamp};
+use std::path::Path;
+use std::sync::Arc;
+
+fn engine(node: &Path) -> Result<Arc<dyn Engine>> {
+    let settings = EngineSettings::default();
+    Ok(rangedb_engine::open(EngineKind::RocksDb, &node.join("engine"), &settings)?)
+}
+
+fn log(node: &Path) -> Result<EngineLog> {
+    Ok(EngineLog::open(&node.join("raft-log"), &RaftLogSettings::default())?)
+}
+
+/// Reads every key at the version of each of its writes.
+pub fn check_versions(node: &Path, expected: &Expected) -> Result<()> {
+    let engine = engine(node)?;
+    let data = engine.snapshot();
+    let tombstones = TombstoneSet::load(&*data, &Span::new(Vec::new(), Vec::new())?)?;
+    let stored_below = expected.only_in_logs_after.unwrap_or(u64::MAX);
+    for write in expected.writes.iter().filter(|write| write.version < stored_below) {
+        let at = ReadContext::at(Timestamp(write.version));
+        let read = rangedb_mvcc::get(&*data, &tombstones, write.key.as_bytes(), at)?;
+        let read = read.map(|value| (value.bytes.to_vec(), value.version.0));
+        let written = write.value.clone().map(|value| (value.into_bytes(), write.version));
+        assert_eq!(read, written, "{}", write.key);
+    }
+    Ok(())
+}
+
+/// Checks that the nodes were killed in the states that `write_folders.py` aims at.
+pub fn check_open_work(folders: &Folders) -> Result<()> {
+    for name in NODES {
+        let engine = engine(&folders.path(name))?;
+        let intent = |key: &str| -> Result<LockRecord> {
+            let record = engine.get(Family::Lock, &encode_key(key.as_bytes()))?;
+            Ok(LockRecord::decode(&record.with_context(|| format!("{name}: no intent on {key}"))?)?)
+        };
+        // The first node was stopped during this prewrite, and has not applied it.
+        if name != "node-1" {
+            assert_eq!(intent("m/committed")?.primary, b"a/committed");
+        }
+        assert!(intent("t/locked")?.pessimistic);
+        let data = engine.snapshot();
+        let get = |key| rangedb_mvcc::get(&*data, &TombstoneSet::empty(), key, ReadContext::LATEST);
+        assert_eq!(get(b"a/last")?, None, "{name}: it must be in Raft logs only");
+        if name == "node-1" {
+            ensure!(get(b"a/committed")?.is_some(), "the primary is not committed");
+            assert!(!intent("a/abandoned")?.pessimistic);
+            let (range_id, first) = RangeState::load_all(&*data)?.remove(0);
+            let applied = AppliedState::load(&*data, range_id)?.context("no applied state")?.index;
+            let log = log(&folders.path(name))?.load(first.replica_id)?.context("no log")?;
+            let committed = log.hard_state.commit;
+            ensure!(applied < committed && committed < log.last_index, "{applied}, {log:?}");
+        }
+    }
+    Ok(())
+}
+
+/// Every record of the engine and of the Raft logs, as text.
+pub fn records(node: &Path) -> Result<Vec<String>> {
+    let (engine, log, mut records) = (engine(node)?, log(node)?, Vec::new());
+    let data = engine.snapshot();
+    for family in Family::ALL {
+        let mut rows = data.iterator(family, b"", b"")?;
+        let mut valid = rows.seek_to_first()?;
+        while valid {
+            let (key, value) = (rows.key().escape_ascii(), rows.value().escape_ascii());
+            records.push(format!("{family} {key} {value}"));
+            valid = rows.next()?;
+        }
+    }
+    let mut replicas = log.replicas();
+    replicas.sort();
+    for replica_id in replicas {
+        let state = log.load(replica_id)?.context("no log")?;
+        let (first, end) = (state.truncated.index + 1, state.last_index + 1);
+        let entries = log.entries(replica_id, first, end, u64::MAX)?;
+        records.push(format!("{replica_id} {state:?}"));
+        records.extend(entries.iter().map(|entry| format!("{entry:?}")));
+    }
+    Ok(records)
+}

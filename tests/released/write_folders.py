@@ -1,0 +1,327 @@
+#!/usr/bin/env python3
+"""Writes the folders of a released commit with its real programs, and records what they must contain.
+
+    deploy/build-commit.sh COMMIT
+    tests/released/write_folders.py COMMIT FOLDER_OF_ITS_PROGRAMS
+    tests/released/write_folders.py cc3cb9c FOLDER_OF_THE_PROGRAMS_OF_c098985 --refused
+
+The result is COMMIT-dev.tar.gz and COMMIT-cluster.tar.gz beside this file, each with an `expected.json`. The archives
+of a commit are written once: they stand for the data that its users have. The keys and passwords in them protect
+nothing else.
+"""
+
+import argparse
+import itertools
+import json
+import os
+import secrets
+import shutil
+import signal
+import subprocess
+import tarfile
+import tempfile
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+# Above the ports of tests and of `dev`: the folders keep these addresses, and no other test listens there.
+FIRST_PORT = 31000
+WAIT_SECONDS = 120
+# Reserved space and logs for people. No program needs them.
+LEFT_OUT = ("RESERVE", "SPARE", "LOG", "RECENT_LOG", "first-admin-key")
+SETTINGS = {"gc_retention": "2h", "node_dead_after": "17m", "range_merge_size": "0B"}
+TEN_YEARS_SECONDS = 3650 * 24 * 3600
+PASSWORD = "a password for tests"
+
+
+class Database:
+    """The processes of one release in a folder, and the record of what they acknowledged."""
+
+    def __init__(self, programs: Path, work: Path) -> None:
+        self.programs, self.work, self.data = programs, work, work / "data"
+        self.data.mkdir(parents=True)
+        self.processes: dict[str, subprocess.Popen[bytes]] = {}
+        self.environment = {name: value for name, value in os.environ.items() if not name.startswith("RANGEDB_")}
+        self.environment |= {"XDG_STATE_HOME": str(work / "state"), "RANGEDB_ENDPOINTS": address(0)}
+        self.expected: dict[str, Any] = {"writes": [], "undecided": [], "settings": SETTINGS}
+        # The release before feature levels has no users, expiring keys, key spaces or backups.
+        self.has_levels = "login" in self.run("--help")
+
+    def start(self, name: str, program: str, *arguments: str) -> None:
+        with (self.work / f"{name}.log").open("ab") as log:
+            command = [self.programs / program, *arguments]
+            self.processes[name] = subprocess.Popen(command, env=self.environment, stdout=log, stderr=log)
+
+    def signal(self, name: str, number: signal.Signals) -> None:
+        self.processes[name].send_signal(number)
+
+    def kill(self) -> None:
+        for process in self.processes.values():
+            process.kill()
+        for process in self.processes.values():
+            process.wait()
+
+    def run(self, *arguments: object, stdin: str = "") -> str:
+        command = [str(it) for it in (self.programs / "rangedb-cli", *arguments)]
+        done = subprocess.run(command, env=self.environment, input=stdin, capture_output=True, text=True, check=False)
+        if done.returncode != 0:
+            raise RuntimeError(f"{command}: {done.stderr}")
+        return done.stdout
+
+    def json(self, *arguments: object) -> Any:
+        return json.loads(self.run("--output", "json", *arguments))
+
+    def record(self, changes: dict[str, str | None], answer: Any, ttl_seconds: int | None = None) -> None:
+        for key, value in changes.items():
+            write = {"key": key, "value": value, "version": int(answer["version"]), "ttl_seconds": ttl_seconds}
+            self.expected["writes"].append(write)
+
+    def put(self, key: str, value: str, ttl_seconds: int | None = None) -> None:
+        ttl = ["--ttl", f"{ttl_seconds}s"] if ttl_seconds else []
+        self.record({key: value}, self.json("put", key, value, *ttl), ttl_seconds)
+
+    def batch(self, changes: dict[str, str]) -> None:
+        self.record(dict(changes), self.json("batch", "put", *(it for pair in changes.items() for it in pair)))
+
+    def ranges(self) -> list[Any]:
+        listed = self.json("admin", "ranges", "list")
+        return list(listed["ranges"] if isinstance(listed, dict) else listed)
+
+
+def address(number: int) -> str:
+    return f"127.0.0.1:{FIRST_PORT + number}"
+
+
+def listen(number: int) -> list[str]:
+    return ["--listen", address(number), "--http-listen", address(number + 100)]
+
+
+def wait_until(condition: Callable[[], object]) -> None:
+    deadline, error = time.monotonic() + WAIT_SECONDS, None
+    while time.monotonic() < deadline:
+        try:
+            if condition():
+                return
+        except RuntimeError as failed:
+            error = failed
+        time.sleep(0.2)
+    raise RuntimeError(f"a condition did not hold in time: {error}")
+
+
+def write_history(db: Database) -> None:
+    """Three ranges, with several versions of keys, deletions, and changed settings."""
+    for name, value in SETTINGS.items():
+        db.run("admin", "config", "set", name, value)
+    for key in ("a/one", "m/one", "t/one"):
+        db.put(key, "first")
+    for key in ("m", "t"):
+        db.run("--timeout", "60s", "admin", "ranges", "split", db.ranges()[-1]["range_id"], "--at", key, "--wait")
+    db.put("a/one", "second")
+    db.put("a/long", "long value " * 200)
+    db.batch({"a/one": "third", "m/deleted": "soon gone", "t/long": "in a batch " * 200})
+    db.record({"m/deleted": None}, db.json("delete", "m/deleted"))
+    db.batch({"t/span/1": "one", "t/span/2": "two"})
+    db.record({"t/span/1": None, "t/span/2": None}, db.json("delete", "--range", "t/span/", "t/span0"))
+    db.put("t/span/2", "back again")
+    db.run("admin", "holds", "release", db.json("admin", "holds", "create")["hold_id"])
+    db.run("admin", "holds", "create", "--ttl", "24h")
+    if db.has_levels:
+        db.run("admin", "keyspaces", "set", "u/cache/", "--bytes-max", "8MiB", "--evict", "lru")
+        db.expected["keyspace"] = {"prefix": "u/cache/", "bytes_max": 8 << 20}
+        # Placement splits at both ends of a key space.
+        wait_until(lambda: len(db.ranges()) == 5)
+        db.put("u/cache/entry", "cached")
+        db.put("m/expired", "for a second", 1)
+        time.sleep(1)
+        db.put("m/expiring", "for ten years", TEN_YEARS_SECONDS)
+    db.expected["range_starts"] = [it["start"] for it in db.ranges()]
+
+
+def lock_without_commit(db: Database, *keys: str) -> None:
+    db.run("txn", "begin", "--pessimistic")
+    for key in keys:
+        db.run("txn", "put", key, "never committed")
+
+
+def write_dev(db: Database) -> None:
+    db.start("dev", "rangedb-cli", "dev", "--data-dir", str(db.data / "dev"), *listen(0))
+    wait_until(lambda: "ready grpc=" in (db.work / "dev.log").read_text())
+    write_history(db)
+    lock_without_commit(db, "a/one", "t/locked")
+    db.signal("dev", signal.SIGTERM)
+    db.processes["dev"].wait(WAIT_SECONDS)
+
+
+def start_cluster(db: Database) -> None:
+    if db.has_levels:
+        db.environment["RANGEDB_CERTS_DIR"] = str(db.work / "certs")
+        db.run("cert", "create-ca")
+        db.run("cert", "create-node")
+    # Long enough that no leader changes, and no call is repeated, while `leave_open_intents` stops nodes.
+    slow_raft, patient_gateway = db.work / "node.toml", db.work / "gateway.toml"
+    slow_raft.write_text('raft_tick = "1s"\n')
+    patient_gateway.write_text('attempt_timeout = "20s"\n')
+    peers = ",".join(f"{number}={address(10 + number)}" for number in (1, 2, 3))
+    placement = ["--placement", ",".join(address(10 + number) for number in (1, 2, 3))]
+    for number in (1, 2, 3):
+        name = f"placement-{number}"
+        member = ["--id", str(number), "--peers", peers, "--data-dir", str(db.data / name)]
+        db.start(name, "rangedb-placement", *member, *listen(10 + number))
+    db.start("gateway", "rangedb-gateway", *placement, *listen(0), "--config", str(patient_gateway))
+    if db.has_levels:
+        db.environment["RANGEDB_API_KEY_FILE"] = str(db.data / "placement-1" / "first-admin-key")
+    for number in (1, 2, 3):
+        folder = db.data / f"node-{number}"
+        node = ["--data-dir", str(folder), "--config", str(slow_raft)]
+        db.start(folder.name, "rangedb-storage-node", *node, *placement, *listen(20 + number))
+        # One after the other, so that the folder `node-N` has the node id N.
+        identity = folder / "RANGEDB"
+        wait_until(lambda file=identity: file.exists() and json.loads(file.read_text())["node_id"])
+    wait_until(lambda: [it["role"] for it in db.ranges()[0]["replicas"]] == ["voter"] * 3)
+
+
+def write_users(db: Database) -> None:
+    admin_key = db.run("auth", "api-key", "create", "--role", "admin").strip()
+    del db.environment["RANGEDB_API_KEY_FILE"]
+    db.environment["RANGEDB_API_KEY"] = admin_key
+    db.run("auth", "role", "create", "first-range", "--grant", "write:a/")
+    db.run("auth", "user", "create", "ann", "--role", "first-range", stdin=PASSWORD + "\n")
+    db.expected["users"] = {"admin_key": admin_key, "name": "ann", "password": PASSWORD}
+
+
+def write_backup(db: Database) -> None:
+    """An encrypted full backup, and later changes that only its change log has."""
+    key = db.data / "backup.key"
+    key.write_text(secrets.token_hex(32) + "\n")
+    db.run("admin", "backup", "schedule", db.data / "backups", "--key-file", key, "--log")
+
+    def restorable_version() -> int:
+        return int(db.json("admin", "backup", "status")["restorable_version"] or 0)
+
+    wait_until(restorable_version)
+    db.put("a/logged", "only in the change log")
+    db.record({"m/one": None}, db.json("delete", "m/one"))
+    db.expected["backup_version"] = db.expected["writes"][-1]["version"]
+    wait_until(lambda: restorable_version() >= db.expected["backup_version"])
+    # Otherwise the cluster of a test would continue to write to this folder.
+    for job in db.json("admin", "backup", "status")["jobs"]:
+        db.run("admin", "backup", "cancel", job["job_id"])
+
+
+def leave_open_intents(db: Database) -> None:
+    """Stops nodes at chosen moments of transactions. Node N leads range N."""
+    for number, listed in zip(itertools.cycle((1, 2, 3)), db.ranges()):
+        if listed["leader_node_id"] != number:
+            transfer = ["admin", "ranges", "transfer-leader", listed["range_id"], "--to", number, "--wait"]
+            db.run("--timeout", "60s", *transfer)
+    db.batch({"a/route": "known", "m/route": "known", "t/route": "known"})
+    lock_without_commit(db, "a/one", "t/locked")
+    if [it["leader_node_id"] for it in db.ranges()[:3]] != [1, 2, 3]:
+        raise RuntimeError("a leader has changed; run the script again")
+
+    # The second key is prewritten while the primary waits. Its leader is stopped before the commit reaches it.
+    db.signal("node-1", signal.SIGSTOP)
+    committed = {"a/committed": "primary", "m/committed": "only an intent " * 100}
+    words = [it for pair in committed.items() for it in pair]
+    command = [db.programs / "rangedb-cli", "--output", "json", "batch", "put", *words]
+    with subprocess.Popen(command, env=db.environment, stdout=subprocess.PIPE) as batch:
+        time.sleep(1)
+        db.signal("node-2", signal.SIGSTOP)
+        db.signal("node-1", signal.SIGCONT)
+        db.record(dict(committed), json.loads(batch.communicate()[0]))
+    # The primary is prewritten, and the second key never is.
+    fail(db, "batch", "put", "a/abandoned", "never committed", "m/abandoned", "never committed")
+
+    # A power failure loses the last writes to an engine, which are not synced. These copies stand for what is left.
+    for name in ("node-1", "node-3"):
+        db.signal(name, signal.SIGSTOP)
+        shutil.copytree(db.data / name / "engine", db.work / f"{name}-engine")
+        db.signal(name, signal.SIGCONT)
+    db.expected["only_in_logs_after"] = db.expected["writes"][-1]["version"]
+    db.put("a/last", "only in Raft logs")
+    db.batch({"a/last-batch": "only in Raft logs", "t/last-batch": "only in Raft logs"})
+    lock_without_commit(db, "a/last-locked")
+
+    # An entry that only its leader has.
+    db.signal("node-3", signal.SIGSTOP)
+    fail(db, "put", "a/undecided", "not acknowledged")
+    db.expected["undecided"].append("a/undecided")
+    db.kill()
+    for name in ("node-1", "node-3"):
+        shutil.rmtree(db.data / name / "engine")
+        (db.work / f"{name}-engine").rename(db.data / name / "engine")
+
+
+def fail(db: Database, *arguments: str) -> None:
+    try:
+        db.run("--timeout", "1s", *arguments)
+    except RuntimeError:
+        return
+    raise RuntimeError(f"{arguments} succeeded without its nodes; run the script again")
+
+
+def write_cluster(db: Database) -> None:
+    start_cluster(db)
+    if db.has_levels:
+        write_users(db)
+    write_history(db)
+    if db.has_levels:
+        write_backup(db)
+    leave_open_intents(db)
+
+
+def have_refused(db: Database, archive: Path) -> None:
+    """Starts the programs of a later release on the folders of an archive. They change files before they refuse."""
+    subprocess.run(["tar", "--no-same-owner", "-xzf", archive, "-C", db.data], check=True)
+    db.expected = json.loads((db.data / "expected.json").read_text())
+    peers = ",".join(f"{number}={address(10 + number)}" for number in (1, 2, 3))
+    for folder in (it for it in sorted(db.data.iterdir()) if it.is_dir()):
+        kind, _, number = folder.name.partition("-")
+        program, *arguments = {
+            "dev": ["rangedb-cli", "dev"],
+            "node": ["rangedb-storage-node", "--placement", address(11)],
+            "placement": ["rangedb-placement", "--id", number, "--peers", peers],
+        }[kind]
+        db.start(folder.name, program, *arguments, "--data-dir", str(folder), *listen(10 + int(number or 0)))
+        if db.processes[folder.name].wait(WAIT_SECONDS) == 0:
+            raise RuntimeError(f"{folder.name} was not refused")
+        print((db.work / f"{folder.name}.log").read_text().splitlines()[-1])
+
+
+def pack(folder: Path, archive: Path) -> None:
+    def anonymous(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
+        member.uid, member.gid, member.uname, member.gname, member.mtime = 0, 0, "", "", 0
+        return None if Path(member.name).name.split(".")[0] in LEFT_OUT else member
+
+    with tarfile.open(archive, "w:gz", format=tarfile.GNU_FORMAT) as packed:
+        for path in sorted(folder.iterdir()):
+            packed.add(path, path.name, filter=anonymous)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("commit")
+    parser.add_argument("programs", type=Path)
+    parser.add_argument("--refused", action="store_true", help="let these programs refuse the archives of the commit")
+    arguments = parser.parse_args()
+    work = Path(tempfile.mkdtemp(prefix="rangedb-released-"))
+    print(f"logs are in {work} until the end")
+    for kind, write in (("dev", write_dev), ("cluster", write_cluster)):
+        db = Database(arguments.programs.resolve(), work / kind)
+        archive = Path(__file__).with_name(f"{arguments.commit}-{kind}.tar.gz")
+        try:
+            if arguments.refused:
+                have_refused(db, archive)
+                archive = archive.with_name(f"{arguments.commit}-refused-{kind}.tar.gz")
+            else:
+                write(db)
+        finally:
+            db.kill()
+        (db.data / "expected.json").write_text(json.dumps(db.expected, indent=1) + "\n")
+        pack(db.data, archive)
+    shutil.rmtree(work)
+
+
+if __name__ == "__main__":
+    main()
