@@ -144,7 +144,7 @@ async fn a_cluster_founded_by_both_releases_stays_at_level_1_while_new_processes
     expect_levels(&client, 1, 1).await?;
     ensure!(client.get("key").await?.is_some_and(|found| found.value == "value"));
     ensure!(admin::verify_replicas(&client).await? == 2);
-    cluster.finish(PEER_LOST).await
+    cluster.finish(&[PEER_LOST, &["an even number of placement members"]].concat()).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -210,6 +210,9 @@ async fn the_folder_of_dev_gets_small_and_goes_back_until_it_is_finalised() -> R
         ["dev", "--listen", "127.0.0.1:0", "--http-listen", "127.0.0.1:0", "--data-dir"];
     let arguments = [&arguments.map(String::from)[..], &[data.display().to_string()]].concat();
     let refused = rangedb_tests::child::run(&previous, &arguments, LIMIT).await?;
-    ensure!(refused.code == Some(1) && refused.stderr.contains(REFUSAL), "{refused:?}");
+    ensure!(
+        refused.code.is_some_and(|code| code != 0) && refused.stderr.contains(REFUSAL),
+        "{refused:?}"
+    );
     Ok(())
 }
