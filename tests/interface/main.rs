@@ -1,1 +1,15 @@
-//! Programs keep working: nothing that a release offered disappears.
+//! Programs keep working: nothing that a release offered disappears (`docs/compatibility.md`).
+//!
+//! Each module derives one part of today's interface and compares it with a list in `recorded/`.
+
+mod cli_json;
+mod commands;
+mod deprecated;
+mod full_answers;
+mod json;
+mod proto;
+mod python_client;
+mod record;
+mod rest;
+mod rust_client;
+mod settings;

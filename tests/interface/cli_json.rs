@@ -1,0 +1,213 @@
+//! The fields of what `rangedb-cli --output json` prints, and the settings of `admin config`.
+
+use crate::full_answers::FullAnswers;
+use crate::json::{add_fields, documents};
+use crate::record::{self, Items};
+use anyhow::{Context as _, Result, ensure};
+use rangedb_tests::child::{self, Child};
+use rangedb_tests::http::HttpClient;
+use rangedb_tests::processes::{READY_LIMIT, STOP_LIMIT};
+use rangedb_tests::{ports, wait};
+use serde_json::Value;
+use std::time::Duration;
+use tempfile::TempDir;
+
+const COMMAND_LIMIT: Duration = Duration::from_secs(60);
+
+/// Commands and their arguments, in the order in which they run against `dev`. `@` stands for a temporary folder.
+const AGAINST_DEV: &[(&str, &str)] = &[
+    ("put", "a 1 --ttl 1h"),
+    ("put", "--base64 /w== /w=="),
+    ("get", "a"),
+    ("get", "--base64 /w=="),
+    ("range", "--base64 AA== //8="),
+    ("range", "a b --count"),
+    ("batch put", "b 1 c 2"),
+    ("batch delete", "b c"),
+    ("batch apply", "@/batch.jsonl"),
+    ("txn begin", ""),
+    ("txn get", "a"),
+    ("txn get", "--base64 /w=="),
+    ("txn range", "--base64 AA== //8="),
+    ("txn commit", ""),
+    ("import", "@/records.tsv"),
+    ("import", "@/records.tsv --verify"),
+    ("bench put", "--seconds 0.2 --warmup 0.1 --keys 2 --channels 1 --clients 1"),
+    ("bench get", "--seconds 0.2 --warmup 0.1 --keys 2 --channels 1 --rate 20"),
+    ("admin backup create", "file://@/backups --wait"),
+    ("admin backup verify", "file://@/backups"),
+    ("admin backup restore", "file://@/backups --prefix a --into restored/ --wait"),
+    ("admin debug bundle", "@/bundle.tar.gz"),
+    ("admin upgrade check", "--stop node/1"),
+    ("cert show", "--certs-dir @/certs"),
+];
+
+/// Changes of every kind, for `watch`. The last one contains [`LAST_KEY`].
+const CHANGES: &[(&str, &str)] = &[
+    ("put", "a 2 --ttl 1h"),
+    ("put", "--base64 /w== /g=="),
+    ("delete", "a"),
+    ("delete", "--base64 --range /g== //8="),
+    ("delete", "--range a b"),
+    ("put", "last 1"),
+];
+const LAST_KEY: &str = "\"last\"";
+
+/// Commands that print what one answer of the cluster contains.
+const AGAINST_FULL_ANSWERS: &[(&str, &str)] = &[
+    ("admin backup cancel", "1"),
+    ("admin backup list", "file://@/backups"),
+    ("admin backup schedule", "file://@/backups"),
+    ("admin backup status", ""),
+    ("admin cluster status", ""),
+    ("admin config get", "gc_retention"),
+    ("admin config list", ""),
+    ("admin config set", "gc_retention 1h"),
+    ("admin config watch", ""),
+    ("admin doctor", ""),
+    ("admin holds create", ""),
+    ("admin holds list", ""),
+    ("admin holds renew", "1"),
+    ("admin keyspaces list", ""),
+    ("admin keyspaces set", "a --bytes-max 1GiB"),
+    ("admin meta get", "_/a"),
+    ("admin meta list", ""),
+    ("admin meta watch", ""),
+    ("admin nodes drain", "1"),
+    ("admin nodes list", ""),
+    ("admin nodes remove", "1"),
+    ("admin nodes undrain", "1"),
+    ("admin placement add", "2 127.0.0.1:1"),
+    ("admin placement list", ""),
+    ("admin placement remove", "2"),
+    ("admin ranges list", ""),
+    ("admin ranges merge", "1"),
+    ("admin ranges move", "1 --from 1 --to 2"),
+    ("admin ranges scatter", ""),
+    ("admin ranges show", "1"),
+    ("admin ranges split", "1"),
+    ("admin ranges transfer-leader", "1 --to 2"),
+    ("admin ranges verify", "1"),
+    ("admin reclaim", "a"),
+    ("admin recover cancel", ""),
+    ("admin recover status", ""),
+    ("admin rewind", "a --to 1000000000000000000 --no-wait"),
+    ("admin upgrade finalise", ""),
+    ("admin upgrade status", ""),
+    ("auth api-key create", "--role reader"),
+    ("auth api-key list", ""),
+    ("auth can", "user:ann read a"),
+    ("auth role create", "orders --grant read:a"),
+    ("auth role list", ""),
+    ("auth role set", "orders --grant read:a"),
+    ("auth user create", "ann --no-password"),
+    ("auth user list", ""),
+    ("auth user set", "ann --no-roles"),
+    ("auth whoami", ""),
+];
+
+/// Runs commands and collects the fields that they print.
+pub struct Cli {
+    address: String,
+    folder: TempDir,
+    fields: Items,
+}
+
+impl Cli {
+    pub fn new(address: &str) -> Result<Self> {
+        Ok(Self { address: address.to_owned(), folder: tempfile::tempdir()?, fields: Items::new() })
+    }
+
+    fn words(&self, line: &str) -> Vec<String> {
+        let folder = self.folder.path().to_string_lossy();
+        line.split_whitespace().map(|word| word.replace('@', &folder)).collect()
+    }
+
+    fn arguments(&self, command: &str, arguments: &str) -> Vec<String> {
+        self.words(&format!("--endpoints {} --output json {command} {arguments}", self.address))
+    }
+
+    fn add(&mut self, command: &str, printed: &[Value]) {
+        printed.iter().for_each(|it| add_fields(&mut self.fields, &format!("{command}: "), it));
+    }
+
+    /// Returns the first document that the command prints. The exit code does not matter: some commands print a
+    /// problem and end with 1.
+    pub async fn run(&mut self, command: &str, arguments: &str) -> Result<Value> {
+        let (arguments, state) = (self.arguments(command, arguments), self.folder.path());
+        let output = child::run_with_state("rangedb-cli", &arguments, state, COMMAND_LIMIT).await?;
+        let printed = documents(&output.stdout);
+        self.add(command, &printed);
+        printed
+            .into_iter()
+            .next()
+            .with_context(|| format!("`{command}` prints no JSON: {output:?}"))
+    }
+
+    async fn run_all(&mut self, commands: &[(&str, &str)]) -> Result<()> {
+        let mut errors = Vec::new();
+        for (command, arguments) in commands {
+            errors.extend(self.run(command, arguments).await.err().map(|it| format!("{it:#}")));
+        }
+        ensure!(errors.is_empty(), "{}", errors.join("\n"));
+        Ok(())
+    }
+
+    async fn watch_changes(&mut self) -> Result<()> {
+        let first = self.run("put", "first 1").await?;
+        let from = first["version"].as_str().context("a put prints its version")?;
+        let mut arguments = self.arguments("watch", &format!("--previous --from {from}"));
+        arguments.push(String::new());
+        let log = self.folder.path().join("watch.log");
+        let _watch = Child::spawn("rangedb-cli", &arguments, &log)?;
+        self.run_all(CHANGES).await?;
+        let printed = wait::until("the watch prints the last change", COMMAND_LIMIT, async || {
+            let printed = std::fs::read_to_string(&log)?;
+            ensure!(printed.contains(LAST_KEY), "{printed}");
+            Ok(printed)
+        });
+        let printed = documents(&printed.await?);
+        self.add("watch", &printed);
+        Ok(())
+    }
+
+    async fn start_dev(&self) -> Result<Child> {
+        let (grpc, http) = (&self.address, ports::free_address()?);
+        let line = format!("dev --data-dir @/data --listen {grpc} --http-listen {http}");
+        let log = self.folder.path().join("dev.log");
+        let mut dev = Child::spawn("rangedb-cli", &self.words(&line), &log)?;
+        let client = HttpClient::default();
+        let settled = async || {
+            if dev.is_running().is_ok() { client.check_ready(&http).await } else { Ok(()) }
+        };
+        wait::until("dev is ready", READY_LIMIT, settled).await?;
+        dev.is_running().with_context(|| std::fs::read_to_string(&log).unwrap_or_default())?;
+        Ok(dev)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_json_field_or_cluster_setting_disappears() -> Result<()> {
+    let mut cli = Cli::new(&ports::free_address()?)?;
+    std::fs::write(cli.folder.path().join("records.tsv"), "imported\t1\n")?;
+    std::fs::write(cli.folder.path().join("batch.jsonl"), r#"{"op":"put","key":"b","value":"1"}"#)?;
+    let create_ca = cli.words("cert create-ca --certs-dir @/certs --cluster test");
+    child::run("rangedb-cli", &create_ca, COMMAND_LIMIT).await?;
+    let mut dev = cli.start_dev().await?;
+    cli.run_all(AGAINST_DEV).await?;
+    cli.watch_changes().await?;
+    let settings = cli.run("admin config list", "").await?;
+    let names = settings.as_array().into_iter().flatten().filter_map(|it| it["name"].as_str());
+    let settings = names.map(str::to_owned).collect();
+    dev.terminate(STOP_LIMIT).await?;
+    cli.run("admin recover plan", "--placement-from @/data/placement").await?;
+    cli.run("migrate", "@/data").await?;
+
+    // Bytes that are not UTF-8 are printed in fields of their own.
+    for bytes in [b"a", b"\xff"] {
+        let server = FullAnswers::start(bytes).await?;
+        cli.address.clone_from(&server.address);
+        cli.run_all(AGAINST_FULL_ANSWERS).await?;
+    }
+    record::check("cli-json", &cli.fields).and(record::check("cluster-settings", &settings))
+}
