@@ -94,7 +94,7 @@ case $part in
         ;;
     model)
         build_tests long
-        RANGEDB_TEST_ROUNDS=${RANGEDB_TEST_ROUNDS:-1} run_long 'test(transaction::model)'
+        RANGEDB_TEST_ROUNDS=${RANGEDB_TEST_ROUNDS:-1} run_tests --profile long -E 'test(transaction::model)'
         ;;
     sim)
         export RANGEDB_SIM_SEEDS=${RANGEDB_SIM_SEEDS:-1000}
