@@ -137,12 +137,14 @@ async fn stale_reads_need_no_leader_and_are_no_older_than_asked() -> Result<()> 
     let leader = range.context("it was split there")?.leader_node_id;
     let node = admin::nodes(&client).await?.into_iter().find(|node| node.node_id == leader);
     let address = node.context("a node leads it")?.address;
+    let before = answered_by_replicas(&cluster).await?;
     let server = cluster.nodes.iter_mut().find(|server| server.grpc == address).context("ours")?;
     server.child()?.signal("-STOP")?;
     let at = Instant::now();
     let found = read(&other).await?;
     let took = at.elapsed();
     server.child()?.signal("-CONT")?;
+    ensure!(answered_by_replicas(&cluster).await? > before, "the read waited for a new leader");
     let old_enough = acknowledged.iter().rfind(|(then, _)| at - *then > age + CLOCK_ALLOWANCE);
     ensure!(old_enough.is_none_or(|(_, value)| found >= *value), "a value of {found} ms");
     speed::at_most("a stale read while its leader is paused", took, Duration::from_secs(1))?;
