@@ -14,7 +14,7 @@ const EXEMPT: [&str; 4] = [
     "client/rust/src/deprecated.rs",
     "tests/interface/deprecated.rs",
     "docs/compatibility.md",
-    "migrate/src/placement/records.rs",
+    "cli/migrate/src/placement/records.rs",
 ];
 
 /// The replacements by old name.

@@ -12,6 +12,7 @@ mod error;
 mod folder;
 mod node;
 mod placement;
+mod space;
 
 pub use error::MigrateError;
 
@@ -44,6 +45,12 @@ pub fn migrate(path: &Path) -> Result<Vec<PathBuf>, MigrateError> {
     let mut folders =
         paths.iter().map(|path| DataFolder::open(path)).collect::<Result<Vec<_>, _>>()?;
     folders.retain(|folder| folder::is_old(&folder.path));
+    if folders.is_empty() {
+        return Ok(Vec::new());
+    }
+    let disk = rangedb_service::disk::space(path);
+    let disk = disk.map_err(|source| MigrateError::Io { path: path.to_owned(), source })?;
+    space::check(path, disk.free_bytes)?;
     for folder in &folders {
         folder.check_owner()?;
         convert(folder, Pass::Check)?;

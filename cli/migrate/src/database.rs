@@ -18,7 +18,12 @@ pub(crate) struct Database {
 impl Database {
     /// Opens all families that the database has; for [`Pass::Check`] without changing a file.
     pub(crate) fn open(path: &Path, pass: Pass) -> Result<Self, ConvertError> {
-        let options = options();
+        let mut options = options();
+        if pass == Pass::Write {
+            // The check has found no damage but torn tails. A power failure may also tear a log that is not the newest:
+            // recovery must end there, or the applied index of a later log would cover writes that are gone.
+            options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
+        }
         let names = DB::list_cf(&options, path)?;
         let families =
             names.into_iter().map(|name| ColumnFamilyDescriptor::new(name, options.clone()));

@@ -117,3 +117,28 @@ fn an_engine_whose_creation_was_interrupted_is_not_an_old_one() {
     old_engine(folder.path()).delete("rangedb-engine-format").unwrap();
     assert!(!has_old_format(&folder.path().join(ENGINE_DIR)));
 }
+
+#[test]
+fn writes_after_a_torn_log_are_left_to_the_raft_log() {
+    let (folder, later) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let log_of = |folder: &Path| {
+        let files = std::fs::read_dir(folder.join(ENGINE_DIR)).unwrap();
+        let paths = files.map(|file| file.unwrap().path());
+        paths.filter(|path| path.extension().is_some_and(|it| it == "log")).max().unwrap()
+    };
+    for folder in [folder.path(), later.path()] {
+        let db = old_engine(folder);
+        put(&db, Family::Data, b"whole", b"1");
+        put(&db, Family::Data, b"torn", &[2; 1000]);
+    }
+    // Each opening begins a new log.
+    put(&old_engine(later.path()), Family::Data, b"after", b"3");
+    let (torn, next) = (log_of(folder.path()), log_of(later.path()));
+    std::fs::copy(&next, torn.with_file_name(next.file_name().unwrap())).unwrap();
+    let torn = std::fs::File::options().write(true).open(torn).unwrap();
+    torn.set_len(torn.metadata().unwrap().len() - 500).unwrap();
+
+    let engine = convert_twice_and_open(folder.path());
+    let has = |key: &str| engine.get(Family::Data, key.as_bytes()).unwrap().is_some();
+    assert_eq!(["whole", "torn", "after"].map(has), [true, false, false]);
+}

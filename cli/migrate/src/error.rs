@@ -18,6 +18,13 @@ pub enum MigrateError {
         path.display()
     )]
     OtherOwner { path: PathBuf, owner: u32 },
+    #[error(
+        "converting {} needs {} MiB of free disk space, and its disk has {} MiB; free some and run the command again",
+        path.display(),
+        needed_bytes.div_ceil(1 << 20),
+        free_bytes >> 20
+    )]
+    NoSpace { path: PathBuf, needed_bytes: u64, free_bytes: u64 },
     #[error("cannot use {}: {source}; correct that and run the command again", path.display())]
     Io { path: PathBuf, source: std::io::Error },
     #[error("cannot convert {}: {source}; correct that and run the command again", path.display())]
