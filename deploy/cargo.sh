@@ -19,26 +19,26 @@ install_prebuilt() {
         [ -e "$prefix/lib/librocksdb.so" ] && touch "$prefix/complete"
 }
 
-case ${RANGEDB_ROCKSDB:-prebuilt} in
-    prebuilt) ;;
-    bundled) exec "$cargo" "$@" ;;
-    *)
-        echo "RANGEDB_ROCKSDB must be prebuilt or bundled" >&2
-        exit 2
-        ;;
-esac
-if [ -n "${ROCKSDB_LIB_DIR:-}" ] || [ "$(uname -s)" != Linux ] || ! command -v micromamba >/dev/null 2>&1; then
-    exec "$cargo" "$@"
-fi
-if ! install_prebuilt; then
-    echo "RocksDB $version could not be installed from conda-forge, so it is compiled" >&2
-    exec "$cargo" "$@"
+[[ ${RANGEDB_ROCKSDB:=prebuilt} =~ ^(prebuilt|bundled)$ ]] || {
+    echo "RANGEDB_ROCKSDB must be prebuilt or bundled" >&2
+    exit 2
+}
+if [[ $RANGEDB_ROCKSDB == prebuilt && -z ${ROCKSDB_LIB_DIR:-} && $(uname -s) == Linux ]] &&
+    command -v micromamba >/dev/null 2>&1; then
+    if install_prebuilt; then
+        export ROCKSDB_LIB_DIR=$prefix/lib
+    else
+        echo "RocksDB $version could not be installed from conda-forge, so it is compiled" >&2
+    fi
 fi
 
-export ROCKSDB_LIB_DIR=$prefix/lib
-# The library also needs the newer libstdc++ beside it. Cargo takes flags from the first of these three sources that
-# is set; the last one adds to `.cargo/config.toml`.
-rpath=-Clink-arg=-Wl,-rpath,$ROCKSDB_LIB_DIR
+# jemalloc asks for full debug information, which takes a good part of its build.
+export CFLAGS=${CFLAGS--g0}
+
+# The prebuilt library also needs the newer libstdc++ beside it. The flag is given in any case, because a change of
+# flags compiles every crate again. Cargo takes flags from the first of these three sources that is set; the last one
+# adds to `.cargo/config.toml`.
+rpath=-Clink-arg=-Wl,-rpath,${ROCKSDB_LIB_DIR:-$prefix/lib}
 if [ -n "${CARGO_ENCODED_RUSTFLAGS:-}" ]; then
     export CARGO_ENCODED_RUSTFLAGS=$CARGO_ENCODED_RUSTFLAGS$'\x1f'$rpath
 elif [ -n "${RUSTFLAGS+set}" ] || [[ $rpath == *[[:space:]]* ]]; then

@@ -62,7 +62,7 @@ case $part in
         CARGO_TARGET_DIR=$target_dir tests/python/run.sh debug
         ;;
     remaining)
-        build_tests long
+        build_tests dev
         run_tests -E "($(listed remaining)) & $available"
         ;;
     chaos-transactions)
@@ -76,7 +76,7 @@ case $part in
             | test(watches_deliver_every_change_once)'
         ;;
     rounds)
-        build_tests long
+        build_tests dev
         RANGEDB_TEST_ROUNDS=${RANGEDB_TEST_ROUNDS:-20} run_long '(binary(faults) & test(/^(kills|placement|power)::/))
             | (binary(released) & test(killed))'
         ;;
@@ -93,7 +93,7 @@ case $part in
         RANGEDB_BIN_DIR=$programs python3 -B tests/blackbox/main.py --doctor --seconds "${RANGEDB_TEST_SECONDS:-120}"
         ;;
     model)
-        build_tests long
+        build_tests dev
         RANGEDB_TEST_ROUNDS=${RANGEDB_TEST_ROUNDS:-1} run_tests --profile long -E 'test(transaction::model)'
         ;;
     sim)

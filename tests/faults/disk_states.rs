@@ -8,7 +8,7 @@ use futures::future::join_all;
 use rand::RngCore as _;
 use rangedb_client::{Client, Error, Options};
 use rangedb_tests::small_disk::SmallDisk;
-use rangedb_tests::{ProcessCluster, Topology, admin, child, wait};
+use rangedb_tests::{ProcessCluster, Topology, admin, child, speed, wait};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -168,7 +168,7 @@ async fn full_disks_stop_no_process_and_have_space_after_a_reclaim() -> Result<(
     let written = fill_up(&client).await?;
     println!("full after {written} writes of {VALUE_BYTES} bytes");
     small.check_all_running()?;
-    wait::until("placement reports full disks", Duration::from_secs(5), async || {
+    wait::until("placement reports full disks", speed::limit(Duration::from_secs(5)), async || {
         let nodes = admin::nodes(&client).await?;
         let states: Vec<_> = nodes.iter().map(|node| &*node.disk).collect();
         ensure!(states.iter().filter(|state| **state == "full").count() >= 2, "{states:?}");
@@ -179,7 +179,7 @@ async fn full_disks_stop_no_process_and_have_space_after_a_reclaim() -> Result<(
     let begun = Instant::now();
     let refused = client.put("more", value()).await;
     ensure!(matches!(refused, Err(Error::StorageFull { .. })), "{refused:?}");
-    ensure!(begun.elapsed() < Duration::from_secs(1), "it took {:?}", begun.elapsed());
+    speed::at_most("a refusal", begun.elapsed(), Duration::from_secs(1))?;
 
     client.delete("logs/000/0").await.context("a delete on full disks")?;
     client.delete_range("logs/", "logs0").await.context("a range deletion on full disks")?;

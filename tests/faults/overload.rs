@@ -36,6 +36,10 @@ async fn bench(cluster: &ProcessCluster, time: Duration, load: &[&str]) -> Resul
     let output = child::run("rangedb-cli", &arguments, time + GENERATOR_LIMIT).await?;
     ensure!(output.code == Some(0), "{arguments:?}: {output:?}");
     eprintln!("{load:?}: {}{}", output.stdout, output.stderr);
+    // The generator names the first error that is not a refusal, if there is one.
+    let error = output.stderr.split_once("first error: ").map(|(_, error)| error);
+    let is_a_fault = |code| error.is_some_and(|error| error.starts_with(code));
+    ensure!(!["Internal", "InvalidArgument", "DataLoss"].into_iter().any(is_a_fault), "{error:?}");
     serde_json::from_str(&output.stdout).with_context(|| output.stdout.clone())
 }
 

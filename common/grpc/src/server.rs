@@ -110,7 +110,6 @@ pub async fn serve_clients(
 mod tests {
     use super::*;
     use crate::endpoint;
-    use std::time::Duration;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpStream;
     use tonic::service::Routes;
