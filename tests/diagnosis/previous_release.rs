@@ -127,6 +127,7 @@ async fn a_cluster_founded_by_both_releases_stays_at_level_1_while_new_processes
     expect_levels(&client, 1, 2).await?;
 
     cluster.add_node()?.start()?;
+    cluster.add_node()?.start()?;
     let member = cluster.add_placement()?;
     member.start()?;
     let add = format!("admin placement add 3 {}", member.grpc);
@@ -143,7 +144,7 @@ async fn a_cluster_founded_by_both_releases_stays_at_level_1_while_new_processes
     }
     expect_levels(&client, 1, 1).await?;
     ensure!(client.get("key").await?.is_some_and(|found| found.value == "value"));
-    ensure!(admin::verify_replicas(&client).await? == 2);
+    ensure!(admin::verify_replicas(&client).await? == 3);
     cluster.finish(&[PEER_LOST, &["an even number of placement members"]].concat()).await
 }
 
