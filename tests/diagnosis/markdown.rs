@@ -31,6 +31,10 @@ pub fn commands(text: &str) -> Vec<DocumentedCommand> {
             None => line.split('`').filter(|quoted| quoted.starts_with(PROGRAM)).collect(),
         };
         for words in code.into_iter().flat_map(simple_commands) {
+            // For cargo it is the name of a package.
+            if words.iter().any(|word| word == "cargo") {
+                continue;
+            }
             if let Some(program) = words.iter().position(|word| word == PROGRAM) {
                 let (section, arguments) = (section.to_owned(), words[program + 1..].to_vec());
                 found.push(DocumentedCommand { section, arguments, is_inline: language.is_none() });

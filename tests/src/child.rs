@@ -9,8 +9,6 @@ use std::time::Duration;
 
 /// Limit for a program that should refuse to start.
 pub const REFUSAL_LIMIT: Duration = Duration::from_secs(30);
-/// A user without permissions.
-const UNPRIVILEGED_USER: u32 = 65_534;
 
 /// Returns the path of a program of this workspace, next to the test's own executable. An absolute path names
 /// a program elsewhere.
@@ -263,7 +261,7 @@ pub async fn expect_refusal(program_name: &str, arguments: &[String]) -> Result<
     refusal(program_name, &output)
 }
 
-/// As [`expect_refusal`], but as a user without permissions, because root may access everything.
+/// As [`expect_refusal`], but bound by the permissions of files, which root may ignore.
 ///
 /// # Errors
 /// As [`expect_refusal`].
@@ -271,18 +269,14 @@ pub async fn expect_refusal_without_root(
     program_name: &str,
     arguments: &[String],
 ) -> Result<String> {
-    use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
-    use std::os::unix::process::CommandExt as _;
+    use std::os::unix::fs::MetadataExt as _;
     if std::fs::metadata("/proc/self")?.uid() != 0 {
         return expect_refusal(program_name, arguments).await;
     }
-    // The build may be in a folder that only its owner can enter, such as the home folder of root.
-    let folder = tempfile::tempdir()?;
-    std::fs::set_permissions(folder.path(), std::fs::Permissions::from_mode(0o755))?;
-    let copy = folder.path().join(program_name);
-    std::fs::copy(program(program_name)?, &copy)?;
-    let mut command = clean_command(copy);
-    command.args(arguments).current_dir("/").uid(UNPRIVILEGED_USER);
+    // Not as another user: the program and its libraries may be in the home folder of root.
+    let mut command = clean_command("setpriv");
+    command.args(["--bounding-set=-dac_override", "--inh-caps=-dac_override"]);
+    command.arg(program(program_name)?).args(arguments);
     refusal(program_name, &run_command(command, program_name, REFUSAL_LIMIT).await?)
 }
 
