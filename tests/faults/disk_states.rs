@@ -168,18 +168,20 @@ async fn full_disks_stop_no_process_and_have_space_after_a_reclaim() -> Result<(
     let written = fill_up(&client).await?;
     println!("full after {written} writes of {VALUE_BYTES} bytes");
     small.check_all_running()?;
-    wait::until("placement reports full disks", speed::limit(Duration::from_secs(5)), async || {
+    let refused_after = wait::until("placement reports full disks", RECOVERY_LIMIT, async || {
+        // A purge of the Raft log can end the state again, so the writes go on.
+        fill_up(&client).await?;
         let nodes = admin::nodes(&client).await?;
         let states: Vec<_> = nodes.iter().map(|node| &*node.disk).collect();
         ensure!(states.iter().filter(|state| **state == "full").count() >= 2, "{states:?}");
-        Ok(())
+        let begun = Instant::now();
+        let refused = client.put("logs/more", value()).await;
+        ensure!(matches!(refused, Err(Error::StorageFull { .. })), "{refused:?}");
+        Ok(begun.elapsed())
     })
     .await?;
     // The error is not retried, so it is returned at once.
-    let begun = Instant::now();
-    let refused = client.put("more", value()).await;
-    ensure!(matches!(refused, Err(Error::StorageFull { .. })), "{refused:?}");
-    speed::at_most("a refusal", begun.elapsed(), Duration::from_secs(1))?;
+    speed::at_most("a refusal", refused_after, Duration::from_secs(1))?;
 
     client.delete("logs/000/0").await.context("a delete on full disks")?;
     client.delete_range("logs/", "logs0").await.context("a range deletion on full disks")?;
