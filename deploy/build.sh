@@ -9,7 +9,7 @@ set -euo pipefail
 if [ "${1:-}" = quick ]; then
     binaries=$target_dir/quick
     command=(deploy/cargo.sh build --profile quick -p rangedb-cli)
-    first_build="some 350 libraries: about ten minutes on two cores, and twice that without micromamba"
+    first_build="some 350 libraries: about eight minutes on two cores, and twice that without micromamba"
 else
     command=("${CARGO:-cargo}" build --release -p rangedb-cli -p rangedb-placement -p rangedb-storage-node -p rangedb-gateway)
     first_build="some 350 libraries and RocksDB: about half an hour on two cores"
