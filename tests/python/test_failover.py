@@ -125,6 +125,9 @@ def test_a_client_without_a_gateway_reports_that_nothing_was_written(gateways, c
     with Client(gateways[0].address, timeout=2) as own:
         own.put(prefix + "a", "1")
         gateways[0].kill()
+        # Until the client has noticed the end of the connection, it sends a write, whose outcome is then unknown.
+        with pytest.raises(Unavailable):
+            own.get(prefix + "a")
         with pytest.raises(Unavailable) as failed:
             own.put(prefix + "a", "2")
         assert failed.value.retryable
