@@ -10,7 +10,7 @@ use rangedb_client::{Client, Error, Options};
 use rangedb_tests::small_disk::SmallDisk;
 use rangedb_tests::{ProcessCluster, Topology, admin, child, speed, wait};
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -155,6 +155,18 @@ async fn fill_up(client: &Client) -> Result<usize> {
     bail!("the disks were never full")
 }
 
+/// The size of the engine's table files.
+fn table_bytes(data_dir: &Path) -> Result<u64> {
+    let mut bytes = 0;
+    for file in std::fs::read_dir(data_dir.join("engine"))? {
+        let path = file?.path();
+        if path.extension().is_some_and(|it| it == "sst") {
+            bytes += path.metadata()?.len();
+        }
+    }
+    Ok(bytes)
+}
+
 /// Regression: three nodes exited, and the database became unavailable even for reads.
 #[tokio::test(flavor = "multi_thread")]
 async fn full_disks_stop_no_process_and_have_space_after_a_reclaim() -> Result<()> {
@@ -191,6 +203,14 @@ async fn full_disks_stop_no_process_and_have_space_after_a_reclaim() -> Result<(
     println!("{}", output.stdout);
     ensure!(output.code == Some(0) && output.stdout.contains("removed"), "{output:?}");
     let begun = Instant::now();
+    wait::until("every replica has freed its space", RECOVERY_LIMIT, async || {
+        for node in &small.cluster.nodes {
+            let bytes = table_bytes(&node.data_dir)?;
+            ensure!(bytes < (2 * records.len() * VALUE_BYTES) as u64, "{}: {bytes}", node.name());
+        }
+        Ok(())
+    })
+    .await?;
     wait::until("new data is accepted again", RECOVERY_LIMIT, async || {
         Ok(client.put("after", value()).await?)
     })

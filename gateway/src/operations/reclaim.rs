@@ -20,7 +20,7 @@ use rangedb_proto::internal::v1::{
 };
 use rangedb_proto::v1 as public;
 use rangedb_types::{NodeId, RangeDescriptor, Span};
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::time::{Instant, timeout_at};
 
@@ -45,20 +45,27 @@ pub async fn reclaim(
         holds: oldest.holds,
         ..public::ReclaimResponse::default()
     };
-    let (mut rest, mut nodes) = (span.clone(), BTreeSet::new());
+    let mut rest = span.clone();
+    let mut compactions = BTreeMap::<NodeId, CompactRequest>::new();
     loop {
         let (range, removed) = remove(dispatcher, &rest, oldest.version, deadline).await?;
         answer.ranges += 1;
         answer.versions += removed.versions;
         answer.bytes += removed.bytes;
-        nodes.extend(range.replicas.iter().map(|replica| replica.node_id));
+        for replica in &range.replicas {
+            let indexes = &mut compactions.entry(replica.node_id).or_default().applied_indexes;
+            indexes.insert(range.range_id.get(), removed.applied_index);
+        }
         let end = range.span.end;
         if end.is_empty() || (!span.end.is_empty() && end >= span.end) {
             break;
         }
         rest.start = end;
     }
-    let compacting = nodes.into_iter().map(|node| compact(dispatcher, node, &span, deadline));
+    let compacting = compactions.into_iter().map(|(node_id, request)| {
+        let (start, end) = (span.start.clone().into(), span.end.clone().into());
+        compact(dispatcher, node_id, CompactRequest { start, end, ..request }, deadline)
+    });
     answer.unreachable_node_ids =
         join_all(compacting).await.into_iter().flatten().map(NodeId::get).collect();
     Ok(answer)
@@ -133,15 +140,14 @@ async fn remove_once(
     }
 }
 
-/// Compacts a span on a node. Returns the node if it could not be reached.
+/// Compacts a span on a node. Returns the node if it could not be reached, or if its replicas are behind.
 async fn compact(
     dispatcher: &Dispatcher,
     node_id: NodeId,
-    span: &Span,
+    request: CompactRequest,
     deadline: Instant,
 ) -> Option<NodeId> {
     let Some(node) = dispatcher.nodes.get(node_id) else { return Some(node_id) };
-    let request = CompactRequest { start: span.start.clone().into(), end: span.end.clone().into() };
     let mut rpc = NodeClient::new(node.channel());
     let done = timeout_at(deadline, rpc.compact(request)).await;
     (!matches!(done, Ok(Ok(_)))).then_some(node_id)

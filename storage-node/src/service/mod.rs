@@ -186,6 +186,7 @@ impl Node for NodeService {
                 range: Some((&*range).into()),
                 versions: removed.versions,
                 bytes: removed.bytes,
+                applied_index: self.store.replica(range_id).map_or(0, |it| it.applied_index()),
                 ..wire::ReclaimResponse::default()
             },
             Err(error) => wire::ReclaimResponse {
@@ -202,10 +203,13 @@ impl Node for NodeService {
         let request = request.into_inner();
         let span = Span::new(request.start.to_vec(), request.end.to_vec())
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let indexes = request.applied_indexes.into_iter().map(|(id, index)| (RangeId(id), index));
+        let is_applied = self.reclaimer.wait_until_applied(indexes).await;
         let reclaimer = Arc::clone(&self.reclaimer);
         let compacting = tokio::task::spawn_blocking(move || reclaimer.compact(&span));
         match compacting.await {
-            Ok(Ok(())) => Ok(Response::new(wire::CompactResponse {})),
+            Ok(Ok(())) if is_applied => Ok(Response::new(wire::CompactResponse {})),
+            Ok(Ok(())) => Err(Status::unavailable("a replica has not applied the removals yet")),
             Ok(Err(why)) => Err(Status::unavailable(why)),
             Err(error) => Err(Status::internal(error.to_string())),
         }

@@ -17,6 +17,8 @@ use tokio::time::{Instant, sleep};
 /// Writes from before the version may still be in flight when a pass begins.
 const IN_FLIGHT_PAUSE: Duration = Duration::from_millis(20);
 const IN_FLIGHT_LIMIT: Duration = Duration::from_secs(5);
+/// How long a compaction waits for replicas that are behind their leaders.
+const APPLY_LIMIT: Duration = Duration::from_secs(20);
 
 /// Removes history on request.
 pub struct Reclaimer {
@@ -70,6 +72,20 @@ impl Reclaimer {
                 Err(error) => return Err(request_error(&error, &handle)),
             }
         }
+    }
+
+    /// Waits until the replicas of these ranges have applied these indexes, or are gone. False if one stays behind.
+    pub async fn wait_until_applied(&self, indexes: impl Iterator<Item = (RangeId, u64)>) -> bool {
+        let limit = Instant::now() + APPLY_LIMIT;
+        for (range_id, index) in indexes {
+            while self.store.replica(range_id).is_some_and(|it| it.applied_index() < index) {
+                if Instant::now() >= limit {
+                    return false;
+                }
+                sleep(IN_FLIGHT_PAUSE).await;
+            }
+        }
+        true
     }
 
     /// Compacts a span to free the disk space of deleted keys. Blocks for a long time.
