@@ -13,6 +13,7 @@ pub mod key;
 pub mod limits;
 pub mod random;
 pub mod range;
+pub mod text;
 pub mod timestamp;
 pub mod transaction_id;
 
