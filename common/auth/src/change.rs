@@ -26,6 +26,10 @@ pub enum Change {
         rate_limit: Option<u32>,
         /// The user must not exist yet.
         create: bool,
+        /// For a change of the caller's own password: the generation with which the caller was recognised. Feature
+        /// level 2.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        if_generation: Option<u64>,
     },
     DeleteUser {
         name: String,
@@ -82,6 +86,8 @@ pub enum Rejection {
     TooMany { what: String, limit: usize },
     #[error("a grant has a prefix that is too long")]
     InvalidGrant,
+    #[error("the password or the tokens of `{0}` were replaced during this call; log in again")]
+    Superseded(String),
 }
 
 fn too_many(what: &str, limit: usize) -> Rejection {
@@ -157,6 +163,7 @@ impl Directory {
             roles: Some(user.roles.clone()),
             rate_limit: Some(user.rate_limit),
             create: true,
+            if_generation: None,
         });
         let keys = source.api_keys().filter(|(id, key)| {
             self.api_key(id).is_none()
@@ -169,10 +176,23 @@ impl Directory {
     }
 
     fn user_after(&self, change: &Change, revision: u64) -> Result<UserRecord, Rejection> {
-        let Change::PutUser { name, password_hash, roles, rate_limit, create } = change else {
+        let Change::PutUser { name, password_hash, roles, rate_limit, create, if_generation } =
+            change
+        else {
             return Err(Rejection::InvalidName(String::new()));
         };
         let known = self.user(name);
+        if let Some((user, generation)) = known.zip(*if_generation)
+            && user.generation != generation
+        {
+            // Hashes are salted: the same one is from an earlier attempt of this change.
+            let is_made = password_hash.as_ref() == Some(&user.password_hash);
+            return if is_made {
+                Ok(user.clone())
+            } else {
+                Err(Rejection::Superseded(name.clone()))
+            };
+        }
         if *create && known.is_some() {
             return Err(Rejection::Exists(name.clone()));
         }
@@ -328,6 +348,7 @@ mod tests {
             roles: Some(roles.iter().map(|&role| role.to_owned()).collect()),
             rate_limit: None,
             create,
+            if_generation: None,
         }
     }
 
@@ -357,6 +378,27 @@ mod tests {
         }
         apply(&mut directory, &user("root", &[ADMIN_ROLE], true)).unwrap();
         assert!(!first(&directory) && directory.has_admin());
+    }
+
+    #[test]
+    fn a_replaced_password_cannot_set_the_next_one() {
+        let mut directory = Directory::default();
+        apply(&mut directory, &user("a", &[], true)).unwrap();
+        let own = |hash: &str, generation| Change::PutUser {
+            name: "a".to_owned(),
+            password_hash: Some(Secret(hash.to_owned())),
+            roles: None,
+            rate_limit: None,
+            create: false,
+            if_generation: Some(generation),
+        };
+        assert_eq!(
+            apply(&mut directory, &own("new", 8)),
+            Err(Rejection::Superseded("a".to_owned()))
+        );
+        apply(&mut directory, &own("new", 9)).unwrap();
+        apply(&mut directory, &own("new", 8)).expect("a repeated attempt");
+        assert!(!serde_json::to_string(&user("a", &[], true)).unwrap().contains("if_generation"));
     }
 
     #[test]

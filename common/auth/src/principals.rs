@@ -243,6 +243,7 @@ mod tests {
             roles: Some(vec!["reader".to_owned()]),
             rate_limit: Some(5),
             create: true,
+            if_generation: None,
         }
     }
 

@@ -5,8 +5,8 @@ use super::levels;
 use super::namespace::{self, Namespace, setting_name};
 use super::status::membership_status;
 use super::{
-    CALL_TIMEOUT, MEMBERSHIP_TIMEOUT, ResponseStream, Services, convert, keyspaces, meta_watch,
-    node_requests, range_requests, unexpected,
+    CALL_TIMEOUT, MEMBERSHIP_TIMEOUT, ResponseStream, Services, auth, convert, keyspaces,
+    meta_watch, node_requests, range_requests, unexpected,
 };
 use crate::leader::LeaderState;
 use crate::metrics::OpenStream;
@@ -471,9 +471,7 @@ impl PlacementAdmin for Services {
         &self,
         request: Request<ChangeAuthRequest>,
     ) -> Result<Response<ChangeAuthResponse>, Status> {
-        self.leader_state()?;
-        let change = serde_json::from_str(&request.into_inner().change)
-            .map_err(|_| Status::invalid_argument("this release does not know the change"))?;
+        let change = auth::checked_change(self, &request.into_inner())?;
         match self.propose(Command::ChangeAuth(change)).await? {
             CommandResponse::Done { revision } => {
                 Ok(Response::new(ChangeAuthResponse { revision }))

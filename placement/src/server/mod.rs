@@ -7,6 +7,7 @@
 //! does a member that stops leading while it serves a stream. Every call ends in bounded time.
 
 mod admin;
+mod auth;
 mod auth_watch;
 mod backups;
 mod convert;

@@ -69,6 +69,7 @@ const fn auth_code(rejection: &rangedb_auth::Rejection) -> Code {
         Rejection::BuiltInRole(_) | Rejection::RoleInUse { .. } | Rejection::LastAdmin => {
             Code::FailedPrecondition
         }
+        Rejection::Superseded(_) => Code::Unauthenticated,
         Rejection::TooMany { .. } => Code::ResourceExhausted,
         Rejection::InvalidName(_) | Rejection::InvalidGrant => Code::InvalidArgument,
     }

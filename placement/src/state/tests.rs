@@ -351,6 +351,7 @@ fn put_user(name: u8, create: bool) -> rangedb_auth::Change {
         roles: Some(vec!["admin".to_owned()]),
         rate_limit: None,
         create,
+        if_generation: None,
     }
 }
 

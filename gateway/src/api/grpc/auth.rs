@@ -117,7 +117,12 @@ impl AuthService {
         let v1::LoginRequest { username, password, lifetime_seconds } = request.into_inner();
         let user = principals.directory().user(&username);
         let stored = user.map(|user| user.password_hash.0.clone()).filter(|hash| !hash.is_empty());
-        let matches = self.auth.verify_password((address, deadline), password, stored).await?;
+        let matches =
+            self.auth.verify_password((address, deadline), password, stored.clone()).await?;
+        // The token gets its generation from these records, so they must still have the password that was checked.
+        let (principals, _) = records.current()?;
+        let present = principals.directory().user(&username).map(|user| &user.password_hash.0);
+        let matches = matches && present == stored.as_ref();
         let lifetime = match lifetime_seconds {
             0 => TOKEN_LIFETIME,
             seconds => Duration::from_secs(seconds.into()),
@@ -128,8 +133,6 @@ impl AuthService {
         if !matches {
             return Err(login_refused());
         }
-        // The records may have changed while the password was checked.
-        let (principals, _) = records.current()?;
         let issued = principals.issue_token(&username, lifetime, records.now());
         let (token, expires_at) = issued.ok_or_else(|| Failure::PlacementUnavailable {
             why: "the cluster has no key for tokens yet".to_owned(),
@@ -151,17 +154,30 @@ impl AuthService {
     /// Records a change in the audit log, has placement make it, and waits until this gateway knows it.
     async fn make(&self, call: ChangeCall, change: Change) -> Result<(), Failure> {
         call.caller.record_change(call.name, &target_of(&change)).await?;
-        let revision = self.propose(&change, call.deadline).await?;
+        let session = call.caller.session();
+        let is_own = |name| matches!(session.identity(), Identity::User(own) if own == name);
+        let if_generation = match &change {
+            Change::PutUser { name, password_hash: Some(_), .. } if is_own(name) => {
+                Some(session.generation())
+            }
+            _ => None,
+        };
+        let revision = self.propose(&change, if_generation, call.deadline).await?;
         self.records()?.wait_for(revision, call.deadline).await;
         Ok(())
     }
 
-    async fn propose(&self, change: &Change, deadline: Instant) -> Result<u64, Failure> {
+    async fn propose(
+        &self,
+        change: &Change,
+        if_generation: Option<u64>,
+        deadline: Instant,
+    ) -> Result<u64, Failure> {
         let change = serde_json::to_string(change)
             .map_err(|error| Failure::Internal { message: error.to_string() })?;
         let attempt = |mut rpc: rangedb_placement_client::AdminRpc| {
             let change = change.clone();
-            async move { rpc.change_auth(ChangeAuthRequest { change }).await }
+            async move { rpc.change_auth(ChangeAuthRequest { change, if_generation }).await }
         };
         // All changes can be repeated. Creating something twice fails with "exists already", which the caller sees.
         let made = self.placement.call_admin(attempt, deadline).await;
@@ -258,6 +274,7 @@ fn change_failure(status: Status) -> Failure {
         Code::Unavailable | Code::DeadlineExceeded => {
             Failure::PlacementUnavailable { why: message }
         }
+        Code::Unauthenticated => Failure::NotAuthenticated { reason: Reason::Invalid, message },
         _ => Failure::ChangeRefused { code, message },
     }
 }
@@ -339,6 +356,8 @@ impl v1::auth_server::Auth for AuthService {
             roles: request.set_roles.then_some(request.roles),
             rate_limit: request.rate_limit,
             create: request.create,
+            // Placement sets it, because it knows the feature level.
+            if_generation: None,
         };
         self.make(call, change).await?;
         let principals = self.principals()?;
