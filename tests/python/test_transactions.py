@@ -151,3 +151,34 @@ def test_every_seat_is_sold_once_although_the_leader_is_killed(tmp_path):
         assert booking.returncode == 0 and out.startswith("400 of 400"), out + errors
     finally:
         cluster.stop()
+
+
+def test_a_function_that_defers_its_work_is_refused(client, prefix):
+    async def coroutine(txn):
+        txn.put(prefix, "v")
+
+    def generator(txn):
+        yield txn.put(prefix, "v")
+
+    async def asynchronous_generator(txn):
+        yield txn.put(prefix, "v")
+
+    for run in (coroutine, generator, asynchronous_generator, lambda txn: coroutine(txn)):
+        with pytest.raises(InvalidArgument, match="plain function"):
+            client.transact(run)
+    assert client.get(prefix) is None
+    assert list(client.transact(lambda txn: (entry.key for entry in txn.range(prefix=prefix)))) == []
+
+
+def test_a_conflict_on_the_longest_key_is_a_conflict(client, prefix):
+    key = prefix.encode().ljust(8 << 10, b"\xff")
+    runs = []
+
+    def overtaken(txn):
+        runs.append(txn.get(key))
+        if len(runs) == 1:
+            client.put(key, "other")
+        txn.put(key, "own")
+
+    client.transact(overtaken)
+    assert runs == [None, b"other"]

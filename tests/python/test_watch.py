@@ -1,5 +1,6 @@
 """Watches: every change once and in order, whatever happens to gateways."""
 
+import signal
 import threading
 from contextlib import contextmanager
 
@@ -86,6 +87,19 @@ def test_no_change_is_lost_or_repeated_when_gateways_die(gateways, client, prefi
             next(gateway for gateway in gateways if gateway.address == changes._gateway.address).kill()
             found += take(changes, count - len(found))
     assert [change.value for change in found] == [str(number).encode() for number in range(count)]
+
+
+def test_a_watch_leaves_a_frozen_gateway(gateways, client, prefix):
+    frozen, other = gateways
+    other.signal(signal.SIGSTOP)
+    with Client([frozen.address, other.address], timeout=4) as watcher, watcher.watch(prefix) as changes:
+        other.signal(signal.SIGCONT)
+        frozen.signal(signal.SIGSTOP)
+        try:
+            version = client.put(prefix, "v")
+            assert [change.version for change in take(changes, 1)] == [version]
+        finally:
+            frozen.signal(signal.SIGCONT)
 
 
 def test_a_transaction_is_returned_once_and_as_a_whole():

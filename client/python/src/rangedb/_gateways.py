@@ -48,6 +48,12 @@ _OPTIONS = (
     # Detects a gateway that failed without closing its connections.
     ("grpc.keepalive_time_ms", 10_000),
     ("grpc.keepalive_timeout_ms", 5_000),
+    # gRPC waits this long for the answer to a ping, by default a minute.
+    ("grpc.http2.ping_timeout_ms", 5_000),
+    # A watch sends no data, and gRPC would stop its pings after two.
+    ("grpc.http2.max_pings_without_data", 0),
+    # Errors of gateways of earlier releases contain whole keys.
+    ("grpc.max_metadata_size", 256 << 10),
     # Ignores the HTTP proxy of the environment.
     ("grpc.enable_http_proxy", 0),
 )

@@ -6,6 +6,7 @@ know: connections. `docs/life-of-a-write.md` describes how a retried write is ap
 
 from __future__ import annotations
 
+import inspect
 import random
 import secrets
 import time
@@ -189,7 +190,7 @@ class Client:
 
         After a conflict with another transaction the function runs again, until `timeout` seconds have passed, so its
         side effects may happen more than once. Any exception except `Conflict` rolls the transaction back and is
-        propagated.
+        propagated. The function must do its work before it returns: `async def` and generators are refused.
         """
         return self._run(run, isolation, timeout)[0]
 
@@ -275,6 +276,7 @@ class Client:
                     result = run(transaction)
                 finally:
                     transaction._close()
+                _check_finished(run, result, transaction)
                 return result, self._commit(transaction)
             except Conflict:
                 wait = pause * random.uniform(0.5, 1.0)
@@ -305,6 +307,18 @@ class Client:
             return self._resolve_outcome(status_request, Conflict(str(error)) if error.retryable else error)
 
         return self._record_version(self._gateways.call(attempt, timeout, resolve_outcome, long=len(messages) > 1))
+
+
+def _check_finished(run: object, result: object, transaction: Transaction) -> None:
+    """Refuses a coroutine or generator in the place of a result. Its writes have not happened, and never will."""
+    frame = getattr(result, "cr_frame", None) or getattr(result, "gi_frame", None) or getattr(result, "ag_frame", None)
+    if frame is None:
+        return
+    is_deferred = inspect.iscoroutinefunction(run) or inspect.isgeneratorfunction(run) or inspect.isasyncgenfunction(run)
+    if is_deferred or any(value is transaction for value in frame.f_locals.values()):
+        if inspect.iscoroutine(result):
+            result.close()
+        raise InvalidArgument("transact needs a plain function, not `async def` or a generator; nothing was written", "run")
 
 
 def _condition(if_absent: bool, if_version: Optional[int]) -> Optional[wire.Condition]:

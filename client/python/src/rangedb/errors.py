@@ -134,8 +134,10 @@ class Failure(NamedTuple):
     refused: bool = False
 
 
-# Codes that gRPC generates itself if a connection breaks or a deadline expires. The server may have executed the call.
+# Codes that gRPC generates itself if a connection breaks or a deadline expires, or if a response exceeds a limit of the
+# client. The server may have executed the call.
 _LOST = (
+    grpc.StatusCode.RESOURCE_EXHAUSTED,
     grpc.StatusCode.UNAVAILABLE,
     grpc.StatusCode.DEADLINE_EXCEEDED,
     grpc.StatusCode.CANCELLED,
@@ -159,8 +161,6 @@ def classify(failed: grpc.RpcError) -> Failure:
         return Failure(Unavailable(message), refused=True)
     if code in _LOST:
         return Failure(Unavailable(f"{code.name}: {message}"), maybe_applied=True)
-    if code is grpc.StatusCode.RESOURCE_EXHAUSTED:
-        return Failure(Overloaded(message))
     return Failure(_error_of_code(code, message), final=True)
 
 
