@@ -341,7 +341,7 @@ pub async fn get(arguments: GetArguments, options: &Options) -> Result<(), Failu
             let json = EntryJson::new(&key, Some(&found.value), found.version.0);
             output.json(&json.expires_in(found.expires_in))?;
         }
-        OutputFormat::Table => output.line(&found.value)?,
+        OutputFormat::Table => output.value(&found.value)?,
     }
     output.flush()
 }

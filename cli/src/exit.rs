@@ -79,7 +79,7 @@ impl Failure {
     #[must_use]
     pub fn report(&self) -> u8 {
         if !self.message.is_empty() {
-            eprintln!("rangedb-cli: {}", self.message);
+            eprintln!("rangedb-cli: {}", rangedb_types::text::printable_lines(&self.message));
         }
         self.exit as u8
     }

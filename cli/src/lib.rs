@@ -17,6 +17,7 @@ mod dev;
 pub mod exit;
 mod files;
 mod health;
+mod help;
 mod import;
 mod login;
 mod migrate;
@@ -26,6 +27,7 @@ mod txn;
 mod watch;
 
 pub use arguments::Arguments;
+pub use help::parse;
 
 use arguments::{Command, Options};
 use dev::DevArguments;

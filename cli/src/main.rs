@@ -1,14 +1,13 @@
 //! The process of the command-line client: memory allocator, arguments, exit code.
 
-use clap::Parser as _;
-use rangedb_cli::Arguments;
 use rangedb_service::process;
 
 rangedb_service::use_jemalloc!();
 
 fn main() {
     // For invalid arguments clap exits with code 2.
-    let arguments = Arguments::parse();
+    let words: Vec<_> = std::env::args_os().collect();
+    let arguments = rangedb_cli::parse(&words).unwrap_or_else(|error| error.exit());
     process::exit(match rangedb_cli::run(arguments) {
         Ok(()) => process::EXIT_CODE_DONE,
         Err(failure) => failure.report(),

@@ -1,13 +1,14 @@
 //! Output on stdout: text for people, JSON for scripts.
 //!
 //! Owns: the format of values. Must not know: their source. Invariants: messages never go to stdout; a reader that
-//! closes the pipe early is not an error.
+//! closes the pipe early is not an error; users' control characters are escaped, except in a value that is piped on.
 
 use crate::exit::Failure;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use rangedb_types::text::{is_control, printable, printable_json, printable_lines};
 use serde::Serialize;
-use std::io::{self, BufWriter, StdoutLock, Write};
+use std::io::{self, BufWriter, IsTerminal as _, StdoutLock, Write};
 use std::os::fd::AsFd as _;
 use std::time::Duration;
 use tokio::io::Interest;
@@ -40,9 +41,19 @@ impl Output {
     /// # Errors
     /// Stdout cannot be written.
     pub fn json(&mut self, value: &impl Serialize) -> Result<(), Failure> {
-        serde_json::to_writer(&mut self.stdout, value).map_err(io::Error::from)?;
-        self.stdout.write_all(b"\n")?;
-        Ok(())
+        let document = serde_json::to_string(value).map_err(io::Error::from)?;
+        self.line(printable_json(&document).as_bytes())
+    }
+
+    /// Writes a stored value and a line feed: unchanged to a pipe or file, and without control characters to a terminal.
+    ///
+    /// # Errors
+    /// Stdout cannot be written.
+    pub fn value(&mut self, value: &[u8]) -> Result<(), Failure> {
+        if !self.stdout.get_ref().is_terminal() {
+            return self.line(value);
+        }
+        self.line(escape_except(value, &['\\', '\n', '\t']).as_bytes())
     }
 
     /// Writes the bytes without changes, and a line feed.
@@ -89,18 +100,18 @@ pub fn print<T: Serialize>(
     let mut output = Output::default();
     match format {
         OutputFormat::Json => output.json(value)?,
-        OutputFormat::Table => output.line(table(value).as_bytes())?,
+        OutputFormat::Table => output.line(printable_lines(&table(value)).as_bytes())?,
     }
     output.flush()
 }
 
-/// Formats aligned columns below a header line.
+/// Formats aligned columns below a header line. Each row is one line.
 #[must_use]
 pub fn table(head: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
     let mut table = comfy_table::Table::new();
     table.load_preset(comfy_table::presets::NOTHING).set_header(head.iter().copied());
     for row in rows {
-        table.add_row(row);
+        table.add_row(row.iter().map(|cell| printable(cell)));
     }
     table.lines().map(|line| line.trim_end().to_owned()).collect::<Vec<_>>().join("\n")
 }
@@ -118,16 +129,21 @@ pub fn text_or_base64(bytes: &[u8]) -> (Option<String>, Option<String>) {
 /// TSV files reverses it.
 #[must_use]
 pub fn escape(bytes: &[u8]) -> String {
+    escape_except(bytes, &[])
+}
+
+fn escape_except(bytes: &[u8], kept: &[char]) -> String {
     let mut line = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
         for character in chunk.valid().chars() {
             match character {
+                plain if kept.contains(&plain) => line.push(plain),
                 '\\' => line.push_str("\\\\"),
                 '\t' => line.push_str("\\t"),
                 '\n' => line.push_str("\\n"),
                 '\r' => line.push_str("\\r"),
-                control if control.is_ascii_control() => {
-                    line.push_str(&format!("\\x{:02x}", u32::from(control)));
+                control if is_control(control) => {
+                    line.extend(control.to_string().bytes().map(|byte| format!("\\x{byte:02x}")));
                 }
                 plain => line.push(plain),
             }
@@ -228,6 +244,7 @@ mod tests {
     fn lines_are_escaped() {
         assert_eq!(escape("a\tb\\\né\x01".as_bytes()), "a\\tb\\\\\\né\\x01");
         assert_eq!(escape(b"\xff\x80x"), "\\xff\\x80x");
+        assert_eq!(escape("\u{9b}\u{202e}".as_bytes()), "\\xc2\\x9b\\xe2\\x80\\xae");
     }
 
     #[test]

@@ -178,3 +178,27 @@ async fn keys_expire_and_are_counted() -> Result<()> {
     ensure!(absent.code == Some(1) && absent.stderr.contains("does not exist"), "{absent:?}");
     cluster.finish(&[]).await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn keys_and_values_are_never_taken_for_options_or_terminal_commands() -> Result<()> {
+    let cluster = InProcessCluster::start(1, 1, 1).await?;
+    let refused = run(&cluster, &["put", "k", "-host=db"]).await?;
+    ensure!(refused.code == Some(2) && refused.stderr.contains("`--`"), "{refused:?}");
+    let value = "-host=\x1b]0;\u{9b}\u{202e}\\\nend";
+    prints(&cluster, &["put", "--", "k", value]).await?;
+    ensure!(prints(&cluster, &["get", "k"]).await? == value, "a pipe gets the value itself");
+    let escaped = r"-host=\x1b]0;\xc2\x9b\xe2\x80\xae\";
+    ensure!(
+        prints(&cluster, &["range", "--prefix", "k"]).await? == format!("k\t{escaped}\\\\nend")
+    );
+    let json = prints(&cluster, &["get", "k", "--output", "json"]).await?;
+    ensure!(json.is_ascii() && serde_json::from_str::<Value>(&json)?["value"] == value, "{json}");
+
+    let program = child::program("rangedb-cli")?;
+    let get = format!("'{}' --endpoints {} get k", program.display(), cluster.endpoints()[0]);
+    match child::run_installed("script", &["-qec", &get, "/dev/null"], LIMIT).await? {
+        Some(shown) => ensure!(shown.stdout == format!("{escaped}\r\nend\r\n"), "{shown:?}"),
+        None => rangedb_tests::skip("`script` is not installed, so no terminal was tested")?,
+    }
+    cluster.finish(&[]).await
+}

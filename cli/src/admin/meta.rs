@@ -120,9 +120,14 @@ pub async fn watch(prefix: String, from_revision: u64, mut admin: Admin) -> Resu
 fn text(json: &EventJson, event: &MetaEvent) -> String {
     let value = event.entry.as_ref().filter(|_| !event.deleted).map(|entry| escape(&entry.value));
     let value = value.unwrap_or_default();
-    format!("{}\t{}\t{}\t{value}", json.entry.revision, json.event, json.entry.key)
-        .trim_end()
-        .to_owned()
+    format!(
+        "{}\t{}\t{}\t{value}",
+        json.entry.revision,
+        json.event,
+        rangedb_types::text::printable(&json.entry.key)
+    )
+    .trim_end()
+    .to_owned()
 }
 
 #[cfg(test)]

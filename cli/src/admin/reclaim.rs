@@ -58,6 +58,7 @@ impl ReclaimedJson {
         for hold in &self.holds {
             let purpose =
                 if hold.purpose.is_empty() { "without description" } else { &hold.purpose };
+            let purpose = rangedb_types::text::printable(purpose);
             text.push_str(&format!(
                 "hold {} ({purpose}) keeps newer versions; release it with `rangedb-cli admin holds release {}`\n",
                 hold.hold_id, hold.hold_id

@@ -257,7 +257,7 @@ impl Session<'_> {
         let mut output = Output::default();
         match self.options.output {
             OutputFormat::Json => output.json(&EntryJson::new(&key, Some(&value), 0))?,
-            OutputFormat::Table => output.line(&value)?,
+            OutputFormat::Table => output.value(&value)?,
         }
         output.flush()
     }

@@ -66,7 +66,7 @@ impl AuditEvent {
 
 /// Callers choose some of these texts.
 fn shortened(text: &str) -> String {
-    text.chars().take(200).collect()
+    rangedb_types::text::printable(&text.chars().take(200).collect::<String>()).into_owned()
 }
 
 /// The line could not be written.
