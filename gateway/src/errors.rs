@@ -25,7 +25,7 @@ pub enum Failure {
     #[error("{message}")]
     NotAuthenticated { reason: Reason, message: String },
     /// `key` is one of the keys for which the permission is missing.
-    #[error("you may not {action} the key `{}`; an administrator can grant it with a role", .key.escape_ascii())]
+    #[error("you may not {action} the key `{}`; an administrator can grant it with a role", rangedb_types::text::excerpt(.key))]
     PermissionDenied { action: Action, key: Bytes },
     #[error("your rate limit is used up; nothing was done, try again after a pause")]
     QuotaExceeded { retry_after: Duration },

@@ -11,11 +11,13 @@ mod leaks;
 mod matrix;
 mod original;
 mod overload;
+mod passwords;
 mod report;
 mod revocation;
 mod rotation;
 mod routes;
 mod settings;
+mod text;
 mod transactions;
 mod users;
 

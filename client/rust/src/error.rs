@@ -58,7 +58,7 @@ pub enum Error {
     PermissionDenied {
         /// The missing permission: `read`, `write` or `admin`.
         action: String,
-        /// One of the keys for which it is missing.
+        /// One of the keys for which it is missing; empty if that key is longer than 4 KiB.
         key: Bytes,
         message: String,
     },
@@ -221,6 +221,10 @@ pub(crate) fn classify_status(status: Status) -> AttemptError {
         | Code::Cancelled
         | Code::DeadlineExceeded
         | Code::Internal => AttemptError::MaybeApplied(message),
+        // HTTP/2 has this code for a connection that is closed because of its behaviour.
+        Code::ResourceExhausted if is_connection_broken(&status) => {
+            AttemptError::MaybeApplied(message)
+        }
         Code::ResourceExhausted => {
             AttemptError::NotApplied(Error::Overloaded { message, retry_after: Duration::ZERO })
         }

@@ -5,8 +5,10 @@
 //! been applied is `UNKNOWN` with an `OutcomeUnknown` detail, never anything else.
 
 use crate::errors::Failure;
+use rangedb_proto::error::MESSAGE_BYTES_MAX;
 use rangedb_proto::v1::error_detail::Kind;
 use rangedb_proto::v1::{self, ErrorDetail, PipelineError, RetryAdvice};
+use rangedb_types::text::shortened;
 use tonic::Code;
 
 /// The pause recommended to clients after an overload. It is long enough to release the memory of a stalled client,
@@ -167,7 +169,7 @@ impl Failure {
     pub fn to_pipeline(&self) -> PipelineError {
         PipelineError {
             code: self.code().into(),
-            message: self.to_string(),
+            message: shortened(&self.to_string(), MESSAGE_BYTES_MAX).into_owned(),
             detail: Some(self.detail()),
         }
     }

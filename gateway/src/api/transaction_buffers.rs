@@ -131,7 +131,7 @@ impl WriteBuffer {
         self.writes.sort_by(|a, b| a.key.cmp(&b.key));
         match self.writes.windows(2).find(|pair| pair[0].key == pair[1].key) {
             Some(pair) => {
-                let key = pair[0].key.escape_ascii();
+                let key = rangedb_types::text::excerpt(&pair[0].key);
                 Err(Failure::invalid("writes.key", format!("the key `{key}` is written twice")))
             }
             None => Ok(self.writes),

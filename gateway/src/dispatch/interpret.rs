@@ -15,7 +15,7 @@ use rangedb_types::{NodeId, RangeDescriptor, Timestamp};
 use std::sync::Arc;
 
 /// Larger values are omitted from errors: gRPC sends errors in headers, which clients limit to 8 to 16 KiB in total.
-const ERROR_VALUE_BYTES_MAX: usize = 4 << 10;
+const ERROR_VALUE_BYTES_MAX: usize = rangedb_proto::error::DETAIL_BYTES_MAX;
 
 /// The result of one attempt.
 #[derive(Debug)]

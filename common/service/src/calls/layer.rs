@@ -22,6 +22,9 @@ const ADMINISTRATION: &str = "/rangedb.v1.Admin/";
 const ACCOUNTS: &str = "/rangedb.v1.Auth/";
 const ACCOUNT_MESSAGE_BYTES_MAX: usize = 256 << 10;
 
+/// The length of an error message before it is percent-encoded, which may triple it.
+const ERROR_BYTES_MAX: usize = 768;
+
 /// The limits that a server sets for its calls.
 #[derive(Clone, Debug)]
 pub struct CallLimits {
@@ -80,8 +83,20 @@ async fn serve(
     }
     let (mut parts, body) = response.into_parts();
     if body.is_end_stream() {
+        shorten_error(&mut parts.headers);
         return Response::from_parts(parts, body);
     }
     let next = parts.extensions.remove::<ResponseReservation>();
     Response::from_parts(parts, Body::new(ResponseBody::new(body, next, memory, reservation)))
+}
+
+/// Shortens a message that quotes a long input. A caller cannot read headers above its limit, and reports another error.
+fn shorten_error(headers: &mut axum::http::HeaderMap) {
+    if headers.get(Status::GRPC_MESSAGE).is_some_and(|it| it.len() > 3 * ERROR_BYTES_MAX)
+        && let Some(status) = Status::from_header_map(headers)
+    {
+        let message = rangedb_types::text::shortened(status.message(), ERROR_BYTES_MAX);
+        // Every text has a percent-encoded form.
+        let _valid = Status::new(status.code(), message).add_header(headers);
+    }
 }
