@@ -14,6 +14,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     ];
     let internal = [
         "rangedb/internal/v1/backup.proto",
+        "rangedb/internal/v1/incarnations.proto",
         "rangedb/internal/v1/range.proto",
         "rangedb/internal/v1/inspection.proto",
         "rangedb/internal/v1/node.proto",

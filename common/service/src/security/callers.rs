@@ -84,6 +84,7 @@ fn allowed_callers(path: &str) -> ProcessKinds {
             "DetectDeadlocks" | "PushClosedTimestamps" => STORAGE_NODE,
             _ => ProcessKinds::NONE,
         },
+        "rangedb.internal.v1.Incarnations" => PLACEMENT.and(ProcessKind::StorageNode),
         "rangedb.internal.v1.Inspection" => GATEWAY,
         "grpc.health.v1.Health" => ALL,
         _ => ProcessKinds::NONE,
