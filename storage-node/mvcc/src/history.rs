@@ -208,7 +208,7 @@ pub fn history_of_keys(
     page(snapshot, tombstones, query, oldest)
 }
 
-/// Adds the deletions of spans, each cut to the spans of the query.
+/// Adds the deletions of spans, each cut to the spans and the position of the query.
 fn add_deletions(
     snapshot: &dyn Snapshot,
     tombstones: &TombstoneSet,
@@ -222,7 +222,13 @@ fn add_deletions(
         if tombstone.record.intent.is_some() || tombstone.timestamp > query.until {
             return ControlFlow::Continue(());
         }
-        let deleted = Span { start: tombstone.start, end: tombstone.record.end.to_vec() };
+        let mut deleted = Span { start: tombstone.start, end: tombstone.record.end.to_vec() };
+        // The page before may have been read for other spans, so the position may lie inside the deletion.
+        if tombstone.timestamp == query.position.after
+            && let Some(from) = query.position.from_key.as_ref().filter(|it| deleted.contains(it))
+        {
+            deleted.start.clone_from(from);
+        }
         for part in query.spans.iter().filter_map(|span| span.intersect(&deleted)) {
             if query.includes(tombstone.timestamp, &part.start) {
                 let (version, key) = (tombstone.timestamp, part.start);

@@ -152,7 +152,10 @@ impl Model {
             }));
         }
         for (deleted, version) in &self.deletions {
-            let parts = query.spans.iter().filter_map(|span| span.intersect(deleted));
+            let from = query.position.from_key.clone().filter(|_| *version == query.position.after);
+            let rest = Span { start: from.unwrap_or_default(), end: Vec::new() };
+            let parts =
+                query.spans.iter().filter_map(|span| span.intersect(deleted)?.intersect(&rest));
             changes.extend(parts.map(|part| Change {
                 key: part.start.into(),
                 version: *version,
@@ -383,6 +386,35 @@ proptest! {
             }
         }
     }
+}
+
+/// A feed asks for the spans of its watches, and these change between two pages.
+#[test]
+fn a_deletion_is_not_lost_when_the_spans_grow_between_two_pages() {
+    let span = |start: &str, end: &str| Span { start: start.into(), end: end.into() };
+    let (mut store, mut model) = (Store::open(), Model::default());
+    apply(&mut store, &mut model, 1, &Step::Put(b"n".to_vec(), Content { length: 9, ttl_ms: 0 }));
+    apply(&mut store, &mut model, 2, &Step::DeleteRange(span("a", "z")));
+    let (snapshot, tombstones) = (store.engine.snapshot(), store.tombstones());
+    let page = |spans: &[Span], position: &Position| {
+        let query = HistoryQuery {
+            range: &Span::all(),
+            spans,
+            position,
+            until: Timestamp::MAX,
+            previous_values: false,
+            bytes_max: 1,
+            records_max: usize::MAX,
+        };
+        let scanned = history_by_scan(&*snapshot, &tombstones, &query).expect("a page");
+        let found = history_of_keys(&*snapshot, &tombstones, &store.written, &query);
+        assert_eq!(found.expect("a page"), scanned);
+        scanned
+    };
+    let resume = page(&[span("m", "p")], &Position::default()).resume.expect("the page is full");
+    let rest = page(&[Span::all()], &resume).changes;
+    let rest: Vec<_> = rest.into_iter().map(|change| (change.key, change.kind)).collect();
+    assert_eq!(rest, [(Bytes::from("m"), ChangeKind::DeleteRange { end: "z".into() })]);
 }
 
 /// The scan keeps only the oldest of them, and the next page finds the others.
