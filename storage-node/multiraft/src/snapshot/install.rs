@@ -6,7 +6,7 @@ use rangedb_mvcc::expiry;
 use rangedb_mvcc::key::split_version;
 use rangedb_mvcc::replicated_spans;
 use rangedb_mvcc::state::{
-    AppliedState, DamageMark, PendingInstall, RangeRecord, RangeState, ReplicaTombstone,
+    AppliedState, DamageMark, GcState, PendingInstall, RangeRecord, RangeState, ReplicaTombstone,
 };
 use rangedb_raft_log::LogPosition;
 use rangedb_service::disk::is_full;
@@ -175,6 +175,9 @@ fn write_state(
     max_version: Timestamp,
 ) -> Result<(), String> {
     let range_id = pending.descriptor.range_id;
+    // The newest version may have been a deletion that is collected. Histories rely on this bound to notice the gap.
+    let gc = GcState::load(engine.snapshot().as_ref(), range_id).map_err(|it| it.to_string())?;
+    let max_version = max_version.max(gc.unwrap_or_default().of_span(&pending.descriptor.span));
     let mut batch = WriteBatch::new();
     let descriptor = pending.descriptor.clone();
     RangeState { replica_id: pending.replica_id, descriptor }.put(&mut batch, range_id);

@@ -219,8 +219,12 @@ pub fn apply_merge(
     let gc =
         |range_id| GcState::load(snapshot.as_ref(), range_id).map_err(|error| error.to_string());
     let (ours, theirs) = (gc(left)?.unwrap_or_default(), gc(right_id)?.unwrap_or_default());
-    if theirs.safe_point > ours.safe_point {
-        theirs.put(batch, left);
+    let mut merged = GcState::merged(&ours, &right.descriptor.span.start, &theirs);
+    if level < FeatureLevel::SECOND {
+        merged = merged.without_spans();
+    }
+    if merged != ours {
+        merged.put(batch, left);
     }
     inherit_history_floor(snapshot.as_ref(), batch, right_id, left)?;
     put_level(batch, level, left);

@@ -10,7 +10,7 @@
 //! | `02` id `02` | [`AppliedState`]: written in every batch that applies entries |
 //! | `02` id `03` request id | a [fence](crate::fence) |
 //! | `02` id `04` | [`FreezeState`]: only while the range is frozen for a merge |
-//! | `02` id `05` | [`GcState`]: the safe point of garbage collection |
+//! | `02` id `05` | [`GcState`]: the safe points of garbage collection |
 //! | `02` id `06` | [`LevelState`]: the feature level that the range's data needs; absent: the first |
 //! | `02` id `07` | [`HistoryFloor`]: only if a recovery may have lost writes of its keys |
 //! | `03` id | [`ReplicaTombstone`] |
@@ -19,13 +19,15 @@
 //! | `08` id | [`SealedReplica`] |
 
 mod damage_mark;
+mod gc;
 mod range;
 mod sealed;
 mod store;
 
 pub use damage_mark::DamageMark;
+pub use gc::GcState;
 pub use range::{
-    AppliedState, FreezeState, GcState, HistoryFloor, LevelState, PendingInstall, RangeState,
+    AppliedState, FreezeState, HistoryFloor, LevelState, PendingInstall, RangeState,
     ReplicaTombstone,
 };
 pub use sealed::SealedReplica;

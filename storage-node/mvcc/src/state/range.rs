@@ -1,9 +1,8 @@
 //! The records that belong to one range.
 
 use super::{
-    APPLIED_STATE, FORMAT, FREEZE_STATE, GC_STATE, HISTORY_FLOOR, LEVEL_STATE, PENDING_INSTALL,
-    RANGE_STATE, REPLICA_TOMBSTONE, RangeRecord, decode_number, encode_number, key_of, open,
-    range_key,
+    APPLIED_STATE, FORMAT, FREEZE_STATE, HISTORY_FLOOR, LEVEL_STATE, PENDING_INSTALL, RANGE_STATE,
+    REPLICA_TOMBSTONE, RangeRecord, decode_number, encode_number, key_of, open, range_key,
 };
 use crate::codec::{Reader, put_bytes, seal};
 use crate::{MvccError, Result};
@@ -25,7 +24,7 @@ pub struct RangeState {
 pub struct AppliedState {
     pub index: u64,
     pub term: u64,
-    /// The largest commit timestamp of all applied writes.
+    /// No applied write has a larger commit timestamp, also none whose version is collected.
     pub max_version: Timestamp,
 }
 
@@ -38,13 +37,6 @@ pub struct FreezeState {
     /// The log position of the freeze itself.
     pub index: u64,
     pub term: u64,
-}
-
-/// The safe point of garbage collection: reads below it are refused. It is written before any version below it is
-/// removed.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct GcState {
-    pub safe_point: Timestamp,
 }
 
 /// The time of the last recovery of the range's keys. No history begins below it: its reader may have seen writes that
@@ -142,20 +134,6 @@ impl RangeRecord for FreezeState {
         let (index, term) = (reader.u64()?, reader.u64()?);
         reader.end()?;
         Ok(Self { left_range_id, left_version, index, term })
-    }
-}
-
-impl RangeRecord for GcState {
-    fn key(range_id: RangeId) -> Vec<u8> {
-        range_key(range_id, GC_STATE)
-    }
-
-    fn encode(&self) -> Vec<u8> {
-        encode_number(self.safe_point.0)
-    }
-
-    fn decode(record: &[u8]) -> Result<Self> {
-        Ok(Self { safe_point: Timestamp(decode_number(record)?) })
     }
 }
 

@@ -6,7 +6,7 @@
 //!
 //! Invariants:
 //!
-//! * The range's safe point is replicated before anything below it is removed, and never decreases.
+//! * The safe point of a key is replicated before anything below it is removed, and never decreases.
 //! * The removals of a page are applied before the next page is read.
 //! * A range tombstone is removed only after a complete pass was applied.
 //! * Ranges of key spaces with eviction are left to [`CacheCollector`], which keeps less history.
@@ -26,12 +26,12 @@ pub use reclaim::Reclaimer;
 use crate::execution::TimestampSource;
 use crate::execution::state::{ExecutionState, ExecutionStates};
 use crate::settings::ClusterSettings;
-use pass::{Pass, PassError, PassResult, monotonic_safe_point};
+use pass::{Pass, PassError, PassResult};
 use rangedb_engine::Engine;
 use rangedb_multiraft::store::{Leadership, ReplicaHandle, Store};
 use rangedb_placement_client::{PlacementClient, PlacementRpc};
 use rangedb_proto::internal::v1::{SafePointRequest, SafePointResponse};
-use rangedb_types::{RangeId, Timestamp};
+use rangedb_types::{FeatureLevel, RangeId, Timestamp};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -162,8 +162,8 @@ impl GarbageCollector {
             handle,
             state,
             leadership,
-            safe_point: monotonic_safe_point(&self.engine, handle.range_id(), state, safe_point)
-                .await?,
+            safe_point,
+            stores_spans: self.store.is_level_active(FeatureLevel::SECOND),
             ended_until,
             now: self.timestamps.latest_seen(),
             abandoned: &self.abandoned,

@@ -10,7 +10,7 @@ use rangedb_mvcc::state::{GcState, RangeRecord as _};
 use rangedb_mvcc::txn::{ActionError, scan_intents};
 use rangedb_mvcc::{Mutation, MvccError, TombstoneSet};
 use rangedb_proto::internal::v1 as wire;
-use rangedb_types::{RangeId, Span, Timestamp};
+use rangedb_types::{Span, Timestamp};
 use std::sync::Arc;
 
 /// Limits of one page: versions that are read, and records that are removed.
@@ -31,8 +31,6 @@ pub(super) enum PassError {
     Intents(#[from] ActionError),
     #[error("writes from before the safe point are still in flight")]
     WritesInFlight,
-    #[error("another pass has replicated a newer safe point")]
-    Superseded,
     #[error("the node is stopping")]
     Stopping,
 }
@@ -58,8 +56,10 @@ pub(super) struct Pass<'a> {
     pub(super) state: &'a ExecutionState,
     /// The leadership when the pass began. Proposals are refused once the bounds have changed.
     pub(super) leadership: Leadership,
-    /// See [`monotonic_safe_point`].
+    /// Versions below it are removed. It may be lower than the safe point that some keys have already.
     pub(super) safe_point: Timestamp,
+    /// Spans may have safe points of their own, which feature level 1 cannot store.
+    pub(super) stores_spans: bool,
     /// Transactions that began at or below it have ended.
     pub(super) ended_until: Timestamp,
     /// A recent timestamp, with which the lifetimes of intents are compared.
@@ -82,7 +82,9 @@ impl Pass<'_> {
         // read, and the keys of earlier pages still need that one.
         let obsolete = self.find_obsolete_tombstones(range.span.clone()).await?;
         let mut span = range.span.clone();
-        let mut result = PassResult { has_more_later: false };
+        let stored = self.load_safe_points().await?;
+        let has_more_later = stored.span_safe_points().any(|it| it > self.safe_point);
+        let mut result = PassResult { has_more_later };
         let mut is_replicated = false;
         loop {
             let page = self.find_garbage(range.span.clone(), span.clone()).await?;
@@ -90,7 +92,7 @@ impl Pass<'_> {
             self.abandoned.add(Vec::new(), page.unresolved);
             if !page.removals.is_empty() {
                 if !is_replicated {
-                    self.replicate_safe_point().await?;
+                    self.replicate_safe_point(&range.span).await?;
                     is_replicated = true;
                 }
                 self.remove(page.removals, page.bytes).await?;
@@ -100,12 +102,11 @@ impl Pass<'_> {
                 None => break,
             }
         }
-        if !obsolete.is_empty() {
-            if !is_replicated {
-                self.replicate_safe_point().await?;
-            }
-            self.remove(obsolete, 0).await?;
+        let has_obsolete_spans = stored.span_safe_points().any(|it| it <= self.safe_point);
+        if !is_replicated && (has_obsolete_spans || !obsolete.is_empty()) {
+            self.replicate_safe_point(&range.span).await?;
         }
+        self.remove(obsolete, 0).await?;
         result.has_more_later |= self.find_expired_intents(range.span.clone()).await?;
         metrics::PASSES.inc();
         Ok(result)
@@ -122,7 +123,7 @@ impl Pass<'_> {
             let page = self.find_garbage(whole.clone(), span.clone()).await?;
             if !page.removals.is_empty() {
                 if removed.versions == 0 {
-                    self.replicate_safe_point().await?;
+                    self.replicate_safe_point(part).await?;
                 }
                 let records =
                     page.removals.iter().filter(|removal| removal.family == Family::Write);
@@ -181,21 +182,28 @@ impl Pass<'_> {
         Ok(scan.await.map_err(|_| PassError::Stopping)??)
     }
 
-    /// Replicates the safe point. From then on no read below it starts.
-    async fn replicate_safe_point(&self) -> Result<(), PassError> {
-        let state = GcState { safe_point: self.safe_point };
-        let key = GcState::key(self.handle.range_id());
-        let record = Mutation::put(rangedb_engine::Family::Meta, key, state.encode());
-        let proposed = {
-            // The log must contain the safe points of two passes in increasing order.
-            let mut largest = self.state.safe_point.lock();
-            if *largest > self.safe_point {
-                return Err(PassError::Superseded);
-            }
-            *largest = self.safe_point;
+    async fn load_safe_points(&self) -> Result<GcState, PassError> {
+        let (engine, range_id) = (Arc::clone(self.engine), self.handle.range_id());
+        let load =
+            tokio::task::spawn_blocking(move || GcState::load(&*engine.snapshot(), range_id));
+        Ok(load.await.map_err(|_| PassError::Stopping)??.unwrap_or_default())
+    }
+
+    /// Replicates the safe point for a part of the range. From then on no read of these keys starts below it. No safe
+    /// point decreases: history may have been reclaimed at a newer one, or the retention may have been extended.
+    async fn replicate_safe_point(&self, part: &Span) -> Result<(), PassError> {
+        let mut state = self.load_safe_points().await?;
+        let range = self.handle.descriptor();
+        let proposal = {
+            // The record replaces those of other passes, which may not be applied yet.
+            let mut proposed = self.state.proposed_safe_points.lock();
+            proposed.raise(&Span::all(), part, self.safe_point);
+            state.raise_to(&range.span, &range.span, &proposed);
+            let state = if self.stores_spans { state } else { state.without_spans() };
+            let record = Mutation::put(Family::Meta, GcState::key(range.range_id), state.encode());
             self.handle.propose(self.leadership, command(vec![record], 0))
         };
-        Ok(proposed.await?)
+        Ok(proposal.await?)
     }
 
     async fn remove(&self, removals: Vec<Mutation>, bytes: u64) -> Result<(), PassError> {
@@ -222,19 +230,4 @@ fn command(mutations: Vec<Mutation>, freed_bytes: u64) -> wire::WriteCommand {
         value: mutation.value,
     });
     wire::WriteCommand { mutations: mutations.collect(), commit_version: 0, freed_bytes }
-}
-
-/// The safe point to use for a range where `wanted` would be enough. It never decreases, because versions below it may
-/// be removed: history may have been reclaimed at a newer one, or the retention may have been extended.
-pub(super) async fn monotonic_safe_point(
-    engine: &Arc<dyn Engine>,
-    range_id: RangeId,
-    state: &ExecutionState,
-    wanted: Timestamp,
-) -> Result<Timestamp, PassError> {
-    let engine = Arc::clone(engine);
-    let load = move || GcState::load(&*engine.snapshot(), range_id);
-    let replicated = tokio::task::spawn_blocking(load).await.map_err(|_| PassError::Stopping)??;
-    let proposed = *state.safe_point.lock();
-    Ok(wanted.max(proposed).max(replicated.unwrap_or_default().safe_point))
 }

@@ -4,12 +4,12 @@
 //! does). Invariant: as in every pass, the safe point is replicated before anything below it is removed.
 
 use super::Abandoned;
-use super::pass::{Pass, PassError, Removed, monotonic_safe_point};
+use super::pass::{Pass, PassError, Removed};
 use crate::execution::RequestError;
 use crate::execution::state::ExecutionStates;
 use rangedb_engine::Engine;
 use rangedb_multiraft::store::{ProposeError, ReplicaHandle, Store};
-use rangedb_types::{RangeDescriptor, RangeId, Span, Timestamp};
+use rangedb_types::{FeatureLevel, RangeDescriptor, RangeId, Span, Timestamp};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -55,9 +55,9 @@ impl Reclaimer {
             handle: &handle,
             state: &state,
             leadership,
-            safe_point: monotonic_safe_point(&self.engine, range_id, &state, version)
-                .await
-                .map_err(|error| request_error(&error, &handle))?,
+            // A newer one would remove no more, and end the watches that have received every change.
+            safe_point: version.min(handle.largest_commit()),
+            stores_spans: self.store.is_level_active(FeatureLevel::SECOND),
             ended_until: Timestamp::ZERO,
             now: Timestamp::ZERO,
             abandoned: &abandoned,

@@ -117,7 +117,7 @@ impl RecoveryExecutor {
             survey.newest_version = survey.newest_version.max(newest.max(closed).0);
             if self.states.keyspaces.cache_around(&descriptor.span).is_none() {
                 let gc = GcState::load(&*snapshot, range_id)?.unwrap_or_default();
-                survey.safe_point = survey.safe_point.max(gc.safe_point.0);
+                survey.safe_point = survey.safe_point.max(gc.of_span(&descriptor.span).0);
             }
             let is_marked = DamageMark::is_set(&*snapshot, range_id, replica_id)?;
             // One replica that cannot be read must not stop the recovery of all others.

@@ -1,7 +1,8 @@
 //! The scope and mode of a latch, which decide whether two latches exclude each other.
 
 use bytes::Bytes;
-use rangedb_types::Span;
+use rangedb_mvcc::state::GcState;
+use rangedb_types::{Span, Timestamp};
 
 /// What a latch covers.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,6 +20,15 @@ impl Scope {
             Self::Key(own) => own == key,
             Self::Keys(keys) => keys.binary_search(key).is_ok(),
             Self::Span(span) => span.contains(key),
+        }
+    }
+
+    /// The highest safe point of its keys.
+    #[must_use]
+    pub fn safe_point(&self, safe_points: &GcState) -> Timestamp {
+        match self {
+            Self::Span(span) => safe_points.of_span(span),
+            _ => safe_points.of_keys(self.listed()),
         }
     }
 

@@ -46,6 +46,7 @@ impl Reader {
             if keys.iter().any(|key| !span.contains(key)) {
                 return Err(OTHER_BOUNDS);
             }
+            view.check_version(at.version, &keys, &[])?;
             values(view, &keys, at.context(), bytes_max)
         })
         .await
@@ -64,6 +65,7 @@ impl Reader {
         let at = request.at.clone();
         self.read_from_follower(request, move |view, whole| {
             let span = whole.intersect(&span).ok_or(OTHER_BOUNDS)?;
+            view.check_version(at.version, &[], std::slice::from_ref(&span))?;
             page(view, &span, at.context(), &options)
         })
         .await
@@ -101,7 +103,6 @@ impl Reader {
             if !closed {
                 return Err(NOT_CLOSED);
             }
-            view.check_version(request.at.version)?;
             read(&view, &range.span)
         });
         timeout_at(deadline, job).await.map_err(|_| DEADLINE_PASSED)??

@@ -99,15 +99,16 @@ fn read_history(
         return Err(RequestError::TooOld { oldest });
     }
     let applied = AppliedState::load(snapshot, replica.range_id())?.unwrap_or_default();
+    let spans: Vec<Span> = spans.iter().filter_map(|span| range.intersect(span)).collect();
     // Without newer versions nothing can be missing, however old the position is.
     let has_newer = applied.max_version > position.after || position.from_key.is_some();
     if has_newer {
         // The rest of an incomplete version is needed, too.
         let is_incomplete = position.from_key.is_some();
-        view.check_version(if is_incomplete { position.after.prev() } else { position.after })?;
+        let first = if is_incomplete { position.after.prev() } else { position.after };
+        view.check_version(first, &[], &spans)?;
     }
     let applied = applied.index;
-    let spans: Vec<Span> = spans.iter().filter_map(|span| range.intersect(span)).collect();
     check_settled(snapshot, tombstones, &spans, &at.context())?;
     if !has_newer {
         return Ok((HistoryPage::default(), applied));

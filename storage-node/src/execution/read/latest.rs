@@ -169,7 +169,8 @@ impl Reader {
             }
             let applied =
                 AppliedState::load(&*view.snapshot, range.range_id())?.unwrap_or_default();
-            Ok(Err((keys, applied.max_version.max(view.metadata.safe_point))))
+            let version = applied.max_version.max(view.metadata.safe_points.of_keys(&keys));
+            Ok(Err((keys, version)))
         });
         let (keys, version) = match latest.await? {
             Ok(found) => return Ok(found),

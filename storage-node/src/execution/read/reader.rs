@@ -124,7 +124,7 @@ impl Reader {
         deadline: Instant,
     ) -> GetResult {
         self.read_confirmed(target, deadline, move |view| {
-            view.check_version(at.version)?;
+            view.check_version(at.version, &keys, &[])?;
             values(view, &keys, at.context(), bytes_max)
         })
         .await
@@ -173,7 +173,7 @@ impl Reader {
         let (span, options, at) = (span.clone(), *options, at.clone());
         self.await_writes(target, version, *deadline).await?;
         self.read_confirmed(target, *deadline, move |view| {
-            view.check_version(version)?;
+            view.check_version(version, &[], std::slice::from_ref(&span))?;
             page(view, &span, at.context_at(version), &options)
         })
         .await
@@ -190,7 +190,7 @@ impl Reader {
         let Scan { target, span, options, at, deadline } = scan;
         let (span, options, at) = (span.clone(), *options, at.clone());
         let range_id = target.range_id();
-        self.await_writes(target, version, *deadline).await?;
+        self.close_and_await(target, version, *deadline).await?;
         self.read_confirmed(target, *deadline, move |view| {
             let snapshot = &*view.snapshot;
             // The transaction of an intent may already be acknowledged at a version above this one, so the caller must
@@ -198,8 +198,10 @@ impl Reader {
             let tombstones = &view.metadata.tombstones;
             rangedb_mvcc::check_no_intents(snapshot, tombstones, &span, at.context())?;
             let applied = AppliedState::load(snapshot, range_id)?.unwrap_or_default().max_version;
-            if applied > version {
-                return Ok(Err(Some(applied)));
+            // Later pages are read at the version of this one.
+            let oldest = applied.max(view.metadata.safe_points.of_span(&span));
+            if oldest > version {
+                return Ok(Err(Some(oldest)));
             }
             let page = page(view, &span, at.context_at(version), &options)?;
             Ok(if page.has_expiring { Err(None) } else { Ok(page) })

@@ -5,11 +5,12 @@ use crate::execution::error::RequestError;
 use crate::execution::replica::LocalReplica;
 use crate::execution::state::{Generations, RangeMetadata, SnapshotGenerations};
 use crate::execution::target::Target;
+use bytes::Bytes;
 use rangedb_engine::{Engine, Snapshot};
 use rangedb_mvcc::state::{AppliedState, DamageMark, GcState, RangeRecord as _, RangeState};
 use rangedb_mvcc::txn::intents_below;
 use rangedb_mvcc::{FenceSet, TombstoneSet};
-use rangedb_types::{RangeDescriptor, Timestamp};
+use rangedb_types::{RangeDescriptor, Span, Timestamp};
 use std::sync::Arc;
 
 /// One range at one moment.
@@ -77,26 +78,30 @@ impl RangeSnapshot {
         {
             return Ok(None);
         }
-        let safe_point = GcState::load(&*snapshot, range_id)?.unwrap_or_default().safe_point;
+        let safe_points = GcState::load(&*snapshot, range_id)?.unwrap_or_default();
         let tombstones = TombstoneSet::load(&*snapshot, &state.descriptor.span)?;
         let metadata =
-            Arc::new(RangeMetadata { fences: FenceSet::default(), tombstones, safe_point });
+            Arc::new(RangeMetadata { fences: FenceSet::default(), tombstones, safe_points });
         // Odd, so that nothing is cached from this snapshot.
         let unknown = Generations { metadata: 1, intents: 1 };
         let generations = SnapshotGenerations { before: unknown, after: unknown };
         Ok(Some((Self { snapshot, metadata, generations }, state.descriptor, applied.index)))
     }
 
-    /// Refuses a read of versions that may have been removed. The snapshot is older than this check, so it is complete
-    /// at and above the safe point.
+    /// Refuses a read of versions that may have been removed from these keys or spans. The snapshot is older than this
+    /// check, so it is complete at and above their safe points.
     ///
     /// # Errors
     /// `TooOld`.
-    pub fn check_version(&self, read_version: Timestamp) -> Result<(), RequestError> {
-        if read_version >= self.metadata.safe_point {
-            return Ok(());
-        }
-        Err(RequestError::TooOld { oldest: self.metadata.safe_point })
+    pub fn check_version(
+        &self,
+        read_version: Timestamp,
+        keys: &[Bytes],
+        spans: &[Span],
+    ) -> Result<(), RequestError> {
+        let safe_points = &self.metadata.safe_points;
+        let oldest = safe_points.of_keys(keys).max(safe_points.of_spans(spans));
+        if read_version >= oldest { Ok(()) } else { Err(RequestError::TooOld { oldest }) }
     }
 
     /// Scans the range for intents, at most every 100 ms, and records in [`crate::execution::state::IntentHint`] if
@@ -134,9 +139,7 @@ impl RangeSnapshot {
         let metadata = Arc::new(RangeMetadata {
             fences: FenceSet::load(&*snapshot, target.range_id())?,
             tombstones: TombstoneSet::load(&*snapshot, target.span())?,
-            safe_point: GcState::load(&*snapshot, target.range_id())?
-                .unwrap_or_default()
-                .safe_point,
+            safe_points: GcState::load(&*snapshot, target.range_id())?.unwrap_or_default(),
         });
         if let Some(generation) = generation {
             cache.put(generation, Arc::clone(&metadata));

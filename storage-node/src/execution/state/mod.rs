@@ -26,7 +26,8 @@ pub use traffic::{Traffic, TrafficTotals};
 
 use crate::execution::latch::Latches;
 use parking_lot::{Mutex, RwLock};
-use rangedb_types::{RangeId, ReplicaId, Timestamp};
+use rangedb_mvcc::state::GcState;
+use rangedb_types::{RangeId, ReplicaId};
 use std::collections::HashMap;
 use std::sync::Arc;
 
@@ -39,8 +40,8 @@ pub struct ExecutionState {
     pub intent_hint: IntentHint,
     pub lock_waits: LockWaitQueues,
     pub traffic: Traffic,
-    /// The largest safe point that was proposed here. Later proposals never carry a smaller one.
-    pub safe_point: Mutex<Timestamp>,
+    /// The safe points that were proposed here, whatever the bounds were. Later proposals never carry smaller ones.
+    pub proposed_safe_points: Mutex<GcState>,
 }
 
 impl ExecutionState {
@@ -53,7 +54,7 @@ impl ExecutionState {
             intent_hint: IntentHint::default(),
             lock_waits: LockWaitQueues::default(),
             traffic: Traffic::default(),
-            safe_point: Mutex::new(Timestamp::ZERO),
+            proposed_safe_points: Mutex::default(),
         }
     }
 }

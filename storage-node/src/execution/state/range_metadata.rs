@@ -8,8 +8,8 @@
 
 use crate::execution::replica::LocalReplica;
 use parking_lot::Mutex;
+use rangedb_mvcc::state::GcState;
 use rangedb_mvcc::{FenceSet, TombstoneSet};
-use rangedb_types::Timestamp;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -21,8 +21,8 @@ const INTENT_SCAN_INTERVAL: Duration = Duration::from_millis(100);
 pub struct RangeMetadata {
     pub fences: FenceSet,
     pub tombstones: TombstoneSet,
-    /// Versions below it may have been removed.
-    pub safe_point: Timestamp,
+    /// Versions below them may have been removed.
+    pub safe_points: GcState,
 }
 
 /// The metadata of one replica at its latest loaded generation.

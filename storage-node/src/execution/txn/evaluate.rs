@@ -133,14 +133,19 @@ impl TransactionStep {
         now: Timestamp,
     ) -> Result<Evaluation, RequestError> {
         let is_too_old =
-            self.committed_id().is_some_and(|id| id.start_ts <= view.metadata.safe_point);
+            || self.committed_id().is_some_and(|id| id.start_ts <= self.safe_point(view));
         self.evaluate_records(view, now).map_err(|error| match error {
             // An earlier attempt of this step may have committed, and its version may have been collected since.
-            RequestError::WriteConflict { .. } | RequestError::Aborted if is_too_old => {
+            RequestError::WriteConflict { .. } | RequestError::Aborted if is_too_old() => {
                 RequestError::TransactionTooOld
             }
             error => error,
         })
+    }
+
+    /// The highest safe point of the keys that this step writes.
+    fn safe_point(&self, view: &RangeSnapshot) -> Timestamp {
+        self.scope().map_or(Timestamp::ZERO, |scope| scope.safe_point(&view.metadata.safe_points))
     }
 
     /// The transaction that this step may commit.
@@ -188,12 +193,12 @@ impl TransactionStep {
                 let (tombstones, span) = (&metadata.tombstones, span.clone());
                 let request = (identity.request_id, identity.seen_version);
                 let deletion = prepare_deletion(snapshot, tombstones, transaction, span, request)?;
-                if transaction.id.start_ts <= metadata.safe_point && deletion.is_new() {
+                if transaction.id.start_ts <= self.safe_point(view) && deletion.is_new() {
                     return Err(RequestError::TransactionTooOld);
                 }
                 if deletion.is_new() {
                     // An earlier attempt may have deleted the span, and its tombstone may be collected.
-                    identity.check_searched(metadata.safe_point)?;
+                    identity.check_searched(self.safe_point(view))?;
                 }
                 Ok(Evaluation::Deletion(deletion))
             }
@@ -222,7 +227,7 @@ impl TransactionStep {
                 // A rollback record may be younger than the collection of the committed primary.
                 let unknown = matches!(status, PrimaryStatus::Absent | PrimaryStatus::RolledBack)
                     || !mutations.is_empty();
-                if *without_intent && unknown && query.id.start_ts <= view.metadata.safe_point {
+                if *without_intent && unknown && query.id.start_ts <= self.safe_point(view) {
                     return Err(STATUS_UNKNOWN);
                 }
                 ready(mutations, Timestamp::ZERO, StepResult::PrimaryStatus(status))
@@ -248,7 +253,7 @@ impl TransactionStep {
                     acquire(snapshot, tombstones, transaction, key.clone(), write_op.clone())
                 });
                 let locks: Vec<_> = locks.collect::<Result<_, _>>()?;
-                if transaction.id.start_ts <= view.metadata.safe_point {
+                if transaction.id.start_ts <= safe_point_of(view, writes) {
                     return Err(RequestError::TransactionTooOld);
                 }
                 Ok(Evaluation::Locks(locks))
@@ -275,7 +280,7 @@ impl TransactionStep {
                 ready(mutations, Timestamp::ZERO, StepResult::Done)
             }
             Self::CheckReads { id, snapshot_ts, commit_ts, keys, spans } => {
-                view.check_version(*snapshot_ts)?;
+                view.check_version(*snapshot_ts, keys, spans)?;
                 let tombstones = &view.metadata.tombstones;
                 let times = (*snapshot_ts, *commit_ts);
                 let checked =
@@ -404,6 +409,11 @@ fn removable(
     Ok(keys)
 }
 
+/// The highest safe point of the written keys.
+fn safe_point_of(view: &RangeSnapshot, writes: &[(Bytes, WriteOp)]) -> Timestamp {
+    view.metadata.safe_points.highest(|span| writes.iter().any(|(key, _)| span.contains(key)))
+}
+
 /// Checks the writes and prepares them. An error that says that the transaction is committed or aborted takes
 /// precedence over all others.
 fn prepare_writes(
@@ -428,7 +438,7 @@ fn prepare_writes(
         return Err(conflict.into());
     }
     // Below the safe point, rollback records and committed versions may have been removed.
-    if transaction.id.start_ts <= view.metadata.safe_point
+    if transaction.id.start_ts <= safe_point_of(view, writes)
         && prepared.iter().any(PreparedWrite::is_new)
     {
         return Err(RequestError::TransactionTooOld);
@@ -449,7 +459,7 @@ fn check_reads_unchanged(
     if reads.is_empty() {
         return Ok(CheckedReads::default());
     }
-    view.check_version(transaction.snapshot_ts)?;
+    view.check_version(transaction.snapshot_ts, &reads.keys, &reads.spans)?;
     let (tombstones, times) =
         (&view.metadata.tombstones, (transaction.snapshot_ts, Timestamp::MAX));
     let ReadSet { keys, spans } = reads;

@@ -450,7 +450,7 @@ async fn a_renewal_does_not_wait_for_every_reader_that_pushes() {
 async fn a_transaction_older_than_the_safe_point_places_no_intents() {
     let node = TestNode::start();
     let id = node.oracle.now();
-    let state = GcState { safe_point: node.oracle.now() };
+    let state = GcState::new(node.oracle.now());
     let record = Mutation::put(Family::Meta, GcState::key(RANGE), state.encode());
     let command =
         crate::execution::write::command::of_mutations(vec![record], Timestamp::ZERO).unwrap();

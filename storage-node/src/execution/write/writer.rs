@@ -363,7 +363,7 @@ fn evaluate_preconditions(
         if let WriteDecision::AlreadyApplied(_) = decision {
             return Ok(decision);
         }
-        identity.check_searched(metadata.safe_point)?;
+        identity.check_searched(operation.scope().safe_point(&metadata.safe_points))?;
     }
     let is_fenced_off = is_fenced(metadata, identity.request_id);
     if is_fenced_off && !operation.reads_value() {
@@ -486,7 +486,7 @@ fn evaluate_status(
         let key = Bytes::copy_from_slice(key);
         return Err(RequestError::KeyLocked { key, lock: Box::new(lock.clone()) });
     }
-    identity.check_searched(metadata.safe_point)?;
+    identity.check_searched(metadata.safe_points.highest(|span| span.contains(key)))?;
     if is_fenced(metadata, request_id) {
         return Ok(CommitStatus::Fenced);
     }
