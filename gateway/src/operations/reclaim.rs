@@ -19,6 +19,7 @@ use rangedb_proto::internal::v1::{
     CompactRequest, ReclaimRequest, ReclaimResponse, ReclaimVersionRequest,
 };
 use rangedb_proto::v1 as public;
+use rangedb_types::limits::KEY_BYTES_MAX;
 use rangedb_types::{NodeId, RangeDescriptor, Span};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,8 +35,13 @@ pub async fn reclaim(
     prefix: &[u8],
     deadline: Instant,
 ) -> Result<public::ReclaimResponse, Failure> {
-    let ask =
-        |mut rpc: AdminRpc| async move { rpc.reclaim_version(ReclaimVersionRequest {}).await };
+    if prefix.len() > KEY_BYTES_MAX {
+        let message =
+            format!("the prefix is longer than a key, which has {KEY_BYTES_MAX} bytes at most");
+        return Err(Failure::invalid("prefix", message));
+    }
+    let request = &ReclaimVersionRequest { prefix: Bytes::copy_from_slice(prefix) };
+    let ask = |mut rpc: AdminRpc| async move { rpc.reclaim_version(request.clone()).await };
     let oldest = placement.call_admin(ask, deadline).await;
     let oldest =
         oldest.map_err(|error| Failure::PlacementUnavailable { why: error.to_string() })?;

@@ -323,10 +323,10 @@ impl PlacementAdmin for Services {
 
     async fn reclaim_version(
         &self,
-        _request: Request<ReclaimVersionRequest>,
+        request: Request<ReclaimVersionRequest>,
     ) -> Result<Response<ReclaimVersionResponse>, Status> {
         self.leader_state()?;
-        Ok(Response::new(holds::reclaim_version(self).await?))
+        Ok(Response::new(holds::reclaim_version(self, &request.get_ref().prefix).await?))
     }
 
     async fn set_keyspace(

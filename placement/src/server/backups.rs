@@ -3,7 +3,9 @@
 use super::holds::now;
 use super::status::timestamp_status;
 use super::{CALL_TIMEOUT, ResponseStream, Services, not_leader, unexpected};
-use crate::state::{BACKUP_JOBS, Command, Response as CommandResponse, State, settings};
+use crate::state::{
+    BACKUP_JOBS, Command, HISTORY_START, Response as CommandResponse, State, settings,
+};
 use rangedb_backup_jobs::Change;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::placement_backups_server::PlacementBackups;
@@ -29,8 +31,10 @@ impl PlacementBackups for Services {
         let (after, end) = (request.into_inner().after_revision, Instant::now() + WAIT_MAX);
         let mut revisions = self.consensus.revisions();
         let is_unchanged = |state: &State| {
-            let events = state.meta_events(BACKUP_JOBS, after.saturating_add(1));
-            events.is_ok_and(|events| events.is_empty())
+            [BACKUP_JOBS, HISTORY_START].into_iter().all(|prefix| {
+                let events = state.meta_events(prefix, after.saturating_add(1));
+                events.is_ok_and(|events| events.is_empty())
+            })
         };
         while after > 0 && self.consensus.read(is_unchanged) {
             tokio::select! {
@@ -42,6 +46,7 @@ impl PlacementBackups for Services {
         Ok(Response::new(self.consensus.read(|state| wire::ListJobsResponse {
             revision: state.revision(),
             jobs: state.meta_list(BACKUP_JOBS, "").map(|entry| entry.value).collect(),
+            history_start: state.history_start().0,
         })))
     }
 

@@ -2,16 +2,18 @@
 //!
 //! Invariant: every safe point returned after a hold was granted respects the hold. A hold is granted only if all safe
 //! points returned before lie at or below its version. The unheld version, which only key spaces that evict use, is an
-//! exception: versions below it may still be held ([`crate::state::State::unheld_version`]).
+//! exception: versions below it may still be held ([`crate::state::State::unheld_version`]). So is the version of a
+//! reclaim, which only the keys of its prefix lose.
 
 use super::status::timestamp_status;
 use super::{CALL_TIMEOUT, Services, unexpected};
 use crate::state::{
     Command, HOLD_PURPOSE_BYTES_MAX, HOLD_TTL_MAX, Hold, Rejection, Response as CommandResponse,
+    StoredKey,
 };
 use rangedb_proto::internal::v1 as internal;
 use rangedb_proto::v1 as wire;
-use rangedb_types::Timestamp;
+use rangedb_types::{FeatureLevel, Timestamp};
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Status;
@@ -31,16 +33,27 @@ pub(super) async fn safe_point(services: &Services) -> Result<internal::SafePoin
 /// The newest version below which everything may be removed at once, and the holds that keep it below the present one.
 pub(super) async fn reclaim_version(
     services: &Services,
+    prefix: &[u8],
 ) -> Result<internal::ReclaimVersionResponse, Status> {
     let now = now(services).await?;
-    // From here on no hold is granted for an older version. Holds that were granted before are read below.
-    match services.propose(Command::RaiseSafePointFloor { version: now }).await? {
+    // At the first level a range has one safe point, so other keys lose their history, too.
+    let level = services.consensus.read(|state| state.levels().active);
+    let is_prefix = !prefix.is_empty() && level >= FeatureLevel::SECOND;
+    let command = if is_prefix {
+        Command::ReclaimPrefix { prefix: StoredKey(prefix.to_vec()), now }
+    } else {
+        Command::RaiseSafePointFloor { version: now }
+    };
+    // From here on nothing can rely on older versions of these keys. Holds that were granted before are read below.
+    match services.propose(command).await? {
         CommandResponse::Done { .. } => {}
         other => return Err(unexpected(&other)),
     }
     Ok(services.consensus.read(|state| {
         let holds = state.holds().filter(|hold| hold.expires > now && hold.version < now);
-        let version = state.unheld_version(now).0;
+        // A hold may have been released since the command was applied.
+        let allowed = state.reclaimed_version(prefix);
+        let version = state.unheld_version(now).min(if is_prefix { allowed } else { now }).0;
         let holds = holds.map(to_wire).collect();
         internal::ReclaimVersionResponse { version, holds }
     }))

@@ -36,10 +36,11 @@ impl State {
         change: &JobChange,
         now: Timestamp,
     ) -> (Response, Vec<Change>) {
-        if let JobChange::Start { task: Task::Rewind { to, .. }, .. } = change
-            && *to < self.oldest_kept_version(now)
+        if let JobChange::Start { task: Task::Rewind { prefix, to }, .. } = change
+            && let oldest = self.oldest_kept_version(now).max(self.reclaimed_version(prefix))
+            && *to < oldest
         {
-            let rejection = JobRejection::TooOld { oldest: self.oldest_kept_version(now) };
+            let rejection = JobRejection::TooOld { oldest };
             return (Response::Rejected(Rejection::Backup(rejection)), Vec::new());
         }
         let next_id = self.next_id.max(1);
@@ -51,6 +52,7 @@ impl State {
         };
         let (id, job) = (decision.job.id, decision.job);
         let mut changes = vec![put(format!("{BACKUP_JOBS}{id}"), &job)];
+        changes.extend(self.history_start_of_job(&job, now));
         if let JobChange::Start { key, .. } = change
             && id == next_id
         {
@@ -95,7 +97,7 @@ impl State {
     }
 
     /// The oldest version that the retention or a hold keeps.
-    fn oldest_kept_version(&self, now: Timestamp) -> Timestamp {
+    pub(super) fn oldest_kept_version(&self, now: Timestamp) -> Timestamp {
         self.oldest_holdable_version(now).min(self.unheld_version(now))
     }
 

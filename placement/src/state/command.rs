@@ -126,6 +126,9 @@ pub enum Command {
     ReleaseHold { hold_id: u64 },
     /// Allows the removal of everything below `version`. From then on no hold can be created for an older version.
     RaiseSafePointFloor { version: Timestamp },
+    /// Allows the removal of the versions of a prefix that no hold keeps at the oracle's time `now`. From then on these
+    /// keys cannot be rewound to an older version. Feature level 2.
+    ReclaimPrefix { prefix: StoredKey, now: Timestamp },
     /// Sets the rules of a key space, or replaces them. Refused if its prefix overlaps that of another one.
     SetKeyspace(Keyspace),
     /// Removes the rules of a key space. Its keys stay.

@@ -55,7 +55,9 @@ impl State {
             Command::ReportRanges(ranges) => self.report(ranges),
             Command::ExtendTimestamps { until } => {
                 let until = self.timestamps_until.max(*until);
-                (Response::Timestamps { until }, vec![put(TIMESTAMPS_UNTIL, &until)])
+                let mut changes = vec![put(TIMESTAMPS_UNTIL, &until)];
+                changes.extend(self.history_start_of_window(until));
+                (Response::Timestamps { until }, changes)
             }
             Command::SetConfig { name, value, expected_version } => {
                 self.configure(name, value, *expected_version)
@@ -88,6 +90,7 @@ impl State {
                     (*version > self.safe_point_floor).then(|| put(SAFE_POINT_FLOOR, version));
                 (DONE, raised.into_iter().collect())
             }
+            Command::ReclaimPrefix { prefix, now } => (DONE, self.reclaim_prefix(prefix, *now)),
             Command::SetKeyspace(keyspace) => match self.check_keyspace(keyspace) {
                 Ok(()) => (DONE, vec![put(keyspace::meta_key(&keyspace.prefix.0), keyspace)]),
                 Err(rejection) => rejected(rejection),
@@ -169,7 +172,13 @@ impl State {
                 }
                 let hold_id = self.next_id.max(1);
                 changes.push(put(NEXT_ID, &(hold_id + 1)));
-                Hold { hold_id, ..hold.clone() }
+                // A hold of the present keeps all keys, also if a reclaim with a later timestamp has overtaken it.
+                let reclaimed = (version == now).then(|| self.reclaimed_version(b""));
+                Hold {
+                    hold_id,
+                    version: version.max(reclaimed.unwrap_or_default()),
+                    ..hold.clone()
+                }
             }
         };
         changes.push(put(format!("{HOLDS}{}", hold.hold_id), &hold));

@@ -51,11 +51,11 @@ impl State {
         held.map(|hold| hold.version).fold(now, Timestamp::min)
     }
 
-    /// The oldest version that a new hold can keep; older ones may already be removed. Key spaces that evict are an
-    /// exception: see [`Self::unheld_version`].
+    /// The oldest version that a new hold can keep; older ones may already be removed. Reclaimed prefixes are an
+    /// exception, and so are key spaces that evict: see [`Self::unheld_version`].
     #[must_use]
     pub fn oldest_holdable_version(&self, now: Timestamp) -> Timestamp {
-        let oldest = self.retention_start(now).max(self.safe_point_floor);
+        let oldest = self.retention_start(now).max(self.safe_point_floor).max(self.history_start());
         // Ranges without a leader remove nothing, so a rewind after a recovery may reach further back.
         let kept = self.recovery().and_then(|recovery| self.hold(recovery.hold_id));
         kept.filter(|hold| hold.expires > now).map_or(oldest, |hold| hold.version.min(oldest))

@@ -10,6 +10,7 @@ mod backup;
 mod command;
 mod decide;
 mod generation;
+mod history;
 mod hold;
 mod keyspace;
 mod meta;
@@ -25,6 +26,7 @@ pub use command::{
     Response, UnsupportedCommand,
 };
 pub use generation::Generation;
+pub use history::{HISTORY_START, WINDOW_MS};
 pub use hold::{HOLD_PURPOSE_BYTES_MAX, HOLD_TTL_MAX, HOLDS_MAX, Hold};
 pub use keyspace::{Eviction, KEYSPACES_MAX, Keyspace};
 pub use meta::{Compacted, HISTORY_EVENTS_MAX, META_VALUE_BYTES_MAX, MetaEntry, MetaEvent};

@@ -1,11 +1,10 @@
 //! Allocates the timestamps of one leadership term. Pure: the clock is an argument.
 
 use super::clock::{ClockReading, ms};
+pub use crate::state::WINDOW_MS;
 use rangedb_types::Timestamp;
 use rangedb_types::timestamp::LOGICAL_BITS;
 
-/// How far ahead of the clock a window is committed, in milliseconds.
-pub const WINDOW_MS: u64 = 3_000;
 /// Maximum number of timestamps in one batch.
 pub const BATCH_MAX: u32 = 1 << 16;
 /// An oracle that is ahead of the clock advances by one millisecond in this many. That is slow enough for the clock to

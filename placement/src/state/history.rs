@@ -1,0 +1,150 @@
+//! Where the history of the cluster begins, and from which prefixes it was reclaimed. Both belong to feature level 2.
+//!
+//! Versions are times, so a cluster cannot tell its own from those of a cluster that it replaces. Its history therefore
+//! starts with its first timestamp, and starts again when all its keys are restored from another cluster.
+
+use super::meta::{Change, put};
+use super::{SAFE_POINT_FLOOR, State, StoredKey};
+use rangedb_backup_jobs::{Job, Task};
+use rangedb_types::{FeatureLevel, Timestamp};
+use serde::{Deserialize, Serialize};
+
+/// The version at which the history starts.
+pub const HISTORY_START: &str = "_/cluster/history_start";
+const RECLAIMED: &str = "_/cluster/reclaimed/";
+/// Maximum number of reclaimed prefixes. Beyond it the oldest reclaim counts as one of all keys.
+const RECLAIMED_MAX: usize = 1_000;
+/// How far the oracle extends its window ahead of its time.
+pub const WINDOW_MS: u64 = 3_000;
+/// The oracle rounds the end of its window up by at most this time.
+const WINDOW_ROUNDING_MS: u64 = 2;
+
+/// Keys with the prefix may have lost their versions below this one.
+#[derive(Serialize, Deserialize)]
+struct Reclaimed {
+    prefix: StoredKey,
+    version: Timestamp,
+}
+
+fn key_of(prefix: &[u8]) -> String {
+    format!("{RECLAIMED}{}", prefix.escape_ascii())
+}
+
+impl State {
+    /// Versions below this one may be those of another cluster. Zero if the cluster was founded at level 1.
+    #[must_use]
+    pub fn history_start(&self) -> Timestamp {
+        let stored = self.meta.get(HISTORY_START);
+        stored.and_then(|(json, _)| serde_json::from_str(json).ok()).unwrap_or_default()
+    }
+
+    /// Starts the history if this is the first window of the oracle.
+    pub(super) fn history_start_of_window(&self, until: Timestamp) -> Option<Change> {
+        let is_first =
+            self.timestamps_until.is_zero() && self.levels.active >= FeatureLevel::SECOND;
+        let first_ms = until.physical_ms().saturating_sub(WINDOW_MS + WINDOW_ROUNDING_MS);
+        is_first.then(|| put(HISTORY_START, &Timestamp::new(first_ms, 0)))
+    }
+
+    /// Starts the history again if this change of a job opens all keys after their restore from another cluster.
+    pub(super) fn history_start_of_job(&self, job: &Job, now: Timestamp) -> Option<Change> {
+        let Task::Restore(restore) = &job.task else { return None };
+        let is_opened = self.backup_jobs.get(&job.id)?.progress.closed && !job.progress.closed;
+        let is_foreign = restore.location.cluster != self.cluster_id?.to_string();
+        let is_replaced = is_foreign && restore.into.is_empty() && job.progress.has_written;
+        (is_opened && is_replaced && self.levels.active >= FeatureLevel::SECOND)
+            .then(|| put(HISTORY_START, &now.max(self.history_start())))
+    }
+
+    /// The version below which some key with this prefix may have lost its history by a reclaim of a prefix.
+    #[must_use]
+    pub fn reclaimed_version(&self, prefix: &[u8]) -> Timestamp {
+        let overlaps =
+            |it: &Reclaimed| it.prefix.0.starts_with(prefix) || prefix.starts_with(&it.prefix.0);
+        self.reclaimed().filter(overlaps).map(|it| it.version).max().unwrap_or_default()
+    }
+
+    /// Records a reclaim, and drops the records of versions that no key keeps.
+    pub(super) fn reclaim_prefix(&self, prefix: &StoredKey, now: Timestamp) -> Vec<Change> {
+        let (own, mut others): (Vec<_>, Vec<_>) =
+            self.reclaimed().partition(|it| it.prefix == *prefix);
+        let version = own.iter().map(|it| it.version).fold(self.unheld_version(now), Ord::max);
+        let mut changes =
+            vec![put(key_of(&prefix.0), &Reclaimed { prefix: prefix.clone(), version })];
+        others.sort_by_key(|it| it.version);
+        let oldest_kept = self.oldest_kept_version(now);
+        let obsolete = others.partition_point(|it| it.version <= oldest_kept);
+        let dropped = &others[..obsolete.max((others.len() + 1).saturating_sub(RECLAIMED_MAX))];
+        changes.extend(dropped.iter().map(|it| (key_of(&it.prefix.0), None)));
+        let newest = dropped.last().filter(|it| it.version > self.safe_point_floor);
+        changes.extend(newest.map(|it| put(SAFE_POINT_FLOOR, &it.version)));
+        changes
+    }
+
+    fn reclaimed(&self) -> impl Iterator<Item = Reclaimed> {
+        self.meta_list(RECLAIMED, "").filter_map(|entry| serde_json::from_str(&entry.value).ok())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::{Command, Hold, Response};
+
+    const fn at(millis: u64) -> Timestamp {
+        Timestamp::new(millis, 0)
+    }
+
+    fn reclaim(state: &mut State, prefix: &str, now: u64) {
+        state.apply(&Command::ReclaimPrefix { prefix: StoredKey(prefix.into()), now: at(now) });
+    }
+
+    fn hold(state: &mut State, version: u64, now: u64) -> Option<Timestamp> {
+        let (version, expires) = (at(version), at(now + 1_000));
+        let hold = Hold { hold_id: 0, version, expires, purpose: String::new() };
+        match state.apply(&Command::PutHold { hold, now: at(now) }).0 {
+            Response::Hold(hold) => Some(hold.version),
+            _ => None,
+        }
+    }
+
+    #[test]
+    fn the_history_starts_with_the_first_window_of_level_2() {
+        for (level, start) in [(FeatureLevel::FIRST, 0), (FeatureLevel::SECOND, 5_999)] {
+            let mut state = State::default();
+            state.apply(&Command::SetTargetLevel { level });
+            state.apply(&Command::ActivateLevel { level });
+            for until in [9_001, 12_000] {
+                state.apply(&Command::ExtendTimestamps { until: at(until) });
+            }
+            assert_eq!(state.history_start(), at(start));
+            assert_eq!(hold(&mut state, 5_000, 10_000).is_some(), start == 0);
+        }
+    }
+
+    #[test]
+    fn a_reclaim_concerns_its_prefix_and_a_hold_of_the_present_is_not_below_it() {
+        let mut state = State::default();
+        reclaim(&mut state, "logs/", 100_000);
+        let versions = ["", "logs/a", "orders/"].map(|it| state.reclaimed_version(it.as_bytes()));
+        assert_eq!(versions, [at(100_000), at(100_000), Timestamp::ZERO]);
+        assert_eq!(hold(&mut state, 99_999, 99_999), Some(at(100_000)), "it was overtaken");
+        assert_eq!(hold(&mut state, 90_000, 101_000), Some(at(90_000)));
+        reclaim(&mut state, "logs/", 101_001);
+        reclaim(&mut state, "tmp/", 101_002);
+        assert_eq!(state.reclaimed_version(b"logs/"), at(100_000), "it never decreases");
+        assert_eq!(state.reclaimed_version(b"tmp/"), at(90_000), "the hold keeps the rest");
+        reclaim(&mut state, "later/", 900_000);
+        assert_eq!(state.reclaimed().count(), 1);
+    }
+
+    #[test]
+    fn the_oldest_of_too_many_reclaims_counts_for_all_keys() {
+        let mut state = State::default();
+        for number in 0..=RECLAIMED_MAX as u64 {
+            reclaim(&mut state, &format!("{number}/"), 100_000 + number);
+        }
+        assert_eq!(state.reclaimed().count(), RECLAIMED_MAX);
+        assert_eq!(state.oldest_holdable_version(at(200_000)), at(100_000));
+    }
+}
