@@ -10,6 +10,8 @@ use super::subscriber::{Subscriber, Subscribers};
 use crate::backoff::Backoff;
 use crate::dispatch::ReadPolicy;
 use crate::errors::Failure;
+use crate::routing::KeyPosition;
+use bytes::Bytes;
 use rangedb_types::{Span, Timestamp};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -27,6 +29,8 @@ const IDLE_AGE_MS: u64 = 5_000;
 const UNUSED_TIME: Duration = Duration::from_secs(10);
 const PAUSE_FIRST: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// A feed whose range was split ends if a read takes this long: one of its ranges must not hold up the watches of others.
+const STALL_TIME: Duration = Duration::from_secs(1);
 /// Maximum size of the changes that one range returns at a time.
 const PAGE_BYTES: u64 = 4 << 20;
 
@@ -124,7 +128,7 @@ impl Feed {
         &self.handle
     }
 
-    /// Runs until the feed has had no watches for a while.
+    /// Runs until the feed has had no watches for a while, or cannot serve all of them.
     pub(super) async fn run(mut self) {
         let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
         loop {
@@ -149,29 +153,38 @@ impl Feed {
                 () = self.handle.notify.notified() => continue,
                 () = sleep_until(idle_at) => {}
             }
-            let advanced = if is_behind {
-                self.advance(wanted, ReadPolicy::Leader).await
-            } else {
-                self.advance_idle().await
+            let (hub, handle) = (Arc::clone(&self.hub), Arc::clone(&self.handle));
+            let advance = async {
+                if is_behind {
+                    self.advance(wanted, ReadPolicy::Leader).await
+                } else {
+                    self.advance_idle().await
+                }
+            };
+            let advanced = tokio::select! {
+                biased;
+                advanced = advance => advanced,
+                () = stalled_after_split(&hub, &handle.span) => break,
             };
             match advanced {
                 Ok(()) => {
                     backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
                     tokio::time::sleep(ROUND_PAUSE).await;
                 }
-                Err(Failure::VersionTooOld { .. }) => {
-                    // This gateway was suspended or cut off for very long, or a range was recovered.
-                    // Each watch goes on from its own version.
-                    self.hub.remove(&self.handle, || true);
-                    self.subscribers.end();
-                    return;
-                }
+                // This gateway was suspended or cut off for very long, or keys were reclaimed or recovered.
+                Err(Failure::VersionTooOld { .. }) => break,
                 Err(error) => {
                     tracing::debug!(%error, feed = self.handle.id, "could not read changes");
+                    if is_split(&hub, &handle.span).await {
+                        break;
+                    }
                     tokio::time::sleep(backoff.pause()).await;
                 }
             }
         }
+        // Each watch goes on from its own version, with a feed for each of its ranges.
+        self.hub.remove(&self.handle, || true);
+        self.subscribers.end();
     }
 
     fn subscribe(&mut self, subscription: Subscription) {
@@ -204,5 +217,23 @@ impl Feed {
             return Ok(());
         }
         self.advance(until, ReadPolicy::StaleRead).await
+    }
+}
+
+/// True if the span is known to lie in several ranges.
+async fn is_split(hub: &Hub, span: &Span) -> bool {
+    let position = KeyPosition::At(Bytes::copy_from_slice(&span.start));
+    let route = hub.dispatcher.routes.find(&position, Instant::now() + STALL_TIME).await;
+    route.is_ok_and(|route| !route.descriptor.span.covers(span))
+}
+
+/// Resolves after [`STALL_TIME`], as soon as the span lies in several ranges. A feed that is not stalled outlasts a
+/// split, so that its watches need not read the past.
+async fn stalled_after_split(hub: &Hub, span: &Span) {
+    loop {
+        tokio::time::sleep(STALL_TIME).await;
+        if is_split(hub, span).await {
+            return;
+        }
     }
 }
