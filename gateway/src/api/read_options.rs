@@ -26,12 +26,15 @@ pub async fn read_options(
     context: Option<&RequestContext>,
     deadline: Instant,
 ) -> Result<ReadOptions, Failure> {
-    let Some(context) = context else { return Ok(ReadOptions::default()) };
+    let Some(context) = context else {
+        return Ok(ReadOptions { accepts_newer: true, ..ReadOptions::default() });
+    };
     let level = level(context.consistency.as_ref());
     if !context.transaction.is_empty() {
         return transaction_read_options(dispatcher, tokens, caller, context, deadline).await;
     }
     let at_version = Timestamp(context.at_version);
+    dispatcher.history_start.check(at_version)?;
     let (version, policy) = match level {
         None | Some(Level::Linearizable(_)) => (at_version, ReadPolicy::Leader),
         Some(Level::Stale(stale)) => {
@@ -47,7 +50,12 @@ pub async fn read_options(
         }
         Some(Level::Follower(_)) => (at_version, ReadPolicy::FollowerRead),
     };
-    Ok(ReadOptions { version, policy, ..ReadOptions::default() })
+    Ok(ReadOptions {
+        version,
+        policy,
+        accepts_newer: at_version.is_zero(),
+        ..ReadOptions::default()
+    })
 }
 
 fn level(consistency: Option<&Consistency>) -> Option<Level> {
@@ -72,7 +80,9 @@ async fn stale_version(
         Some(now) => now.max(dispatcher.timestamps.latest_seen()),
         None => dispatcher.timestamp(deadline).await?,
     };
-    Ok(Timestamp::new(now.physical_ms().saturating_sub(stale.max_age_ms), 0))
+    let version = Timestamp::new(now.physical_ms().saturating_sub(stale.max_age_ms), 0);
+    // Zero would mean the latest version.
+    Ok(version.max(dispatcher.history_start.get()).max(Timestamp(1)))
 }
 
 async fn transaction_read_options(

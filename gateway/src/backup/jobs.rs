@@ -74,6 +74,8 @@ impl Jobs {
         let request = wire::ListJobsRequest { after_revision };
         let listed =
             self.call(request, |mut rpc, it| async move { rpc.list_jobs(it).await }).await?;
+        // Before the keys of a restore are opened.
+        self.dispatcher.history_start.raise(Timestamp(listed.history_start));
         let mut jobs =
             listed.jobs.iter().map(|json| decode(json)).collect::<Result<Vec<_>, _>>()?;
         jobs.sort_by_key(|job| job.id);

@@ -6,6 +6,7 @@
 
 mod attempt_failures;
 mod execution;
+mod history_start;
 mod intent_resolver;
 mod interpret;
 mod large_value_cache;
@@ -15,6 +16,7 @@ mod request;
 
 pub use attempt_failures::AttemptFailures;
 pub use execution::{Execution, Retry, RetryReason};
+pub use history_start::HistoryStart;
 pub use intent_resolver::{IntentResolver, NewIntentResolver};
 pub use interpret::{AttemptResult, interpret};
 pub use operation::{
@@ -67,6 +69,7 @@ pub struct Dispatcher {
     /// must not wait for more than this.
     large_answers: ByteBudget,
     pub large_values: LargeValueCache,
+    pub history_start: HistoryStart,
     attempt_timeout: Duration,
     new_intent_resolver: NewIntentResolver,
 }
@@ -144,6 +147,7 @@ impl Dispatcher {
             attempt_timeout,
             new_intent_resolver,
             large_values: LargeValueCache::default(),
+            history_start: HistoryStart::default(),
         })
     }
 

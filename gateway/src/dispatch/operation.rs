@@ -100,6 +100,8 @@ pub struct ReadOptions {
     pub reader: Timestamp,
     /// Which replicas may answer.
     pub policy: ReadPolicy,
+    /// The caller has named no version: if this one is no longer kept, the read can be repeated at a newer one.
+    pub accepts_newer: bool,
 }
 
 /// Which replicas may answer a read.

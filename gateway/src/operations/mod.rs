@@ -4,12 +4,14 @@
 //! links.
 
 mod batch_get;
+mod kept_version;
 mod range_read;
 mod reclaim;
 mod time_to_live;
 mod verify_range;
 
 pub use batch_get::batch_get;
+pub use kept_version::read_at_kept_version;
 pub use range_read::{PageDeadline, RangePage, RangeQuery, RangeReader};
 pub use reclaim::reclaim;
 pub use time_to_live::ttl_ms;

@@ -4,6 +4,7 @@
 //! are read at one version; they follow each other in key order (or reverse), without gaps or duplicates; no page is
 //! read before the caller asks for it.
 
+use super::kept_version::NewerVersions;
 use crate::admission::Origin;
 use crate::dispatch::{Dispatcher, Execution, Operation, ReadOptions, ReadPolicy, Scan};
 use crate::errors::Failure;
@@ -23,6 +24,8 @@ use tokio::time::Instant;
 /// of a page is reserved before it is read.
 const FIRST_PAGE_BYTES: u64 = SMALL_BYTES_MAX;
 const PAGE_GROWTH: u64 = 4;
+/// A stale read with a limit asks so many further ranges whether they keep its version. It rarely reaches more.
+const LIMITED_CHECKS_MAX: usize = 16;
 
 /// The keys to read.
 #[derive(Clone, Debug)]
@@ -68,6 +71,7 @@ pub struct RangePage {
 }
 
 /// A read in progress.
+#[derive(Clone)]
 pub struct RangeReader {
     dispatcher: Arc<Dispatcher>,
     /// The span still to read: its start advances, or its end in a reverse read.
@@ -77,6 +81,8 @@ pub struct RangeReader {
     policy: ReadPolicy,
     /// See [`ReadOptions::reader`].
     reader: Timestamp,
+    /// See [`ReadOptions::accepts_newer`].
+    accepts_newer: bool,
     finished: bool,
     sent_any: bool,
     counted: u64,
@@ -93,7 +99,7 @@ impl RangeReader {
         at: ReadOptions,
         page_deadline: PageDeadline,
     ) -> Self {
-        let ReadOptions { version, policy, reader, .. } = at;
+        let ReadOptions { version, policy, reader, accepts_newer, .. } = at;
         let next_page_bytes = FIRST_PAGE_BYTES.min(query.page_bytes);
         Self {
             dispatcher,
@@ -102,12 +108,55 @@ impl RangeReader {
             version,
             policy,
             reader,
+            accepts_newer,
             finished: false,
             sent_any: false,
             counted: 0,
             next_page_bytes,
             origin: Origin::current(),
         }
+    }
+
+    /// The first page. A read whose version is only a lower bound begins again if that version is no longer kept.
+    ///
+    /// # Errors
+    /// As [`Self::next_page`].
+    pub async fn first_page(&mut self) -> Result<Option<(RangePage, CallReservation)>, Failure> {
+        let (unread, mut versions) = (self.clone(), NewerVersions::new(true));
+        loop {
+            let failure = match self.next_page().await {
+                Ok(page) if self.accepts_newer && self.policy == ReadPolicy::StaleRead => {
+                    match Box::pin(self.clone().check_kept()).await {
+                        Err(failure @ Failure::VersionTooOld { .. }) => failure,
+                        // The read may end before a range that does not answer.
+                        _ => return Ok(page),
+                    }
+                }
+                Err(failure) if self.accepts_newer => failure,
+                page => return page,
+            };
+            let deadline = self.page_deadline.deadline();
+            let version = versions.after(&self.dispatcher, failure, deadline).await?;
+            *self = Self { version, ..unread.clone() };
+        }
+    }
+
+    /// Reads one key of each remaining range, because the version cannot change after the first page is sent. Takes at
+    /// most half of the time of that page.
+    async fn check_kept(mut self) -> Result<(), Failure> {
+        let now = Instant::now();
+        let deadline = now + self.page_deadline.deadline().saturating_duration_since(now) / 2;
+        let checks_max = self.remaining.limit.map_or(usize::MAX, |_| LIMITED_CHECKS_MAX);
+        self.remaining.keys_only = true;
+        for _ in 0..checks_max {
+            if self.finished {
+                break;
+            }
+            self.remaining.limit = Some(1);
+            let (_, range, _) = self.read(deadline).await?;
+            self.advance(NodeScanResult::default(), &range);
+        }
+        Ok(())
     }
 
     /// The next page with its memory; `None` after the last one. An empty read has one page, which contains the

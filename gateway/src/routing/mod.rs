@@ -72,6 +72,12 @@ impl Routes {
         })
     }
 
+    /// The cluster of the ranges; `None` until placement has answered.
+    #[must_use]
+    pub fn cluster_id(&self) -> Option<rangedb_types::ClusterId> {
+        self.placement.cluster_id()
+    }
+
     /// The cached route for a position.
     #[must_use]
     pub fn cached(&self, position: &KeyPosition) -> Option<Arc<Route>> {

@@ -54,6 +54,8 @@ pub struct WatchOptions {
     pub span: Span,
     /// Changes above this version; zero: from now on.
     pub after: Timestamp,
+    /// The id of the cluster that returned `after`, if the client knows it.
+    pub cluster_id: Option<String>,
     pub previous_values: bool,
     /// Empty: all.
     pub kinds: Vec<ChangeKind>,
@@ -147,6 +149,7 @@ impl Watcher {
         deadline: Instant,
     ) -> Result<Self, Failure> {
         let now = hub.now(deadline).await?;
+        check_origin(hub, &options, now)?;
         let version = if options.after.is_zero() { now } else { options.after };
         if version > now {
             let message = "the version is in the future; use one that was returned";
@@ -404,6 +407,15 @@ impl Drop for Watcher {
         if self.is_counted {
             self.hub.memory.metrics.watches.dec();
         }
+    }
+}
+
+/// Refuses a version that may be of another cluster: the changes after it do not lead to the keys of this one.
+fn check_origin(hub: &Hub, options: &WatchOptions, now: Timestamp) -> Result<(), Failure> {
+    match options.cluster_id.as_ref().zip(hub.dispatcher.routes.cluster_id()) {
+        Some((named, own)) if *named == own.to_string() || options.after.is_zero() => Ok(()),
+        Some(_) => Err(Failure::VersionTooOld { oldest: now }),
+        None => hub.dispatcher.history_start.check(options.after),
     }
 }
 

@@ -7,7 +7,9 @@ use super::call_timer::CallTimer;
 use super::deadline;
 use super::pipeline::{PipelineLimits, PipelineStream};
 use super::request_memory::RequestMemory;
-use super::responses::{ReadAnswer, SEEN_VERSION_METADATA, set_version_metadata};
+use super::responses::{
+    CLUSTER_ID_METADATA, ReadAnswer, SEEN_VERSION_METADATA, set_version_metadata,
+};
 use super::watch::OpenWatch;
 use crate::api::read_options::read_options;
 use crate::api::transaction_buffers::WriteBuffer;
@@ -19,7 +21,7 @@ use crate::dispatch::{
 };
 use crate::errors::Failure;
 use crate::metrics::Method;
-use crate::operations::{PageDeadline, RangeQuery, RangeReader, batch_get};
+use crate::operations::{PageDeadline, RangeQuery, RangeReader, batch_get, read_at_kept_version};
 use crate::transaction::{TokenSigner, decide_outcome, delete_range, write_all};
 use crate::watch::{Hub, WatchOptions, Watcher};
 use futures::Stream;
@@ -147,10 +149,12 @@ impl KeyValueService {
         let (caller, request) = request.into_parts();
         validation::key("key", &request.key)?;
         let at = self.read_options(&caller, request.context.as_ref(), deadline).await?;
-        let version = at.version;
-        let operation = Operation::Get { keys: vec![request.key], at };
-        let OperationAnswer { answer, reservation, .. } =
-            self.execute(&operation, deadline).await?;
+        let read = |at| {
+            let operation = Operation::Get { keys: vec![request.key.clone()], at };
+            async move { self.execute(&operation, deadline).await }
+        };
+        let (OperationAnswer { answer, reservation, .. }, version) =
+            read_at_kept_version(&self.dispatcher, at, deadline, read).await?;
         match answer {
             Answer::Get(mut page) => {
                 let value = page.values.pop().ok_or_else(Failure::unexpected_answer)?;
@@ -211,9 +215,9 @@ impl KeyValueService {
             self.renew_seen_version(deadline).await;
         }
         let at = self.read_options(&caller, request.context.as_ref(), deadline).await?;
-        let version = at.version;
-        let (values, reservation) =
-            batch_get(&self.dispatcher, &request.keys, at, deadline, false).await?;
+        let read = |at| batch_get(&self.dispatcher, &request.keys, at, deadline, false);
+        let ((values, reservation), version) =
+            read_at_kept_version(&self.dispatcher, at, deadline, read).await?;
         Ok(ReadAnswer {
             answer: BatchGetResponse { values: get_responses(values, &self.dispatcher.timestamps) },
             version,
@@ -279,6 +283,11 @@ impl KeyValueService {
                 let message = "the id is in the future; use one that Begin returned";
                 return Err(Failure::invalid("transaction_id", message));
             }
+            // The transaction may have committed in a cluster from which this one was restored.
+            if self.dispatcher.history_start.check(id.start_ts).is_err() {
+                let (id, primary) = (id.start_ts, request.key);
+                return Err(Failure::TransactionOutcomeUnknown { id, primary });
+            }
             let version = decide_outcome(&self.dispatcher, id, &request.key, deadline).await?;
             let (committed, version) = (version.is_some(), version.unwrap_or_default().0);
             return Ok(CommitStatusResponse { committed, version });
@@ -330,12 +339,15 @@ impl KeyValueService {
         let deadline = deadline::for_long_call(request.metadata(), self.limits.request_timeout)?;
         // Without a deadline a watch has no end.
         let ends_at = deadline::is_given(request.metadata()).then_some(deadline);
+        let cluster_id = request.metadata().get(CLUSTER_ID_METADATA);
+        let cluster_id = cluster_id.and_then(|id| id.to_str().ok()).map(str::to_owned);
         let (caller, request) = request.into_parts();
         let open = OpenCall::new(caller, request.clone());
         validation::span(&request.start, &request.end)?;
         let options = WatchOptions {
             span: Span { start: request.start.to_vec(), end: request.end.to_vec() },
             after: Timestamp(request.after_version),
+            cluster_id,
             previous_values: request.previous_values,
             kinds: request.kinds().collect(),
             keys_only: request.keys_only,
@@ -450,7 +462,7 @@ impl KeyValue for KeyValueService {
         let first = async {
             let (mut reader, open) =
                 authorized(request, |request| self.open_range(request)).await?;
-            let page = reader.next_page().await?.ok_or_else(Failure::unexpected_answer)?;
+            let page = reader.first_page().await?.ok_or_else(Failure::unexpected_answer)?;
             Ok((page, (reader, open)))
         };
         match first.await {
@@ -478,6 +490,10 @@ impl KeyValue for KeyValueService {
                 let memory = self.dispatcher.memory.clone();
                 let (changes, reservation) = open.into_stream(call, memory, self.stop.clone());
                 let mut response = Response::new(changes);
+                let cluster_id = self.dispatcher.routes.cluster_id();
+                if let Some(id) = cluster_id.and_then(|id| id.to_string().parse().ok()) {
+                    response.metadata_mut().insert(CLUSTER_ID_METADATA, id);
+                }
                 response.extensions_mut().insert(reservation);
                 Ok(response)
             }

@@ -11,6 +11,8 @@ use tonic::Response;
 pub const SEEN_VERSION_METADATA: &str = "rangedb-seen-version";
 /// Metadata of a Get or BatchGet response: the version that was read, unless it is the latest.
 pub const READ_VERSION_METADATA: &str = "rangedb-read-version";
+/// Metadata of a Watch response: the id of the cluster. Of a Watch request: the cluster that returned `after_version`.
+pub const CLUSTER_ID_METADATA: &str = "rangedb-cluster-id";
 
 /// The result of a read.
 pub struct ReadAnswer<T> {
