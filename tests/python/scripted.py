@@ -21,11 +21,13 @@ def response(version, *changes):
 class ScriptedGateway(key_value_pb2_grpc.KeyValueServicer):
     """Each Watch call takes the next element of `streams`: its responses, and after them the detail of its error.
 
-    Without a detail, the stream ends like a broken connection. `requests` has the requests received.
+    Without a detail, the stream ends like a broken connection. `requests` has the requests received, and
+    `cluster_ids` the clusters that they named.
     """
 
     def __init__(self, *streams):
         self.requests = []
+        self.cluster_ids = []
         self._streams = list(streams)
         self._server = grpc.server(futures.ThreadPoolExecutor(4))
         key_value_pb2_grpc.add_KeyValueServicer_to_server(self, self._server)
@@ -40,6 +42,8 @@ class ScriptedGateway(key_value_pb2_grpc.KeyValueServicer):
 
     def Watch(self, request, context):
         self.requests.append(request)
+        self.cluster_ids.append(dict(context.invocation_metadata()).get("rangedb-cluster-id"))
+        context.send_initial_metadata((("rangedb-cluster-id", "c1"),))
         responses, detail = self._streams.pop(0)
         yield from responses
         if detail is None:

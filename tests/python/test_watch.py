@@ -120,6 +120,7 @@ def test_a_transaction_is_returned_once_and_as_a_whole():
     assert found == [(b"a", 6), (b"b", 7), (b"c", 7), (b"d", 8)]
     assert versions == [6, 6, 7, 9], "another watch goes on after whole transactions"
     assert [request.after_version for request in gateway.requests] == [4, 6, 9]
+    assert gateway.cluster_ids == [None, "c1", "c1"], "no other cluster may continue the watch"
     assert (failed.value.oldest_version, failed.value.retryable) == (70, False)
 
 

@@ -184,19 +184,13 @@ impl Client {
         let request = GetRequest { key, context };
         let response =
             self.read_unary(|mut rpc, call| async move { rpc.get(call).await }, &request).await?;
-        self.record_read_version(&response);
-        let value = value_of(response.into_inner());
-        if let Some(value) = &value {
-            self.record_session_version(value.version);
-        }
-        Ok(value)
+        let read = self.record_read_version(&response);
+        Ok(self.record_value(read, response.into_inner()))
     }
 
     /// Records the version of a read, if the gateway returned it.
-    fn record_read_version<T>(&self, response: &tonic::Response<T>) {
-        if let Some(version) = version_in(response, READ_VERSION_METADATA) {
-            self.record_session_version(version);
-        }
+    fn record_read_version<T>(&self, response: &tonic::Response<T>) -> Option<Version> {
+        version_in(response, READ_VERSION_METADATA).inspect(|it| self.record_session_version(*it))
     }
 
     /// Reads several keys at the same version. Values are in the order of the keys.
@@ -231,15 +225,12 @@ impl Client {
         if let Some(seen) = version_in(&response, SEEN_VERSION_METADATA) {
             self.record_version(seen);
         }
-        self.record_read_version(&response);
+        let read = self.record_read_version(&response);
         let values = response.into_inner().values;
-        if let Some(newest) = values.iter().map(|value| value.version).max() {
-            self.record_session_version(Version(newest));
-        }
         if values.len() != count {
             return Err(Error::Protocol("the number of values differs from the number of keys"));
         }
-        Ok(values.into_iter().map(value_of).collect())
+        Ok(values.into_iter().map(|value| self.record_value(read, value)).collect())
     }
 
     /// Writes a key. Returns the version of the write. An earlier time to live of the key ends; see

@@ -1,10 +1,11 @@
 //! The consistency of reads.
 
+use crate::client::value_of;
 use crate::{Client, Error, Value, Version};
 use bytes::Bytes;
 use rangedb_proto::v1::consistency::{Follower, Level, Stale};
-use rangedb_proto::v1::{self, RequestContext};
-use std::time::Duration;
+use rangedb_proto::v1::{self, GetResponse, RequestContext};
+use std::time::{Duration, Instant};
 
 /// The consistency of a read, which determines the replicas that may serve it. See `docs/consistency.md`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -56,7 +57,9 @@ impl Client {
         key: impl Into<Bytes>,
         consistency: Consistency,
     ) -> Result<Option<Value>, Error> {
-        self.get_in(key.into(), consistency.context(self)).await
+        let key = key.into();
+        self.complete_session(consistency).await?;
+        self.get_in(key, consistency.context(self)).await
     }
 
     /// Reads several keys at the same version, with the given consistency.
@@ -73,7 +76,37 @@ impl Client {
         K::Item: Into<Bytes>,
     {
         let keys = keys.into_iter().map(Into::into).collect();
+        self.complete_session(consistency).await?;
         self.batch_get_in(keys, consistency.context(self)).await
+    }
+
+    /// Before a stale read, makes the session include the reads that returned no version. Only clients that use stale
+    /// reads pay for it, with one call after any number of such reads.
+    pub(crate) async fn complete_session(&self, consistency: Consistency) -> Result<(), Error> {
+        let (shared, began) = (self.shared(), Instant::now());
+        if matches!(consistency, Consistency::Stale(age) if shared.versions.is_session_behind(age))
+        {
+            // A follower read has a new timestamp as its version, and without keys it needs no range.
+            self.batch_get_in(Vec::new(), Consistency::Follower.context(self)).await?;
+            shared.versions.session_caught_up(began);
+        }
+        Ok(())
+    }
+
+    /// Later stale reads of this client are at least as new as a read of the latest state, which found a value of this
+    /// version, or none. A key that is absent has no version, but it may have been deleted a moment ago.
+    pub(crate) fn record_latest(&self, found: Option<Version>) {
+        match found {
+            Some(version) => self.record_session_version(version),
+            None => self.shared().versions.record_unversioned(),
+        }
+    }
+
+    /// Converts the result for one key of a read at a version; `None`: of the latest state.
+    pub(crate) fn record_value(&self, read: Option<Version>, found: GetResponse) -> Option<Value> {
+        let value = value_of(found);
+        self.record_latest(read.max(value.as_ref().map(|value| value.version)));
+        value
     }
 
     /// Later stale reads of this client return at least this version.

@@ -331,6 +331,9 @@ impl PessimisticTransaction {
         state.has_snapshot |= read;
         state.primary_key.get_or_insert(key);
         let value = taken.values.into_iter().next().filter(|value| value.found);
+        if read {
+            self.client.record_latest(value.as_ref().map(|value| Version(value.version)));
+        }
         Ok(value.map(|value| value.value))
     }
 

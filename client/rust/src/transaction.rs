@@ -161,7 +161,8 @@ impl Client {
             async move { rpc.commit_status(request).await.map_err(classify_status) }
         });
         let status = status.await?.into_inner();
-        Ok(status.committed.then_some(Version(status.version)))
+        let version = status.committed.then_some(Version(status.version));
+        Ok(version.inspect(|version| self.record_session_version(*version)))
     }
 }
 

@@ -12,6 +12,8 @@ const RENEW_AFTER: Duration = Duration::from_secs(2);
 const USELESS_AFTER: Duration = Duration::from_secs(300);
 /// The time of `renewed` changes only if a version is newer by this much, so that most writes take no lock.
 const STEP: Duration = Duration::from_secs(1);
+/// Added to the time after which every stale read is newer than a read without a version.
+const UNVERSIONED_MARGIN: Duration = Duration::from_secs(1);
 
 /// The newest version that this client has seen, and when.
 #[derive(Debug, Default)]
@@ -19,6 +21,8 @@ pub struct VersionTracker {
     newest: AtomicU64,
     /// The newest version that this client has written or read.
     session: AtomicU64,
+    /// The last read that returned no version, unless `session` is known to include it.
+    unversioned: Mutex<Option<Instant>>,
     /// The version that was seen at `renewed`.
     stepped: AtomicU64,
     /// When a version was last seen that was at least [`STEP`] newer than `stepped`.
@@ -63,6 +67,25 @@ impl VersionTracker {
         self.session.fetch_max(version.0, Ordering::Relaxed);
     }
 
+    /// Records a read whose version is not known, such as one of the latest state that found no value.
+    pub fn record_unversioned(&self) {
+        let now = Some(Instant::now());
+        let mut unversioned = self.unversioned.lock();
+        *unversioned = now.max(*unversioned);
+    }
+
+    /// True if a stale read could be older than a read without a version. The oracle's time advances at half speed or
+    /// faster.
+    pub fn is_session_behind(&self, max_age: Duration) -> bool {
+        let reach = max_age.saturating_mul(2).saturating_add(UNVERSIONED_MARGIN);
+        self.unversioned.lock().is_some_and(|read| read.elapsed() < reach)
+    }
+
+    /// Records that the session has a version which the oracle allocated after this moment.
+    pub fn session_caught_up(&self, moment: Instant) {
+        self.unversioned.lock().take_if(|read| *read < moment);
+    }
+
     /// Records a version from a response.
     pub fn update_newest(&self, version: Version) {
         self.newest.fetch_max(version.0, Ordering::Relaxed);
@@ -98,6 +121,18 @@ mod tests {
         versions.update_newest(Version::new(10, 0));
         assert_eq!(versions.newest(), Version::new(5000, 0));
         assert!(!versions.needs_renewal());
+    }
+
+    #[test]
+    fn only_a_later_version_includes_a_read_without_one() {
+        let (versions, age) = (VersionTracker::default(), Duration::from_secs(3_600));
+        assert!(!versions.is_session_behind(age));
+        let before = Instant::now();
+        versions.record_unversioned();
+        versions.session_caught_up(before);
+        assert!(versions.is_session_behind(age) && versions.is_session_behind(Duration::MAX));
+        versions.session_caught_up(Instant::now() + STEP);
+        assert!(!versions.is_session_behind(age));
     }
 
     #[test]

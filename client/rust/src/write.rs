@@ -99,7 +99,8 @@ impl Client {
             async move { rpc.commit_status(request).await.map_err(classify_status) }
         });
         let status = status.await?.into_inner();
-        Ok(status.committed.then_some(Version(status.version)))
+        let version = status.committed.then_some(Version(status.version));
+        Ok(version.inspect(|version| self.record_session_version(*version)))
     }
 
     /// Completes the result of a conditional write that started at `began`. Error responses do not contain large
@@ -114,6 +115,10 @@ impl Client {
             Err(Error::ConditionFailed { current: Some(current) }) if current.value.is_empty() => {
                 let timeout = self.options().timeout.saturating_sub(began.elapsed());
                 let current = self.with_timeout(timeout).get(key).await?;
+                Err(Error::ConditionFailed { current })
+            }
+            Err(Error::ConditionFailed { current }) => {
+                self.record_latest(current.as_ref().map(|value| value.version));
                 Err(Error::ConditionFailed { current })
             }
             written => written,

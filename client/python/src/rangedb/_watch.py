@@ -32,6 +32,8 @@ _KINDS: dict[int, ChangeKind] = {
 # Minimum and maximum pause in seconds before a broken watch goes on.
 _PAUSE_SHORTEST = 0.02
 _PAUSE_LONGEST = 0.2
+# Names the cluster of a watch in its response, and in the requests that continue it.
+_CLUSTER_ID_METADATA = "rangedb-cluster-id"
 
 
 class Change(NamedTuple):
@@ -73,6 +75,8 @@ class Watch(Iterator[Change]):
         self._closed = threading.Event()
         # A grpc.Call that is also an iterator; gRPC has no public type for it.
         self._stream: Any = None
+        # Another cluster refuses to continue the watch, whatever its versions are.
+        self._cluster_id: list[tuple[str, str]] = []
         self.version = request.after_version
         self._open()
 
@@ -136,7 +140,7 @@ class Watch(Iterator[Change]):
 
     def _first_response(self, gateway: Gateway, seconds: float, _repeated: bool) -> wire.WatchResponse:
         # Without a timeout of gRPC, which would end the watch. The first response comes at once.
-        stream = gateway.key_value.Watch(self._request)
+        stream = gateway.key_value.Watch(self._request, metadata=self._cluster_id)
         timer = threading.Timer(seconds, stream.cancel)
         timer.daemon = True
         timer.start()
@@ -146,6 +150,8 @@ class Watch(Iterator[Change]):
             timer.cancel()
         if first is None:
             raise RangeDBError("the gateway ended the watch without a response")
+        named = [(name, value) for name, value in stream.initial_metadata() if name == _CLUSTER_ID_METADATA]
+        self._cluster_id = named or self._cluster_id
         self._gateway, self._stream = gateway, stream
         if self._closed.is_set():
             stream.cancel()

@@ -4,7 +4,6 @@ mod driver;
 mod state;
 
 use crate::attempts::Attempts;
-use crate::client::value_of;
 use crate::error::{AttemptError, Error, classify_operation_error, classify_status};
 use crate::ttl::{keep_value, ttl_ms};
 use crate::write::{Condition, WriteId};
@@ -68,7 +67,7 @@ impl Pipeline {
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Value>, Error> {
         let request = GetRequest { key: key.into(), context: None };
         match self.call(None, |_| Operation::Get(request.clone())).await? {
-            OperationResult::Get(get) => Ok(value_of(get)),
+            OperationResult::Get(get) => Ok(self.handle.client.record_value(None, get)),
             _ => Err(MISMATCH),
         }
     }
@@ -86,7 +85,8 @@ impl Pipeline {
         let request = BatchGetRequest { keys, context: None };
         match self.call(None, |_| Operation::BatchGet(request.clone())).await? {
             OperationResult::BatchGet(batch) => {
-                Ok(batch.values.into_iter().map(value_of).collect())
+                let record = |value| self.handle.client.record_value(None, value);
+                Ok(batch.values.into_iter().map(record).collect())
             }
             _ => Err(MISMATCH),
         }

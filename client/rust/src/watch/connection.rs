@@ -12,16 +12,21 @@ use crate::{Client, Version};
 use rangedb_proto::v1::{WatchRequest, WatchResponse};
 use rangedb_types::{Random as _, SystemRandom};
 use std::time::Duration;
-use tonic::{Status, Streaming};
+use tonic::metadata::AsciiMetadataValue;
+use tonic::{Request, Status, Streaming};
 
 /// Minimum and maximum pause before another stream is opened. It grows while streams end without a new version.
 const PAUSE_FIRST: Duration = Duration::from_millis(10);
 const PAUSE_LONGEST: Duration = Duration::from_secs(1);
+/// Names the cluster of a watch in its response, and in the requests that continue it.
+const CLUSTER_ID_METADATA: &str = "rangedb-cluster-id";
 
 pub struct Connection {
     client: Client,
     request: WatchRequest,
     assembly: Assembly,
+    /// Another cluster refuses to continue the watch, whatever its versions are.
+    cluster_id: Option<AsciiMetadataValue>,
     stream: Option<(Gateway, Streaming<WatchResponse>)>,
     pause: Duration,
 }
@@ -29,7 +34,7 @@ pub struct Connection {
 impl Connection {
     pub fn new(client: Client, request: WatchRequest) -> Self {
         let assembly = Assembly::after(Version(request.after_version));
-        Self { client, request, assembly, stream: None, pause: PAUSE_FIRST }
+        Self { client, request, assembly, cluster_id: None, stream: None, pause: PAUSE_FIRST }
     }
 
     /// Opens a stream after the last complete version. Returns what its first response completes.
@@ -40,16 +45,25 @@ impl Connection {
         let after_version = self.assembly.position().0;
         let request = WatchRequest { after_version, ..self.request.clone() };
         let opened = self.client.repeat(|gateway, time| {
-            let (gateway, request) = (gateway.clone(), request.clone());
+            // Without a `grpc-timeout` header, which would end the watch.
+            let (gateway, mut request) = (gateway.clone(), Request::new(request.clone()));
+            if let Some(id) = &self.cluster_id {
+                request.metadata_mut().insert(CLUSTER_ID_METADATA, id.clone());
+            }
             async move {
-                let mut rpc = key_value(&gateway);
-                // Without a `grpc-timeout` header, which would end the watch.
-                let (first, stream) = first_message(rpc.watch(request), time).await?;
+                let (mut rpc, mut cluster_id) = (key_value(&gateway), None);
+                let open = async {
+                    let response = rpc.watch(request).await?;
+                    cluster_id = response.metadata().get(CLUSTER_ID_METADATA).cloned();
+                    Ok::<_, Status>(response)
+                };
+                let (first, stream) = first_message(open, time).await?;
                 let ended = || AttemptError::MaybeApplied("the watch ended at once".to_owned());
-                Ok((first.ok_or_else(ended)?, (gateway, stream)))
+                Ok((first.ok_or_else(ended)?, cluster_id, (gateway, stream)))
             }
         });
-        let (first, stream) = opened.await.map_err(|end| end.error)?;
+        let (first, cluster_id, stream) = opened.await.map_err(|end| end.error)?;
+        self.cluster_id = cluster_id.or(self.cluster_id.take());
         let progress = self.add(first)?;
         if self.assembly.position().is_zero() {
             return Err(Error::Protocol("the first response of a watch has no version"));
