@@ -8,6 +8,7 @@ use futures::TryStreamExt as _;
 use rangedb_client::{Client, RangeQuery, Version, WatchQuery};
 use rangedb_tests::logs::PEER_LOST;
 use rangedb_tests::{admin, http, wait};
+use std::time::Duration;
 use tokio::time::timeout;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -37,6 +38,9 @@ async fn check_refused(client: &Client, http: &str, version: Version) -> Result<
     ensure!(is_too_old(&client.watch(WatchQuery::all().after(version)).await), "a watch");
     ensure!(is_too_old(&client.get_at("a", version).await), "a get");
     ensure!(is_too_old(&client.range(RangeQuery::all().at(version)).await), "a later page");
+    // The client asks until its timeout.
+    let impatient = client.with_timeout(Duration::from_secs(1));
+    ensure!(impatient.transaction_status(version, "a").await.is_err(), "the outcome is not known");
     let last_id = [("Last-Event-ID", &*version.to_string())];
     let resumed = http::send(http, "GET /watch?timeout_ms=20000", &last_id, b"").await?;
     ensure!(resumed.status == 410, "{resumed:?}");

@@ -294,6 +294,9 @@ impl KeyValueService {
         }
         let request_id = validation::request_id("request_id", &request.request_id)?;
         let seen = validation::seen_version("seen_version", request.seen_version)?;
+        if self.dispatcher.history_start.check(seen).is_err() {
+            return Err(Failure::OutcomeUnknown { request_id, seen });
+        }
         let operation = Operation::CommitStatus { key: request.key, request_id, seen };
         match self.execute(&operation, deadline).await?.answer {
             Answer::CommitStatus(status) => {
