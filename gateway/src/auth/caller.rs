@@ -148,7 +148,10 @@ impl Caller {
             return Ok(());
         }
         request.check(self).inspect_err(|failure| {
-            if matches!(failure, Failure::PrefixClosed { .. }) {
+            if matches!(
+                failure,
+                Failure::PrefixClosed { .. } | Failure::PlacementUnavailable { .. }
+            ) {
                 return;
             }
             let call = T::NAME.trim_end_matches("Request");

@@ -1,4 +1,6 @@
 //! The prefixes that no caller may use, because a restore or a rewind is replacing their keys.
+//!
+//! Invariant: all keys are closed until placement has reported the jobs once.
 
 use crate::errors::Failure;
 use parking_lot::RwLock;
@@ -11,15 +13,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 pub struct ClosedPrefixes {
     /// With the ids of their jobs. `None` before the first report.
     spans: RwLock<Option<Vec<(u64, Span)>>>,
-    /// False if `spans` has none, so that requests usually take no lock.
-    any: AtomicBool,
+    /// True if `spans` is known and has none, so that requests usually take no lock.
+    all_open: AtomicBool,
 }
 
 impl ClosedPrefixes {
     pub fn replace<'a>(&self, prefixes: impl Iterator<Item = (u64, &'a [u8])>) {
         let closed: Vec<_> = prefixes.map(|(job, prefix)| (job, Span::of_prefix(prefix))).collect();
         let mut spans = self.spans.write();
-        self.any.store(!closed.is_empty(), Ordering::Release);
+        self.all_open.store(closed.is_empty(), Ordering::Release);
         *spans = Some(closed);
     }
 
@@ -29,7 +31,7 @@ impl ClosedPrefixes {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        !self.any.load(Ordering::Acquire)
+        self.all_open.load(Ordering::Acquire)
     }
 
     pub(super) fn check_key(&self, key: &[u8]) -> Result<(), Failure> {
@@ -47,7 +49,13 @@ impl ClosedPrefixes {
         if self.is_empty() {
             return Ok(());
         }
-        match self.spans.read().iter().flatten().find(|(_, span)| overlaps(span)) {
+        let spans = self.spans.read();
+        let Some(spans) = spans.as_ref() else {
+            let why =
+                "this gateway is starting, and does not know yet which keys a restore has closed";
+            return Err(Failure::PlacementUnavailable { why: why.to_owned() });
+        };
+        match spans.iter().find(|(_, span)| overlaps(span)) {
             Some((job_id, _)) => Err(Failure::PrefixClosed { job_id: *job_id }),
             None => Ok(()),
         }

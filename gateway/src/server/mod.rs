@@ -183,6 +183,7 @@ async fn start_server(
     let nodes = Arc::clone(&dispatcher.nodes);
     let diagnostics = DiagnosticsService::server(inspector, Arc::clone(&placement), nodes);
     let (reporter, health_service) = tonic_health::server::health_reporter();
+    readiness::report(&reporter, tonic_health::ServingStatus::NotServing).await;
     tasks.spawn(Arc::clone(&dispatcher.nodes).watch(Arc::clone(&placement)));
     tasks.spawn(Arc::clone(&dispatcher.routes).watch(background.clone()));
     tasks.spawn(readiness::keep_timestamp_recent(Arc::clone(&dispatcher), background.clone()));

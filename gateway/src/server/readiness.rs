@@ -80,7 +80,8 @@ pub async fn watch(
     report(&reporter, ServingStatus::NotServing).await;
 }
 
-async fn report(reporter: &HealthReporter, status: ServingStatus) {
+/// Sets the status of gRPC health. A new reporter says `Serving`, so this is also called before the server starts.
+pub async fn report(reporter: &HealthReporter, status: ServingStatus) {
     reporter.set_service_status("", status).await;
     let named = [
         <KeyValueServer<()> as tonic::server::NamedService>::NAME,

@@ -1,11 +1,16 @@
 //! When a gateway reports that it is ready.
 
 use crate::fake::{Fake, client, until};
+use crate::http::send;
 use rangedb_gateway::Settings;
 use std::net::SocketAddr;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
+use tonic_health::pb::HealthCheckRequest;
+use tonic_health::pb::health_check_response::ServingStatus;
+use tonic_health::pb::health_client::HealthClient;
 
 /// The response of `/health/ready`; empty if the server has stopped.
 async fn health_response(address: SocketAddr) -> String {
@@ -61,4 +66,33 @@ async fn a_stopping_gateway_is_unready_before_it_refuses_calls() {
     assert!(!stopping.is_finished());
     stopping.await.unwrap().unwrap();
     assert_eq!(health_response(http).await, "", "nothing listens any more");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_gateway_serves_no_key_and_is_not_healthy_until_it_knows_the_closed_prefixes() {
+    let fake = Fake::start(1).await;
+    fake.store.jobs_down.store(true, Ordering::SeqCst);
+    let server = rangedb_gateway::start(fake.settings()).await.unwrap();
+    let address = format!("http://{}", server.grpc_address());
+    let channel = tonic::transport::Endpoint::from_shared(address).unwrap().connect().await;
+    let health = HealthClient::new(channel.unwrap());
+    let status = async |service: &str| {
+        let request = HealthCheckRequest { service: service.to_owned() };
+        health.clone().check(request).await.unwrap().into_inner().status()
+    };
+    for service in ["", "rangedb.v1.KeyValue"] {
+        assert_eq!(status(service).await, ServingStatus::NotServing);
+    }
+    until("only the jobs are missing", async || {
+        server.not_ready_reason().is_some_and(|reason| reason.contains("running restores"))
+    })
+    .await;
+    for request in ["PUT /keys/k", "GET /keys/k", "DELETE /keys/k", "GET /keys?prefix=k"] {
+        let answer = send(&server, request, &[], b"").await;
+        assert_eq!(answer.status, 503, "{request}: {}", answer.text());
+    }
+    fake.store.jobs_down.store(false, Ordering::SeqCst);
+    until("it is healthy", async || status("").await == ServingStatus::Serving).await;
+    assert_eq!(send(&server, "GET /keys/k", &[], b"").await.status, 404);
+    server.shutdown().await.unwrap();
 }

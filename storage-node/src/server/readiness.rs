@@ -23,6 +23,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
 /// Pause between two checks of the replicas.
@@ -140,9 +141,16 @@ pub(super) async fn watch(
     };
     if stop.run_until_cancelled(ready).await.is_some() {
         health.set_ready(true);
-        reporter.set_serving::<NodeServer<NodeService>>().await;
+        report(&reporter, ServingStatus::Serving).await;
         stop.cancelled().await;
-        reporter.set_not_serving::<NodeServer<NodeService>>().await;
+        report(&reporter, ServingStatus::NotServing).await;
+    }
+}
+
+/// Sets the status of gRPC health. A new reporter says `Serving`, so this is also called before the server starts.
+pub(super) async fn report(reporter: &HealthReporter, status: ServingStatus) {
+    for service in ["", <NodeServer<NodeService> as tonic::server::NamedService>::NAME] {
+        reporter.set_service_status(service, status).await;
     }
 }
 

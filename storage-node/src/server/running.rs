@@ -205,6 +205,7 @@ pub(super) async fn start_parts(
     background.spawn(removals::confirm(store.clone(), placement, background_stop.clone()));
 
     let (reporter, health_service) = tonic_health::server::health_reporter();
+    readiness::report(&reporter, tonic_health::ServingStatus::NotServing).await;
     let grpc_stop = CancellationToken::new();
     let raft = raft_service(context, &opened, &connections, &store, &grpc_stop);
     let abandoned = Arc::new(Abandoned::default());

@@ -1,6 +1,7 @@
 //! A fake cluster: one placement member and some storage nodes behind real gRPC servers, with injected faults. There
 //! is no Raft: all nodes share one map of keys.
 
+mod jobs;
 mod node;
 mod placement;
 mod store;
@@ -51,7 +52,8 @@ impl Fake {
         let placement_address = listener.local_addr().unwrap().to_string();
         let service =
             placement::service(placement_address.clone(), Arc::clone(&store), cancel.clone());
-        let server = grpc::server_builder().add_service(service);
+        let jobs = jobs::FakeJobs(Arc::clone(&store));
+        let server = grpc::server_builder().add_service(service).add_service(jobs);
         tokio::spawn(grpc::serve(server, listener, cancel.clone()));
         Self { store, placement_address, cancel }
     }

@@ -58,6 +58,8 @@ pub struct Store {
     /// Lookups for the route cache. Those for readiness are not counted.
     pub lookups: AtomicUsize,
     pub placement_down: AtomicBool,
+    /// Placement answers all calls but those for backup jobs.
+    pub jobs_down: AtomicBool,
     pub addresses: watch::Sender<wire::NodeAddresses>,
     pub changes: watch::Sender<wire::RangeChanges>,
     nodes: u64,
@@ -76,6 +78,7 @@ impl Store {
             keeps_requests: AtomicBool::new(true),
             lookups: AtomicUsize::new(0),
             placement_down: AtomicBool::new(false),
+            jobs_down: AtomicBool::new(false),
             addresses: watch::channel(wire::NodeAddresses::default()).0,
             changes: watch::channel(wire::RangeChanges::default()).0,
             nodes,
