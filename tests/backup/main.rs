@@ -9,3 +9,4 @@ mod rewind;
 mod s3;
 mod schedule;
 mod state;
+mod stores;

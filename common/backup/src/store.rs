@@ -2,20 +2,26 @@
 
 use crate::envelope::CONTENT_BYTES_MAX;
 use crate::error::{Error, Result};
-use futures::{StreamExt as _, stream};
-use object_store::aws::AmazonS3Builder;
+use crate::{folder, s3};
+use bytes::Bytes;
+use futures::{FutureExt as _, StreamExt as _, stream};
+use object_store::Error::{AlreadyExists, NotFound};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
-use object_store::{ObjectStore, ObjectStoreExt as _, PutMode, RetryConfig};
+use object_store::{ObjectStore, ObjectStoreExt as _, PutMode};
+use std::fmt::Display;
+use std::panic::AssertUnwindSafe;
+use std::path::{Component, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 const URL_BYTES_MAX: usize = 1_024;
-/// Few, so that an administrator soon sees the error. Jobs try again by themselves.
-const RETRIES_MAX: usize = 3;
 /// The time limit of one call. A network folder whose server is down blocks without an error.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// How often a write is repeated that has met another one, and the pause before each repetition.
+const CONFLICTS_MAX: usize = 3;
+const CONFLICT_PAUSE: Duration = Duration::from_millis(200);
 
 /// The files below a URL. Names are relative to it.
 #[derive(Clone)]
@@ -24,41 +30,60 @@ pub struct Store {
     objects: Arc<dyn ObjectStore>,
 }
 
+fn invalid(why: impl Display) -> Error {
+    Error::Invalid(format!("the location of backups is /FOLDER or s3://BUCKET/PATH: {why}"))
+}
+
+/// The folder of `/FOLDER` or `file:///FOLDER`, without `//` and `/./`.
+fn folder_of(url: &str) -> Result<String> {
+    let path = if url.starts_with("file://") {
+        let url = reqwest::Url::parse(url).ok().filter(|_| !url.contains(['?', '#']));
+        let path = url.and_then(|url| url.to_file_path().ok());
+        path.ok_or_else(|| invalid("a URL of a folder has no host, query or fragment"))?
+    } else {
+        PathBuf::from(url)
+    };
+    if !path.is_absolute() || path.parent().is_none() {
+        return Err(invalid("this one is neither"));
+    }
+    // Its meaning depends on symbolic links, which may differ between gateways.
+    if path.components().any(|it| it == Component::ParentDir) {
+        return Err(invalid("write the folder without `..`"));
+    }
+    let path = path.components().collect::<PathBuf>().into_os_string();
+    path.into_string().map_err(|_| invalid("the folder is not UTF-8"))
+}
+
 impl Store {
     /// Opens `/FOLDER`, `file:///FOLDER` or `s3://BUCKET/PATH`. S3 is configured by the `AWS_` variables of this process.
     ///
     /// # Errors
-    /// `Invalid` for any other URL.
+    /// `Invalid` for any other URL; `Unavailable` for wrong variables, which another process may not have.
     pub fn open(url: &str) -> Result<Self> {
-        let invalid = |why: &dyn std::fmt::Display| {
-            Error::Invalid(format!("the location of backups is /FOLDER or s3://BUCKET/PATH: {why}"))
-        };
         if url.len() > URL_BYTES_MAX {
-            return Err(invalid(&"it is too long"));
+            return Err(invalid("it is too long"));
         }
-        let url = url.strip_prefix("file://").unwrap_or(url).trim_end_matches('/');
-        let parse = |path| Path::parse(path).map_err(|error| invalid(&error));
-        let objects: Arc<dyn ObjectStore> = if let Some(rest) = url.strip_prefix("s3://") {
-            let (bucket, path) = rest.split_once('/').unwrap_or((rest, ""));
-            let is_name = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
-            if bucket.is_empty() || !bucket.bytes().all(is_name) || path.contains('?') {
-                return Err(invalid(
-                    &"credentials and options belong into the AWS_ variables of the gateways",
-                ));
-            }
-            // An error means that the provider is installed already.
-            let _installed =
-                tokio_rustls::rustls::crypto::ring::default_provider().install_default();
-            let retry = RetryConfig { max_retries: RETRIES_MAX, ..RetryConfig::default() };
-            let s3 = AmazonS3Builder::from_env().with_bucket_name(bucket).with_retry(retry).build();
-            Arc::new(PrefixStore::new(s3.map_err(|error| invalid(&error))?, parse(path)?))
-        } else if url.starts_with('/') {
+        if url.contains(|it: char| it.is_ascii_control()) {
+            return Err(invalid("it has a line break or a control character"));
+        }
+        let Some(rest) = url.strip_prefix("s3://").map(|it| it.trim_end_matches('/')) else {
+            let url = folder_of(url)?;
             let files = LocalFileSystem::new().with_fsync(true).with_automatic_cleanup(true);
-            Arc::new(PrefixStore::new(files, parse(url)?))
-        } else {
-            return Err(invalid(&"this one is neither"));
+            let objects = Arc::new(PrefixStore::new(files, Path::parse(&url).map_err(invalid)?));
+            return Ok(Self { url, objects });
         };
-        Ok(Self { url: url.to_owned(), objects })
+        let (bucket, path) = rest.split_once('/').unwrap_or((rest, ""));
+        let has_name = bucket.contains(char::is_alphanumeric) && s3::consists_of(bucket, ".-_");
+        if !has_name || path.contains('?') {
+            return Err(invalid(
+                "servers, credentials and options belong into the AWS_ variables of the gateways",
+            ));
+        }
+        let (url, path) = (format!("s3://{rest}"), Path::parse(path).map_err(invalid)?);
+        match s3::client(bucket, std::env::vars_os()) {
+            Ok(client) => Ok(Self { url, objects: Arc::new(PrefixStore::new(client, path)) }),
+            Err(why) => Err(Error::Unavailable { file: url, why }),
+        }
     }
 
     /// The URL in its shortest form.
@@ -72,15 +97,17 @@ impl Store {
         format!("{}/{name}", self.url)
     }
 
-    fn error(&self, name: &str, error: &object_store::Error) -> Error {
-        Error::Unavailable { file: self.shown(name), why: error.to_string() }
+    fn error(&self, name: &str, why: impl Display) -> Error {
+        Error::Unavailable { file: self.shown(name), why: why.to_string() }
     }
 
     async fn timed<T>(&self, name: &str, call: impl Future<Output = T>) -> Result<T> {
-        tokio::time::timeout(CALL_TIMEOUT, call).await.map_err(|_| Error::Unavailable {
-            file: self.shown(name),
-            why: format!("no answer within {CALL_TIMEOUT:?}"),
-        })
+        match tokio::time::timeout(CALL_TIMEOUT, AssertUnwindSafe(call).catch_unwind()).await {
+            Ok(Ok(answer)) => Ok(answer),
+            // The client also takes credentials from files and servers, where they cannot be checked beforehand.
+            Ok(Err(_)) => Err(self.error(name, "no request can be made with these credentials")),
+            Err(_) => Err(self.error(name, format!("no answer within {CALL_TIMEOUT:?}"))),
+        }
     }
 
     pub(crate) async fn read(&self, name: &str) -> Result<Vec<u8>> {
@@ -91,27 +118,63 @@ impl Store {
             }
             Ok(found) => {
                 let bytes = self.timed(name, found.bytes()).await?;
-                bytes.map(Vec::from).map_err(|error| self.error(name, &error))
+                bytes.map(Vec::from).map_err(|error| self.error(name, error))
             }
-            Err(object_store::Error::NotFound { .. }) => Err(Error::Missing { file }),
-            Err(error) => Err(self.error(name, &error)),
+            Err(NotFound { .. }) => Err(Error::Missing { file }),
+            Err(error) => Err(self.error(name, error)),
         }
     }
 
     /// Writes a file atomically and durably. With `PutMode::Create`, a file that exists stays as it is.
     pub(crate) async fn write(&self, name: &str, bytes: Vec<u8>, mode: PutMode) -> Result<()> {
-        let path = Path::from(name);
-        match self.timed(name, self.objects.put_opts(&path, bytes.into(), mode.into())).await? {
-            Ok(_) | Err(object_store::Error::AlreadyExists { .. }) => Ok(()),
-            Err(error) => Err(self.error(name, &error)),
+        let (path, bytes, creates) =
+            (Path::from(name), Bytes::from(bytes), mode == PutMode::Create);
+        let mut conflicts = 0;
+        loop {
+            let put = self.objects.put_opts(&path, bytes.clone().into(), mode.clone().into());
+            let conflict = match self.timed(name, put).await? {
+                Ok(_) => return Ok(()),
+                // Also stands for every HTTP 409, with which S3 refuses a write that has met another operation.
+                Err(conflict @ AlreadyExists { .. }) => conflict,
+                // File systems without hard links report that by many different errors.
+                Err(error) if creates && self.url.starts_with('/') => {
+                    return self.create_without_link(name, bytes, &error).await;
+                }
+                Err(error) => return Err(self.error(name, error)),
+            };
+            if creates {
+                match self.timed(name, self.objects.head(&path)).await? {
+                    Ok(_) => return Ok(()),
+                    Err(NotFound { .. }) => {}
+                    Err(error) => return Err(self.error(name, error)),
+                }
+            }
+            if conflicts == CONFLICTS_MAX {
+                return Err(self.error(name, format!("the store refuses the write: {conflict}")));
+            }
+            conflicts += 1;
+            tokio::time::sleep(CONFLICT_PAUSE).await;
         }
+    }
+
+    /// `first` is the error of the attempt with a hard link, which has made the folders.
+    async fn create_without_link(
+        &self,
+        name: &str,
+        bytes: Bytes,
+        first: &object_store::Error,
+    ) -> Result<()> {
+        let path = PathBuf::from(self.shown(name));
+        let created = tokio::task::spawn_blocking(move || folder::create(&path, &bytes));
+        let created = self.timed(name, created).await?.map_err(|error| self.error(name, error))?;
+        created.map_err(|error| self.error(name, format!("{first}; without a hard link: {error}")))
     }
 
     /// The names of the folders in a folder, without their path.
     pub(crate) async fn folders(&self, folder: &str) -> Result<Vec<String>> {
         let listed =
             self.timed(folder, self.objects.list_with_delimiter(Some(&Path::from(folder)))).await?;
-        let folders = listed.map_err(|error| self.error(folder, &error))?.common_prefixes;
+        let folders = listed.map_err(|error| self.error(folder, error))?.common_prefixes;
         Ok(folders.iter().filter_map(Path::filename).map(str::to_owned).collect())
     }
 
@@ -119,7 +182,7 @@ impl Store {
     pub(crate) async fn files(&self, folder: &str) -> Result<Vec<(String, u64)>> {
         let (mut listed, mut files) = (self.objects.list(Some(&Path::from(folder))), Vec::new());
         while let Some(file) = self.timed(folder, listed.next()).await? {
-            let file = file.map_err(|error| self.error(folder, &error))?;
+            let file = file.map_err(|error| self.error(folder, error))?;
             files.push((file.location.to_string(), file.size));
         }
         Ok(files)
@@ -131,8 +194,8 @@ impl Store {
         let mut deleted = self.objects.delete_stream(paths.boxed());
         while let Some(result) = self.timed("", deleted.next()).await? {
             match result {
-                Ok(_) | Err(object_store::Error::NotFound { .. }) => {}
-                Err(error) => return Err(self.error("", &error)),
+                Ok(_) | Err(NotFound { .. }) => {}
+                Err(error) => return Err(self.error("", error)),
             }
         }
         Ok(())
@@ -142,6 +205,19 @@ impl Store {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_folder_has_one_name_however_it_is_written() {
+        let names = ["/a b/c", "/a b//c/", "/a b/./c", "file:///a%20b/c", "file://localhost/a b/c"];
+        for url in names {
+            assert_eq!(Store::open(url).unwrap().url(), "/a b/c", "{url}");
+        }
+        assert_eq!(Store::open("/a%20b").unwrap().url(), "/a%20b");
+        let folders = ["", "/", "a", "/a/../b", "/a\r", "file://a/b", "file:///a#b", "ftp://a/b"];
+        for url in folders.into_iter().chain(["s3://", "s3://../a", "s3://a:1/b", "s3://a/b?c"]) {
+            assert!(matches!(Store::open(url), Err(Error::Invalid(_))), "{url}");
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_folder_that_blocks_is_unavailable() {

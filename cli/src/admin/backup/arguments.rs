@@ -150,8 +150,10 @@ impl Waiting {
 impl Destination {
     /// A relative folder starts at the working directory.
     pub fn location(self) -> Result<BackupLocation, Failure> {
+        // `s3:/bucket` is a mistyped URL, which the gateway refuses, and no folder.
+        let is_url = self.url.contains("://") || self.url.starts_with("s3:");
         let url = match std::path::absolute(&self.url) {
-            Ok(path) if !self.url.contains("://") => path.display().to_string(),
+            Ok(path) if !is_url => path.display().to_string(),
             _ => self.url,
         };
         let key = self.key_file.as_deref().map(read_key).transpose()?.unwrap_or_default();

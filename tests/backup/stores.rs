@@ -1,0 +1,110 @@
+//! Stores that refuse writes or lack features, and wrong settings for them.
+
+use crate::commands::{Administrator, folder_of, smallest};
+use crate::s3::{self, S3Server};
+use crate::state::compare;
+use anyhow::{Context as _, Result, ensure};
+use parking_lot::Mutex;
+use rangedb_tests::{ProcessCluster, Topology};
+use std::collections::HashSet;
+use std::sync::Arc;
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+use tokio_util::task::AbortOnDropHandle;
+
+const CONFLICT: &[u8] = b"HTTP/1.1 409 Conflict\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";
+
+/// Refuses hard links as the file systems without them do.
+const NO_LINKS: &str = "#include <errno.h>
+int link(const char *from, const char *to) { errno = EPERM; return -1; }
+int linkat(int at, const char *from, int to_at, const char *to, int flags) { errno = EPERM; return -1; }
+";
+
+/// Passes one request on to the server, unless it is the first write of a file.
+async fn relay(client: TcpStream, server: String, seen: Arc<Mutex<HashSet<String>>>) -> Result<()> {
+    let (mut client, mut head) = (BufReader::new(client), String::new());
+    while client.read_line(&mut head).await? > "\r\n".len() {}
+    let length = head.lines().find_map(|line| line.strip_prefix("content-length: "));
+    let mut body = vec![0; length.unwrap_or("0").parse()?];
+    client.read_exact(&mut body).await?;
+    let request = head.lines().next().context("no request")?;
+    if request.starts_with("PUT ") && seen.lock().insert(request.to_owned()) {
+        return Ok(client.write_all(CONFLICT).await?);
+    }
+    let mut server = TcpStream::connect(server).await?;
+    let head = head.replacen("\r\n", "\r\nconnection: close\r\n", 1);
+    server.write_all(&[head.as_bytes(), &body].concat()).await?;
+    tokio::io::copy(&mut server, &mut client).await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_write_that_s3_refuses_with_a_conflict_is_repeated() -> Result<()> {
+    let (mut server, proxy) = (S3Server::start().await?, TcpListener::bind("127.0.0.1:0").await?);
+    let endpoint = server.environment.iter_mut().find(|(name, _)| name == "AWS_ENDPOINT_URL");
+    let (_, endpoint) = endpoint.context("no endpoint")?;
+    let address = endpoint.replace("http://", "");
+    *endpoint = format!("http://{}", proxy.local_addr()?);
+    let seen = Arc::new(Mutex::new(HashSet::new()));
+    let refused = Arc::clone(&seen);
+    let _proxy = AbortOnDropHandle::new(tokio::spawn(async move {
+        let mut relays = JoinSet::new();
+        while let Ok((client, _)) = proxy.accept().await {
+            relays.spawn(relay(client, address.clone(), Arc::clone(&seen)));
+        }
+    }));
+    let mut cluster = ProcessCluster::prepare(&smallest())?;
+    cluster.gateways[0].environment.clone_from(&server.environment);
+    let cluster = cluster.start_all().await?;
+    let (client, admin) = (cluster.client().await?, Administrator::of(&cluster.endpoints()));
+    client.put("data/a", "in the backup").await?;
+    let schedule = admin.run(&format!("backup schedule {} --log", s3::URL)).await?;
+    admin.wait_for_job(&schedule, |job| job["version"].is_string()).await?;
+    let moment = client.put("data/b", "in the log").await?;
+    admin.wait_until_restorable(moment).await?;
+    admin.run(&format!("backup restore {} --prefix data/ --into copy/", s3::URL)).await?;
+    ensure!(compare((&client, "data/", moment), (&client, "copy/")).await? == 2);
+    ensure!(refused.lock().len() >= 9, "a file of each kind: {refused:?}");
+    cluster.finish(&[]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_wrong_variable_for_s3_is_named_and_a_line_break_after_a_key_is_ignored() -> Result<()> {
+    let server = S3Server::start().await?;
+    let mut cluster = ProcessCluster::prepare(&Topology { gateways: 2, ..smallest() })?;
+    for (name, value) in &server.environment {
+        let line_break = if name.starts_with("AWS_") { "\n" } else { "" };
+        cluster.gateways[0].environment.push((name.clone(), value.replace("http://", "")));
+        cluster.gateways[1].environment.push((name.clone(), value.clone() + line_break));
+    }
+    let cluster = cluster.start_all().await?;
+    let (endpoints, list) = (cluster.endpoints(), format!("backup list {}", s3::URL));
+    Administrator::of(&endpoints[..1]).fails(&list, 1, "AWS_ENDPOINT_URL must be a URL").await?;
+    let admin = Administrator::of(&endpoints[1..]);
+    admin.fails(&list, 1, "there are no backups").await?;
+    admin.fails("backup create s3:/bucket/path", 2, "s3://BUCKET/PATH").await?;
+    cluster.finish(&[]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_folder_without_hard_links_takes_backups() -> Result<()> {
+    let mut cluster = ProcessCluster::prepare(&smallest())?;
+    let (source, library) = (cluster.folder().join("links.c"), cluster.folder().join("links.so"));
+    std::fs::write(&source, NO_LINKS)?;
+    let mut compiler = std::process::Command::new("cc");
+    ensure!(
+        compiler.args(["-shared", "-fPIC", "-o"]).args([&library, &source]).status()?.success()
+    );
+    cluster.gateways[0].environment.push(("LD_PRELOAD".into(), library.display().to_string()));
+    let cluster = cluster.start_all().await?;
+    let (client, admin) = (cluster.client().await?, Administrator::of(&cluster.endpoints()));
+    let url = folder_of(&cluster);
+    client.put("data/a", "1").await?;
+    admin.run(&format!("backup create {url} --wait")).await?;
+    let moment = client.put("data/b", "2").await?;
+    admin.run(&format!("backup create {url} --incremental --wait")).await?;
+    admin.run(&format!("backup restore {url} --prefix data/ --into copy/")).await?;
+    ensure!(compare((&client, "data/", moment), (&client, "copy/")).await? == 2);
+    cluster.finish(&[]).await
+}
