@@ -143,13 +143,16 @@ impl Archive {
         done.map_err(|error| Error::Unavailable { file: self.shown(name), why: error.to_string() })
     }
 
-    /// The versions that name the folders in a folder, in order.
-    pub(crate) async fn versions(&self, folder: &str) -> Result<Vec<Timestamp>> {
+    /// The numbers that name the folders in a folder, in order.
+    pub(crate) async fn numbers(&self, folder: &str) -> Result<Vec<u64>> {
         let names = self.store.folders(&self.path(folder)).await?;
-        let mut versions: Vec<_> =
-            names.iter().flat_map(|name| name.parse()).map(Timestamp).collect();
-        versions.sort_unstable();
-        Ok(versions)
+        let mut numbers: Vec<_> = names.iter().flat_map(|name| name.parse()).collect();
+        numbers.sort_unstable();
+        Ok(numbers)
+    }
+
+    pub(crate) async fn has_files(&self, folder: &str) -> Result<bool> {
+        self.store.has_files(&self.path(folder)).await
     }
 
     /// The names and sizes of all files below a folder.

@@ -27,14 +27,14 @@ impl Catalog {
     /// Those of the store.
     pub async fn read(archive: &Archive) -> Result<Self> {
         let (mut backups, mut logs) = (BTreeMap::new(), BTreeMap::new());
-        for version in archive.versions(layout::BACKUPS).await? {
+        for version in archive.numbers(layout::BACKUPS).await?.into_iter().map(Timestamp) {
             let read = read_in(archive, layout::backup(version), layout::manifest(version)).await?;
             backups.extend(read.map(|manifest| match manifest {
                 Err(Error::Missing { file }) => (version, Err(Error::Incomplete { file })),
                 manifest => (version, manifest),
             }));
         }
-        for start in archive.versions(layout::LOGS).await? {
+        for start in archive.numbers(layout::LOGS).await?.into_iter().map(Timestamp) {
             let read = read_in(archive, layout::log(start), layout::checkpoint(start)).await?;
             logs.extend(read.map(|checkpoint| (start, checkpoint)));
         }
@@ -185,7 +185,7 @@ async fn read_in<M: prost::Message + Default + 'static>(
 ) -> Result<Option<Result<M>>> {
     let mut read = archive.read(&name).await;
     if matches!(read, Err(Error::Missing { .. })) {
-        if archive.files(&folder).await?.is_empty() {
+        if !archive.has_files(&folder).await? {
             return Ok(None);
         }
         // It may have been written meanwhile.

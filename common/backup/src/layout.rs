@@ -57,8 +57,17 @@ pub(crate) fn checkpoint(start: Timestamp) -> String {
     format!("{}/CHECKPOINT", log(start))
 }
 
+/// The folder of a change log with the files that end in the hour of a version.
+pub(crate) const fn hour_of(version: Timestamp) -> u64 {
+    version.physical_ms() / HOUR_MS
+}
+
+pub(crate) fn log_hour(start: Timestamp, hour: u64) -> String {
+    format!("{}/{hour}", log(start))
+}
+
 pub(crate) fn log_file(start: Timestamp, after: Timestamp, until: Timestamp) -> String {
-    format!("{}/{}/{after}-{until}", log(start), until.physical_ms() / HOUR_MS)
+    format!("{}/{after}-{until}", log_hour(start, hour_of(until)))
 }
 
 /// The two versions in the name of a file of a change log.

@@ -64,9 +64,14 @@ impl ChangeLog {
         Ok(self.archive.read::<Entries>(&self.name(file)).await?.entries)
     }
 
-    /// All files, in order.
-    pub(crate) async fn all_files(&self) -> Result<Vec<LogFile>> {
-        let names = self.archive.files(&layout::log(self.start)).await?;
+    /// The hours in which files end, in order. A log can be long, so its files are listed one hour at a time.
+    pub(crate) async fn hours(&self) -> Result<Vec<u64>> {
+        self.archive.numbers(&layout::log(self.start)).await
+    }
+
+    /// The files that end in an hour, in order.
+    pub(crate) async fn files_of(&self, hour: u64) -> Result<Vec<LogFile>> {
+        let names = self.archive.files(&layout::log_hour(self.start, hour)).await?;
         let versions = names.iter().filter_map(|(name, _)| layout::parse_log_file(name));
         let mut files: Vec<_> = versions.map(|(after, until)| LogFile { after, until }).collect();
         files.sort_unstable();
@@ -80,18 +85,27 @@ impl ChangeLog {
     pub async fn files(&self, after: Timestamp, until: Timestamp) -> Result<Vec<LogFile>> {
         // The checkpoint is read first, so that the list has every file that it covers.
         let checkpoint = self.checkpoint().await;
-        let all = self.all_files().await?;
-        let (files, reached) = cover(&all, after, until);
+        let hours = self.hours().await?;
+        let (earlier, later) =
+            hours.split_at(hours.partition_point(|it| *it < layout::hour_of(after)));
+        let mut cover = Cover { files: Vec::new(), reached: after, next: None };
+        for hour in later {
+            if cover.reached >= until {
+                break;
+            }
+            cover.extend(self.files_of(*hour).await?, until);
+        }
+        let Cover { files, reached, next } = cover;
         if reached >= until {
             return Ok(files);
         }
         let checkpoint = checkpoint?;
         let files_until = Timestamp(checkpoint.files_until);
         if reached < files_until {
-            let before = all.iter().map(|file| file.until).filter(|end| *end <= reached).max();
-            let next = all.iter().map(|file| file.after).find(|start| *start > reached);
-            let gap =
-                LogFile { after: before.unwrap_or(self.start), until: next.unwrap_or(files_until) };
+            // The missing file begins where another one ends, which may be before `after`.
+            let hours = [earlier, &later[..later.len().min(1)]].concat();
+            let after = if files.is_empty() { self.last_end(hours, after).await? } else { reached };
+            let gap = LogFile { after, until: next.unwrap_or(files_until) };
             return Err(Error::Missing { file: self.archive.shown(&self.name(gap)) });
         }
         if until.0 > checkpoint.until {
@@ -103,25 +117,52 @@ impl ChangeLog {
         Ok(files)
     }
 
+    /// The last version up to `limit` at which a file of these hours ends; the start of the log if there is none.
+    async fn last_end(&self, hours: Vec<u64>, limit: Timestamp) -> Result<Timestamp> {
+        for hour in hours.into_iter().rev() {
+            let ends = self.files_of(hour).await?.into_iter().map(|file| file.until);
+            if let Some(end) = ends.filter(|end| *end <= limit).max() {
+                return Ok(end);
+            }
+        }
+        Ok(self.start)
+    }
+
     /// Deletes the files that have no change above `version`.
     pub(crate) async fn delete_until(&self, version: Timestamp) -> Result<()> {
-        let mut files = self.all_files().await?;
-        files.retain(|file| file.until <= version);
-        self.archive.delete(files.into_iter().map(|file| self.name(file)).collect()).await
+        let mut hours = self.hours().await?;
+        hours.retain(|hour| *hour <= layout::hour_of(version));
+        for hour in hours {
+            let mut files = self.files_of(hour).await?;
+            files.retain(|file| file.until <= version);
+            self.archive.delete(files.into_iter().map(|file| self.name(file)).collect()).await?;
+        }
+        Ok(())
     }
 }
 
-/// Files that lead from `after` towards `until` without a gap, and the version that they reach.
-fn cover(all: &[LogFile], after: Timestamp, until: Timestamp) -> (Vec<LogFile>, Timestamp) {
-    let (mut files, mut reached) = (Vec::new(), after);
-    for file in all {
-        if reached >= until || file.after > reached {
-            break;
-        }
-        if file.until > reached {
-            files.push(*file);
-            reached = file.until;
+/// Files that lead from a version to `reached` without a gap.
+struct Cover {
+    files: Vec<LogFile>,
+    reached: Timestamp,
+    /// Where the first file behind a gap begins.
+    next: Option<Timestamp>,
+}
+
+impl Cover {
+    /// Adds those files of the next hour that lead towards `until`. Files behind a gap are of no use: one of a later hour
+    /// that closes the gap also reaches beyond them.
+    fn extend(&mut self, hour: Vec<LogFile>, until: Timestamp) {
+        for file in hour {
+            if self.reached >= until {
+                return;
+            }
+            if file.after > self.reached {
+                self.next = Some(self.next.map_or(file.after, |next| next.min(file.after)));
+            } else if file.until > self.reached {
+                self.files.push(file);
+                (self.reached, self.next) = (file.until, None);
+            }
         }
     }
-    (files, reached)
 }

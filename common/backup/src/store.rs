@@ -178,6 +178,13 @@ impl Store {
         Ok(folders.iter().filter_map(Path::filename).map(str::to_owned).collect())
     }
 
+    /// True if there is a file below a folder.
+    pub(crate) async fn has_files(&self, folder: &str) -> Result<bool> {
+        let mut listed = self.objects.list(Some(&Path::from(folder)));
+        let first = self.timed(folder, listed.next()).await?.transpose();
+        Ok(first.map_err(|error| self.error(folder, error))?.is_some())
+    }
+
     /// The names and sizes of all files below a folder.
     pub(crate) async fn files(&self, folder: &str) -> Result<Vec<(String, u64)>> {
         let (mut listed, mut files) = (self.objects.list(Some(&Path::from(folder))), Vec::new());

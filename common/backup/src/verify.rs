@@ -65,7 +65,9 @@ impl<'a> Verifier<'a> {
             if let (Some(checkpoint), Some(first)) = (self.record(checkpoint.clone())?, first) {
                 self.record(log.files(first, Timestamp(checkpoint.until)).await)?;
             }
-            self.check_log(&log, log.all_files().await?).await?;
+            for hour in log.hours().await? {
+                self.check_log(&log, log.files_of(hour).await?).await?;
+            }
         }
         Ok(())
     }

@@ -160,6 +160,35 @@ async fn deleting_keeps_all_that_the_remaining_moments_need() -> Result<()> {
     Ok(())
 }
 
+#[tokio::test]
+async fn a_moment_needs_only_the_list_of_its_own_hours() -> Result<()> {
+    let folder = tempfile::tempdir().unwrap();
+    let archive = archive(folder.path()).await?;
+    let minute = |minute: u64| Timestamp::new(minute * 60_000, 0);
+    let file = |(after, until)| LogFile { after: minute(after), until: minute(until) };
+    let log = ChangeLog::new(&archive, minute(1));
+    // The files from 130 on are those of two writers, and one of them ends hours after its beginning.
+    for ends in [(1, 30), (30, 70), (70, 130), (130, 135), (140, 150), (130, 400), (400, 500)] {
+        log.append(file(ends), vec![put(1, minute(ends.1).0)]).await?;
+    }
+    log.set_checkpoint(Checkpoint { files_until: minute(500).0, until: minute(500).0 }).await?;
+    let hours = folder.path().join(format!("{CLUSTER}/log/{}", minute(1)));
+    // A folder with a loop cannot be listed.
+    let set_loop = |hour| std::os::unix::fs::symlink(".", hours.join(hour).join("loop")).unwrap();
+    set_loop("0");
+    set_loop("8");
+    let needed = [(70, 130), (130, 135), (130, 400)].map(file);
+    assert_eq!(log.files(minute(125), minute(145)).await?, needed);
+    assert!(log.files(minute(125), minute(401)).await.unwrap_err().is_retryable());
+
+    std::fs::remove_file(hours.join("8/loop")).unwrap();
+    let missing = hours.join(format!("2/{}-{}", minute(70), minute(130)));
+    std::fs::remove_file(&missing).unwrap();
+    let error = log.files(minute(125), minute(145)).await.unwrap_err();
+    assert_eq!(error, Error::Missing { file: missing.display().to_string() });
+    Ok(())
+}
+
 fn apply(state: &mut State, change: &Entry) {
     match change.kind() {
         EntryKind::Put => drop(state.insert(change.key.clone(), change.clone())),

@@ -47,7 +47,7 @@ pub(super) async fn restore(run: &Run, task: &Restore) -> Result<String, JobErro
     let chain = catalog.chain(task.backup)?;
     let log = match catalog.log_after(task.backup) {
         _ if task.to == task.backup => None,
-        Some(log) => Some(log),
+        Some(log) => Some((log.files(task.backup, task.to).await?, log)),
         None => return Err(JobError::Refused("the change log was deleted".to_owned())),
     };
     let restorer =
@@ -82,7 +82,8 @@ struct Restorer<'a> {
     task: &'a Restore,
     archive: Archive,
     chain: Vec<Manifest>,
-    log: Option<ChangeLog>,
+    /// The change log, with its files from the backup to the moment.
+    log: Option<(Vec<LogFile>, ChangeLog)>,
     /// The keys of the backup that are restored.
     source: Span,
 }
@@ -118,8 +119,8 @@ impl Restorer<'_> {
         for backup in &self.chain {
             verifier.check_backup(backup, &self.source).await?;
         }
-        if let Some(log) = &self.log {
-            verifier.check_log(log, log.files(self.task.backup, self.task.to).await?).await?;
+        if let Some((files, log)) = &self.log {
+            verifier.check_log(log, files.clone()).await?;
         }
         verifier.finish()?;
         let refusal =
@@ -163,12 +164,12 @@ impl Restorer<'_> {
     }
 
     async fn replay_log(&self) -> Result<(), JobError> {
-        let Some(log) = &self.log else { return Ok(()) };
+        let Some((files, log)) = &self.log else { return Ok(()) };
         let (mut reached, to) =
             (self.run.progress().replayed_until.max(self.task.backup), self.task.to);
         let read =
             |file: LogFile| async move { log.read(file).await.map(|entries| (file, entries)) };
-        let files = stream::iter(log.files(reached, to).await?);
+        let files = stream::iter(files[files.partition_point(|it| it.until <= reached)..].to_vec());
         let mut files = files.map(read).buffered(CONCURRENT_FILES_MAX).boxed();
         let (mut changes, mut bytes) = (ChangeSet::default(), 0);
         while let Some((file, entries)) = files.try_next().await? {
