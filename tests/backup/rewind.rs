@@ -1,7 +1,7 @@
 //! Undoing a mistake without a backup.
 
-use crate::commands::{Administrator, JOB_ERRORS, limit, smallest};
-use crate::state::{bulk_key, compare, fill};
+use crate::commands::{Administrator, JOB_ERRORS, folder_of, limit, smallest};
+use crate::state::{VALUE_BYTES, bulk_key, compare, fill};
 use anyhow::{Result, ensure};
 use rangedb_client::TransactionOptions;
 use rangedb_tests::{ProcessCluster, admin, wait};
@@ -64,5 +64,49 @@ async fn a_transaction_with_a_lock_in_a_closed_prefix_can_only_roll_back() -> Re
     ensure!(client.transaction_status(blocker.id(), "data/key").await?.is_none());
     admin.wait_for_success(&rewind).await?;
     ensure!(compare((&client, "data/", before), (&client, "data/")).await? == 1);
+    cluster.finish(JOB_ERRORS).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rewind_in_a_nearly_full_quota_completes_or_is_refused_before_it_writes() -> Result<()> {
+    let cluster = ProcessCluster::start(smallest()).await?;
+    let (client, admin) = (cluster.client().await?, Administrator::of(&cluster.endpoints()));
+    // 92 % of the limit. The keys that grow come first, so their own old values do not make enough space.
+    fill(&client, 235).await?;
+    let before = client.put("other", "key").await?;
+    let wrong = |number| {
+        let bytes = if number < 155 { 1 } else { 3 * VALUE_BYTES - 256 };
+        (bulk_key(number).into(), Some(vec![7; bytes].into()))
+    };
+    let after = client.batch((0..235).map(wrong)).await?;
+    client.put("bulk/more", vec![7; 1 << 20]).await?;
+    let too_large = client.put("other", "key").await?;
+    client.delete("bulk/more").await?;
+    admin.run("keyspaces set bulk/ --bytes-max 1MiB").await?;
+
+    admin.fails(&format!("rewind bulk/ --to {}", too_large.0), 1, "do not fit").await?;
+    ensure!(compare((&client, "bulk/", after), (&client, "bulk/")).await? == 235);
+    admin.run(&format!("rewind '' --to {}", before.0)).await?;
+    ensure!(compare((&client, "bulk/", before), (&client, "bulk/")).await? == 235);
+    cluster.finish(JOB_ERRORS).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_replaces_values_in_a_nearly_full_quota_and_fails_in_a_small_one() -> Result<()> {
+    let cluster = ProcessCluster::start(smallest()).await?;
+    let (client, admin) = (cluster.client().await?, Administrator::of(&cluster.endpoints()));
+    let url = folder_of(&cluster);
+    fill(&client, 470).await?;
+    admin.run(&format!("backup create {url} --wait")).await?;
+    fill(&client, 470).await?;
+    let moment = client.put("other", "key").await?;
+    admin.run(&format!("backup create {url} --incremental --wait")).await?;
+    admin.run("keyspaces set copy/ --bytes-max 2MiB").await?;
+    admin.run(&format!("backup restore {url} --prefix bulk/ --into copy/")).await?;
+    ensure!(compare((&client, "bulk/", moment), (&client, "copy/")).await? == 470);
+    admin.run("keyspaces set tiny/ --bytes-max 1MiB").await?;
+    admin
+        .fails(&format!("backup restore {url} --prefix bulk/ --into tiny/"), 1, "do not fit")
+        .await?;
     cluster.finish(JOB_ERRORS).await
 }

@@ -2,9 +2,11 @@
 
 use crate::commands::{Administrator, JOB_ERRORS, folder_of, limit, smallest, version};
 use crate::state::{bulk_key, compare, fill};
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use rangedb_client::RangeQuery;
 use rangedb_tests::{ProcessCluster, wait};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_incremental_backup_needs_no_old_versions() -> Result<()> {
@@ -69,4 +71,40 @@ async fn a_schedule_reports_a_lost_store_catches_up_and_deletes_old_backups() ->
     })
     .await?;
     cluster.finish(JOB_ERRORS).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lost_checkpoint_is_written_again_and_a_lost_log_begins_again() -> Result<()> {
+    let cluster = ProcessCluster::start(smallest()).await?;
+    let (client, admin) = (cluster.client().await?, Administrator::of(&cluster.endpoints()));
+    let (url, only_entry) = (folder_of(&cluster), |folder: &Path| -> Result<PathBuf> {
+        Ok(std::fs::read_dir(folder)?.next().context("the folder is empty")??.path())
+    });
+    let schedule = admin.run(&format!("backup schedule {url} --log")).await?;
+    admin.wait_for_job(&schedule, |job| job["version"].is_string()).await?;
+    let log = only_entry(&only_entry(url.as_ref())?.join("log"))?;
+    let first = client.put("data/a", "1").await?;
+    std::fs::remove_file(log.join("CHECKPOINT"))?;
+    admin.wait_until_restorable(first).await?;
+    admin.run(&format!("backup restore {url} --prefix data/ --into first/")).await?;
+    ensure!(compare((&client, "data/", first), (&client, "first/")).await? == 1);
+    let count = async || {
+        anyhow::Ok(admin.run(&format!("backup list {url}")).await?.as_array().map(Vec::len))
+    };
+    ensure!(count().await? == Some(1), "the log goes on");
+
+    // A round of the log that is under way makes the folder again.
+    wait::until("a second backup is made", limit(), async || {
+        let _gone = std::fs::rename(&log, cluster.folder().join("lost"));
+        let _gone = std::fs::remove_file(log.join("CHECKPOINT"));
+        wait::let_run(Duration::from_millis(200)).await;
+        ensure!(count().await? == Some(2));
+        Ok(())
+    })
+    .await?;
+    let second = client.put("data/b", "2").await?;
+    admin.wait_until_restorable(second).await?;
+    admin.run(&format!("backup restore {url} --prefix data/ --into second/")).await?;
+    ensure!(compare((&client, "data/", second), (&client, "second/")).await? == 2);
+    cluster.finish(&[JOB_ERRORS, &["change log is lost", "log has a gap"]].concat()).await
 }

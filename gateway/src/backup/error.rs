@@ -37,6 +37,10 @@ impl JobError {
             Self::Refused(_) => false,
         }
     }
+
+    pub(super) const fn is_keyspace_full(&self) -> bool {
+        matches!(self, Self::Cluster(Failure::KeyspaceFull { .. }))
+    }
 }
 
 /// The retries of one read or write.

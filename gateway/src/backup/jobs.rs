@@ -8,7 +8,7 @@ use rangedb_backup_jobs::{Change, Job, Location, Task};
 use rangedb_placement_client::{AdminRpc, MemberChannel, PlacementClient, PlacementError};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::placement_backups_client::PlacementBackupsClient;
-use rangedb_proto::v1::{Eviction, ListKeyspacesRequest, ListRangesRequest};
+use rangedb_proto::v1::{Eviction, Keyspace, ListKeyspacesRequest, ListRangesRequest};
 use rangedb_types::{Span, Timestamp};
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,6 +18,8 @@ use tonic::{Response, Status};
 /// The time limit of one call to placement, one read or one write.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The part of the byte limit of a key space that placement divides among the nodes.
+const FULL_PERCENT: u128 = 95;
 
 pub(super) fn deadline() -> Instant {
     Instant::now() + CALL_TIMEOUT
@@ -171,13 +173,23 @@ impl Jobs {
         }
     }
 
-    /// The spans of the key spaces that evict, in key order.
-    pub(super) async fn caches(&self) -> Result<Vec<Span>, JobError> {
+    /// All key spaces with their sizes, in key order.
+    pub(super) async fn keyspaces(&self) -> Result<Vec<(Keyspace, u64)>, JobError> {
         let list =
             |mut rpc: AdminRpc| async move { rpc.list_keyspaces(ListKeyspacesRequest {}).await };
         let listed = self.placement.call_admin(list, deadline()).await?.keyspaces;
-        let keyspaces = listed.into_iter().filter_map(|status| status.keyspace);
-        let caches = keyspaces.filter(|keyspace| keyspace.eviction() != Eviction::None);
-        Ok(caches.map(|cache| Span::of_prefix(&cache.prefix)).collect())
+        Ok(listed.into_iter().filter_map(|it| Some((it.keyspace?, it.live_bytes))).collect())
     }
+
+    /// The spans of the key spaces that evict, in key order.
+    pub(super) async fn caches(&self) -> Result<Vec<Span>, JobError> {
+        let keyspaces = self.keyspaces().await?.into_iter();
+        let caches = keyspaces.filter(|(keyspace, _)| keyspace.eviction() != Eviction::None);
+        Ok(caches.map(|(cache, _)| Span::of_prefix(&cache.prefix)).collect())
+    }
+}
+
+/// The size at which a key space is full (`docs/caching.md`).
+pub(super) const fn capacity_bytes(keyspace: &Keyspace) -> u64 {
+    (keyspace.bytes_max as u128 * FULL_PERCENT / 100) as u64
 }

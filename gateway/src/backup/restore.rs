@@ -6,7 +6,8 @@
 use super::error::JobError;
 use super::jobs::Jobs;
 use super::run::Run;
-use super::{scan, target};
+use super::scan;
+use super::target::{self, WhenFull};
 use crate::errors::Failure;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -132,7 +133,14 @@ impl Restorer<'_> {
         for entry in &mut entries {
             entry.key = self.target_key(&entry.key);
         }
-        target::write(self.run, scan::stream_of(entries), self.task.to).await.map(|_| ())
+        let (run, to, all) = (self.run, self.task.to, || scan::stream_of(entries.clone()));
+        match target::write(run, all(), to, WhenFull::Return).await {
+            Err(error) if error.is_keyspace_full() => {
+                target::delete(run, all()).await?;
+                target::write(run, all(), to, WhenFull::Wait).await.map(|_| ())
+            }
+            written => written.map(|_| ()),
+        }
     }
 
     /// Files are numbered through all backups. Those of one backup have different keys, so their order does not matter.
@@ -190,12 +198,11 @@ impl Restorer<'_> {
     }
 
     async fn apply(&self, changes: ChangeSet, until: Timestamp) -> Result<(), JobError> {
-        let Self { run, task, .. } = self;
+        let run = self.run;
         for span in &changes.deleted_spans() {
             // Key by key, because a late deletion of a span would not conflict with newer writes.
             let keys = scan::keys(&run.jobs, &self.target_span(span), run.jobs.now().await?);
-            let deletes = keys.map_ok(|entry| Entry::delete(entry.key)).boxed();
-            target::write(run, deletes, task.to).await.map_err(|error| match error {
+            target::delete(run, keys).await.map_err(|error| match error {
                 // A cache keeps the version of the scan only for seconds. The next attempt deletes the rest.
                 JobError::Cluster(Failure::VersionTooOld { .. }) => {
                     Failure::TransactionTooOld.into()

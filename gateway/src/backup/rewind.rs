@@ -3,9 +3,14 @@
 //! Invariant: a rewind succeeds only after a comparison of all its keys has found no difference.
 
 use super::error::JobError;
+use super::jobs::capacity_bytes;
 use super::run::Run;
-use super::{scan, target};
-use rangedb_backup::{Entry, difference};
+use super::scan::{self, Entries};
+use super::target::{self, WhenFull};
+use futures::TryStreamExt as _;
+use futures::future::ready;
+use rangedb_backup::{Entry, EntryKind, difference};
+use rangedb_proto::v1::{Eviction, Keyspace};
 use rangedb_types::{Span, Timestamp};
 
 /// Transactions that began before the prefix was closed may still commit, and then need another pass.
@@ -22,6 +27,7 @@ pub(super) async fn rewind(run: &Run, prefix: &[u8], to: Timestamp) -> Result<St
         for span in &spans {
             scan::check_kept(&run.jobs, span, to).await?;
         }
+        check_space(run, prefix, to).await?;
         target::close(run).await?;
     }
     target::begin_writing(run).await?;
@@ -29,15 +35,20 @@ pub(super) async fn rewind(run: &Run, prefix: &[u8], to: Timestamp) -> Result<St
     let (now, mut changed) = (run.jobs.now().await?, 0);
     for span in &spans {
         let (present, wanted) = (scan::keys(&run.jobs, span, now), scan::keys(&run.jobs, span, to));
-        changed += target::write(run, difference(present, wanted, |_, _| true), to).await?;
+        changed += target::delete(run, difference(present, wanted, |_, _| true)).await?;
     }
     for pass in 0..PASSES_MAX {
         run.begin_phase(if pass == 0 { "writing keys" } else { "comparing keys" }, 0);
         let is_same = if pass == 0 { is_unchanged } else { is_rewound };
-        let (now, changed_before) = (run.jobs.now().await?, changed);
+        let changed_before = changed;
         for span in &spans {
-            let (present, wanted) = (scan::entries(run, span, now), scan::entries(run, span, to));
-            changed += target::write(run, difference(present, wanted, is_same), to).await?;
+            let writes = differences(run, span, to, is_same).await?;
+            changed += match target::write(run, writes, to, WhenFull::Return).await {
+                Err(error) if error.is_keyspace_full() => {
+                    write_after_deleting(run, span, to).await?
+                }
+                written => written?,
+            };
         }
         if changed == changed_before {
             let caches = if spans == [Span::of_prefix(prefix)] {
@@ -50,6 +61,65 @@ pub(super) async fn rewind(run: &Run, prefix: &[u8], to: Timestamp) -> Result<St
     }
     let message = "the keys keep changing; stop the applications that write them, and rewind again";
     Err(JobError::Refused(message.to_owned()))
+}
+
+/// The writes that give a span the keys of the version `to`.
+async fn differences<'a>(
+    run: &'a Run,
+    span: &Span,
+    to: Timestamp,
+    is_same: fn(Option<&Entry>, &Entry) -> bool,
+) -> Result<Entries<'a>, JobError> {
+    let now = run.jobs.now().await?;
+    Ok(difference(scan::entries(run, span, now), scan::entries(run, span, to), is_same))
+}
+
+/// The key spaces that refuse data when they are full, with their sizes.
+async fn quotas(run: &Run) -> Result<Vec<(Keyspace, u64)>, JobError> {
+    let mut keyspaces = run.jobs.keyspaces().await?;
+    keyspaces.retain(|(it, _)| it.bytes_max > 0 && it.eviction() == Eviction::None);
+    Ok(keyspaces)
+}
+
+/// Refuses a rewind whose result does not fit into a quota.
+async fn check_space(run: &Run, prefix: &[u8], to: Timestamp) -> Result<(), JobError> {
+    for (quota, live_bytes) in quotas(run).await? {
+        let (whole, capacity) = (Span::of_prefix(&quota.prefix), capacity_bytes(&quota));
+        let Some(rewound) = whole.intersect(&Span::of_prefix(prefix)) else { continue };
+        let mut bytes = scan::size_bytes(&run.jobs, &rewound, to, capacity).await?;
+        if bytes + live_bytes <= capacity {
+            continue;
+        }
+        let now = run.jobs.now().await?;
+        for rest in without(whole, std::slice::from_ref(&rewound)) {
+            bytes += scan::size_bytes(&run.jobs, &rest, now, capacity).await?;
+        }
+        if bytes <= capacity {
+            continue;
+        }
+        // A full key space still accepts deletes.
+        let writes = differences(run, &rewound, to, is_unchanged).await?;
+        if writes.try_any(|it| ready(it.kind() == EntryKind::Put)).await? {
+            return Err(JobError::Refused(format!(
+                "the keys of that moment do not fit into the key space `{}`, which is full at {capacity} bytes; nothing was changed; raise its limit with `admin keyspaces set`",
+                quota.prefix.escape_ascii()
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Deletes the wrong values in all quotas before it writes the right ones, so that no more space is needed than at the end.
+async fn write_after_deleting(run: &Run, span: &Span, to: Timestamp) -> Result<u64, JobError> {
+    for (quota, _) in quotas(run).await? {
+        let Some(span) = span.intersect(&Span::of_prefix(&quota.prefix)) else { continue };
+        target::delete(run, differences(run, &span, to, is_absent_or_unchanged).await?).await?;
+    }
+    target::write(run, differences(run, span, to, is_unchanged).await?, to, WhenFull::Wait).await
+}
+
+fn is_absent_or_unchanged(present: Option<&Entry>, wanted: &Entry) -> bool {
+    present.is_none() || is_unchanged(present, wanted)
 }
 
 fn is_unchanged(present: Option<&Entry>, wanted: &Entry) -> bool {

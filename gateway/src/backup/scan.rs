@@ -83,6 +83,22 @@ pub(super) fn keys(jobs: &Jobs, span: &Span, version: Timestamp) -> Entries<'sta
     pages(jobs, query, version).map_ok(stream_of).try_flatten().boxed()
 }
 
+/// The size of the keys and values of a span at a version. Counting ends above `bytes_max`.
+pub(super) async fn size_bytes(
+    jobs: &Jobs,
+    span: &Span,
+    version: Timestamp,
+    bytes_max: u64,
+) -> Result<u64, JobError> {
+    let (mut pages, mut bytes) = (pages(jobs, query(span), version), 0);
+    while bytes <= bytes_max
+        && let Some(page) = pages.try_next().await?
+    {
+        bytes += page.iter().map(Entry::size_bytes).sum::<u64>();
+    }
+    Ok(bytes)
+}
+
 /// Checks that every range of a span still keeps a version.
 pub(super) async fn check_kept(
     jobs: &Jobs,

@@ -10,7 +10,9 @@ use crate::admission::Priority;
 use crate::dispatch::ReadPolicy;
 use crate::errors::Failure;
 use crate::watch::{HistoryFilter, HistoryReader};
-use rangedb_backup::{Catalog, ChangeLog, Checkpoint, Entry, EntryKind, FILE_BYTES, LogFile};
+use rangedb_backup::{
+    Archive, Catalog, ChangeLog, Checkpoint, Entry, EntryKind, FILE_BYTES, LogFile,
+};
 use rangedb_backup_jobs::{JobState, LogPosition, Progress, Schedule};
 use rangedb_proto::internal::v1::NodeChange;
 use rangedb_proto::internal::v1::node_change::Kind;
@@ -44,12 +46,7 @@ pub(super) async fn follow(run: &Run, schedule: &Schedule) -> Result<String, Job
         loop {
             let Err(error) = write_log(run, schedule).await;
             if matches!(error, JobError::Cluster(Failure::VersionTooOld { .. })) {
-                // A log without a backup, as the one that begins during a recovery, has no restorable moment to lose.
-                let Progress { log, last_backup, .. } = run.progress();
-                if log.is_some_and(|log| log.start <= last_backup) {
-                    tracing::error!(%error, "the change log has a gap; it begins again with a full backup");
-                }
-                run.update(|progress| progress.log = None);
+                abandon_log(run, &error);
             }
             run.pause_after(Activity::ChangeLog, &error).await;
         }
@@ -58,6 +55,16 @@ pub(super) async fn follow(run: &Run, schedule: &Schedule) -> Result<String, Job
         never = backups => never,
         never = log, if schedule.log => never,
     }
+}
+
+/// The next attempt begins a new change log.
+fn abandon_log(run: &Run, error: &JobError) {
+    // A log without a backup, as the one that begins during a recovery, has no restorable moment to lose.
+    let Progress { log, last_backup, .. } = run.progress();
+    if log.is_some_and(|log| log.start <= last_backup) {
+        tracing::error!(%error, "the change log has a gap; it begins again with a full backup");
+    }
+    run.update(|progress| progress.log = None);
 }
 
 fn before(version: Timestamp, time: Duration) -> Timestamp {
@@ -142,8 +149,7 @@ async fn write_log(run: &Run, schedule: &Schedule) -> Result<Infallible, JobErro
         while position.until < until {
             let entries = read_changes(&mut history, until).await?;
             position.until = history.reached();
-            // Fails if the location no longer has this log, for example because a folder is not mounted.
-            log.checkpoint().await?;
+            check_log(run, &archive, &log, position).await?;
             if !entries.is_empty() {
                 log.append(LogFile { after: position.files_until, until: position.until }, entries)
                     .await?;
@@ -158,6 +164,36 @@ async fn write_log(run: &Run, schedule: &Schedule) -> Result<Infallible, JobErro
         }
         sleep_until(next_round).await;
     }
+}
+
+/// Checks that the location still has the log. If only its checkpoint is lost, the next one replaces it.
+async fn check_log(
+    run: &Run,
+    archive: &Archive,
+    log: &ChangeLog,
+    position: LogPosition,
+) -> Result<(), JobError> {
+    let lost = match log.checkpoint().await {
+        Err(error) if !error.is_retryable() => error,
+        read => return Ok(read.map(|_| ())?),
+    };
+    // Fails if the whole location is gone, for example because a folder is not mounted.
+    archive.check().await?;
+    let backup = run.progress().last_backup;
+    let intact = async {
+        if backup >= position.start {
+            Catalog::read(archive).await?.chain(backup)?;
+        }
+        log.files(backup.max(position.start), position.files_until).await
+    };
+    if let Err(error) = intact.await.map_err(JobError::from) {
+        if !error.is_retryable() {
+            abandon_log(run, &error);
+        }
+        return Err(error);
+    }
+    tracing::warn!(error = %lost, "the checkpoint of the change log is lost; it is written again");
+    Ok(())
 }
 
 const fn checkpoint(position: LogPosition) -> Checkpoint {

@@ -20,6 +20,7 @@ use rangedb_backup::{Entry, EntryKind};
 use rangedb_backup_jobs::JobState;
 use rangedb_types::Timestamp;
 use std::time::Duration;
+use tokio::time::{Instant, sleep};
 
 /// Limits of a batch that is committed in one round. A single value may be larger.
 const BATCH_KEYS_MAX: usize = 256;
@@ -27,12 +28,24 @@ const BATCH_BYTES_MAX: u64 = 512 << 10;
 const CONCURRENT_BATCHES_MAX: usize = 4;
 /// The time in which gateways learn of a closed prefix, and calls that have passed their check end.
 const CLOSING_TIME: Duration = Duration::from_secs(1);
+/// How long a batch waits for space in a key space, and the pause between its attempts. Nodes measure deletes much sooner.
+const FULL_TIME_MAX: Duration = Duration::from_secs(20);
+const FULL_PAUSE: Duration = Duration::from_millis(250);
+
+/// What a write does about a full key space. A put needs space for its whole value, also if it replaces one.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum WhenFull {
+    /// Returns `KeyspaceFull`, so that the caller can delete the values that it replaces.
+    Return,
+    /// These values are deleted. Fails the job unless space becomes free soon.
+    Wait,
+}
 
 /// Closes the target to applications.
 pub(super) async fn close(run: &Run) -> Result<(), JobError> {
     run.update(|progress| progress.closed = true);
     run.report(JobState::Running).await?;
-    tokio::time::sleep(CLOSING_TIME).await;
+    sleep(CLOSING_TIME).await;
     Ok(())
 }
 
@@ -47,12 +60,19 @@ pub(super) async fn write(
     run: &Run,
     entries: Entries<'_>,
     moment: Timestamp,
+    when_full: WhenFull,
 ) -> Result<u64, JobError> {
     let batcher = Batcher { run, entries: entries.fuse().boxed(), next: None };
     let batches = stream::try_unfold(batcher, Batcher::next_batch).boxed();
-    let written = batches.map_ok(|batch| write_batch(run, batch, moment));
+    let written = batches.map_ok(|batch| write_batch(run, batch, moment, when_full));
     let written = written.try_buffer_unordered(CONCURRENT_BATCHES_MAX);
     written.try_fold(0, |sum, keys| ready(Ok(sum + keys))).boxed().await
+}
+
+/// Deletes the keys of entries, and returns their number.
+pub(super) async fn delete(run: &Run, entries: Entries<'_>) -> Result<u64, JobError> {
+    let deletes = entries.map_ok(|entry| Entry::delete(entry.key)).boxed();
+    write(run, deletes, Timestamp::ZERO, WhenFull::Return).await
 }
 
 /// Divides entries into batches that each lie in one range, according to cached routes.
@@ -94,13 +114,33 @@ fn to_write(entry: Entry, moment: Timestamp) -> Write {
     Write { key: entry.key, write_op: WriteOp::Put(entry.value), ttl_ms }
 }
 
-async fn write_batch(run: &Run, batch: Vec<Entry>, moment: Timestamp) -> Result<u64, JobError> {
+async fn write_batch(
+    run: &Run,
+    batch: Vec<Entry>,
+    moment: Timestamp,
+    when_full: WhenFull,
+) -> Result<u64, JobError> {
     let writes: Vec<_> = batch.into_iter().map(|entry| to_write(entry, moment)).collect();
     let bytes: usize = writes.iter().map(Write::byte_size).sum();
     run.throttle(bytes as u64).await;
-    let mut retries = Retries::new();
+    let (mut retries, mut full_since, mut may_be_written) = (Retries::new(), None, false);
     while let Err(error) = commit_and_compare(run, &writes).boxed().await {
-        retries.pause_after(error).await?;
+        if when_full == WhenFull::Return || !error.is_keyspace_full() {
+            may_be_written = true;
+            retries.pause_after(error).await?;
+        } else if std::mem::take(&mut may_be_written) {
+            // An earlier attempt may have taken the space.
+            let delete = |it: &Write| to_write(Entry::delete(it.key.clone()), moment);
+            let deletes: Vec<_> = writes.iter().map(delete).collect();
+            commit_and_compare(run, &deletes).boxed().await?;
+        } else if full_since.get_or_insert_with(Instant::now).elapsed() < FULL_TIME_MAX {
+            run.set_error(Activity::Main, Some(&error));
+            sleep(FULL_PAUSE).await;
+        } else {
+            return Err(JobError::Refused(format!(
+                "the keys do not fit into their key space; raise its limit with `admin keyspaces set`, and begin again: {error}"
+            )));
+        }
     }
     run.set_error(Activity::Main, None);
     Ok(writes.len() as u64)
