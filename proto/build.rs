@@ -40,6 +40,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "rangedb.internal.v1.ChangeJobRequest",
         "rangedb.internal.v1.ChangeJobResponse",
         "rangedb.internal.v1.MetadataBytes",
+        "rangedb.internal.v1.FollowMetadataResponse",
         "rangedb.internal.v1.ImportMetadataRequest",
         "rangedb.internal.v1.AuthRecord",
         "rangedb.internal.v1.ChangeAuthRequest",

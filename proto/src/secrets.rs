@@ -26,8 +26,8 @@ debug_without_secrets!(BackupLocation { url, cluster_id });
 #[cfg(feature = "server")]
 mod internal {
     use crate::internal::v1::{
-        AuthRecord, ChangeAuthRequest, ChangeJobRequest, ChangeJobResponse, ImportMetadataRequest,
-        MetadataBytes, TokenKeyResponse,
+        AuthRecord, ChangeAuthRequest, ChangeJobRequest, ChangeJobResponse, FollowMetadataResponse,
+        ImportMetadataRequest, MetadataBytes, TokenKeyResponse,
     };
     use std::fmt;
 
@@ -37,6 +37,7 @@ mod internal {
     debug_without_secrets!(ChangeJobRequest {});
     debug_without_secrets!(ChangeJobResponse { job });
     debug_without_secrets!(MetadataBytes {});
+    debug_without_secrets!(FollowMetadataResponse { revision, version, has_waited });
     debug_without_secrets!(ImportMetadataRequest { with_secrets });
 }
 

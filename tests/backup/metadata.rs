@@ -1,9 +1,12 @@
 //! What a new cluster gets from a backup besides keys.
 
 use crate::commands::{Administrator, folder_of, key_option, smallest, start_secured};
+use crate::state::{compare, fill};
 use anyhow::{Result, ensure};
+use rangedb_client::RangeQuery;
 use rangedb_proto::internal::v1::RaiseTimestampsRequest;
 use rangedb_proto::internal::v1::placement_backups_client::PlacementBackupsClient;
+use rangedb_proto::v1::{DeleteApiKeyRequest, ListApiKeysRequest};
 use rangedb_tests::logs::PEER_LOST;
 use rangedb_tests::processes::READY_LIMIT;
 use rangedb_tests::{ProcessCluster, wait};
@@ -83,4 +86,63 @@ async fn users_and_settings_come_back_and_secrets_are_stored_only_encrypted() ->
     .await?;
     target.finish(&[]).await?;
     source.finish(&[]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_has_the_metadata_of_its_moment() -> Result<()> {
+    let (source, admin) = start_secured(1).await?;
+    let (client, caller) = (source.client().await?, source.caller(0).await?);
+    let place = format!("{} {}", folder_of(&source), key_option(&source, "5")?);
+    caller.create_role("reader", &[("read", b"bulk/")]).await?;
+    let (revoked, _) = caller.create_api_key(&["reader"]).await?;
+    admin.run("keyspaces set bulk/ --bytes-max 1MiB --evict lru").await?;
+    let schedule = admin.run(&format!("backup schedule {place} --log")).await?;
+    admin.wait_for_job(&schedule, |job| job["version"].is_string()).await?;
+    admin.run("keyspaces remove bulk/").await?;
+    let (created, _) = caller.create_api_key(&["reader"]).await?;
+    caller.auth().delete_api_key(caller.request(DeleteApiKeyRequest { id: revoked })).await?;
+    admin.run("config set range_merge_size 1MiB").await?;
+    // Returns when the nodes follow all rules.
+    admin.run("keyspaces set before/ --ttl-default 1h").await?;
+    fill(&client, 400).await?;
+    let moment = client.put("last", "key").await?;
+    admin.run("keyspaces set later/ --ttl-default 1h").await?;
+    admin.wait_until_restorable(client.put("later/key", "value").await?).await?;
+
+    let (target, admin) = start_secured(1).await?;
+    let job = admin.run(&format!("backup restore {place} --to {} --metadata", moment.0)).await?;
+    let keyspaces = admin.run("keyspaces list").await?;
+    ensure!(keyspaces[0]["prefix"] == "before/" && keyspaces[1].is_null(), "{keyspaces}");
+    ensure!(job["message"] == format!("restored version {}", moment.0), "{job}");
+    ensure!(admin.run("config get range_merge_size").await?["value"] == "1MiB");
+    ensure!(compare((&client, "bulk/", moment), (&target.client().await?, "bulk/")).await? == 400);
+    let caller = target.caller(0).await?;
+    wait::until("only the newer key is restored", READY_LIMIT, async || {
+        let listed = caller.auth().list_api_keys(caller.request(ListApiKeysRequest {})).await?;
+        let mut keys = listed.into_inner().keys;
+        keys.retain(|key| key.roles == ["reader"]);
+        ensure!(keys.len() == 1 && keys[0].id == created, "{keys:?}");
+        Ok(())
+    })
+    .await?;
+    target.finish(&[]).await?;
+    source.finish(&[]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restored_rule_evicts_no_keys_that_it_did_not_apply_to() -> Result<()> {
+    let cluster = ProcessCluster::start(smallest()).await?;
+    let (client, admin) = (cluster.client().await?, Administrator::of(&cluster.endpoints()));
+    let url = folder_of(&cluster);
+    admin.run("keyspaces set bulk/ --bytes-max 1MiB --evict lru").await?;
+    admin.run(&format!("backup create {url} --wait")).await?;
+    admin.run("keyspaces remove bulk/").await?;
+    admin.run("keyspaces set other/ --ttl-default 1h").await?;
+    fill(&client, 400).await?;
+    let job = admin.run(&format!("backup restore {url} --into copy/ --metadata")).await?;
+    ensure!(job["message"].to_string().contains("`bulk/` would evict keys"), "{job}");
+    let keyspaces = admin.run("keyspaces list").await?;
+    ensure!(keyspaces[0]["prefix"] == "other/", "{keyspaces}");
+    ensure!(client.count(RangeQuery::prefix("bulk/")).await? == 400);
+    cluster.finish(&[]).await
 }

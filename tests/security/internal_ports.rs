@@ -27,6 +27,7 @@ const METHODS: [(&str, &str, &str, &[&str]); 16] = [
     (PLACEMENT, "Placement/WatchAuth", GATEWAY, &[NODE]),
     (PLACEMENT, "PlacementBackups/ChangeJob", GATEWAY, &[NODE]),
     (PLACEMENT, "PlacementBackups/ExportMetadata", GATEWAY, &[NODE]),
+    (PLACEMENT, "PlacementBackups/FollowMetadata", GATEWAY, &[NODE]),
     (PLACEMENT, "Placement/TokenKey", GATEWAY, &[NODE]),
     (PLACEMENT, "PlacementAdmin/ChangeAuth", GATEWAY, &[NODE]),
     (PLACEMENT, "PlacementAdmin/Recover", GATEWAY, &[NODE]),

@@ -3,6 +3,7 @@
 use crate::envelope::{self, CONTENT_BYTES_MAX, EncryptionKey};
 use crate::error::{Error, Result};
 use crate::layout;
+use crate::records::Record;
 use crate::store::Store;
 use bytes::Bytes;
 use object_store::PutMode;
@@ -114,7 +115,7 @@ impl Archive {
     }
 
     /// Writes a record, and returns the size of its file.
-    pub(crate) async fn write<M: Message + 'static>(
+    pub(crate) async fn write<M: Record>(
         &self,
         name: &str,
         record: M,
@@ -124,7 +125,9 @@ impl Archive {
         let encode = move || {
             // Half of the limit, because compression can make a file longer.
             let fits = record.encoded_len() as u64 <= CONTENT_BYTES_MAX / 2;
-            fits.then(|| envelope::seal(&path, &record.encode_to_vec(), key.as_ref()))
+            fits.then(|| {
+                envelope::seal(&path, record.format(), &record.encode_to_vec(), key.as_ref())
+            })
         };
         let too_large = || Error::Refused(format!("{} would be too large", self.shown(name)));
         let bytes = self.compute(name, encode).await?.ok_or_else(too_large)?;

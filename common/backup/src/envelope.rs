@@ -10,7 +10,8 @@ use ring::rand::{SecureRandom as _, SystemRandom};
 use std::io::Read as _;
 
 const MAGIC: &[u8; 4] = b"RDBK";
-const FORMAT: u8 = 1;
+/// The formats differ only in the fields of their records.
+const FORMATS: std::ops::RangeInclusive<u8> = 1..=2;
 /// Magic, format, whether the content is encrypted, and a salt of 16 bytes.
 const HEADER_BYTES: usize = 22;
 const KEY_BYTES: usize = 32;
@@ -58,8 +59,8 @@ fn checksum(name: &str, bytes: &[u8]) -> Digest {
 }
 
 /// Returns the bytes of the file `name` with this content.
-pub(crate) fn seal(name: &str, content: &[u8], key: Option<&EncryptionKey>) -> Vec<u8> {
-    let mut file = [&MAGIC[..], &[FORMAT, key.is_some().into()], &random_bytes()].concat();
+pub(crate) fn seal(name: &str, format: u8, content: &[u8], key: Option<&EncryptionKey>) -> Vec<u8> {
+    let mut file = [&MAGIC[..], &[format, key.is_some().into()], &random_bytes()].concat();
     let mut body =
         zstd::bulk::compress(content, COMPRESSION_LEVEL).expect("any bytes can be compressed");
     if let Some(key) = key {
@@ -91,7 +92,7 @@ pub(crate) fn open(
         return Err(damaged("its checksum is wrong"));
     }
     let (header, body) = file.split_at_mut(HEADER_BYTES);
-    if !header.starts_with(MAGIC) || header[MAGIC.len()] != FORMAT {
+    if !header.starts_with(MAGIC) || !FORMATS.contains(&header[MAGIC.len()]) {
         return Err(unreadable("its format is that of a newer release"));
     }
     let body = match (header[MAGIC.len() + 1] != 0, key) {
@@ -121,7 +122,7 @@ mod tests {
     #[test]
     fn every_flipped_bit_and_every_cut_is_detected() {
         for key in [None, Some(&EncryptionKey([7; 32]))] {
-            let file = seal("a", b"some content", key);
+            let file = seal("a", 1, b"some content", key);
             assert_eq!(open("a", "a", file.clone(), key).unwrap(), b"some content");
             let is_damaged =
                 |name, file| matches!(open(name, "", file, key), Err(Error::Damaged { .. }));
@@ -138,7 +139,7 @@ mod tests {
     fn only_its_own_key_opens_a_file() {
         let keys = [None, Some(&EncryptionKey([1; 32])), Some(&EncryptionKey([2; 32]))];
         for (sealed_with, key) in keys.into_iter().enumerate() {
-            let file = seal("a", b"secret", key);
+            let file = seal("a", 2, b"secret", key);
             assert_eq!(file.windows(6).any(|bytes| bytes == b"secret"), key.is_none());
             for (opened_with, key) in keys.into_iter().enumerate() {
                 assert_eq!(open("a", "a", file.clone(), key).is_ok(), sealed_with == opened_with);

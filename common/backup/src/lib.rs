@@ -27,7 +27,7 @@ pub use error::{Error, Result};
 pub use layout::MetadataFile;
 pub use log::{ChangeLog, LogFile};
 pub use reader::{data_files, read_data, read_metadata, read_state};
-pub use records::{Checkpoint, DataFile, Entry, EntryKind, Manifest};
+pub use records::{Checkpoint, DataFile, Entry, EntryKind, LogChanges, Manifest, MetadataChange};
 pub use store::Store;
 pub use verify::Verifier;
 pub use writer::{BackupWriter, FILE_BYTES};

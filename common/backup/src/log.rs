@@ -1,11 +1,11 @@
-//! A change log: every change of every key above a version.
+//! A change log: every change of every key above a version, and from feature level 2 on those of the metadata.
 //!
 //! Invariant: a file has all changes between the two versions in its name. Files of two writers may overlap.
 
 use crate::archive::Archive;
 use crate::error::{Error, Result};
 use crate::layout;
-use crate::records::{Checkpoint, Entries, Entry};
+use crate::records::{Checkpoint, LogChanges};
 use object_store::PutMode;
 use rangedb_types::Timestamp;
 
@@ -34,13 +34,13 @@ impl ChangeLog {
         layout::log_file(self.start, file.after, file.until)
     }
 
-    /// Writes a file. `entries` are ordered by version.
+    /// Writes a file.
     ///
     /// # Errors
     /// Those of the store.
-    pub async fn append(&self, file: LogFile, entries: Vec<Entry>) -> Result<()> {
+    pub async fn append(&self, file: LogFile, changes: LogChanges) -> Result<()> {
         let name = self.name(file);
-        self.archive.write(&name, Entries { entries }, PutMode::Overwrite).await.map(|_| ())
+        self.archive.write(&name, changes, PutMode::Overwrite).await.map(|_| ())
     }
 
     /// Replaces the checkpoint. The files that it covers must be written.
@@ -60,8 +60,8 @@ impl ChangeLog {
 
     /// # Errors
     /// As [`Self::checkpoint`].
-    pub async fn read(&self, file: LogFile) -> Result<Vec<Entry>> {
-        Ok(self.archive.read::<Entries>(&self.name(file)).await?.entries)
+    pub async fn read(&self, file: LogFile) -> Result<LogChanges> {
+        self.archive.read(&self.name(file)).await
     }
 
     /// The hours in which files end, in order. A log can be long, so its files are listed one hour at a time.

@@ -50,7 +50,63 @@ impl Entry {
     }
 }
 
-/// A data file, ordered by key, or a file of a change log, ordered by version.
+/// The content of a file.
+pub(crate) trait Record: Message + 'static {
+    /// The format that a reader must know, so that it ignores no field.
+    fn format(&self) -> u8 {
+        1
+    }
+}
+
+impl Record for () {}
+impl Record for Vec<u8> {}
+impl Record for Entries {}
+impl Record for Index {}
+impl Record for Manifest {}
+
+impl Record for LogChanges {
+    fn format(&self) -> u8 {
+        if self.metadata.is_empty() { 1 } else { 2 }
+    }
+}
+
+impl Record for Checkpoint {
+    fn format(&self) -> u8 {
+        if self.metadata_after == 0 { 1 } else { 2 }
+    }
+}
+
+/// A file of a change log.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct LogChanges {
+    /// Ordered by version.
+    #[prost(message, repeated, tag = "1")]
+    pub entries: Vec<Entry>,
+    /// The changes that may have been made between the versions of the file.
+    #[prost(message, repeated, tag = "2")]
+    pub metadata: Vec<MetadataChange>,
+}
+
+/// A change of the settings, key spaces, roles, users or API keys, at a version above `after` up to `until`.
+#[derive(Clone, PartialEq, Eq, Message)]
+#[prost(skip_debug)]
+pub struct MetadataChange {
+    #[prost(uint64, tag = "1")]
+    pub after: u64,
+    #[prost(uint64, tag = "2")]
+    pub until: u64,
+    /// The portable metadata at `until`. It may contain secrets.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub snapshot: Bytes,
+}
+
+impl std::fmt::Debug for MetadataChange {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "MetadataChange({}-{})", self.after, self.until)
+    }
+}
+
+/// A data file, ordered by key.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(crate) struct Entries {
     #[prost(message, repeated, tag = "1")]
@@ -120,7 +176,10 @@ pub struct Checkpoint {
     /// Its files have all changes up to this version.
     #[prost(uint64, tag = "1")]
     pub files_until: u64,
-    /// No key has changed from `files_until` to this version.
+    /// Nothing has changed from `files_until` to this version.
     #[prost(uint64, tag = "2")]
     pub until: u64,
+    /// Above this version the files also have all changes of the metadata. 0: they have none.
+    #[prost(uint64, tag = "3")]
+    pub metadata_after: u64,
 }

@@ -97,8 +97,8 @@ impl<'a> Verifier<'a> {
     pub async fn check_log(&mut self, log: &ChangeLog, files: Vec<LogFile>) -> Result<()> {
         let mut reads =
             stream::iter(files).map(|file| log.read(file)).buffered(CONCURRENT_MAX).boxed();
-        while let Some(entries) = reads.next().await {
-            self.record_file(entries)?;
+        while let Some(changes) = reads.next().await {
+            self.record_file(changes.map(|changes| changes.entries))?;
         }
         Ok(())
     }

@@ -43,13 +43,17 @@ async fn back_up(archive: &Archive, version: u64, parent: u64, state: &State) ->
     writer.finish().await
 }
 
+fn changes(version: u64) -> LogChanges {
+    LogChanges { entries: vec![put(1, version)], metadata: Vec::new() }
+}
+
 /// A log above version 5 that is complete up to 60, with one change in each file.
 async fn write_log(archive: &Archive, files: &[(u64, u64)]) -> Result<ChangeLog> {
     let log = ChangeLog::new(archive, Timestamp(5));
     for &(after, until) in files {
         let file = LogFile { after: Timestamp(after), until: Timestamp(until) };
-        log.append(file, vec![put(1, until)]).await?;
-        log.set_checkpoint(Checkpoint { files_until: until, until: 60 }).await?;
+        log.append(file, changes(until)).await?;
+        log.set_checkpoint(Checkpoint { files_until: until, until: 60, metadata_after: 0 }).await?;
     }
     Ok(log)
 }
@@ -169,9 +173,14 @@ async fn a_moment_needs_only_the_list_of_its_own_hours() -> Result<()> {
     let log = ChangeLog::new(&archive, minute(1));
     // The files from 130 on are those of two writers, and one of them ends hours after its beginning.
     for ends in [(1, 30), (30, 70), (70, 130), (130, 135), (140, 150), (130, 400), (400, 500)] {
-        log.append(file(ends), vec![put(1, minute(ends.1).0)]).await?;
+        log.append(file(ends), changes(minute(ends.1).0)).await?;
     }
-    log.set_checkpoint(Checkpoint { files_until: minute(500).0, until: minute(500).0 }).await?;
+    log.set_checkpoint(Checkpoint {
+        files_until: minute(500).0,
+        until: minute(500).0,
+        metadata_after: 0,
+    })
+    .await?;
     let hours = folder.path().join(format!("{CLUSTER}/log/{}", minute(1)));
     // A folder with a loop cannot be listed.
     let set_loop = |hour| std::os::unix::fs::symlink(".", hours.join(hour).join("loop")).unwrap();
@@ -187,6 +196,23 @@ async fn a_moment_needs_only_the_list_of_its_own_hours() -> Result<()> {
     let error = log.files(minute(125), minute(145)).await.unwrap_err();
     assert_eq!(error, Error::Missing { file: missing.display().to_string() });
     Ok(())
+}
+
+#[tokio::test]
+async fn only_files_with_metadata_have_the_second_format() -> Result<()> {
+    let folder = tempfile::tempdir().unwrap();
+    let archive = archive(folder.path()).await?;
+    back_up(&archive, 10, 0, &state(&[(1, 1)])).await?;
+    let log = write_log(&archive, &[(5, 15)]).await?;
+    let has_second = |file: &&PathBuf| std::fs::read(file).unwrap()[4] == 2;
+    assert_eq!(files(folder.path()).iter().filter(has_second).count(), 0);
+    let file = LogFile { after: Timestamp(15), until: Timestamp(20) };
+    let metadata = vec![MetadataChange { after: 16, until: 17, snapshot: "rules".into() }];
+    log.append(file, LogChanges { entries: Vec::new(), metadata: metadata.clone() }).await?;
+    log.set_checkpoint(Checkpoint { files_until: 20, until: 20, metadata_after: 15 }).await?;
+    assert_eq!(files(folder.path()).iter().filter(has_second).count(), 2);
+    assert_eq!(log.read(file).await?.metadata, metadata);
+    verify(&archive).await
 }
 
 fn apply(state: &mut State, change: &Entry) {

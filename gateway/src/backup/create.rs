@@ -31,15 +31,15 @@ pub(super) async fn back_up(
     // An incremental backup keeps a file of each earlier one in memory for every part.
     let concurrent = if chain.is_empty() { CONCURRENT_PARTS_MAX } else { 1 };
     let backup = Backup { run, archive: &archive, writer: &writer, chain, version };
+    // First, because a restore needs the state of the version.
+    backup.write_metadata(MetadataFile::Portable).await?;
     let parts = stream::iter(writer.parts()).map(Ok);
     parts
         .try_for_each_concurrent(concurrent, |(part, span)| backup.write_part(part, span))
         .boxed()
         .await?;
-    for file in MetadataFile::ALL {
-        let snapshot = run.jobs.export_metadata(file, archive.is_encrypted()).await?;
-        writer.write_metadata(file, snapshot).await?;
-    }
+    // Last, because a recovery of placement needs the newest state.
+    backup.write_metadata(MetadataFile::Complete).await?;
     let Manifest { entries, stored_bytes, .. } = writer.finish().await?;
     run.update(|progress| (progress.backing_up, progress.last_backup) = (Timestamp::ZERO, version));
     let what = if parent.is_zero() { "keys" } else { "changed keys" };
@@ -70,6 +70,11 @@ struct Backup<'a> {
 }
 
 impl Backup<'_> {
+    async fn write_metadata(&self, file: MetadataFile) -> Result<(), JobError> {
+        let snapshot = self.run.jobs.export_metadata(file, self.archive.is_encrypted()).await?;
+        Ok(self.writer.write_metadata(file, snapshot).await?)
+    }
+
     async fn write_part(&self, part: usize, span: Span) -> Result<(), JobError> {
         if let Some(bytes) = self.writer.written_bytes(part).await? {
             self.run.add_done(bytes);

@@ -8,12 +8,14 @@ use rangedb_backup_jobs::{Change, Job, Location, Task};
 use rangedb_placement_client::{AdminRpc, MemberChannel, PlacementClient, PlacementError};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::placement_backups_client::PlacementBackupsClient;
-use rangedb_proto::v1::{Eviction, Keyspace, ListKeyspacesRequest, ListRangesRequest};
+use rangedb_proto::v1::{
+    Eviction, Keyspace, ListKeyspacesRequest, ListRangesRequest, SetKeyspaceRequest,
+};
 use rangedb_types::{Span, Timestamp};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
-use tonic::{Response, Status};
+use tonic::{Code, Response, Status};
 
 /// The time limit of one call to placement, one read or one write.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -139,16 +141,48 @@ impl Jobs {
         }
     }
 
-    /// Returns why entries were left out.
+    /// The portable metadata, as soon as it has changed after a revision or a second has passed.
+    pub(super) async fn follow_metadata(
+        &self,
+        after_revision: u64,
+        with_secrets: bool,
+    ) -> Result<wire::FollowMetadataResponse, JobError> {
+        let request = wire::FollowMetadataRequest { after_revision, with_secrets };
+        // Placement's limits for users, roles, keys and key spaces bound the size.
+        let followed = self.call(request, |rpc, it| async move {
+            rpc.max_decoding_message_size(usize::MAX).follow_metadata(it).await
+        });
+        match followed.await {
+            // A member without this call does not support the feature level either.
+            Err(error) if error.refusal().is_some_and(|it| it.code() == Code::Unimplemented) => {
+                Ok(wire::FollowMetadataResponse {
+                    version: self.now().await?.0,
+                    ..Default::default()
+                })
+            }
+            followed => Ok(followed?),
+        }
+    }
+
+    /// Adds all but the key spaces, which it returns.
     pub(super) async fn import_metadata(
         &self,
-        snapshot: Vec<u8>,
+        snapshot: bytes::Bytes,
         with_secrets: bool,
-    ) -> Result<Vec<String>, JobError> {
-        let request = wire::ImportMetadataRequest { with_secrets, snapshot: snapshot.into() };
-        let imported =
-            self.call(request, |mut rpc, it| async move { rpc.import_metadata(it).await });
-        Ok(imported.await?.skipped)
+    ) -> Result<wire::ImportMetadataResponse, JobError> {
+        let request =
+            wire::ImportMetadataRequest { with_secrets, snapshot, return_keyspaces: true };
+        let imported = self.call(request, |rpc, it| async move {
+            rpc.max_decoding_message_size(usize::MAX).import_metadata(it).await
+        });
+        Ok(imported.await?)
+    }
+
+    /// Returns when every storage node that is up follows the rules.
+    pub(super) async fn set_keyspace(&self, keyspace: Keyspace) -> Result<(), PlacementError> {
+        let request = &SetKeyspaceRequest { keyspace: Some(keyspace) };
+        let set = |mut rpc: AdminRpc| async move { rpc.set_keyspace(request.clone()).await };
+        self.placement.call_admin(set, deadline()).await.map(|_| ())
     }
 
     pub(super) async fn raise_timestamps(&self, above: Timestamp) -> Result<(), JobError> {

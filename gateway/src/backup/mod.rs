@@ -7,6 +7,8 @@
 mod create;
 mod error;
 mod jobs;
+mod metadata_log;
+mod metadata_restore;
 mod requests;
 mod restore;
 mod rewind;

@@ -6,15 +6,15 @@
 use super::error::JobError;
 use super::jobs::Jobs;
 use super::run::Run;
-use super::scan;
 use super::target::{self, WhenFull};
+use super::{metadata_restore, scan};
 use crate::errors::Failure;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
 use rangedb_backup::{
-    Archive, Catalog, ChangeLog, ChangeSet, DataFile, Entry, EntryKind, LogFile, Manifest,
-    MetadataFile, Verifier, data_files, read_data, read_metadata,
+    Archive, Catalog, ChangeLog, ChangeSet, DataFile, Entry, EntryKind, LogChanges, LogFile,
+    Manifest, MetadataChange, Verifier, data_files, read_data,
 };
 use rangedb_backup_jobs::Restore;
 use rangedb_types::limits::check_key;
@@ -61,21 +61,24 @@ pub(super) async fn restore(run: &Run, task: &Restore) -> Result<String, JobErro
     }
     target::begin_writing(run).await?;
     restorer.write_backups().await?;
-    restorer.replay_log().await?;
-    let mut message = format!("restored version {}", task.to);
+    let logged = restorer.replay_log().await?;
+    let mut lines = vec![format!("restored version {}", task.to)];
     if is_empty(&run.jobs, &task.into).await? {
-        message += "\nNO KEYS were restored: the backup has none with this prefix at that moment";
+        lines.push(
+            "NO KEYS were restored: the backup has none with this prefix at that moment".into(),
+        );
+    }
+    let into = Span::of_prefix(&task.into);
+    if run.jobs.caches().await?.iter().any(|cache| cache.overlaps(&into)) {
+        lines.push(
+            "the target has key spaces that evict; they may have removed restored keys".into(),
+        );
     }
     if task.metadata {
-        let snapshot =
-            read_metadata(&restorer.archive, task.backup, MetadataFile::Portable).await?;
-        // Write access to the store is enough to forge a backup that is not encrypted.
-        let with_secrets = restorer.archive.is_encrypted();
-        for skipped in run.jobs.import_metadata(snapshot, with_secrets).await? {
-            message += &format!("\nnot restored: {skipped}");
-        }
+        let source = (&restorer.archive, &catalog);
+        lines.extend(metadata_restore::restore(run, task, source, logged).await?);
     }
-    Ok(message)
+    Ok(lines.join("\n"))
 }
 
 struct Restorer<'a> {
@@ -171,16 +174,20 @@ impl Restorer<'_> {
         Ok(number)
     }
 
-    async fn replay_log(&self) -> Result<(), JobError> {
-        let Some((files, log)) = &self.log else { return Ok(()) };
+    /// Returns the last change of the metadata, if the task needs it.
+    async fn replay_log(&self) -> Result<Option<MetadataChange>, JobError> {
+        let Some((files, log)) = &self.log else { return Ok(None) };
         let (mut reached, to) =
             (self.run.progress().replayed_until.max(self.task.backup), self.task.to);
-        let read =
-            |file: LogFile| async move { log.read(file).await.map(|entries| (file, entries)) };
-        let files = stream::iter(files[files.partition_point(|it| it.until <= reached)..].to_vec());
+        let read = |file: LogFile| async move { log.read(file).await.map(|read| (file, read)) };
+        // Files that were replayed before may have the metadata.
+        let is_skipped = |file: &LogFile| file.until <= reached && !self.task.metadata;
+        let files = stream::iter(files[files.partition_point(is_skipped)..].to_vec());
         let mut files = files.map(read).buffered(CONCURRENT_FILES_MAX).boxed();
         let (mut changes, mut bytes) = (ChangeSet::default(), 0);
-        while let Some((file, entries)) = files.try_next().await? {
+        let mut logged = None;
+        while let Some((file, LogChanges { entries, metadata })) = files.try_next().await? {
+            logged = metadata_restore::last_change(self.task, logged.into_iter().chain(metadata));
             for entry in entries {
                 // All entries count: one that is kept holds the memory of its whole file.
                 bytes += entry.memory_bytes();
@@ -188,13 +195,14 @@ impl Restorer<'_> {
                     changes.add(entry, &self.source);
                 }
             }
-            reached = file.until.min(to);
+            reached = reached.max(file.until.min(to));
             if bytes >= CHANGES_BYTES_MAX {
                 self.apply(std::mem::take(&mut changes), reached).await?;
                 bytes = 0;
             }
         }
-        self.apply(changes, to).await
+        self.apply(changes, to).await?;
+        Ok(logged)
     }
 
     async fn apply(&self, changes: ChangeSet, until: Timestamp) -> Result<(), JobError> {

@@ -23,6 +23,7 @@ const TEXT_BYTES_MAX: usize = 16 << 10;
 pub(super) enum Activity {
     Main,
     ChangeLog,
+    Metadata,
 }
 
 /// The execution of a job under one lease.
@@ -37,11 +38,11 @@ pub(super) struct Run {
 struct RunState {
     progress: Progress,
     /// By activity.
-    errors: [Option<String>; 2],
+    errors: [Option<String>; 3],
     /// By activity: the current errors were logged as a warning.
-    has_warned: [bool; 2],
+    has_warned: [bool; 3],
     /// By activity: the first and the last of consecutive attempts that could not reach the store.
-    store_outages: [Option<(Instant, Instant)>; 2],
+    store_outages: [Option<(Instant, Instant)>; 3],
     /// The error of the last holder, until this one makes progress. A job with an error does not renew its hold.
     inherited_error: String,
     /// False after a failure to open the archive, for example in a folder that is not mounted.
@@ -60,7 +61,7 @@ impl Run {
         let state = Mutex::new(RunState {
             progress: job.progress.clone(),
             errors: Default::default(),
-            has_warned: [false; 2],
+            has_warned: [false; 3],
             store_outages: Default::default(),
             inherited_error: job.progress.error.clone(),
             has_archive: true,
@@ -76,6 +77,10 @@ impl Run {
             Archive::open(Store::open(&location.url)?, &location.cluster, self.key.clone()).await;
         self.state.lock().has_archive = opened.is_ok();
         Ok(opened?)
+    }
+
+    pub(super) const fn is_encrypted(&self) -> bool {
+        self.key.is_some()
     }
 
     pub(super) fn progress(&self) -> Progress {
@@ -116,7 +121,10 @@ impl Run {
     pub(super) fn set_error(&self, activity: Activity, error: Option<&JobError>) {
         let (mut state, now) = (self.state.lock(), Instant::now());
         state.errors[activity as usize] = error.map(ToString::to_string);
-        state.inherited_error.clear();
+        // The metadata is followed whether the job advances or not.
+        if !matches!(activity, Activity::Metadata) {
+            state.inherited_error.clear();
+        }
         let is_outage =
             matches!(error, Some(JobError::Archive(it)) if it.is_retryable() || !state.has_archive);
         let outage = &mut state.store_outages[activity as usize];

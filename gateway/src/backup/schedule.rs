@@ -5,13 +5,14 @@
 
 use super::create::back_up;
 use super::error::{JobError, Retries};
+use super::metadata_log::MetadataLog;
 use super::run::{Activity, Run};
 use crate::admission::Priority;
 use crate::dispatch::ReadPolicy;
 use crate::errors::Failure;
 use crate::watch::{HistoryFilter, HistoryReader};
 use rangedb_backup::{
-    Archive, Catalog, ChangeLog, Checkpoint, Entry, EntryKind, FILE_BYTES, LogFile,
+    Archive, Catalog, ChangeLog, Checkpoint, Entry, EntryKind, FILE_BYTES, LogChanges, LogFile,
 };
 use rangedb_backup_jobs::{JobState, LogPosition, Progress, Schedule};
 use rangedb_proto::internal::v1::NodeChange;
@@ -41,10 +42,11 @@ pub(super) async fn follow(run: &Run, schedule: &Schedule) -> Result<String, Job
             }
         }
     };
+    let metadata = MetadataLog::new(run);
     // Not batch work: under overload the log would fall behind without end.
     let log = Priority::Normal.scope(async {
         loop {
-            let Err(error) = write_log(run, schedule).await;
+            let Err(error) = write_log(run, schedule, &metadata).await;
             if matches!(error, JobError::Cluster(Failure::VersionTooOld { .. })) {
                 abandon_log(run, &error);
             }
@@ -54,6 +56,7 @@ pub(super) async fn follow(run: &Run, schedule: &Schedule) -> Result<String, Job
     tokio::select! {
         never = backups => never,
         never = log, if schedule.log => never,
+        never = metadata.follow(run), if schedule.log => match never {},
     }
 }
 
@@ -128,8 +131,13 @@ async fn delete_obsolete(run: &Run, schedule: &Schedule, now: Timestamp) -> Resu
 }
 
 /// Continues the change log, or begins one.
-async fn write_log(run: &Run, schedule: &Schedule) -> Result<Infallible, JobError> {
+async fn write_log(
+    run: &Run,
+    schedule: &Schedule,
+    metadata: &MetadataLog,
+) -> Result<Infallible, JobError> {
     let archive = run.archive(&schedule.location).await?;
+    metadata.known_until().await;
     let now = run.jobs.now().await?;
     let mut position =
         run.progress().log.unwrap_or(LogPosition { start: now, files_until: now, until: now });
@@ -138,24 +146,25 @@ async fn write_log(run: &Run, schedule: &Schedule) -> Result<Infallible, JobErro
     run.report(JobState::Running).await?;
     let log = ChangeLog::new(&archive, position.start);
     if position.until == position.start {
-        log.set_checkpoint(checkpoint(position)).await?;
+        log.set_checkpoint(checkpoint(position, None, metadata)).await?;
     }
     let dispatcher = Arc::clone(&run.jobs.dispatcher);
     let mut history =
         HistoryReader::new(dispatcher, Span::all(), position.until, HISTORY_PAGE_BYTES, true);
     loop {
         let next_round = Instant::now() + LOG_INTERVAL;
-        let until = before(run.jobs.now().await?, LOG_DELAY);
+        let until = before(run.jobs.now().await?, LOG_DELAY).min(metadata.known_until().await);
         while position.until < until {
             let entries = read_changes(&mut history, until).await?;
+            let changes = metadata.changes(position.until, history.reached());
             position.until = history.reached();
-            check_log(run, &archive, &log, position).await?;
-            if !entries.is_empty() {
-                log.append(LogFile { after: position.files_until, until: position.until }, entries)
-                    .await?;
+            let stored = check_log(run, &archive, &log, position).await?;
+            if !entries.is_empty() || !changes.is_empty() {
+                let file = LogFile { after: position.files_until, until: position.until };
+                log.append(file, LogChanges { entries, metadata: changes }).await?;
                 position.files_until = position.until;
             }
-            log.set_checkpoint(checkpoint(position)).await?;
+            log.set_checkpoint(checkpoint(position, stored, metadata)).await?;
             run.update(|progress| progress.log = Some(position));
             run.set_error(Activity::ChangeLog, None);
         }
@@ -166,16 +175,16 @@ async fn write_log(run: &Run, schedule: &Schedule) -> Result<Infallible, JobErro
     }
 }
 
-/// Checks that the location still has the log. If only its checkpoint is lost, the next one replaces it.
+/// Checks that the location still has the log, and returns its checkpoint. If only that is lost, the next one replaces it.
 async fn check_log(
     run: &Run,
     archive: &Archive,
     log: &ChangeLog,
     position: LogPosition,
-) -> Result<(), JobError> {
+) -> Result<Option<Checkpoint>, JobError> {
     let lost = match log.checkpoint().await {
         Err(error) if !error.is_retryable() => error,
-        read => return Ok(read.map(|_| ())?),
+        read => return Ok(Some(read?)),
     };
     // Fails if the whole location is gone, for example because a folder is not mounted.
     archive.check().await?;
@@ -193,11 +202,18 @@ async fn check_log(
         return Err(error);
     }
     tracing::warn!(error = %lost, "the checkpoint of the change log is lost; it is written again");
-    Ok(())
+    Ok(None)
 }
 
-const fn checkpoint(position: LogPosition) -> Checkpoint {
-    Checkpoint { files_until: position.files_until.0, until: position.until.0 }
+fn checkpoint(
+    position: LogPosition,
+    stored: Option<Checkpoint>,
+    metadata: &MetadataLog,
+) -> Checkpoint {
+    let stored = stored.map(|it| it.metadata_after).filter(|after| *after > 0);
+    let own = metadata.recorded_after().map(|after| after.max(position.start).0);
+    let metadata_after = stored.or(own).unwrap_or_default();
+    Checkpoint { files_until: position.files_until.0, until: position.until.0, metadata_after }
 }
 
 /// Reads the changes for one file: whole versions, up to `until` or until the file is full.

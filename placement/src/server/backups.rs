@@ -3,18 +3,19 @@
 use super::holds::now;
 use super::status::timestamp_status;
 use super::{CALL_TIMEOUT, ResponseStream, Services, not_leader, unexpected};
+use crate::leader::LeaderState;
 use crate::state::{
     BACKUP_JOBS, Command, HISTORY_START, Response as CommandResponse, State, settings,
 };
 use rangedb_backup_jobs::Change;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::placement_backups_server::PlacementBackups;
-use rangedb_types::{SupportedLevels, Timestamp};
+use rangedb_types::{FeatureLevel, SupportedLevels, Timestamp};
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 use tonic::{Request, Response, Status};
 
-/// How long ListJobs waits for a change.
+/// How long ListJobs and FollowMetadata wait for a change.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 /// Size of one message of an export.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -28,21 +29,15 @@ impl PlacementBackups for Services {
         request: Request<wire::ListJobsRequest>,
     ) -> Result<Response<wire::ListJobsResponse>, Status> {
         let leader = self.confirmed_leader_state().await?;
-        let (after, end) = (request.into_inner().after_revision, Instant::now() + WAIT_MAX);
-        let mut revisions = self.consensus.revisions();
+        let after = request.into_inner().after_revision;
         let is_unchanged = |state: &State| {
-            [BACKUP_JOBS, HISTORY_START].into_iter().all(|prefix| {
-                let events = state.meta_events(prefix, after.saturating_add(1));
-                events.is_ok_and(|events| events.is_empty())
-            })
+            after > 0
+                && [BACKUP_JOBS, HISTORY_START].into_iter().all(|prefix| {
+                    let events = state.meta_events(prefix, after.saturating_add(1));
+                    events.is_ok_and(|events| events.is_empty())
+                })
         };
-        while after > 0 && self.consensus.read(is_unchanged) {
-            tokio::select! {
-                () = leader.ended().cancelled() => return Err(not_leader(&self.consensus)),
-                () = sleep_until(end) => break,
-                Ok(()) = revisions.changed() => {}
-            }
-        }
+        self.wait_while(&leader, is_unchanged).await?;
         Ok(Response::new(self.consensus.read(|state| wire::ListJobsResponse {
             revision: state.revision(),
             jobs: state.meta_list(BACKUP_JOBS, "").map(|entry| entry.value).collect(),
@@ -78,12 +73,33 @@ impl PlacementBackups for Services {
     ) -> Result<Response<Self::ExportMetadataStream>, Status> {
         self.confirmed_leader_state().await?;
         let wire::ExportMetadataRequest { with_secrets, portable } = request.into_inner();
-        let state = self.consensus.read(State::clone);
-        let snapshot = tokio::task::spawn_blocking(move || state.export(with_secrets, portable));
-        let snapshot = snapshot.await.map_err(|error| Status::internal(error.to_string()))?;
+        let snapshot = export(self.consensus.read(State::clone), with_secrets, portable).await?;
         let message = |chunk: &[u8]| Ok(wire::MetadataBytes { snapshot: chunk.to_vec().into() });
         let messages: Vec<_> = snapshot.chunks(CHUNK_BYTES).map(message).collect();
         Ok(Response::new(Box::pin(tokio_stream::iter(messages))))
+    }
+
+    async fn follow_metadata(
+        &self,
+        request: Request<wire::FollowMetadataRequest>,
+    ) -> Result<Response<wire::FollowMetadataResponse>, Status> {
+        let leader = self.confirmed_leader_state().await?;
+        let wire::FollowMetadataRequest { after_revision, with_secrets } = request.into_inner();
+        let is_active = |state: &State| state.levels().active >= FeatureLevel::SECOND;
+        let is_unchanged =
+            |state: &State| !state.has_portable_changes(after_revision, with_secrets);
+        let has_waited = self.wait_while(&leader, is_unchanged).await?;
+        // Before the state is read, so that it has all changes up to this timestamp.
+        let version = now(self).await?.0;
+        let (revision, changed) = self.consensus.read(|state| match is_active(state) {
+            true => (state.revision(), (!is_unchanged(state)).then(|| state.clone())),
+            false => (0, None),
+        });
+        let snapshot = match changed {
+            Some(state) => export(state, with_secrets, true).await?.into(),
+            None => Default::default(),
+        };
+        Ok(Response::new(wire::FollowMetadataResponse { revision, version, snapshot, has_waited }))
     }
 
     async fn import_metadata(
@@ -91,18 +107,23 @@ impl PlacementBackups for Services {
         request: Request<wire::ImportMetadataRequest>,
     ) -> Result<Response<wire::ImportMetadataResponse>, Status> {
         self.confirmed_leader_state().await?;
-        let wire::ImportMetadataRequest { snapshot, with_secrets } = request.into_inner();
+        let wire::ImportMetadataRequest { snapshot, with_secrets, return_keyspaces } =
+            request.into_inner();
         let source = State::from_snapshot(&snapshot, SupportedLevels::THIS_RELEASE)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let mut skipped = Vec::new();
+        let (mut skipped, mut keyspaces) = (Vec::new(), Vec::new());
         for command in self.consensus.read(|state| imports(state, &source, with_secrets)) {
+            if return_keyspaces && let Command::SetKeyspace(keyspace) = &command {
+                keyspaces.push(super::keyspaces::to_wire(keyspace));
+                continue;
+            }
             let proposed = self.consensus.propose(command, Instant::now() + CALL_TIMEOUT).await;
             match proposed.map_err(|error| super::propose_status(&self.consensus, &error))? {
                 CommandResponse::Rejected(rejection) => skipped.push(rejection.to_string()),
                 _ => tracing::debug!("imported an entry of the metadata"),
             }
         }
-        Ok(Response::new(wire::ImportMetadataResponse { skipped }))
+        Ok(Response::new(wire::ImportMetadataResponse { skipped, keyspaces }))
     }
 
     async fn raise_timestamps(
@@ -115,6 +136,32 @@ impl PlacementBackups for Services {
         raised.map_err(|error| timestamp_status(&self.consensus, &error))?;
         Ok(Response::new(wire::RaiseTimestampsResponse {}))
     }
+}
+
+impl Services {
+    /// Waits up to a second while a condition holds. Returns whether it held at first.
+    async fn wait_while(
+        &self,
+        leader: &LeaderState,
+        holds: impl Fn(&State) -> bool + Copy + Send,
+    ) -> Result<bool, Status> {
+        let (mut revisions, end) = (self.consensus.revisions(), Instant::now() + WAIT_MAX);
+        let mut has_waited = false;
+        while self.consensus.read(holds) {
+            has_waited = true;
+            tokio::select! {
+                () = leader.ended().cancelled() => return Err(not_leader(&self.consensus)),
+                () = sleep_until(end) => break,
+                Ok(()) = revisions.changed() => {}
+            }
+        }
+        Ok(has_waited)
+    }
+}
+
+async fn export(state: State, with_secrets: bool, portable: bool) -> Result<Vec<u8>, Status> {
+    let snapshot = tokio::task::spawn_blocking(move || state.export(with_secrets, portable));
+    snapshot.await.map_err(|error| Status::internal(error.to_string()))
 }
 
 /// The commands that add what `source` has and `state` lacks.

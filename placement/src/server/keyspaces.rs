@@ -44,7 +44,7 @@ pub(super) fn rules(request: wire::SetKeyspaceRequest) -> Result<Keyspace, Statu
     Ok(Keyspace { prefix: StoredKey(prefix.into()), bytes_max, eviction, ttl_default_ms })
 }
 
-fn to_wire(keyspace: &Keyspace) -> wire::Keyspace {
+pub(super) fn to_wire(keyspace: &Keyspace) -> wire::Keyspace {
     let eviction = match keyspace.eviction {
         Eviction::None => wire::Eviction::None,
         Eviction::Lru => wire::Eviction::Lru,

@@ -14,6 +14,9 @@ use rangedb_backup_jobs::{
 };
 use rangedb_types::Timestamp;
 
+/// The metadata that another cluster can import.
+const PORTABLE: [&str; 3] = [CONFIG, KEYSPACES, rangedb_auth::AUTH_PREFIX];
+
 fn key_of(job_id: impl std::fmt::Display) -> String {
     format!("{SECRETS}backup_keys/{job_id}")
 }
@@ -114,6 +117,17 @@ impl State {
         })
     }
 
+    /// False if the portable snapshot is known to be the same as at a revision.
+    #[must_use]
+    pub fn has_portable_changes(&self, after_revision: u64, with_secrets: bool) -> bool {
+        let has_changes = |prefix: &str| {
+            let events = self.meta_events(prefix, after_revision.saturating_add(1));
+            !events.is_ok_and(|events| events.is_empty())
+        };
+        !(1..=self.revision()).contains(&after_revision)
+            || PORTABLE.into_iter().filter(|it| with_secrets || !is_secret(it)).any(has_changes)
+    }
+
     /// The snapshot for a backup. Jobs are left out: a restore that has ended must never run again. `portable`: only
     /// what another cluster can import.
     #[must_use]
@@ -123,7 +137,7 @@ impl State {
             let is_in = |prefixes: [&str; 3]| prefixes.iter().any(|it| key.starts_with(it));
             (with_secrets || !is_secret(key))
                 && !is_in([BACKUP_JOBS, HOLDS, &job_keys])
-                && (!portable || is_in([CONFIG, KEYSPACES, rangedb_auth::AUTH_PREFIX]))
+                && (!portable || is_in(PORTABLE))
         };
         let entries = self.meta_list(META_PREFIX, "").filter(|entry| is_exported(&entry.key));
         let exported = Self::restore(self.revision(), entries);

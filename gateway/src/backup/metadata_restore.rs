@@ -1,0 +1,93 @@
+//! Adds the settings, key spaces, roles, users and API keys of a restored moment.
+//!
+//! Invariant: a restored rule evicts no keys that it would have kept in the source.
+
+use super::error::JobError;
+use super::jobs::capacity_bytes;
+use super::run::Run;
+use super::scan;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use rangedb_backup::{Archive, Catalog, MetadataChange, MetadataFile, read_metadata};
+use rangedb_backup_jobs::Restore;
+use rangedb_proto::v1::{Eviction, Keyspace};
+use rangedb_types::Span;
+
+/// Key spaces that are set at the same time. Each waits for the storage nodes.
+const CONCURRENT_KEYSPACES_MAX: usize = 16;
+
+/// Of these changes, the last one that may have been made between the backup and the moment.
+pub(super) fn last_change(
+    task: &Restore,
+    changes: impl Iterator<Item = MetadataChange>,
+) -> Option<MetadataChange> {
+    changes.filter(|it| it.until > task.backup.0 && it.after < task.to.0).max_by_key(|it| it.until)
+}
+
+/// Why the metadata may differ from that of the moment. `logged` is the result of [`last_change`].
+fn difference(
+    task: &Restore,
+    catalog: &Catalog,
+    logged: Option<&MetadataChange>,
+) -> Option<String> {
+    if let Some(MetadataChange { until, .. }) = logged {
+        return (*until > task.to.0).then(|| {
+            format!("the metadata is that of version {until}: the change log does not tell whether it had changed before the moment")
+        });
+    }
+    let log = catalog.logs.range(..=task.backup).next_back();
+    let recorded_after = log.and_then(|(_, it)| it.as_ref().ok()).map_or(0, |it| it.metadata_after);
+    (task.to > task.backup && !(1..=task.backup.0).contains(&recorded_after)).then(|| {
+        format!(
+            "the metadata is that of the backup of version {}, because the change log has none: revoke again what was revoked since",
+            task.backup
+        )
+    })
+}
+
+/// Returns what the administrator must know, as sentences.
+pub(super) async fn restore(
+    run: &Run,
+    task: &Restore,
+    (archive, catalog): (&Archive, &Catalog),
+    logged: Option<MetadataChange>,
+) -> Result<Vec<String>, JobError> {
+    let difference = difference(task, catalog, logged.as_ref());
+    let snapshot = match logged {
+        Some(change) => change.snapshot,
+        None => read_metadata(archive, task.backup, MetadataFile::Portable).await?.into(),
+    };
+    // Write access to the store is enough to forge a backup that is not encrypted.
+    let imported = run.jobs.import_metadata(snapshot, archive.is_encrypted()).await?;
+    let is_unchanged = difference.is_none() && task.prefix == task.into;
+    let added = stream::iter(imported.keyspaces).map(|keyspace| {
+        let had_these_keys = is_unchanged && keyspace.prefix.starts_with(&task.prefix);
+        add_keyspace(run, keyspace, had_these_keys)
+    });
+    let refused: Vec<_> = added.buffered(CONCURRENT_KEYSPACES_MAX).boxed().try_collect().await?;
+    let skipped = imported.skipped.into_iter().chain(refused.into_iter().flatten());
+    Ok(difference.into_iter().chain(skipped.map(|why| format!("not restored: {why}"))).collect())
+}
+
+/// Returns why it was left out. `had_these_keys`: its rules applied to the same keys in the source.
+async fn add_keyspace(
+    run: &Run,
+    keyspace: Keyspace,
+    had_these_keys: bool,
+) -> Result<Option<String>, JobError> {
+    if keyspace.eviction() != Eviction::None {
+        // A cache in use stays within a tenth of its limit.
+        let in_use = keyspace.bytes_max.saturating_add(keyspace.bytes_max / 10);
+        let bytes_max = if had_these_keys { in_use } else { capacity_bytes(&keyspace) };
+        let (span, now) = (Span::of_prefix(&keyspace.prefix), run.jobs.now().await?);
+        if scan::size_bytes(&run.jobs, &span, now, bytes_max).await? > bytes_max {
+            return Ok(Some(format!(
+                "the key space `{}` would evict keys, because they exceed its limit of {} bytes; `admin keyspaces set` sets it",
+                keyspace.prefix.escape_ascii(),
+                keyspace.bytes_max
+            )));
+        }
+    }
+    let Err(error) = run.jobs.set_keyspace(keyspace).await else { return Ok(None) };
+    let refusal = error.refusal().map(|status| status.message().to_owned());
+    refusal.map(Some).ok_or_else(|| error.into())
+}
