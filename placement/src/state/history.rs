@@ -141,9 +141,12 @@ mod tests {
     #[test]
     fn the_oldest_of_too_many_reclaims_counts_for_all_keys() {
         let mut state = State::default();
-        for number in 0..=RECLAIMED_MAX as u64 {
-            reclaim(&mut state, &format!("{number}/"), 100_000 + number);
-        }
+        let records = (0..RECLAIMED_MAX as u64).map(|number| {
+            let prefix = StoredKey(format!("{number}/").into());
+            put(key_of(&prefix.0), &Reclaimed { prefix, version: at(100_000 + number) })
+        });
+        state.meta.commit(records.collect());
+        reclaim(&mut state, "one more/", 200_000);
         assert_eq!(state.reclaimed().count(), RECLAIMED_MAX);
         assert_eq!(state.oldest_holdable_version(at(200_000)), at(100_000));
     }
