@@ -8,7 +8,7 @@ use crate::store::Store;
 use bytes::Bytes;
 use object_store::PutMode;
 use prost::Message;
-use rangedb_types::{ClusterId, Timestamp};
+use rangedb_types::ClusterId;
 
 /// The backups and change logs of one cluster.
 #[derive(Clone)]

@@ -7,8 +7,8 @@ use super::jobs::capacity_bytes;
 use super::run::Run;
 use super::scan::{self, Entries};
 use super::target::{self, WhenFull};
-use futures::TryStreamExt as _;
 use futures::future::ready;
+use futures::{StreamExt as _, TryStreamExt as _};
 use rangedb_backup::{Entry, EntryKind, difference};
 use rangedb_proto::v1::{Eviction, Keyspace};
 use rangedb_types::{Span, Timestamp};
@@ -99,7 +99,8 @@ async fn check_space(run: &Run, prefix: &[u8], to: Timestamp) -> Result<(), JobE
         }
         // A full key space still accepts deletes.
         let writes = differences(run, &rewound, to, is_unchanged).await?;
-        if writes.try_any(|it| ready(it.kind() == EntryKind::Put)).await? {
+        let mut puts = writes.try_filter(|it| ready(it.kind() == EntryKind::Put)).boxed();
+        if puts.try_next().await?.is_some() {
             return Err(JobError::Refused(format!(
                 "the keys of that moment do not fit into the key space `{}`, which is full at {capacity} bytes; nothing was changed; raise its limit with `admin keyspaces set`",
                 quota.prefix.escape_ascii()
