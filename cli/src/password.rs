@@ -3,7 +3,8 @@
 
 use crate::exit::Failure;
 use rangedb_auth::PASSWORD_BYTES_MAX;
-use std::io::{self, BufRead, IsTerminal as _};
+use rangedb_service::grpc::text_file;
+use std::io::{self, BufRead, IsTerminal as _, Read as _};
 
 /// Reads the password of an existing user: the first line of stdin, or from the terminal.
 ///
@@ -51,12 +52,26 @@ fn read_once(prompt: &str) -> Result<String, Failure> {
     }
 }
 
-/// One byte more than permitted, so that the server refuses a password that is too long.
+/// Reads no further than the end of the line, because the input may stay open. A line that is cut is still too long in
+/// every encoding, so that the server refuses it.
 fn first_line(input: impl BufRead) -> io::Result<String> {
-    let mut line = String::new();
-    input.take(PASSWORD_BYTES_MAX as u64 + 1).read_line(&mut line)?;
-    let password = line.strip_suffix('\n').unwrap_or(&line);
-    Ok(password.strip_suffix('\r').unwrap_or(password).to_owned())
+    let mut line = Vec::new();
+    for byte in input.take(4 * (PASSWORD_BYTES_MAX as u64 + 2)).bytes() {
+        line.push(byte?);
+        // In UTF-16, the byte of a line end is also a part of other characters.
+        let is_utf16 =
+            matches!(line[..], [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [0, ..] | [_, 0, ..]);
+        let may_end = if is_utf16 {
+            matches!(line[..], [.., b'\n', 0] | [.., 0, b'\n'])
+        } else {
+            line.ends_with(b"\n")
+        };
+        if may_end && (!is_utf16 || text_file::decode(&line).is_ok_and(|it| it.ends_with('\n'))) {
+            break;
+        }
+    }
+    let text = text_file::decode(&line)?;
+    Ok(text.lines().next().unwrap_or_default().to_owned())
 }
 
 #[cfg(test)]
@@ -68,7 +83,19 @@ mod tests {
         for (input, password) in [("a b\nc\n", "a b"), ("a \r\n", "a "), ("a", "a"), ("", "")] {
             assert_eq!(first_line(input.as_bytes()).unwrap(), password);
         }
-        let long = "x".repeat(2 * PASSWORD_BYTES_MAX);
-        assert_eq!(first_line(long.as_bytes()).unwrap().len(), PASSWORD_BYTES_MAX + 1);
+        let long = "x".repeat(9 * PASSWORD_BYTES_MAX);
+        let length = first_line(long.as_bytes()).unwrap().len();
+        assert!(length > PASSWORD_BYTES_MAX && length < long.len());
+    }
+
+    #[test]
+    fn a_password_is_the_same_in_every_encoding() {
+        // U+010A contains the byte of a line end.
+        let text = "\u{feff}Zoë \u{10a}\r\nnext";
+        let little: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let big: Vec<u8> = text.encode_utf16().flat_map(u16::to_be_bytes).collect();
+        for bytes in [text.as_bytes(), &little, &big] {
+            assert_eq!(first_line(bytes).unwrap(), "Zoë \u{10a}");
+        }
     }
 }

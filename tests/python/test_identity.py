@@ -29,6 +29,17 @@ def test_an_api_key_gives_access_over_tls(secure, monkeypatch, tmp_path):
             reader.put("k", "w")
 
 
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be"])
+def test_files_are_read_as_windows_saves_them(secure, monkeypatch, tmp_path, encoding):
+    authority = (secure.certs / "ca.crt").read_text()
+    (tmp_path / "CA.CRT").write_bytes(authority.replace("\n", "\r\n  \r\n").encode(encoding))
+    (tmp_path / "key").write_bytes(f"{secure.admin_key}\r\n".encode(encoding))
+    monkeypatch.setenv("RANGEDB_API_KEY_FILE", str(tmp_path / "key"))
+    with Client(secure.address, certs_dir=tmp_path, timeout=START_SECONDS) as client:
+        client.put("saved", encoding)
+        assert client.get("saved") == encoding.encode()
+
+
 def test_missing_and_wrong_credentials_are_refused(secure):
     for key in (None, "rdb_wrong"):
         with Client(secure.address, certs_dir=secure.certs, api_key=key) as client:

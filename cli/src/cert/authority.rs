@@ -6,6 +6,7 @@
 use super::{certificate_path, key_path, pem};
 use crate::clock::unix_now;
 use crate::exit::Failure;
+use rangedb_service::grpc::{SUPPORTED_KEYS, text_file, unsupported_key_kind};
 use rangedb_types::{Random as _, SystemRandom};
 use rcgen::string::Ia5String;
 use rcgen::{
@@ -14,6 +15,7 @@ use rcgen::{
 };
 use std::path::Path;
 use std::time::Duration;
+use x509_parser::pem::Pem;
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 const AUTHORITY_DAYS: u32 = 3650;
@@ -88,6 +90,23 @@ pub fn create(cluster: &str, name: &str) -> Result<(String, String), Failure> {
     Ok((certificate.pem(), key.serialize_pem()))
 }
 
+fn read_key(path: &Path) -> Result<KeyPair, String> {
+    let shown = path.display();
+    let bytes =
+        text_file::read_bytes(path).map_err(|error| format!("cannot read {shown}: {error}"))?;
+    let text = text_file::decode_pem(&bytes);
+    KeyPair::from_pem(&text).map_err(|error| {
+        let mut sections = Pem::iter_from_buffer(text.as_bytes()).map_while(Result::ok);
+        if let Some(kind) = sections.find_map(|section| unsupported_key_kind(&section.contents)) {
+            format!("{shown} has a key of a kind that is not supported: {kind}; use {SUPPORTED_KEYS}")
+        } else if ["ENCRYPTED", "BEGIN EC ", "BEGIN RSA "].iter().any(|it| text.contains(it)) {
+            format!("{shown} must be in PKCS #8 format, without a passphrase; `openssl pkey` converts it")
+        } else {
+            format!("{shown} is not a key: {error}")
+        }
+    })
+}
+
 impl Authority {
     /// Reads the key of an authority, and the certificate that belongs to it.
     ///
@@ -96,13 +115,7 @@ impl Authority {
     pub fn load(dir: &Path, name: &str) -> Result<Self, Failure> {
         let (path, key_path) = (certificate_path(dir, name), key_path(dir, name));
         let certificates = pem::read(&path)?;
-        let key = std::fs::read_to_string(&key_path)
-            .map_err(|error| format!("cannot read {}: {error}", key_path.display()))
-            .and_then(|text| {
-                KeyPair::from_pem(&text)
-                    .map_err(|error| format!("{} is not a key: {error}", key_path.display()))
-            })
-            .map_err(Failure::usage)?;
+        let key = read_key(&key_path).map_err(Failure::usage)?;
         let found = certificates.into_iter().find_map(|certificate| {
             let cluster = cluster_of_key(&certificate, key.public_key_raw())?;
             Some((cluster, certificate))

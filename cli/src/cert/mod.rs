@@ -12,6 +12,7 @@ use crate::arguments::Options;
 use crate::exit::Failure;
 use crate::files::{self, Access};
 use authority::{Authority, Subject, cluster_name};
+use rangedb_service::grpc::text_file;
 use std::path::{Path, PathBuf};
 
 /// Signs the certificates of processes.
@@ -244,11 +245,11 @@ fn copy(dir: &Path, target: &Target, names: &[&str]) -> Result<(), Failure> {
 }
 
 fn certificate_path(dir: &Path, name: &str) -> PathBuf {
-    dir.join(format!("{name}.crt"))
+    text_file::find(dir, &format!("{name}.crt"))
 }
 
 fn key_path(dir: &Path, name: &str) -> PathBuf {
-    dir.join(format!("{name}.key"))
+    text_file::find(dir, &format!("{name}.key"))
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! Files with certificates in PEM format. Owns: reading them. Must not know: what a certificate is for.
 
 use crate::exit::Failure;
+use rangedb_service::grpc::text_file;
 use std::path::Path;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::pem::parse_x509_pem;
@@ -13,13 +14,14 @@ const END: &str = "-----END CERTIFICATE-----";
 /// # Errors
 /// The file cannot be read, or has none.
 pub fn read(path: &Path) -> Result<Vec<String>, Failure> {
-    let text = std::fs::read_to_string(path).map_err(|error| {
+    let bytes = text_file::read_bytes(path).map_err(|error| {
         let hint = "create it with `rangedb-cli cert create-ca`, or correct --certs-dir";
         Failure::usage(format!("cannot read {}: {error} ({hint})", path.display()))
     })?;
+    let text = text_file::decode_pem(&bytes);
     let found: Vec<String> = text.split_inclusive(END).filter_map(certificate).collect();
     if found.is_empty() {
-        return Err(Failure::usage(format!("{} has no certificate", path.display())));
+        return Err(Failure::usage(format!("{} has no certificate in PEM format", path.display())));
     }
     Ok(found)
 }

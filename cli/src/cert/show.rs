@@ -39,7 +39,9 @@ pub fn list(dir: &Path) -> Result<Vec<CertificateJson>, Failure> {
     let entries = std::fs::read_dir(dir)
         .map_err(|error| Failure::usage(format!("cannot read {}: {error}", dir.display())))?;
     let mut paths: Vec<_> = entries.flatten().map(|entry| entry.path()).collect();
-    paths.retain(|path| path.extension().is_some_and(|extension| extension == "crt"));
+    paths.retain(|path| {
+        path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("crt"))
+    });
     paths.sort();
     let mut found = Vec::new();
     for path in &paths {

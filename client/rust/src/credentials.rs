@@ -4,7 +4,7 @@
 //! the caller. Invariants: no secret appears in `Debug` output; API keys and tokens are only sent over TLS.
 
 use crate::Error;
-use rangedb_grpc::Security;
+use rangedb_grpc::{Security, text_file};
 use std::path::Path;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::service::Interceptor;
@@ -82,7 +82,7 @@ impl Credentials {
         else {
             return Ok(None);
         };
-        std::fs::read_to_string(&path).map(Some).map_err(|error| {
+        text_file::read(Path::new(&path)).map(Some).map_err(|error| {
             let path = path.display();
             invalid("api_key", format!("cannot read {path} ({API_KEY_FILE_VARIABLE}): {error}"))
         })
@@ -105,7 +105,7 @@ impl Credentials {
     /// # Errors
     /// `Invalid` if the text cannot be a key.
     pub fn with_api_key(self, key: &str) -> Result<Self, Error> {
-        let key = key.trim();
+        let key = key.trim_start_matches('\u{feff}').trim();
         let header = MetadataValue::try_from(format!("Bearer {key}")).ok();
         match header.filter(|_| !key.is_empty() && !key.contains(char::is_whitespace)) {
             Some(mut header) => {

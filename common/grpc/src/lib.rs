@@ -24,13 +24,15 @@ mod security;
 #[cfg(feature = "server")]
 mod server;
 mod stream;
+pub mod text_file;
 
 #[cfg(feature = "server")]
 pub use accept::{ACCEPT_RETRY_INTERVAL, is_connection_error};
 #[cfg(feature = "server")]
 pub use connection::Connection;
 pub use security::{
-    CertificateError, ConnectionInfo, PeerIdentity, ProcessKind, ProcessKinds, Security,
+    CertificateError, ConnectionInfo, PeerIdentity, ProcessKind, ProcessKinds, SUPPORTED_KEYS,
+    Security, unsupported_key_kind,
 };
 #[cfg(feature = "server")]
 pub use server::{ClientKind, application_server_builder, serve, serve_clients, server_builder};

@@ -4,6 +4,7 @@ use crate::arguments::timeout;
 use crate::exit::Failure;
 use rangedb_proto::v1::BackupLocation;
 use rangedb_service::Bytes;
+use rangedb_service::grpc::text_file;
 use rangedb_types::Timestamp;
 use rangedb_types::timestamp::LOGICAL_BITS;
 use std::ffi::OsString;
@@ -172,10 +173,9 @@ impl Source {
 
 fn read_key(path: &Path) -> Result<Vec<u8>, Failure> {
     let shown = path.display();
-    let text = std::fs::read(path)
+    let text = text_file::read(path)
         .map_err(|error| Failure::usage(format!("cannot read {shown}: {error}")))?;
-    let digits: Option<Vec<u32>> =
-        text.trim_ascii().iter().map(|byte| char::from(*byte).to_digit(16)).collect();
+    let digits: Option<Vec<u32>> = text.trim().chars().map(|digit| digit.to_digit(16)).collect();
     let digits = digits.filter(|digits| digits.len() == KEY_DIGITS).ok_or_else(|| {
         Failure::usage(format!(
             "{shown} must hold {KEY_DIGITS} hexadecimal digits; `openssl rand -hex 32` makes a key"

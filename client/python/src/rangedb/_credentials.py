@@ -5,6 +5,7 @@ Owns: where certificates and API keys come from. Must not know: calls. Invariant
 
 from __future__ import annotations
 
+import codecs
 import os
 from pathlib import Path
 from typing import Optional, Union
@@ -25,12 +26,12 @@ def channel_credentials(api_key: Optional[str], certs_dir: Optional[Folder]) -> 
     if not folder:
         return None
     files = Path(folder)
-    certificate, key = files / "client.crt", files / "client.key"
+    certificate, key = _find(files, "client.crt"), _find(files, "client.key")
     has_certificate = certificate.exists() and key.exists()
     tls = grpc.ssl_channel_credentials(
-        root_certificates=_read(files / "ca.crt", "certs_dir"),
-        private_key=_read(key, "certs_dir") if has_certificate else None,
-        certificate_chain=_read(certificate, "certs_dir") if has_certificate else None,
+        root_certificates=_read_pem(_find(files, "ca.crt")),
+        private_key=_read_pem(key) if has_certificate else None,
+        certificate_chain=_read_pem(certificate) if has_certificate else None,
     )
     token = (api_key or _key_from_environment() or "").strip()
     if not token:
@@ -44,11 +45,37 @@ def _key_from_environment() -> Optional[str]:
     if key := os.environ.get("RANGEDB_API_KEY"):
         return key
     path = os.environ.get("RANGEDB_API_KEY_FILE")
-    return _read(Path(path), "api_key").decode(errors="replace") if path else None
+    return _read(Path(path), "api_key") if path else None
 
 
-def _read(path: Path, field: str) -> bytes:
+def _find(folder: Path, name: str) -> Path:
+    """If no file has exactly this name, the case of the letters does not matter."""
+    exact = folder / name
+    if exact.exists():
+        return exact
+    return min((path for path in folder.glob("*") if path.name.lower() == name), default=exact)
+
+
+def _read_pem(path: Path) -> bytes:
+    """Also reads PEM that is indented, or joined from files that lack their last line end."""
+    text = _read(path, "certs_dir").replace("----------BEGIN ", "-----\n-----BEGIN ")
+    return "".join(f"{line.strip()}\n" for line in text.splitlines() if line.strip()).encode()
+
+
+def _encoding(content: bytes) -> str:
+    """Without a byte order mark, UTF-16 is recognised by the zero byte of its first character."""
+    if content.startswith((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE)):
+        return "utf-32"
+    if content.startswith(codecs.BOM_UTF16_LE) or content[1:2] == b"\0":
+        return "utf-16-le"
+    if content.startswith((codecs.BOM_UTF16_BE, b"\0")):
+        return "utf-16-be"
+    return "utf-8"
+
+
+def _read(path: Path, field: str) -> str:
     try:
-        return path.read_bytes()
+        content = path.read_bytes()
     except OSError as error:
         raise InvalidArgument(f"cannot read {path}: {error.strerror}", field) from error
+    return content.decode(_encoding(content), errors="replace").replace("\ufeff", "")

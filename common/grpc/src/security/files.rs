@@ -3,6 +3,8 @@
 //! Owns: their names, their content, and the errors that say what to do. Must not know: connections.
 
 use super::identity::{CertifiedNames, ProcessKinds};
+use super::key_kind::{self, RSA_CHECKING_BITS_MAX, RSA_SIGNING_BITS_MAX, SUPPORTED_KEYS};
+use crate::text_file;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -29,6 +31,16 @@ pub enum CertificateError {
     Unreadable { path: String, reason: ErrorKind },
     #[error("{path} contains no valid {what} in PEM format; create it again, or copy it again")]
     Malformed { path: String, what: &'static str },
+    #[error(
+        "{path} is binary (DER or PKCS #12); convert it to PEM format, for example with openssl"
+    )]
+    Binary { path: String },
+    #[error(
+        "{path} is encrypted with a passphrase; decrypt it with `openssl pkey -in FILE -out NEW_FILE`"
+    )]
+    Encrypted { path: String },
+    #[error("{path} has a key of a kind that is not supported: {kind}; use {SUPPORTED_KEYS}")]
+    UnsupportedKey { path: String, kind: String },
     #[error("{key} is not the key of {certificate}; copy both files of the same certificate")]
     OtherKey { certificate: String, key: String },
     #[error(
@@ -89,14 +101,15 @@ impl Files {
         let pairs = own.iter().flat_map(|name| [certificate_file(name), key_file(name)]);
         let names = [CA.to_owned(), CLIENT_CA.to_owned()].into_iter().chain(pairs);
         let read = |name: String| {
-            let content = std::fs::read(folder.join(&name)).map_err(|error| error.kind());
+            let content = text_file::read_bytes(&text_file::find(folder, &name));
+            let content = content.map_err(|error| error.kind());
             (name, content)
         };
         Self { folder: folder.to_owned(), contents: names.map(read).collect() }
     }
 
     pub(super) fn path(&self, name: &str) -> String {
-        self.folder.join(name).display().to_string()
+        text_file::find(&self.folder, name).display().to_string()
     }
 
     /// True if the certificate or its key exists.
@@ -116,11 +129,28 @@ impl Files {
         }
     }
 
-    fn bytes(&self, name: &str) -> Result<&[u8], CertificateError> {
+    fn pem(&self, name: &str) -> Result<String, CertificateError> {
         let path = || self.path(name);
-        self.content(name).map_err(|reason| match reason {
+        let bytes = self.content(name).map_err(|reason| match reason {
             ErrorKind::NotFound => CertificateError::Missing { path: path() },
             _ => CertificateError::Unreadable { path: path(), reason },
+        })?;
+        let text = text_file::decode_pem(bytes);
+        // DER begins with the tag of a sequence.
+        if bytes.first() == Some(&0x30) && !text.contains("-----BEGIN ") && !bytes.is_ascii() {
+            return Err(CertificateError::Binary { path: path() });
+        }
+        Ok(text)
+    }
+
+    fn private_key(&self, name: &str) -> Result<PrivateKeyDer<'static>, CertificateError> {
+        let text = self.pem(name)?;
+        PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|_| {
+            if text.contains("BEGIN ENCRYPTED") || text.contains("Proc-Type: 4,ENCRYPTED") {
+                CertificateError::Encrypted { path: self.path(name) }
+            } else {
+                self.malformed(name, "private key")
+            }
         })
     }
 
@@ -133,7 +163,8 @@ impl Files {
         &self,
         name: &str,
     ) -> Result<Vec<CertificateDer<'static>>, CertificateError> {
-        let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(self.bytes(name)?).collect();
+        let text = self.pem(name)?;
+        let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
         let certificates = read.unwrap_or_default();
         if certificates.is_empty() || certificates.iter().any(|it| validity(it).is_none()) {
             return Err(self.malformed(name, "certificate"));
@@ -141,7 +172,8 @@ impl Files {
         Ok(certificates)
     }
 
-    /// The authorities of a file. If some of them have expired, they are left out, and `ignored` tells of it.
+    /// The authorities of a file. If some of them have expired, they are left out, and `ignored` tells of it. At least
+    /// one has a key of a supported kind.
     pub(super) fn authorities(
         &self,
         name: &str,
@@ -165,6 +197,12 @@ impl Files {
                 }
             }
         }
+        let unsupported =
+            |it: &CertificateDer<'_>| key_kind::unsupported_in(it, RSA_CHECKING_BITS_MAX);
+        let kinds: Option<Vec<String>> = certificates.iter().map(unsupported).collect();
+        if let Some(kind) = kinds.and_then(|mut kinds| kinds.pop()) {
+            return Err(CertificateError::UnsupportedKey { path: self.path(name), kind });
+        }
         match expired {
             Some(error) if certificates.is_empty() => Err(error),
             expired => {
@@ -183,8 +221,7 @@ impl Files {
         let (certificate, key) = (certificate_file(name), key_file(name));
         let path = self.path(&certificate);
         let chain = self.certificates(&certificate)?;
-        let no_key = || self.malformed(&key, "private key");
-        let private = PrivateKeyDer::from_pem_slice(self.bytes(&key)?).map_err(|_| no_key())?;
+        let private = self.private_key(&key)?;
         let (from, until) =
             validity(&chain[0]).ok_or_else(|| self.malformed(&certificate, "certificate"))?;
         let now = ASN1Time::now();
@@ -197,12 +234,17 @@ impl Files {
             return Err(CertificateError::NotYetValid { path, from, now });
         }
         let names = CertifiedNames::read(&chain[0]);
+        let unsupported = key_kind::unsupported_key_kind(private.secret_der())
+            .or_else(|| key_kind::unsupported_in(&chain[0], RSA_SIGNING_BITS_MAX));
         let certified =
             CertifiedKey::from_der(chain, private, provider).map_err(|error| match error {
                 Error::InconsistentKeys(_) => {
                     CertificateError::OtherKey { certificate: path.clone(), key: self.path(&key) }
                 }
-                _ => no_key(),
+                _ => match unsupported {
+                    Some(kind) => CertificateError::UnsupportedKey { path: self.path(&key), kind },
+                    None => self.malformed(&key, "private key"),
+                },
             })?;
         Ok(Certified { path, key: Arc::new(certified), names, expires_at: until.timestamp() })
     }
@@ -213,7 +255,7 @@ impl Files {
         use std::os::unix::fs::PermissionsExt as _;
         const OTHERS_MAY_READ: u32 = 0o004;
         for (name, _) in self.contents.iter().filter(|(name, _)| name.ends_with(".key")) {
-            let path = self.folder.join(name);
+            let path = text_file::find(&self.folder, name);
             let mode = std::fs::metadata(&path).map(|file| file.permissions().mode());
             if mode.is_ok_and(|mode| mode & OTHERS_MAY_READ != 0) {
                 let path = path.display();

@@ -226,8 +226,10 @@ fn client_authorities(
     match files.authorities(CLIENT_CA, ignored) {
         Ok(authorities) => Ok(Some(authorities)),
         Err(CertificateError::Missing { .. }) => Ok(None),
-        Err(expired @ CertificateError::Expired { .. }) => {
-            ignored.push(expired);
+        Err(
+            unusable @ (CertificateError::Expired { .. } | CertificateError::UnsupportedKey { .. }),
+        ) => {
+            ignored.push(unusable);
             Ok(None)
         }
         Err(error) => Err(error),

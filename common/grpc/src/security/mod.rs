@@ -23,6 +23,7 @@
 mod files;
 mod handshake;
 mod identity;
+mod key_kind;
 mod loaded;
 #[cfg(test)]
 mod tests;
@@ -32,6 +33,7 @@ pub use files::CertificateError;
 #[cfg(feature = "server")]
 pub(crate) use handshake::Port;
 pub use identity::{ConnectionInfo, PeerIdentity, ProcessKind, ProcessKinds};
+pub use key_kind::{SUPPORTED_KEYS, unsupported_key_kind};
 
 use files::Files;
 use loaded::{Loaded, Role};
