@@ -13,7 +13,7 @@ use crate::arguments::Options;
 use crate::connect;
 use crate::exit::{Exit, Failure};
 use load::Load;
-use rangedb_service::Bytes as Size;
+use rangedb_service::{Bytes as Size, Period};
 use rangedb_types::limits::VALUE_BYTES_MAX;
 use report::{Operation, Report};
 use std::time::Duration;
@@ -116,7 +116,8 @@ struct LoadArguments {
 
 fn seconds(text: &str) -> Result<Duration, String> {
     let refused = || "the value must be greater than 0 and at most 86400".to_owned();
-    let seconds: f64 = text.parse().map_err(|_| refused())?;
+    let with_unit = |_| text.parse::<Period>().map(|period| period.get().as_secs_f64());
+    let seconds = text.parse::<f64>().or_else(with_unit).map_err(|error| error.to_string())?;
     if !(seconds > 0.0 && seconds <= 86_400.0) {
         return Err(refused());
     }

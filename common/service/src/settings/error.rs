@@ -13,6 +13,8 @@ pub enum SettingsError {
     FileKindUnknown { path: PathBuf },
     #[error("settings file {} is not valid: {why}; correct it and start again", path.display())]
     FileInvalid { path: PathBuf, why: String },
+    #[error("the pipe {} has no settings; a pipe can be read only once, and its writer may have failed", path.display())]
+    PipeEmpty { path: PathBuf },
     #[error("unknown setting `{key}` in the {source_name}; known here: {known}")]
     UnknownKey { key: String, source_name: String, known: String },
     #[error("setting `{key}` in the {source_name} is not valid: {why}; correct it and start again")]
@@ -37,7 +39,9 @@ impl SettingsError {
             if path.last() != Some(key) {
                 path.push(key.clone());
             }
-            return Self::UnknownKey { key: path.join("."), source_name, known: known.join(", ") };
+            // Shows characters that look like others, such as a no-break space.
+            let key = path.join(".").escape_default().to_string();
+            return Self::UnknownKey { key, source_name, known: known.join(", ") };
         }
         Self::InvalidValue {
             key: path.join("."),

@@ -13,6 +13,7 @@
 
 mod environment;
 mod error;
+mod file;
 mod sources;
 mod units;
 
@@ -84,7 +85,7 @@ where
     let mut figment = Figment::from(Serialized::defaults(T::default()));
     let mut layers: Vec<(String, Dict)> = Vec::with_capacity(3);
     if let Some(path) = config_file {
-        layers.push((format!("settings file {}", path.display()), sources::file(path)?));
+        layers.push((format!("settings file {}", path.display()), file::read(path)?));
     }
     let known = sources::table(&T::default())?;
     layers.push(("environment".to_owned(), environment::read(environment, &known).settings));

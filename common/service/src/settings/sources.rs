@@ -1,30 +1,10 @@
-//! Settings from a file and from flags. Owns: reading each source into one nested table. Must not know: which keys
-//! exist. Invariant: a source contains only the keys that were given in it.
+//! Settings from flags and defaults. Owns: turning each into one nested table. Must not know: which keys exist.
+//! Invariant: the table of the flags contains only the keys that were given.
 
 use super::SettingsError;
 use crate::text::one_line;
-use figment::providers::{Format, Json, Toml, Yaml};
 use figment::value::{Dict, Value};
 use serde::Serialize;
-use std::path::Path;
-
-/// Reads a TOML, YAML or JSON file; the extension determines the format.
-pub(super) fn file(path: &Path) -> Result<Dict, SettingsError> {
-    let kind = path.extension().and_then(|kind| kind.to_str()).unwrap_or_default();
-    if !matches!(kind, "toml" | "yaml" | "yml" | "json") {
-        return Err(SettingsError::FileKindUnknown { path: path.to_owned() });
-    }
-    let text = std::fs::read_to_string(path)
-        .map_err(|source| SettingsError::FileUnreadable { path: path.to_owned(), source })?;
-    let parsed = match kind {
-        "toml" => Toml::from_str(&text).map_err(|error| error.to_string()),
-        "json" => Json::from_str(&text).map_err(|error| error.to_string()),
-        // An empty YAML file parses as "null", which means no keys.
-        _ if text.trim().is_empty() => Ok(Dict::new()),
-        _ => Yaml::from_str(&text).map_err(|error| error.to_string()),
-    };
-    parsed.map_err(|why| SettingsError::FileInvalid { path: path.to_owned(), why: one_line(&why) })
-}
 
 /// The values given on the command line.
 pub(super) fn flags(overrides: &impl Serialize) -> Result<Dict, SettingsError> {
@@ -79,10 +59,5 @@ mod tests {
         })
         .unwrap();
         assert_eq!(given.keys().cloned().collect::<Vec<_>>(), ["id"]);
-    }
-
-    #[test]
-    fn a_missing_file_is_an_error() {
-        assert!(file(Path::new("/nonexistent/settings.toml")).is_err());
     }
 }

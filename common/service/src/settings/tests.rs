@@ -186,3 +186,71 @@ fn a_missing_or_broken_file_is_refused() {
     let line = refused(load_from(Some(&odd), env(&[]), Flags::default()));
     assert!(line.contains(".toml"), "{line}");
 }
+
+const SAMPLES: [(&str, &str); 3] = [
+    ("toml", "# Zoë\nlisten = \"a:1\"\n\n[log]\nformat = \"json\"\n"),
+    ("yaml", "# Zoë\nlisten: a:1\n\nlog:\n  format: json\n"),
+    ("json", "{\"listen\": \"a:1\",\n\n\"log\": {\"format\": \"json\"}}\n"),
+];
+
+fn load_file(name: &str, content: &[u8]) -> Result<Example, SettingsError> {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join(name), content).unwrap();
+    load_from(Some(&dir.path().join(name)), env(&[]), Flags::default())
+}
+
+#[test]
+fn a_file_means_the_same_however_it_is_saved_and_named() {
+    for (extension, text) in SAMPLES {
+        let marked = format!("\u{feff}{}", text.replace('\n', "\r\n"));
+        let contents = [
+            marked.encode_utf16().flat_map(u16::to_le_bytes).collect(),
+            marked.encode_utf16().flat_map(u16::to_be_bytes).collect(),
+            marked.into_bytes(),
+            text.replace('\n', "\r").into_bytes(),
+            text.replace("\n\n", "\n\t \u{a0}\n").into_bytes(),
+        ];
+        let names = [
+            format!("S.{}", extension.to_uppercase()),
+            format!("s.{extension}.txt"),
+            "s".to_owned(),
+        ];
+        for (name, content) in
+            names.iter().flat_map(|name| contents.iter().map(move |it| (name, it)))
+        {
+            let Example { listen, log, .. } = load_file(name, content).unwrap();
+            assert_eq!((&*listen, &*log.format), ("a:1", "json"), "{name}");
+        }
+    }
+    for text in ["", "# nothing yet\n", "---\n"] {
+        assert_eq!(load_file("s.yaml", text.as_bytes()).unwrap(), Example::default());
+    }
+}
+
+#[test]
+fn a_refused_file_names_its_cause() {
+    for (name, content, cause) in [
+        ("s.toml", &b"\nlisten = \"Zo\xeb\""[..], "line 2 is neither UTF-8"),
+        ("s.toml", b"```toml\nlisten = \"a\"\n```", "line 1 is a code fence"),
+        ("s.toml", "listen\u{a0}= \"a\"".as_bytes(), "no-break space"),
+        ("s.yaml", "listen\u{a0}: a".as_bytes(), r"listen\u{a0}"),
+        ("s.yaml", b"log:\n  format: json\nlog:\n  filter: warn\n", "`log` is given twice"),
+        ("s.json", br#"{"log": {"format": "a", "format": "b"}}"#, "`format` is given twice"),
+    ] {
+        let line = refused(load_file(name, content));
+        assert!(line.contains(cause), "{line}");
+    }
+}
+
+#[test]
+fn a_pipe_is_read_once() {
+    use std::io::Write as _;
+    use std::os::fd::AsRawFd as _;
+    let (reader, mut writer) = std::io::pipe().unwrap();
+    writer.write_all(b"listen: a:1\n").unwrap();
+    drop(writer);
+    let path = PathBuf::from(format!("/dev/fd/{}", reader.as_raw_fd()));
+    let load = || load_from::<Example>(Some(&path), env(&[]), Flags::default());
+    assert_eq!(load().unwrap().listen, "a:1");
+    assert!(refused(load()).contains("only once"));
+}

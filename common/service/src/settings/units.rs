@@ -12,14 +12,16 @@ pub enum UnitError {
     Size(String),
     #[error("`{0}` is not a time; write for example 500ms, 10s or 5m")]
     Time(String),
+    #[error("`{0}` is ambiguous; write m for minutes, or months")]
+    MinutesOrMonths(String),
 }
 
 /// A size in bytes, written as `96MiB`, `64KiB`, `1GiB`, `1500B` or a plain number of bytes. Decimal units (`kB`, `MB`,
-/// `GB`) are accepted, too.
+/// `GB`) and those of Kubernetes (`Mi`, `Gi`) are accepted, too, in capitals or small letters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Bytes(pub u64);
 
-/// Longer suffixes come first, because shorter ones are suffixes of them.
+/// The binary units come first, the largest one first.
 const SIZE_UNITS: [(&str, u64); 9] = [
     ("TiB", 1 << 40),
     ("GiB", 1 << 30),
@@ -52,13 +54,23 @@ impl FromStr for Bytes {
     fn from_str(text: &str) -> Result<Self, UnitError> {
         let refused = || UnitError::Size(text.to_owned());
         let trimmed = text.trim();
-        let (number, unit) = SIZE_UNITS
-            .iter()
-            .find_map(|(suffix, unit)| Some((trimmed.strip_suffix(suffix)?, *unit)))
-            .unwrap_or((trimmed, 1));
+        let number = trimmed.trim_end_matches(|it: char| it.is_ascii_alphabetic());
+        let unit = size_unit(&trimmed[number.len()..]).ok_or_else(refused)?;
         let number: u64 = number.trim().parse().map_err(|_| refused())?;
         number.checked_mul(unit).map(Self).ok_or_else(refused)
     }
+}
+
+/// `M` may be binary or decimal, and `Mb` may mean bits: both are refused.
+fn size_unit(name: &str) -> Option<u64> {
+    let name = match name.as_bytes() {
+        [] => return Some(1),
+        [b'A'..=b'Z', b'b'] => return None,
+        [_, b'i'] => format!("{name}B"),
+        _ => name.to_owned(),
+    };
+    let found = SIZE_UNITS.iter().find(|(known, _)| known.eq_ignore_ascii_case(&name));
+    found.map(|(_, unit)| *unit)
 }
 
 impl fmt::Display for Bytes {
@@ -132,7 +144,11 @@ impl FromStr for Period {
     type Err = UnitError;
 
     fn from_str(text: &str) -> Result<Self, UnitError> {
-        humantime::parse_duration(text.trim())
+        // humantime reads `5M` as months.
+        if text.split(|it: char| !it.is_alphabetic()).any(|unit| unit == "M") {
+            return Err(UnitError::MinutesOrMonths(text.to_owned()));
+        }
+        humantime::parse_duration(&text.trim().to_lowercase())
             .map(Self)
             .map_err(|_| UnitError::Time(text.to_owned()))
     }
@@ -161,6 +177,13 @@ impl<'de> Deserialize<'de> for Period {
             }
             fn visit_str<E: de::Error>(self, text: &str) -> Result<Period, E> {
                 text.parse().map_err(E::custom)
+            }
+            // 0 needs no unit, as in a flag.
+            fn visit_u64<E: de::Error>(self, number: u64) -> Result<Period, E> {
+                self.visit_str(&number.to_string())
+            }
+            fn visit_i64<E: de::Error>(self, number: i64) -> Result<Period, E> {
+                self.visit_str(&number.to_string())
             }
         }
         deserializer.deserialize_any(Visitor)
@@ -207,11 +230,16 @@ mod tests {
         }
         assert_eq!("1500".parse(), Ok(Bytes(1500)));
         assert_eq!("2 MB".parse(), Ok(Bytes(2_000_000)));
+        for (text, bytes) in
+            [("2KB", 2000), ("2mb", 2_000_000), ("2MIB", 2 << 20), ("2Gi", 2 << 30)]
+        {
+            assert_eq!(text.parse(), Ok(Bytes(bytes)), "{text}");
+        }
     }
 
     #[test]
     fn nonsense_sizes_are_refused_with_an_example() {
-        for text in ["", "MiB", "-1MiB", "1.5GiB", "12 parsecs", "99999999999TiB"] {
+        for text in ["", "MiB", "-1MiB", "1.5GiB", "12 parsecs", "2M", "2Mb", "99999999999TiB"] {
             let error = text.parse::<Bytes>().unwrap_err();
             assert!(error.to_string().contains("96MiB"), "{error}");
         }
@@ -224,6 +252,15 @@ mod tests {
             assert_eq!(period, Period(Duration::from_millis(millis)));
             assert_eq!(period.to_string(), text);
         }
+    }
+
+    #[test]
+    fn a_unit_in_capitals_is_never_taken_for_another() {
+        for (text, millis) in [("10S", 10_000), ("500MS", 500), ("1H 5MIN", 3_900_000)] {
+            assert_eq!(text.parse(), Ok(Period(Duration::from_millis(millis))), "{text}");
+        }
+        assert!("5M".parse::<Period>().unwrap_err().to_string().contains("months"));
+        assert_eq!(serde_json::from_str::<Period>("0").unwrap(), "0".parse().unwrap());
     }
 
     #[test]
