@@ -40,6 +40,17 @@ async fn a_setting_changes_at_runtime_and_nonsense_is_refused() -> Result<()> {
         let bad = admin.set_config(set("replication_factor", value, 0)).await;
         ensure!(bad.as_ref().is_err_and(|error| error.code() == Code::InvalidArgument), "{bad:?}");
     }
+    // Sizes and durations are written as in settings files.
+    for (name, value, stored) in [
+        ("range_merge_size", "10MB", "10000000B"),
+        ("range_merge_size", " 2 mib ", "2MiB"),
+        ("range_merge_size", "0", "0B"),
+        ("gc_retention", "1h 30min", "90m"),
+        ("gc_retention", "120s", "120s"),
+    ] {
+        let changed = admin.set_config(set(name, value, 0)).await.context(value)?.into_inner();
+        ensure!(changed.value == stored, "{changed:?}");
+    }
     let unknown = admin.set_config(set("no_such_setting", "1", 0)).await;
     ensure!(unknown.as_ref().is_err_and(|error| error.code() == Code::NotFound), "{unknown:?}");
     let all = admin.list_config(ListConfigRequest {}).await?.into_inner().settings;

@@ -274,6 +274,7 @@ impl PlacementAdmin for Services {
         self.leader_state()?;
         let wire::SetConfigRequest { name, value, expected_version } = request.into_inner();
         let name = setting_name(&name).to_owned();
+        let value = super::setting_value::stored_form(&name, &value);
         let command = Command::SetConfig { name, value, expected_version };
         match self.propose(command).await? {
             CommandResponse::Config(view) => {

@@ -23,6 +23,7 @@ mod placement;
 mod range_requests;
 mod range_watch;
 mod recovery;
+mod setting_value;
 mod status;
 mod timestamps;
 

@@ -1,7 +1,7 @@
 //! The runtime settings of a cluster: names, defaults, allowed values.
 //!
 //! Sizes and durations are parsed only here, independently of the rest of the workspace: when the log is replayed, the
-//! same values must be accepted and refused as before.
+//! same values must be accepted and refused as before. The server rewrites other spellings before it proposes them.
 
 use rangedb_types::FeatureLevel;
 use serde::{Deserialize, Serialize};
@@ -147,6 +147,18 @@ fn find(name: &str) -> Option<&'static Setting> {
 #[must_use]
 pub fn default_of(name: &str) -> Option<&'static str> {
     find(name).map(|setting| setting.default)
+}
+
+/// True if the setting is a size.
+#[must_use]
+pub fn is_size(name: &str) -> bool {
+    find(name).is_some_and(|setting| matches!(setting.kind, Kind::Bytes { .. }))
+}
+
+/// True if the setting is a duration.
+#[must_use]
+pub fn is_period(name: &str) -> bool {
+    find(name).is_some_and(|setting| matches!(setting.kind, Kind::Period { .. }))
 }
 
 /// Why the value is not allowed; `None` if it is. The setting must exist.

@@ -1,0 +1,28 @@
+//! Values of runtime settings. Owns: rewriting the sizes and durations that settings files and flags accept in the
+//! narrower grammar of the log, which members of all releases read. Must not know: which values are allowed.
+
+use crate::state::settings;
+use rangedb_service::{Bytes, Period};
+
+const UNITS_MS: [(&str, u128); 5] =
+    [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1000), ("ms", 1)];
+
+/// The value as it is stored. One that the log understands, or that nobody does, stays as it is.
+pub(super) fn stored_form(name: &str, value: &str) -> String {
+    let value = value.trim();
+    let rewritten = if settings::is_size(name) && settings::parse_bytes(value).is_none() {
+        value.parse::<Bytes>().ok().map(|size| size.to_string())
+    } else if settings::is_period(name) && settings::parse_period(value).is_none() {
+        value.parse().ok().and_then(with_one_unit)
+    } else {
+        None
+    };
+    rewritten.unwrap_or_else(|| value.to_owned())
+}
+
+/// Parts of a millisecond are cut off.
+fn with_one_unit(period: Period) -> Option<String> {
+    let total = period.get().as_millis();
+    let (unit, length) = UNITS_MS.iter().find(|(_, length)| total.is_multiple_of(*length))?;
+    Some(format!("{}{unit}", total / length))
+}
