@@ -78,8 +78,15 @@ impl Failure {
     /// Prints the message on stderr. Returns the exit code.
     #[must_use]
     pub fn report(&self) -> u8 {
-        if !self.message.is_empty() {
-            eprintln!("rangedb-cli: {}", rangedb_types::text::printable_lines(&self.message));
+        if self.message.is_empty() {
+            return self.exit as u8;
+        }
+        let line = format!("rangedb-cli: {}", rangedb_types::text::printable_lines(&self.message));
+        if rangedb_service::logging::control().is_some() {
+            // `dev` ends even if nobody reads its log.
+            rangedb_service::process::print_line(&line);
+        } else {
+            eprintln!("{line}");
         }
         self.exit as u8
     }

@@ -102,3 +102,24 @@ async fn a_gateway_begins_traces_and_serves_while_its_collector_is_away() -> Res
     ensure!(deletion.is_none(), "the application decided against a trace: {deletion:?}");
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_variables_of_opentelemetry_are_followed() -> Result<()> {
+    let address = ports::free_address()?;
+    let collector = Collector::start(&address).await?;
+    let topology = Topology { placement: 1, nodes: 1, gateways: 1, ..Topology::default() };
+    let mut cluster = ProcessCluster::prepare(&topology)?;
+    let variable = |name: &str, value: &str| (format!("OTEL_{name}"), value.to_owned());
+    cluster.gateways[0].environment.extend([
+        variable("EXPORTER_OTLP_ENDPOINT", &format!("http://{address}")),
+        variable("SERVICE_NAME", "front"),
+        variable("TRACES_SAMPLER", "always_on"),
+    ]);
+    // A collector that cannot be used stops no server.
+    let unusable = variable("EXPORTER_OTLP_ENDPOINT", &format!("https://{address}"));
+    cluster.nodes[0].environment.push(unusable);
+    let cluster = cluster.start_all().await?;
+    cluster.client().await?.with_timeout(LIMIT).put(KEY, VALUE).await?;
+    collector.expect(None, &["front:rangedb.v1.KeyValue/Put", "front:attempt"]).await?;
+    cluster.finish(&[logs::PEER_LOST, EXPORT_FAILED, &["no traces are sent"]].concat()).await
+}

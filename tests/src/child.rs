@@ -171,7 +171,7 @@ fn clean_command(program: impl AsRef<std::ffi::OsStr>) -> Command {
 }
 
 fn is_setting(name: &std::ffi::OsStr) -> bool {
-    name.to_str().is_some_and(|name| name.starts_with("RANGEDB_"))
+    name.to_str().is_some_and(|name| name.starts_with("RANGEDB_") || name.starts_with("OTEL_"))
 }
 
 /// The result of a program that has exited.

@@ -15,7 +15,9 @@ use data_folder::DataFolder;
 use rangedb_service::{CommonArgs, logging, shutdown};
 use serde::Serialize;
 use settings::Settings;
+use std::fs::File;
 use std::io::Write as _;
+use std::os::fd::AsFd as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -87,9 +89,10 @@ pub async fn run(arguments: DevArguments) -> Result<(), Failure> {
 /// Reports when the database is ready. Never returns after that.
 async fn serve(cluster: &Cluster) -> Result<(), Failure> {
     cluster.wait_until_ready().await;
-    let mut stdout = std::io::stdout().lock();
-    writeln!(stdout, "ready grpc={} http={}", cluster.grpc_address(), cluster.http_address())?;
-    stdout.flush()?;
-    drop(stdout);
+    let line = format!("ready grpc={} http={}\n", cluster.grpc_address(), cluster.http_address());
+    // The write may block for ever, so it holds neither this task nor the lock of stdout, which the exit needs.
+    let mut stdout = File::from(std::io::stdout().as_fd().try_clone_to_owned()?);
+    let written = tokio::task::spawn_blocking(move || stdout.write_all(line.as_bytes())).await;
+    written.map_err(|error| Failure::other(error.to_string()))??;
     std::future::pending().await
 }

@@ -25,6 +25,7 @@ pub mod redaction;
 pub mod security;
 pub mod settings;
 pub mod shutdown;
+mod stderr;
 mod text;
 pub mod traces;
 

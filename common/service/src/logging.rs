@@ -5,7 +5,8 @@
 
 use crate::log_metrics::LineCounter;
 use crate::recent_log::RecentLogLayer;
-use crate::traces::Tracer;
+use crate::stderr::{self, QueuedStderr};
+use crate::traces::{TRACE_ONE_IN, TraceOptions, Tracer};
 use crate::{panics, text};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -55,7 +56,7 @@ impl Default for LogSettings {
             format: LogFormat::default(),
             filter: DEFAULT_FILTER.to_owned(),
             otlp_endpoint: None,
-            trace_one_in: 1000,
+            trace_one_in: TRACE_ONE_IN,
         }
     }
 }
@@ -120,7 +121,7 @@ impl LogControl {
     }
 }
 
-/// Keeps the trace exporter running. Dropping it sends the remaining spans.
+/// Keeps the trace exporter running. Dropping it sends the remaining spans and log lines.
 #[must_use = "traces stop when the guard is dropped"]
 #[derive(Debug)]
 pub struct LoggingGuard {
@@ -134,6 +135,7 @@ impl Drop for LoggingGuard {
         {
             tracing::warn!(%error, "could not send the last traces");
         }
+        stderr::flush();
     }
 }
 
@@ -143,7 +145,7 @@ impl Drop for LoggingGuard {
 /// # Errors
 /// The filter or the endpoint is invalid, or logging is already set up.
 pub fn init_from(settings: &LogSettings) -> Result<LoggingGuard, LoggingError> {
-    let LogSettings { format, filter, otlp_endpoint, trace_one_in } = settings;
+    let LogSettings { format, filter, .. } = settings;
     let first = if filter.trim().is_empty() { DEFAULT_FILTER } else { filter.trim() };
     let (filter, handle) = reload::Layer::new(parse_filter(first)?);
     let lines = match format {
@@ -152,14 +154,14 @@ pub fn init_from(settings: &LogSettings) -> Result<LoggingGuard, LoggingError> {
             .flatten_event(true)
             .with_current_span(true)
             .with_span_list(false)
-            .with_writer(std::io::stderr)
+            .with_writer(|| QueuedStderr)
             .boxed(),
         LogFormat::Text => fmt::layer()
             .with_ansi(std::io::IsTerminal::is_terminal(&std::io::stderr()))
-            .with_writer(std::io::stderr)
+            .with_writer(|| QueuedStderr)
             .boxed(),
     };
-    let tracer = otlp_endpoint.as_ref().map(|it| tracer(it, *trace_one_in)).transpose()?;
+    stderr::start();
     Registry::default()
         .with(filter)
         .with(lines)
@@ -171,7 +173,7 @@ pub fn init_from(settings: &LogSettings) -> Result<LoggingGuard, LoggingError> {
     let control = LogControl { handle, first: first.to_owned(), present };
     CONTROL.set(control).map_err(|_| LoggingError::AlreadySet)?;
     panics::install_hook();
-    Ok(LoggingGuard { tracer: tracer.map(Tracer::install) })
+    Ok(LoggingGuard { tracer: tracer(settings)?.map(Tracer::install) })
 }
 
 fn parse_filter(filter: &str) -> Result<EnvFilter, LoggingError> {
@@ -182,9 +184,27 @@ fn parse_filter(filter: &str) -> Result<EnvFilter, LoggingError> {
     })
 }
 
-fn tracer(endpoint: &str, one_in: u64) -> Result<Tracer, LoggingError> {
-    Tracer::new(endpoint, one_in)
-        .map_err(|why| LoggingError::Otlp { endpoint: endpoint.to_owned(), why })
+/// OpenTelemetry's variables never stop a server, because platforms set them for all programs.
+fn tracer(settings: &LogSettings) -> Result<Option<Tracer>, LoggingError> {
+    let own_share = Some(settings.trace_one_in).filter(|one_in| *one_in != TRACE_ONE_IN);
+    let variable = |name: &str| std::env::var(name).ok();
+    let own_endpoint = settings.otlp_endpoint.as_deref();
+    let Some(options) = TraceOptions::read(own_endpoint, own_share, &variable) else {
+        return Ok(None);
+    };
+    match (Tracer::new(options), own_endpoint) {
+        (Ok(tracer), _) => Ok(Some(tracer)),
+        (Err(why), Some(endpoint)) => {
+            Err(LoggingError::Otlp { endpoint: endpoint.to_owned(), why })
+        }
+        (Err(why), None) => {
+            tracing::warn!(
+                why,
+                "no traces are sent: the endpoint in the OTEL variables cannot be used"
+            );
+            Ok(None)
+        }
+    }
 }
 
 #[cfg(test)]
@@ -206,16 +226,20 @@ mod tests {
         );
     }
 
+    fn with_endpoint(endpoint: &str) -> LogSettings {
+        LogSettings { otlp_endpoint: Some(endpoint.to_owned()), ..LogSettings::default() }
+    }
+
     #[tokio::test]
     async fn a_bad_endpoint_is_refused() {
-        let error = tracer("collector:4317", 1).unwrap_err().to_string();
+        let error = tracer(&with_endpoint("collector:4317")).unwrap_err().to_string();
         assert!(error.contains("http://127.0.0.1:4317"), "{error}");
     }
 
     #[tokio::test]
     async fn an_unavailable_collector_does_not_prevent_the_start() {
         // No collector is needed: the exporter connects only when it has spans to send.
-        assert!(tracer("http://127.0.0.1:9", 1).is_ok());
+        assert!(tracer(&with_endpoint("http://127.0.0.1:9")).is_ok());
     }
 
     /// One test covers set-up, change and reset, because a process has only one subscriber.

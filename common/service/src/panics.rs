@@ -25,6 +25,8 @@ pub(crate) fn install_hook() {
         } else {
             tracing::error!(thread, place, text, "a thread panicked");
         }
+        // The process may abort next.
+        crate::stderr::flush();
     }));
 }
 

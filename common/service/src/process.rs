@@ -1,6 +1,7 @@
 //! Process name, exit codes and runtime. Owns: how a process ends. Must not know: why it ends.
 
 use crate::recent_log;
+use crate::stderr::{self, QueuedStderr};
 use std::io::Write as _;
 
 /// Exit code of a server that was asked to stop.
@@ -23,9 +24,15 @@ pub fn program_name() -> String {
 #[must_use]
 pub fn report_failure(error: &dyn std::error::Error) -> u8 {
     let reason = crate::text::chain(error);
-    eprintln!("{}: {reason}", program_name());
+    print_line(&format!("{}: {reason}", program_name()));
     recent_log::record(tracing::Level::ERROR, serde_json::json!({ "message": reason }));
     EXIT_CODE_FAILED
+}
+
+/// Prints a line on stderr after the log lines so far. Unlike `eprintln!`, it neither waits nor panics.
+pub fn print_line(line: &str) {
+    // There is nowhere to report the error.
+    let _written = QueuedStderr.write_all(format!("{line}\n").as_bytes());
 }
 
 /// Ends the process immediately, without the exit handlers of C and C++. RocksDB's handlers destroy objects that
@@ -35,6 +42,7 @@ pub fn exit(code: u8) -> ! {
     // If both streams are closed, there is nowhere to report the error.
     let _flushed = std::io::stdout().flush().and_then(|()| std::io::stderr().flush());
     recent_log::flush();
+    stderr::flush();
     signal_hook::low_level::exit(i32::from(code))
 }
 
@@ -42,7 +50,7 @@ pub fn exit(code: u8) -> ! {
 /// failed fsync.
 pub fn fatal(reason: &str) -> ! {
     tracing::error!(reason, "fatal error, exiting");
-    eprintln!("{}: {}", program_name(), crate::text::one_line(reason));
+    print_line(&format!("{}: {}", program_name(), crate::text::one_line(reason)));
     exit(EXIT_CODE_FAILED)
 }
 

@@ -9,12 +9,19 @@ pub const EXIT_CODE_FORCED: u8 = 130;
 /// Returns a token that the first SIGTERM or SIGINT cancels. The second signal ends the process immediately. `main`
 /// calls this once, on a tokio runtime; its task runs as long as the process.
 ///
+/// SIGHUP and SIGUSR1, with which tools such as logrotate ask for files to be opened again, have no effect from then
+/// on: servers notice replaced files by themselves.
+///
 /// # Panics
 /// If the operating system refuses to install a signal handler.
 #[must_use]
 pub fn signals() -> CancellationToken {
     let mut terminate = signal(SignalKind::terminate()).expect("SIGTERM may be handled");
     let mut interrupt = signal(SignalKind::interrupt()).expect("SIGINT may be handled");
+    for kind in [SignalKind::hangup(), SignalKind::user_defined1()] {
+        // tokio keeps the handler after its receiver is dropped.
+        drop(signal(kind).expect("the signal may be handled"));
+    }
     let token = CancellationToken::new();
     let cancelled = token.clone();
     tokio::spawn(async move {

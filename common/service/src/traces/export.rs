@@ -2,6 +2,7 @@
 //! whole process.
 
 use super::CallerTrace;
+use super::options::TraceOptions;
 use super::sampler::Sampler;
 use crate::{process, text};
 use opentelemetry::KeyValue;
@@ -13,6 +14,7 @@ use opentelemetry_sdk::trace::{
 };
 use prometheus::{IntCounterVec, register_int_counter_vec};
 use rangedb_types::SystemRandom;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{LazyLock, OnceLock};
 use std::time::{Duration, Instant};
@@ -51,7 +53,9 @@ pub(crate) struct Tracer {
 
 impl Tracer {
     /// Needs a tokio runtime. Connects when it has spans to send. The error says why the endpoint is invalid.
-    pub(crate) fn new(endpoint: &str, one_in: u64) -> Result<Self, String> {
+    pub(crate) fn new(options: TraceOptions) -> Result<Self, String> {
+        let TraceOptions { endpoint, sampling, attributes, export_timeout, export_interval } =
+            options;
         if !endpoint.starts_with("http://") {
             let why = "it must begin with http:// (for TLS, run a collector on this machine)";
             return Err(why.to_owned());
@@ -59,16 +63,16 @@ impl Tracer {
         let otlp = opentelemetry_otlp::SpanExporter::builder()
             .with_tonic()
             .with_endpoint(endpoint)
-            .with_timeout(EXPORT_TIMEOUT)
+            .with_timeout(export_timeout.unwrap_or(EXPORT_TIMEOUT))
             .build()
             .map_err(|error| text::chain(&error))?;
         let batches = BatchConfigBuilder::default()
             .with_max_queue_size(QUEUED_SPANS_MAX)
-            .with_scheduled_delay(EXPORT_INTERVAL);
+            .with_scheduled_delay(export_interval.unwrap_or(EXPORT_INTERVAL));
         let exporter = CountingExporter { otlp, is_failing: AtomicBool::new(false) };
         let mut processor = BatchSpanProcessor::new(exporter, batches.build());
-        processor.set_resource(&resource());
-        Ok(Self { sampler: Sampler::new(one_in), started: Instant::now(), processor })
+        processor.set_resource(&resource(attributes));
+        Ok(Self { sampler: Sampler::new(sampling), started: Instant::now(), processor })
     }
 
     /// Makes this the tracer of the process.
@@ -90,7 +94,7 @@ impl Tracer {
     }
 }
 
-fn resource() -> Resource {
+fn resource(given: BTreeMap<String, String>) -> Resource {
     let host = nix::unistd::gethostname().unwrap_or_default();
     let attributes = [
         KeyValue::new("service.version", env!("CARGO_PKG_VERSION")),
@@ -100,6 +104,7 @@ fn resource() -> Resource {
     Resource::builder()
         .with_service_name(process::program_name())
         .with_attributes(attributes)
+        .with_attributes(given.into_iter().map(|(name, value)| KeyValue::new(name, value)))
         .build()
 }
 

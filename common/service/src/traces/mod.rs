@@ -9,6 +9,7 @@
 mod calls;
 mod context;
 mod export;
+mod options;
 mod sampler;
 mod span;
 
@@ -16,4 +17,5 @@ pub use calls::{Propagation, continue_traces, serve_call};
 pub use context::{CallerTrace, TraceContext, enter, follow, within};
 pub(crate) use export::Tracer;
 pub use export::sample;
+pub(crate) use options::{TRACE_ONE_IN, TraceOptions};
 pub use span::TraceSpan;

@@ -8,24 +8,40 @@ use rangedb_types::Random;
 /// to have all of theirs traced.
 const TRACES_PER_SECOND_MAX: u32 = 100;
 
+/// Which calls are traced: `chosen` of every `of`, which is not 0.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct SamplingRule {
+    pub(super) chosen: u64,
+    pub(super) of: u64,
+    /// The share applies only to calls whose caller has not decided.
+    pub(super) follows_caller: bool,
+}
+
+impl SamplingRule {
+    /// 0: only the calls that their caller traces.
+    pub(super) fn one_in(calls: u64) -> Self {
+        Self { chosen: calls.min(1), of: calls.max(1), follows_caller: true }
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct Sampler {
-    /// Of the calls whose caller has not decided; 0: none.
-    one_in: u64,
+    rule: SamplingRule,
     /// The newest second, and the number of its traces.
     counted: Mutex<(u64, u32)>,
 }
 
 impl Sampler {
-    pub(super) fn new(one_in: u64) -> Self {
-        Self { one_in, counted: Mutex::default() }
+    pub(super) fn new(rule: SamplingRule) -> Self {
+        Self { rule, counted: Mutex::default() }
     }
 
     pub(super) fn is_chosen(&self, caller: CallerTrace, random: &mut impl Random) -> bool {
+        let SamplingRule { chosen, of, follows_caller } = self.rule;
         match caller {
-            CallerTrace::Sampled(_) => true,
-            CallerTrace::Unsampled => false,
-            CallerTrace::Undecided => self.one_in > 0 && random.below(self.one_in) == 0,
+            CallerTrace::Sampled(_) if follows_caller => true,
+            CallerTrace::Unsampled if follows_caller => false,
+            _ => chosen > 0 && random.below(of) < chosen,
         }
     }
 
@@ -56,7 +72,7 @@ mod tests {
     #[test]
     fn the_share_applies_to_calls_without_a_decision() {
         let chosen = |one_in, caller| {
-            let (sampler, mut random) = (Sampler::new(one_in), Counting(0));
+            let (sampler, mut random) = (Sampler::new(SamplingRule::one_in(one_in)), Counting(0));
             (0..100).filter(|_| sampler.is_chosen(caller, &mut random)).count()
         };
         assert_eq!([0, 1, 20].map(|one_in| chosen(one_in, CallerTrace::Undecided)), [0, 100, 5]);
@@ -65,7 +81,7 @@ mod tests {
 
     #[test]
     fn each_second_has_a_limit() {
-        let sampler = Sampler::new(1);
+        let sampler = Sampler::new(SamplingRule::one_in(1));
         for second in [0, 1, 7] {
             let admitted = (0..1000).filter(|_| sampler.admit(second)).count();
             assert_eq!(admitted, TRACES_PER_SECOND_MAX as usize);
