@@ -182,7 +182,7 @@ impl Metrics {
             route_hits: counter("rangedb_gateway_route_hits_total", "Routes found in the cache."),
             audit_dropped: counter(
                 "rangedb_gateway_audit_dropped_total",
-                "Refusals that were not written to the audit log, because the disk is slow.",
+                "Refusals and logins that were not written to the audit log, because it is slow or fails.",
             ),
             audit_failing: gauge(
                 "rangedb_gateway_audit_failing",

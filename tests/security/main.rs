@@ -3,6 +3,7 @@
 //! Cases that need no cluster of their own share one, and all of them run even if one fails.
 
 mod attacks;
+mod audit_files;
 mod exhausted;
 mod forged;
 mod internal_ports;
@@ -16,6 +17,7 @@ mod report;
 mod revocation;
 mod rotation;
 mod routes;
+mod saved_files;
 mod settings;
 mod text;
 mod transactions;

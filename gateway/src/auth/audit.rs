@@ -5,13 +5,12 @@
 //! summarised, and old files are removed, so that the log cannot fill the disk. Refusals have a file of their own, so that
 //! they cannot push out the changes.
 
+use super::audit_file::AuditFile;
 use crate::metrics::Metrics;
 use parking_lot::Mutex;
 use serde::Serialize;
-use std::fs::{File, OpenOptions};
-use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::{Path, PathBuf};
+use std::io;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio::sync::{mpsc, oneshot};
@@ -20,9 +19,8 @@ use tokio::sync::{mpsc, oneshot};
 const WAITING_MAX: usize = 1024;
 /// Maximum number of refusals written in a second.
 const REFUSALS_A_SECOND: u32 = 100;
-/// A file is renamed to `.1`, `.2` and so on at this size; `.9` is the last one.
-const FILE_BYTES_MAX: u64 = 64 << 20;
-const OLD_FILES_MAX: u32 = 9;
+/// How long a change waits for a stalled disk before it is refused.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How a call ended, or that it begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -101,15 +99,15 @@ impl AuditLog {
     /// # Errors
     /// The file cannot be written.
     pub fn open(path: &Path) -> io::Result<Self> {
-        let refused = PathBuf::from(format!("{}.refused", path.display()));
-        let mut files = [AuditFile::open(path.to_owned())?, AuditFile::open(refused)?];
+        let mut changes = AuditFile::open(path.to_owned())?;
+        let mut refusals = changes.open_for_refusals()?;
         let (lines, mut waiting) = mpsc::channel::<Line>(WAITING_MAX);
         let run = move || {
             let mut second = Second::default();
             while let Some(Line { event, written }) = waiting.blocking_recv() {
-                let file = &mut files[usize::from(event.is_refusal())];
+                let file = refusals.as_mut().filter(|_| event.is_refusal()).unwrap_or(&mut changes);
                 let result = match second.admit(&event) {
-                    Some(skipped) => file.write(&event, skipped, written.is_some()),
+                    Some(skipped) => write(file, &event, skipped, written.is_some()),
                     None => Ok(()),
                 };
                 if let Some(written) = written {
@@ -147,8 +145,14 @@ impl AuditLog {
         };
         let (written, result) = oneshot::channel();
         let stopped = |()| AuditError("its thread has stopped".to_owned());
-        lines.send(Line { event, written: Some(written) }).await.map_err(|_| stopped(()))?;
-        result.await.map_err(|_| stopped(()))?
+        let writing = async {
+            lines.send(Line { event, written: Some(written) }).await.map_err(|_| stopped(()))?;
+            result.await.map_err(|_| stopped(()))?
+        };
+        tokio::time::timeout(WRITE_TIMEOUT, writing).await.unwrap_or_else(|_| {
+            Metrics::shared().audit_failing.set(1);
+            Err(AuditError("its disk does not respond".to_owned()))
+        })
     }
 }
 
@@ -188,59 +192,31 @@ impl Second {
     }
 }
 
-struct AuditFile {
-    path: PathBuf,
-    file: File,
-    metrics: Arc<Metrics>,
+/// Writes an event to its file, and counts it if it is lost.
+fn write(
+    file: &mut AuditFile,
+    event: &AuditEvent,
+    skipped: u32,
+    is_change: bool,
+) -> Result<(), AuditError> {
+    let result = text_of(event, skipped).and_then(|text| file.append(&text, is_change));
+    let metrics = Metrics::shared();
+    metrics.audit_failing.set(i64::from(result.is_err()));
+    result.map_err(|error| {
+        metrics.audit_dropped.inc_by(u64::from(!is_change));
+        tracing::error!(%error, path = %file.path().display(), "cannot write the audit log");
+        AuditError(error.to_string())
+    })
 }
 
-fn open(path: &Path) -> io::Result<File> {
-    OpenOptions::new().append(true).create(true).mode(0o600).open(path)
-}
-
-impl AuditFile {
-    fn open(path: PathBuf) -> io::Result<Self> {
-        let file = open(&path)?;
-        Ok(Self { path, file, metrics: Metrics::shared() })
+fn text_of(event: &AuditEvent, skipped: u32) -> io::Result<String> {
+    let mut text = String::new();
+    if skipped > 0 {
+        text = format!("{{\"time\":\"{}\",\"skipped_refusals\":{skipped}}}\n", event.time);
     }
-
-    fn write(&mut self, event: &AuditEvent, skipped: u32, sync: bool) -> Result<(), AuditError> {
-        let result = self.try_write(event, skipped, sync);
-        self.metrics.audit_failing.set(i64::from(result.is_err()));
-        result.map_err(|error| {
-            tracing::error!(%error, path = %self.path.display(), "cannot write the audit log");
-            AuditError(error.to_string())
-        })
-    }
-
-    fn try_write(&mut self, event: &AuditEvent, skipped: u32, sync: bool) -> io::Result<()> {
-        if self.file.metadata()?.len() >= FILE_BYTES_MAX {
-            self.rotate()?;
-        } else if !self.path.exists() {
-            // An administrator has moved it away.
-            self.file = open(&self.path)?;
-        }
-        let mut text = String::new();
-        if skipped > 0 {
-            text = format!("{{\"time\":\"{}\",\"skipped_refusals\":{skipped}}}\n", event.time);
-        }
-        text += &serde_json::to_string(event)?;
-        text.push('\n');
-        self.file.write_all(text.as_bytes())?;
-        if sync { self.file.sync_data() } else { Ok(()) }
-    }
-
-    fn rotate(&mut self) -> io::Result<()> {
-        let old = |number: u32| PathBuf::from(format!("{}.{number}", self.path.display()));
-        for number in (1..OLD_FILES_MAX).rev() {
-            if old(number).exists() {
-                std::fs::rename(old(number), old(number + 1))?;
-            }
-        }
-        std::fs::rename(&self.path, old(1))?;
-        self.file = open(&self.path)?;
-        Ok(())
-    }
+    text += &serde_json::to_string(event)?;
+    text.push('\n');
+    Ok(text)
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@
 //! as a whole or refused as a whole.
 
 mod audit;
+mod audit_file;
 mod authorized;
 mod caller;
 mod closed;
