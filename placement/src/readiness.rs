@@ -13,13 +13,18 @@ const PROBE_PERIOD: Duration = Duration::from_millis(100);
 const WATCH_PERIOD: Duration = Duration::from_secs(1);
 /// How long the quorum may fail before a ready member is not ready any more. Longer than an election.
 const FAILURE_TOLERANCE: Duration = Duration::from_secs(3);
+const STALLED: &str = "this member makes no progress: its disk may be full or stalled";
 
 /// Updates `health` by the state of the quorum, until cancelled.
 pub(crate) async fn watch(consensus: Arc<Consensus>, health: Health, stop: CancellationToken) {
     let mut readiness = Readiness::new(health.clone(), FAILURE_TOLERANCE);
     let watching = async {
         loop {
-            let result = if !consensus.is_formed() {
+            let result = if consensus.is_stalled() {
+                // It has lasted for the tolerance already.
+                health.set_not_ready(STALLED);
+                Err(STALLED.to_owned())
+            } else if !consensus.is_formed() {
                 Err("the quorum is not formed yet".to_owned())
             } else if !consensus.has_working_quorum().await {
                 Err(no_quorum(&consensus))

@@ -191,8 +191,10 @@ impl Core {
             (metrics.state == ServerState::Leader, metrics.millis_since_quorum_ack)
         };
         if is_leader {
-            return since_quorum
-                .is_some_and(|ms| Duration::from_millis(ms) < self.tuning.election_timeout_max);
+            return !self.network.watchdog.is_stalled()
+                && since_quorum.is_some_and(|ms| {
+                    Duration::from_millis(ms) < self.tuning.election_timeout_max
+                });
         }
         let message_at = self.leader_contact.lock().message_at;
         message_at.is_some_and(|message_at| message_at.elapsed() < self.tuning.election_timeout_max)

@@ -125,6 +125,12 @@ impl Consensus {
             let (core, cancel) = (Arc::clone(&core), cancel.clone());
             tasks.spawn(async move { levels::run(&core, &cancel).await });
         }
+        {
+            let (core, cancel) = (Arc::clone(&core), cancel.clone());
+            tasks.spawn(async move {
+                cancel.run_until_cancelled(core.network.watchdog.run(&core.raft)).await;
+            });
+        }
         tasks.close();
         let membership_change = tokio::sync::Mutex::new(());
         let stopped = Mutex::new(false);

@@ -35,6 +35,7 @@ mod store;
 mod tuning;
 mod types;
 mod vote_check;
+mod watchdog;
 
 #[cfg(test)]
 pub(crate) mod tests;

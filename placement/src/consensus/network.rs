@@ -5,6 +5,7 @@
 use super::contacts::Contacts;
 use super::identity::Identity;
 use super::types::{Member, RaftError, TypeConfig};
+use super::watchdog::Watchdog;
 use crate::state::StoreId;
 use openraft::error::{InstallSnapshotError, NetworkError, RPCError, RemoteError, Unreachable};
 use openraft::network::{Backoff, RPCOption, RaftNetwork, RaftNetworkFactory};
@@ -39,11 +40,18 @@ pub(super) struct Network {
     security: Security,
     connections: Arc<Mutex<HashMap<String, Channel>>>,
     pub(super) contacts: Arc<Contacts>,
+    pub(super) watchdog: Arc<Watchdog>,
 }
 
 impl Network {
     pub(super) fn new(own: Arc<Identity>, security: Security) -> Self {
-        Self { own, security, connections: Arc::default(), contacts: Arc::default() }
+        Self {
+            own,
+            security,
+            connections: Arc::default(),
+            contacts: Arc::default(),
+            watchdog: Arc::default(),
+        }
     }
 
     pub(super) fn client(
@@ -156,6 +164,9 @@ impl Peer {
         Response: DeserializeOwned,
         E: std::error::Error + DeserializeOwned,
     {
+        if self.network.watchdog.is_stalled() {
+            return Err(self.failed(Status::unavailable("this member makes no progress")));
+        }
         let payload =
             serde_json::to_vec(request).map_err(|error| NetworkError::new(&error))?.into();
         let request = self.network.envelope(self.target, self.member.store_id, payload);

@@ -47,7 +47,9 @@ pub(super) async fn run(core: &Core, cancel: &CancellationToken) {
             () = cancel.cancelled() => return,
             () = tokio::time::sleep(tuning.heartbeat / 4) => {}
         }
-        let Some(configs) = voters(core) else { continue };
+        let Some(configs) = voters(core).filter(|_| !core.network.watchdog.is_stalled()) else {
+            continue;
+        };
         let others: BTreeSet<PlacementId> =
             configs.iter().flatten().copied().filter(|id| *id != core.own.id).collect();
         // The lease that voters granted to the last leader, and a random time, so that not all members campaign at

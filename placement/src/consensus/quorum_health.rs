@@ -4,6 +4,12 @@ use super::handle::Consensus;
 use super::leadership::Leadership;
 
 impl Consensus {
+    /// True if this member has neither stored nor applied anything for seconds, although it should have.
+    #[must_use]
+    pub fn is_stalled(&self) -> bool {
+        self.core.network.watchdog.is_stalled_for_long()
+    }
+
     /// True if placement has a leader whose messages a majority answers. A follower asks the leader, because it also
     /// receives messages from a leader that has lost its majority.
     pub async fn has_working_quorum(&self) -> bool {

@@ -54,6 +54,13 @@ impl SharedState {
         read(&self.applied.read().state)
     }
 
+    /// Keeps the state machine from applying, but not readers from reading, while `wait` runs.
+    #[cfg(test)]
+    pub(super) fn block_apply(&self, wait: impl FnOnce()) {
+        let _guard = self.applied.upgradable_read();
+        wait();
+    }
+
     /// The revision of the applied state, as it grows.
     pub(super) fn revisions(&self) -> watch::Receiver<u64> {
         self.revision.subscribe()

@@ -2,5 +2,6 @@
 
 pub(crate) mod harness;
 mod quorum;
+mod stalls;
 mod stopping;
 mod storage;
