@@ -22,5 +22,6 @@ mod recover;
 mod recover_placement;
 mod replica_reads;
 mod slow_disk;
+mod stalls;
 mod unreachable;
 mod upgrade;

@@ -275,6 +275,12 @@ impl Node {
         &self.settings.listen
     }
 
+    /// True if it runs and is ready.
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        self.server.as_ref().is_some_and(rangedb_storage_node::Server::is_ready)
+    }
+
     async fn start(&mut self) -> Result<()> {
         if self.server.is_some() {
             bail!("it already runs");

@@ -114,6 +114,10 @@ pub trait Engine: Send + Sync {
     /// `Io` if one has failed.
     fn health(&self) -> Result<()>;
 
+    /// How often a write was repeated because the disk is full. It grows while a write waits, and does not block.
+    fn full_disk_retries(&self) -> u64 {
+        0
+    }
     /// The damage that calls have met so far. It does not block.
     fn damage(&self) -> EngineDamage {
         EngineDamage::default()

@@ -29,6 +29,8 @@ pub enum SyncBehaviour {
     Fails,
     /// Takes this long.
     Slow(Duration),
+    /// Does not return until another behaviour is set.
+    Blocked,
 }
 
 /// What a power failure does to unsynced writes.
@@ -315,13 +317,17 @@ impl Handle for FaultHandle {
             return Ok(());
         }
         valid?;
+        while self.disk.state.lock().sync == SyncBehaviour::Blocked {
+            // tidy: it simulates a disk that does not respond.
+            std::thread::sleep(Duration::from_millis(10));
+        }
         let behaviour = {
             let mut state = self.disk.state.lock();
             state.syncs += 1;
             state.sync
         };
         match behaviour {
-            SyncBehaviour::Normal => *undo_log = UndoLog::default(),
+            SyncBehaviour::Normal | SyncBehaviour::Blocked => *undo_log = UndoLog::default(),
             SyncBehaviour::Slow(time) => {
                 // tidy: it simulates a slow disk.
                 std::thread::sleep(time);

@@ -70,8 +70,6 @@ impl DiskMonitor {
         for gauge in [self.store.own_disk(), self.outbox.disk()] {
             gauge.set(state, space.is_exhausted());
         }
-        // The leaders of this node cannot append, so followers must elect others.
-        self.outbox.set_heartbeats_paused(self.log.is_waiting_for_space());
         if state < DiskState::Tight {
             self.log.reserve_space(reserve_bytes / LOG_SPARE_PART);
         }

@@ -12,3 +12,4 @@ pub mod heartbeat;
 pub mod keyspaces;
 pub mod recovery;
 pub mod split;
+pub mod watchdog;

@@ -11,6 +11,7 @@
 //! How far a replica is behind follows from the timestamps that its leader closes once a second
 //! (`docs/closed-timestamps.md`).
 
+use crate::background::watchdog::Stall;
 use crate::service::NodeService;
 use rangedb_multiraft::store::{ReplicaHandle, Store};
 use rangedb_placement_client::TimestampClient;
@@ -118,11 +119,12 @@ fn catch_up_state(replica: &ReplicaHandle, now: Timestamp) -> CatchUpState {
     if replica.leader().is_some() { CatchUpState::Behind } else { CatchUpState::Leaderless }
 }
 
-/// Marks the node as ready once it is registered and has caught up. It stays ready until it stops, even while placement
-/// is unavailable, because reads continue.
+/// Marks the node as ready once it is registered and has caught up. It stays ready until it stops or is stalled, even
+/// while placement is unavailable, because reads continue.
 pub(super) async fn watch(
     replicas: LocalReplicaProgress,
     mut registered: watch::Receiver<bool>,
+    stall: watch::Receiver<Option<Stall>>,
     health: Health,
     reporter: HealthReporter,
     stop: CancellationToken,
@@ -140,9 +142,7 @@ pub(super) async fn watch(
         }
     };
     if stop.run_until_cancelled(ready).await.is_some() {
-        health.set_ready(true);
-        report(&reporter, ServingStatus::Serving).await;
-        stop.cancelled().await;
+        stop.run_until_cancelled(report_stalls(stall, &health, &reporter)).await;
         report(&reporter, ServingStatus::NotServing).await;
     }
 }
@@ -151,6 +151,27 @@ pub(super) async fn watch(
 pub(super) async fn report(reporter: &HealthReporter, status: ServingStatus) {
     for service in ["", <NodeServer<NodeService> as tonic::server::NamedService>::NAME] {
         reporter.set_service_status(service, status).await;
+    }
+}
+
+/// Ends with the watchdog.
+async fn report_stalls(
+    mut stall: watch::Receiver<Option<Stall>>,
+    health: &Health,
+    reporter: &HealthReporter,
+) {
+    loop {
+        let thread = stall.borrow_and_update().map(|stall| stall.thread);
+        if let Some(thread) = thread {
+            health.set_not_ready(format!("{thread} makes no progress"));
+            report(reporter, ServingStatus::NotServing).await;
+        } else {
+            health.set_ready(true);
+            report(reporter, ServingStatus::Serving).await;
+        }
+        if stall.wait_for(|now| now.map(|stall| stall.thread) != thread).await.is_err() {
+            return;
+        }
     }
 }
 

@@ -17,6 +17,7 @@ use crate::background::heartbeat::{
 use crate::background::keyspaces::{KeyspaceManager, KnownRules};
 use crate::background::recovery::{RecoveryExecutor, points};
 use crate::background::split::Splitter;
+use crate::background::watchdog::Watchdog;
 use crate::execution::read;
 use crate::execution::read::{ReadPool, Reader};
 use crate::execution::state::ExecutionStates;
@@ -182,6 +183,16 @@ pub(super) async fn start_parts(
     background.spawn(metrics::sample(store.clone(), engine, background_stop.clone()));
     background
         .spawn(disk_monitor(context, &opened, &connections, &store).run(background_stop.clone()));
+    let (stall, stalled) = watch::channel(None);
+    let watchdog = Watchdog {
+        store: store.clone(),
+        engine: Arc::clone(&opened.engine),
+        log: Arc::clone(&opened.log),
+        pool: Arc::clone(&pool),
+        outbox: Arc::clone(&connections.outbox),
+        stall,
+    };
+    background.spawn(watchdog.run(background_stop.clone()));
     let sender = ClosedTimestampSender::new(
         store.clone(),
         Arc::clone(&states),
@@ -265,12 +276,19 @@ pub(super) async fn start_parts(
         registered,
         heartbeat_stop.clone(),
     );
-    let heartbeat = tokio::spawn(heartbeat.run());
+    let heartbeat = tokio::spawn(heartbeat.with_stall(stalled.clone()).run());
     context.health.set_not_ready("waiting for placement");
     let progress =
         LocalReplicaProgress { store: store.clone(), timestamps: Arc::clone(&timestamps) };
     let (health, stop) = (context.health.clone(), context.stop.clone());
-    background.spawn(readiness::watch(progress, registered_receiver, health, reporter, stop));
+    background.spawn(readiness::watch(
+        progress,
+        registered_receiver,
+        stalled,
+        health,
+        reporter,
+        stop,
+    ));
     Ok(RunningNode {
         opened,
         store,

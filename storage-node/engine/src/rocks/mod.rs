@@ -88,6 +88,7 @@ pub(crate) struct RocksEngine {
     /// The options that the database was opened with. They own its counters.
     counters: Options,
     closed: AtomicBool,
+    full_disk_retries: AtomicU64,
     /// The limit of all compactions together, and the present `max_compaction_bytes`.
     compactions_total_bytes: AtomicU64,
     compaction_bytes_max: AtomicU64,
@@ -117,6 +118,7 @@ impl RocksEngine {
             synced_sequence,
             counters,
             closed: AtomicBool::new(false),
+            full_disk_retries: AtomicU64::new(0),
             compactions_total_bytes: AtomicU64::new(u64::MAX),
             compaction_bytes_max: AtomicU64::new(compaction_size::COMPACTION_BYTES_MAX),
             snapshots: Arc::new(()),
@@ -139,6 +141,7 @@ impl RocksEngine {
                 result => return result,
             }
             self.check_open()?;
+            self.full_disk_retries.fetch_add(1, Ordering::Relaxed);
         }
     }
 
@@ -370,6 +373,10 @@ impl Engine for RocksEngine {
                 self.path.display()
             ),
         })
+    }
+
+    fn full_disk_retries(&self) -> u64 {
+        self.full_disk_retries.load(Ordering::Relaxed)
     }
 
     fn damage(&self) -> EngineDamage {

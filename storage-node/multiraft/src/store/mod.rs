@@ -19,6 +19,7 @@ mod load;
 mod log_compaction;
 mod metrics;
 mod peers;
+mod progress;
 mod quorum_space;
 mod raft_logger;
 mod raft_task;

@@ -10,6 +10,7 @@ use super::load::{self, LoadedReplica};
 use super::log_compaction::LogCompaction;
 use super::metrics::Metrics;
 use super::peers::PeerStates;
+use super::progress::StepCounter;
 use super::raft_task::{RaftTask, RaftTaskSender};
 use super::raft_thread::RaftThread;
 use super::recovery_task::RecoveryPoints;
@@ -50,6 +51,8 @@ pub struct StoreOptions {
 pub struct Threads {
     handles: Mutex<Vec<JoinHandle<()>>>,
     log_compaction: Mutex<Option<LogCompaction>>,
+    /// Of each Raft thread and its apply thread.
+    pub(super) steps: Vec<(StepCounter, StepCounter)>,
 }
 
 impl Threads {
@@ -137,14 +140,19 @@ pub(super) fn assemble(options: StoreOptions) -> Result<StoreParts, StoreError> 
 pub fn start(options: StoreOptions) -> Result<Store, StoreError> {
     let StoreParts { shared, pairs } = assemble(options)?;
     let raft_threads = Arc::clone(shared.raft_threads.get().expect("set by `assemble`"));
+    let steps =
+        pairs.iter().map(|(raft, apply)| (raft.steps.clone(), apply.steps.clone())).collect();
     let mut handles = Vec::with_capacity(2 * pairs.len());
     for (index, (raft_thread, apply)) in pairs.into_iter().enumerate() {
         handles.push(spawn(&shared, format!("apply-{index}"), move || apply.run())?);
         handles.push(spawn(&shared, format!("raft-{index}"), move || raft_thread.run())?);
     }
     let log_compaction = LogCompaction::start(Arc::clone(&shared), Arc::clone(&raft_threads))?;
-    let threads =
-        Threads { handles: Mutex::new(handles), log_compaction: Mutex::new(Some(log_compaction)) };
+    let threads = Threads {
+        handles: Mutex::new(handles),
+        log_compaction: Mutex::new(Some(log_compaction)),
+        steps,
+    };
     Ok(Store { shared, raft_threads, threads: Arc::new(threads) })
 }
 

@@ -55,7 +55,9 @@ impl RaftInbox {
         self.receiver.disk_state_received(from, disk_state(first.disk));
         self.deliver(from, &first.messages)?;
         while let Some(frame) = frames.next().await.transpose()? {
-            self.receiver.frame_received(from);
+            if !frame.is_stalled {
+                self.receiver.frame_received(from);
+            }
             self.receiver.disk_state_received(from, disk_state(frame.disk));
             self.deliver(from, &frame.messages)?;
         }

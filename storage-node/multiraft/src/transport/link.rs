@@ -47,6 +47,8 @@ pub(super) struct PeerLink {
     pub addresses: watch::Receiver<HashMap<NodeId, String>>,
     /// The disk state of this node, which every frame contains.
     pub disk: Arc<SharedDiskState>,
+    /// Whether this node is stalled, which every frame contains.
+    pub is_stalled: Arc<AtomicBool>,
     pub cancel: CancellationToken,
 }
 
@@ -158,6 +160,11 @@ impl PeerLink {
         metrics.connects.inc();
         let connected = Connected::new(&self.peer);
         let frames = frames(Arc::clone(&self.peer), self.identity, self.to, Arc::clone(&self.disk));
+        let is_stalled = Arc::clone(&self.is_stalled);
+        let frames = frames.map(move |frame| wire::RaftMessages {
+            is_stalled: is_stalled.load(Ordering::Relaxed),
+            ..frame
+        });
         let mut client = RaftTransportClient::new(channel);
         let call = client.raft(frames);
         let healthy = tokio::time::sleep(HEALTHY_AFTER);
@@ -229,7 +236,7 @@ fn encode_frame(frame: &[Outbound], from: NodeId, disk: &SharedDiskState) -> wir
     metrics.sent_bytes.inc_by(messages.iter().map(|message| message.message.len() as u64).sum());
     metrics.frame_messages.observe(messages.len() as f64);
     let disk = wire::DiskState::from(disk.state()).into();
-    wire::RaftMessages { hello: None, messages, disk }
+    wire::RaftMessages { messages, disk, ..wire::RaftMessages::default() }
 }
 
 /// The text of an error and its causes: tonic's own text is only `transport error`.

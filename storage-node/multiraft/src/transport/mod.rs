@@ -116,7 +116,7 @@ pub trait RaftReceiver: Send + Sync {
     /// Another node opened a stream: it has restarted, or lost its connection.
     fn stream_opened(&self, from: NodeId);
 
-    /// A frame of another node arrived. Nodes send several frames a second, with or without messages.
+    /// A frame of a node that is not stalled arrived. Nodes send several frames a second, with or without messages.
     fn frame_received(&self, from: NodeId);
 
     /// The disk state of another node, which every frame contains.

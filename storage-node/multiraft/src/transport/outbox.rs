@@ -27,8 +27,8 @@ pub struct Outbox {
     addresses: Arc<AddressBook>,
     /// The disk state of this node, which every frame contains.
     disk: Arc<SharedDiskState>,
-    /// While true, no heartbeats are sent.
-    heartbeats_paused: AtomicBool,
+    /// While true, no heartbeats are sent, and frames with messages do not count as heartbeats.
+    heartbeats_paused: Arc<AtomicBool>,
     links: RwLock<HashMap<NodeId, (Arc<PeerOutbox>, CancellationToken)>>,
     runtime: Handle,
     tasks: TaskTracker,
@@ -50,7 +50,7 @@ impl Outbox {
             queue_bytes_max: usize::try_from(queue_bytes).unwrap_or(usize::MAX),
             addresses,
             disk: Arc::default(),
-            heartbeats_paused: AtomicBool::new(false),
+            heartbeats_paused: Arc::default(),
             links: RwLock::default(),
             runtime,
             tasks: TaskTracker::new(),
@@ -64,8 +64,8 @@ impl Outbox {
         &self.disk
     }
 
-    /// Pauses or resumes the heartbeats. While this node cannot append to its Raft log, heartbeats would keep other
-    /// nodes from waking the quiescent ranges that it leads.
+    /// Pauses or resumes the heartbeats. While this node is stalled or cannot append to its Raft log, heartbeats would
+    /// keep other nodes from waking the quiescent ranges that it leads.
     pub fn set_heartbeats_paused(&self, paused: bool) {
         self.heartbeats_paused.store(paused, Ordering::Relaxed);
     }
@@ -140,6 +140,7 @@ impl Outbox {
             address_book: Arc::clone(&self.addresses),
             addresses: self.addresses.subscribe(),
             disk: Arc::clone(&self.disk),
+            is_stalled: Arc::clone(&self.heartbeats_paused),
             cancel: cancel.clone(),
         };
         self.tasks.spawn_on(link.run(), &self.runtime);

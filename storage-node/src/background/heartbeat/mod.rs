@@ -19,6 +19,7 @@ pub use measure::Meter;
 pub use report::ReplicaStatuses;
 pub use session::{NodeInfo, PlacementLink, PlacementLinkError};
 
+use super::watchdog::Stall;
 use futures::FutureExt as _;
 use measure::Measurements;
 use rangedb_multiraft::snapshot::SendAttempts;
@@ -63,6 +64,7 @@ pub struct Heartbeat {
     peers: PeerStatus,
     /// True while the node is registered with the leader of placement.
     registered: watch::Sender<bool>,
+    stall: watch::Receiver<Option<Stall>>,
     cancel: CancellationToken,
 }
 
@@ -83,7 +85,14 @@ impl Heartbeat {
         registered: watch::Sender<bool>,
         cancel: CancellationToken,
     ) -> Self {
-        Self { link, commands, meter: Arc::new(meter), peers, registered, cancel }
+        let (_, stall) = watch::channel(None);
+        Self { link, commands, meter: Arc::new(meter), peers, registered, stall, cancel }
+    }
+
+    /// Reports a stall as a slow disk, so that placement gives the node no leaderships.
+    #[must_use]
+    pub fn with_stall(self, stall: watch::Receiver<Option<Stall>>) -> Self {
+        Self { stall, ..self }
     }
 
     /// Runs until it is cancelled.
@@ -233,7 +242,7 @@ impl Heartbeat {
         measurements: &Measurements,
     ) -> Result<(), SessionEnd> {
         let halted = self.commands.replicas.halted();
-        let heartbeat = wire::Heartbeat {
+        let mut heartbeat = wire::Heartbeat {
             halted: halted.into_iter().map(report::halted).collect(),
             damage: self.commands.replicas.damage(),
             peers: self.peers.reachability.last_results(),
@@ -243,6 +252,9 @@ impl Heartbeat {
             keyspaces: report::keyspaces(&self.commands.keyspaces),
             ..builder.build(&*self.commands.replicas, measurements)
         };
+        let stalled = self.stall.borrow().map_or(0, |stall| stall.length.as_micros());
+        let stalled = u64::try_from(stalled).unwrap_or(u64::MAX);
+        heartbeat.disk_sync_micros = heartbeat.disk_sync_micros.max(stalled);
         metrics::HEARTBEATS.inc();
         self.send(session, Report::Heartbeat(heartbeat)).await
     }

@@ -9,6 +9,8 @@ use crossbeam_channel::{Receiver, Sender, TrySendError};
 use parking_lot::Mutex;
 use rangedb_service::traces::{self, TraceContext, TraceSpan};
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::Instant;
 use tokio::sync::oneshot;
@@ -31,6 +33,7 @@ pub struct ReadPool {
     /// `None` once stopped.
     queue: Mutex<Option<Sender<Queued>>>,
     threads: Mutex<Vec<JoinHandle<()>>>,
+    jobs_begun: Arc<AtomicU64>,
 }
 
 impl ReadPool {
@@ -41,15 +44,23 @@ impl ReadPool {
     pub fn start(threads: usize) -> std::io::Result<Self> {
         let count = threads.max(1);
         let (queue, jobs) = crossbeam_channel::bounded(count * QUEUED_PER_THREAD_MAX);
+        let jobs_begun = Arc::new(AtomicU64::new(0));
         let threads = (0..count)
             .map(|number| {
-                let jobs = jobs.clone();
+                let (jobs, begun) = (jobs.clone(), Arc::clone(&jobs_begun));
                 std::thread::Builder::new()
                     .name(format!("read-{number}"))
-                    .spawn(move || work(&jobs))
+                    .spawn(move || work(&jobs, &begun))
             })
             .collect::<Result<_, _>>()?;
-        Ok(Self { queue: Mutex::new(Some(queue)), threads: Mutex::new(threads) })
+        Ok(Self { queue: Mutex::new(Some(queue)), threads: Mutex::new(threads), jobs_begun })
+    }
+
+    /// The number of jobs that the threads have begun; `None` while no job waits.
+    #[must_use]
+    pub fn progress(&self) -> Option<u64> {
+        let has_work = self.queue.lock().as_ref().is_some_and(|queue| !queue.is_empty());
+        has_work.then(|| self.jobs_begun.load(Ordering::Relaxed))
     }
 
     /// Queues a job.
@@ -109,8 +120,9 @@ impl Drop for ReadPool {
     }
 }
 
-fn work(jobs: &Receiver<Queued>) {
+fn work(jobs: &Receiver<Queued>, begun: &AtomicU64) {
     for queued in jobs {
+        begun.fetch_add(1, Ordering::Relaxed);
         metrics::POOL_QUEUED.set(i64::try_from(jobs.len()).unwrap_or(i64::MAX));
         metrics::POOL_WAIT.observe(queued.since.elapsed().as_secs_f64());
         drop(queued.waiting);

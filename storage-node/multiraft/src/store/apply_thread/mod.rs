@@ -10,10 +10,11 @@ mod replace;
 use super::apply_task::ApplyTask;
 use super::consistency_checks::{ChecksumResult, ComputedChecksum};
 use super::handle::ReplicaHandle;
+use super::progress::{IDLE_STEP, StepCounter};
 use super::raft_task::{AppliedNotice, RaftTask, RaftTaskSender};
 use super::shared::Shared;
 use super::{IdMap, range_state};
-use crossbeam_channel::Receiver;
+use crossbeam_channel::{Receiver, RecvTimeoutError};
 use merges::StalledMerges;
 use raft::eraftpb::{ConfChangeV2, Entry};
 use rangedb_engine::{Durability, Engine, WriteBatch};
@@ -80,6 +81,7 @@ pub struct ApplyThread {
     batch: WriteBatch,
     answers: Answers,
     effects: IdMap<RangeId, BatchEffects>,
+    pub(super) steps: StepCounter,
 }
 
 impl ApplyThread {
@@ -99,6 +101,7 @@ impl ApplyThread {
             batch: WriteBatch::new(),
             answers: Vec::new(),
             effects: IdMap::default(),
+            steps: StepCounter::default(),
         }
     }
 
@@ -107,7 +110,13 @@ impl ApplyThread {
     /// # Errors
     /// A description of the failure.
     pub fn run(mut self) -> Result<(), String> {
-        while let Ok(task) = self.tasks.recv() {
+        loop {
+            self.steps.step();
+            let task = match self.tasks.recv_timeout(IDLE_STEP) {
+                Ok(task) => task,
+                Err(RecvTimeoutError::Timeout) => continue,
+                Err(RecvTimeoutError::Disconnected) => return Ok(()),
+            };
             if !self.handle(task)? {
                 return Ok(());
             }
@@ -123,11 +132,11 @@ impl ApplyThread {
             }
             self.write()?;
         }
-        Ok(())
     }
 
     /// False after `Stop`.
     pub(super) fn handle(&mut self, task: ApplyTask) -> Result<bool, String> {
+        self.steps.step();
         match task {
             ApplyTask::Register { applier, handle } => {
                 self.write()?;

@@ -13,6 +13,7 @@ mod splits;
 
 use super::apply_task::ApplyTask;
 use super::metrics::Metrics;
+use super::progress::{IDLE_STEP, StepCounter};
 use super::raft_task::{AppliedNotice, RaftTask, RaftTaskSender};
 use super::shared::Shared;
 use super::{IdMap, IdSet, retention};
@@ -48,6 +49,7 @@ pub struct RaftThread {
     pending_votes: PendingVotes,
     active_replicas: ActiveReplicas,
     outbound: Vec<Outbound>,
+    pub(super) steps: StepCounter,
 }
 
 impl RaftThread {
@@ -68,6 +70,7 @@ impl RaftThread {
             pending_votes: PendingVotes::default(),
             active_replicas: ActiveReplicas::default(),
             outbound: Vec::new(),
+            steps: StepCounter::default(),
         }
     }
 
@@ -79,8 +82,9 @@ impl RaftThread {
         let tick = self.shared.settings.replica.tick;
         let mut next_tick = self.shared.clock.now() + tick;
         loop {
+            self.steps.step();
             let now = self.shared.clock.now();
-            if !self.drain(next_tick.since(now))? {
+            if !self.drain(next_tick.since(now).min(IDLE_STEP))? {
                 self.stop();
                 return Ok(());
             }
@@ -110,6 +114,7 @@ impl RaftThread {
                 return Ok(false);
             }
             self.handle(task)?;
+            self.steps.step();
             taken += 1;
             next = if taken < DRAIN_MAX { self.inbox.try_recv().ok() } else { None };
             if next.is_none() && taken < GATHER_TASKS && gathered < GATHER_YIELDS {
@@ -235,6 +240,7 @@ impl RaftThread {
         let mut sync = false;
         let mut written = Vec::with_capacity(check_ready.len());
         for range_id in check_ready {
+            self.steps.step();
             let Some(driver) = self.replicas.get_mut(&range_id) else { continue };
             if !driver.core.is_quiescent() {
                 self.active_replicas.add_active(range_id);

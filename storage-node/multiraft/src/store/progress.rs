@@ -1,0 +1,64 @@
+//! Whether the threads of the store make progress, and the transfer of leaderships while one does not. Must not know:
+//! when a thread counts as stalled.
+
+use super::{Store, thread_index};
+use rangedb_types::{DiskState, ReplicaRole};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+/// A thread without work takes a step after this time, so that it differs from a stalled one.
+pub(super) const IDLE_STEP: Duration = Duration::from_millis(250);
+
+/// Counts the steps of one thread. Clones share the count.
+#[derive(Clone, Default)]
+pub(super) struct StepCounter(Arc<AtomicU64>);
+
+impl StepCounter {
+    /// Only the thread itself calls this.
+    pub(super) fn step(&self) {
+        self.0.store(self.get().wrapping_add(1), Ordering::Relaxed);
+    }
+
+    fn get(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+impl Store {
+    /// The steps that each Raft thread and its apply thread have taken. Both grow several times a second.
+    #[must_use]
+    pub fn thread_steps(&self) -> Vec<(u64, u64)> {
+        self.threads.steps.iter().map(|(raft, apply)| (raft.get(), apply.get())).collect()
+    }
+
+    /// The time after which followers replace a silent leader.
+    #[must_use]
+    pub fn election_timeout(&self) -> Duration {
+        self.shared.settings.replica.election_timeout()
+    }
+
+    /// Transfers leaderships to voters that have caught up, and whose nodes are not stalled. Leaves out the ranges of
+    /// these Raft threads, which would execute the transfers only when they are no longer needed.
+    pub fn transfer_leaders_from_stalled_node(&self, stalled_raft_threads: &[usize]) {
+        let (now, limit) = (self.now(), self.election_timeout());
+        let mut working = self.shared.peers.activity();
+        working.retain(|peer| now.since(peer.at) <= limit);
+        for status in self.statuses().iter().filter(|status| status.is_leader) {
+            let range = &status.descriptor;
+            if stalled_raft_threads.contains(&thread_index(range.range_id, self.raft_threads.len()))
+            {
+                continue;
+            }
+            let candidates = range.replicas.iter().filter(|member| {
+                member.role == ReplicaRole::Voter
+                    && status.caught_up.contains(&member.replica_id)
+                    && working.iter().any(|peer| peer.node_id == member.node_id)
+            });
+            let best = candidates.min_by_key(|it| self.disk_of(it.node_id) >= DiskState::Full);
+            if let Some(target) = best {
+                self.transfer_leader(range.range_id, range.epoch, target.replica_id);
+            }
+        }
+    }
+}
