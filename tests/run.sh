@@ -78,7 +78,7 @@ case $part in
     rounds)
         build_tests dev
         RANGEDB_TEST_ROUNDS=${RANGEDB_TEST_ROUNDS:-20} run_long '(binary(faults) & test(/^(kills|placement|power)::/))
-            | (binary(released) & test(killed))'
+            | (binary(faults) & test(a_copied_folder_of)) | (binary(released) & test(killed))'
         ;;
     load)
         build_tests long

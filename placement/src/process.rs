@@ -168,6 +168,8 @@ async fn start_member(
         id,
         peers,
         advertise,
+        listen: grpc_address.to_string(),
+        is_dev: settings.is_dev,
         security: security.clone(),
         data_dir,
         tuning,
@@ -231,7 +233,9 @@ fn grpc_services(services: &Services, consensus: &Consensus, memory: CallMemory)
         .add_service(services.admin_server())
         .add_service(services.backups_server());
     // Messages between members are not limited, so that other calls cannot block them.
-    continue_traces(calls::limit(limited, limits)).add_service(consensus.grpc_service())
+    continue_traces(calls::limit(limited, limits))
+        .add_service(consensus.grpc_service())
+        .add_service(consensus.folder_check().grpc_service())
 }
 
 fn serve_grpc(

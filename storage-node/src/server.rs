@@ -3,6 +3,7 @@
 //! Owns: the order in which the parts start and stop. Must not know: what they do. Invariants: no part of Raft runs
 //! before the node has its id; a store that has failed serves nothing; the engine is always closed at the end.
 
+mod folder_check;
 mod inspection;
 mod metrics;
 mod open;
@@ -15,6 +16,7 @@ use crate::settings::ClusterSettings;
 use crate::settings::{InvalidSettings, Settings};
 use open::{Opened, open};
 use rangedb_engine::EngineError;
+use rangedb_folder_check::FolderCheck;
 use rangedb_multiraft::snapshot::RecoverError;
 use rangedb_multiraft::store::StoreError;
 use rangedb_placement_client::PlacementClient;
@@ -98,6 +100,7 @@ struct Context {
     health: Health,
     placement: Arc<PlacementClient>,
     info: NodeInfo,
+    folder_check: Arc<FolderCheck>,
     cluster_settings: watch::Sender<ClusterSettings>,
     /// Cancelled when damage can only be repaired by a restart.
     restart: CancellationToken,
@@ -149,14 +152,12 @@ pub async fn start_at(
     let (certs_dir, insecure) = (settings.certs_dir.as_deref(), settings.insecure);
     let addresses = [grpc_address, http_address];
     let security = security::open(certs_dir, insecure, ProcessKind::StorageNode, &addresses)?;
-    let locality = settings.locality()?;
-    let info = NodeInfo {
-        address: settings.advertised(grpc_address)?,
-        region: locality.region,
-        zone: locality.zone,
-        rack: locality.rack,
-    };
+    let (locality, address) = (settings.locality()?, settings.advertised(grpc_address)?);
     let opened = open(&settings, supported, open_log).await?;
+    let folder_check =
+        folder_check::open(&opened, &settings, &security, &address, grpc_address).await?;
+    let (region, zone, rack) = (locality.region, locality.zone, locality.rack);
+    let info = NodeInfo { address, region, zone, rack, metadata: folder_check.metadata() };
     let cluster_id = opened.data_dir.cluster_id();
     let placement =
         PlacementClient::with_security(settings.placement.clone(), cluster_id, security.clone());
@@ -173,6 +174,7 @@ pub async fn start_at(
         settings,
         security: security.clone(),
         info,
+        folder_check,
         cluster_settings,
     };
     let (health, stop) = (context.health.clone(), context.stop.clone());
@@ -243,6 +245,7 @@ async fn run_until_stopped(
             None
         }
         reason = running.failed() => Some(reason),
+        refusal = context.folder_check.refused() => Some(refusal.to_string()),
     };
     if let Some(reason) = reason {
         // At most once for each file, because the next start knows it.

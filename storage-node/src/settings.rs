@@ -54,6 +54,9 @@ pub struct Settings {
     /// Resident memory of the whole process, if it runs more than this node. Set by that process, not by users.
     #[serde(skip)]
     pub process_memory_limit: Option<Bytes>,
+    /// True within `rangedb-cli dev`, where the whole cluster is one process. Set by that process, not by users.
+    #[serde(skip)]
+    pub is_dev: bool,
     /// Memory for blocks of data read from disk. Default: a quarter of `memory_limit`.
     pub block_cache: Option<Bytes>,
     /// Memory for writes that are not in files yet: of one column family, and of all together. Default: shares of
@@ -104,6 +107,7 @@ impl Default for Settings {
             disk_capacity: Bytes(0),
             memory_limit: None,
             process_memory_limit: None,
+            is_dev: false,
             block_cache: None,
             write_buffer: None,
             write_buffer_total: None,

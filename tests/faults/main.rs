@@ -5,6 +5,7 @@
 
 mod catch_up;
 mod clocks;
+mod copied_folders;
 mod damage;
 mod damage_cluster;
 mod disk_states;

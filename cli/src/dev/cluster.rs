@@ -162,6 +162,7 @@ async fn start_node(
         advertise: None,
         memory_limit: settings.storage_node.memory_limit.or(shares.node),
         process_memory_limit: Some(Bytes(shares.usage.limit().bytes())),
+        is_dev: true,
         ..settings.storage_node.clone()
     })
     .await

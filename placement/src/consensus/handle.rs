@@ -14,13 +14,14 @@ use super::state_machine::{OpenError, StateMachine};
 use super::store::Store;
 use super::tuning::{MEMBERS_MAX, Tuning};
 use super::types::Raft;
-use super::{formation, levels, metadata_sync, pre_vote};
+use super::{folder_check, formation, levels, metadata_sync, pre_vote};
 use crate::state::{Command, Response, State, StoreId};
 use openraft::error::Fatal;
 use parking_lot::Mutex;
+use rangedb_folder_check::{FolderCheck, FolderCheckOptions};
 use rangedb_proto::internal::v1::consensus_server::ConsensusServer;
 use rangedb_service::DataDir;
-use rangedb_service::grpc::{self, Security};
+use rangedb_service::grpc::{self, ProcessKind, Security};
 use rangedb_types::{NodeId, PlacementId, SupportedLevels, WallClock};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -40,6 +41,10 @@ pub struct Options {
     pub peers: BTreeMap<PlacementId, String>,
     /// The address at which other members reach this one. It takes precedence over its own entry in `peers`.
     pub advertise: String,
+    /// The address on which it listens, for messages.
+    pub listen: String,
+    /// [`crate::Settings::is_dev`].
+    pub is_dev: bool,
     /// For connections to the other members.
     pub security: Security,
     pub data_dir: Arc<DataDir>,
@@ -70,15 +75,25 @@ impl Consensus {
     /// # Errors
     /// `StartError`, in one line that says what to do.
     pub async fn start(options: Options) -> Result<Arc<Self>, StartError> {
-        let Options { id, mut peers, advertise, security, data_dir, tuning, wall, cancel } =
-            options;
+        let Options {
+            id,
+            mut peers,
+            advertise,
+            listen,
+            is_dev,
+            security,
+            data_dir,
+            tuning,
+            wall,
+            cancel,
+        } = options;
         check_peers(id, &peers)?;
-        peers.insert(id, advertise);
+        peers.insert(id, advertise.clone());
         let config = Arc::new(tuning.config()?);
         data_dir.set_node_id(NodeId(id.get()))?;
         let path = data_dir.private_dir(super::DATABASE_DIR)?;
         let had_cluster = data_dir.cluster_id().is_some();
-        let own = Arc::new(Identity::new(id, peers, data_dir));
+        let own = Arc::new(Identity::new(id, peers, Arc::clone(&data_dir)));
         let store_id = own.store_id;
         let supported = own.levels().supported();
         let opened = tokio::task::spawn_blocking(move || {
@@ -87,7 +102,18 @@ impl Consensus {
         let (store, machine) =
             opened.await.map_err(|error| StartError::Raft(error.to_string()))??;
         let shared = machine.shared();
-        let network = Network::new(Arc::clone(&own), security);
+        let folder_check = FolderCheckOptions {
+            kind: ProcessKind::Placement,
+            address: advertise,
+            listen,
+            security: security.clone(),
+            is_enabled: !is_dev,
+        };
+        let network = Network::new(
+            Arc::clone(&own),
+            security,
+            FolderCheck::open(&data_dir, folder_check).await?,
+        );
         let newest_vote = NewestVote::default();
         let log = LogStore::new(store.clone(), id, newest_vote.clone());
         let raft = Raft::new(id, config, network.clone(), log, machine).await;
@@ -104,6 +130,10 @@ impl Consensus {
         {
             let (core, cancel) = (Arc::clone(&core), cancel.clone());
             tasks.spawn(async move { publish_leadership(&core, &publish, &cancel).await });
+        }
+        {
+            let (core, cancel) = (Arc::clone(&core), cancel.clone());
+            tasks.spawn(async move { folder_check::run(&core, &cancel).await });
         }
         {
             let (core, cancel) = (Arc::clone(&core), cancel.clone());
@@ -153,6 +183,12 @@ impl Consensus {
         ConsensusServer::new(Service::new(core, wall, self.cancel.clone()))
             .max_decoding_message_size(grpc::MESSAGE_BYTES_MAX)
             .max_encoding_message_size(grpc::MESSAGE_BYTES_MAX)
+    }
+
+    /// The folder check of this member. The process's gRPC server must serve its service, too.
+    #[must_use]
+    pub fn folder_check(&self) -> &Arc<FolderCheck> {
+        &self.core.network.folder_check
     }
 
     /// Executes a command through the quorum. Check `State::would_change` first: a command without effect still takes a

@@ -11,6 +11,7 @@ mod confirm;
 mod contacts;
 mod core;
 mod error;
+mod folder_check;
 mod formation;
 mod founding;
 mod handle;

@@ -14,6 +14,7 @@ use openraft::raft::{
     VoteRequest, VoteResponse,
 };
 use parking_lot::Mutex;
+use rangedb_folder_check::FolderCheck;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::consensus_client::ConsensusClient;
 use rangedb_service::grpc::{self, ProcessKind, Security};
@@ -41,17 +42,28 @@ pub(super) struct Network {
     connections: Arc<Mutex<HashMap<String, Channel>>>,
     pub(super) contacts: Arc<Contacts>,
     pub(super) watchdog: Arc<Watchdog>,
+    pub(super) folder_check: Arc<FolderCheck>,
 }
 
 impl Network {
-    pub(super) fn new(own: Arc<Identity>, security: Security) -> Self {
+    pub(super) fn new(
+        own: Arc<Identity>,
+        security: Security,
+        folder_check: Arc<FolderCheck>,
+    ) -> Self {
         Self {
             own,
             security,
             connections: Arc::default(),
             contacts: Arc::default(),
             watchdog: Arc::default(),
+            folder_check,
         }
+    }
+
+    /// A call that names the incarnation of this member.
+    pub(super) fn request<T>(&self, message: T) -> tonic::Request<T> {
+        tonic::Request::from_parts(self.folder_check.metadata(), Default::default(), message)
     }
 
     pub(super) fn client(
@@ -170,6 +182,7 @@ impl Peer {
         let payload =
             serde_json::to_vec(request).map_err(|error| NetworkError::new(&error))?.into();
         let request = self.network.envelope(self.target, self.member.store_id, payload);
+        let request = self.network.request(request);
         let mut client =
             self.network.client(&self.address).map_err(|error| Unreachable::new(&error))?;
         self.network.contacts.sent(self.target, Instant::now());
@@ -178,7 +191,8 @@ impl Peer {
             Call::Vote => client.vote(request).await,
             Call::Snapshot => client.install_snapshot(request).await,
         };
-        let answer = answer.map_err(|status| self.failed(status))?.into_inner();
+        let (metadata, answer, _) = answer.map_err(|status| self.failed(status))?.into_parts();
+        self.network.folder_check.check_sender(&metadata).map_err(|status| self.failed(status))?;
         self.network.contacts.answered(self.target, Instant::now());
         self.refused.store(false, Ordering::Relaxed);
         let result: Result<Response, RaftError<E>> =

@@ -38,6 +38,9 @@ fn voters(core: &Core) -> Option<Vec<BTreeSet<PlacementId>>> {
 
 /// Starts elections when there is no leader, until cancelled.
 pub(super) async fn run(core: &Core, cancel: &CancellationToken) {
+    let Some(()) = cancel.run_until_cancelled(core.network.folder_check.admitted()).await else {
+        return;
+    };
     let tuning = &core.tuning;
     let spread = tuning.election_timeout_max.saturating_sub(tuning.election_timeout_min);
     let mut jitter = SystemRandom.jitter(spread);

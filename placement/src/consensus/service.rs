@@ -53,7 +53,8 @@ impl Service {
         &self,
         request: Request<wire::ConsensusRequest>,
     ) -> Result<T, Status> {
-        let request = request.into_inner();
+        let (metadata, _, request) = request.into_parts();
+        self.core.network.folder_check.check_call(&metadata).await?;
         self.check_envelope(&request).await?;
         serde_json::from_slice(&request.payload)
             .map_err(|error| Status::invalid_argument(format!("malformed message: {error}")))
@@ -84,7 +85,12 @@ impl Service {
             .map_err(|error| Status::internal(format!("the response cannot be encoded: {error}")))?
             .into();
         let store_id = self.core.own.store_id.to_string();
-        Ok(Response::new(wire::ConsensusResponse { payload, store_id }))
+        Ok(self.response(wire::ConsensusResponse { payload, store_id }))
+    }
+
+    /// A response that names the incarnation of this member.
+    fn response<T>(&self, message: T) -> Response<T> {
+        Response::from_parts(self.core.network.folder_check.metadata(), message, Default::default())
     }
 
     async fn receive(
@@ -156,7 +162,8 @@ impl ConsensusService for Service {
         &self,
         request: Request<Incoming<wire::VoteCheckRequest>>,
     ) -> Result<Response<Self::VoteCheckStream>, Status> {
-        let mut requests = request.into_inner();
+        let (metadata, _, mut requests) = request.into_parts();
+        self.core.network.folder_check.check_call(&metadata).await?;
         let first = requests.message().await?;
         let first = first.ok_or_else(|| Status::invalid_argument("the stream is empty"))?;
         let envelope = first.envelope.as_ref();
@@ -166,7 +173,7 @@ impl ConsensusService for Service {
         let rounds = requests.map_ok(|request| request.round);
         let rounds = stream::once(ready(Ok(first.round))).chain(rounds);
         let answers = rounds.map_ok(move |round| newest_vote.response(round));
-        Ok(Response::new(answers.take_until(self.cancel.clone().cancelled_owned()).boxed()))
+        Ok(self.response(answers.take_until(self.cancel.clone().cancelled_owned()).boxed()))
     }
 
     async fn probe(

@@ -163,16 +163,22 @@ impl VoteChecker {
         let envelope = self.core.network.envelope(id, store_id, Default::default());
         let first = wire::VoteCheckRequest { envelope: Some(envelope), round: 0 };
         let outgoing = futures::stream::iter([first]).chain(ReceiverStream::new(queue));
-        let responses = self.responses.clone();
+        let outgoing = self.core.network.request(outgoing);
+        let (responses, folder_check) =
+            (self.responses.clone(), Arc::clone(&self.core.network.folder_check));
         self.readers.spawn(async move {
-            let stream = match client.vote_check(outgoing).await {
-                Ok(response) => response.into_inner(),
+            let (metadata, stream, _) = match client.vote_check(outgoing).await {
+                Ok(response) => response.into_parts(),
                 Err(status) => {
                     tracing::debug!(member = %id, %status, "a placement member refused vote checks");
                     return;
                 }
             };
-            forward(id, stream, &responses).await;
+            tokio::select! {
+                biased;
+                _ = folder_check.sender_superseded(&metadata) => {}
+                () = forward(id, stream, &responses) => {}
+            }
         });
         let opened_at = Instant::now();
         self.streams.insert(id, MemberStream { address, store_id, requests, opened_at });

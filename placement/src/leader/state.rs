@@ -17,7 +17,7 @@ use rangedb_types::{
     ClusterLevels, FeatureLevel, MonotonicClock, MonotonicTime, NodeId, RangeDescriptor, RangeId,
     SystemClock,
 };
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
@@ -34,6 +34,8 @@ pub struct LeaderState {
     pub(super) since: MonotonicTime,
     /// [`crate::Settings::is_dev`].
     pub(super) is_dev: bool,
+    /// The nodes that have registered in this term. Only kept within `dev`.
+    registered: Mutex<BTreeSet<u64>>,
     pub(super) gateways: Mutex<Gateways>,
     pub(super) view: Mutex<View>,
     pub(super) sessions: Mutex<Sessions>,
@@ -64,13 +66,17 @@ impl LeaderState {
         is_dev: bool,
         ended: CancellationToken,
     ) -> Self {
-        let (config, addresses) = config_and_addresses(&consensus);
+        let (config, mut addresses) = config_and_addresses(&consensus);
+        if is_dev {
+            addresses.nodes.clear();
+        }
         let levels = consensus.read(|state| state.levels());
         Self {
             consensus,
             clock,
             since: now,
             is_dev,
+            registered: Mutex::default(),
             gateways: Mutex::default(),
             view: Mutex::new(View::new(now)),
             sessions: Mutex::default(),
@@ -193,6 +199,9 @@ impl LeaderState {
 
     /// Begins the session of a node that has registered.
     pub fn open_session(&self, node_id: NodeId, commands: CommandSender) -> Session {
+        if self.is_dev {
+            self.registered.lock().insert(node_id.get());
+        }
         // The registration may have changed the node's address.
         self.publish_changes();
         let session = self.sessions.lock().open(node_id, commands, self.ended.child_token());
@@ -274,7 +283,12 @@ impl LeaderState {
     /// rules of key spaces.
     pub(super) fn publish_changes(&self) {
         self.publish_keyspaces();
-        let (config, addresses) = config_and_addresses(&self.consensus);
+        let (config, mut addresses) = config_and_addresses(&self.consensus);
+        // The stored addresses of a copied `dev` folder may be those of its running original.
+        let registered = self.is_dev.then(|| self.registered.lock());
+        if let Some(registered) = &registered {
+            addresses.nodes.retain(|node| registered.contains(&node.node_id));
+        }
         let levels = self.consensus.read(|state| state.levels());
         self.levels.send_if_modified(|published| {
             let raised = levels.target > published.target || levels.active > published.active;

@@ -81,6 +81,7 @@ impl Placement for Services {
         request: Request<Streaming<wire::NodeReport>>,
     ) -> Result<Response<Self::NodeSessionStream>, Status> {
         let leader = self.leader_state()?;
+        self.consensus.folder_check().check_sender(request.metadata())?;
         let (outgoing, commands) = mpsc::channel(COMMANDS_MAX);
         let services = self.clone();
         let reports = request.into_inner();

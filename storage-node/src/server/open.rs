@@ -71,7 +71,12 @@ fn open_blocking(
     let log = open_log(&data_dir.private_dir(LOG_DIR)?, &settings.raft_log)?;
     let log = Arc::new(CachedLog::new(log, memory.log_cache));
     data_dir.private_dir(SNAPSHOT_DIR)?;
-    let addresses = known_addresses::load(data_dir.path());
+    // The stored addresses of a copied `dev` folder may be those of its running original.
+    let addresses = if settings.is_dev {
+        KnownAddresses::default()
+    } else {
+        known_addresses::load(data_dir.path())
+    };
     let disk = Arc::new(disk_monitor::release_reserve(data_dir.path()));
     Ok(Opened { data_dir, engine, log, disk, write_buffer_bytes: memory.write_buffer, addresses })
 }

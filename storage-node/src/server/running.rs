@@ -2,7 +2,7 @@
 
 use super::open::{ENGINE_DIR, LOG_DIR, Opened, SNAPSHOT_DIR};
 use super::readiness::{self, LocalReplicaProgress};
-use super::{Context, StartError, inspection, metrics};
+use super::{Context, StartError, folder_check, inspection, metrics};
 use crate::background::closed_timestamps::ClosedTimestampSender;
 use crate::background::damage::DamageTasks;
 use crate::background::deadlock::{Detector, DetectorClient, WaitForReporter};
@@ -31,9 +31,7 @@ use rangedb_multiraft::removals;
 use rangedb_multiraft::service::{RaftTransportService, raft_transport_service};
 use rangedb_multiraft::snapshot::{self, SnapshotInbox, SnapshotOptions, SnapshotWorker};
 use rangedb_multiraft::store::{Store, StoreOptions};
-use rangedb_multiraft::transport::{
-    AddressBook, NodeIdentity, Outbox, ReachabilityChecker, known_addresses,
-};
+use rangedb_multiraft::transport::{AddressBook, NodeIdentity, Outbox, ReachabilityChecker};
 use rangedb_placement_client::TimestampClient;
 use rangedb_proto::internal::v1::node_server::NodeServer;
 use rangedb_proto::internal::v1::raft_transport_server::RaftTransportServer;
@@ -163,12 +161,6 @@ pub(super) async fn start_parts(
         (requests.clone(), requests_stop.clone()),
         Admission::new(&context.settings.memory()?),
     );
-    background.spawn(known_addresses::persist_changes(
-        &connections.addresses,
-        context.placement.members(),
-        opened.data_dir.path().to_owned(),
-        background_stop.clone(),
-    ));
     background.spawn(Arc::clone(&connections.reachability).run(
         connections.identity,
         Arc::clone(&connections.addresses),
@@ -237,7 +229,9 @@ pub(super) async fn start_parts(
         .max_decoding_message_size(grpc::MESSAGE_BYTES_MAX)
         .max_encoding_message_size(grpc::MESSAGE_BYTES_MAX);
     let node = InterceptedService::new(node, admission(connections.identity));
-    let services = Routes::new(node).add_service(raft).add_service(health_service);
+    let services = context.folder_check.guard(Routes::new(node).add_service(raft));
+    let services =
+        services.add_service(context.folder_check.grpc_service()).add_service(health_service);
     let security = context.security.clone();
     let (address, own) = (context.info.address.clone(), connections.identity.destination());
     let inspector = Inspector::new(address, &context.settings, context.health.clone());
@@ -276,7 +270,9 @@ pub(super) async fn start_parts(
         registered,
         heartbeat_stop.clone(),
     );
-    let heartbeat = tokio::spawn(heartbeat.with_stall(stalled.clone()).run());
+    let heartbeat = heartbeat.with_stall(stalled.clone());
+    let (book, tasks) = (&connections.addresses, (&background, &background_stop));
+    let heartbeat = tokio::spawn(folder_check::start(context, &opened, book, heartbeat, tasks));
     context.health.set_not_ready("waiting for placement");
     let progress =
         LocalReplicaProgress { store: store.clone(), timestamps: Arc::clone(&timestamps) };
@@ -377,8 +373,8 @@ fn connections(context: &Context, opened: &Opened) -> Result<PeerConnections, St
         cluster_id: opened.data_dir.cluster_id().expect("set before the node's id"),
         node_id: opened.data_dir.node_id().expect("the caller waits for the id"),
     };
-    let addresses = Arc::new(AddressBook::with_security(context.security.clone()));
-    addresses.set(opened.addresses.nodes.clone());
+    let addresses = AddressBook::with_security(context.security.clone());
+    let addresses = Arc::new(addresses.with_stream_metadata(context.folder_check.metadata()));
     let runtime = Handle::current();
     let queue_bytes = context.settings.memory()?.outbox;
     let outbox = Outbox::new(identity, queue_bytes, Arc::clone(&addresses), runtime.clone());

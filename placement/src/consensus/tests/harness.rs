@@ -106,6 +106,8 @@ impl Quorum {
             id: PlacementId(id),
             peers,
             advertise: address.clone(),
+            listen: address.clone(),
+            is_dev: false,
             security: grpc::Security::default(),
             data_dir,
             tuning: tuning(),
@@ -119,6 +121,7 @@ impl Quorum {
         };
         let service = consensus.grpc_service();
         let serving = grpc::server_builder().add_service(service);
+        let serving = serving.add_service(consensus.folder_check().grpc_service());
         let serving = grpc::serve(serving, listener, cancel.clone());
         let server = tokio::spawn(async move { serving.await.unwrap() });
         self.running.insert(id, Running { consensus, cancel, server });

@@ -4,12 +4,14 @@ use rangedb_service::grpc::{self, Endpoint, InvalidAddress, ProcessKind, Securit
 use rangedb_types::NodeId;
 use std::collections::HashMap;
 use tokio::sync::watch;
+use tonic::metadata::MetadataMap;
 
 /// The addresses (`HOST:PORT`) of the nodes; changes can be subscribed to.
 #[derive(Debug)]
 pub struct AddressBook {
     addresses: watch::Sender<HashMap<NodeId, String>>,
     security: Security,
+    stream_metadata: MetadataMap,
 }
 
 impl Default for AddressBook {
@@ -27,7 +29,18 @@ impl AddressBook {
     /// An empty address book. Connections use TLS if `security` has certificates.
     #[must_use]
     pub fn with_security(security: Security) -> Self {
-        Self { addresses: watch::channel(HashMap::new()).0, security }
+        let addresses = watch::channel(HashMap::new()).0;
+        Self { addresses, security, stream_metadata: MetadataMap::new() }
+    }
+
+    /// Sets the metadata with which Raft streams are opened.
+    #[must_use]
+    pub fn with_stream_metadata(self, stream_metadata: MetadataMap) -> Self {
+        Self { stream_metadata, ..self }
+    }
+
+    pub(super) fn stream_request<T>(&self, frames: T) -> tonic::Request<T> {
+        tonic::Request::from_parts(self.stream_metadata.clone(), Default::default(), frames)
     }
 
     /// How to connect to an address of this book.
@@ -50,6 +63,11 @@ impl AddressBook {
     #[must_use]
     pub fn get(&self, node_id: NodeId) -> Option<String> {
         self.addresses.borrow().get(&node_id).cloned()
+    }
+
+    #[must_use]
+    pub fn all(&self) -> HashMap<NodeId, String> {
+        self.addresses.borrow().clone()
     }
 
     pub(super) fn subscribe(&self) -> watch::Receiver<HashMap<NodeId, String>> {

@@ -166,7 +166,7 @@ impl PeerLink {
             ..frame
         });
         let mut client = RaftTransportClient::new(channel);
-        let call = client.raft(frames);
+        let call = client.raft(self.address_book.stream_request(frames));
         let healthy = tokio::time::sleep(HEALTHY_AFTER);
         tokio::pin!(call, healthy);
         let mut is_healthy = false;

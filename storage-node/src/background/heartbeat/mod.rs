@@ -95,6 +95,12 @@ impl Heartbeat {
         Self { stall, ..self }
     }
 
+    /// The token that ends [`Self::run`].
+    #[must_use]
+    pub const fn cancel(&self) -> &CancellationToken {
+        &self.cancel
+    }
+
     /// Runs until it is cancelled.
     ///
     /// # Errors

@@ -17,7 +17,8 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Code, Status, Streaming};
+use tonic::metadata::MetadataMap;
+use tonic::{Code, Request, Status, Streaming};
 
 /// Timeout of one attempt, from finding the leader to its answer.
 const OPEN_LIMIT: Duration = Duration::from_secs(3);
@@ -32,6 +33,8 @@ pub struct NodeInfo {
     pub region: String,
     pub zone: String,
     pub rack: String,
+    /// Sent with the stream. It names the incarnation of the node.
+    pub metadata: MetadataMap,
 }
 
 /// Why no stream could be opened.
@@ -146,7 +149,9 @@ impl PlacementLink {
         let queued = reports.try_send(self.report(register));
         queued.expect("the queue is new and has room");
         let mut client = placement_client(leader.channel.clone());
-        let mut commands = client.node_session(ReceiverStream::new(outgoing)).await?.into_inner();
+        let mut request = Request::new(ReceiverStream::new(outgoing));
+        *request.metadata_mut() = self.info.metadata.clone();
+        let mut commands = client.node_session(request).await?.into_inner();
         let first = commands.message().await?.and_then(|command| command.command);
         let Some(Command::Registered(registered)) = first else {
             return Err(Status::unavailable("the stream ended before the registration").into());
@@ -159,7 +164,7 @@ impl PlacementLink {
     }
 
     fn registration(&self) -> RegisterNode {
-        let NodeInfo { address, region, zone, rack } = self.info.clone();
+        let NodeInfo { address, region, zone, rack, .. } = self.info.clone();
         RegisterNode {
             cluster_id: self.data_dir.cluster_id().map(|id| id.to_string()).unwrap_or_default(),
             node_id: self.data_dir.node_id().map(NodeId::get).unwrap_or_default(),

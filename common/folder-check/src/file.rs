@@ -1,0 +1,82 @@
+//! The file `INCARNATIONS` of a data folder. All functions block on the disk.
+
+use crate::incarnation::{Lineage, SeenIncarnation};
+use rangedb_service::data_dir::{DataDirError, replace_json};
+use rangedb_types::{SystemClock, WallClock as _};
+use serde::{Deserialize, Serialize};
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::path::Path;
+
+pub(crate) const FILE: &str = "INCARNATIONS";
+/// The content with which the next incarnation begins. It is written while the disk reserve is released, so that a
+/// process also starts on a full disk.
+const PREPARED_FILE: &str = "INCARNATIONS.prepared";
+/// An administrator creates it to start an outdated folder once.
+pub(crate) const OVERRIDE_FILE: &str = "ACCEPT_OUTDATED";
+const FORMAT: u32 = 1;
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct IncarnationFile {
+    format: u32,
+    /// The address of the last incarnation; empty if there was none.
+    pub address: String,
+    pub lineage: Lineage,
+    pub seen: Vec<SeenIncarnation>,
+}
+
+impl IncarnationFile {
+    pub const fn new(address: String, lineage: Lineage, seen: Vec<SeenIncarnation>) -> Self {
+        Self { format: FORMAT, address, lineage, seen }
+    }
+
+    /// Reads the file. With the override, its lineage contains whatever peers have seen.
+    pub fn load(folder: &Path) -> Result<Self, DataDirError> {
+        let empty = || Self::new(String::new(), Lineage::default(), Vec::new());
+        let stored = read(folder).map(|stored| stored.unwrap_or_else(empty));
+        if !folder.join(OVERRIDE_FILE).exists() {
+            return stored;
+        }
+        tracing::warn!(
+            file = OVERRIDE_FILE,
+            "the data folder is used even if it is outdated; acknowledged writes may be lost"
+        );
+        let mut stored = stored.unwrap_or_else(|_| empty());
+        // The time exceeds every count of starts, and the numbers of earlier overrides.
+        let number = stored.lineage.next_number().max(SystemClock::new().now_ms());
+        stored.lineage = Lineage::beginning_at(number);
+        Ok(stored)
+    }
+
+    pub fn store(&self, folder: &Path) -> io::Result<()> {
+        replace_json(folder, FILE, self)
+    }
+
+    pub fn prepare(&self, folder: &Path) -> io::Result<()> {
+        replace_json(folder, PREPARED_FILE, self)
+    }
+}
+
+/// Makes the prepared content the present one, and uses up the override.
+pub(crate) fn commit_prepared(folder: &Path) -> io::Result<()> {
+    fs::rename(folder.join(PREPARED_FILE), folder.join(FILE))?;
+    match fs::remove_file(folder.join(OVERRIDE_FILE)) {
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
+        _ => File::open(folder)?.sync_all(),
+    }
+}
+
+fn read(folder: &Path) -> Result<Option<IncarnationFile>, DataDirError> {
+    let path = folder.join(FILE);
+    let bytes = match fs::read(&path) {
+        Ok(bytes) => bytes,
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        Err(source) => return Err(DataDirError::Io { path: folder.to_owned(), source }),
+    };
+    let why = match serde_json::from_slice::<IncarnationFile>(&bytes) {
+        Ok(stored) if stored.format == FORMAT => return Ok(Some(stored)),
+        Ok(stored) => format!("format {} is not known", stored.format),
+        Err(error) => format!("it cannot be read at line {}", error.line()),
+    };
+    Err(DataDirError::Damaged { path, why })
+}

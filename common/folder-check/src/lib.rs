@@ -1,0 +1,30 @@
+//! Lets only one process act for a data folder and all its copies. Storage nodes and placement members share it;
+//! `docs/copied-folders.md` describes the protocol and its limits.
+//!
+//! Every start of a folder is an incarnation, whose counter grows while it runs. Peers remember the newest incarnation
+//! and counter that they have seen. A folder that lacks them has forgotten votes and log entries, so its process ends.
+//!
+//! Owns: the file `INCARNATIONS`, the `Incarnations` service, and the check of callers. Must not know: Raft, ranges, and who
+//! the peers of a process are.
+//!
+//! Invariants:
+//! * An incarnation and each value of its counter are durable in their folder before any peer learns of them. So no
+//!   crash makes a folder look outdated.
+//! * Peers remember an incarnation only after all of them that answer have accepted its claim. So a process that is
+//!   refused at its start leaves no trace.
+
+mod calls;
+mod check;
+mod file;
+mod incarnation;
+mod refusal;
+mod rounds;
+mod seen;
+mod service;
+#[cfg(test)]
+mod tests;
+
+pub use check::{FolderCheck, FolderCheckOptions};
+pub use refusal::Refusal;
+pub use rounds::Peers;
+pub use service::Service;

@@ -1,0 +1,258 @@
+//! The calls of this process to its peers: first to be admitted, then to tell them its counter.
+//!
+//! A starting process needs two successive rounds in which a peer answers and none names a rival. Of two processes
+//! that start at once, the one whose first round ends later finds the claim of the other in its second round.
+
+use crate::check::{FolderCheck, Phase};
+use crate::incarnation::{FolderProcess, SeenIncarnation};
+use crate::refusal::Refusal;
+use crate::seen::{RANK_FIRST, Rival};
+use futures::future::join_all;
+use rangedb_proto::internal::v1 as wire;
+use rangedb_proto::internal::v1::incarnations_client::IncarnationsClient;
+use rangedb_service::grpc::{self, ProcessKind, ProcessKinds};
+use std::collections::{BTreeMap, BTreeSet};
+use std::error::Error as _;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+/// Time between two values of the counter. A copy that lacks less than this may pass for its original.
+const COUNTER_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a starting process waits for each peer.
+const START_TIMEOUT: Duration = Duration::from_secs(2);
+/// The same for a peer that has let a call time out, and for the last round before a stop.
+const SHORT_TIMEOUT: Duration = Duration::from_millis(300);
+/// Pause of a starting process that has to wait.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// How long a starting process waits for more peers if few answer. Longer than the time between their calls.
+const MORE_PEERS_WAIT: Duration = Duration::from_millis(1500);
+/// Time between two log lines of a process that has to wait.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The processes that this one presents itself to.
+#[derive(Clone, Debug, Default)]
+pub struct Peers {
+    pub addresses: BTreeSet<String>,
+    /// True if this process cannot serve without any of them, and so waits for one to answer.
+    pub are_needed: bool,
+}
+
+enum Answer {
+    /// The peer has no objection. Also an older release, or a process of another cluster.
+    Accepted,
+    Rival(Rival),
+    /// This process itself has answered.
+    Own,
+    Failed(String),
+    TimedOut,
+}
+
+/// What the answers of one round mean to a starting process.
+#[derive(Default)]
+struct RoundResult {
+    accepted: usize,
+    /// The rival with the lowest rank.
+    rival: Option<Rival>,
+    /// One reason why a peer did not answer.
+    failure: Option<String>,
+}
+
+impl FolderCheck {
+    /// Gets this process [admitted](Self::admitted), and keeps its peers informed until `stop` is cancelled or the
+    /// process is [refused](Self::refused). `peers` is asked before each round.
+    pub async fn run(self: Arc<Self>, peers: impl Fn() -> Peers + Sync, stop: CancellationToken) {
+        if !self.options.is_enabled {
+            return;
+        }
+        let mut rounds =
+            Rounds { check: Arc::clone(&self), channels: BTreeMap::new(), slow: BTreeSet::new() };
+        tokio::select! {
+            biased;
+            _ = self.refused() => {}
+            () = stop.cancelled() => {}
+            () = rounds.start_and_advance(&peers) => {}
+        }
+        // Every copy that was made before a clean stop is outdated after it.
+        self.advance().await;
+        if self.phase() == Phase::Admitted {
+            rounds.call_all(&peers().addresses, false, SHORT_TIMEOUT).await;
+        }
+    }
+}
+
+struct Rounds {
+    check: Arc<FolderCheck>,
+    channels: BTreeMap<String, Channel>,
+    /// Peers that have let a call of the start time out. Later rounds of the start do not wait as long for them.
+    slow: BTreeSet<String>,
+}
+
+impl Rounds {
+    async fn start_and_advance(&mut self, peers: &(impl Fn() -> Peers + Sync)) {
+        let check = Arc::clone(&self.check);
+        if check.phase() == Phase::Starting {
+            self.claim(peers).await;
+            // The last answer may have been an objection.
+            if check.phase() != Phase::Starting {
+                return;
+            }
+            if let Err(error) = check.begin_incarnation().await {
+                return check.enter(Phase::Refused(Refusal::not_stored(&error)));
+            }
+            self.call_all(&peers().addresses, false, START_TIMEOUT).await;
+            check.enter(Phase::Admitted);
+        }
+        let mut ticks = interval(COUNTER_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            ticks.tick().await;
+            check.advance().await;
+            self.slow.clear();
+            self.call_all(&peers().addresses, false, COUNTER_INTERVAL).await;
+        }
+    }
+
+    /// Returns once no other process can start on the folder.
+    async fn claim(&mut self, peers: &(impl Fn() -> Peers + Sync)) {
+        let check = Arc::clone(&self.check);
+        let began = Instant::now();
+        let (mut claims, mut has_claim, mut logged_at) = (true, false, began);
+        loop {
+            let Peers { mut addresses, are_needed } = peers();
+            // A member never calls storage nodes, which may be the only ones to know of a newer copy.
+            let enough = match check.options.kind {
+                ProcessKind::Placement => addresses.len().max(1),
+                ProcessKind::StorageNode | ProcessKind::Gateway => addresses.len().div_ceil(2),
+            };
+            addresses.extend(Some(check.former_address.clone()).filter(|it| !it.is_empty()));
+            let RoundResult { accepted, rival, failure } =
+                self.call_all(&addresses, claims, START_TIMEOUT).await;
+            let is_granted = claims && rival.is_none() && (accepted > 0 || !are_needed);
+            let waits_for_more = accepted < enough && began.elapsed() < MORE_PEERS_WAIT;
+            if is_granted && has_claim && !waits_for_more {
+                return;
+            }
+            if accepted == 0 && are_needed {
+                self.slow.clear();
+            }
+            if !is_granted && logged_at.elapsed() >= LOG_INTERVAL {
+                logged_at = Instant::now();
+                let rival = rival.as_ref().map(|rival| &rival.address);
+                tracing::info!(
+                    rival,
+                    failure,
+                    "waiting for a peer to confirm that the data folder is current"
+                );
+            }
+            claims = rival.is_none_or(|rival| check.id < rival.rank);
+            has_claim = is_granted;
+            if !is_granted || waits_for_more {
+                sleep(RETRY_PAUSE).await;
+            }
+        }
+    }
+
+    async fn call_all(
+        &mut self,
+        addresses: &BTreeSet<String>,
+        claims: bool,
+        limit: Duration,
+    ) -> RoundResult {
+        self.channels.retain(|address, _| addresses.contains(address));
+        let mut calls = Vec::new();
+        for address in addresses {
+            let Some(channel) = self.channel(address) else { continue };
+            let limit = if self.slow.contains(address) { SHORT_TIMEOUT } else { limit };
+            let (check, address) = (Arc::clone(&self.check), address.clone());
+            calls.push(async move {
+                let answer = timeout(limit, call(&check, channel, claims)).await;
+                (address, answer.unwrap_or(Answer::TimedOut))
+            });
+        }
+        let mut result = RoundResult::default();
+        for (address, answer) in join_all(calls).await {
+            match answer {
+                Answer::Accepted => result.accepted += 1,
+                Answer::Rival(rival) => {
+                    result.rival = result.rival.into_iter().chain([rival]).min_by_key(|it| it.rank);
+                }
+                Answer::Own => {}
+                Answer::Failed(why) => result.failure = Some(format!("{address}: {why}")),
+                Answer::TimedOut => {
+                    result.failure = Some(format!("{address} does not answer"));
+                    self.slow.insert(address);
+                }
+            }
+        }
+        result
+    }
+
+    /// `None` if the text is no address.
+    fn channel(&mut self, address: &str) -> Option<Channel> {
+        if !self.channels.contains_key(address) {
+            let options = &self.check.options;
+            let servers = ProcessKinds::of(ProcessKind::Placement).and(options.kind);
+            let endpoint = grpc::endpoint(address).ok()?.with_security(&options.security, servers);
+            self.channels.insert(address.to_owned(), endpoint.connect_lazy());
+        }
+        self.channels.get(address).cloned()
+    }
+}
+
+/// Presents this process to one peer, and tells the peer if its own folder is outdated.
+async fn call(check: &Arc<FolderCheck>, channel: Channel, claims: bool) -> Answer {
+    let mut client = IncarnationsClient::new(channel);
+    let request = |callee: Option<SeenIncarnation>| wire::ExchangeRequest {
+        caller: Some(check.process().into()),
+        claims,
+        callee: callee.map(Into::into),
+    };
+    let response = match client.exchange(request(None)).await {
+        Ok(response) => response.into_inner(),
+        Err(status) => return answer_of(&status),
+    };
+    let Some(peer) = FolderProcess::decode(response.callee) else {
+        return Answer::Failed("the response names no valid process".to_owned());
+    };
+    if peer.folder == check.folder {
+        return answer_of_own_folder(check, peer);
+    }
+    if let Some(seen) = SeenIncarnation::decode(response.caller) {
+        check.check_own_lineage(&seen, &peer.address);
+    }
+    if let Some(lacking) = check.observe(&peer).await {
+        // The peer ends, so it has nothing to answer.
+        let _ending = client.exchange(request(Some(lacking))).await;
+    }
+    match response.rival {
+        Some(wire::RivalProcess { rank, address }) => Answer::Rival(Rival { rank, address }),
+        None => Answer::Accepted,
+    }
+}
+
+fn answer_of(status: &Status) -> Answer {
+    match (status.code(), status.source()) {
+        // An older release, without or with certificates, and another cluster.
+        (Code::Unimplemented | Code::PermissionDenied | Code::FailedPrecondition, None) => {
+            Answer::Accepted
+        }
+        (_, None) => Answer::Failed(status.message().to_owned()),
+        (_, Some(source)) => Answer::Failed(format!("{source}: {}", status.message())),
+    }
+}
+
+/// The process at the folder's former address keeps it.
+fn answer_of_own_folder(check: &FolderCheck, peer: FolderProcess) -> Answer {
+    if peer.incarnation_id == check.id {
+        return Answer::Own;
+    }
+    if peer.incarnation().is_some() && check.phase() == Phase::Starting {
+        let refusal = Refusal::running(peer.kind(), &check.location(), &peer.address);
+        check.enter(Phase::Refused(refusal));
+    }
+    Answer::Rival(Rival { rank: RANK_FIRST, address: peer.address })
+}

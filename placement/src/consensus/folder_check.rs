@@ -1,0 +1,33 @@
+//! Runs the folder check of this member, which detects an outdated copy of its data folder (`docs/copied-folders.md`).
+//!
+//! Invariant: until the folder check admits the member, it neither campaigns nor passes a message to openraft.
+
+use super::core::Core;
+use super::error::Failure;
+use rangedb_folder_check::Peers;
+use std::sync::Arc;
+use tokio_util::sync::CancellationToken;
+
+/// Runs until cancelled, or until the member is refused.
+pub(super) async fn run(core: &Core, cancel: &CancellationToken) {
+    // Once openraft answers, its metrics contain the stored membership.
+    let Some(Ok(_)) = cancel.run_until_cancelled(core.vote_and_membership()).await else { return };
+    let folder_check = &core.network.folder_check;
+    let report = async {
+        if let Some(refusal) = cancel.run_until_cancelled(folder_check.refused()).await {
+            core.fail(Failure(refusal.to_string()));
+        }
+    };
+    tokio::join!(Arc::clone(folder_check).run(|| peers(core), cancel.clone()), report);
+}
+
+/// The other members. Storage nodes are peers too, but it is they who call.
+fn peers(core: &Core) -> Peers {
+    let stored = Arc::clone(&core.raft.server_metrics().borrow().membership_config);
+    let (membership, own) = (stored.membership(), core.own.id);
+    let others = membership.nodes().map(|(id, _)| *id).filter(|id| *id != own);
+    Peers {
+        addresses: others.filter_map(|id| core.address_of(id)).collect(),
+        are_needed: membership.voter_ids().any(|id| id != own),
+    }
+}

@@ -1,0 +1,85 @@
+//! Keeps a node whose data folder is an outdated copy away from the cluster (`docs/copied-folders.md`).
+//!
+//! Invariant: until the folder check admits the node, it knows no address of another node, answers none, and does
+//! not report to placement. So its replicas run, but cannot reach anything.
+
+use super::Context;
+use super::open::Opened;
+use crate::background::heartbeat::{Heartbeat, PlacementLinkError};
+use crate::settings::Settings;
+use rangedb_folder_check::{FolderCheck, FolderCheckOptions, Peers};
+use rangedb_multiraft::transport::{AddressBook, known_addresses};
+use rangedb_service::data_dir::DataDirError;
+use rangedb_service::grpc::{ProcessKind, Security};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+pub(super) async fn open(
+    opened: &Opened,
+    settings: &Settings,
+    security: &Security,
+    address: &str,
+    listen: SocketAddr,
+) -> Result<Arc<FolderCheck>, DataDirError> {
+    let options = FolderCheckOptions {
+        kind: ProcessKind::StorageNode,
+        address: address.to_owned(),
+        listen: listen.to_string(),
+        security: security.clone(),
+        is_enabled: !settings.is_dev,
+    };
+    FolderCheck::open(&opened.data_dir, options).await
+}
+
+/// Starts the folder check. The returned task connects the node to the cluster once it is admitted.
+pub(super) fn start(
+    context: &Context,
+    opened: &Opened,
+    book: &Arc<AddressBook>,
+    heartbeat: Heartbeat,
+    (background, stop): (&TaskTracker, &CancellationToken),
+) -> impl Future<Output = Result<(), PlacementLinkError>> + Send + use<> {
+    background
+        .spawn(Arc::clone(&context.folder_check).run(peers(context, opened, book), stop.clone()));
+    let (folder_check, placement) =
+        (Arc::clone(&context.folder_check), Arc::clone(&context.placement));
+    let (book, background, stop) = (Arc::clone(book), background.clone(), stop.clone());
+    let (stored, folder) = (opened.addresses.nodes.clone(), opened.data_dir.path().to_owned());
+    async move {
+        if heartbeat.cancel().run_until_cancelled(folder_check.admitted()).await.is_none() {
+            return Ok(());
+        }
+        book.set(stored);
+        background.spawn(known_addresses::persist_changes(
+            &book,
+            placement.members(),
+            folder,
+            stop,
+        ));
+        heartbeat.run().await
+    }
+}
+
+/// The other nodes and the members of placement: the stored ones, until placement has sent the present ones.
+fn peers(
+    context: &Context,
+    opened: &Opened,
+    book: &Arc<AddressBook>,
+) -> impl Fn() -> Peers + Send + Sync + use<> {
+    let (placement, book) = (Arc::clone(&context.placement), Arc::clone(book));
+    let (stored, own) = (opened.addresses.clone(), opened.data_dir.node_id());
+    // An outdated copy of a member that has moved is likely to run at its configured address.
+    let configured = context.settings.placement.clone();
+    move || {
+        let is_current = !placement.members().borrow().is_empty();
+        let mut nodes = if is_current { book.all() } else { stored.nodes.clone() };
+        nodes.retain(|node_id, _| Some(*node_id) != own);
+        let are_needed = !nodes.is_empty();
+        let former_members = stored.placement.iter().filter(|_| !is_current).cloned();
+        let members = placement.known_members().into_iter().chain(former_members);
+        let members = members.chain(configured.iter().cloned());
+        Peers { addresses: nodes.into_values().chain(members).collect(), are_needed }
+    }
+}
