@@ -34,5 +34,7 @@ mod transaction;
 mod watch;
 
 pub use api::grpc::SEEN_VERSION_METADATA;
+#[doc(hidden)]
+pub use api::rest::parse_rest_input;
 pub use server::{Server, ShutdownError, StartError, start, start_at, start_within};
 pub use settings::{InvalidSetting, Settings};

@@ -68,6 +68,7 @@ pub async fn send(
 #[derive(Clone, Default)]
 pub struct HttpClient {
     tls: Option<TlsConnector>,
+    timeout: Option<Duration>,
 }
 
 impl HttpClient {
@@ -91,7 +92,13 @@ impl HttpClient {
             }
             None => config.with_no_client_auth(),
         };
-        Ok(Self { tls: Some(Arc::new(config).into()) })
+        Ok(Self { tls: Some(Arc::new(config).into()), timeout: None })
+    }
+
+    /// The same client for requests that take long, such as large uploads.
+    #[must_use]
+    pub fn with_timeout(self, timeout: Duration) -> Self {
+        Self { timeout: Some(timeout), ..self }
     }
 
     /// As the function [`send`].
@@ -126,7 +133,9 @@ impl HttpClient {
                 Some(tls) => exchange(encrypt(tls, address).await?, request).await,
             }
         };
-        tokio::time::timeout(TIMEOUT, response).await.context("no response in time")?
+        tokio::time::timeout(self.timeout.unwrap_or(TIMEOUT), response)
+            .await
+            .context("no response in time")?
     }
 
     /// The certificate that a server shows, in DER.

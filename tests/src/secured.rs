@@ -259,13 +259,26 @@ impl Caller {
     /// # Errors
     /// The error of the call.
     pub async fn attempt(&self, method: &str, message: Bytes) -> Result<(), Status> {
+        self.attempt_within(method, message, SILENCE).await
+    }
+
+    /// Like [`Self::attempt`]. A stream without a response for `silence` counts as accepted.
+    ///
+    /// # Errors
+    /// The error of the call.
+    pub async fn attempt_within(
+        &self,
+        method: &str,
+        message: Bytes,
+        silence: Duration,
+    ) -> Result<(), Status> {
         let mut rpc = Grpc::new(self.channel.clone());
         rpc.ready().await.map_err(|error| Status::from_error(error.into()))?;
         let path = PathAndQuery::try_from(format!("/{method}"));
         let path = path.map_err(|error| Status::internal(error.to_string()))?;
         let request = self.request(stream::iter([message]));
         let mut responses = rpc.streaming(request, path, BytesCodec).await?.into_inner();
-        match tokio::time::timeout(SILENCE, responses.message()).await {
+        match tokio::time::timeout(silence, responses.message()).await {
             Ok(first) => first.map(drop),
             Err(_) => Ok(()),
         }

@@ -26,7 +26,8 @@ pub use password::{
 pub use permissions::{End, Permissions};
 pub use principals::{CredentialError, Principals, Session};
 pub use records::{
-    ADMIN_ROLE, AUTH_PREFIX, ApiKeyRecord, BUILT_IN_ROLES, Grant, InvalidGrant, NAME_BYTES_MAX,
-    RoleRecord, Secret, SigningKeyRecord, UserRecord, is_valid_name,
+    ADMIN_ROLE, AUTH_PREFIX, ApiKeyRecord, BUILT_IN_ROLES, DESCRIPTION_BYTES_MAX, GRANTS_MAX,
+    Grant, InvalidGrant, NAME_BYTES_MAX, ROLES_OF_ONE_MAX, RoleRecord, Secret, SigningKeyRecord,
+    UserRecord, is_valid_name,
 };
 pub use token::{TOKEN_LIFETIME, TOKEN_LIFETIME_MAX};

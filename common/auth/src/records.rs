@@ -19,9 +19,9 @@ pub const NAME_BYTES_MAX: usize = 64;
 pub(crate) const USERS_MAX: usize = 10_000;
 pub(crate) const API_KEYS_MAX: usize = 10_000;
 pub(crate) const ROLES_MAX: usize = 1_000;
-pub(crate) const GRANTS_MAX: usize = 100;
-pub(crate) const ROLES_OF_ONE_MAX: usize = 20;
-pub(crate) const DESCRIPTION_BYTES_MAX: usize = 200;
+pub const GRANTS_MAX: usize = 100;
+pub const ROLES_OF_ONE_MAX: usize = 20;
+pub const DESCRIPTION_BYTES_MAX: usize = 200;
 const PREFIX_BYTES_MAX: usize = 1024;
 
 /// The built-in role that may do everything.

@@ -1,6 +1,7 @@
 //! Receives the body of a request.
 //!
-//! Owns: the reservation for the request. It is made when the length of a message is known, before the message is read.
+//! Owns: the reservation for the request. It is made when the length of a message is known, before the message is read;
+//! for an HTTP body of unknown length, step by step as it arrives.
 //! Must not know: what a message contains.
 
 use super::layer::CallLimits;
@@ -30,6 +31,8 @@ const PAUSE_MAX_IF_SHORT: Duration = Duration::from_secs(3);
 /// time.
 const BYTES_PER_SECOND_MIN: usize = 256 << 10;
 const MESSAGE_TIMEOUT: Duration = PAUSE_MAX_IF_SHORT;
+/// The reservation for a body of unknown length doubles, but grows by at most this much.
+const STEP_BYTES_MAX: usize = 1 << 20;
 
 /// The reservation for a call's request, stored in the request's extensions. A task that processes the request after
 /// the end of the call must keep a clone.
@@ -93,11 +96,21 @@ struct Framing {
     messages: u64,
     /// Length of a message without a prefix that begins with the next data.
     announced: u64,
+    /// Only for a body of unknown length: the length of its steps so far. Each step counts as a message.
+    steps_bytes: Option<usize>,
 }
 
 impl Framing {
     const fn new(message_bytes_max: usize) -> Self {
-        Self { message_bytes_max, prefix: [0; 5], filled: 0, missing: 0, messages: 0, announced: 0 }
+        Self {
+            message_bytes_max,
+            prefix: [0; 5],
+            filled: 0,
+            missing: 0,
+            messages: 0,
+            announced: 0,
+            steps_bytes: None,
+        }
     }
 
     /// The framing of an HTTP request: one message without a prefix, whose length is known.
@@ -108,8 +121,30 @@ impl Framing {
         framing
     }
 
+    /// The framing of an HTTP request whose length is known only at its end.
+    const fn of_steps() -> Self {
+        Self { steps_bytes: Some(0), ..Self::new(STEP_BYTES_MAX) }
+    }
+
+    /// Returns the total length of the steps that begin in the next `length` bytes.
+    fn read_steps(&mut self, before: usize, length: usize) -> u64 {
+        let mut all = before;
+        while self.missing < length {
+            let step = all.clamp(CALL_BYTES as usize, STEP_BYTES_MAX);
+            all += step;
+            self.missing += step;
+            self.messages += 1;
+        }
+        self.missing -= length;
+        self.steps_bytes = Some(all);
+        (all - before) as u64
+    }
+
     /// Returns the total length of the messages that begin in `data` and need memory.
     fn read(&mut self, mut data: &[u8]) -> u64 {
+        if let Some(before) = self.steps_bytes {
+            return self.read_steps(before, data.len());
+        }
         let mut begun = std::mem::take(&mut self.announced);
         self.messages += u64::from(begun > 0);
         while !data.is_empty() {
@@ -204,15 +239,13 @@ impl RequestBody {
         Self { body, reservation, limits, framing, is_stream, message_due, waiting, transfer }
     }
 
-    /// The body of an HTTP request without gRPC's framing. A body of unknown length cannot be reserved, so reading it
-    /// fails: refuse it before.
+    /// The body of an HTTP request without gRPC's framing. Its reader limits the length.
     pub(super) fn of_http(body: Body, reservation: RequestReservation, limits: CallLimits) -> Self {
         let length = body.size_hint().exact().and_then(|length| usize::try_from(length).ok());
-        let length = length.unwrap_or(usize::MAX);
-        let expected = MessageRules { is_stream: false, message_bytes_max: length };
-        let mut request = Self::new(body, reservation, limits, expected);
-        request.framing = Framing::of_body(length);
-        request
+        let framing = length.map_or_else(Framing::of_steps, Framing::of_body);
+        let expected =
+            MessageRules { is_stream: false, message_bytes_max: framing.message_bytes_max };
+        Self { framing, ..Self::new(body, reservation, limits, expected) }
     }
 
     /// Sets the deadline for the rest of a message that has its reservation.
@@ -350,5 +383,17 @@ mod tests {
         assert_eq!([100, 200].map(|length| framing.read(&vec![7; length])), [300, 0]);
         assert_eq!((framing.messages, framing.is_inside()), (1, false));
         assert!(!Framing::of_body(0).is_inside());
+    }
+
+    #[test]
+    fn a_body_of_unknown_length_is_reserved_ahead_of_its_bytes() {
+        let mut framing = Framing::of_steps();
+        assert_eq!([0, 1, 100].map(|length| framing.read(&vec![7; length])), [0, CALL_BYTES, 0]);
+        let (mut received, mut reserved) = (101, CALL_BYTES);
+        for length in [20_000, 1, 3 << 20, 500_000, 500_000, 500_000] {
+            reserved += framing.read(&vec![7; length]);
+            received += length as u64;
+            assert!((received..received + STEP_BYTES_MAX as u64).contains(&reserved), "{received}");
+        }
     }
 }

@@ -5,9 +5,14 @@ use crate::grpc::{ConnectionInfo, PeerIdentity};
 use crate::logging;
 use axum::Extension;
 use axum::extract::Query;
+use axum::extract::rejection::QueryRejection;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
+use rangedb_types::text::shortened;
 use serde::Deserialize;
+
+/// Maximum length of an error, which may quote the query.
+const ERROR_BYTES_MAX: usize = 256;
 
 /// Whether a client may change the filter. Detailed logs contain keys and values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,16 +56,18 @@ pub(super) async fn show() -> Response {
 /// Changes the filter until the process ends. Responds like [`show`].
 pub(super) async fn change(
     Extension(access): Extension<LogAccess>,
-    Query(query): Query<ChangeQuery>,
+    query: Result<Query<ChangeQuery>, QueryRejection>,
 ) -> Response {
     if let LogAccess::ReadOnly(reason) = access {
         return (StatusCode::FORBIDDEN, reason).into_response();
     }
     let Some(control) = logging::control() else { return not_available() };
-    match control.change(&query.filter) {
-        Ok(()) => show().await,
-        Err(error) => (StatusCode::BAD_REQUEST, format!("{error}\n")).into_response(),
-    }
+    let changed = match query {
+        Ok(Query(query)) => control.change(&query.filter).map_err(|error| error.to_string()),
+        Err(rejection) => Err(rejection.body_text()),
+    };
+    let Err(error) = changed else { return show().await };
+    (StatusCode::BAD_REQUEST, format!("{}\n", shortened(&error, ERROR_BYTES_MAX))).into_response()
 }
 
 fn not_available() -> Response {

@@ -4,6 +4,7 @@
 //! know: what makes the process ready.
 
 mod health;
+mod lingering;
 mod listener;
 mod log;
 mod misdirected_grpc;
@@ -11,6 +12,7 @@ mod readiness;
 mod serve;
 
 pub use health::Health;
+pub use lingering::{LINGER_PAUSE_MAX, LINGER_TIMEOUT};
 pub use misdirected_grpc::with_grpc_hint;
 pub use readiness::{Readiness, ReadinessChange};
 pub use serve::{DRAIN_TIMEOUT, serve, serve_clients};

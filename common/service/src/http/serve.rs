@@ -3,6 +3,7 @@
 //! Owns: the limits of a connection, what requests contain about it, and the graceful shutdown. Must not know: the
 //! routes.
 
+use super::lingering::Lingering;
 use super::listener::BoundedListener;
 use super::log::LogAccess;
 use crate::grpc::connections::ConnectionSlot;
@@ -142,7 +143,8 @@ async fn serve_connection(
         .max_concurrent_streams(STREAMS_MAX)
         .max_header_list_size(HEAD_BYTES_MAX);
     let service = TowerToHyperService::new(router);
-    let mut connection = pin!(builder.serve_connection(TokioIo::new(io), service));
+    let io = TokioIo::new(Lingering::new(io, cancel.clone()));
+    let mut connection = pin!(builder.serve_connection(io, service));
     // An error means that the client left or violated the protocol. Other connections are not affected.
     tokio::select! {
         _ended = connection.as_mut() => return,

@@ -5,20 +5,22 @@
 use super::call::Call;
 use super::problem::Problem;
 use super::{Rest, body};
+use crate::errors::Failure;
 use axum::Json;
-use axum::extract::{Path, Request, State};
+use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
-use rangedb_auth::Grant;
+use rangedb_auth::{DESCRIPTION_BYTES_MAX, GRANTS_MAX, Grant, InvalidGrant, ROLES_OF_ONE_MAX};
 use rangedb_proto::v1;
 use rangedb_proto::v1::auth_server::Auth as _;
+use rangedb_types::text::excerpt;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use tonic::Code;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct LoginJson {
+pub struct LoginJson {
     username: String,
     password: String,
     #[serde(default)]
@@ -42,7 +44,7 @@ struct WhoAmIJson {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct PutUserJson {
+pub struct PutUserJson {
     password: Option<String>,
     roles: Option<Vec<String>>,
     rate_limit: Option<u32>,
@@ -59,7 +61,7 @@ struct UserJson {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct PutRoleJson {
+pub struct PutRoleJson {
     /// As `write:/orders/`.
     grants: Vec<String>,
 }
@@ -73,7 +75,7 @@ struct RoleJson {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct CreateApiKeyJson {
+pub struct CreateApiKeyJson {
     roles: Vec<String>,
     #[serde(default)]
     description: String,
@@ -115,6 +117,16 @@ fn texts(grants: Vec<v1::Grant>) -> Vec<String> {
     grants.into_iter().map(text).collect()
 }
 
+/// The service reports these limits as exhausted resources, which HTTP clients would try again.
+fn check_length(field: &'static str, length: usize, length_max: usize) -> Result<(), Failure> {
+    if length > length_max {
+        let message =
+            format!("`{field}` has a length of {length}; at most {length_max} is allowed");
+        return Err(Failure::invalid(field, message));
+    }
+    Ok(())
+}
+
 /// Exchanges a name and a password for a token.
 pub async fn log_in(State(rest): State<Arc<Rest>>, request: Request) -> Result<Response, Problem> {
     let (call, body) = Call::new(request, &[])?;
@@ -151,11 +163,12 @@ pub async fn list_users(
 /// Creates a user, or changes the given fields.
 pub async fn put_user(
     State(rest): State<Arc<Rest>>,
-    Path(name): Path<String>,
     request: Request,
 ) -> Result<Response, Problem> {
     let (call, body) = Call::new(request, &[])?;
+    let name = call.name()?;
     let wanted: PutUserJson = body::receive_short_json(&call, body, &rest.memory).await?;
+    check_length("roles", wanted.roles.as_ref().map_or(0, Vec::len), ROLES_OF_ONE_MAX)?;
     let message = v1::PutUserRequest {
         name,
         password: wanted.password.unwrap_or_default(),
@@ -177,10 +190,10 @@ pub async fn put_user(
 
 pub async fn delete_user(
     State(rest): State<Arc<Rest>>,
-    Path(name): Path<String>,
     request: Request,
 ) -> Result<Response, Problem> {
     let (call, _) = Call::new(request, &[])?;
+    let name = call.name()?;
     rest.auth.delete_user(call.request(v1::DeleteUserRequest { name })).await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }
@@ -203,14 +216,15 @@ pub async fn list_roles(
 /// Creates a role, or replaces its grants.
 pub async fn put_role(
     State(rest): State<Arc<Rest>>,
-    Path(name): Path<String>,
     request: Request,
 ) -> Result<Response, Problem> {
     let (call, body) = Call::new(request, &[])?;
+    let name = call.name()?;
     let wanted: PutRoleJson = body::receive_short_json(&call, body, &rest.memory).await?;
+    check_length("grants", wanted.grants.len(), GRANTS_MAX)?;
     let grant = |text: String| {
-        let grant: Grant = text.parse().map_err(|error: rangedb_auth::InvalidGrant| {
-            crate::errors::Failure::invalid("grants", error.to_string())
+        let grant: Grant = text.parse().map_err(|InvalidGrant(text)| {
+            Failure::invalid("grants", InvalidGrant(excerpt(text.as_bytes())).to_string())
         })?;
         let (action, prefix) = (grant.action.name().to_owned(), grant.prefix.into());
         Ok::<_, Problem>(v1::Grant { action, prefix })
@@ -224,10 +238,10 @@ pub async fn put_role(
 
 pub async fn delete_role(
     State(rest): State<Arc<Rest>>,
-    Path(name): Path<String>,
     request: Request,
 ) -> Result<Response, Problem> {
     let (call, _) = Call::new(request, &[])?;
+    let name = call.name()?;
     rest.auth.delete_role(call.request(v1::DeleteRoleRequest { name })).await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }
@@ -250,6 +264,8 @@ pub async fn create_api_key(
     let (call, body) = Call::new(request, &[])?;
     let wanted: CreateApiKeyJson = body::receive_short_json(&call, body, &rest.memory).await?;
     let CreateApiKeyJson { roles, description, lifetime_seconds, rate_limit } = wanted;
+    check_length("roles", roles.len(), ROLES_OF_ONE_MAX)?;
+    check_length("description", description.len(), DESCRIPTION_BYTES_MAX)?;
     let message = v1::CreateApiKeyRequest { roles, description, lifetime_seconds, rate_limit };
     let created = rest.auth.create_api_key(call.request(message)).await?.into_inner();
     let mut document = ApiKeyJson::from(created.key.unwrap_or_default());
@@ -259,10 +275,10 @@ pub async fn create_api_key(
 
 pub async fn delete_api_key(
     State(rest): State<Arc<Rest>>,
-    Path(id): Path<String>,
     request: Request,
 ) -> Result<Response, Problem> {
     let (call, _) = Call::new(request, &[])?;
+    let id = call.name()?;
     rest.auth.delete_api_key(call.request(v1::DeleteApiKeyRequest { id })).await?;
     Ok(StatusCode::NO_CONTENT.into_response())
 }

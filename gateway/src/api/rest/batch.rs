@@ -4,7 +4,7 @@
 
 use super::call::Call;
 use super::json::{
-    ConditionJson, ENTRY_BYTES, EntryJson, List, OperationJson, VersionJson, convert_all,
+    ConditionJson, ENTRY_BYTES, EntryJson, OperationJson, VersionJson, convert_all,
     string_bytes_max,
 };
 use super::problem::Problem;
@@ -22,11 +22,38 @@ use std::sync::Arc;
 /// Either `writes`, or the other members.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct BatchJson {
-    writes: Option<List<OperationJson>>,
-    conditions: Option<List<ConditionJson>>,
-    then: Option<List<OperationJson>>,
-    otherwise: Option<List<OperationJson>>,
+pub struct BatchJson {
+    writes: Option<Vec<OperationJson>>,
+    conditions: Option<Vec<ConditionJson>>,
+    then: Option<Vec<OperationJson>>,
+    otherwise: Option<Vec<OperationJson>>,
+}
+
+/// The call that a batch is.
+pub enum BatchCall {
+    Plain(BatchRequest),
+    Conditional(ConditionalRequest),
+}
+
+impl BatchJson {
+    /// # Errors
+    /// `Invalid` with the member.
+    pub fn into_request(self) -> Result<BatchCall, Failure> {
+        let Self { writes, conditions, then, otherwise } = self;
+        if conditions.is_none() && then.is_none() && otherwise.is_none() {
+            let writes = convert_all(writes, OperationJson::into_write)?;
+            return Ok(BatchCall::Plain(BatchRequest { writes }));
+        }
+        if writes.is_some() {
+            let message = "with conditions, the writes belong to `then` or `otherwise`";
+            return Err(Failure::invalid("writes", message));
+        }
+        Ok(BatchCall::Conditional(ConditionalRequest {
+            conditions: convert_all(conditions, ConditionJson::into_condition)?,
+            then: convert_all(then, OperationJson::into_operation)?,
+            otherwise: convert_all(otherwise, OperationJson::into_operation)?,
+        }))
+    }
 }
 
 /// The answer to a batch with conditions. A key that does not exist is null.
@@ -43,24 +70,14 @@ struct ConditionalJson<'a> {
 /// Applies all writes of a batch, or none.
 pub async fn apply(State(rest): State<Arc<Rest>>, request: Request) -> Result<Response, Problem> {
     let (call, body) = Call::new(request, &[])?;
-    call.refuse_conditions()?;
     idempotency::refuse(&call)?;
     let batch: BatchJson = body::receive_json(&call, body, &rest.memory).await?;
-    let BatchJson { writes, conditions, then, otherwise } = batch;
-    if conditions.is_none() && then.is_none() && otherwise.is_none() {
-        let writes = convert_all(writes, OperationJson::into_write)?;
-        let message = BatchRequest { writes };
-        let written = rest.key_value.batch(call.request(message)).await?.into_inner();
-        return Ok(Json(VersionJson::new(written.version)).into_response());
-    }
-    if writes.is_some() {
-        let message = "with conditions, the writes belong to `then` or `otherwise`";
-        return Err(Failure::invalid("writes", message).into());
-    }
-    let message = ConditionalRequest {
-        conditions: convert_all(conditions, ConditionJson::into_condition)?,
-        then: convert_all(then, OperationJson::into_operation)?,
-        otherwise: convert_all(otherwise, OperationJson::into_operation)?,
+    let message = match batch.into_request()? {
+        BatchCall::Plain(message) => {
+            let written = rest.key_value.batch(call.request(message)).await?.into_inner();
+            return Ok(Json(VersionJson::new(written.version)).into_response());
+        }
+        BatchCall::Conditional(message) => message,
     };
     let mut response = rest.key_value.conditional(call.request(message)).await?;
     let _until_written = response.extensions_mut().remove::<ResponseReservation>();

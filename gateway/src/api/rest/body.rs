@@ -1,7 +1,8 @@
 //! Receives the bodies of requests.
 //!
-//! Owns: their limits. Must not know: what they mean. Invariants: a body is refused because of its length before any of
-//! it is read; memory for the body, and for what is decoded from it, is reserved before.
+//! Owns: their limits. Must not know: what they mean. Invariants: a body whose announced length is too large is refused
+//! before any of it is read, and any other with the first byte above the limit; memory for the body, and for what is
+//! decoded from it, is reserved before.
 
 use super::call::Call;
 use super::problem::Problem;
@@ -9,7 +10,7 @@ use crate::errors::Failure;
 use axum::Error;
 use axum::body::{Body, HttpBody as _};
 use axum::http::{StatusCode, header};
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use futures::StreamExt as _;
 use rangedb_service::calls::{CALL_BYTES, CallMemory, RESERVATION_TIMEOUT};
 use rangedb_types::limits::MESSAGE_BYTES_MAX;
@@ -26,31 +27,47 @@ const SHORT_BYTES_MAX: usize = 16 << 10;
 /// Receives a body of at most `bytes_max`.
 ///
 /// # Errors
-/// 411 without a length, 413 above the maximum; 503 if there is no memory, or the client stops sending.
+/// 413 above the maximum; 503 if there is no memory, or the client stops sending.
 pub async fn receive(body: Body, bytes_max: usize) -> Result<Bytes, Problem> {
     let length = length_of(&body, bytes_max)?;
     let mut parts = body.into_data_stream();
-    let mut received = BytesMut::new();
+    let mut received = Vec::new();
     while let Some(part) = parts.next().await {
         let part = part.map_err(|error| broken_off(&error))?;
+        if received.len() + part.len() > bytes_max {
+            return Err(too_large(&format!("more than {bytes_max}"), bytes_max));
+        }
         if received.is_empty() {
-            // The first part arrives only after the memory for all of them was reserved.
-            received.reserve(length);
+            // With a length, the first part arrives only after the memory for all of them was reserved.
+            received.reserve_exact(length.unwrap_or_default());
         }
         received.extend_from_slice(&part);
     }
-    Ok(received.freeze())
+    received.shrink_to_fit();
+    Ok(received.into())
 }
 
-fn length_of(body: &Body, bytes_max: usize) -> Result<usize, Problem> {
-    let Some(length) = body.size_hint().exact() else {
-        let message = "send the header Content-Length: a body of unknown length is not accepted";
-        return Err(Problem::new(StatusCode::LENGTH_REQUIRED, "length_required", message));
-    };
-    usize::try_from(length).ok().filter(|length| *length <= bytes_max).ok_or_else(|| {
-        let message = format!("the body has {length} bytes; at most {bytes_max} are accepted here");
-        Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "too_large", message)
-    })
+/// True if the request has no content. Its head does not tell: an empty last chunk or frame may follow.
+///
+/// # Errors
+/// As for [`receive`].
+pub async fn is_empty(body: Body) -> Result<bool, Problem> {
+    match receive(body, 0).await {
+        Err(problem) if problem.status() == StatusCode::PAYLOAD_TOO_LARGE => Ok(false),
+        received => received.map(|_| true),
+    }
+}
+
+/// The length that the head announces.
+fn length_of(body: &Body, bytes_max: usize) -> Result<Option<usize>, Problem> {
+    let Some(length) = body.size_hint().exact() else { return Ok(None) };
+    let accepted = usize::try_from(length).ok().filter(|length| *length <= bytes_max);
+    accepted.map(Some).ok_or_else(|| too_large(&length.to_string(), bytes_max))
+}
+
+fn too_large(length: &str, bytes_max: usize) -> Problem {
+    let message = format!("the body has {length} bytes; at most {bytes_max} are accepted here");
+    Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "too_large", message)
 }
 
 /// The layer that reserves memory reports its refusals as the error of the body.
@@ -93,19 +110,35 @@ async fn receive_json_within<T: DeserializeOwned + Send + 'static>(
     bytes_max: usize,
     memory: &CallMemory,
 ) -> Result<T, Problem> {
-    let length = length_of(&body, bytes_max)?;
-    if length == 0 {
+    let announced = length_of(&body, bytes_max)?.unwrap_or_default();
+    if announced > 0 {
+        check_json(call)?;
+        // Calls that held memory for the text while they wait for that of its copies would block each other.
+        reserve_copies(call, announced, 0, memory).await?;
+    }
+    let text = receive(body, bytes_max).await?;
+    if text.is_empty() {
         return Ok(decode(b"{}")?);
     }
-    check_json(call)?;
-    if length as u64 > CALL_BYTES {
-        // For the text, and for the decoded keys and values, which are copies of it. Calls that held memory for one of
-        // them while they wait for the other would block each other.
-        let (bytes, deadline) = (2 * length as u64, Instant::now() + RESERVATION_TIMEOUT);
-        call.hold(memory.wait_for(bytes, 0, deadline).await.map_err(Failure::from)?);
-        return decode_off_thread(receive(body, bytes_max).await?).await;
+    if announced == 0 {
+        check_json(call)?;
+        reserve_copies(call, text.len(), text.len(), memory).await?;
     }
-    Ok(decode(&receive(body, bytes_max).await?)?)
+    decode_off_thread(text).await
+}
+
+/// Reserves memory for a text, of which `held` is reserved already, and for its decoded keys and values.
+async fn reserve_copies(
+    call: &Call,
+    length: usize,
+    held: usize,
+    memory: &CallMemory,
+) -> Result<(), Failure> {
+    if length as u64 > CALL_BYTES {
+        let deadline = Instant::now() + RESERVATION_TIMEOUT;
+        call.hold(memory.wait_for(2 * length as u64, held as u64, deadline).await?);
+    }
+    Ok(())
 }
 
 async fn decode_off_thread<T: DeserializeOwned + Send + 'static>(
@@ -118,8 +151,10 @@ async fn decode_off_thread<T: DeserializeOwned + Send + 'static>(
     Ok(decoded.map_err(|error| Failure::Internal { message: error.to_string() })??)
 }
 
-fn decode<T: DeserializeOwned>(text: &[u8]) -> Result<T, Failure> {
-    serde_json::from_slice(text).map_err(|error| Failure::invalid("body", error.to_string()))
+/// # Errors
+/// `Invalid` with the place in the text.
+pub fn decode<T: DeserializeOwned>(text: &[u8]) -> Result<T, Failure> {
+    rangedb_json::from_slice(text).map_err(|error| Failure::invalid("body", error.to_string()))
 }
 
 /// A page of another site can send other types without the browser's asking first.
@@ -145,6 +180,13 @@ pub fn check_encoding(call: &Call) -> Result<(), Problem> {
         let status = StatusCode::UNSUPPORTED_MEDIA_TYPE;
         return Err(Problem::new(status, "unsupported_content_encoding", message));
     }
+    // The HTTP server removes only the chunks.
+    let transfer = call.header(header::TRANSFER_ENCODING, "Transfer-Encoding")?;
+    if transfer.is_some_and(|coding| !coding.eq_ignore_ascii_case("chunked")) {
+        let message = "the only Transfer-Encoding is `chunked`: this server does not decompress";
+        let status = StatusCode::UNSUPPORTED_MEDIA_TYPE;
+        return Err(Problem::new(status, "unsupported_content_encoding", message));
+    }
     Ok(())
 }
 
@@ -154,8 +196,7 @@ mod tests {
     use futures::stream;
 
     fn status(problem: Problem) -> u16 {
-        use axum::response::IntoResponse as _;
-        problem.into_response().status().as_u16()
+        problem.status().as_u16()
     }
 
     #[tokio::test]
@@ -163,8 +204,14 @@ mod tests {
         assert_eq!(receive(Body::from("12345"), 5).await.unwrap(), "12345");
         assert_eq!(receive(Body::empty(), 0).await.unwrap(), "");
         assert_eq!(status(receive(Body::from("123456"), 5).await.unwrap_err()), 413);
-        let endless = Body::from_stream(stream::pending::<Result<Bytes, Error>>());
-        assert_eq!(status(receive(endless, 5).await.unwrap_err()), 411);
+        let chunks = |parts: &[&'static str]| {
+            let parts: Vec<_> = parts.iter().map(|part| Ok::<_, Error>(*part)).collect();
+            Body::from_stream(stream::iter(parts))
+        };
+        assert_eq!(receive(chunks(&["12", "", "345"]), 5).await.unwrap(), "12345");
+        assert!(is_empty(chunks(&[""])).await.unwrap() && !is_empty(chunks(&["1"])).await.unwrap());
+        let endless = Body::from_stream(stream::repeat("12").map(Ok::<_, Error>));
+        assert_eq!(status(receive(endless, 5).await.unwrap_err()), 413);
     }
 
     #[test]

@@ -12,6 +12,7 @@ use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
+use rangedb_types::text::excerpt;
 use std::net::IpAddr;
 
 /// Refuses requests that other sites caused. `is_loopback`: the server listens on loopback only.
@@ -32,16 +33,25 @@ pub async fn guard(State(is_loopback): State<bool>, request: Request, next: Next
 fn check(authority: Option<&str>, headers: &HeaderMap, is_loopback: bool) -> Result<(), Problem> {
     let text = |name| headers.get(name).map(|value| value.to_str().unwrap_or_default());
     let host = authority.or_else(|| text("host")).unwrap_or_default();
-    let is_same_site = text("sec-fetch-site").is_none_or(|it| matches!(it, "same-origin" | "none"));
-    let is_same_origin = text("origin").is_none_or(|origin| {
-        let (_, of_page) = origin.split_once("://").unwrap_or_default();
-        !host.is_empty() && of_page.eq_ignore_ascii_case(host)
+    let is_own_origin = text("origin").is_none_or(|origin| {
+        // A proxy that replaces the host names the first one. A page of another site cannot send these headers.
+        let proxied = text("x-forwarded-host").and_then(|hosts| hosts.split(',').next());
+        let hosts = [Some(host), proxied, text("forwarded").and_then(forwarded_host)];
+        hosts.into_iter().flatten().any(|host| is_origin_of(origin, host.trim()))
     });
-    if !is_same_site || !is_same_origin {
-        let message = "pages of other sites must not use the database; let their server call it";
+    // Browsers send this header only over HTTPS and to loopback. Unlike the host, proxies leave it unchanged.
+    let is_own_page = match text("sec-fetch-site") {
+        Some("same-origin") => true,
+        None | Some("none") => is_own_origin,
+        Some(_) => false,
+    };
+    if !is_own_page {
+        let message = "pages of other sites must not use the database; let their server call it. A proxy that \
+                       replaces Host must send the original one as X-Forwarded-Host";
         return Err(Problem::new(StatusCode::FORBIDDEN, "foreign_origin", message));
     }
     if is_loopback && !host.is_empty() && !is_local_name(host) {
+        let host = excerpt(host.as_bytes());
         let message = format!(
             "this server listens on loopback and accepts only `localhost` and IP addresses as host name, not \
              `{host}`: anybody can let a name point here. A proxy must send `Host: localhost`"
@@ -49,6 +59,23 @@ fn check(authority: Option<&str>, headers: &HeaderMap, is_loopback: bool) -> Res
         return Err(Problem::new(StatusCode::MISDIRECTED_REQUEST, "foreign_host", message));
     }
     Ok(())
+}
+
+/// The host that the first proxy names in the header `Forwarded` (RFC 7239).
+fn forwarded_host(proxies: &str) -> Option<&str> {
+    let pairs = proxies.split(',').next()?.split(';');
+    let mut pairs = pairs.filter_map(|pair| pair.trim().split_once('='));
+    pairs
+        .find(|(name, _)| name.eq_ignore_ascii_case("host"))
+        .map(|(_, host)| host.trim_matches('"'))
+}
+
+/// An origin leaves out the default port of its scheme; a host may have it.
+fn is_origin_of(origin: &str, host: &str) -> bool {
+    let (scheme, of_page) = origin.split_once("://").unwrap_or_default();
+    let default_port = if scheme == "https" { ":443" } else { ":80" };
+    let host = host.strip_suffix(default_port).unwrap_or(host);
+    !host.is_empty() && of_page.eq_ignore_ascii_case(host)
 }
 
 /// True for host names that a page elsewhere cannot have: IP addresses, and what every system resolves to loopback.
@@ -90,6 +117,26 @@ mod tests {
             assert_eq!(is_accepted(&[HOST, (name, value)], false), accepted, "{name}: {value}");
         }
         assert!(!is_accepted(&[("origin", "http://")], false), "without a host");
+    }
+
+    #[test]
+    fn a_page_behind_a_proxy_is_no_foreign_page() {
+        const PAGE: (&str, &str) = ("origin", "https://shop.example");
+        for (header, accepted) in [
+            (("sec-fetch-site", "same-origin"), true),
+            (("x-forwarded-host", "shop.example, inner.example"), true),
+            (("x-forwarded-host", "shop.example:443"), true),
+            (("forwarded", "for=10.0.0.1;Host=\"shop.example\", host=inner.example"), true),
+            (("x-forwarded-host", "shop.example:8443"), false),
+            (("x-forwarded-host", "db.example"), false),
+            (("sec-fetch-site", "none"), false),
+            (("sec-fetch-site", "same-site"), false),
+        ] {
+            let headers = [("host", "localhost"), PAGE, header];
+            assert_eq!(is_accepted(&headers, true), accepted, "{header:?}");
+            let headers = [("host", "shop.example"), PAGE, header];
+            assert!(!is_accepted(&headers, true), "{header:?}");
+        }
     }
 
     /// A page can let its own name point to loopback; then the browser takes both for the same origin.

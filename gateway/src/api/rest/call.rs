@@ -4,12 +4,13 @@
 //! every request that a service gets from this interface is made here, with all that the service must know about the
 //! caller.
 
+use super::decode::{Part, percent_decode};
 use super::problem::Problem;
 use super::query::Query;
 use crate::errors::Failure;
 use axum::body::Body;
 use axum::extract::Request;
-use axum::http::{Extensions, HeaderMap, HeaderName, Uri, header};
+use axum::http::{Extensions, HeaderMap, HeaderName, Method, Uri, header};
 use bytes::Bytes;
 use rangedb_service::calls::{CallReservation, RequestReservation};
 use std::time::Duration;
@@ -36,11 +37,14 @@ impl Call {
     /// Takes a request apart. `parameters` are the names that its route accepts in the query.
     ///
     /// # Errors
-    /// The problem of an unknown or invalid parameter.
+    /// The problem of an unknown or invalid parameter, or of a condition on anything but one key.
     pub fn new(request: Request, parameters: &[&'static str]) -> Result<(Self, Body), Problem> {
         let (parts, body) = request.into_parts();
         let query = Query::parse(parts.uri.query().unwrap_or_default(), parameters)?;
         let timeout = timeout(&query, &parts.headers)?;
+        if !parts.uri.path().starts_with(KEY_PATH) {
+            refuse_conditions(&parts.method, &parts.headers)?;
+        }
         let (headers, uri, extensions) = (parts.headers, parts.uri, parts.extensions);
         Ok((Self { query, headers, uri, timeout, extensions }, body))
     }
@@ -51,6 +55,16 @@ impl Call {
     /// `Invalid` for an invalid encoding.
     pub fn key(&self) -> Result<Bytes, Failure> {
         self.query.path_key(self.uri.path().strip_prefix(KEY_PATH).unwrap_or_default())
+    }
+
+    /// The name of a user, role or API key, with which the path ends.
+    ///
+    /// # Errors
+    /// `Invalid` unless it is text.
+    pub fn name(&self) -> Result<String, Failure> {
+        let text = self.uri.path().rsplit('/').next().unwrap_or_default();
+        let bytes = percent_decode("name", text, Part::Path)?;
+        String::from_utf8(bytes).map_err(|_| Failure::invalid("name", "the name is not UTF-8"))
     }
 
     /// Makes the request for a service.
@@ -81,22 +95,20 @@ impl Call {
     ) -> Result<Option<&str>, Failure> {
         single_value(&self.headers, &name.into(), field)
     }
+}
 
-    /// Refuses conditions where they have no meaning, since the caller relies on them.
-    ///
-    /// # Errors
-    /// `Invalid` with the header.
-    pub fn refuse_conditions(&self) -> Result<(), Failure> {
-        for (name, field) in
-            [(header::IF_MATCH, "If-Match"), (header::IF_NONE_MATCH, "If-None-Match")]
-        {
-            if self.headers.contains_key(name) {
-                let message = "only a single key can have this condition; POST /batch has conditions on others";
-                return Err(Failure::invalid(field, message));
-            }
-        }
-        Ok(())
-    }
+/// Refuses conditions where they have no meaning, since the caller relies on them.
+fn refuse_conditions(method: &Method, headers: &HeaderMap) -> Result<(), Failure> {
+    let field = if headers.contains_key(header::IF_MATCH) {
+        "If-Match"
+    } else if headers.contains_key(header::IF_NONE_MATCH) && !method.is_safe() {
+        // A read with this header only offers to do without the answer.
+        "If-None-Match"
+    } else {
+        return Ok(());
+    };
+    let message = "only a single key can have this condition; POST /batch has conditions on others";
+    Err(Failure::invalid(field, message))
 }
 
 fn single_value<'a>(
@@ -165,9 +177,14 @@ mod tests {
 
     #[test]
     fn conditions_are_refused_where_they_have_no_meaning() {
-        let mut call = call("/keys", None).unwrap();
-        assert!(call.refuse_conditions().is_ok());
-        call.headers.insert(header::IF_MATCH, "\"1\"".parse().unwrap());
-        assert!(call.refuse_conditions().is_err());
+        for (method, name, is_accepted) in [
+            (Method::GET, header::IF_MATCH, false),
+            (Method::GET, header::IF_NONE_MATCH, true),
+            (Method::PUT, header::IF_NONE_MATCH, false),
+            (Method::PUT, header::ACCEPT, true),
+        ] {
+            let headers = HeaderMap::from_iter([(name, "*".parse().unwrap())]);
+            assert_eq!(refuse_conditions(&method, &headers).is_ok(), is_accepted, "{headers:?}");
+        }
     }
 }

@@ -5,13 +5,28 @@
 
 use super::call::Call;
 use crate::errors::Failure;
-use axum::http::{HeaderValue, header};
+use axum::http::{HeaderName, HeaderValue, header};
+use bytes::Bytes;
 use rangedb_proto::v1::Condition;
 use rangedb_proto::v1::condition::{Absent, Predicate};
+use rangedb_types::Timestamp;
 
 /// The tag of a version.
 pub fn tag(version: u64) -> HeaderValue {
     HeaderValue::try_from(format!("\"{version}\"")).expect("digits and quotes are visible ASCII")
+}
+
+/// The tags in all lines of a header.
+fn tags<'a>(
+    call: &'a Call,
+    name: HeaderName,
+    field: &'static str,
+) -> Result<Vec<&'a str>, Failure> {
+    let lines = call.headers.get_all(name).into_iter().map(HeaderValue::to_str);
+    let lines: Vec<&str> = lines
+        .collect::<Result<_, _>>()
+        .map_err(|_| Failure::invalid(field, "the header is not text"))?;
+    Ok(lines.into_iter().flat_map(|line| line.split(',')).map(str::trim).collect())
 }
 
 /// True if the client already has this version, according to `If-None-Match`.
@@ -19,12 +34,21 @@ pub fn tag(version: u64) -> HeaderValue {
 /// # Errors
 /// `Invalid` if the header is not text.
 pub fn is_known(call: &Call, version: u64) -> Result<bool, Failure> {
-    let Some(tags) = call.header(header::IF_NONE_MATCH, "If-None-Match")? else {
-        return Ok(false);
-    };
     let version = version.to_string();
-    let mut tags = tags.split(',').map(str::trim);
+    let mut tags = tags(call, header::IF_NONE_MATCH, "If-None-Match")?.into_iter();
     Ok(tags.any(|tag| tag == "*" || tag.trim_start_matches("W/").trim_matches('"') == version))
+}
+
+/// Checks `If-Match` of a read that found this version. A weak tag never matches.
+///
+/// # Errors
+/// `ConditionFailed` if the header names only other tags; `Invalid` if it is not text.
+pub fn check_match(call: &Call, version: u64) -> Result<(), Failure> {
+    let tags = tags(call, header::IF_MATCH, "If-Match")?;
+    if tags.is_empty() || tags.iter().any(|named| *named == "*" || tag(version) == *named) {
+        return Ok(());
+    }
+    Err(Failure::ConditionFailed { current: Some((Bytes::new(), Timestamp(version))) })
 }
 
 /// The condition of a write: `If-Match` with a version, or `If-None-Match: *`.

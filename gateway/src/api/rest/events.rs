@@ -4,11 +4,13 @@
 //! completes a version, so that a client that goes on after the last `id` misses nothing; memory for the text of a
 //! response is reserved before it is made.
 
-use super::answer;
 use super::json::{EntryJson, VersionJson, serialize_bytes, string_bytes_max};
 use super::problem::Problem;
+use super::{accept, answer};
 use axum::body::Body;
+use axum::extract::Request;
 use axum::http::{HeaderName, header};
+use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt as _};
@@ -27,6 +29,8 @@ const BUFFERING: &str = "x-accel-buffering";
 /// Without events, a comment is sent at this interval: proxies close connections that are silent for longer.
 const COMMENT_INTERVAL: Duration = Duration::from_secs(15);
 const COMMENT: &[u8] = b":\n\n";
+/// Minimum pause of a browser before it connects again. It keeps the last one for all later connections.
+const RECONNECT_MS_MIN: u32 = 1000;
 /// Maximum length of an event beside its keys and values.
 const EVENT_BYTES: usize = 256;
 
@@ -103,9 +107,7 @@ impl Changes {
             }
         });
         let events = stream::iter(first).chain(later).map(Ok::<Bytes, Infallible>);
-        let headers =
-            [(header::CONTENT_TYPE, EVENTS_TYPE), (HeaderName::from_static(BUFFERING), "no")];
-        let mut response = (headers, Body::from_stream(events)).into_response();
+        let mut response = stream_response(Body::from_stream(events));
         response.extensions_mut().insert(sent);
         Ok(response)
     }
@@ -129,7 +131,26 @@ impl Changes {
     }
 }
 
-fn write_events(text: &mut Vec<u8>, response: &WatchResponse, keys_only: bool) {
+fn stream_response(events: Body) -> Response {
+    let headers = [(header::CONTENT_TYPE, EVENTS_TYPE), (HeaderName::from_static(BUFFERING), "no")];
+    (headers, events).into_response()
+}
+
+/// Sends a temporary refusal of a watch as a stream with one event, if the client has asked for a stream. An
+/// `EventSource` connects again after the end of a stream, but never after another status than 200.
+pub async fn keep_reconnecting(request: Request, next: Next) -> Response {
+    let wants_events =
+        request.uri().path() == "/watch" && accept::weight(request.headers(), EVENTS_TYPE) > 0.0;
+    let response = next.run(request).await;
+    let Some(problem) = response.extensions().get::<Problem>().filter(|_| wants_events) else {
+        return response;
+    };
+    let pause_ms = problem.retry_after_ms().max(RECONNECT_MS_MIN);
+    stream_response(format!("retry: {pause_ms}\n{}", problem.event()).into())
+}
+
+/// Appends the events of a response.
+pub fn write_events(text: &mut Vec<u8>, response: &WatchResponse, keys_only: bool) {
     if response.changes.is_empty() {
         write_event(text, response.version, "progress", &VersionJson::new(response.version));
     }

@@ -1,8 +1,7 @@
 //! The JSON of requests and answers, in the form of `rangedb-cli`.
 //!
 //! Owns: the names of the members. A key or value that is not UTF-8 is in `key_base64` or `value_base64`, and versions
-//! are strings, because they exceed 2^53. Must not know: how a request is served. Invariant: a list has at most
-//! [`ELEMENTS_MAX`] elements, because an element may take more memory than its text.
+//! are strings, because they exceed 2^53. Must not know: how a request is served.
 
 use crate::errors::Failure;
 use base64::Engine as _;
@@ -13,58 +12,21 @@ use rangedb_proto::v1::conditional_operation::Operation;
 use rangedb_proto::v1::key_condition::{Absent, Predicate, Present};
 use rangedb_proto::v1::transaction_write::{Check, Delete, WriteOp};
 use rangedb_proto::v1::{ConditionalOperation, KeyCondition, TransactionWrite};
-use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::ser::SerializeMap;
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use std::fmt;
-use std::marker::PhantomData;
+use serde::{Deserialize, Serialize, Serializer};
 
-/// Maximum number of elements of a list in a request. Larger transactions use gRPC.
-const ELEMENTS_MAX: usize = 10_000;
 /// Length of the text of an entry beside its key and value, and of a document beside its entries.
 pub const ENTRY_BYTES: usize = 128;
-
-/// A list in a request.
-#[derive(Debug)]
-pub struct List<T>(pub Vec<T>);
-
-impl<'de, T: Deserialize<'de>> Deserialize<'de> for List<T> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_seq(ListVisitor(PhantomData)).map(Self)
-    }
-}
-
-struct ListVisitor<T>(PhantomData<T>);
-
-impl<'de, T: Deserialize<'de>> Visitor<'de> for ListVisitor<T> {
-    type Value = Vec<T>;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a list")
-    }
-
-    fn visit_seq<A: SeqAccess<'de>>(self, mut sequence: A) -> Result<Vec<T>, A::Error> {
-        let mut elements = Vec::new();
-        while let Some(element) = sequence.next_element()? {
-            if elements.len() == ELEMENTS_MAX {
-                let text = format!("a list has more than {ELEMENTS_MAX} elements; use gRPC");
-                return Err(A::Error::custom(text));
-            }
-            elements.push(element);
-        }
-        Ok(elements)
-    }
-}
 
 /// Converts the elements of a list that may be missing.
 ///
 /// # Errors
 /// The first error of `convert`.
 pub fn convert_all<T, U>(
-    list: Option<List<T>>,
+    list: Option<Vec<T>>,
     convert: impl Fn(T) -> Result<U, Failure>,
 ) -> Result<Vec<U>, Failure> {
-    list.map_or_else(Vec::new, |list| list.0).into_iter().map(convert).collect()
+    list.unwrap_or_default().into_iter().map(convert).collect()
 }
 
 /// What an operation does.
@@ -338,16 +300,6 @@ mod tests {
         ] {
             assert!(condition(text).is_err(), "{text}");
         }
-    }
-
-    #[test]
-    fn lists_are_limited() {
-        let list = |length| {
-            let text = format!("[{}]", vec!["1"; length].join(","));
-            serde_json::from_str::<List<u8>>(&text).map(|list| list.0.len())
-        };
-        assert_eq!(list(ELEMENTS_MAX).unwrap(), ELEMENTS_MAX);
-        assert!(list(ELEMENTS_MAX + 1).unwrap_err().to_string().contains("10000 elements"));
     }
 
     #[test]

@@ -12,7 +12,7 @@ use super::query::Query;
 use crate::api::validation;
 use crate::errors::Failure;
 use axum::Json;
-use axum::body::{Body, HttpBody as _};
+use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
@@ -38,6 +38,7 @@ pub async fn get(State(rest): State<Arc<Rest>>, request: Request) -> Result<Resp
     if !found.found {
         return Err(absent().into());
     }
+    etag::check_match(&call, found.version)?;
     let mut response = if etag::is_known(&call, found.version)? {
         StatusCode::NOT_MODIFIED.into_response()
     } else {
@@ -102,7 +103,7 @@ pub async fn patch(State(rest): State<Arc<Rest>>, request: Request) -> Result<Re
     let ttl_ms = ttl_ms(&call.query)?.ok_or_else(|| {
         Failure::invalid("ttl", "send `ttl`, such as `ttl=30s`: only the time to live is changed")
     })?;
-    if !body.is_end_stream() {
+    if !body::is_empty(body).await? {
         let message = "the value is kept: send no body, or write another value with PUT";
         return Err(Failure::invalid("body", message).into());
     }

@@ -3,16 +3,16 @@
 //! Owns: the bounds of a list, in the request and in its cursor. Must not know: the form of the answer. Invariants: a
 //! cursor only narrows the bounds that are sent with it; nothing is deleted without bounds.
 
-use super::Rest;
 use super::call::Call;
 use super::entries::{Cursor, LINES_TYPE, Pages};
 use super::json::VersionJson;
 use super::problem::Problem;
 use super::query::Query;
+use super::{Rest, accept};
 use crate::errors::Failure;
 use axum::Json;
 use axum::extract::{Request, State};
-use axum::http::{HeaderMap, header};
+use axum::http::HeaderMap;
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use rangedb_proto::v1::key_value_server::KeyValue as _;
@@ -22,7 +22,7 @@ use rangedb_types::key::{next_key, prefix_end};
 use std::sync::Arc;
 
 pub const BOUNDS: [&str; 3] = ["prefix", "start", "end"];
-const LIST: [&str; 10] = [
+pub const LIST: [&str; 10] = [
     "prefix",
     "start",
     "end",
@@ -63,13 +63,13 @@ pub async fn list(State(rest): State<Arc<Rest>>, request: Request) -> Result<Res
 }
 
 fn accepts_lines(headers: &HeaderMap) -> bool {
-    let accepted = headers.get_all(header::ACCEPT).iter().filter_map(|value| value.to_str().ok());
-    let mut types =
-        accepted.flat_map(|value| value.split(',')).filter_map(|it| it.split(';').next());
-    types.any(|kind| kind.trim().eq_ignore_ascii_case(LINES_TYPE))
+    let lines = accept::weight(headers, LINES_TYPE);
+    lines > 0.0 && lines >= accept::weight(headers, "application/json")
 }
 
-fn range_request(query: &Query) -> Result<RangeRequest, Failure> {
+/// # Errors
+/// `Invalid` with the parameter.
+pub fn range_request(query: &Query) -> Result<RangeRequest, Failure> {
     let (start, end) = bounds(query)?;
     let mut range = RangeRequest {
         start,
@@ -130,7 +130,6 @@ pub fn bounds(query: &Query) -> Result<(Bytes, Bytes), Failure> {
 /// Deletes all keys between two bounds.
 pub async fn delete(State(rest): State<Arc<Rest>>, request: Request) -> Result<Response, Problem> {
     let (call, _) = Call::new(request, &BOUNDS)?;
-    call.refuse_conditions()?;
     let (start, end) = bounds(&call.query)?;
     // The keys of a prefix that ends in 0xff may have no upper bound.
     let is_bounded = !start.is_empty() && (!end.is_empty() || call.query.key("prefix")?.is_some());

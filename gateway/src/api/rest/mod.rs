@@ -4,6 +4,7 @@
 //! executed, or how requests are checked. Every route makes the public messages of a call and passes them to the same
 //! services as gRPC does, so that limits, deadlines, memory, metrics and errors are the same.
 
+mod accept;
 mod answer;
 mod auth;
 mod batch;
@@ -18,11 +19,14 @@ mod idempotency;
 mod json;
 mod keys;
 mod list;
+mod parsers;
 mod problem;
 mod query;
 mod transactions;
 mod unread;
 mod watch;
+
+pub use parsers::parse_rest_input;
 
 use super::grpc::{AuthService, KeyValueService, SEEN_VERSION_METADATA, TransactionsService};
 use crate::auth::{Auth, IdentityLayer, OpenCalls, require_identity};
@@ -84,9 +88,11 @@ pub fn router(rest: Rest, calls: HttpCalls, auth: Arc<Auth>, is_loopback: bool) 
     let router = router.method_not_allowed_fallback(refuse_method).with_state(Arc::new(rest));
     let identity =
         IdentityLayer { auth, open_paths: &OPEN_PATHS, refuse, shedder: None, open_calls };
+    let receivers = unread::Receivers { tasks: calls.open.clone(), stop: calls.stop.clone() };
     require_identity(limit_http(router, calls), identity)
+        .layer(from_fn(events::keep_reconnecting))
         .layer(from_fn_with_state(is_loopback, browser::guard))
-        .layer(from_fn(unread::receive_rest))
+        .layer(from_fn_with_state(receivers, unread::receive_rest))
 }
 
 fn routes() -> [(&'static str, MethodRouter<Arc<Rest>>); 16] {

@@ -2,6 +2,7 @@
 //!
 //! Owns: the HTTP status of each error, and the members of the document. Must not know: how calls are executed.
 //! Invariant: a write that may have been applied is 504 with the advice `outcome_unknown`, never anything else.
+//! A document has less than 4 KiB, whatever the request contained.
 
 use crate::errors::Failure;
 use axum::Json;
@@ -11,18 +12,21 @@ use rangedb_proto::error::{detail_of, retry_advice};
 use rangedb_proto::v1::error_detail::Kind;
 use rangedb_proto::v1::{OutcomeUnknown, RetryAdvice};
 use rangedb_types::RequestId;
+use rangedb_types::text::shortened;
 use serde::{Serialize, Serializer};
 use tonic::{Code, Status};
 
 /// The pause before a retry if the error does not name one.
 const RETRY_AFTER_MS: u32 = 1000;
+/// Maximum length of `detail`. In JSON, a byte of it takes up to six.
+const DETAIL_BYTES_MAX: usize = 400;
 
-/// The error of a call.
-#[derive(Debug)]
+/// The error of a call. A response keeps it in its extensions if a later attempt may succeed.
+#[derive(Clone, Debug)]
 pub struct Problem(Box<Document>);
 
 /// The document, with the members in this order.
-#[derive(Debug, Serialize)]
+#[derive(Clone, Debug, Serialize)]
 struct Document {
     #[serde(rename = "type")]
     kind: String,
@@ -60,7 +64,7 @@ impl Problem {
             kind: format!("urn:rangedb:error:{code}"),
             title: code.replace('_', " "),
             status,
-            detail: detail.into(),
+            detail: shortened(&detail.into(), DETAIL_BYTES_MAX).into_owned(),
             code,
             retry: advice_name(RetryAdvice::Never),
             field: None,
@@ -69,6 +73,15 @@ impl Problem {
             idempotency_key: None,
             retry_after_ms: None,
         }))
+    }
+
+    pub const fn status(&self) -> StatusCode {
+        self.0.status
+    }
+
+    /// The pause before the next attempt.
+    pub fn retry_after_ms(&self) -> u32 {
+        self.0.retry_after_ms.unwrap_or(RETRY_AFTER_MS)
     }
 
     /// The document as a line of a stream whose status was already sent.
@@ -143,13 +156,14 @@ impl From<Failure> for Problem {
 
 impl IntoResponse for Problem {
     fn into_response(self) -> Response {
-        let Self(document) = self;
-        let is_login_missing = document.status == StatusCode::UNAUTHORIZED;
+        let is_login_missing = self.status() == StatusCode::UNAUTHORIZED;
         let may_retry = [StatusCode::SERVICE_UNAVAILABLE, StatusCode::TOO_MANY_REQUESTS];
-        let retry_after = may_retry
-            .contains(&document.status)
-            .then(|| document.retry_after_ms.unwrap_or(RETRY_AFTER_MS).div_ceil(1000));
-        let mut response = (document.status, Json(document)).into_response();
+        let retry_after =
+            may_retry.contains(&self.status()).then(|| self.retry_after_ms().div_ceil(1000));
+        let mut response = (self.status(), Json(&*self.0)).into_response();
+        if retry_after.is_some() || self.0.retry != advice_name(RetryAdvice::Never) {
+            response.extensions_mut().insert(self);
+        }
         let headers = response.headers_mut();
         let content = HeaderValue::from_static("application/problem+json");
         headers.insert(header::CONTENT_TYPE, content);

@@ -28,8 +28,9 @@ impl Query {
         let mut query = Self::default();
         for pair in text.split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+            let name = decode::percent_decode("query", name, Part::Query)?;
             let names = COMMON.iter().chain(known);
-            let Some(name) = names.copied().find(|known| *known == name) else {
+            let Some(name) = names.copied().find(|known| known.as_bytes() == name) else {
                 let names = [COMMON, known].concat().join("`, `");
                 let message = format!("there is no such parameter here; there are `{names}`");
                 return Err(Failure::invalid("query", message));
@@ -64,15 +65,17 @@ impl Query {
         parsed.map(Some).ok_or_else(|| Failure::invalid(name, "the value is not valid"))
     }
 
-    /// A parameter that is `true` or `false`. Its name alone means `true`.
+    /// A parameter that is `true` or `false`, also as Python (`True`) and PHP (`1`) write them. Its name alone means
+    /// `true`.
     ///
     /// # Errors
     /// `Invalid` for another value.
     pub fn flag(&self, name: &'static str) -> Result<bool, Failure> {
-        if self.bytes(name).is_some_and(<[u8]>::is_empty) {
-            return Ok(true);
+        match self.bytes(name) {
+            Some(b"" | b"true" | b"True" | b"1") => Ok(true),
+            None | Some(b"false" | b"False" | b"0") => Ok(false),
+            Some(_) => Err(Failure::invalid(name, "the value is `true` or `false`")),
         }
-        Ok(self.parse_value(name)?.unwrap_or(false))
     }
 
     /// A parameter that is a key.

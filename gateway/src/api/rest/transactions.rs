@@ -5,8 +5,7 @@
 
 use super::call::Call;
 use super::json::{
-    List, OperationJson, VersionJson, convert_all, decode_base64, encode_base64, one_of,
-    required_key,
+    OperationJson, VersionJson, convert_all, decode_base64, encode_base64, one_of, required_key,
 };
 use super::problem::Problem;
 use super::{Rest, body};
@@ -25,7 +24,7 @@ use std::sync::Arc;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct BeginJson {
+pub struct BeginJson {
     isolation: Option<IsolationJson>,
     /// From Begin to Commit.
     timeout_ms: Option<u64>,
@@ -48,10 +47,10 @@ struct BegunJson {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct CommitJson {
+pub struct CommitJson {
     token: String,
-    writes: Option<List<OperationJson>>,
-    reads: Option<List<ReadJson>>,
+    writes: Option<Vec<OperationJson>>,
+    reads: Option<Vec<ReadJson>>,
     #[serde(default)]
     first_attempt: bool,
 }
@@ -72,7 +71,7 @@ struct ReadJson {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct RollbackJson {
+pub struct RollbackJson {
     token: String,
     key: Option<String>,
     key_base64: Option<String>,
@@ -88,6 +87,30 @@ impl From<IsolationJson> for Isolation {
             IsolationJson::Snapshot => Self::Snapshot,
             IsolationJson::Serializable => Self::Serializable,
         }
+    }
+}
+
+impl CommitJson {
+    /// # Errors
+    /// `Invalid` with the member.
+    pub fn into_request(self) -> Result<CommitRequest, Failure> {
+        Ok(CommitRequest {
+            token: decode_base64("token", &self.token)?,
+            writes: convert_all(self.writes, OperationJson::into_write)?,
+            reads: self.reads.map(reads).transpose()?,
+            first_attempt: self.first_attempt,
+        })
+    }
+}
+
+impl RollbackJson {
+    /// # Errors
+    /// `Invalid` with the member.
+    pub fn into_request(self) -> Result<RollbackRequest, Failure> {
+        Ok(RollbackRequest {
+            token: decode_base64("token", &self.token)?,
+            key: required_key(self.key, self.key_base64)?,
+        })
     }
 }
 
@@ -109,14 +132,8 @@ pub async fn begin(State(rest): State<Arc<Rest>>, request: Request) -> Result<Re
 /// Commits all writes, or none. Repeated with the same body, it returns the result of the first attempt.
 pub async fn commit(State(rest): State<Arc<Rest>>, request: Request) -> Result<Response, Problem> {
     let (call, body) = Call::new(request, &[])?;
-    call.refuse_conditions()?;
     let wanted: CommitJson = body::receive_json(&call, body, &rest.memory).await?;
-    let message = CommitRequest {
-        token: decode_base64("token", &wanted.token)?,
-        writes: convert_all(wanted.writes, OperationJson::into_write)?,
-        reads: wanted.reads.map(reads).transpose()?,
-        first_attempt: wanted.first_attempt,
-    };
+    let message = wanted.into_request()?;
     let done = rest.transactions.commit_message(call.request(message)).await?.into_inner();
     Ok(Json(VersionJson::new(done.version)).into_response())
 }
@@ -128,17 +145,14 @@ pub async fn roll_back(
 ) -> Result<Response, Problem> {
     let (call, body) = Call::new(request, &[])?;
     let wanted: RollbackJson = body::receive_json(&call, body, &rest.memory).await?;
-    let message = RollbackRequest {
-        token: decode_base64("token", &wanted.token)?,
-        key: required_key(wanted.key, wanted.key_base64)?,
-    };
+    let message = wanted.into_request()?;
     rest.transactions.rollback(call.request(message)).await?;
     Ok(Json(DoneJson {}).into_response())
 }
 
-fn reads(list: List<ReadJson>) -> Result<TransactionReads, Failure> {
+fn reads(list: Vec<ReadJson>) -> Result<TransactionReads, Failure> {
     let mut reads = TransactionReads::default();
-    for read in list.0 {
+    for read in list {
         let key = one_of("key", read.key, read.key_base64)?;
         let prefix = one_of("prefix", read.prefix, read.prefix_base64)?;
         let start = one_of("start", read.start, read.start_base64)?;

@@ -1,26 +1,37 @@
 //! Receives what a refused request still sends.
 //!
 //! A response that is sent before the body has arrived resets the stream (HTTP/2) or ends the connection (HTTP/1.1), and
-//! many clients then report only that, not the error. Owns: how much is received for nothing. Must not know: why a request
-//! was refused.
+//! many clients then report only that, not the error. So a short rest is received before the response, and a long one
+//! after it: here for HTTP/2, and by the server while it closes the connection for HTTP/1.1.
+//!
+//! Owns: how much is received for nothing. Must not know: why a request was refused.
 
 use axum::body::{Body, HttpBody};
-use axum::extract::Request;
+use axum::extract::{Request, State};
+use axum::http::{HeaderValue, StatusCode, Version, header};
 use axum::middleware::Next;
 use axum::response::Response;
 use bytes::Bytes;
-use futures::StreamExt as _;
 use http_body::{Frame, SizeHint};
 use parking_lot::Mutex;
+use rangedb_service::http::{LINGER_PAUSE_MAX, LINGER_TIMEOUT};
+use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Duration;
 use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
-/// Larger rests are not received.
-const REST_BYTES_MAX: u64 = 256 << 10;
-const REST_TIMEOUT: Duration = Duration::from_secs(2);
+/// A response does not wait for a longer rest.
+const SHORT_BYTES_MAX: u64 = 256 << 10;
+
+/// The owner of the tasks that receive long rests. There is at most one for each stream of a connection.
+#[derive(Clone, Default)]
+pub struct Receivers {
+    pub tasks: TaskTracker,
+    pub stop: CancellationToken,
+}
 
 /// A body that leaves what nobody has read.
 struct ReturnedBody {
@@ -54,38 +65,58 @@ impl Drop for ReturnedBody {
     }
 }
 
-/// Passes a request on, and receives the rest of its body before the response is sent.
-pub async fn receive_rest(request: Request, next: Next) -> Response {
+/// Passes a request on, and receives the rest of its body.
+pub async fn receive_rest(
+    State(receivers): State<Receivers>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let (version, expects) = (request.version(), request.headers().contains_key(header::EXPECT));
     let rest = Arc::new(Mutex::new(None));
     let request =
         request.map(|body| Body::new(ReturnedBody { body: Some(body), rest: Arc::clone(&rest) }));
-    let response = next.run(request).await;
-    let rest = rest.lock().take();
-    if let Some(body) = rest.filter(|body: &Body| body.size_hint().lower() <= REST_BYTES_MAX) {
-        // The response is sent in any case.
-        let _received = timeout(REST_TIMEOUT, discard(body)).await;
+    let mut response = next.run(request).await;
+    let Some(mut body) = rest.lock().take() else { return response };
+    // With `Expect: 100-continue`, reading would ask the client for a body that it need not send.
+    let may_wait = !expects
+        && body.size_hint().lower() <= SHORT_BYTES_MAX
+        && response.status() != StatusCode::PAYLOAD_TOO_LARGE;
+    if may_wait && timeout(LINGER_PAUSE_MAX, discard(&mut body, SHORT_BYTES_MAX)).await == Ok(true)
+    {
+        return response;
     }
+    if version < Version::HTTP_2 {
+        response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+        return response;
+    }
+    let Receivers { tasks, stop } = receivers;
+    tasks.spawn(async move {
+        stop.run_until_cancelled(timeout(LINGER_TIMEOUT, discard(&mut body, u64::MAX))).await
+    });
     response
 }
 
-async fn discard(body: Body) {
-    let (mut parts, mut left) = (body.into_data_stream(), REST_BYTES_MAX);
-    while let Some(Ok(part)) = parts.next().await {
-        left = left.saturating_sub(part.len() as u64);
-        if left == 0 {
-            return;
+/// Receives about `bytes_max` at most, and stops if the client pauses. True if the body has ended.
+async fn discard(body: &mut Body, bytes_max: u64) -> bool {
+    let mut received = 0;
+    while received <= bytes_max {
+        let next = poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx));
+        match timeout(LINGER_PAUSE_MAX, next).await {
+            Ok(Some(Ok(frame))) => received += frame.data_ref().map_or(0, Bytes::len) as u64,
+            Ok(None) => return true,
+            Ok(Some(Err(_))) | Err(_) => break,
         }
     }
+    false
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use axum::Router;
-    use axum::http::StatusCode;
-    use axum::middleware::from_fn;
+    use axum::middleware::from_fn_with_state;
     use axum::routing::put;
-    use futures::stream;
+    use futures::{StreamExt as _, stream};
     use std::convert::Infallible;
     use std::sync::atomic::{AtomicUsize, Ordering};
     use tonic::codegen::Service as _;
@@ -93,8 +124,10 @@ mod tests {
     #[tokio::test]
     async fn the_rest_of_a_refused_body_is_received() {
         let refuse = put(|| async { StatusCode::FORBIDDEN });
-        let mut router = Router::new().route("/", refuse).layer(from_fn(receive_rest));
-        for (parts, part_bytes, received) in [(10, 4, 10), (1000, 64 << 10, 4)] {
+        let mut router = Router::new()
+            .route("/", refuse)
+            .layer(from_fn_with_state(Receivers::default(), receive_rest));
+        for (parts, part_bytes, received) in [(10, 4, 10), (1000, 64 << 10, 5)] {
             let sent = Arc::new(AtomicUsize::new(0));
             let counter = Arc::clone(&sent);
             let parts = stream::iter(0..parts).map(move |_| {

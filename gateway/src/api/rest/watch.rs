@@ -18,9 +18,10 @@ use rangedb_proto::v1::key_value_server::KeyValue as _;
 use rangedb_proto::v1::{ChangeKind, WatchRequest};
 use rangedb_service::calls::ResponseReservation;
 use rangedb_types::key::next_key;
+use rangedb_types::text::excerpt;
 use std::sync::Arc;
 
-const PARAMETERS: [&str; 8] =
+pub const PARAMETERS: [&str; 8] =
     ["key", "prefix", "start", "end", "from", "previous", "keys_only", "kinds"];
 /// The `id` of the last event that a client has received. Browsers send it when they connect again.
 const LAST_ID_HEADER: &str = "last-event-id";
@@ -38,7 +39,9 @@ pub async fn watch(State(rest): State<Arc<Rest>>, request: Request) -> Result<Re
     Changes { responses, received, memory, keys_only }.into_events().await
 }
 
-fn watch_request(call: &Call) -> Result<WatchRequest, Failure> {
+/// # Errors
+/// `Invalid` with the parameter or header.
+pub fn watch_request(call: &Call) -> Result<WatchRequest, Failure> {
     let (start, end) = span(&call.query)?;
     Ok(WatchRequest {
         start,
@@ -82,7 +85,8 @@ fn kinds(query: &Query) -> Result<Vec<i32>, Failure> {
         let kind = KINDS.into_iter().find(|kind| kind_name(*kind) == name);
         kind.map(i32::from).ok_or_else(|| {
             let message = format!(
-                "`{name}` is no kind of change; there are `{}`",
+                "`{}` is no kind of change; there are `{}`",
+                excerpt(name.as_bytes()),
                 KINDS.map(kind_name).join("`, `")
             );
             Failure::invalid("kinds", message)
