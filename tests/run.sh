@@ -92,6 +92,10 @@ case $part in
         build_tests dev
         RANGEDB_BIN_DIR=$programs python3 -B tests/blackbox/main.py --doctor --seconds "${RANGEDB_TEST_SECONDS:-120}"
         ;;
+    openapi)
+        build_tests dev
+        tests/openapi/run.sh "$programs"
+        ;;
     model)
         build_tests dev
         RANGEDB_TEST_ROUNDS=${RANGEDB_TEST_ROUNDS:-1} run_tests --profile long -E 'test(transaction::model)'

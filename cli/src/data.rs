@@ -380,7 +380,7 @@ pub async fn range(arguments: RangeArguments, options: &Options) -> Result<(), F
     }
     let client = client(options).await?;
     if arguments.count {
-        let json = CountJson { count: client.count(query).await? };
+        let json = CountJson { count: client.count(query).await?, version: None };
         return output::print(options.output, &json, |json| json.count.to_string());
     }
     let entries = client.range(query).await?;
@@ -417,7 +417,7 @@ pub(crate) fn write_entry(
 }
 
 pub(crate) fn print_version(options: &Options, version: Version) -> Result<(), Failure> {
-    output::print(options.output, &VersionJson::new(version.0), |json| json.version.clone())
+    output::print(options.output, &VersionJson::new(version.0), |json| json.version.to_string())
 }
 
 #[cfg(test)]

@@ -4,15 +4,14 @@
 //! closes the pipe early is not an error; users' control characters are escaped, except in a value that is piped on.
 
 use crate::exit::Failure;
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD as BASE64;
 use rangedb_types::text::{is_control, printable, printable_json, printable_lines};
 use serde::Serialize;
 use std::io::{self, BufWriter, IsTerminal as _, StdoutLock, Write};
 use std::os::fd::AsFd as _;
-use std::time::Duration;
 use tokio::io::Interest;
 use tokio::net::unix::pipe;
+
+pub use rangedb_json::{CountJson, EntryJson, VersionJson, milliseconds, text_or_base64};
 
 /// The output format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
@@ -116,15 +115,6 @@ pub fn table(head: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> Stri
     table.lines().map(|line| line.trim_end().to_owned()).collect::<Vec<_>>().join("\n")
 }
 
-/// Returns the bytes for two JSON fields of which one is set: a string if they are valid UTF-8, otherwise base64.
-#[must_use]
-pub fn text_or_base64(bytes: &[u8]) -> (Option<String>, Option<String>) {
-    match std::str::from_utf8(bytes) {
-        Ok(text) => (Some(text.to_owned()), None),
-        Err(_) => (None, Some(BASE64.encode(bytes))),
-    }
-}
-
 /// Escapes backslashes, control characters and invalid UTF-8, so that the result is one readable line. The import of
 /// TSV files reverses it.
 #[must_use]
@@ -155,90 +145,9 @@ fn escape_except(bytes: &[u8], kept: &[char]) -> String {
     line
 }
 
-/// A database entry as JSON.
-#[derive(Debug, Serialize)]
-pub struct EntryJson {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    key: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    key_base64: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    value: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    value_base64: Option<String>,
-    version: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    expires_in_ms: Option<u64>,
-}
-
-impl EntryJson {
-    /// `value` is `None` for keys-only reads.
-    #[must_use]
-    pub fn new(key: &[u8], value: Option<&[u8]>, version: u64) -> Self {
-        let (key, key_base64) = text_or_base64(key);
-        let (value, value_base64) = value.map_or((None, None), text_or_base64);
-        let version = version.to_string();
-        Self { key, key_base64, value, value_base64, version, expires_in_ms: None }
-    }
-
-    /// Adds the time that is left until the key expires.
-    #[must_use]
-    pub fn expires_in(mut self, left: Option<Duration>) -> Self {
-        self.expires_in_ms = left.map(milliseconds);
-        self
-    }
-}
-
-/// A duration as a number in JSON.
-#[must_use]
-pub fn milliseconds(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
-}
-
-/// A number of keys as JSON.
-#[derive(Debug, Serialize)]
-pub struct CountJson {
-    pub count: u64,
-}
-
-/// The version of a write as JSON.
-#[derive(Debug, Serialize)]
-pub struct VersionJson {
-    pub version: String,
-}
-
-impl VersionJson {
-    #[must_use]
-    pub fn new(version: u64) -> Self {
-        Self { version: version.to_string() }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn entries_are_text_if_they_are_valid_utf_8() {
-        let json = |key: &[u8], value| {
-            serde_json::to_string(&EntryJson::new(key, value, 1 << 60)).unwrap()
-        };
-        assert_eq!(
-            json(b"k", Some(b"v")),
-            r#"{"key":"k","value":"v","version":"1152921504606846976"}"#
-        );
-        assert_eq!(
-            json(b"\xff", Some(b"\xfe\n")),
-            r#"{"key_base64":"/w==","value_base64":"/go=","version":"1152921504606846976"}"#
-        );
-        assert_eq!(json(b"k", None), r#"{"key":"k","version":"1152921504606846976"}"#);
-        let expiring = EntryJson::new(b"k", None, 7).expires_in(Some(Duration::from_secs(30)));
-        assert_eq!(
-            serde_json::to_string(&expiring).unwrap(),
-            r#"{"key":"k","version":"7","expires_in_ms":30000}"#
-        );
-        assert_eq!(serde_json::to_string(&VersionJson::new(7)).unwrap(), r#"{"version":"7"}"#);
-    }
 
     #[test]
     fn lines_are_escaped() {

@@ -5,11 +5,11 @@
 use crate::arguments::Options;
 use crate::data::{Encoding, client};
 use crate::exit::Failure;
-use crate::output::{self, Output, OutputFormat, escape, milliseconds, text_or_base64};
+use crate::output::{self, Output, OutputFormat, escape};
 use bytes::Bytes;
 use futures::StreamExt as _;
-use rangedb_client::{Change, ChangeKind, Error, Value, Version, WatchQuery};
-use serde::Serialize;
+use rangedb_client::{Change, ChangeKind, Error, Version, WatchQuery};
+use rangedb_json::ChangeJson;
 use std::ffi::OsString;
 use std::pin::pin;
 
@@ -77,7 +77,7 @@ pub async fn run(arguments: WatchArguments, options: &Options) -> Result<(), Fai
         for change in chunk {
             let change = change.map_err(failure)?;
             match options.output {
-                OutputFormat::Json => output.json(&ChangeJson::new(&change))?,
+                OutputFormat::Json => output.json(&change_json(&change))?,
                 OutputFormat::Table => output.line(text(&change).as_bytes())?,
             }
         }
@@ -95,18 +95,18 @@ fn failure(error: Error) -> Failure {
     }
 }
 
-const fn kind_name(kind: ChangeKind) -> &'static str {
+const fn json_kind(kind: ChangeKind) -> rangedb_json::ChangeKind {
     match kind {
-        ChangeKind::Put => "put",
-        ChangeKind::Delete => "delete",
-        ChangeKind::Expire => "expire",
-        ChangeKind::DeleteRange => "delete_range",
+        ChangeKind::Put => rangedb_json::ChangeKind::Put,
+        ChangeKind::Delete => rangedb_json::ChangeKind::Delete,
+        ChangeKind::Expire => rangedb_json::ChangeKind::Expire,
+        ChangeKind::DeleteRange => rangedb_json::ChangeKind::DeleteRange,
     }
 }
 
 /// The columns are the version, the kind, the key, and depending on the kind the value or the end of the range.
 fn text(change: &Change) -> String {
-    let (version, kind) = (change.version, kind_name(change.kind));
+    let (version, kind) = (change.version, json_kind(change.kind).name());
     let mut line = format!("{version}\t{kind}\t{}", escape(&change.key));
     let last = match change.kind {
         ChangeKind::Put => Some(&change.value),
@@ -122,73 +122,23 @@ fn text(change: &Change) -> String {
     line
 }
 
-/// A change as JSON. Events of the REST interface have the same form.
-#[derive(Debug, Serialize)]
-struct ChangeJson {
-    kind: &'static str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    key: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    key_base64: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    value: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    value_base64: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    end: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    end_base64: Option<String>,
-    version: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    ttl_ms: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    previous: Option<PreviousJson>,
-}
-
-/// The value before a change as JSON.
-#[derive(Debug, Serialize)]
-struct PreviousJson {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    value: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    value_base64: Option<String>,
-    version: String,
-}
-
-impl PreviousJson {
-    fn new(previous: &Value) -> Self {
-        let (value, value_base64) = text_or_base64(&previous.value);
-        Self { value, value_base64, version: previous.version.to_string() }
-    }
-}
-
-impl ChangeJson {
-    fn new(change: &Change) -> Self {
-        let only_for = |kind, bytes: &Bytes| {
-            if change.kind == kind { text_or_base64(bytes) } else { (None, None) }
-        };
-        let (key, key_base64) = text_or_base64(&change.key);
-        let (value, value_base64) = only_for(ChangeKind::Put, &change.value);
-        let (end, end_base64) = only_for(ChangeKind::DeleteRange, &change.end);
-        Self {
-            kind: kind_name(change.kind),
-            key,
-            key_base64,
-            value,
-            value_base64,
-            end,
-            end_base64,
-            version: change.version.to_string(),
-            ttl_ms: change.ttl.map(milliseconds),
-            previous: change.previous.as_ref().map(PreviousJson::new),
-        }
-    }
+fn change_json(change: &Change) -> ChangeJson<'_> {
+    ChangeJson::from(rangedb_json::Change {
+        kind: json_kind(change.kind),
+        key: &change.key,
+        value: Some(&change.value),
+        end: &change.end,
+        version: change.version.0,
+        ttl: change.ttl,
+        previous: change.previous.as_ref().map(|it| (&it.value[..], it.version.0)),
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::exit::Exit;
+    use rangedb_client::Value;
     use std::time::Duration;
 
     fn change(kind: ChangeKind, key: &'static [u8]) -> Change {
@@ -233,7 +183,7 @@ mod tests {
         let version = (1_u64 << 60).to_string();
         for (change, line, json) in table {
             assert_eq!(text(&change), format!("{version}\t{line}"));
-            let found = serde_json::to_string(&ChangeJson::new(&change)).unwrap();
+            let found = serde_json::to_string(&change_json(&change)).unwrap();
             assert_eq!(found, json.replace('V', &version));
         }
     }

@@ -144,9 +144,11 @@ impl Frames {
 
 async fn bodies_come_in_frames(address: &str) -> Result<()> {
     client().send(address, "PUT /keys/frames", &[], b"old").await?;
-    for (method, more, body) in
-        [("PATCH", &[("content-length", "0")][..], ""), ("PATCH", &[], ""), ("PUT", &[], "new")]
-    {
+    for (method, more, body) in [
+        ("PATCH", &[("content-length", "0")][..], ""),
+        ("PATCH", &[][..], ""),
+        ("PUT", &[][..], "new"),
+    ] {
         let mut frames = Frames::open(address, method, "/keys/frames?ttl=1h", more).await?;
         // The answer shows that the server has the head before the body.
         frames.send(Frames::PING, 0, &[0; 8]).await?;

@@ -1,7 +1,23 @@
-//! The JSON that the REST interface and `rangedb-cli` share.
+//! The JSON that the REST interface and `rangedb-cli` share: entries, changes, operations, conditions and batches.
 //!
-//! Owns: how documents are read. Must not know: HTTP, wire messages, the command line.
+//! Owns: the names of their members, their JSON Schemas, and how documents are read. Must not know: HTTP, wire
+//! messages, the command line. Invariants: bytes that are not UTF-8 are in a member whose name ends in `_base64`;
+//! versions are strings, because they exceed 2^53.
 
+mod batch;
+mod binary;
+mod change;
+mod entry;
+mod operation;
+pub mod schema;
 mod strict;
 
+pub use batch::{Batch, BatchJson, Condition, ConditionalJson, Predicate};
+pub use binary::{
+    InvalidMember, decode_base64, encode_base64, one_of, required_key, string_bytes_max,
+    text_or_base64,
+};
+pub use change::{Change, ChangeJson, ChangeKind};
+pub use entry::{CountJson, ENTRY_BYTES, EntryJson, VersionJson, VersionNumber, milliseconds};
+pub use operation::{Operation, OperationJson, Write, WriteJson, WriteOp};
 pub use strict::{ELEMENTS_MAX, from_slice};

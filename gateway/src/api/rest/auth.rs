@@ -3,6 +3,7 @@
 //! Owns: the form of these documents. Must not know: who may do what.
 
 use super::call::Call;
+use super::parameters::{Id, Name};
 use super::problem::Problem;
 use super::{Rest, body};
 use crate::errors::Failure;
@@ -10,48 +11,61 @@ use axum::Json;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
-use rangedb_auth::{DESCRIPTION_BYTES_MAX, GRANTS_MAX, Grant, InvalidGrant, ROLES_OF_ONE_MAX};
+use rangedb_auth::{
+    DESCRIPTION_BYTES_MAX, GRANTS_MAX, Grant, InvalidGrant, PASSWORD_BYTES_MAX, PASSWORD_BYTES_MIN,
+    ROLES_OF_ONE_MAX,
+};
 use rangedb_proto::v1;
 use rangedb_proto::v1::auth_server::Auth as _;
 use rangedb_types::text::excerpt;
 use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 use std::sync::Arc;
 use tonic::Code;
+use utoipa::ToSchema;
 
-#[derive(Deserialize)]
+#[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
+#[schema(as = Login)]
 pub struct LoginJson {
     username: String,
     password: String,
-    #[serde(default)]
-    lifetime_seconds: u32,
+    /// 900 by default; more than 43,200 is reduced to that.
+    lifetime_seconds: Option<u32>,
 }
 
-#[derive(Serialize)]
+#[derive(Serialize, ToSchema)]
+#[schema(as = Token)]
 struct TokenJson {
     token: String,
     /// Unix time in seconds.
     expires_at: u64,
 }
 
-#[derive(Serialize)]
+#[derive(Serialize, ToSchema)]
+#[schema(as = WhoAmI)]
 struct WhoAmIJson {
     identity: String,
     roles: Vec<String>,
+    /// As `write:/orders/`.
     grants: Vec<String>,
+    /// Unix time in seconds; 0 means never.
     expires_at: u64,
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
+#[schema(as = PutUser)]
 pub struct PutUserJson {
     password: Option<String>,
     roles: Option<Vec<String>>,
     rate_limit: Option<u32>,
+    /// Required if a user who is no administrator changes their own password.
     current_password: Option<String>,
 }
 
-#[derive(Serialize)]
+#[derive(Serialize, ToSchema)]
+#[schema(as = User)]
 struct UserJson {
     name: String,
     roles: Vec<String>,
@@ -59,43 +73,82 @@ struct UserJson {
     has_password: bool,
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
+#[schema(as = PutRole)]
 pub struct PutRoleJson {
-    /// As `write:/orders/`.
+    /// As `write:/orders/`: read, write or admin, and a prefix of keys.
     grants: Vec<String>,
 }
 
-#[derive(Serialize)]
+#[derive(Serialize, ToSchema)]
+#[schema(as = Role)]
 struct RoleJson {
     name: String,
     grants: Vec<String>,
     built_in: bool,
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
+#[schema(as = CreateApiKey)]
 pub struct CreateApiKeyJson {
     roles: Vec<String>,
-    #[serde(default)]
-    description: String,
-    #[serde(default)]
-    lifetime_seconds: u64,
-    #[serde(default)]
-    rate_limit: u32,
+    description: Option<String>,
+    /// Without it, the key does not expire.
+    lifetime_seconds: Option<u64>,
+    rate_limit: Option<u32>,
 }
 
-#[derive(Serialize)]
+#[derive(Serialize, ToSchema)]
+#[schema(as = ApiKey)]
 struct ApiKeyJson {
     id: String,
     roles: Vec<String>,
     description: String,
+    /// Unix time in seconds.
     created_at: u64,
+    /// Unix time in seconds; 0 means never.
     expires_at: u64,
     rate_limit: u32,
     /// Only in the answer that creates the key.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
     secret: Option<String>,
+}
+
+#[derive(Serialize, ToSchema)]
+#[schema(as = Users)]
+struct UsersJson {
+    users: Vec<UserJson>,
+}
+
+#[derive(Serialize, ToSchema)]
+#[schema(as = Roles)]
+struct RolesJson {
+    roles: Vec<RoleJson>,
+}
+
+#[derive(Serialize, ToSchema)]
+#[schema(as = ApiKeys)]
+struct ApiKeysJson {
+    api_keys: Vec<ApiKeyJson>,
+}
+
+/// Adds the limits of these documents to their derived schemas.
+pub fn refine(schemas: &mut Value) {
+    for (schema, member, keyword, limit) in [
+        ("PutUser", "password", "minLength", PASSWORD_BYTES_MIN),
+        ("PutUser", "password", "maxLength", PASSWORD_BYTES_MAX),
+        ("PutUser", "roles", "maxItems", ROLES_OF_ONE_MAX),
+        ("PutRole", "grants", "maxItems", GRANTS_MAX),
+        ("CreateApiKey", "roles", "minItems", 1),
+        ("CreateApiKey", "roles", "maxItems", ROLES_OF_ONE_MAX),
+        ("CreateApiKey", "description", "maxLength", DESCRIPTION_BYTES_MAX),
+    ] {
+        schemas[schema]["properties"][member][keyword] = json!(limit);
+    }
+    schemas["PutRole"]["properties"]["grants"]["items"]["pattern"] = json!("^(read|write|admin):");
 }
 
 impl From<v1::User> for UserJson {
@@ -128,10 +181,13 @@ fn check_length(field: &'static str, length: usize, length_max: usize) -> Result
 }
 
 /// Exchanges a name and a password for a token.
+#[utoipa::path(post, path = "/auth/login", operation_id = "logIn", request_body = LoginJson,
+    responses((status = 200, description = "The token", body = TokenJson)))]
 pub async fn log_in(State(rest): State<Arc<Rest>>, request: Request) -> Result<Response, Problem> {
     let (call, body) = Call::new(request, &[])?;
     let wanted: LoginJson = body::receive_short_json(&call, body, &rest.memory).await?;
     let LoginJson { username, password, lifetime_seconds } = wanted;
+    let lifetime_seconds = lifetime_seconds.unwrap_or_default();
     let message = v1::LoginRequest { username, password, lifetime_seconds };
     let v1::LoginResponse { token, expires_at } =
         rest.auth.login(call.request(message)).await?.into_inner();
@@ -139,6 +195,8 @@ pub async fn log_in(State(rest): State<Arc<Rest>>, request: Request) -> Result<R
 }
 
 /// Returns the caller's identity and permissions.
+#[utoipa::path(get, path = "/auth/whoami", operation_id = "whoAmI",
+    responses((status = 200, description = "The caller", body = WhoAmIJson)))]
 pub async fn who_am_i(
     State(rest): State<Arc<Rest>>,
     request: Request,
@@ -150,6 +208,9 @@ pub async fn who_am_i(
     Ok(Json(document).into_response())
 }
 
+/// Lists the users.
+#[utoipa::path(get, path = "/auth/users", operation_id = "listUsers",
+    responses((status = 200, description = "The users", body = UsersJson)))]
 pub async fn list_users(
     State(rest): State<Arc<Rest>>,
     request: Request,
@@ -157,10 +218,12 @@ pub async fn list_users(
     let (call, _) = Call::new(request, &[])?;
     let listed = rest.auth.list_users(call.request(v1::ListUsersRequest {})).await?.into_inner();
     let users: Vec<UserJson> = listed.users.into_iter().map(UserJson::from).collect();
-    Ok(Json(serde_json::json!({ "users": users })).into_response())
+    Ok(Json(UsersJson { users }).into_response())
 }
 
 /// Creates a user, or changes the given fields.
+#[utoipa::path(put, path = "/auth/users/{name}", operation_id = "putUser", params(Name), request_body = PutUserJson,
+    responses((status = 200, description = "The user", body = UserJson)))]
 pub async fn put_user(
     State(rest): State<Arc<Rest>>,
     request: Request,
@@ -188,6 +251,9 @@ pub async fn put_user(
     Ok(Json(UserJson::from(changed.into_inner())).into_response())
 }
 
+/// Deletes a user. Its tokens become invalid at once.
+#[utoipa::path(delete, path = "/auth/users/{name}", operation_id = "deleteUser", params(Name),
+    responses((status = 204, description = "Deleted")))]
 pub async fn delete_user(
     State(rest): State<Arc<Rest>>,
     request: Request,
@@ -198,6 +264,9 @@ pub async fn delete_user(
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
+/// Lists the roles.
+#[utoipa::path(get, path = "/auth/roles", operation_id = "listRoles",
+    responses((status = 200, description = "The roles", body = RolesJson)))]
 pub async fn list_roles(
     State(rest): State<Arc<Rest>>,
     request: Request,
@@ -210,10 +279,12 @@ pub async fn list_roles(
         built_in: role.built_in,
     });
     let roles: Vec<RoleJson> = roles.collect();
-    Ok(Json(serde_json::json!({ "roles": roles })).into_response())
+    Ok(Json(RolesJson { roles }).into_response())
 }
 
 /// Creates a role, or replaces its grants.
+#[utoipa::path(put, path = "/auth/roles/{name}", operation_id = "putRole", params(Name), request_body = PutRoleJson,
+    responses((status = 200, description = "The role", body = RoleJson)))]
 pub async fn put_role(
     State(rest): State<Arc<Rest>>,
     request: Request,
@@ -236,6 +307,9 @@ pub async fn put_role(
     Ok(Json(RoleJson { name, grants: texts(grants), built_in }).into_response())
 }
 
+/// Deletes a role that nobody has.
+#[utoipa::path(delete, path = "/auth/roles/{name}", operation_id = "deleteRole", params(Name),
+    responses((status = 204, description = "Deleted")))]
 pub async fn delete_role(
     State(rest): State<Arc<Rest>>,
     request: Request,
@@ -246,6 +320,9 @@ pub async fn delete_role(
     Ok(StatusCode::NO_CONTENT.into_response())
 }
 
+/// Lists the API keys, without their secrets.
+#[utoipa::path(get, path = "/auth/api-keys", operation_id = "listApiKeys",
+    responses((status = 200, description = "The API keys", body = ApiKeysJson)))]
 pub async fn list_api_keys(
     State(rest): State<Arc<Rest>>,
     request: Request,
@@ -253,10 +330,12 @@ pub async fn list_api_keys(
     let (call, _) = Call::new(request, &[])?;
     let listed = rest.auth.list_api_keys(call.request(v1::ListApiKeysRequest {})).await?;
     let keys: Vec<ApiKeyJson> = listed.into_inner().keys.into_iter().map(Into::into).collect();
-    Ok(Json(serde_json::json!({ "api_keys": keys })).into_response())
+    Ok(Json(ApiKeysJson { api_keys: keys }).into_response())
 }
 
 /// Creates an API key. Its secret is in this answer only.
+#[utoipa::path(post, path = "/auth/api-keys", operation_id = "createApiKey", request_body = CreateApiKeyJson,
+    responses((status = 201, description = "The API key", body = ApiKeyJson)))]
 pub async fn create_api_key(
     State(rest): State<Arc<Rest>>,
     request: Request,
@@ -264,6 +343,8 @@ pub async fn create_api_key(
     let (call, body) = Call::new(request, &[])?;
     let wanted: CreateApiKeyJson = body::receive_short_json(&call, body, &rest.memory).await?;
     let CreateApiKeyJson { roles, description, lifetime_seconds, rate_limit } = wanted;
+    let description = description.unwrap_or_default();
+    let (lifetime_seconds, rate_limit) = (lifetime_seconds.unwrap_or(0), rate_limit.unwrap_or(0));
     check_length("roles", roles.len(), ROLES_OF_ONE_MAX)?;
     check_length("description", description.len(), DESCRIPTION_BYTES_MAX)?;
     let message = v1::CreateApiKeyRequest { roles, description, lifetime_seconds, rate_limit };
@@ -273,6 +354,9 @@ pub async fn create_api_key(
     Ok((StatusCode::CREATED, Json(document)).into_response())
 }
 
+/// Deletes an API key. It becomes invalid at once.
+#[utoipa::path(delete, path = "/auth/api-keys/{id}", operation_id = "deleteApiKey", params(Id),
+    responses((status = 204, description = "Deleted")))]
 pub async fn delete_api_key(
     State(rest): State<Arc<Rest>>,
     request: Request,

@@ -3,30 +3,30 @@
 //! Owns: which of the two calls a batch is. Must not know: how writes are committed.
 
 use super::call::Call;
-use super::json::{
-    ConditionJson, ENTRY_BYTES, EntryJson, OperationJson, VersionJson, convert_all,
-    string_bytes_max,
-};
+use super::json::{found_json, wire_condition, wire_operation, wire_write};
 use super::problem::Problem;
 use super::{Rest, answer, body, idempotency};
 use crate::errors::Failure;
 use axum::Json;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse as _, Response};
+use rangedb_json::{
+    Batch, BatchJson, ConditionalJson, ENTRY_BYTES, VersionJson, VersionNumber, string_bytes_max,
+};
 use rangedb_proto::v1::key_value_server::KeyValue as _;
-use rangedb_proto::v1::{BatchRequest, ConditionalRequest, GetResponse};
+use rangedb_proto::v1::{BatchRequest, ConditionalRequest};
 use rangedb_service::calls::ResponseReservation;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use std::sync::Arc;
+use utoipa::ToSchema;
 
-/// Either `writes`, or the other members.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct BatchJson {
-    writes: Option<Vec<OperationJson>>,
-    conditions: Option<Vec<ConditionJson>>,
-    then: Option<Vec<OperationJson>>,
-    otherwise: Option<Vec<OperationJson>>,
+/// The version of the writes, or with conditions their result.
+#[derive(Serialize, ToSchema)]
+#[serde(untagged)]
+#[schema(as = BatchResult)]
+enum ResultJson<'a> {
+    Plain(VersionJson),
+    Conditional(ConditionalJson<'a>),
 }
 
 /// The call that a batch is.
@@ -35,47 +35,34 @@ pub enum BatchCall {
     Conditional(ConditionalRequest),
 }
 
-impl BatchJson {
-    /// # Errors
-    /// `Invalid` with the member.
-    pub fn into_request(self) -> Result<BatchCall, Failure> {
-        let Self { writes, conditions, then, otherwise } = self;
-        if conditions.is_none() && then.is_none() && otherwise.is_none() {
-            let writes = convert_all(writes, OperationJson::into_write)?;
-            return Ok(BatchCall::Plain(BatchRequest { writes }));
+/// # Errors
+/// `Invalid` with the member.
+pub fn batch_call(batch: BatchJson) -> Result<BatchCall, Failure> {
+    Ok(match batch.into_batch()? {
+        Batch::Plain(writes) => {
+            BatchCall::Plain(BatchRequest { writes: writes.into_iter().map(wire_write).collect() })
         }
-        if writes.is_some() {
-            let message = "with conditions, the writes belong to `then` or `otherwise`";
-            return Err(Failure::invalid("writes", message));
+        Batch::Conditional { conditions, then, otherwise } => {
+            BatchCall::Conditional(ConditionalRequest {
+                conditions: conditions.into_iter().map(wire_condition).collect(),
+                then: then.into_iter().map(wire_operation).collect(),
+                otherwise: otherwise.into_iter().map(wire_operation).collect(),
+            })
         }
-        Ok(BatchCall::Conditional(ConditionalRequest {
-            conditions: convert_all(conditions, ConditionJson::into_condition)?,
-            then: convert_all(then, OperationJson::into_operation)?,
-            otherwise: convert_all(otherwise, OperationJson::into_operation)?,
-        }))
-    }
+    })
 }
 
-/// The answer to a batch with conditions. A key that does not exist is null.
-#[derive(Serialize)]
-struct ConditionalJson<'a> {
-    succeeded: bool,
-    version: String,
-    /// What the conditions were evaluated on, in their order.
-    current: Vec<Option<EntryJson<'a>>>,
-    /// The results of each `get`, in their order.
-    values: Vec<Option<EntryJson<'a>>>,
-}
-
-/// Applies all writes of a batch, or none.
+/// Applies all writes of a batch or none, with or without conditions.
+#[utoipa::path(post, path = "/batch", operation_id = "batch", request_body = BatchJson,
+    responses((status = 200, description = "The batch was executed", body = ResultJson)))]
 pub async fn apply(State(rest): State<Arc<Rest>>, request: Request) -> Result<Response, Problem> {
     let (call, body) = Call::new(request, &[])?;
     idempotency::refuse(&call)?;
     let batch: BatchJson = body::receive_json(&call, body, &rest.memory).await?;
-    let message = match batch.into_request()? {
+    let message = match batch_call(batch)? {
         BatchCall::Plain(message) => {
             let written = rest.key_value.batch(call.request(message)).await?.into_inner();
-            return Ok(Json(VersionJson::new(written.version)).into_response());
+            return Ok(Json(ResultJson::Plain(VersionJson::new(written.version))).into_response());
         }
         BatchCall::Conditional(message) => message,
     };
@@ -84,20 +71,11 @@ pub async fn apply(State(rest): State<Arc<Rest>>, request: Request) -> Result<Re
     let done = response.into_inner();
     let json = ConditionalJson {
         succeeded: done.succeeded,
-        version: done.version.to_string(),
-        current: done.current.iter().map(entry_json).collect(),
-        values: done.values.iter().map(entry_json).collect(),
+        version: VersionNumber(done.version),
+        current: done.current.iter().map(found_json).collect(),
+        values: done.values.iter().map(found_json).collect(),
     };
     let values = done.current.iter().chain(&done.values);
     let length: usize = values.map(|it| ENTRY_BYTES + string_bytes_max(&it.value)).sum();
-    answer::document(&json, ENTRY_BYTES + length, &rest.memory).await
-}
-
-fn entry_json(found: &GetResponse) -> Option<EntryJson<'_>> {
-    found.found.then(|| EntryJson {
-        key: None,
-        value: Some(&found.value),
-        version: found.version,
-        expires_in_ms: found.ttl_ms,
-    })
+    answer::document(&ResultJson::Conditional(json), ENTRY_BYTES + length, &rest.memory).await
 }

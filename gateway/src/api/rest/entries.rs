@@ -8,8 +8,8 @@
 
 use super::answer;
 use super::decode::BASE64_URL;
-use super::json::{ENTRY_BYTES, EntryJson, string_bytes_max};
-use super::problem::Problem;
+use super::json::entry_json;
+use super::problem::{Document, Problem};
 use crate::errors::Failure;
 use axum::Json;
 use axum::body::Body;
@@ -18,17 +18,17 @@ use axum::response::{IntoResponse as _, Response};
 use base64::Engine as _;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt as _};
+use rangedb_json::{CountJson, ENTRY_BYTES, EntryJson, VersionNumber, string_bytes_max};
 use rangedb_proto::v1::{KeyValueEntry, RangeRequest, RangeResponse};
 use rangedb_service::calls::{CallMemory, ResponseReservation};
 use rangedb_types::key::next_key;
 use serde::Serialize;
 use std::convert::Infallible;
 use tonic::Status;
+use utoipa::ToSchema;
 
 /// The type of a stream of lines.
 pub const LINES_TYPE: &str = "application/x-ndjson";
-/// The last line of a complete stream.
-const END: &[u8] = b"{\"end\":true}\n";
 /// A page ends after this many bytes of keys and values, if it has not enough entries before.
 const PAGE_BYTES: usize = 1 << 20;
 
@@ -69,21 +69,48 @@ impl Cursor {
     }
 }
 
-#[derive(Serialize)]
-struct PageJson<'a> {
+/// Entries in the order of their keys. All pages of a list show the snapshot of `version`.
+#[derive(Serialize, ToSchema)]
+#[schema(as = Page)]
+pub struct PageJson<'a> {
     entries: Vec<EntryJson<'a>>,
-    /// The version of the snapshot that all pages show.
-    version: String,
-    /// Missing on the last page.
+    version: VersionNumber,
+    /// For the next page; missing on the last one.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
     cursor: Option<String>,
 }
 
-#[derive(Serialize)]
-struct CountJson {
-    count: u64,
-    /// The version of the snapshot that was counted.
-    version: String,
+/// A page, or with `count` the number of keys.
+#[derive(Serialize, ToSchema)]
+#[serde(untagged)]
+#[schema(as = ListResult)]
+pub enum ListJson<'a> {
+    Page(PageJson<'a>),
+    Count(CountJson),
+}
+
+/// A line of a stream. The last one has `end` or `error`; a stream without either was cut off.
+#[derive(Serialize, ToSchema)]
+#[serde(untagged)]
+#[schema(as = Line)]
+pub enum LineJson<'a> {
+    Entry(EntryJson<'a>),
+    End { end: bool },
+    Error { error: &'a Document },
+}
+
+impl LineJson<'_> {
+    fn text(&self) -> Bytes {
+        let mut text = Vec::new();
+        self.append_to(&mut text);
+        text.into()
+    }
+
+    fn append_to(&self, text: &mut Vec<u8>) {
+        answer::write(text, self);
+        text.push(b'\n');
+    }
 }
 
 impl Pages {
@@ -109,11 +136,11 @@ impl Pages {
         let length =
             ENTRY_BYTES + cursor.as_ref().map_or(0, String::len) + text_bytes_max(&entries);
         let page = PageJson {
-            entries: entries.iter().map(|entry| self.entry_json(entry)).collect(),
-            version: version.to_string(),
+            entries: entries.iter().map(|entry| entry_json(entry, self.range.keys_only)).collect(),
+            version: VersionNumber(version),
             cursor,
         };
-        answer::document(&page, length, &self.memory).await
+        answer::document(&ListJson::Page(page), length, &self.memory).await
     }
 
     /// The number of entries. The service must have been asked for nothing else.
@@ -121,11 +148,11 @@ impl Pages {
     /// # Errors
     /// The problem of the read.
     pub async fn into_count(mut self) -> Result<Response, Problem> {
-        let mut counted = CountJson { count: 0, version: String::new() };
+        let mut counted = CountJson { count: 0, version: None };
         while let Some(page) = self.pages.next().await.transpose()? {
-            counted = CountJson { count: page.count, version: page.version.to_string() };
+            counted = CountJson { count: page.count, version: Some(VersionNumber(page.version)) };
         }
-        Ok(Json(counted).into_response())
+        Ok(Json(ListJson::Count(counted)).into_response())
     }
 
     /// All entries, one a line.
@@ -136,8 +163,10 @@ impl Pages {
             let (mut pages, sent) = state?;
             match pages.next_lines(&sent).await {
                 Ok(Some(lines)) => Some((Ok::<_, Infallible>(lines), Some((pages, sent)))),
-                Ok(None) => Some((Ok(Bytes::from_static(END)), None)),
-                Err(problem) => Some((Ok(problem.line().into()), None)),
+                Ok(None) => Some((Ok(LineJson::End { end: true }.text()), None)),
+                Err(problem) => {
+                    Some((Ok(LineJson::Error { error: problem.document() }.text()), None))
+                }
             }
         });
         let body = Body::from_stream(lines);
@@ -153,8 +182,7 @@ impl Pages {
         let reservation = answer::reserve(&self.memory, length).await?;
         let mut text = Vec::with_capacity(length);
         for entry in &page.entries {
-            answer::write(&mut text, &self.entry_json(entry));
-            text.push(b'\n');
+            LineJson::Entry(entry_json(entry, self.range.keys_only)).append_to(&mut text);
         }
         drop((page, self.received.take()));
         sent.add(reservation);
@@ -165,12 +193,6 @@ impl Pages {
     fn is_last(&self, key: &Bytes) -> bool {
         let RangeRequest { start, end, reverse, .. } = &self.range;
         if *reverse { key == start } else { next_key(key) == *end }
-    }
-
-    fn entry_json<'a>(&self, entry: &'a KeyValueEntry) -> EntryJson<'a> {
-        let value = (!self.range.keys_only).then_some(&entry.value[..]);
-        let KeyValueEntry { key, version, ttl_ms, .. } = entry;
-        EntryJson { key: Some(key), value, version: *version, expires_in_ms: *ttl_ms }
     }
 }
 
@@ -202,13 +224,7 @@ mod tests {
             version: u64::MAX,
             ttl_ms: u64::MAX,
         };
-        let json = EntryJson {
-            key: Some(&entry.key),
-            value: Some(&entry.value),
-            version: u64::MAX,
-            expires_in_ms: u64::MAX,
-        };
-        let length = serde_json::to_string(&json).unwrap().len() + 1;
+        let length = LineJson::Entry(entry_json(&entry, false)).text().len();
         assert!(length <= text_bytes_max(std::slice::from_ref(&entry)));
     }
 }

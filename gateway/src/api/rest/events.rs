@@ -4,8 +4,8 @@
 //! completes a version, so that a client that goes on after the last `id` misses nothing; memory for the text of a
 //! response is reserved before it is made.
 
-use super::json::{EntryJson, VersionJson, serialize_bytes, string_bytes_max};
-use super::problem::Problem;
+use super::json::{change_json, change_kind};
+use super::problem::{Document, Problem};
 use super::{accept, answer};
 use axum::body::Body;
 use axum::extract::Request;
@@ -14,14 +14,17 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt as _};
-use rangedb_proto::v1::{Change, ChangeKind, WatchResponse};
+use rangedb_json::schema::reference;
+use rangedb_json::{ChangeJson, VersionJson, string_bytes_max};
+use rangedb_proto::v1::{Change, WatchResponse};
 use rangedb_service::calls::{CallMemory, ResponseReservation};
-use serde::ser::SerializeMap as _;
-use serde::{Serialize, Serializer};
+use serde::Serialize;
+use serde_json::{Value, json};
 use std::convert::Infallible;
 use std::time::Duration;
 use tokio::time::timeout;
 use tonic::{Code, Status};
+use utoipa::ToSchema;
 
 const EVENTS_TYPE: &str = "text/event-stream";
 /// Some proxies collect a response before they pass it on, unless this header forbids it.
@@ -44,49 +47,33 @@ pub struct Changes {
     pub keys_only: bool,
 }
 
-/// The name of a kind, in events and in requests.
-pub const fn kind_name(kind: ChangeKind) -> &'static str {
-    match kind {
-        ChangeKind::Put => "put",
-        ChangeKind::Delete => "delete",
-        ChangeKind::Expire => "expire",
-        ChangeKind::DeleteRange => "delete_range",
-        ChangeKind::Unspecified => "unspecified",
-    }
+/// The data of an event: a change, the version of `progress`, or the problem of `error`.
+#[derive(Serialize, ToSchema)]
+#[serde(untagged)]
+#[schema(as = EventOrData)]
+pub enum EventJson<'a> {
+    Change(&'a ChangeJson<'a>),
+    Progress(VersionJson),
+    Error(&'a Document),
 }
 
-/// A change in the form of `rangedb-cli`.
-struct ChangeJson<'a> {
-    change: &'a Change,
-    keys_only: bool,
-}
-
-impl Serialize for ChangeJson<'_> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let Self { change, keys_only } = self;
-        let mut map = serializer.serialize_map(None)?;
-        map.serialize_entry("kind", kind_name(change.kind()))?;
-        serialize_bytes(&mut map, ("key", "key_base64"), &change.key)?;
-        match change.kind() {
-            ChangeKind::Put if !keys_only => {
-                serialize_bytes(&mut map, ("value", "value_base64"), &change.value)?;
-            }
-            ChangeKind::DeleteRange => {
-                serialize_bytes(&mut map, ("end", "end_base64"), &change.end)?;
-            }
-            _ => {}
-        }
-        map.serialize_entry("version", &change.version.to_string())?;
-        if change.ttl_ms > 0 {
-            map.serialize_entry("ttl_ms", &change.ttl_ms)?;
-        }
-        if let Some(previous) = &change.previous {
-            let (value, version) = (Some(&previous.value[..]), previous.version);
-            let previous = EntryJson { key: None, value, version, expires_in_ms: 0 };
-            map.serialize_entry("previous", &previous)?;
-        }
-        map.end()
-    }
+/// Adds the events around their data to the derived schemas.
+pub fn refine(schemas: &mut Value) {
+    schemas["EventData"] = schemas["EventOrData"].take();
+    let data = reference("EventData");
+    schemas["Event"] = json!({
+        "type": "object",
+        "required": ["event", "data"],
+        "properties": {
+            "event": { "enum": ["put", "delete", "expire", "delete_range", "progress", "error"] },
+            "id": reference("VersionNumber"),
+            "data": { "type": "string", "contentMediaType": "application/json", "contentSchema": data },
+        },
+    });
+    let description = "OpenAPI 3.1 leaves open whether the schema of a stream is that of an event or of its data, and \
+                       tools differ.";
+    schemas["EventOrData"] =
+        json!({ "description": description, "anyOf": [data, reference("Event")] });
 }
 
 impl Changes {
@@ -103,7 +90,7 @@ impl Changes {
             match changes.next_events(&sent).await {
                 Ok(Some(events)) => Some((events, Some((changes, sent)))),
                 Ok(None) => None,
-                Err(problem) => Some((problem.event().into(), None)),
+                Err(problem) => Some((error_event(Vec::new(), &problem), None)),
             }
         });
         let events = stream::iter(first).chain(later).map(Ok::<Bytes, Infallible>);
@@ -146,17 +133,25 @@ pub async fn keep_reconnecting(request: Request, next: Next) -> Response {
         return response;
     };
     let pause_ms = problem.retry_after_ms().max(RECONNECT_MS_MIN);
-    stream_response(format!("retry: {pause_ms}\n{}", problem.event()).into())
+    stream_response(error_event(format!("retry: {pause_ms}\n").into(), problem).into())
+}
+
+/// The last event of a stream, after the fields in `text`.
+fn error_event(mut text: Vec<u8>, problem: &Problem) -> Bytes {
+    write_event(&mut text, 0, "error", &EventJson::Error(problem.document()));
+    text.into()
 }
 
 /// Appends the events of a response.
 pub fn write_events(text: &mut Vec<u8>, response: &WatchResponse, keys_only: bool) {
     if response.changes.is_empty() {
-        write_event(text, response.version, "progress", &VersionJson::new(response.version));
+        let data = EventJson::Progress(VersionJson::new(response.version));
+        write_event(text, response.version, "progress", &data);
     }
     for (index, change) in response.changes.iter().enumerate() {
         let id = completed_version(response, index);
-        write_event(text, id, kind_name(change.kind()), &ChangeJson { change, keys_only });
+        let data = change_json(change, keys_only);
+        write_event(text, id, change_kind(change.kind()).name(), &EventJson::Change(&data));
     }
 }
 
@@ -172,7 +167,7 @@ fn completed_version(response: &WatchResponse, index: usize) -> u64 {
 }
 
 /// `id` 0: none.
-fn write_event(text: &mut Vec<u8>, id: u64, name: &str, data: &impl Serialize) {
+fn write_event(text: &mut Vec<u8>, id: u64, name: &str, data: &EventJson<'_>) {
     if id > 0 {
         text.extend_from_slice(format!("id: {id}\n").as_bytes());
     }
@@ -198,7 +193,7 @@ mod tests {
     use crate::errors::Failure;
     use axum::body::to_bytes;
     use futures::Stream;
-    use rangedb_proto::v1::PreviousValue;
+    use rangedb_proto::v1::{ChangeKind, PreviousValue};
     use rangedb_service::{MemoryLimit, MemoryUsage};
     use tokio::time::Instant;
 

@@ -6,7 +6,10 @@ use super::Rest;
 use super::body;
 use super::call::Call;
 use super::etag;
-use super::json::VersionJson;
+use super::parameters::{
+    At, Encoding, IdempotencyKey, IfAbsent, IfMatch, IfMatchAny, IfNoneMatch, Key, MaxAgeMs,
+    NewTtl, Ttl,
+};
 use super::problem::Problem;
 use super::query::Query;
 use crate::api::validation;
@@ -16,6 +19,7 @@ use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
+use rangedb_json::VersionJson;
 use rangedb_proto::v1::consistency::{Level, Stale};
 use rangedb_proto::v1::key_value_server::KeyValue as _;
 use rangedb_proto::v1::{Consistency, DeleteRequest, GetRequest, PutRequest, RequestContext};
@@ -29,6 +33,17 @@ use tonic::Code;
 const EXPIRES_HEADER: &str = "expires-in-ms";
 
 /// Returns the value, or only its headers for HEAD.
+#[utoipa::path(get, path = "/keys/{key}",
+    params(Key, Encoding, At, MaxAgeMs, IfMatchAny, IfNoneMatch),
+    responses(
+        (status = 200, description = "The value", content_type = "application/octet-stream", headers(
+            ("ETag" = String, description = "The version in quotes"),
+            ("Expires-In-Ms" = u64, description = "The time until the key expires; missing if it does not"),
+        )),
+        (status = 304, description = "The client has this version"),
+        (status = 404, description = "The key does not exist"),
+        (status = 412, description = "The condition does not hold"),
+    ))]
 pub async fn get(State(rest): State<Arc<Rest>>, request: Request) -> Result<Response, Problem> {
     let (call, _) = Call::new(request, &["at", "max_age_ms"])?;
     let message = GetRequest { key: call.key()?, context: read_context(&call.query)? };
@@ -78,6 +93,14 @@ pub fn read_context(query: &Query) -> Result<Option<RequestContext>, Failure> {
 }
 
 /// Writes the body as the value.
+#[utoipa::path(put, path = "/keys/{key}",
+    params(Key, Encoding, Ttl, IfMatch, IfAbsent, IdempotencyKey),
+    request_body(content_type = "application/octet-stream", description = "At most 8 MiB, of any type"),
+    responses(
+        (status = 200, description = "The version of the write", body = VersionJson,
+            headers(("ETag" = String, description = "The version in quotes"))),
+        (status = 412, description = "The condition does not hold"),
+    ))]
 pub async fn put(State(rest): State<Arc<Rest>>, request: Request) -> Result<Response, Problem> {
     let (call, body) = Call::new(request, &["ttl"])?;
     let (key, condition) = (call.key()?, etag::write_condition(&call)?);
@@ -96,7 +119,15 @@ pub async fn put(State(rest): State<Arc<Rest>>, request: Request) -> Result<Resp
     Ok(written_response(written.version))
 }
 
-/// Changes when the key expires, and keeps its value.
+/// Changes when the key expires, and keeps its value. The key gets a new version.
+#[utoipa::path(patch, path = "/keys/{key}", operation_id = "renew",
+    params(Key, Encoding, NewTtl, IfMatch, IdempotencyKey),
+    responses(
+        (status = 200, description = "The version of the write", body = VersionJson,
+            headers(("ETag" = String, description = "The version in quotes"))),
+        (status = 404, description = "The key does not exist"),
+        (status = 412, description = "The condition does not hold"),
+    ))]
 pub async fn patch(State(rest): State<Arc<Rest>>, request: Request) -> Result<Response, Problem> {
     let (call, body) = Call::new(request, &["ttl"])?;
     let (key, condition) = (call.key()?, etag::write_condition(&call)?);
@@ -134,6 +165,12 @@ fn ttl_ms(query: &Query) -> Result<Option<u64>, Failure> {
 }
 
 /// Deletes the key. Deleting an absent key succeeds.
+#[utoipa::path(delete, path = "/keys/{key}",
+    params(Key, Encoding, IfMatch, IfAbsent, IdempotencyKey),
+    responses(
+        (status = 200, description = "The version of the deletion", body = VersionJson),
+        (status = 412, description = "The condition does not hold"),
+    ))]
 pub async fn delete(State(rest): State<Arc<Rest>>, request: Request) -> Result<Response, Problem> {
     let (call, _) = Call::new(request, &[])?;
     let (key, condition) = (call.key()?, etag::write_condition(&call)?);

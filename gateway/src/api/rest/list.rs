@@ -4,8 +4,11 @@
 //! cursor only narrows the bounds that are sent with it; nothing is deleted without bounds.
 
 use super::call::Call;
-use super::entries::{Cursor, LINES_TYPE, Pages};
-use super::json::VersionJson;
+use super::entries::{Cursor, LINES_TYPE, LineJson, ListJson, Pages};
+use super::parameters::{
+    At, Count, Encoding, End, IdempotencyKey, KeysOnly, Limit, MaxAgeMs, PageCursor, Prefix,
+    Reverse, Start,
+};
 use super::problem::Problem;
 use super::query::Query;
 use super::{Rest, accept};
@@ -15,6 +18,7 @@ use axum::extract::{Request, State};
 use axum::http::HeaderMap;
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
+use rangedb_json::VersionJson;
 use rangedb_proto::v1::key_value_server::KeyValue as _;
 use rangedb_proto::v1::{DeleteRangeRequest, RangeRequest, RequestContext};
 use rangedb_service::calls::ResponseReservation;
@@ -39,6 +43,10 @@ const ENTRIES: usize = 1_000;
 const ENTRIES_MAX: usize = 10_000;
 
 /// Lists keys, as a page with a cursor or a stream of lines, or only counts them.
+#[utoipa::path(get, path = "/keys",
+    params(Prefix, Start, End, Limit, Reverse, KeysOnly, Count, PageCursor, At, MaxAgeMs, Encoding),
+    responses((status = 200, description = "A page or a count; with `Accept: application/x-ndjson` a stream of lines",
+        content((ListJson = "application/json"), (LineJson = "application/x-ndjson")))))]
 pub async fn list(State(rest): State<Arc<Rest>>, request: Request) -> Result<Response, Problem> {
     let (call, _) = Call::new(request, &LIST)?;
     let limit: Option<usize> = call.query.parse_value("limit")?;
@@ -127,7 +135,10 @@ pub fn bounds(query: &Query) -> Result<(Bytes, Bytes), Failure> {
     Ok((prefix, end))
 }
 
-/// Deletes all keys between two bounds.
+/// Deletes all keys with a `prefix`, or from `start` to `end`. One of the two is required, and no bound may be empty.
+#[utoipa::path(delete, path = "/keys", operation_id = "deleteRange",
+    params(Prefix, Start, End, Encoding, IdempotencyKey),
+    responses((status = 200, description = "The version of the deletion", body = VersionJson)))]
 pub async fn delete(State(rest): State<Arc<Rest>>, request: Request) -> Result<Response, Problem> {
     let (call, _) = Call::new(request, &BOUNDS)?;
     let (start, end) = bounds(&call.query)?;

@@ -19,6 +19,8 @@ mod idempotency;
 mod json;
 mod keys;
 mod list;
+mod openapi;
+mod parameters;
 mod parsers;
 mod problem;
 mod query;
@@ -31,7 +33,7 @@ pub use parsers::parse_rest_input;
 use super::grpc::{AuthService, KeyValueService, SEEN_VERSION_METADATA, TransactionsService};
 use crate::auth::{Auth, IdentityLayer, OpenCalls, require_identity};
 use axum::Router;
-use axum::http::{StatusCode, header};
+use axum::http::StatusCode;
 use axum::middleware::{from_fn, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, delete, get, post, put};
@@ -43,9 +45,6 @@ use rangedb_service::calls::{CallMemory, HttpCalls, limit_http};
 use rangedb_types::Timestamp;
 use std::sync::Arc;
 use tonic::Status;
-
-/// The description of this interface for programs.
-const OPENAPI: &str = include_str!("openapi.json");
 
 /// What the routes use.
 pub struct Rest {
@@ -112,7 +111,7 @@ fn routes() -> [(&'static str, MethodRouter<Arc<Rest>>); 16] {
         ("/auth/roles/{name}", put(auth::put_role).delete(auth::delete_role)),
         ("/auth/api-keys", get(auth::list_api_keys).post(auth::create_api_key)),
         ("/auth/api-keys/{id}", delete(auth::delete_api_key)),
-        ("/openapi.json", get(openapi)),
+        ("/openapi.json", get(openapi::describe)),
     ]
 }
 
@@ -130,17 +129,13 @@ async fn refuse_method() -> Problem {
     Problem::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", message)
 }
 
-async fn openapi() -> Response {
-    ([(header::CONTENT_TYPE, "application/json")], OPENAPI).into_response()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn the_description_has_every_route() {
-        let document: serde_json::Value = serde_json::from_str(OPENAPI).unwrap();
+        let document = openapi::document();
         let mut described: Vec<&String> = document["paths"].as_object().unwrap().keys().collect();
         described.sort();
         let mut routes = routes().map(|(path, _)| path.replace("{*", "{"));

@@ -3,7 +3,7 @@
 //! Owns: the list of the parsers. Must not know: the services.
 
 use super::auth::{CreateApiKeyJson, LoginJson, PutRoleJson, PutUserJson};
-use super::batch::BatchJson;
+use super::batch::batch_call;
 use super::body::decode;
 use super::call::Call;
 use super::entries::Cursor;
@@ -21,7 +21,7 @@ use axum::http::{HeaderValue, Request};
 pub fn parse_rest_input(input: &[u8]) -> Vec<String> {
     let text = String::from_utf8_lossy(input);
     let results = [
-        decode(input).and_then(BatchJson::into_request).map(drop),
+        decode(input).and_then(batch_call).map(drop),
         decode(input).and_then(CommitJson::into_request).map(drop),
         decode(input).and_then(RollbackJson::into_request).map(drop),
         decode::<BeginJson>(input).map(drop),
@@ -34,7 +34,9 @@ pub fn parse_rest_input(input: &[u8]) -> Vec<String> {
         Query::parse(&text, &list::LIST).and_then(|query| list::range_request(&query)).map(drop),
     ];
     let failures = results.into_iter().chain(parse_head(input, &text)).filter_map(Result::err);
-    failures.map(|failure| Problem::from(failure).line()).collect()
+    failures
+        .map(|failure| serde_json::json!(Problem::from(failure).document()).to_string())
+        .collect()
 }
 
 /// The parsers that need a request. The HTTP server refuses what no header can contain.

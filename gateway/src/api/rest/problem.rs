@@ -8,6 +8,7 @@ use crate::errors::Failure;
 use axum::Json;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use rangedb_json::VersionNumber;
 use rangedb_proto::error::{detail_of, retry_advice};
 use rangedb_proto::v1::error_detail::Kind;
 use rangedb_proto::v1::{OutcomeUnknown, RetryAdvice};
@@ -15,6 +16,7 @@ use rangedb_types::RequestId;
 use rangedb_types::text::shortened;
 use serde::{Serialize, Serializer};
 use tonic::{Code, Status};
+use utoipa::ToSchema;
 
 /// The pause before a retry if the error does not name one.
 const RETRY_AFTER_MS: u32 = 1000;
@@ -25,32 +27,49 @@ const DETAIL_BYTES_MAX: usize = 400;
 #[derive(Clone, Debug)]
 pub struct Problem(Box<Document>);
 
-/// The document, with the members in this order.
-#[derive(Clone, Debug, Serialize)]
-struct Document {
+/// An error (RFC 9457).
+#[derive(Clone, Debug, Serialize, ToSchema)]
+#[schema(as = Problem)]
+pub struct Document {
     #[serde(rename = "type")]
     kind: String,
     title: String,
     #[serde(serialize_with = "as_number")]
+    #[schema(value_type = u16, minimum = 400, maximum = 599)]
     status: StatusCode,
     detail: String,
-    /// The kind of the `ErrorDetail` in snake case, or the gRPC code of an error without a kind.
+    /// The kind of the error, such as `condition_failed`.
     code: &'static str,
-    retry: &'static str,
+    #[schema(inline)]
+    retry: Retry,
     /// The invalid part of the request.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
     field: Option<String>,
     /// The version of a key whose condition does not hold; missing if the key does not exist.
     #[serde(skip_serializing_if = "Option::is_none")]
-    current_version: Option<String>,
+    #[schema(nullable = false)]
+    current_version: Option<VersionNumber>,
     /// The oldest version after which a watch can begin, or that can be read.
     #[serde(skip_serializing_if = "Option::is_none")]
-    oldest_version: Option<String>,
+    #[schema(nullable = false)]
+    oldest_version: Option<VersionNumber>,
     /// The key under which a write with an unknown outcome can be repeated.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
     idempotency_key: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
     retry_after_ms: Option<u32>,
+}
+
+/// `safe`: nothing was applied, repeat the request. `outcome_unknown`: a write may have been applied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+enum Retry {
+    Safe,
+    Never,
+    OutcomeUnknown,
 }
 
 fn as_number<S: Serializer>(status: &StatusCode, serializer: S) -> Result<S::Ok, S::Error> {
@@ -66,7 +85,7 @@ impl Problem {
             status,
             detail: shortened(&detail.into(), DETAIL_BYTES_MAX).into_owned(),
             code,
-            retry: advice_name(RetryAdvice::Never),
+            retry: Retry::Never,
             field: None,
             current_version: None,
             oldest_version: None,
@@ -75,7 +94,7 @@ impl Problem {
         }))
     }
 
-    pub const fn status(&self) -> StatusCode {
+    pub fn status(&self) -> StatusCode {
         self.0.status
     }
 
@@ -84,14 +103,9 @@ impl Problem {
         self.0.retry_after_ms.unwrap_or(RETRY_AFTER_MS)
     }
 
-    /// The document as a line of a stream whose status was already sent.
-    pub fn line(&self) -> String {
-        format!("{}\n", serde_json::json!({ "error": &*self.0 }))
-    }
-
-    /// The document as the last event of a stream.
-    pub fn event(&self) -> String {
-        format!("event: error\ndata: {}\n\n", serde_json::json!(&*self.0))
+    /// For a stream whose status was already sent.
+    pub fn document(&self) -> &Document {
+        &self.0
     }
 
     fn add_kind(&mut self, kind: Kind) {
@@ -101,10 +115,10 @@ impl Problem {
                 document.field = Some(invalid.field).filter(|field| !field.is_empty());
             }
             Kind::ConditionFailed(failed) if failed.found => {
-                document.current_version = Some(failed.version.to_string());
+                document.current_version = Some(VersionNumber(failed.version));
             }
             Kind::VersionTooOld(old) => {
-                document.oldest_version = Some(old.oldest_version.to_string());
+                document.oldest_version = Some(VersionNumber(old.oldest_version));
             }
             Kind::Overloaded(overloaded) => {
                 document.retry_after_ms = Some(overloaded.retry_after_ms);
@@ -140,7 +154,7 @@ impl From<Status> for Problem {
         let kind = detail_of(&status).and_then(|detail| detail.kind);
         let (http, code) = kind.as_ref().map_or_else(|| of_code(status.code()), of_kind);
         let mut problem = Self::new(http, code, status.message());
-        problem.0.retry = advice_name(retry_advice(&status));
+        problem.0.retry = retry_of(retry_advice(&status));
         if let Some(kind) = kind {
             problem.add_kind(kind);
         }
@@ -161,7 +175,7 @@ impl IntoResponse for Problem {
         let retry_after =
             may_retry.contains(&self.status()).then(|| self.retry_after_ms().div_ceil(1000));
         let mut response = (self.status(), Json(&*self.0)).into_response();
-        if retry_after.is_some() || self.0.retry != advice_name(RetryAdvice::Never) {
+        if retry_after.is_some() || self.0.retry != Retry::Never {
             response.extensions_mut().insert(self);
         }
         let headers = response.headers_mut();
@@ -177,11 +191,11 @@ impl IntoResponse for Problem {
     }
 }
 
-const fn advice_name(advice: RetryAdvice) -> &'static str {
+const fn retry_of(advice: RetryAdvice) -> Retry {
     match advice {
-        RetryAdvice::Safe => "safe",
-        RetryAdvice::OutcomeUnknown => "outcome_unknown",
-        RetryAdvice::Never | RetryAdvice::Unspecified => "never",
+        RetryAdvice::Safe => Retry::Safe,
+        RetryAdvice::OutcomeUnknown => Retry::OutcomeUnknown,
+        RetryAdvice::Never | RetryAdvice::Unspecified => Retry::Never,
     }
 }
 
@@ -300,7 +314,5 @@ mod tests {
         assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);
         assert_eq!(response.headers()[header::RETRY_AFTER], "1");
         assert_eq!(response.headers()[header::CONTENT_TYPE], "application/problem+json");
-        let line = Problem::from(Failure::Overloaded).line();
-        assert!(line.starts_with(r#"{"error":{"#) && line.ends_with("}\n"), "{line}");
     }
 }

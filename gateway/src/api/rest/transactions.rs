@@ -4,9 +4,7 @@
 //! with the transaction's id as `at`.
 
 use super::call::Call;
-use super::json::{
-    OperationJson, VersionJson, convert_all, decode_base64, encode_base64, one_of, required_key,
-};
+use super::json::wire_write;
 use super::problem::Problem;
 use super::{Rest, body};
 use crate::errors::Failure;
@@ -14,50 +12,67 @@ use axum::Json;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
+use rangedb_json::schema::Member::{May, Set};
+use rangedb_json::schema::{BASE64_PATTERN, Choice, KEY, restrict};
+use rangedb_json::{
+    VersionJson, VersionNumber, WriteJson, decode_base64, encode_base64, one_of, required_key,
+};
 use rangedb_proto::v1::transactions_server::Transactions as _;
 use rangedb_proto::v1::{
     BeginRequest, CommitRequest, Isolation, ReadSpan, RollbackRequest, TransactionReads,
 };
 use rangedb_types::key::prefix_end;
 use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 use std::sync::Arc;
+use utoipa::ToSchema;
 
-#[derive(Deserialize)]
+#[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
+#[schema(as = Begin)]
 pub struct BeginJson {
+    #[schema(inline)]
     isolation: Option<IsolationJson>,
-    /// From Begin to Commit.
+    /// The time until the commit; 60 s by default.
+    #[schema(maximum = 600000)]
     timeout_ms: Option<u64>,
 }
 
-#[derive(Clone, Copy, Deserialize)]
+/// `serializable` by default.
+#[derive(Clone, Copy, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
+#[schema(as = Isolation)]
 enum IsolationJson {
     ReadCommitted,
     Snapshot,
     Serializable,
 }
 
-#[derive(Serialize)]
+#[derive(Serialize, ToSchema)]
+#[schema(as = Begun)]
 struct BegunJson {
     token: String,
     /// Also the version of the transaction's snapshot.
-    id: String,
+    id: VersionNumber,
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
+#[schema(as = Commit)]
 pub struct CommitJson {
     token: String,
-    writes: Option<Vec<OperationJson>>,
+    /// Each key at most once.
+    writes: Option<Vec<WriteJson>>,
+    /// All that the transaction has read; required for serializable ones.
     reads: Option<Vec<ReadJson>>,
-    #[serde(default)]
-    first_attempt: bool,
+    /// True if the transaction was certainly not committed before.
+    first_attempt: Option<bool>,
 }
 
 /// What a transaction has read: a key, all keys with a prefix, or those from `start` to `end`.
-#[derive(Deserialize)]
+#[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
+#[schema(as = Read)]
 struct ReadJson {
     key: Option<String>,
     key_base64: Option<String>,
@@ -69,16 +84,42 @@ struct ReadJson {
     end_base64: Option<String>,
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
+#[schema(as = Rollback)]
 pub struct RollbackJson {
     token: String,
+    /// The smallest key that the commit writes.
     key: Option<String>,
     key_base64: Option<String>,
 }
 
-#[derive(Serialize)]
+#[derive(Serialize, ToSchema)]
+#[schema(as = Done)]
 struct DoneJson {}
+
+const READ: Choice = &[
+    &[Set("key")],
+    &[Set("key_base64")],
+    &[Set("prefix")],
+    &[Set("prefix_base64")],
+    &[Set("start"), May("end")],
+    &[Set("start"), Set("end_base64")],
+    &[Set("start_base64"), May("end")],
+    &[Set("start_base64"), Set("end_base64")],
+    &[Set("end")],
+    &[Set("end_base64")],
+];
+
+/// Adds the forms of these documents to their derived schemas.
+pub fn refine(schemas: &mut Value) {
+    restrict(&mut schemas["Commit"], &[]);
+    restrict(&mut schemas["Read"], &[READ]);
+    restrict(&mut schemas["Rollback"], &[KEY]);
+    for name in ["Begun", "Commit", "Rollback"] {
+        schemas[name]["properties"]["token"]["pattern"] = json!(BASE64_PATTERN);
+    }
+}
 
 impl From<IsolationJson> for Isolation {
     fn from(isolation: IsolationJson) -> Self {
@@ -94,11 +135,12 @@ impl CommitJson {
     /// # Errors
     /// `Invalid` with the member.
     pub fn into_request(self) -> Result<CommitRequest, Failure> {
+        let writes = self.writes.into_iter().flatten().map(|it| it.into_write().map(wire_write));
         Ok(CommitRequest {
             token: decode_base64("token", &self.token)?,
-            writes: convert_all(self.writes, OperationJson::into_write)?,
+            writes: writes.collect::<Result<_, _>>()?,
             reads: self.reads.map(reads).transpose()?,
-            first_attempt: self.first_attempt,
+            first_attempt: self.first_attempt.unwrap_or_default(),
         })
     }
 }
@@ -114,7 +156,9 @@ impl RollbackJson {
     }
 }
 
-/// Begins a transaction. It leaves nothing behind if it is never committed.
+/// Begins a transaction. Read with its id as `at`. It leaves nothing behind if it is never committed.
+#[utoipa::path(post, path = "/transactions", request_body = Option<BeginJson>,
+    responses((status = 200, description = "The transaction", body = BegunJson)))]
 pub async fn begin(State(rest): State<Arc<Rest>>, request: Request) -> Result<Response, Problem> {
     let (call, body) = Call::new(request, &[])?;
     let wanted: BeginJson = body::receive_json(&call, body, &rest.memory).await?;
@@ -126,10 +170,15 @@ pub async fn begin(State(rest): State<Arc<Rest>>, request: Request) -> Result<Re
     };
     let begun = rest.transactions.begin(call.request(message)).await?.into_inner();
     let token = encode_base64(&begun.token);
-    Ok(Json(BegunJson { token, id: begun.id.to_string() }).into_response())
+    Ok(Json(BegunJson { token, id: VersionNumber(begun.id) }).into_response())
 }
 
 /// Commits all writes, or none. Repeated with the same body, it returns the result of the first attempt.
+#[utoipa::path(post, path = "/transactions/commit", request_body = CommitJson,
+    responses(
+        (status = 200, description = "The version of the writes", body = VersionJson),
+        (status = 409, description = "A conflict with another transaction, or the timeout is over"),
+    ))]
 pub async fn commit(State(rest): State<Arc<Rest>>, request: Request) -> Result<Response, Problem> {
     let (call, body) = Call::new(request, &[])?;
     let wanted: CommitJson = body::receive_json(&call, body, &rest.memory).await?;
@@ -139,6 +188,11 @@ pub async fn commit(State(rest): State<Arc<Rest>>, request: Request) -> Result<R
 }
 
 /// Prevents that a commit with an unknown outcome takes effect later.
+#[utoipa::path(post, path = "/transactions/rollback", operation_id = "rollback", request_body = RollbackJson,
+    responses(
+        (status = 200, description = "The transaction will never be committed", body = DoneJson),
+        (status = 409, description = "It is committed"),
+    ))]
 pub async fn roll_back(
     State(rest): State<Arc<Rest>>,
     request: Request,

@@ -4,8 +4,12 @@
 
 use super::Rest;
 use super::call::Call;
-use super::events::{Changes, kind_name};
+use super::events::{Changes, EventJson};
+use super::json::change_kind;
 use super::list::{BOUNDS, bounds};
+use super::parameters::{
+    Encoding, End, FromVersion, KeysOnly, Kinds, LastEventId, Prefix, Previous, Start, WatchedKey,
+};
 use super::problem::Problem;
 use super::query::Query;
 use crate::api::validation;
@@ -29,6 +33,16 @@ const KINDS: [ChangeKind; 4] =
     [ChangeKind::Put, ChangeKind::Delete, ChangeKind::Expire, ChangeKind::DeleteRange];
 
 /// Sends changes until the client leaves, its timeout is over, or the gateway stops.
+///
+/// Each change once, in the order of versions. `event` is its kind. The changes of a transaction follow each other, and
+/// only the last of them has an `id`, after which the client goes on. An event `progress` only moves the `id` on. After
+/// an error, the last event is `error`. With `timeout_ms` the stream lasts at most an hour; without, it has no end.
+#[utoipa::path(get, path = "/watch",
+    params(WatchedKey, Prefix, Start, End, FromVersion, LastEventId, Previous, KeysOnly, Kinds, Encoding),
+    responses(
+        (status = 200, description = "Server-sent events", body = EventJson, content_type = "text/event-stream"),
+        (status = 410, description = "The changes after this version are no longer kept"),
+    ))]
 pub async fn watch(State(rest): State<Arc<Rest>>, request: Request) -> Result<Response, Problem> {
     let (call, _) = Call::new(request, &PARAMETERS)?;
     let message = watch_request(&call)?;
@@ -81,6 +95,7 @@ fn after_version(call: &Call) -> Result<u64, Failure> {
 /// The kinds in a list with commas; none: all.
 fn kinds(query: &Query) -> Result<Vec<i32>, Failure> {
     let Some(names) = query.parse_value::<String>("kinds")? else { return Ok(Vec::new()) };
+    let kind_name = |kind| change_kind(kind).name();
     let kind = |name: &str| {
         let kind = KINDS.into_iter().find(|kind| kind_name(*kind) == name);
         kind.map(i32::from).ok_or_else(|| {

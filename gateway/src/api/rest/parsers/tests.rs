@@ -66,7 +66,7 @@ fn any_input_is_parsed_or_refused_by_a_short_document() {
         }
         for line in parse_rest_input(&input) {
             let problem: Value = serde_json::from_str(&line).unwrap();
-            let status = problem["error"]["status"].as_u64().unwrap();
+            let status = problem["status"].as_u64().unwrap();
             assert!(line.len() < 1024 && (400..500).contains(&status), "{line}");
         }
     }
@@ -108,8 +108,7 @@ fn any_event_can_be_resumed_after_and_written_back() {
         write["op"] = write["kind"].clone();
         write.as_object_mut().unwrap().retain(|name, _| name != "kind" && name != "version");
         let body = json!({ "writes": [write] }).to_string();
-        let Ok(BatchCall::Plain(batch)) = decode(body.as_bytes()).and_then(BatchJson::into_request)
-        else {
+        let Ok(BatchCall::Plain(batch)) = decode(body.as_bytes()).and_then(batch_call) else {
             panic!("{body}")
         };
         let written = &batch.writes[0];
