@@ -2,7 +2,7 @@
 
 use crate::output::OutputFormat;
 use crate::{
-    admin, auth, batch, bench, cert, data, dev, health, import, login, migrate, txn, watch,
+    admin, auth, batch, bench, cert, data, dev, export, health, import, login, migrate, txn, watch,
 };
 use rangedb_service::Period;
 use std::ffi::OsString;
@@ -134,6 +134,8 @@ pub enum Command {
     Txn(txn::TxnArguments),
     /// Import the records of a file, or verify that they are stored
     Import(import::ImportArguments),
+    /// Write the keys of one version to a file
+    Export(export::ExportArguments),
     /// Measure throughput and latency
     Bench(bench::BenchArguments),
     /// Inspect and administer the cluster
@@ -194,6 +196,9 @@ mod tests {
             "x range '' ''",
             "x range a b --limit 5 --reverse --keys-only",
             "x import f",
+            "x import f --dry-run --separator ; --header no --key-column 2 --encoding latin1",
+            "x export",
+            "x export f.csv.gz --prefix a/ --at 7 --drop-ttl",
             "x import - --format json",
             "x import f --format deb822 --verify",
             "x bench put --clients 64 --seconds 5 --api stream --value-size 256 --keys 100",
@@ -353,6 +358,11 @@ mod tests {
             "x get k --timeout soon",
             "x get k --output xml",
             "x import",
+            "x import f --dry-run --verify",
+            "x import f --separator ab",
+            "x import f --encoding klingon",
+            "x import f --row-as-json --value-column a",
+            "x export f --prefix a --start b",
             "x bench put --clients 0",
             "x bench put --seconds 0",
             "x bench put --seconds -1",

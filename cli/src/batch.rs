@@ -5,14 +5,14 @@
 use crate::arguments::Options;
 use crate::data::{Encoding, client, print_version, ttl};
 use crate::exit::Failure;
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD as BASE64;
+use crate::formats::{Lines, Object, Objects, excerpt};
+use crate::user_file;
 use bytes::Bytes;
 use rangedb_client::{Client, Conditional, Error, Operations, Version};
-use serde::Deserialize;
+use rangedb_types::limits::BATCH_BYTES_MAX;
 use std::collections::HashMap;
 use std::ffi::OsString;
-use std::io::{BufRead, BufReader};
+use std::io::Read;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -42,7 +42,8 @@ enum BatchCommand {
         encoding: Encoding,
     },
     /// Apply the writes of a file: one JSON object a line, {"op":"put","key":"k","value":"v"} or
-    /// {"op":"delete","key":"k"}; use key_base64 and value_base64 for binary data, and ttl_ms for keys that expire
+    /// {"op":"delete","key":"k"}; use key_base64 and value_base64 for binary data, and ttl_ms or
+    /// expires_in_ms for keys that expire
     Apply {
         /// File to read; - means stdin
         #[arg(value_name = "FILE")]
@@ -113,7 +114,7 @@ fn check_duplicates(writes: &[Write], what: &str) -> Result<(), Failure> {
     let mut first = HashMap::new();
     for (at, Write { key, .. }) in writes.iter().enumerate() {
         if let Some(before) = first.insert(key, at) {
-            let (key, before, at) = (key.escape_ascii(), before + 1, at + 1);
+            let (key, before, at) = (excerpt(key), before + 1, at + 1);
             let words = format!("the key `{key}` is written twice, in {what} {before} and {at}");
             return Err(Failure::usage(words));
         }
@@ -122,50 +123,24 @@ fn check_duplicates(writes: &[Write], what: &str) -> Result<(), Failure> {
 }
 
 async fn read(file: PathBuf) -> Result<Vec<Write>, Failure> {
-    let read = move || -> Result<Vec<Write>, Failure> {
-        if file.as_os_str() == "-" {
-            return parse(std::io::stdin().lock());
-        }
-        let opened = std::fs::File::open(&file);
-        let opened = opened
-            .map_err(|error| Failure::usage(format!("cannot read {}: {error}", file.display())))?;
-        parse(BufReader::new(opened))
-    };
-    let writes = tokio::task::spawn_blocking(read)
-        .await
-        .map_err(|error| Failure::other(error.to_string()))??;
+    let writes = user_file::blocking(move || parse(user_file::open(&file)?)).await?;
     check_duplicates(&writes, "write")?;
     Ok(writes)
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Line {
-    op: Op,
-    key: Option<String>,
-    key_base64: Option<String>,
-    value: Option<String>,
-    value_base64: Option<String>,
-    ttl_ms: Option<u64>,
-}
-
-#[derive(Clone, Copy, Deserialize, PartialEq, Eq)]
-#[serde(rename_all = "snake_case")]
-enum Op {
-    Put,
-    Delete,
-}
-
-/// Reads all lines. Errors contain the line number.
-fn parse(lines: impl BufRead) -> Result<Vec<Write>, Failure> {
-    let mut writes = Vec::new();
-    for (at, line) in lines.lines().enumerate() {
-        let wrong = |words: String| Failure::usage(format!("line {}: {words}", at + 1));
-        let line = line.map_err(|error| wrong(error.to_string()))?;
-        if line.trim().is_empty() {
-            continue;
+/// Reads all writes. Errors contain the line number.
+fn parse(input: impl Read + Send + 'static) -> Result<Vec<Write>, Failure> {
+    let mut objects = Objects::new(Lines::open(input, None)?.0, false);
+    let (mut writes, mut bytes) = (Vec::new(), 0);
+    while let Some(object) = objects.next_object()? {
+        let wrong = |words: String| Failure::usage(format!("line {}: {words}", object.line));
+        let write = write_of(&object).map_err(wrong)?;
+        bytes += write.key.len().max(1) + write.value.as_ref().map_or(0, Bytes::len);
+        if bytes > BATCH_BYTES_MAX {
+            let limit = BATCH_BYTES_MAX >> 20;
+            return Err(wrong(format!("a batch has at most {limit} MiB; `import` has no limit")));
         }
-        writes.push(write_of(&line).map_err(wrong)?);
+        writes.push(write);
     }
     if writes.is_empty() {
         return Err(Failure::usage("the file contains no writes"));
@@ -173,36 +148,19 @@ fn parse(lines: impl BufRead) -> Result<Vec<Write>, Failure> {
     Ok(writes)
 }
 
-fn write_of(line: &str) -> Result<Write, String> {
-    let line: Line = serde_json::from_str(line).map_err(|error| {
-        let text = error.to_string();
-        let text = text.split(" at line ").next().unwrap_or_default();
-        format!("{text} (column {})", error.column())
-    })?;
-    let key =
-        one("key", line.key, line.key_base64)?.ok_or("either `key` or `key_base64` is required")?;
-    let value = one("value", line.value, line.value_base64)?;
-    let ttl = line.ttl_ms.map(Duration::from_millis);
-    match (line.op, value) {
-        _ if ttl.is_some_and(|ttl| ttl.is_zero()) => {
-            Err("`ttl_ms` must be positive; leave it out for a key that does not expire".to_owned())
+fn write_of(object: &Object) -> Result<Write, String> {
+    object.check_fields(&["op"])?;
+    let op = object.text("op")?.ok_or("missing field `op`")?;
+    let key = object.bytes("key")?.ok_or("either `key` or `key_base64` is required")?;
+    let (value, ttl) = (object.bytes("value")?, object.ttl()?);
+    match (op.to_ascii_lowercase().as_str(), value) {
+        ("put", Some(value)) => Ok(Write { key, value: Some(value), ttl }),
+        ("put", None) => Err("a put needs `value` or `value_base64`".to_owned()),
+        ("delete", None) if ttl.is_none() => Ok(Write { key, value: None, ttl: None }),
+        ("delete", _) => Err("a delete has no value and no `ttl_ms`".to_owned()),
+        _ => {
+            Err(format!("unknown variant `{}`, expected `put` or `delete`", excerpt(op.as_bytes())))
         }
-        (Op::Put, Some(value)) => Ok(Write { key, value: Some(value), ttl }),
-        (Op::Put, None) => Err("a put needs `value` or `value_base64`".to_owned()),
-        (Op::Delete, None) if ttl.is_none() => Ok(Write { key, value: None, ttl: None }),
-        (Op::Delete, _) => Err("a delete has no value and no `ttl_ms`".to_owned()),
-    }
-}
-
-fn one(name: &str, text: Option<String>, base64: Option<String>) -> Result<Option<Bytes>, String> {
-    match (text, base64) {
-        (Some(_), Some(_)) => Err(format!("use either `{name}` or `{name}_base64`")),
-        (Some(text), None) => Ok(Some(text.into())),
-        (None, Some(text)) => {
-            let decoded = BASE64.decode(text).map(Bytes::from).map(Some);
-            decoded.map_err(|error| format!("{name}_base64 is not valid base64: {error}"))
-        }
-        (None, None) => Ok(None),
     }
 }
 
@@ -211,7 +169,7 @@ mod tests {
     use super::*;
 
     fn parsed(text: &str) -> Result<Vec<Write>, String> {
-        parse(text.as_bytes()).map_err(|failure| failure.message)
+        parse(std::io::Cursor::new(text.to_owned())).map_err(|failure| failure.message)
     }
 
     fn write(key: &'static [u8], value: Option<&'static str>, ttl_ms: Option<u64>) -> Write {
@@ -231,6 +189,17 @@ mod tests {
             write(b"l", Some(""), Some(1500)),
         ];
         assert_eq!(parsed(text).unwrap(), expected);
+    }
+
+    #[test]
+    fn files_of_windows_and_the_name_of_reads_for_a_time_to_live_are_accepted() {
+        let text =
+            "\u{feff}{\"op\":\"put\",\"key\":\"k\",\"value\":\"é\",\"expires_in_ms\":9}\r\n \r\n";
+        let utf_16 = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for bytes in [text.as_bytes().to_vec(), utf_16] {
+            let writes = parse(std::io::Cursor::new(bytes)).unwrap();
+            assert_eq!(writes, [write(b"k", Some("é"), Some(9))]);
+        }
     }
 
     #[test]

@@ -11,6 +11,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use rangedb_client::{Client, Condition, Consistency, Entry, Error, Pipeline, RangeQuery, Version};
+use rangedb_proto::v1::ClusterStatusRequest;
 use rangedb_service::Period;
 use std::ffi::OsString;
 use std::io::Read as _;
@@ -234,6 +235,13 @@ impl Database {
                 Err(error) => return Err(error.into()),
             }
         }
+    }
+
+    /// The id of the cluster; `None` if it is not told, as to everybody but administrators.
+    pub async fn cluster_id(&self) -> Option<String> {
+        let request = connect::request(ClusterStatusRequest {}, self.client.options().timeout);
+        let id = self.client.admin().cluster_status(request).await.ok()?.into_inner().cluster_id;
+        (!id.is_empty()).then_some(id)
     }
 
     /// Reads several keys. Values are in the order of the keys.

@@ -15,7 +15,9 @@ mod connect;
 mod data;
 mod dev;
 pub mod exit;
+mod export;
 mod files;
+pub mod formats;
 mod health;
 mod help;
 mod import;
@@ -24,6 +26,7 @@ mod migrate;
 mod output;
 mod password;
 mod txn;
+mod user_file;
 mod watch;
 
 pub use arguments::Arguments;
@@ -62,6 +65,7 @@ async fn dispatch(Arguments { options, command }: Arguments) -> Result<(), Failu
         Command::Batch(arguments) => batch::run(arguments, options).await,
         Command::Txn(arguments) => txn::run(arguments, options).await,
         Command::Import(arguments) => import::run(arguments, options).await,
+        Command::Export(arguments) => export::run(arguments, options).await,
         Command::Bench(arguments) => bench::run(arguments, options).await,
         Command::Admin(arguments) => admin::run(arguments, options).await,
         Command::Login(arguments) => login::login(arguments, options).await,

@@ -7,6 +7,7 @@ mod formation;
 mod growth;
 mod http_clients;
 mod idempotence;
+mod import_export;
 mod input;
 mod limits;
 mod live_data_examples;

@@ -32,6 +32,8 @@ const AGAINST_DEV: &[(&str, &str)] = &[
     ("txn commit", ""),
     ("import", "@/records.tsv"),
     ("import", "@/records.tsv --verify"),
+    ("import", "@/expiring.jsonl --dry-run"),
+    ("export", "@/exported.jsonl"),
     ("bench put", "--seconds 0.2 --warmup 0.1 --keys 2 --channels 1 --clients 1"),
     ("bench get", "--seconds 0.2 --warmup 0.1 --keys 2 --channels 1 --rate 20"),
     ("admin backup create", "file://@/backups --wait"),
@@ -191,6 +193,8 @@ async fn no_json_field_or_cluster_setting_disappears() -> Result<()> {
     let mut cli = Cli::new(&ports::free_address()?)?;
     std::fs::write(cli.folder.path().join("records.tsv"), "imported\t1\n")?;
     std::fs::write(cli.folder.path().join("batch.jsonl"), r#"{"op":"put","key":"b","value":"1"}"#)?;
+    let expiring = r#"{"key":"a","value":"1","ttl_ms":1}"#;
+    std::fs::write(cli.folder.path().join("expiring.jsonl"), expiring)?;
     let create_ca = cli.words("cert create-ca --certs-dir @/certs --cluster test");
     child::run("rangedb-cli", &create_ca, COMMAND_LIMIT).await?;
     let mut dev = cli.start_dev().await?;

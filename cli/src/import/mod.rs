@@ -1,28 +1,27 @@
 //! `import`: writes all records of a file, or verifies that they are stored.
 //!
-//! Owns: its arguments, messages and progress bar. Must not know: file formats (`records`), which records are in flight
-//! (`ack_tracker`). Invariant: the state file includes only acknowledged records.
+//! Owns: its arguments, messages and progress bar. Must not know: file formats (`formats`), which records are in flight
+//! (`ack_tracker`). Invariant: records are skipped only if this cluster has acknowledged them.
 
 mod ack_tracker;
-mod deb822;
-mod json;
-mod records;
+mod preview;
 mod resume;
 mod source;
-mod tsv;
 mod verify;
 mod write;
 
 use crate::arguments::Options;
 use crate::data::Database;
 use crate::exit::Failure;
+use crate::formats::{ReadOptions, Record, excerpt};
 use crate::output::{Output, OutputFormat};
+use crate::user_file::{self, blocking, shown};
 use ack_tracker::AckTracker;
 use indicatif::{ProgressBar, ProgressStyle};
-use records::{Format, Record};
-use resume::StateFile;
+use preview::Preview;
+use resume::{Digest, StateFile};
 use serde::Serialize;
-use source::Source;
+use source::{Skipped, Source};
 use std::path::PathBuf;
 use std::time::Instant;
 
@@ -37,13 +36,16 @@ const IN_FLIGHT_MAX: i64 = 4096;
                         until the import is complete."
 )]
 pub struct ImportArguments {
-    /// File to import; - means stdin
+    /// File or pipe to import, also compressed with gzip or zstd; - means stdin
     #[arg(value_name = "FILE")]
     file: PathBuf,
 
-    /// File format [default: by the extension of FILE: .json .jsonl .ndjson .tsv .deb822]
-    #[arg(long, value_enum)]
-    format: Option<Format>,
+    #[command(flatten)]
+    read: ReadOptions,
+
+    /// Write nothing; check the whole file and show its first records. Needs no cluster
+    #[arg(long, conflicts_with = "verify")]
+    dry_run: bool,
 
     /// Write nothing; compare the stored values with the file
     #[arg(long, conflicts_with_all = ["resume_file", "in_flight"])]
@@ -77,52 +79,103 @@ struct ImportedJson {
 /// # Errors
 /// The file contains an invalid record or cannot be read, or a write failed. The state file contains the progress.
 pub async fn run(arguments: ImportArguments, options: &Options) -> Result<(), Failure> {
-    let stdin = arguments.file.as_os_str() == "-";
-    let format = match arguments.format.or_else(|| Format::of_path(&arguments.file)) {
-        Some(format) => format,
-        None => {
-            return Err(Failure::usage(
-                "the file name has no known extension; use --format json, tsv or deb822",
-            ));
-        }
-    };
-    let path = (!stdin).then(|| arguments.file.clone());
-    let source = Source { path, format };
-    let bar = progress_bar(source.bytes());
-    let result = if arguments.verify {
-        verify(&source, options, &bar).await
-    } else {
-        write(&source, &arguments, options, &bar).await
+    let file = user_file::expand(&arguments.file);
+    if file.extension().is_some_and(|it| it == "partial") && arguments.read.format.is_none() {
+        let why =
+            "a file that ends with .partial is not complete; --format imports it all the same";
+        return Err(Failure::usage(why));
+    }
+    let arguments = ImportArguments { file, ..arguments };
+    let metadata = arguments.file.metadata().ok().filter(std::fs::Metadata::is_file);
+    let bar = progress_bar(metadata.map(|metadata| metadata.len()));
+    let result = match Source::open(&arguments.file, &arguments.read, &bar).await {
+        Ok(source) if arguments.dry_run => dry_run(source, options, &bar).await,
+        Ok(source) if arguments.verify => verify(source, options, &bar).await,
+        Ok(source) => write(source, &arguments, options, &bar).await,
+        Err(failure) => Err(failure),
     };
     bar.finish_and_clear();
     result
 }
 
+async fn dry_run(source: Source, options: &Options, bar: &ProgressBar) -> Result<(), Failure> {
+    let (preview, failure) = Preview::of(source).await;
+    bar.finish_and_clear();
+    let mut output = Output::default();
+    match options.output {
+        OutputFormat::Json => output.json(&preview)?,
+        OutputFormat::Table => preview.lines().try_for_each(|line| output.line(line.as_bytes()))?,
+    }
+    output.flush()?;
+    failure.map_or(Ok(()), Err)?;
+    let Preview { records, bytes, .. } = preview;
+    eprintln!("rangedb-cli: {records} records with {bytes} bytes would be imported");
+    Ok(())
+}
+
+async fn state_file(
+    arguments: &ImportArguments,
+    database: &Database,
+) -> Result<Option<StateFile>, Failure> {
+    let (file, named) = (arguments.file.clone(), arguments.resume_file.clone());
+    let choose = move || match named {
+        Some(named) => StateFile::at(&named, &file).map(Some),
+        None => Ok(StateFile::default_for(&file, user_file::state_folder())),
+    };
+    let Some(mut state) = blocking(choose).await? else { return Ok(None) };
+    state.cluster = database.cluster_id().await;
+    Ok(Some(state))
+}
+
+/// Skips the records that an earlier run has imported. Returns their number and their digest.
+async fn resume(
+    source: Source,
+    state: Option<&StateFile>,
+    database: &Database,
+) -> Result<(Source, u64, Digest), Failure> {
+    let (Some(state), Some(done)) = (state, state.map_or(Ok(None), StateFile::load)?) else {
+        return Ok((source, 0, Digest::default()));
+    };
+    let (records, is_same_cluster) =
+        (done.records, done.cluster.is_some() && done.cluster == state.cluster);
+    let (source, skipped) = source.skip(done).await?;
+    let Skipped { digest, samples } = skipped.ok_or_else(|| {
+        state.refusal("belongs to another file, or the records that were imported have changed")
+    })?;
+    // Without both ids, only the data can show that this is the cluster of the earlier run.
+    for (key, value) in samples.into_iter().filter(|_| !is_same_cluster) {
+        let stored = database.get_many(vec![key.clone()]).await?.pop().flatten();
+        if stored.is_none_or(|stored| Digest::of(&stored) != value) {
+            let key = excerpt(&key);
+            let why =
+                format!("may belong to another cluster: `{key}` is not stored as in the file");
+            return Err(state.refusal(&why));
+        }
+    }
+    Ok((source, records, digest))
+}
+
 async fn write(
-    source: &Source,
+    source: Source,
     arguments: &ImportArguments,
     options: &Options,
     bar: &ProgressBar,
 ) -> Result<(), Failure> {
-    let default = source.path.as_deref().map(StateFile::default_for);
-    let state = arguments.resume_file.clone().map(StateFile::at).or(default);
-    let done = state.as_ref().map_or(Ok(None), StateFile::load)?;
-    let resumed_at = done.as_ref().map_or(0, |done| done.records);
-    if resumed_at > 0 {
-        eprintln!("rangedb-cli: resuming after record {resumed_at}");
-    }
     let started = Instant::now();
-    let batches = source.read(done)?;
     let database = Database::open(options).await?;
-    let ack_tracker = AckTracker::new(resumed_at, arguments.in_flight as usize);
+    let state = state_file(arguments, &database).await?;
+    let (source, resumed_at, digest) = resume(source, state.as_ref(), &database).await?;
+    if resumed_at > 0 {
+        bar.suspend(|| eprintln!("rangedb-cli: resuming after record {resumed_at}"));
+    }
+    let ack_tracker = AckTracker::new(resumed_at, digest, arguments.in_flight as usize);
     let put = |Record { key, value, ttl }: Record| database.put_pipelined(key, value, ttl);
-    let show = |bytes| bar.set_position(bytes);
-    let (records, result) = write::write_all(batches, ack_tracker, state.as_ref(), put, show).await;
+    let (records, result) = write::write_all(source.read(), ack_tracker, state.as_ref(), put).await;
     bar.finish_and_clear();
     if let Err(failure) = result {
         let kept = match &state {
             Some(state) => {
-                format!("; run the command again to resume ({})", state.path().display())
+                format!("; run the command again to resume ({})", shown(state.path()))
             }
             None => "; use --resume-file to make imports resumable".to_owned(),
         };
@@ -143,11 +196,11 @@ async fn write(
     Ok(())
 }
 
-async fn verify(source: &Source, options: &Options, bar: &ProgressBar) -> Result<(), Failure> {
+async fn verify(source: Source, options: &Options, bar: &ProgressBar) -> Result<(), Failure> {
     let started = Instant::now();
     let database = Database::open(options).await?;
     let read = |keys| database.get_many(keys);
-    let comparison = verify::compare(source, read, |bytes| bar.set_position(bytes)).await?;
+    let comparison = verify::compare(source.read(), read).await?;
     bar.finish_and_clear();
     if options.output == OutputFormat::Json {
         let mut output = Output::default();

@@ -1,173 +1,153 @@
 //! Reads the records of a file ahead on a separate thread.
 //!
-//! Owns: opening the file, skipping records that were already imported, batching. Must not know: what happens with the
-//! records. Invariant: at most [`BATCHES_AHEAD_MAX`] batches of about [`BATCH_BYTES`] are buffered.
+//! Owns: opening the file, reporting its form, skipping records that were already imported, batching. Must not know:
+//! what happens with the records. Invariants: the file is read once, so it may be a pipe; at most [`BATCHES_AHEAD_MAX`]
+//! batches of about [`BATCH_BYTES`] are buffered.
 
-use super::records::{Format, Record, RecordError, Records};
-use super::resume::Progress;
-use crate::exit::{Exit, Failure};
-use std::fs::File;
-use std::io::{BufRead, BufReader, stdin};
-use std::path::{Path, PathBuf};
+use super::resume::{Digest, Progress};
+use crate::exit::Failure;
+use crate::formats::{self, ReadOptions, Record, Records};
+use crate::user_file::{self, blocking};
+use bytes::Bytes;
+use indicatif::ProgressBar;
+use std::collections::HashMap;
+use std::path::Path;
 use tokio::sync::mpsc;
 
 /// Maximum number of buffered batches.
 const BATCHES_AHEAD_MAX: usize = 2;
 /// Maximum number of records in a batch.
-pub const BATCH_RECORDS_MAX: usize = 256;
+const BATCH_RECORDS_MAX: usize = 256;
 /// A batch with this total size of values is full. A single value may be larger.
 const BATCH_BYTES: usize = 1 << 20;
+/// Maximum number of skipped records that are remembered as samples.
+const SAMPLES_MAX: u64 = 32;
 
-/// Consecutive records of a file.
+/// Batches of consecutive records. The channel ends with the file or after the first error.
+pub type Batches = mpsc::Receiver<Result<Vec<Record>, Failure>>;
+
+/// The records that an earlier run has imported.
 #[derive(Debug, Default)]
-pub struct Batch {
-    pub records: Vec<Record>,
-    /// Position in the file after the last record.
-    pub file_bytes: u64,
+pub struct Skipped {
+    pub digest: Digest,
+    /// Evenly spaced keys, each with the digest of its last value.
+    pub samples: HashMap<Bytes, Digest>,
 }
 
-/// A file and its format.
-#[derive(Clone, Debug)]
+/// An open file whose form is known.
 pub struct Source {
-    /// `None` for stdin.
-    pub path: Option<PathBuf>,
-    pub format: Format,
+    records: Records,
+    bar: ProgressBar,
 }
 
 impl Source {
-    /// Starts reading after the records in `done`. The channel ends with the file or after the first error. The thread
-    /// ends when the receiver is dropped.
+    /// Opens a file, and says on stderr how it is read. `bar` counts its bytes.
     ///
     /// # Errors
-    /// The file cannot be opened.
-    pub fn read(
-        &self,
-        done: Option<Progress>,
-    ) -> Result<mpsc::Receiver<Result<Batch, Failure>>, Failure> {
+    /// The file cannot be opened, or its form is unknown or ambiguous.
+    pub async fn open(
+        path: &Path,
+        options: &ReadOptions,
+        bar: &ProgressBar,
+    ) -> Result<Self, Failure> {
+        let options = ReadOptions { name: Some(path.to_owned()), ..options.clone() };
+        let (path, bar) = (path.to_owned(), bar.clone());
+        blocking(move || {
+            let records = formats::read(bar.wrap_read(user_file::open(&path)?), &options)?;
+            bar.suspend(|| eprintln!("rangedb-cli: reading {}", records.form()));
+            Ok(Self { records, bar })
+        })
+        .await
+    }
+
+    pub fn form(&self) -> String {
+        self.records.form()
+    }
+
+    /// Skips the records in `done`. Returns `None` for them if the file does not begin with these records.
+    ///
+    /// # Errors
+    /// One of them is invalid.
+    pub async fn skip(mut self, done: Progress) -> Result<(Self, Option<Skipped>), Failure> {
+        blocking(move || {
+            let skipped = skip(&mut self.records, &done)?;
+            Ok((self, skipped))
+        })
+        .await
+    }
+
+    /// Starts reading. The thread ends when the receiver is dropped.
+    pub fn read(mut self) -> Batches {
         let (sender, receiver) = mpsc::channel(BATCHES_AHEAD_MAX);
-        let format = self.format;
-        match &self.path {
-            None => {
-                tokio::task::spawn_blocking(move || {
-                    send_all(Records::new(stdin().lock(), format), done, &sender);
-                });
+        tokio::task::spawn_blocking(move || {
+            let failure = loop {
+                let (batch, failure) = next_batch(&mut self.records);
+                // The send fails if the receiver was dropped.
+                if batch.is_empty() || sender.blocking_send(Ok(batch)).is_err() || failure.is_some()
+                {
+                    break failure;
+                }
+            };
+            for note in self.records.notes() {
+                self.bar.suspend(|| eprintln!("rangedb-cli: {note}"));
             }
-            Some(path) => {
-                let file = open(path)?;
-                tokio::task::spawn_blocking(move || {
-                    let input = BufReader::with_capacity(BATCH_BYTES, file);
-                    send_all(Records::new(input, format), done, &sender);
-                });
+            if let Some(failure) = failure {
+                let _ = sender.blocking_send(Err(failure));
             }
-        }
-        Ok(receiver)
-    }
-
-    /// The size of the file, if it is a regular file.
-    #[must_use]
-    pub fn bytes(&self) -> Option<u64> {
-        let metadata = std::fs::metadata(self.path.as_ref()?).ok()?;
-        metadata.is_file().then_some(metadata.len())
-    }
-}
-
-fn open(path: &Path) -> Result<File, Failure> {
-    let refused = |why: &str| Failure::usage(format!("cannot read {}: {why}", path.display()));
-    let file = File::open(path).map_err(|error| refused(&error.to_string()))?;
-    if file.metadata().is_ok_and(|metadata| metadata.is_dir()) {
-        return Err(refused("it is a directory"));
-    }
-    Ok(file)
-}
-
-fn send_all<R: BufRead>(
-    mut records: Records<R>,
-    done: Option<Progress>,
-    sender: &mpsc::Sender<Result<Batch, Failure>>,
-) {
-    if let Err(failure) = skip(&mut records, done.as_ref()) {
-        let _ = sender.blocking_send(Err(failure));
-        return;
-    }
-    loop {
-        let (batch, error) = next_batch(&mut records);
-        let last = error.is_some() || batch.records.is_empty();
-        if !batch.records.is_empty() && sender.blocking_send(Ok(batch)).is_err() {
-            return; // The receiver was dropped.
-        }
-        if let Some(error) = error {
-            let _ = sender.blocking_send(Err(failure_of(&error)));
-        }
-        if last {
-            return;
-        }
+        });
+        receiver
     }
 }
 
 /// Reads the next batch, and the error that ended it early.
-fn next_batch<R: BufRead>(records: &mut Records<R>) -> (Batch, Option<RecordError>) {
-    let mut batch = Batch::default();
-    let mut bytes = 0;
-    let mut error = None;
-    while batch.records.len() < BATCH_RECORDS_MAX && bytes < BATCH_BYTES {
+fn next_batch(records: &mut Records) -> (Vec<Record>, Option<Failure>) {
+    let (mut batch, mut bytes) = (Vec::new(), 0);
+    while batch.len() < BATCH_RECORDS_MAX && bytes < BATCH_BYTES {
         match records.next() {
-            Ok(Some(record)) => {
+            Some(Ok(record)) => {
                 bytes += record.value.len();
-                batch.records.push(record);
+                batch.push(record);
             }
-            Ok(None) => break,
-            Err(why) => {
-                error = Some(why);
-                break;
-            }
+            Some(Err(error)) => return (batch, Some(error.into())),
+            None => break,
         }
     }
-    batch.file_bytes = records.bytes();
-    (batch, error)
+    (batch, None)
 }
 
-/// Skips the records that an earlier run has imported.
-fn skip<R: BufRead>(records: &mut Records<R>, done: Option<&Progress>) -> Result<(), Failure> {
-    let Some(done) = done else { return Ok(()) };
-    let other = || {
-        Failure::usage(
-            "the import state belongs to another file; \
-             delete the state file to import from the start",
-        )
-    };
-    for number in 1..=done.records {
-        let record = records.next().map_err(|error| failure_of(&error))?.ok_or_else(other)?;
-        if number == done.records && !done.ends_with(&record.key) {
-            return Err(other());
+fn skip(records: &mut Records, done: &Progress) -> Result<Option<Skipped>, Failure> {
+    let mut skipped = Skipped::default();
+    let spacing = done.records.div_ceil(SAMPLES_MAX);
+    for left in (0..done.records).rev() {
+        let Some(record) = records.next().transpose()? else { return Ok(None) };
+        skipped.digest = skipped.digest.with(&record);
+        if left == 0 && !done.ends_with(&record.key, skipped.digest) {
+            return Ok(None);
+        }
+        if left.is_multiple_of(spacing) || skipped.samples.contains_key(&record.key) {
+            skipped.samples.insert(record.key, Digest::of(&record.value));
         }
     }
-    Ok(())
+    Ok(Some(skipped))
 }
 
-fn failure_of(error: &RecordError) -> Failure {
-    match error {
-        RecordError::Bad { .. } => Failure::usage(error.to_string()),
-        RecordError::Io { .. } => Failure::new(Exit::Other, error.to_string()),
+#[cfg(test)]
+impl Source {
+    pub fn of_text(text: &str) -> Self {
+        let records = formats::read(std::io::Cursor::new(text.to_owned()), &ReadOptions::default());
+        Self { records: records.unwrap(), bar: ProgressBar::hidden() }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use bytes::Bytes;
 
     /// Returns the key of the first record and the number of records.
-    async fn read(text: String, done: Option<Progress>) -> Result<(Bytes, usize), Failure> {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("f");
-        std::fs::write(&path, &text).unwrap();
-        let source = Source { path: Some(path), format: Format::Tsv };
-        let mut batches = source.read(done)?;
-        let mut records = Vec::new();
+    async fn read(source: Source) -> Result<(Bytes, usize), Failure> {
+        let (mut batches, mut records) = (source.read(), Vec::new());
         while let Some(batch) = batches.recv().await {
-            let batch = batch?;
-            assert!(batch.file_bytes <= text.len() as u64);
-            records.extend(batch.records);
+            records.extend(batch?);
         }
         Ok((records.first().map(|record| record.key.clone()).unwrap_or_default(), records.len()))
     }
@@ -176,29 +156,39 @@ mod tests {
         (0..count).map(|number| format!("k{number}\tv\n")).collect()
     }
 
+    fn progress(count: usize) -> Progress {
+        let records = Source::of_text(&lines(count)).records;
+        let digest = records.fold(Digest::default(), |digest, it| digest.with(&it.unwrap()));
+        Progress::new(count as u64, format!("k{}", count - 1).as_bytes(), digest)
+    }
+
     #[tokio::test]
     async fn every_record_comes_once() {
-        assert_eq!(read(lines(1000), None).await.unwrap(), ("k0".into(), 1000));
-        assert_eq!(read(String::new(), None).await.unwrap(), ("".into(), 0));
+        assert_eq!(read(Source::of_text(&lines(1000))).await.unwrap(), ("k0".into(), 1000));
+        assert_eq!(read(Source::of_text("")).await.unwrap(), ("".into(), 0));
     }
 
     #[tokio::test]
     async fn a_resumed_import_skips_acknowledged_records() {
-        let done = Progress::new(600, b"k599");
-        assert_eq!(read(lines(1000), Some(done)).await.unwrap(), ("k600".into(), 400));
+        let (source, skipped) = Source::of_text(&lines(1000)).skip(progress(600)).await.unwrap();
+        let samples = skipped.unwrap().samples;
+        assert_eq!((samples.len(), samples[&b"k599"[..]]), (32, Digest::of(b"v")));
+        assert_eq!(read(source).await.unwrap(), ("k600".into(), 400));
     }
 
     #[tokio::test]
     async fn the_state_of_another_file_is_refused() {
-        for (count, key) in [(600, &b"x"[..]), (2000, b"k1999")] {
-            let error = read(lines(1000), Some(Progress::new(count, key))).await.unwrap_err();
-            assert_eq!(error.exit, Exit::Usage);
+        let edited = lines(1000).replace("k7\tv", "k7\tw");
+        for text in [lines(599), lines(1000).replace('k', "l"), edited] {
+            assert!(Source::of_text(&text).skip(progress(600)).await.unwrap().1.is_none());
         }
     }
 
     #[tokio::test]
     async fn records_before_a_bad_line_are_delivered() {
-        let error = read(lines(3) + "bad\n" + &lines(3), None).await.unwrap_err();
+        let mut batches = Source::of_text(&(lines(3) + "bad\n" + &lines(3))).read();
+        assert_eq!(batches.recv().await.unwrap().unwrap().len(), 3);
+        let error = batches.recv().await.unwrap().unwrap_err();
         assert!(error.message.starts_with("line 4: "), "{error}");
     }
 }

@@ -3,17 +3,14 @@
 //! Owns: the comparison. Must not know: file formats, gRPC. Invariant: if a key occurs several times in the file, its
 //! last value is compared, because `import` leaves that one.
 
-use super::records::Record;
-use super::source::{Batch, Source};
+use super::source::Batches;
 use crate::exit::Failure;
+use crate::formats::{Record, excerpt};
 use bytes::Bytes;
 use futures::stream::{FuturesOrdered, StreamExt as _};
 use serde::Serialize;
 use std::collections::HashMap;
-use std::collections::hash_map::DefaultHasher;
 use std::future::Future;
-use std::hash::{Hash as _, Hasher as _};
-use tokio::sync::mpsc;
 
 /// Maximum number of concurrent reads.
 const BATCHES_MAX: usize = 4;
@@ -27,74 +24,26 @@ pub struct Comparison {
     pub bytes: u64,
     pub missing: u64,
     pub different: u64,
-    /// Some of the missing or different keys, escaped.
+    /// Some of the missing or different keys, escaped and shortened.
     pub examples: Vec<String>,
 }
 
 /// Maximum number of examples.
 const EXAMPLES_MAX: usize = 5;
 
-/// The stored value of a key that does not match. The hash saves memory.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum StoredValue {
-    Nothing,
-    Value(u64),
-}
-
-impl StoredValue {
-    fn of(value: Option<&Bytes>) -> Self {
-        value.map_or(Self::Nothing, |value| {
-            let mut hasher = DefaultHasher::new();
-            value.hash(&mut hasher);
-            Self::Value(hasher.finish())
-        })
-    }
-}
+/// The keys whose last record so far does not match, and whether they exist.
+type Suspects = HashMap<Bytes, bool>;
 
 /// Compares a file with the database. `read` returns a value for each key, in order.
 ///
 /// # Errors
 /// The file or the database cannot be read.
-pub async fn compare<R, F>(
-    source: &Source,
-    read: R,
-    show: impl Fn(u64),
-) -> Result<Comparison, Failure>
+pub async fn compare<R, F>(mut batches: Batches, read: R) -> Result<Comparison, Failure>
 where
     R: Fn(Vec<Bytes>) -> F,
     F: Future<Output = Result<Vec<Option<Bytes>>, Failure>>,
 {
     let mut comparison = Comparison::default();
-    let suspects = first_pass(source.read(None)?, &mut comparison, read, show).await?;
-    // Check whether a later record of the same key matches.
-    let suspects = match &source.path {
-        Some(_) if !suspects.is_empty() => second_pass(source.read(None)?, suspects).await?,
-        _ => suspects,
-    };
-    for (key, found) in suspects {
-        match found {
-            StoredValue::Nothing => comparison.missing += 1,
-            StoredValue::Value(_) => comparison.different += 1,
-        }
-        if comparison.examples.len() < EXAMPLES_MAX {
-            comparison.examples.push(crate::output::escape(&key));
-        }
-    }
-    Ok(comparison)
-}
-
-type Suspects = HashMap<Bytes, StoredValue>;
-
-async fn first_pass<R, F>(
-    mut batches: mpsc::Receiver<Result<Batch, Failure>>,
-    comparison: &mut Comparison,
-    read: R,
-    show: impl Fn(u64),
-) -> Result<Suspects, Failure>
-where
-    R: Fn(Vec<Bytes>) -> F,
-    F: Future<Output = Result<Vec<Option<Bytes>>, Failure>>,
-{
     let mut suspects = Suspects::new();
     let mut reading = FuturesOrdered::new();
     let mut ended = false;
@@ -103,17 +52,19 @@ where
             batch = batches.recv(), if !ended && reading.len() < BATCHES_MAX => {
                 let Some(batch) = batch else { ended = true; continue };
                 let batch = batch?;
-                let keys = batch.records.iter().map(|record| record.key.clone()).collect();
+                let keys = batch.iter().map(|record| record.key.clone()).collect();
                 let response = read(keys);
                 reading.push_back(async move { (batch, response.await) });
             }
             Some((batch, values)) = reading.next(), if !reading.is_empty() => {
-                check(&batch.records, &values?, comparison, &mut suspects)?;
-                show(batch.file_bytes);
+                check(&batch, &values?, &mut comparison, &mut suspects)?;
             }
         }
     }
-    Ok(suspects)
+    comparison.different = suspects.values().filter(|&&exists| exists).count() as u64;
+    comparison.missing = suspects.len() as u64 - comparison.different;
+    comparison.examples = suspects.keys().take(EXAMPLES_MAX).map(|key| excerpt(key)).collect();
+    Ok(comparison)
 }
 
 fn check(
@@ -128,8 +79,10 @@ fn check(
     for (record, value) in records.iter().zip(values) {
         comparison.records += 1;
         comparison.bytes += record.value.len() as u64;
-        if value.as_ref() != Some(&record.value) {
-            suspects.insert(record.key.clone(), StoredValue::of(value.as_ref()));
+        if value.as_ref() == Some(&record.value) {
+            suspects.remove(&record.key);
+        } else {
+            suspects.insert(record.key.clone(), value.is_some());
         }
     }
     if suspects.len() > DIFFERENT_MAX {
@@ -139,32 +92,12 @@ fn check(
     Ok(())
 }
 
-/// Removes the suspects whose last record matches.
-async fn second_pass(
-    mut batches: mpsc::Receiver<Result<Batch, Failure>>,
-    suspects: Suspects,
-) -> Result<Suspects, Failure> {
-    let mut wrong: HashMap<Bytes, bool> = HashMap::new();
-    while let Some(batch) = batches.recv().await {
-        for record in batch?.records {
-            if let Some(found) = suspects.get(&record.key) {
-                wrong.insert(record.key.clone(), StoredValue::of(Some(&record.value)) != *found);
-            }
-        }
-    }
-    Ok(suspects.into_iter().filter(|(key, _)| wrong.get(key) != Some(&false)).collect())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::import::records::Format;
+    use crate::import::source::Source;
 
     async fn of(file: &str, database: &[(&str, &str)]) -> Comparison {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("f");
-        std::fs::write(&path, file).unwrap();
-        let source = Source { path: Some(path), format: Format::Tsv };
         let read = |keys: Vec<Bytes>| async move {
             let value = |key: &Bytes| {
                 let entry = database.iter().find(|(name, _)| name.as_bytes() == key)?;
@@ -172,7 +105,7 @@ mod tests {
             };
             Ok(keys.iter().map(value).collect())
         };
-        compare(&source, read, |_| {}).await.unwrap()
+        compare(Source::of_text(file).read(), read).await.unwrap()
     }
 
     #[tokio::test]

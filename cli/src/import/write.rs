@@ -4,15 +4,14 @@
 //! more writes start, but those in flight complete, so that the saved progress is as high as possible.
 
 use super::ack_tracker::AckTracker;
-use super::records::Record;
 use super::resume::{Progress, StateFile};
-use super::source::Batch;
+use super::source::Batches;
 use crate::exit::Failure;
+use crate::formats::Record;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use std::collections::VecDeque;
 use std::future::Future;
 use std::time::Duration;
-use tokio::sync::mpsc;
 
 /// Interval between saving the progress.
 const SAVE_INTERVAL: Duration = Duration::from_millis(250);
@@ -20,11 +19,10 @@ const SAVE_INTERVAL: Duration = Duration::from_millis(250);
 /// Passes all records to `write`. Returns the number of acknowledged records from the start of the file, and the error
 /// that ended the import early.
 pub async fn write_all<W, F>(
-    mut source: mpsc::Receiver<Result<Batch, Failure>>,
+    mut source: Batches,
     mut ack_tracker: AckTracker,
     state: Option<&StateFile>,
     write: W,
-    show: impl Fn(u64),
 ) -> (u64, Result<(), Failure>)
 where
     W: Fn(Record) -> F,
@@ -50,10 +48,7 @@ where
         }
         tokio::select! {
             batch = source.recv(), if read => match batch {
-                Some(Ok(batch)) => {
-                    show(batch.file_bytes);
-                    waiting.extend(batch.records);
-                }
+                Some(Ok(batch)) => waiting.extend(batch),
                 Some(Err(why)) => failure = Some(why),
                 None => ended = true,
             },
@@ -103,7 +98,7 @@ impl ProgressSaver {
             return Ok(());
         }
         let saved = progress.clone();
-        tokio::task::spawn_blocking(move || state.save(&progress))
+        tokio::task::spawn_blocking(move || state.save(progress))
             .await
             .map_err(|error| Failure::other(format!("could not save the progress: {error}")))??;
         self.saved = Some(saved);
@@ -115,7 +110,6 @@ impl ProgressSaver {
 mod tests {
     use super::*;
     use crate::exit::Exit;
-    use crate::import::records::Format;
     use crate::import::source::Source;
     use std::cell::RefCell;
     use std::collections::HashMap;
@@ -129,10 +123,11 @@ mod tests {
         database: &Database,
         refused: Option<&str>,
     ) -> (u64, Result<(), Failure>) {
-        let state = StateFile::default_for(path);
-        let done = state.load().unwrap();
-        let ack_tracker = AckTracker::new(done.as_ref().map_or(0, |done| done.records), 16);
-        let source = Source { path: Some(path.to_owned()), format: Format::Tsv };
+        let state = StateFile::default_for(path, None).unwrap();
+        let done = state.load().unwrap().unwrap_or_default();
+        let source = Source::of_text(&std::fs::read_to_string(path).unwrap());
+        let (source, skipped) = source.skip(done.clone()).await.unwrap();
+        let ack_tracker = AckTracker::new(done.records, skipped.unwrap().digest, 16);
         let text = |bytes: &bytes::Bytes| String::from_utf8(bytes.to_vec()).unwrap();
         let write = |record: Record| async move {
             // Responses arrive in a different order than requests.
@@ -145,7 +140,7 @@ mod tests {
             database.borrow_mut().insert(text(&record.key), text(&record.value));
             Ok(())
         };
-        write_all(source.read(done).unwrap(), ack_tracker, Some(&state), write, |_| {}).await
+        write_all(source.read(), ack_tracker, Some(&state), write).await
     }
 
     #[tokio::test]
@@ -157,7 +152,10 @@ mod tests {
         let database = Database::default();
         let (count, result) = import(&path, &database, Some("key700")).await;
         assert_eq!((count, result.unwrap_err().exit), (700, Exit::Unavailable));
-        assert_eq!(StateFile::default_for(&path).load().unwrap().unwrap().records, 700);
+        assert_eq!(
+            StateFile::default_for(&path, None).unwrap().load().unwrap().unwrap().records,
+            700
+        );
         database.borrow_mut().retain(|key, _| key.as_str() == "key0");
         let (count, result) = import(&path, &database, None).await;
         assert_eq!((count, result), (2000, Ok(())));

@@ -58,19 +58,13 @@ impl Store {
     /// # Errors
     /// There is no folder to store them in.
     pub fn open(cluster_id: &str) -> Result<Self, Failure> {
-        let state = match std::env::var_os("XDG_STATE_HOME").filter(|path| !path.is_empty()) {
-            Some(path) => PathBuf::from(path),
-            None => {
-                let home = std::env::var_os("HOME").filter(|path| !path.is_empty());
-                let words = "no folder to store the transaction in; set HOME or XDG_STATE_HOME";
-                PathBuf::from(home.ok_or_else(|| Failure::usage(words))?).join(".local/state")
-            }
-        };
+        let words = "no folder to store the transaction in; set HOME or XDG_STATE_HOME";
+        let state = crate::user_file::state_folder().ok_or_else(|| Failure::usage(words))?;
         let plain = |character: char| character.is_ascii_alphanumeric() || character == '-';
         if cluster_id.is_empty() || !cluster_id.chars().all(plain) {
             return Err(Failure::other("the response contains no valid cluster id; try again"));
         }
-        Ok(Self::at(state.join("rangedb/transactions"), cluster_id, shell::session()))
+        Ok(Self::at(state.join("transactions"), cluster_id, shell::session()))
     }
 
     fn at(all: PathBuf, cluster_id: &str, shell: String) -> Self {

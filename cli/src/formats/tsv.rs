@@ -1,11 +1,24 @@
 //! Parses `KEY<tab>VALUE` lines with backslash escapes, the output format of `range`. Owns: the escapes. Invariant:
 //! unknown escapes are refused.
 
-use super::records::Record;
+use super::{Lines, Parsed, ReadError, Record};
 use bytes::Bytes;
 
-/// Parses a line.
-pub fn parse(line: &[u8]) -> Result<Record, String> {
+/// Reads a line. Skips those that are empty or have only spaces.
+pub fn next(lines: &mut Lines) -> Parsed {
+    let mut buffer = Vec::new();
+    loop {
+        let line = lines.line();
+        if !lines.next_line(&mut buffer)? {
+            return Ok(None);
+        }
+        if buffer.iter().any(|&byte| byte != b' ') {
+            return Ok(Some((line, parse(&buffer).map_err(|why| ReadError::bad(line, why))?)));
+        }
+    }
+}
+
+fn parse(line: &[u8]) -> Result<Record, String> {
     let tab = line
         .iter()
         .position(|&byte| byte == b'\t')
@@ -17,7 +30,7 @@ pub fn parse(line: &[u8]) -> Result<Record, String> {
     Ok(Record { key: unescape(key)?, value: unescape(value)?, ttl: None })
 }
 
-fn unescape(text: &[u8]) -> Result<Bytes, String> {
+pub fn unescape(text: &[u8]) -> Result<Bytes, String> {
     if !text.contains(&b'\\') {
         return Ok(Bytes::copy_from_slice(text));
     }

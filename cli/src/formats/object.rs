@@ -1,0 +1,182 @@
+//! One JSON object of a user's file.
+//!
+//! Owns: the fields that `import` and `batch apply` share: bytes as text or base64, and the two names of a time to live.
+//! Invariants: names match in any letter case; `null` is the same as no field; numbers are never rounded.
+
+use super::lines::NOT_UTF_8;
+use super::{COLUMNS_MAX, ReadError, excerpt};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use bytes::Bytes;
+use serde::Deserializer as _;
+use serde::de::{Error as _, MapAccess, Visitor};
+use serde_json::value::RawValue;
+use std::time::Duration;
+
+/// The names of a time to live in milliseconds: that of writes, and that of reads.
+pub const TTL_NAMES: [&str; 2] = ["ttl_ms", "expires_in_ms"];
+
+type Members = Vec<(String, Box<RawValue>)>;
+
+pub struct Object {
+    /// The line in which the object begins.
+    pub line: u64,
+    members: Members,
+}
+
+impl Object {
+    /// The fields of a key, its value and its time to live.
+    pub const RECORD_FIELDS: [&str; 6] =
+        ["key", "key_base64", "value", "value_base64", TTL_NAMES[0], TTL_NAMES[1]];
+
+    /// Parses text that begins with a brace.
+    pub(super) fn parse(line: u64, text: &[u8]) -> Result<Self, ReadError> {
+        let mut parser = serde_json::Deserializer::from_slice(text);
+        let members = parser.deserialize_map(MembersVisitor).map_err(|error| {
+            let why = error.to_string();
+            // The position in the error counts from the start of the object.
+            let why = why.split(" at line ").next().unwrap_or_default();
+            let place = match error.line() {
+                0 | 1 => format!("column {}", error.column()),
+                _ if error.is_eof() => "the object is not closed".to_owned(),
+                inner => format!("line {}, column {}", line + inner as u64 - 1, error.column()),
+            };
+            match std::str::from_utf8(text) {
+                Err(invalid) if invalid.error_len().is_some() => ReadError::bad(line, NOT_UTF_8),
+                _ => ReadError::bad(line, format!("{why} in JSON ({place})")),
+            }
+        })?;
+        Ok(Self { line, members })
+    }
+
+    /// The JSON text of a field. A name in exactly this letter case is preferred.
+    pub(super) fn raw(&self, name: &str) -> Result<Option<&str>, String> {
+        let is_exact = self.members.iter().any(|member| member.0 == name);
+        let mut found = self.members.iter().filter(|(other, _)| {
+            if is_exact { other == name } else { other.eq_ignore_ascii_case(name) }
+        });
+        match (found.next(), found.next()) {
+            (_, Some(_)) => Err(format!("duplicate field `{}`", excerpt(name.as_bytes()))),
+            (member, None) => Ok(member.map(|it| it.1.get()).filter(|&json| json != "null")),
+        }
+    }
+
+    pub(super) fn has(&self, name: &str) -> bool {
+        self.members.iter().any(|member| member.0.eq_ignore_ascii_case(name))
+    }
+
+    /// Refuses other fields than those of a record and `others`, so that a misspelt one is not lost.
+    pub fn check_fields(&self, others: &[&str]) -> Result<(), String> {
+        let known = || Self::RECORD_FIELDS.iter().chain(others);
+        for (at, (name, _)) in self.members.iter().enumerate() {
+            let shown = || excerpt(name.as_bytes());
+            if !known().any(|known| name.eq_ignore_ascii_case(known)) {
+                let known = known().copied().collect::<Vec<_>>().join(", ");
+                return Err(format!("unknown field `{}`, expected one of {known}", shown()));
+            }
+            if self.members[..at].iter().any(|earlier| earlier.0.eq_ignore_ascii_case(name)) {
+                return Err(format!("duplicate field `{}`", shown()));
+            }
+        }
+        Ok(())
+    }
+
+    /// A field that must be a string.
+    pub fn text(&self, name: &str) -> Result<Option<String>, String> {
+        let Some(json) = self.raw(name)? else { return Ok(None) };
+        serde_json::from_str(json).map(Some).map_err(|_| {
+            let (name, found) = (excerpt(name.as_bytes()), excerpt(json.as_bytes()));
+            format!("`{name}` must be a string of Unicode text, not `{found}`")
+        })
+    }
+
+    /// A field that must be a string in base64.
+    pub(super) fn base64(&self, name: &str) -> Result<Option<Bytes>, String> {
+        self.text(name)?.map(|text| decode_base64(name, text.as_bytes())).transpose()
+    }
+
+    /// The bytes of the field `name`, or of `name_base64`.
+    pub fn bytes(&self, name: &str) -> Result<Option<Bytes>, String> {
+        match (self.text(name)?, self.base64(&format!("{name}_base64"))?) {
+            (Some(_), Some(_)) => Err(format!("use either `{name}` or `{name}_base64`")),
+            (text, decoded) => Ok(text.map(Bytes::from).or(decoded)),
+        }
+    }
+
+    /// The time to live under either name.
+    pub fn ttl(&self) -> Result<Option<Duration>, String> {
+        let text = |name| Ok::<_, String>(self.raw(name)?.map(|json| json.trim_matches('"')));
+        ttl([text(TTL_NAMES[0])?.map(str::as_bytes), text(TTL_NAMES[1])?.map(str::as_bytes)])
+    }
+
+    /// The whole object without white space.
+    pub(super) fn to_json(&self) -> Vec<u8> {
+        let members = self.members.iter();
+        json_object(members.map(|(name, json)| (name.as_str(), super::json::compact(json.get()))))
+    }
+}
+
+/// Writes an object from names and JSON texts, in their order.
+pub fn json_object<'a>(members: impl Iterator<Item = (&'a str, Vec<u8>)>) -> Vec<u8> {
+    let mut object = vec![b'{'];
+    for (name, json) in members {
+        object.extend((object.len() > 1).then_some(b','));
+        object.extend(json_string(name));
+        object.push(b':');
+        object.extend(json);
+    }
+    object.push(b'}');
+    object
+}
+
+pub fn json_string(text: &str) -> Vec<u8> {
+    serde_json::to_vec(text).expect("every string has a form in JSON")
+}
+
+pub fn decode_base64(name: &str, text: &[u8]) -> Result<Bytes, String> {
+    let decoded = BASE64.decode(text).map(Bytes::from);
+    decoded.map_err(|_| format!("{name} is not valid base64: `{}`", excerpt(text)))
+}
+
+/// The time to live from the texts under [`TTL_NAMES`].
+pub fn ttl(texts: [Option<&[u8]>; 2]) -> Result<Option<Duration>, String> {
+    let parse = |at: usize| texts[at].map(|text| milliseconds(TTL_NAMES[at], text)).transpose();
+    match (parse(0)?, parse(1)?) {
+        (Some(one), Some(other)) if one != other => {
+            Err("use either `ttl_ms` or `expires_in_ms`".to_owned())
+        }
+        (Some(0), _) => {
+            Err("`ttl_ms` must be positive; leave it out for a key that does not expire".to_owned())
+        }
+        (one, other) => Ok(one.or(other).map(Duration::from_millis)),
+    }
+}
+
+fn milliseconds(name: &str, text: &[u8]) -> Result<u64, String> {
+    // Data frames write whole numbers so if the column has gaps.
+    let digits = text.strip_suffix(b".0").unwrap_or(text);
+    std::str::from_utf8(digits).ok().and_then(|digits| digits.parse().ok()).ok_or_else(|| {
+        format!("`{name}` must be a whole number of milliseconds, not `{}`", excerpt(text))
+    })
+}
+
+struct MembersVisitor;
+
+impl<'de> Visitor<'de> for MembersVisitor {
+    type Value = Members;
+
+    fn expecting(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Members, A::Error> {
+        let mut members = Vec::new();
+        while let Some(member) = map.next_entry()? {
+            if members.len() == COLUMNS_MAX {
+                return Err(A::Error::custom(format!("more than {COLUMNS_MAX} fields")));
+            }
+            members.push(member);
+        }
+        Ok(members)
+    }
+}

@@ -1,0 +1,191 @@
+//! Splits the lines of a table into cells.
+//!
+//! Owns: separators, quotes, and empty rows. Must not know: what the columns mean. The crate `csv` accepts any input: a
+//! quote that is not closed takes the rest of the file as one cell. So each row is delimited and checked here first.
+
+use super::{COLUMNS_MAX, Lines, RECORD_BYTES_MAX, ReadError};
+use std::collections::VecDeque;
+
+/// How the cells of a row are written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Dialect {
+    pub separator: u8,
+    pub quoting: bool,
+    /// Spaces around a cell are removed, except inside its quotes.
+    pub trim: bool,
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct Cell {
+    pub text: Vec<u8>,
+    pub is_quoted: bool,
+    /// A space followed the separator, and was removed.
+    pub was_padded: bool,
+}
+
+impl Cell {
+    pub fn is_blank(&self) -> bool {
+        self.text.is_empty() || (!self.is_quoted && self.text.trim_ascii().is_empty())
+    }
+}
+
+/// A row with at least one cell that is not blank.
+#[derive(Clone, Debug)]
+pub struct Row {
+    pub line: u64,
+    /// The line after the row.
+    pub next_line: u64,
+    pub cells: Vec<Cell>,
+}
+
+impl Row {
+    /// The number of cells without the blank ones at the end.
+    pub fn width(&self) -> usize {
+        self.cells.iter().rposition(|cell| !cell.is_blank()).map_or(0, |last| last + 1)
+    }
+
+    pub fn filled(&self) -> impl Iterator<Item = &Cell> {
+        self.cells.iter().filter(|cell| !cell.is_blank())
+    }
+}
+
+/// A row without its end and its padding, and its cells without their text.
+type Delimited = (Vec<u8>, Vec<Cell>);
+
+/// The position in a cell.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum State {
+    Start,
+    Unquoted,
+    Quoted,
+    /// After a quote in a quoted cell, which ends it unless another follows.
+    Quote,
+    /// In spaces after the closing quote.
+    Closed,
+}
+
+pub struct Rows {
+    lines: Lines,
+    dialect: Dialect,
+    /// Gets one checked row at a time.
+    parser: csv::Reader<VecDeque<u8>>,
+    record: csv::ByteRecord,
+    /// The number of the last line that was read.
+    last_line: u64,
+}
+
+impl Rows {
+    pub fn new(lines: Lines, dialect: Dialect) -> Self {
+        let parser = csv::ReaderBuilder::new()
+            .has_headers(false)
+            .flexible(true)
+            .delimiter(dialect.separator)
+            .quoting(dialect.quoting)
+            .terminator(csv::Terminator::Any(b'\n'))
+            // After an empty line the parser does not take the start of a cell for a byte order mark.
+            .from_reader(VecDeque::from([b'\n']));
+        Self { lines, dialect, parser, record: csv::ByteRecord::new(), last_line: 0 }
+    }
+
+    /// Returns the next row that is not blank. After an error, reading continues with the next line.
+    pub fn next_row(&mut self) -> Result<Option<Row>, ReadError> {
+        loop {
+            let line = self.lines.line();
+            let Some((checked, mut cells)) = self.delimit(line)? else { return Ok(None) };
+            if checked.is_empty() {
+                continue;
+            }
+            self.parser.get_mut().extend(&checked);
+            self.parser.get_mut().push_back(b'\n');
+            let parsed = self.parser.read_byte_record(&mut self.record);
+            parsed.map_err(|error| ReadError::bad(line, error.to_string()))?;
+            for (cell, mut text) in cells.iter_mut().zip(&self.record) {
+                while let (true, [rest @ .., b' ']) = (self.dialect.trim && !cell.is_quoted, text) {
+                    text = rest;
+                }
+                cell.text = text.to_vec();
+            }
+            let row = Row { line, next_line: self.last_line + 1, cells };
+            if row.width() > 0 {
+                return Ok(Some(row));
+            }
+        }
+    }
+
+    /// Reads the lines of one row.
+    fn delimit(&mut self, line: u64) -> Result<Option<Delimited>, ReadError> {
+        let (mut checked, mut cells) = (Vec::new(), vec![Cell::default()]);
+        let (mut state, mut text) = (State::Start, Vec::new());
+        loop {
+            self.last_line = self.lines.line();
+            if !self.lines.append(&mut text)? {
+                break;
+            }
+            let end = text.iter().rposition(|byte| !b"\r\n".contains(byte)).map_or(0, |at| at + 1);
+            let (mut body, end) = text.split_at(end);
+            if state == State::Start {
+                // Files that were joined have a mark at the start of each part.
+                body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
+            }
+            for &byte in body {
+                let step = self.step(state, byte, &mut checked, &mut cells);
+                state = step.map_err(|why| ReadError::bad(line, why))?;
+            }
+            if state != State::Quoted {
+                return Ok(Some((checked, cells)));
+            }
+            checked.extend_from_slice(end);
+            if checked.len() > RECORD_BYTES_MAX {
+                break;
+            }
+            text.clear();
+        }
+        if state == State::Quoted {
+            return Err(ReadError::bad(
+                line,
+                "a quote is not closed; close it, or use --quoting no",
+            ));
+        }
+        Ok(None)
+    }
+
+    fn step(
+        &self,
+        state: State,
+        byte: u8,
+        checked: &mut Vec<u8>,
+        cells: &mut Vec<Cell>,
+    ) -> Result<State, String> {
+        let last = cells.len() - 1;
+        let next = match (state, byte) {
+            (State::Quoted, b'"') => State::Quote,
+            (State::Quoted, _) | (State::Quote, b'"') => State::Quoted,
+            _ if byte == self.dialect.separator => {
+                if cells.len() == COLUMNS_MAX {
+                    return Err(format!("the row has more than {COLUMNS_MAX} cells"));
+                }
+                cells.push(Cell::default());
+                State::Start
+            }
+            (State::Start, b' ') if self.dialect.trim => {
+                cells[last].was_padded = true;
+                return Ok(State::Start);
+            }
+            (State::Start, b'"') if self.dialect.quoting => {
+                cells[last].is_quoted = true;
+                State::Quoted
+            }
+            (State::Start | State::Unquoted, _) => State::Unquoted,
+            (State::Quote | State::Closed, b' ') => return Ok(State::Closed),
+            (State::Quote | State::Closed, _) => {
+                return Err(
+                    "text follows the closing quote of a cell; write a quote inside a cell \
+                            twice, or use --quoting no"
+                        .to_owned(),
+                );
+            }
+        };
+        checked.push(byte);
+        Ok(next)
+    }
+}

@@ -1,0 +1,163 @@
+//! Makes records of JSON objects: those of RangeDB, of etcd, of Consul, and any with fields that the user names.
+//!
+//! Owns: telling these apart, and their fields. Invariant: the first object decides for the whole file, so no file is
+//! read partly as text and partly as base64.
+
+use super::json::compact;
+use super::{
+    Format, Lines, Notes, Object, Objects, Parsed, ReadError, ReadOptions, Record, excerpt,
+};
+use bytes::Bytes;
+
+const ETCD_FIELDS: [&str; 4] = ["create_revision", "mod_revision", "version", "lease"];
+/// Those of `consul kv export`, then those that its HTTP interface adds.
+const CONSUL_FIELDS: [&str; 7] =
+    ["flags", "namespace", "partition", "LockIndex", "CreateIndex", "ModifyIndex", "Session"];
+
+/// The program whose objects the file contains.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Origin {
+    RangeDb,
+    Etcd,
+    Consul,
+    /// The options name the fields.
+    Other,
+}
+
+pub struct JsonRecords {
+    objects: Objects,
+    /// `None` before the first object, unless the options decide.
+    origin: Option<Origin>,
+    options: ReadOptions,
+    /// The namespace and the partition of the first object of Consul.
+    namespace: Option<[Option<String>; 2]>,
+}
+
+impl JsonRecords {
+    pub fn new(lines: Lines, format: Format, options: &ReadOptions) -> Self {
+        let origin = match format {
+            Format::Etcd => Some(Origin::Etcd),
+            Format::Consul => Some(Origin::Consul),
+            _ => options.selects_columns().then_some(Origin::Other),
+        };
+        let objects = Objects::new(lines, matches!(origin, None | Some(Origin::Etcd)));
+        Self { objects, origin, options: options.clone(), namespace: None }
+    }
+
+    pub fn form(&self) -> String {
+        let form = match self.origin {
+            Some(Origin::Consul) => "an export of Consul, with values in base64",
+            origin if origin == Some(Origin::Etcd) || self.objects.saw_response => {
+                "an export of etcd, with keys and values in base64"
+            }
+            _ if self.objects.saw_array => "a JSON array",
+            _ => "JSON lines",
+        };
+        form.to_owned()
+    }
+
+    pub fn next_record(&mut self, notes: &mut Notes) -> Parsed {
+        let Some(object) = self.objects.next_object()? else {
+            if let Some(line) = self.objects.cut_off_in {
+                notes
+                    .add(line, "etcd had more keys than the file contains; export without --limit");
+            }
+            return Ok(None);
+        };
+        let in_response = self.objects.saw_response;
+        let record = match *self.origin.get_or_insert_with(|| origin_of(&object, in_response)) {
+            Origin::RangeDb => own_record(&object),
+            Origin::Etcd => etcd_record(&object, notes),
+            Origin::Consul => self.consul_record(&object, notes),
+            Origin::Other => selected_record(&object, &self.options),
+        };
+        Ok(Some((object.line, record.map_err(|why| ReadError::bad(object.line, why))?)))
+    }
+
+    fn consul_record(&mut self, object: &Object, notes: &mut Notes) -> Result<Record, String> {
+        object.check_fields(&CONSUL_FIELDS)?;
+        let namespace = [object.text("namespace")?, object.text("partition")?];
+        if *self.namespace.get_or_insert_with(|| namespace.clone()) != namespace {
+            return Err("the keys of several namespaces of Consul could overwrite each other; \
+                        export one at a time"
+                .to_owned());
+        }
+        if is_set(object, "flags")? {
+            notes.add(object.line, "the flags of Consul are not stored");
+        }
+        let key = object.text("key")?.ok_or("`key` is required")?.into();
+        let value = object.base64("value").map_err(|why| {
+            format!("{why}; if the file is not from Consul, add --value-column value")
+        })?;
+        Ok(Record { key, value: value.unwrap_or_default(), ttl: object.ttl()? })
+    }
+}
+
+fn origin_of(object: &Object, in_response: bool) -> Origin {
+    if in_response || object.has("mod_revision") {
+        Origin::Etcd
+    } else if object.has("flags") {
+        Origin::Consul
+    } else {
+        Origin::RangeDb
+    }
+}
+
+fn own_record(object: &Object) -> Result<Record, String> {
+    let hint =
+        |why| format!("{why}; --key-column with --value-column or --row-as-json reads any object");
+    // `range` prints the version. It is ignored, because the importing cluster assigns new ones.
+    object.check_fields(&["version"]).map_err(hint)?;
+    Ok(Record {
+        key: required(object, "key")?,
+        value: required(object, "value")?,
+        ttl: object.ttl()?,
+    })
+}
+
+fn required(object: &Object, name: &str) -> Result<Bytes, String> {
+    object.bytes(name)?.ok_or_else(|| format!("either `{name}` or `{name}_base64` is required"))
+}
+
+fn etcd_record(object: &Object, notes: &mut Notes) -> Result<Record, String> {
+    object.check_fields(&ETCD_FIELDS)?;
+    if is_set(object, "lease")? {
+        notes.add(object.line, "the key had a lease in etcd, and does not expire here");
+    }
+    let (key, value) = (object.base64("key")?.ok_or("`key` is required")?, object.base64("value")?);
+    if value.is_none() {
+        notes.add(object.line, "the value is empty, as all are after etcdctl get --keys-only");
+    }
+    Ok(Record { key, value: value.unwrap_or_default(), ttl: object.ttl()? })
+}
+
+/// True if the field is a number other than zero.
+fn is_set(object: &Object, name: &str) -> Result<bool, String> {
+    Ok(object.raw(name)?.is_some_and(|json| json.trim_matches('"') != "0"))
+}
+
+fn selected_record(object: &Object, options: &ReadOptions) -> Result<Record, String> {
+    let field = |selected: &Option<String>, default: &str| match selected {
+        Some(name) => any_value(object, name),
+        None => required(object, default),
+    };
+    let key = field(&options.key_column, "key")?;
+    if options.row_as_json {
+        return Ok(Record { key, value: object.to_json().into(), ttl: None });
+    }
+    let is_selected = |name: &&str| {
+        let selected = [&options.key_column, &options.value_column];
+        selected.into_iter().flatten().any(|column| column.eq_ignore_ascii_case(name))
+    };
+    let ttl = if super::object::TTL_NAMES.iter().any(is_selected) { None } else { object.ttl()? };
+    Ok(Record { key, value: field(&options.value_column, "value")?, ttl })
+}
+
+/// The text of a string, or the JSON of anything else.
+fn any_value(object: &Object, name: &str) -> Result<Bytes, String> {
+    match object.raw(name)? {
+        None => Err(format!("the field `{}` is missing or null", excerpt(name.as_bytes()))),
+        Some(json) if json.starts_with('"') => Ok(object.text(name)?.unwrap_or_default().into()),
+        Some(json) => Ok(compact(json).into()),
+    }
+}

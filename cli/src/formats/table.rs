@@ -1,0 +1,114 @@
+//! Reads the records of CSV, and of TSV that is not literal.
+//!
+//! Owns: applying a layout to each row. Must not know: how the layout was found. Invariant: a row that contradicts the
+//! layout is refused, never read in another way.
+
+use super::layout::{self, AMBIGUOUS_BACKSLASH, Backslashes, Layout, separator_name};
+use super::lines::NOT_UTF_8;
+use super::rows::{Cell, Row, Rows};
+use super::{Format, Lines, Notes, Parsed, ReadError, ReadOptions, Record, tsv};
+
+pub struct Table {
+    rows: Rows,
+    layout: Layout,
+    options: ReadOptions,
+    is_first: bool,
+}
+
+impl Table {
+    pub fn open(
+        mut lines: Lines,
+        format: Option<Format>,
+        options: &ReadOptions,
+    ) -> Result<Self, ReadError> {
+        let layout = layout::detect(&mut lines, format, options)?;
+        lines.skip(layout.data_line - lines.line())?;
+        let rows = Rows::new(lines, layout.dialect);
+        Ok(Self { rows, layout, options: options.clone(), is_first: true })
+    }
+
+    pub fn form(&self) -> String {
+        let Layout { dialect, backslashes, columns, header_line, .. } = &self.layout;
+        let mut parts = vec![match dialect.separator {
+            b'\t' => "TSV".to_owned(),
+            other => format!("CSV with the separator {}", separator_name(other)),
+        }];
+        parts.push(match header_line {
+            None => "no header".to_owned(),
+            Some(1) => "a header".to_owned(),
+            Some(line) => format!("a header in line {line} (the lines above are skipped)"),
+        });
+        let traits = [
+            (dialect.quoting && dialect.separator == b'\t', "quoted cells"),
+            (dialect.trim, "spaces around cells removed"),
+            (*backslashes == Backslashes::Escapes, "backslash escapes"),
+        ];
+        parts.extend(traits.into_iter().filter(|it| it.0).map(|it| it.1.to_owned()));
+        parts.push(columns.form());
+        parts.join(", ")
+    }
+
+    pub fn next_record(&mut self, notes: &mut Notes) -> Parsed {
+        let Some(row) = self.rows.next_row()? else { return Ok(None) };
+        self.add_notes(&row, notes);
+        let line = row.line;
+        Ok(Some((line, self.record(row).map_err(|why| ReadError::bad(line, why))?)))
+    }
+
+    fn record(&self, mut row: Row) -> Result<Record, String> {
+        let Layout { dialect, backslashes, columns, .. } = &self.layout;
+        if self.options.header.is_none() && columns.repeats_header(&row) {
+            return Err(
+                "the header is repeated; remove it, or use --header yes if this is a record"
+                    .to_owned(),
+            );
+        }
+        if row.cells.len() == 1 && !self.options.row_as_json {
+            return Err(format!(
+                "there is no {} between key and value",
+                separator_name(dialect.separator)
+            ));
+        }
+        for (_, cell) in row.cells.iter_mut().enumerate().filter(|(at, _)| columns.is_used(*at)) {
+            if layout::needs_utf_8(&self.options) && std::str::from_utf8(&cell.text).is_err() {
+                return Err(NOT_UTF_8.to_owned());
+            }
+            if *backslashes == Backslashes::Text || !cell.text.contains(&b'\\') {
+                continue;
+            }
+            match (backslashes, tsv::unescape(&cell.text)) {
+                (Backslashes::Escapes, Ok(bytes)) => cell.text = bytes.into(),
+                (Backslashes::Escapes, Err(why)) => return Err(format!("{why}, or --escapes no")),
+                (_, Ok(_)) => return Err(AMBIGUOUS_BACKSLASH.to_owned()),
+                (_, Err(_)) => {}
+            }
+        }
+        columns.record(&row)
+    }
+
+    /// Notes what is stored as it is written, but may not be meant so.
+    fn add_notes(&mut self, row: &Row, notes: &mut Notes) {
+        let (options, Layout { dialect, columns, header_line, .. }) = (&self.options, &self.layout);
+        let is_detected = options.header.is_none() && options.skip_lines.is_none();
+        if std::mem::take(&mut self.is_first)
+            && is_detected
+            && header_line.is_none()
+            && row.width() == 1
+        {
+            notes.add(row.line, "a key with an empty value; if it is a title, use --skip-lines");
+        }
+        let has = |is_odd: fn(&Cell) -> bool| {
+            row.cells.iter().enumerate().any(|(at, cell)| columns.is_used(at) && is_odd(cell))
+        };
+        let is_padded = |cell: &Cell| {
+            !cell.is_quoted && (cell.text.starts_with(b" ") || cell.text.ends_with(b" "))
+        };
+        if options.trim.is_none() && !columns.is_exported() && has(is_padded) {
+            notes.add(row.line, "spaces around a cell are kept; --trim yes removes them");
+        }
+        let is_enclosed = |cell: &Cell| matches!(cell.text[..], [b'"', .., b'"']);
+        if options.quoting.is_none() && !dialect.quoting && has(is_enclosed) {
+            notes.add(row.line, "quotes around a cell are kept; --quoting yes removes them");
+        }
+    }
+}
