@@ -285,10 +285,14 @@ impl Sample<'_> {
         let has_space = |row: &Row| row.cells[0].text.contains(&b' ');
         let is_set_off = first.next_line < second.line;
         let is_prose = has_space(first) && !has_space(second);
-        if first.width() == 1 && (is_set_off || (is_prose && second.width() > 1)) {
+        let is_comment = |row: &Row| row.cells[0].text.starts_with(b"# ");
+        let is_title = match first.width() {
+            1 => is_set_off || (is_prose && second.width() > 1),
+            _ => is_set_off && is_prose,
+        };
+        if is_title || is_comment(first) {
             let why = format!(
-                "`{shown}` may be a title, or a key with an empty value; use --skip-lines {} or \
-                 --header no",
+                "`{shown}` may be a title or a key; use --skip-lines {} or --header no",
                 second.line - 1
             );
             return Err(ReadError::bad(first.line, why));

@@ -16,6 +16,9 @@ use std::time::Duration;
 /// The names of a time to live in milliseconds: that of writes, and that of reads.
 pub const TTL_NAMES: [&str; 2] = ["ttl_ms", "expires_in_ms"];
 
+/// The limit of gateways. It is checked here too, so that the error has a line number.
+const TTL_MS_MAX: u64 = 10 * 366 * 86_400_000;
+
 type Members = Vec<(String, Box<RawValue>)>;
 
 pub struct Object {
@@ -155,8 +158,10 @@ pub fn ttl(texts: [Option<&[u8]>; 2]) -> Result<Option<Duration>, String> {
 fn milliseconds(name: &str, text: &[u8]) -> Result<u64, String> {
     // Data frames write whole numbers so if the column has gaps.
     let digits = text.strip_suffix(b".0").unwrap_or(text);
-    std::str::from_utf8(digits).ok().and_then(|digits| digits.parse().ok()).ok_or_else(|| {
-        format!("`{name}` must be a whole number of milliseconds, not `{}`", excerpt(text))
+    let parsed = std::str::from_utf8(digits).ok().and_then(|digits| digits.parse::<u64>().ok());
+    parsed.filter(|&ttl_ms| ttl_ms <= TTL_MS_MAX).ok_or_else(|| {
+        let found = excerpt(text);
+        format!("`{name}` must be a whole number of milliseconds up to ten years, not `{found}`")
     })
 }
 

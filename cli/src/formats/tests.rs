@@ -138,6 +138,8 @@ fn an_ambiguous_file_is_refused_before_its_first_record() {
         ("a.csv", b"key,value,Value\na,1,2\n", "two columns"),
         ("a.csv", b"Exported,today\nkey,value\na,1\n", "--skip-lines 1"),
         ("a.csv", b"a,1\nb,Zo\xeb\n", "line 2: the text is not UTF-8"),
+        ("a.csv", b"# Exported,today\na,1\n", "--skip-lines 1"),
+        ("a.csv", b"Our users, all\n\na,1\n", "--skip-lines 2"),
         ("a.tsv", b"Users\na\t1\n", "--skip-lines"),
         ("a.tsv", b"Users\t\n\t\na\t1\n", "--skip-lines 2"),
         ("a.tsv", b"Our users\t\na\t1\n", "--skip-lines 1"),
@@ -174,6 +176,7 @@ fn a_bad_line_ends_the_records_with_its_number() {
         r#"{"key":"k","value":1}"#,
         r#"{"key":"k","vlaue":"v"}"#,
         r#"{"key":"k","value":"v","ttl_ms":0}"#,
+        r#"{"key":"k","value":"v","ttl_ms":1800000000000}"#,
         r#"{"key":"k","value":"v","ttl_ms":1,"expires_in_ms":2}"#,
     ];
     let check = |line: &str, start: &str, bad: &str| {

@@ -166,7 +166,7 @@ fn tsv_line(record: &Record, is_first: bool) -> String {
     let is_name = super::Object::RECORD_FIELDS.contains(&name.as_str());
     if let Some(first) = key.chars().next().filter(char::is_ascii)
         && first != '\\'
-        && (is_name || first == '"' || (is_first && name == "sep="))
+        && (is_name || first == '"' || (is_first && (first == '#' || name == "sep=")))
     {
         key.replace_range(..1, &format!("\\x{:02x}", u32::from(first)));
     }
