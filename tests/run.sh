@@ -86,6 +86,7 @@ case $part in
         RANGEDB_TEST_ROUNDS=5000 run_long 'test(many_watches)'
         RANGEDB_TEST_ROUNDS=1000 run_long 'test(a_watch_of_idle_ranges)'
         RANGEDB_TEST_SECONDS=60 run_long 'test(a_cache_stays_within)'
+        RANGEDB_TEST_ROUNDS=100000 run_long 'test(the_last_trims_of_a_queue_cost)'
         RANGEDB_TEST_ROUNDS=1024 RANGEDB_TEST_SECONDS=120 run_long 'test(every_moment_under_faults)'
         ;;
     blackbox)

@@ -10,5 +10,6 @@ mod delete_range;
 mod limits;
 mod locks;
 mod overfill;
+mod queue;
 mod replaced;
 mod time_to_live;

@@ -131,7 +131,12 @@ impl WriteBatch {
 
     /// The changes, in order.
     pub fn iter(&self) -> impl Iterator<Item = BatchOp<'_>> {
-        self.ops.iter().map(|op| {
+        self.iter_from(0)
+    }
+
+    /// The changes that were added since the batch had the length `first`, in order.
+    pub fn iter_from(&self, first: usize) -> impl Iterator<Item = BatchOp<'_>> {
+        self.ops[first..].iter().map(|op| {
             let family = op.family;
             let first = &self.bytes[op.first..op.second];
             let second = &self.bytes[op.second..op.end];

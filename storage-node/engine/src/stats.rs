@@ -20,4 +20,6 @@ pub struct EngineStats {
     pub block_cache_bytes: u64,
     pub block_cache_hits: u64,
     pub block_cache_misses: u64,
+    /// Seeks and steps of iterators that have ended.
+    pub iterator_moves: u64,
 }

@@ -3,11 +3,10 @@
 
 use crate::key::{encode_key, encode_version, split_version};
 use crate::record::WriteRecord;
-use crate::tombstone::for_each_tombstone;
 use crate::{MvccError, ReadContext, Result, TombstoneSet, Value, get};
 use rangedb_engine::{Family, Snapshot};
 use rangedb_types::{RequestId, Span, Timestamp};
-use std::ops::ControlFlow;
+use std::cmp::Reverse;
 
 /// The condition under which a write is applied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -119,30 +118,25 @@ pub struct DeleteRangeProgress {
 /// How much of `span` the range deletion `request_id` has deleted, by its tombstones above the timestamp `above`
 /// that begin in the span. `span` is the span of the request, cut to the range. A deletion that covers several
 /// ranges proceeds in key order, so after a merge it may have deleted only the beginning of the span.
-///
-/// # Errors
-/// Engine errors and damage.
+#[must_use]
 pub fn find_delete_range(
-    snapshot: &dyn Snapshot,
+    tombstones: &TombstoneSet,
     span: &Span,
     request_id: RequestId,
     above: Timestamp,
-) -> Result<Option<DeleteRangeProgress>> {
-    let (mut version, mut resume) = (None, Some(span.start.clone()));
-    for_each_tombstone(snapshot, span, |tombstone| {
-        let Some(reached) = &resume else { return ControlFlow::Break(()) };
-        let is_intent = tombstone.record.intent.is_some();
-        if is_intent || tombstone.timestamp <= above || tombstone.record.request_id != request_id {
-            return ControlFlow::Continue(());
+) -> Option<DeleteRangeProgress> {
+    let parts = tombstones.of_request(request_id, above);
+    let mut parts: Vec<_> = parts.filter(|part| span.contains(&part.span.start)).collect();
+    parts.sort_by_key(|part| (&part.span.start, Reverse(part.timestamp)));
+    let (mut version, mut resume) = (None, Some(&span.start));
+    for part in parts {
+        if resume.is_none_or(|reached| part.span.start > *reached) {
+            break;
         }
-        if tombstone.start > *reached {
-            return ControlFlow::Break(());
-        }
-        version = version.max(Some(tombstone.timestamp));
-        let end = tombstone.record.end;
-        let is_whole = end.is_empty() || (!span.end.is_empty() && *end >= span.end[..]);
-        resume = (!is_whole).then(|| end.to_vec());
-        ControlFlow::Continue(())
-    })?;
-    Ok(version.map(|version| DeleteRangeProgress { version, resume }))
+        version = version.max(Some(part.timestamp));
+        let end = &part.span.end;
+        let is_whole = end.is_empty() || (!span.end.is_empty() && *end >= span.end);
+        resume = (!is_whole).then_some(end);
+    }
+    version.map(|version| DeleteRangeProgress { version, resume: resume.cloned() })
 }

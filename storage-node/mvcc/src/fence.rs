@@ -6,11 +6,12 @@
 //! set.
 
 use crate::codec::Reader;
+use crate::tree::{Tree, TreeOrder};
 use crate::{Mutation, MvccError, Result, state};
 use rangedb_engine::{Family, Snapshot};
 use rangedb_types::limits::REQUEST_ID_LIFETIME_MS;
 use rangedb_types::{RangeId, RequestId, Timestamp};
-use std::collections::HashMap;
+use std::cmp::Ordering;
 use std::time::Duration;
 
 const FORMAT: u8 = 1;
@@ -40,10 +41,8 @@ pub fn fences_for_split(
     from: RangeId,
     to: RangeId,
 ) -> Result<Vec<Mutation>> {
-    let fences = FenceSet::load(snapshot, from)?.fences;
-    let mut copies: Vec<_> = fences.into_iter().map(|(id, at)| fence(to, id, at)).collect();
-    copies.sort_by(|a, b| a.key.cmp(&b.key));
-    Ok(copies)
+    let fences = FenceSet::load(snapshot, from)?.by_request;
+    Ok(fences.items_from(|_| false).map(|&(id, at)| fence(to, id, at)).collect())
 }
 
 /// The range and the request of a fence's key; `None` if `key` (of the meta family) belongs to another record.
@@ -63,10 +62,40 @@ pub fn decode(record: &[u8]) -> Result<Timestamp, MvccError> {
     Ok(at)
 }
 
-/// The fences of one range.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+/// Fences by request, summarised by their number.
+struct FencesByRequest;
+
+impl TreeOrder for FencesByRequest {
+    type Item = (RequestId, Timestamp);
+    type Summary = usize;
+
+    fn compare(a: &Self::Item, b: &Self::Item) -> Ordering {
+        a.0.cmp(&b.0)
+    }
+
+    fn summarise(_: &Self::Item, children: [Option<&usize>; 2]) -> usize {
+        1 + children.into_iter().flatten().sum::<usize>()
+    }
+}
+
+struct FencesByAge;
+
+impl TreeOrder for FencesByAge {
+    type Item = (RequestId, Timestamp);
+    type Summary = ();
+
+    fn compare(a: &Self::Item, b: &Self::Item) -> Ordering {
+        (a.1, a.0).cmp(&(b.1, b.0))
+    }
+
+    fn summarise(_: &Self::Item, _: [Option<&()>; 2]) {}
+}
+
+/// The fences of one range. Clones share their memory.
+#[derive(Clone, Debug, Default)]
 pub struct FenceSet {
-    fences: HashMap<RequestId, Timestamp>,
+    by_request: Tree<FencesByRequest>,
+    by_age: Tree<FencesByAge>,
 }
 
 impl FenceSet {
@@ -75,41 +104,47 @@ impl FenceSet {
     pub fn load(snapshot: &dyn Snapshot, range_id: RangeId) -> Result<Self> {
         let bounds = state::fence_bounds(range_id);
         let mut iter = snapshot.iterator(Family::Meta, &bounds.lower, &bounds.upper)?;
-        let mut fences = HashMap::new();
+        let mut fences = Vec::new();
         let mut valid = iter.seek_to_first()?;
         while valid {
             let (_, request_id) = decode_key(iter.key()).ok_or(MvccError::Damaged {
                 family: Family::Meta,
                 detail: "a key among the fences is not a fence",
             })?;
-            fences.insert(request_id, decode(iter.value())?);
+            fences.push((request_id, decode(iter.value())?));
             valid = iter.next()?;
         }
-        Ok(Self { fences })
+        Ok(Self { by_request: Tree::of(fences.clone()), by_age: Tree::of(fences) })
     }
 
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.fences.is_empty()
+        self.by_request.is_empty()
     }
 
     #[must_use]
     pub fn len(&self) -> usize {
-        self.fences.len()
+        self.by_request.summary().copied().unwrap_or(0)
     }
 
     /// The timestamp at which the request was fenced, if it was.
     #[must_use]
     pub fn get(&self, request_id: RequestId) -> Option<Timestamp> {
-        self.fences.get(&request_id).copied()
+        let (found, at) = self.by_request.items_from(|(id, _)| *id < request_id).next()?;
+        (*found == request_id).then_some(*at)
     }
 
     pub fn insert(&mut self, request_id: RequestId, at: Timestamp) {
-        self.fences.insert(request_id, at);
+        self.remove(request_id);
+        self.by_request.insert((request_id, at));
+        self.by_age.insert((request_id, at));
     }
 
     pub fn remove(&mut self, request_id: RequestId) {
-        self.fences.remove(&request_id);
+        if let Some(at) = self.get(request_id) {
+            self.by_request.remove(&(request_id, at));
+            self.by_age.remove(&(request_id, at));
+        }
     }
 
     /// Updates the set for an applied change of the meta family. Changes of other records and of other ranges are
@@ -128,13 +163,11 @@ impl FenceSet {
         Ok(())
     }
 
-    /// The fences that have expired at `now` (oracle time), in no particular order.
+    /// The fences that have expired at `now` (oracle time), the oldest first.
     pub fn expired(&self, now: Timestamp) -> impl Iterator<Item = RequestId> + '_ {
         let lifetime = Duration::from_millis(REQUEST_ID_LIFETIME_MS);
-        self.fences
-            .iter()
-            .filter(move |&(_, &at)| now.since(at) > lifetime)
-            .map(|(&request_id, _)| request_id)
+        let oldest_first = self.by_age.items_from(|_| false);
+        oldest_first.take_while(move |(_, at)| now.since(*at) > lifetime).map(|(id, _)| *id)
     }
 }
 

@@ -8,11 +8,9 @@
 use crate::expiry::entry_key;
 use crate::key::{bounds, decode_key, encode_key, split_version, versioned_key};
 use crate::record::{WriteKind, WriteRecord};
-use crate::tombstone::for_each_tombstone;
 use crate::{Mutation, Result, TombstoneSet};
 use rangedb_engine::{Family, Snapshot};
 use rangedb_types::{Span, Timestamp, TransactionId};
-use std::ops::ControlFlow;
 
 /// The limits of one page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -192,24 +190,11 @@ fn finish_key(progress: &mut Option<KeyProgress>, page: &mut GarbagePage) {
 }
 
 /// The removals of the range tombstones of a range that are obsolete once a complete pass at `safe_point` is applied.
-///
-/// # Errors
-/// Engine errors and damage.
-pub fn obsolete_tombstones(
-    snapshot: &dyn Snapshot,
-    span: &Span,
-    safe_point: Timestamp,
-) -> Result<Vec<Mutation>> {
-    let mut removals = Vec::new();
-    for_each_tombstone(snapshot, span, |tombstone| {
-        // The end of a transaction removes its intents.
-        if tombstone.timestamp <= safe_point && tombstone.record.intent.is_none() {
-            let key = versioned_key(&tombstone.start, tombstone.timestamp);
-            removals.push(Mutation::remove(Family::RangeTombstone, key));
-        }
-        ControlFlow::Continue(())
-    })?;
-    Ok(removals)
+#[must_use]
+pub fn obsolete_tombstones(tombstones: &TombstoneSet, safe_point: Timestamp) -> Vec<Mutation> {
+    let obsolete = tombstones.since(Timestamp::ZERO).take_while(|it| it.timestamp <= safe_point);
+    let keys = obsolete.map(|tombstone| versioned_key(&tombstone.span.start, tombstone.timestamp));
+    keys.map(|key| Mutation::remove(Family::RangeTombstone, key)).collect()
 }
 
 /// The part of `span` that starts at the resume key of a page.

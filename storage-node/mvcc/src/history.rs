@@ -10,13 +10,12 @@ use crate::key::{bounds, decode_key, encode_key, encode_version, split_version};
 use crate::read::{get_committed, long_value};
 use crate::record::{WriteKind, WriteRecord};
 use crate::scan::first_blocked;
-use crate::tombstone::for_each_tombstone;
+use crate::tombstone::HiddenKeys;
 use crate::{MvccError, ReadContext, Result, TombstoneSet, Value};
 use bytes::Bytes;
 use rangedb_engine::{Family, Snapshot};
 use rangedb_types::{Span, Timestamp};
 use std::collections::BTreeSet;
-use std::ops::ControlFlow;
 
 /// The maximum number of changes that a scan remembers. If there are more, it keeps the oldest, and the page ends before
 /// the others.
@@ -72,7 +71,6 @@ pub struct Change {
 /// A question for the history.
 #[derive(Clone, Copy, Debug)]
 pub struct HistoryQuery<'a> {
-    pub range: &'a Span,
     /// Disjoint, in key order, and inside the range.
     pub spans: &'a [Span],
     pub position: &'a Position,
@@ -148,7 +146,8 @@ pub fn history_by_scan(
     'search: for span in query.spans {
         let bounds = bounds(span);
         let mut iter = snapshot.iterator(Family::Write, &bounds.lower, &bounds.upper)?;
-        let mut valid = iter.seek_to_first()?;
+        let mut hidden = HiddenKeys::new(tombstones, query.position.after);
+        let mut valid = hidden.seek_to_first(&mut *iter, &span.start)?;
         while valid {
             let (encoded, version) = split_version(Family::Write, iter.key())?;
             records += 1;
@@ -168,17 +167,17 @@ pub fn history_by_scan(
                     oldest.add(Candidate { version, key, end: None });
                 }
             }
-            valid = iter.next()?;
+            valid = iter.next()? && hidden.skip(&mut *iter)?;
         }
     }
     let Some(end) = searched_end else {
-        add_deletions(snapshot, tombstones, query, &mut oldest)?;
+        add_deletions(tombstones, query, &mut oldest);
         return page(snapshot, tombstones, query, oldest);
     };
     let searched = Span { start: Vec::new(), end: end.clone() };
     let spans: Vec<Span> = query.spans.iter().filter_map(|it| it.intersect(&searched)).collect();
     let query = HistoryQuery { spans: &spans, ..*query };
-    add_deletions(snapshot, tombstones, &query, &mut oldest)?;
+    add_deletions(tombstones, &query, &mut oldest);
     Ok(HistoryPage { searched_end: Some(end), ..page(snapshot, tombstones, &query, oldest)? })
 }
 
@@ -204,39 +203,31 @@ pub fn history_of_keys(
             oldest.add(Candidate { version, key, end: None });
         }
     }
-    add_deletions(snapshot, tombstones, query, &mut oldest)?;
+    add_deletions(tombstones, query, &mut oldest);
     page(snapshot, tombstones, query, oldest)
 }
 
 /// Adds the deletions of spans, each cut to the spans and the position of the query.
-fn add_deletions(
-    snapshot: &dyn Snapshot,
-    tombstones: &TombstoneSet,
-    query: &HistoryQuery<'_>,
-    oldest: &mut OldestChanges,
-) -> Result<()> {
-    if !tombstones.any_after(query.position.after.prev()) {
-        return Ok(());
-    }
-    for_each_tombstone(snapshot, query.range, |tombstone| {
-        if tombstone.record.intent.is_some() || tombstone.timestamp > query.until {
-            return ControlFlow::Continue(());
+fn add_deletions(tombstones: &TombstoneSet, query: &HistoryQuery<'_>, oldest: &mut OldestChanges) {
+    for tombstone in tombstones.since(query.position.after) {
+        let version = tombstone.timestamp;
+        if version > query.until || oldest.left_out.as_ref().is_some_and(|it| it.version < version)
+        {
+            return;
         }
-        let mut deleted = Span { start: tombstone.start, end: tombstone.record.end.to_vec() };
+        let mut deleted = tombstone.span.clone();
         // The page before may have been read for other spans, so the position may lie inside the deletion.
-        if tombstone.timestamp == query.position.after
+        if version == query.position.after
             && let Some(from) = query.position.from_key.as_ref().filter(|it| deleted.contains(it))
         {
             deleted.start.clone_from(from);
         }
         for part in query.spans.iter().filter_map(|span| span.intersect(&deleted)) {
-            if query.includes(tombstone.timestamp, &part.start) {
-                let (version, key) = (tombstone.timestamp, part.start);
-                oldest.add(Candidate { version, key, end: Some(part.end) });
+            if query.includes(version, &part.start) {
+                oldest.add(Candidate { version, key: part.start, end: Some(part.end) });
             }
         }
-        ControlFlow::Continue(())
-    })
+    }
 }
 
 /// The oldest changes of all that were added. The log names a key as often as its record was written.

@@ -22,6 +22,7 @@ pub mod record;
 mod scan;
 pub mod state;
 mod tombstone;
+mod tree;
 pub mod txn;
 mod write;
 
@@ -35,7 +36,7 @@ pub use fence::FenceSet;
 pub use key::{FamilySpan, SpanBounds, bounds, replicated_spans};
 pub use read::{ReadContext, Value, get, multi_get};
 pub use scan::{COUNT_PER_PAGE, Entry, Page, ScanOptions, check_no_intents, scan};
-pub use tombstone::{TombstoneSet, tombstones_for_split};
+pub use tombstone::{TombstoneSet, tombstone_span, tombstones_for_split};
 pub use write::{Mutation, SHORT_VALUE_BYTES_MAX, delete, delete_range, expire, put};
 
 /// The result of every fallible call of this crate.

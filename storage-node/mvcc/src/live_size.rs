@@ -7,13 +7,12 @@
 use crate::key::{bounds, decode_key, encode_version, split_version, versioned_key};
 use crate::read::{get_committed, long_value};
 use crate::record::{LockKind, LockRecord, WriteKind, WriteRecord};
-use crate::tombstone::for_each_tombstone;
+use crate::tombstone::HiddenKeys;
 use crate::{Result, TombstoneSet};
 use bytes::Bytes;
 use rangedb_engine::{Family, Snapshot};
 use rangedb_types::{Span, Timestamp};
 use std::collections::BTreeSet;
-use std::ops::ControlFlow;
 
 /// Older versions of a key that are passed one by one. If there are more, the iterator seeks the next key.
 const OLDER_VERSIONS_MAX: usize = 8;
@@ -83,7 +82,8 @@ pub fn live_page(contents: RangeContents<'_>, span: &Span, entries_max: usize) -
     // The current encoded key, whether its newest version was found, and how many older ones were passed.
     let (mut current, mut is_found, mut older) = (Vec::<u8>::new(), false, 0);
     let mut keys = 0;
-    let mut valid = iter.seek_to_first()?;
+    let mut hidden = HiddenKeys::new(contents.tombstones, Timestamp::MAX);
+    let mut valid = hidden.seek_to_first(&mut *iter, &span.start)?;
     while valid {
         let (encoded, version) = split_version(Family::Write, iter.key())?;
         if encoded != current.as_slice() {
@@ -110,7 +110,7 @@ pub fn live_page(contents: RangeContents<'_>, span: &Span, entries_max: usize) -
             is_found = true;
             page.entries.extend(live_entry(contents.tombstones, &current, version, &record)?);
         }
-        valid = iter.next()?;
+        valid = iter.next()? && hidden.skip(&mut *iter)?;
     }
     Ok(page)
 }
@@ -194,18 +194,22 @@ fn value_bytes(snapshot: &dyn Snapshot, entry: &LiveEntry) -> Result<usize> {
 }
 
 /// The live size of `span` in the state `after`, given its size in the state `before`. `written` has the keys of the
-/// write family that were written in between, in any order. The range had the same bounds in both states.
+/// write family that were written in between, and `deleted` the spans that were deleted, in any order; both may have
+/// more. The range had the same bounds in both states.
 ///
 /// # Errors
 /// Engine errors and damage.
 pub fn updated_live_size(
     mut size: LiveSize,
     (before, after): (RangeContents<'_>, RangeContents<'_>),
-    (range, span): (&Span, &Span),
-    written: &[Bytes],
+    span: &Span,
+    (written, deleted): (&[Bytes], &[Span]),
 ) -> Result<LiveSize> {
-    let deleted = new_deletions(before, after, range)?;
-    let deleted: Vec<Span> = deleted.iter().filter_map(|deleted| deleted.intersect(span)).collect();
+    let deleted = union(deleted.iter().filter_map(|deleted| deleted.intersect(span)).collect());
+    let is_deleted = |key: &[u8]| {
+        let after = deleted.partition_point(|part| part.start.as_slice() <= key);
+        after.checked_sub(1).is_some_and(|at| deleted[at].contains(key))
+    };
     for part in &deleted {
         size = size.replace(live_size(before, part)?, live_size(after, part)?);
     }
@@ -213,7 +217,7 @@ pub fn updated_live_size(
     for write_key in written {
         let (encoded, _) = split_version(Family::Write, write_key)?;
         let key = decode_key(Family::Write, encoded)?;
-        if span.contains(&key) && !deleted.iter().any(|part| part.contains(&key)) {
+        if span.contains(&key) && !is_deleted(&key) {
             keys.insert(key);
         }
     }
@@ -250,42 +254,18 @@ fn size_of_keys(contents: RangeContents<'_>, keys: &[Vec<u8>]) -> Result<LiveSiz
     Ok(size)
 }
 
-/// The spans that were deleted between two states: disjoint, in key order.
-fn new_deletions(
-    before: RangeContents<'_>,
-    after: RangeContents<'_>,
-    range: &Span,
-) -> Result<Vec<Span>> {
-    if before.tombstones == after.tombstones {
-        return Ok(Vec::new());
-    }
-    let known = deletions(before.snapshot, range)?;
-    let all = deletions(after.snapshot, range)?;
-    let new = all.difference(&known).map(|(start, end, _)| (start.clone(), end.clone()));
+/// The same keys as disjoint spans, in key order.
+fn union(mut spans: Vec<Span>) -> Vec<Span> {
+    spans.sort_unstable_by(|a, b| a.start.cmp(&b.start));
     let mut merged: Vec<Span> = Vec::new();
-    for (start, end) in new {
-        match merged.last_mut().filter(|last| last.end.is_empty() || start <= last.end) {
-            Some(last) if last.end.is_empty() || (!end.is_empty() && end <= last.end) => {}
-            Some(last) => last.end = end,
-            None => merged.push(Span { start, end }),
+    for span in spans {
+        match merged.last_mut().filter(|last| last.end.is_empty() || span.start <= last.end) {
+            Some(last) if last.covers(&span) => {}
+            Some(last) => last.end = span.end,
+            None => merged.push(span),
         }
     }
-    Ok(merged)
-}
-
-/// Start, end and timestamp of a range tombstone.
-type Deletion = (Vec<u8>, Vec<u8>, Timestamp);
-
-/// All committed range tombstones, ordered by start.
-fn deletions(snapshot: &dyn Snapshot, range: &Span) -> Result<BTreeSet<Deletion>> {
-    let mut found = BTreeSet::new();
-    for_each_tombstone(snapshot, range, |tombstone| {
-        if tombstone.record.intent.is_none() {
-            found.insert((tombstone.start, tombstone.record.end.to_vec(), tombstone.timestamp));
-        }
-        ControlFlow::Continue(())
-    })?;
-    Ok(found)
+    merged
 }
 
 #[cfg(test)]

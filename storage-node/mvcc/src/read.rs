@@ -201,7 +201,7 @@ fn visible_value(
                 };
                 return Ok(Some(Value { bytes, version, expiry: record.expiry }));
             }
-            _ if version.is_zero() => return Ok(None),
+            _ if version.is_zero() || tombstones.hides(key, version, read_ts) => return Ok(None),
             WriteKind::Rollback | WriteKind::CommitOnly => {
                 seek[encoded_len..].copy_from_slice(&encode_version(version.prev()));
                 found = snapshot.first_version(Family::Write, seek)?;

@@ -384,20 +384,20 @@ impl History {
     }
 
     fn find(&self, words: &Words<'_>) -> String {
-        let (snapshot, _) = self.snapshot();
+        let (snapshot, tombstones) = self.snapshot();
         let version = |version: Timestamp| format!("@{version}");
         let found = if words.bare[0] == "find" {
             find_request(&*snapshot, words.key(1), words.id(), words.above())
                 .map(|found| found.map(version))
         } else {
-            let found = find_delete_range(&*snapshot, &words.span(), words.id(), words.above());
+            let found = find_delete_range(&tombstones, &words.span(), words.id(), words.above());
             let text = |progress: DeleteRangeProgress| match progress.resume {
                 Some(resume) => {
                     format!("@{} up to {}", progress.version, String::from_utf8_lossy(&resume))
                 }
                 None => version(progress.version),
             };
-            found.map(|found| found.map(text))
+            Ok(found.map(text))
         };
         found.expect("find").unwrap_or_else(|| "not found".to_owned())
     }

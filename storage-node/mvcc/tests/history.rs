@@ -325,7 +325,6 @@ fn read_pages(query: &Query, find: impl Fn(&HistoryQuery<'_>) -> HistoryPage) ->
     let (mut position, mut changes) = (query.position.clone(), Vec::new());
     loop {
         let page = find(&HistoryQuery {
-            range: &Span::all(),
             spans: &query.spans,
             position: &position,
             until: query.until,
@@ -398,7 +397,6 @@ fn a_deletion_is_not_lost_when_the_spans_grow_between_two_pages() {
     let (snapshot, tombstones) = (store.engine.snapshot(), store.tombstones());
     let page = |spans: &[Span], position: &Position| {
         let query = HistoryQuery {
-            range: &Span::all(),
             spans,
             position,
             until: Timestamp::MAX,
@@ -460,7 +458,6 @@ fn a_history_may_have_more_changes_than_a_scan_remembers() {
             &*snapshot,
             &tombstones,
             &HistoryQuery {
-                range: &Span::all(),
                 spans: std::slice::from_ref(&rest),
                 position: &Position::default(),
                 until: query.until,

@@ -241,6 +241,7 @@ fn check(snapshot: &dyn Snapshot, model: &Model, query: &Query) {
 
 /// Every request is found above every timestamp before its own, and with no other request id.
 fn check_requests(snapshot: &dyn Snapshot, steps: &[Step]) {
+    let tombstones = TombstoneSet::load(snapshot, &Span::all()).expect("tombstones");
     for (number, step) in (1u64..).zip(steps) {
         let (id, ts) = (RequestId(number.into()), Timestamp(number * STEP));
         let find = |id, above| match step {
@@ -250,7 +251,7 @@ fn check_requests(snapshot: &dyn Snapshot, steps: &[Step]) {
                     assert_eq!(progress.resume, None);
                     progress.version
                 };
-                find_delete_range(snapshot, span, id, above).map(|found| found.map(version))
+                Ok(find_delete_range(&tombstones, span, id, above).map(version))
             }
             Step::Rollback(_) | Step::Split(_) | Step::Flush => Ok(None),
         };

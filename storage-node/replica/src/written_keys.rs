@@ -7,7 +7,8 @@ use super::command::{BOUNDARY, decode};
 use bytes::Bytes;
 use raft::eraftpb::{Entry, EntryType};
 use rangedb_engine::{Family, VERSION_BYTES};
-use rangedb_types::Timestamp;
+use rangedb_mvcc::tombstone_span;
+use rangedb_types::{Span, Timestamp};
 
 /// What a part of the log has written.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -16,10 +17,8 @@ pub struct WrittenKeys {
     pub keys: Vec<Bytes>,
     /// The first entry that wrote a version above the timestamp that was asked for.
     pub first_above: Option<u64>,
-    /// Deletions of spans were written.
-    pub adds_deletions: bool,
-    /// The garbage collector removed deletions of spans.
-    pub removes_deletions: bool,
+    /// The spans of range tombstones, including intents.
+    pub deleted: Vec<Span>,
 }
 
 impl WrittenKeys {
@@ -41,13 +40,10 @@ impl WrittenKeys {
         let command = decode(entry.index, entry.data.slice(1..)).ok()?;
         for mutation in command.writes.into_iter().flat_map(|write| write.mutations) {
             let family = Family::from_number(mutation.family)?;
-            let is_deletion = family == Family::RangeTombstone;
-            let is_removal = mutation.value.is_none();
-            self.adds_deletions |= is_deletion && !is_removal;
-            self.removes_deletions |= is_deletion && is_removal;
-            if is_removal || !(is_deletion || family == Family::Write) {
+            let (Family::Write | Family::RangeTombstone, Some(record)) = (family, &mutation.value)
+            else {
                 continue;
-            }
+            };
             let version = mutation.key.last_chunk::<VERSION_BYTES>()?;
             // Versions are stored complemented, so that the newest comes first.
             if Timestamp(!u64::from_be_bytes(*version)) > above {
@@ -55,6 +51,8 @@ impl WrittenKeys {
             }
             if family == Family::Write {
                 self.keys.push(mutation.key);
+            } else {
+                self.deleted.push(tombstone_span(&mutation.key, record).ok()?);
             }
         }
         Some(())

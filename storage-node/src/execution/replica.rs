@@ -6,7 +6,8 @@
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use rangedb_multiraft::store::{
-    Leadership, ProposeError, QuorumSpace, ReadError, ReplicaHandle, Store, WrittenKeys,
+    IndexCursor, Leadership, ProposeError, QuorumSpace, ReadError, ReplicaHandle, Store,
+    WrittenKeys,
 };
 use rangedb_proto::internal::v1::WriteCommand;
 use rangedb_service::traces::TraceSpan;
@@ -59,6 +60,11 @@ pub trait LocalReplica: Send + Sync {
 
     /// Incremented before and after each change of fences or range tombstones is applied: odd during the change.
     fn metadata_generation(&self) -> u64;
+
+    /// Take it before the snapshot whose fences and range tombstones are needed.
+    fn index_cursor(&self) -> IndexCursor {
+        IndexCursor::default()
+    }
 
     /// Incremented before and after intents are placed: odd while they are applied.
     fn intent_generation(&self) -> u64;
@@ -136,6 +142,10 @@ impl LocalReplica for ReplicaHandle {
 
     fn metadata_generation(&self) -> u64 {
         ReplicaHandle::metadata_generation(self)
+    }
+
+    fn index_cursor(&self) -> IndexCursor {
+        ReplicaHandle::index_cursor(self)
     }
 
     fn intent_generation(&self) -> u64 {

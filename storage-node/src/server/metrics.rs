@@ -27,6 +27,7 @@ struct Metrics {
     block_cache: IntGauge,
     block_cache_hits: IntCounter,
     block_cache_misses: IntCounter,
+    iterator_moves: IntCounter,
     follower_lag: IntGauge,
     lagging_followers: IntGauge,
 }
@@ -64,6 +65,10 @@ static METRICS: LazyLock<Metrics> = LazyLock::new(|| {
         block_cache_misses: counter(
             "rangedb_engine_block_cache_misses_total",
             "Blocks that were read from files",
+        ),
+        iterator_moves: counter(
+            "rangedb_engine_iterator_moves_total",
+            "Seeks and steps of iterators: the records that reads and background work have visited",
         ),
         follower_lag: gauge(
             "rangedb_raft_follower_lag_entries",
@@ -118,6 +123,7 @@ fn update_engine(before: &EngineStats, now: &EngineStats) {
     let grown = |now: u64, before: u64| now.saturating_sub(before);
     metrics.block_cache_hits.inc_by(grown(now.block_cache_hits, before.block_cache_hits));
     metrics.block_cache_misses.inc_by(grown(now.block_cache_misses, before.block_cache_misses));
+    metrics.iterator_moves.inc_by(grown(now.iterator_moves, before.iterator_moves));
 }
 
 fn update_followers(store: &Store) {
@@ -152,6 +158,7 @@ mod tests {
             "rangedb_engine_block_cache_bytes",
             "rangedb_engine_block_cache_hits_total",
             "rangedb_engine_block_cache_misses_total",
+            "rangedb_engine_iterator_moves_total",
             "rangedb_engine_level0_files",
             "rangedb_engine_memtable_bytes",
             "rangedb_engine_memtables",

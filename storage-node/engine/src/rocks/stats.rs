@@ -32,6 +32,10 @@ impl RocksEngine {
             block_cache_bytes: whole("rocksdb.block-cache-usage"),
             block_cache_hits: counted(Ticker::BlockCacheHit),
             block_cache_misses: counted(Ticker::BlockCacheMiss),
+            iterator_moves: [Ticker::NumberDbSeek, Ticker::NumberDbNext, Ticker::NumberDbPrev]
+                .into_iter()
+                .map(counted)
+                .sum(),
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Tasks for the apply threads.
 
 use super::handle::ReplicaHandle;
+use super::range_indexes::IndexReset;
 use super::recovery_task::{Replacement, Reply};
 use rangedb_replica::apply::{Applier, CommittedEntry};
 use rangedb_types::{RangeId, ReplicaId};
@@ -12,6 +13,7 @@ pub enum ApplyTask {
     Register {
         applier: Applier,
         handle: Arc<ReplicaHandle>,
+        reset: IndexReset,
     },
     Entries {
         range_id: RangeId,

@@ -5,6 +5,7 @@ use super::closed_timestamps::ClosedTimestampTracker;
 use super::consistency_checks::{ChecksumResult, ConsistencyChecks};
 use super::metrics::{Metrics, WaitingProposal};
 use super::raft_task::{RaftTask, RaftTaskSender};
+use super::range_indexes::{IndexCursor, IndexVersions};
 use super::range_size::RangeSize;
 use parking_lot::RwLock;
 use prost::Message as _;
@@ -81,6 +82,7 @@ pub struct ReplicaHandle {
     largest_commit: AtomicU64,
     metadata_generation: AtomicU64,
     intent_generation: AtomicU64,
+    pub(super) indexes: IndexVersions,
     size: RangeSize,
     frozen: RwLock<Option<Freeze>>,
     /// Set by reads under the lease, cleared by the Raft thread: a range that is read does not become quiescent.
@@ -129,6 +131,7 @@ impl ReplicaHandle {
             largest_commit: AtomicU64::new(0),
             metadata_generation: AtomicU64::new(0),
             intent_generation: AtomicU64::new(0),
+            indexes: IndexVersions::default(),
             size: RangeSize::default(),
             frozen: RwLock::new(None),
             was_read: AtomicBool::new(false),
@@ -284,6 +287,12 @@ impl ReplicaHandle {
     #[must_use]
     pub fn metadata_generation(&self) -> u64 {
         self.metadata_generation.load(Ordering::SeqCst)
+    }
+
+    /// The way to the fences and range tombstones of an engine snapshot that is taken after this call.
+    #[must_use]
+    pub fn index_cursor(&self) -> IndexCursor {
+        self.indexes.cursor()
     }
 
     /// True if no other replica can have been elected since `term` began, and at some moment since `at` no change of

@@ -41,7 +41,7 @@ fn pass(engine: &dyn Engine, safe_point: Timestamp, limits: GcLimits) {
         let Some(resume) = page.resume else { break };
         span = remaining_span(&span, resume);
     }
-    let obsolete = obsolete_tombstones(&*engine.snapshot(), &Span::all(), safe_point).unwrap();
+    let obsolete = obsolete_tombstones(&load(engine), safe_point);
     apply(engine, &obsolete);
 }
 

@@ -16,6 +16,7 @@ struct Fixture {
     now: u64,
     /// Keys of the write family, as the log would name them.
     written: Vec<Bytes>,
+    deleted: Vec<Span>,
     last_put: Vec<Mutation>,
     _folder: tempfile::TempDir,
 }
@@ -26,7 +27,8 @@ impl Fixture {
         let path = folder.path().join("data");
         let engine =
             rangedb_engine::open(EngineKind::RocksDb, &path, &EngineSettings::default()).unwrap();
-        Self { engine, now: 0, written: Vec::new(), last_put: Vec::new(), _folder: folder }
+        let (written, deleted) = (Vec::new(), Vec::new());
+        Self { engine, now: 0, written, deleted, last_put: Vec::new(), _folder: folder }
     }
 
     fn apply(&mut self, mutations: &[Mutation]) {
@@ -61,6 +63,7 @@ impl Fixture {
             Step::DeleteRange(start, end) => {
                 let span = Span { start: vec![*start], end: vec![*end] };
                 self.apply(&delete_range(&span, now, id));
+                self.deleted.push(span);
             }
             Step::RollBack(key) => {
                 let mutations =
@@ -77,8 +80,7 @@ impl Fixture {
         let tombstones = TombstoneSet::load(&*snapshot, &Span::all()).unwrap();
         let page = find_garbage(&*snapshot, &tombstones, &Span::all(), safe_point, limits).unwrap();
         self.apply(&page.removals);
-        let snapshot = self.engine.snapshot();
-        self.apply(&obsolete_tombstones(&*snapshot, &Span::all(), safe_point).unwrap());
+        self.apply(&obsolete_tombstones(&tombstones, safe_point));
     }
 }
 
@@ -128,14 +130,8 @@ proptest! {
             let old = RangeContents { snapshot: &*before, tombstones: &old };
             let new = RangeContents { snapshot: &*after, tombstones: &new };
             let written = std::mem::take(&mut fixture.written);
-            let deletion = round.iter().position(|step| matches!(step, Step::DeleteRange(..)));
-            let collection = round.iter().rposition(|step| matches!(step, Step::Collect));
-            size = if deletion.is_some() && deletion < collection {
-                // The deletion may be in neither state: callers scan then.
-                live_size(new, &span).unwrap()
-            } else {
-                updated_live_size(size, (old, new), (&range, &span), &written).unwrap()
-            };
+            let deleted = std::mem::take(&mut fixture.deleted);
+            size = updated_live_size(size, (old, new), &span, (&written, &deleted)).unwrap();
             prop_assert_eq!(size, live_size(new, &span).unwrap(), "after {:?}", round);
             before = after;
         }

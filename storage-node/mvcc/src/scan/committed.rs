@@ -4,6 +4,7 @@ use super::{COUNT_PER_PAGE, Entry, Page, ScanOptions, first_blocked};
 use crate::key::{bounds, decode_key, encode_version, split_version};
 use crate::read::long_value;
 use crate::record::{WriteKind, WriteRecord};
+use crate::tombstone::HiddenKeys;
 use crate::{MvccError, ReadContext, Result, TombstoneSet};
 use bytes::Bytes;
 use rangedb_engine::{Family, Iter, Snapshot};
@@ -48,14 +49,14 @@ pub(super) fn scan(
         last: Bytes::new(),
         page: Page::default(),
     };
-    let bounds = free.map(|free| bounds(&free)).filter(|bounds| bounds.lower < bounds.upper);
-    if let Some(bounds) = bounds {
+    if let Some(free) = free.filter(|free| free.end.is_empty() || free.start < free.end) {
+        let bounds = bounds(&free);
         let iter = snapshot.iterator(Family::Write, &bounds.lower, &bounds.upper)?;
-        let cursor = Cursor { iter, encoded: Vec::new(), seek: Vec::new() };
+        let cursor = Cursor { iter, tombstones, encoded: Vec::new(), seek: Vec::new() };
         if options.reverse {
             scan_reverse(cursor, &mut builder)?;
         } else {
-            scan_forward(cursor, &mut builder)?;
+            scan_forward(cursor, &free.start, &mut builder)?;
         }
     }
     let mut page = builder.page;
@@ -76,8 +77,9 @@ enum PageState {
 }
 
 /// Loop invariant: the iterator is on the newest record of the next key to visit.
-fn scan_forward(mut cursor: Cursor<'_>, builder: &mut PageBuilder<'_>) -> Result<()> {
-    let mut valid = cursor.iter.seek_to_first()?;
+fn scan_forward(mut cursor: Cursor<'_>, start: &[u8], builder: &mut PageBuilder<'_>) -> Result<()> {
+    let mut hidden = HiddenKeys::new(builder.tombstones, builder.read_ts);
+    let mut valid = hidden.seek_to_first(&mut *cursor.iter, start)?;
     while valid {
         if builder.is_full() {
             builder.resume_after_last();
@@ -93,13 +95,14 @@ fn scan_forward(mut cursor: Cursor<'_>, builder: &mut PageBuilder<'_>) -> Result
                 return Ok(());
             }
         }
-        valid = cursor.skip_key()?;
+        valid = cursor.skip_key()? && hidden.skip(&mut *cursor.iter)?;
     }
     Ok(())
 }
 
 /// Loop invariant: the iterator is on the oldest record of the next key to visit.
 fn scan_reverse(mut cursor: Cursor<'_>, builder: &mut PageBuilder<'_>) -> Result<()> {
+    let mut hidden = HiddenKeys::new(builder.tombstones, builder.read_ts);
     let mut valid = cursor.iter.seek_to_last()?;
     let mut copy = Vec::new();
     while valid {
@@ -117,7 +120,7 @@ fn scan_reverse(mut cursor: Cursor<'_>, builder: &mut PageBuilder<'_>) -> Result
                 return Ok(());
             }
         }
-        valid = cursor.skip_key_back()?;
+        valid = cursor.skip_key_back()? && hidden.skip_back(&mut *cursor.iter)?;
     }
     Ok(())
 }
@@ -125,6 +128,7 @@ fn scan_reverse(mut cursor: Cursor<'_>, builder: &mut PageBuilder<'_>) -> Result
 /// Iterates over the write records, key by key.
 struct Cursor<'a> {
     iter: Box<dyn Iter + 'a>,
+    tombstones: &'a TombstoneSet,
     /// The encoded current key.
     encoded: Vec<u8>,
     /// A reused buffer for seek keys.
@@ -171,6 +175,16 @@ impl Cursor<'_> {
                 if WriteRecord::decode(self.iter.value())?.kind.is_version() {
                     return Ok(here);
                 }
+                // Every deletion of several ranges leaves such a record on its first key.
+                if self.tombstones.any_after(version)
+                    && self.tombstones.hides(
+                        &decode_key(Family::Write, &self.encoded)?,
+                        version,
+                        read_ts,
+                    )
+                {
+                    return Ok(None);
+                }
                 here = self.next_version()?;
             } else if steps < STEPS_BEFORE_SEEK {
                 steps += 1;
@@ -211,8 +225,8 @@ impl Cursor<'_> {
             None => None,
         };
         let Some(version) = visible else {
-            // All of its records only concern transactions, and the iterator has passed them: it must not stay on a
-            // greater key.
+            // Its records only concern transactions or are deleted. The iterator may have passed them: it must not stay
+            // on a greater key.
             self.iter.seek_for_prev(&self.encoded)?;
             return Ok(found);
         };

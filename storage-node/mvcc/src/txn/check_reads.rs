@@ -6,6 +6,7 @@ use crate::TombstoneSet;
 use crate::key::{bounds, decode_key, split_version};
 use crate::read::expiry_at;
 use crate::record::{LockRecord, WriteRecord};
+use crate::tombstone::HiddenKeys;
 use rangedb_engine::{Family, Snapshot};
 use rangedb_types::{Span, Timestamp, TransactionId};
 
@@ -69,7 +70,8 @@ pub fn check_reads(
     }
     for span in spans {
         let timestamps = (snapshot_ts, commit_ts);
-        checked.resume = check_versions(snapshot, id, snapshot_ts, span, limit, &mut checked)?;
+        checked.resume =
+            check_versions(snapshot, tombstones, id, snapshot_ts, span, limit, &mut checked)?;
         let part = match &checked.resume {
             Some(resume) => Span { start: span.start.clone(), end: resume.clone() },
             None => span.clone(),
@@ -118,6 +120,7 @@ fn check_locks(
 /// Checks a span for newer versions. Returns the key at which it stopped, if it reached the limit.
 fn check_versions(
     snapshot: &dyn Snapshot,
+    tombstones: &TombstoneSet,
     id: TransactionId,
     snapshot_ts: Timestamp,
     span: &Span,
@@ -126,7 +129,8 @@ fn check_versions(
 ) -> Result<Option<Vec<u8>>> {
     let bounds = bounds(span);
     let mut writes = snapshot.iterator(Family::Write, &bounds.lower, &bounds.upper)?;
-    let mut valid = writes.seek_to_first()?;
+    let mut hidden = HiddenKeys::new(tombstones, snapshot_ts);
+    let mut valid = hidden.seek_to_first(&mut *writes, &span.start)?;
     let (mut visited, mut last) = (0, Vec::new());
     // The key whose version at the snapshot was visited.
     let mut seen = Vec::new();
@@ -155,7 +159,7 @@ fn check_versions(
                 checked.add_expiry(record.expiry, snapshot_ts, &key);
             }
         }
-        valid = writes.next()?;
+        valid = writes.next()? && hidden.skip(&mut *writes)?;
     }
     Ok(None)
 }

@@ -36,7 +36,7 @@ pub fn prepare_deletion(
     (request_id, above): (RequestId, Timestamp),
 ) -> Result<SpanDeletion> {
     let id = transaction.id;
-    let applied = find_delete_range(snapshot, &span, request_id, above)?;
+    let applied = find_delete_range(tombstones, &span, request_id, above);
     // Deletions of several ranges are atomic, so any part proves the whole.
     if let Some(applied) = applied {
         return Err(ActionError::Committed { version: applied.version });

@@ -8,7 +8,7 @@ use rangedb_mvcc::gc::{GarbagePage, GcLimits, find_garbage, obsolete_tombstones,
 use rangedb_mvcc::record::LockRecord;
 use rangedb_mvcc::state::{GcState, RangeRecord as _};
 use rangedb_mvcc::txn::{ActionError, scan_intents};
-use rangedb_mvcc::{Mutation, MvccError, TombstoneSet};
+use rangedb_mvcc::{Mutation, MvccError};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_types::{Span, Timestamp};
 use std::sync::Arc;
@@ -146,10 +146,12 @@ impl Pass<'_> {
         let is_over = move |lock: &LockRecord| {
             lock.start_ts <= ended_until || (!lock.pessimistic && lock.expires_at() < now)
         };
+        let (range_id, cursor) = (self.handle.range_id(), self.handle.index_cursor());
         let scan = tokio::task::spawn_blocking(move || {
             let snapshot = engine.snapshot();
+            let tombstones = cursor.at(&*snapshot, range_id, &whole)?.tombstones;
+            drop(cursor);
             let mut expired = scan_intents(&*snapshot, &whole, INTENTS_MAX, is_over)?.intents;
-            let tombstones = TombstoneSet::load(&*snapshot, &whole)?;
             let deletions = tombstones.intents().iter().filter(|lock| is_over(lock));
             expired.extend(
                 deletions
@@ -166,9 +168,11 @@ impl Pass<'_> {
 
     async fn find_garbage(&self, whole: Span, span: Span) -> Result<GarbagePage, PassError> {
         let (engine, safe_point) = (Arc::clone(self.engine), self.safe_point);
+        let (range_id, cursor) = (self.handle.range_id(), self.handle.index_cursor());
         let scan = tokio::task::spawn_blocking(move || {
             let snapshot = engine.snapshot();
-            let tombstones = TombstoneSet::load(&*snapshot, &whole)?;
+            let tombstones = cursor.at(&*snapshot, range_id, &whole)?.tombstones;
+            drop(cursor);
             find_garbage(&*snapshot, &tombstones, &span, safe_point, LIMITS)
         });
         Ok(scan.await.map_err(|_| PassError::Stopping)??)
@@ -176,8 +180,10 @@ impl Pass<'_> {
 
     async fn find_obsolete_tombstones(&self, whole: Span) -> Result<Vec<Mutation>, PassError> {
         let (engine, safe_point) = (Arc::clone(self.engine), self.safe_point);
+        let (range_id, cursor) = (self.handle.range_id(), self.handle.index_cursor());
         let scan = tokio::task::spawn_blocking(move || {
-            obsolete_tombstones(&*engine.snapshot(), &whole, safe_point)
+            let indexes = cursor.at(&*engine.snapshot(), range_id, &whole);
+            indexes.map(|indexes| obsolete_tombstones(&indexes.tombstones, safe_point))
         });
         Ok(scan.await.map_err(|_| PassError::Stopping)??)
     }

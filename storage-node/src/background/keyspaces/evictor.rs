@@ -13,7 +13,6 @@ use crate::execution::{LocalReplicas, resolve_target};
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use rangedb_engine::Engine;
-use rangedb_mvcc::TombstoneSet;
 use rangedb_mvcc::live_size::{LiveEntry, RangeContents, live_page};
 use rangedb_types::{RangeDescriptor, RangeId, Span, Timestamp};
 use std::collections::HashMap;
@@ -129,10 +128,11 @@ impl Evictor {
         let blocks = self.next_blocks(parts);
         let entries_max = usize::try_from(entries).unwrap_or(usize::MAX) / blocks.len().max(1) + 1;
         let (engine, keyspace) = (Arc::clone(&context.engine), Arc::clone(keyspace));
+        let replicas = Arc::clone(&context.replicas);
         let read = move || {
             let blocks = blocks.into_iter();
             let read = blocks.map(|block| {
-                let entries = read_block(&*engine, &keyspace, &block, entries_max);
+                let entries = read_block(&*engine, &*replicas, &keyspace, &block, entries_max);
                 (block.range.range_id, entries)
             });
             read.collect::<Vec<_>>()
@@ -189,12 +189,15 @@ type BlockEntries = (Vec<Visited>, Option<Vec<u8>>);
 /// Reads a block, and where the next one begins.
 fn read_block(
     engine: &dyn Engine,
+    replicas: &dyn LocalReplicas,
     keyspace: &Keyspace,
     block: &Block,
     entries_max: usize,
 ) -> rangedb_mvcc::Result<BlockEntries> {
+    let range_id = block.range.range_id;
+    let cursor = replicas.replica(range_id).map(|it| it.index_cursor()).unwrap_or_default();
     let snapshot = engine.snapshot();
-    let tombstones = TombstoneSet::load(&*snapshot, &block.range.span)?;
+    let tombstones = cursor.at(&*snapshot, range_id, &block.range.span)?.tombstones;
     let contents = RangeContents { snapshot: &*snapshot, tombstones: &tombstones };
     let page = live_page(contents, &block.span, entries_max)?;
     let visited = page.entries.into_iter().map(|entry| {
@@ -316,7 +319,7 @@ mod tests {
         // The oldest versions.
         (0..USED).for_each(|number| keyspace.recency.record_use(&key(number)));
 
-        let tombstones = TombstoneSet::empty();
+        let tombstones = rangedb_mvcc::TombstoneSet::empty();
         let measure = |snapshot: &dyn Snapshot| {
             live_size(RangeContents { snapshot, tombstones: &tombstones }, &keyspace.span).unwrap()
         };

@@ -6,7 +6,7 @@
 
 use crate::execution::state::{Keyspace, LedRange};
 use rangedb_engine::{Engine, Snapshot};
-use rangedb_multiraft::store::{ReplicaHandle, Store};
+use rangedb_multiraft::store::{IndexCursor, ReplicaHandle, Store};
 use rangedb_mvcc::TombstoneSet;
 use rangedb_mvcc::live_size::{
     LiveSize, RangeContents, intent_bytes, live_size, updated_live_size,
@@ -101,18 +101,21 @@ impl LiveSizes {
         let begun = Instant::now();
         let mut has_scanned = false;
         // Before the snapshot, which then has all writes of earlier leaders.
-        let led: Vec<_> =
-            self.replicas.iter().filter_map(|it| Some((it, it.leadership()?))).collect();
+        let led: Vec<_> = self
+            .replicas
+            .iter()
+            .filter_map(|it| Some((it, it.leadership()?, it.index_cursor())))
+            .collect();
         let after = self.engine.snapshot();
         let before = self.snapshot.replace(Arc::clone(&after));
         let mut known = std::mem::take(&mut self.ranges);
-        for (handle, leadership) in led {
+        for (handle, leadership, cursor) in led {
             let (range_id, term) = (handle.range_id(), leadership.term);
             let led = LedRange { range_id, version: leadership.epoch.version, term };
             let mut old = known.remove(&range_id).filter(|old| old.led_range() == led);
             match (&mut old, &before) {
                 (Some(range), Some(before)) => {
-                    range.update(handle, (&**before, &*after), keyspaces)
+                    range.update((handle, &cursor), (&**before, &*after), keyspaces)
                 }
                 // Another range may begin where this one ends now.
                 _ => self.listed_at = None,
@@ -123,7 +126,7 @@ impl LiveSizes {
                 continue;
             }
             has_scanned = true;
-            match MeasuredRange::scan(&*after, led, keyspaces) {
+            match MeasuredRange::scan(&*after, &cursor, led, keyspaces) {
                 Ok(new) => self.ranges.extend(new.map(|range| (range_id, range))),
                 Err(error) => tracing::debug!(%range_id, %error, "could not measure a range"),
             }
@@ -197,6 +200,7 @@ impl MeasuredRange {
     /// Measures all parts; `None` if the snapshot has no replica of the range.
     fn scan(
         snapshot: &dyn Snapshot,
+        cursor: &IndexCursor,
         LedRange { range_id, term, .. }: LedRange,
         keyspaces: &[Arc<Keyspace>],
     ) -> rangedb_mvcc::Result<Option<Self>> {
@@ -204,7 +208,7 @@ impl MeasuredRange {
         let Some(state) = RangeState::load(snapshot, range_id)? else { return Ok(None) };
         let applied = AppliedState::load(snapshot, range_id)?.unwrap_or_default();
         let range = state.descriptor;
-        let tombstones = TombstoneSet::load(snapshot, &range.span)?;
+        let tombstones = cursor.at(snapshot, range_id, &range.span)?.tombstones;
         let contents = RangeContents { snapshot, tombstones: &tombstones };
         let parts = parts(&range.span, keyspaces).map(|(prefix, span)| {
             let size = live_size(contents, &span)?;
@@ -219,14 +223,14 @@ impl MeasuredRange {
     /// Adds what the log says was written between two snapshots. Marks the range as outdated if the log does not tell.
     fn update(
         &mut self,
-        handle: &ReplicaHandle,
+        replica: (&ReplicaHandle, &IndexCursor),
         states: (&dyn Snapshot, &dyn Snapshot),
         keyspaces: &[Arc<Keyspace>],
     ) {
         if self.is_outdated {
             return;
         }
-        let is_updated = self.try_update(handle, states, keyspaces).unwrap_or_else(|error| {
+        let is_updated = self.try_update(replica, states, keyspaces).unwrap_or_else(|error| {
             tracing::debug!(range_id = %self.range.range_id, %error, "could not measure changes");
             false
         });
@@ -235,7 +239,7 @@ impl MeasuredRange {
 
     fn try_update(
         &mut self,
-        handle: &ReplicaHandle,
+        (handle, cursor): (&ReplicaHandle, &IndexCursor),
         (before, after): (&dyn Snapshot, &dyn Snapshot),
         keyspaces: &[Arc<Keyspace>],
     ) -> rangedb_mvcc::Result<bool> {
@@ -246,18 +250,14 @@ impl MeasuredRange {
         let Some(written) = handle.written_keys(self.applied_index, applied, Timestamp::MAX) else {
             return Ok(false);
         };
-        if written.adds_deletions && written.removes_deletions {
-            // A deletion of a span that came and went is in neither state.
-            return Ok(false);
-        }
-        let tombstones = TombstoneSet::load(after, &self.range.span)?;
+        let tombstones = cursor.at(after, self.range.range_id, &self.range.span)?.tombstones;
         let states = (
             RangeContents { snapshot: before, tombstones: &self.tombstones },
             RangeContents { snapshot: after, tombstones: &tombstones },
         );
         for part in &mut self.parts {
-            let spans = (&self.range.span, &part.span);
-            part.size = updated_live_size(part.size, states, spans, &written.keys)?;
+            let changes = (&written.keys[..], &written.deleted[..]);
+            part.size = updated_live_size(part.size, states, &part.span, changes)?;
             part.intent_bytes = counted_intent_bytes(after, &part.span, keyspaces)?;
         }
         self.tombstones = tombstones;

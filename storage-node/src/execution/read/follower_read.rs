@@ -87,9 +87,7 @@ impl Reader {
             let replica = &*request.replica;
             // Read before the snapshot is taken, so the snapshot contains at least this index.
             let before = replica.applied_index();
-            let Some((view, range, applied)) =
-                RangeSnapshot::of_replica(engine.snapshot(), replica)?
-            else {
+            let Some((view, range, applied)) = RangeSnapshot::of_replica(&*engine, replica)? else {
                 return Err(RequestError::RangeNotFound(replica.range_id()));
             };
             if range.epoch.version != request.epoch_version {

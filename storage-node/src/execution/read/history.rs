@@ -114,7 +114,6 @@ fn read_history(
         return Ok((HistoryPage::default(), applied));
     }
     let query = HistoryQuery {
-        range,
         spans: &spans,
         position: &position,
         until: at.version,

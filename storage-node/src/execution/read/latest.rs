@@ -114,6 +114,8 @@ impl Reader {
                 ranges.push((&get.target, SnapshotGenerations { before, after: before }, leased));
             }
         }
+        let cursors: Vec<_> =
+            ranges.iter().map(|(target, ..)| target.replica().index_cursor()).collect();
         let snapshot = self.engine.snapshot();
         for (target, generations, leased) in &mut ranges {
             generations.after = Generations::of(target.replica());
@@ -121,9 +123,15 @@ impl Reader {
         }
         let views: Vec<LeasedView> = ranges
             .iter()
-            .map(|(target, generations, leased)| {
+            .zip(&cursors)
+            .map(|((target, generations, leased), cursor)| {
                 leased.then(|| {
-                    RangeSnapshot::from_snapshot(Arc::clone(&snapshot), target, *generations)
+                    RangeSnapshot::from_snapshot(
+                        Arc::clone(&snapshot),
+                        target,
+                        *generations,
+                        cursor,
+                    )
                 })
             })
             .collect();

@@ -48,7 +48,7 @@ pub static WRITES_AWAITED: LazyLock<Histogram> = LazyLock::new(|| {
 pub static METADATA_LOADED: LazyLock<prometheus::IntCounter> = LazyLock::new(|| {
     prometheus::register_int_counter!(
         "rangedb_node_read_metadata_loaded_total",
-        "How often the metadata of a range (fences, range tombstones, safe point) was read from the engine"
+        "How often the metadata of a range (fences, range tombstones, safe point) was not in its cache"
     )
     .expect(ONCE)
 });

@@ -7,9 +7,9 @@ use crate::execution::state::{Generations, RangeMetadata, SnapshotGenerations};
 use crate::execution::target::Target;
 use bytes::Bytes;
 use rangedb_engine::{Engine, Snapshot};
+use rangedb_multiraft::store::{IndexCursor, RangeIndexes};
 use rangedb_mvcc::state::{AppliedState, DamageMark, GcState, RangeRecord as _, RangeState};
 use rangedb_mvcc::txn::intents_below;
-use rangedb_mvcc::{FenceSet, TombstoneSet};
 use rangedb_types::{RangeDescriptor, Span, Timestamp};
 use std::sync::Arc;
 
@@ -52,22 +52,24 @@ impl RangeSnapshot {
         if !may_read() {
             return Ok(None);
         }
-        let before = Generations::of(replica);
+        let (before, cursor) = (Generations::of(replica), replica.index_cursor());
         let snapshot = engine.snapshot();
         let after = Generations::of(replica);
         if !may_read() {
             return Ok(None);
         }
-        Self::from_snapshot(snapshot, target, SnapshotGenerations { before, after }).map(Some)
+        Self::from_snapshot(snapshot, target, SnapshotGenerations { before, after }, &cursor)
+            .map(Some)
     }
 
-    /// The state of one replica in a snapshot, whether it leads or not. Its bounds and its applied index are read from
+    /// Takes a snapshot of one replica, whether it leads or not. Its bounds and its applied index are read from
     /// the same snapshot. `None` if the snapshot holds no state of this replica, or a damaged one.
     pub fn of_replica(
-        snapshot: Arc<dyn Snapshot>,
+        engine: &dyn Engine,
         replica: &dyn LocalReplica,
     ) -> Result<Option<(Self, RangeDescriptor, u64)>, RequestError> {
-        let range_id = replica.range_id();
+        let (range_id, cursor) = (replica.range_id(), replica.index_cursor());
+        let snapshot = engine.snapshot();
         let state = RangeState::load(&*snapshot, range_id)?;
         let (Some(state), Some(applied)) = (state, AppliedState::load(&*snapshot, range_id)?)
         else {
@@ -79,9 +81,9 @@ impl RangeSnapshot {
             return Ok(None);
         }
         let safe_points = GcState::load(&*snapshot, range_id)?.unwrap_or_default();
-        let tombstones = TombstoneSet::load(&*snapshot, &state.descriptor.span)?;
-        let metadata =
-            Arc::new(RangeMetadata { fences: FenceSet::default(), tombstones, safe_points });
+        let RangeIndexes { fences, tombstones } =
+            cursor.at(&*snapshot, range_id, &state.descriptor.span)?;
+        let metadata = Arc::new(RangeMetadata { fences, tombstones, safe_points });
         // Odd, so that nothing is cached from this snapshot.
         let unknown = Generations { metadata: 1, intents: 1 };
         let generations = SnapshotGenerations { before: unknown, after: unknown };
@@ -121,11 +123,12 @@ impl RangeSnapshot {
         Ok(())
     }
 
-    /// Adds the metadata to a snapshot that was taken under confirmed leadership.
+    /// Adds the metadata to a snapshot that was taken under confirmed leadership, and after the cursor.
     pub fn from_snapshot(
         snapshot: Arc<dyn Snapshot>,
         target: &Target,
         generations: SnapshotGenerations,
+        cursor: &IndexCursor,
     ) -> Result<Self, RequestError> {
         if !target.is_current() {
             return Err(target.outdated());
@@ -136,9 +139,11 @@ impl RangeSnapshot {
             return Ok(Self { snapshot, metadata, generations });
         }
         metrics::METADATA_LOADED.inc();
+        let RangeIndexes { fences, tombstones } =
+            cursor.at(&*snapshot, target.range_id(), target.span())?;
         let metadata = Arc::new(RangeMetadata {
-            fences: FenceSet::load(&*snapshot, target.range_id())?,
-            tombstones: TombstoneSet::load(&*snapshot, target.span())?,
+            fences,
+            tombstones,
             safe_points: GcState::load(&*snapshot, target.range_id())?.unwrap_or_default(),
         });
         if let Some(generation) = generation {

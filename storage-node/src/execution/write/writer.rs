@@ -357,7 +357,7 @@ fn evaluate_preconditions(
     let RangeSnapshot { snapshot, metadata, .. } = view;
     let mut decision = WriteDecision::Propose;
     if lookup {
-        if let Some(found) = find_earlier(&**snapshot, operation, identity)? {
+        if let Some(found) = find_earlier(&**snapshot, &metadata.tombstones, operation, identity)? {
             decision = found;
         }
         if let WriteDecision::AlreadyApplied(_) = decision {
@@ -407,6 +407,7 @@ fn check_value(
 /// Finds what an earlier attempt has written.
 fn find_earlier(
     snapshot: &dyn Snapshot,
+    tombstones: &TombstoneSet,
     operation: &WriteOperation,
     identity: &WriteIdentity,
 ) -> Result<Option<WriteDecision>, RequestError> {
@@ -419,7 +420,7 @@ fn find_earlier(
                 .map(WriteDecision::AlreadyApplied)
         }
         WriteOperation::DeleteRange { span } => {
-            let found = find_delete_range(snapshot, span, request_id, seen_version)?;
+            let found = find_delete_range(tombstones, span, request_id, seen_version);
             found.map(|DeleteRangeProgress { version, resume }| match resume {
                 Some(start) => WriteDecision::ProposeRest(Span { start, end: span.end.clone() }),
                 None => WriteDecision::AlreadyApplied(version),
@@ -475,7 +476,8 @@ fn evaluate_status(
     let RangeSnapshot { snapshot, metadata, .. } = view;
     let mut found = find_request(&**snapshot, key, request_id, seen_version)?;
     if found.is_none() {
-        let deleted = find_delete_range(&**snapshot, &Span::of_key(key), request_id, seen_version)?;
+        let deleted =
+            find_delete_range(&metadata.tombstones, &Span::of_key(key), request_id, seen_version);
         found = deleted.map(|deleted| deleted.version);
     }
     if let Some(version) = found {

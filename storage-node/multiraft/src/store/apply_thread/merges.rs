@@ -5,7 +5,6 @@ use super::ApplyThread;
 use crate::store::apply_task::{ApplyTask, MergeRequest};
 use crate::store::raft_task::RaftTask;
 use crate::store::{IdMap, IdSet, range_state};
-use rangedb_engine::Durability;
 use rangedb_replica::apply::{Applier, CommittedEntry};
 use rangedb_replica::command::MergePlan;
 use rangedb_replica::{Halt, ProposeError};
@@ -137,9 +136,7 @@ impl ApplyThread {
         if let Some((left, right)) = sizes {
             handle.set_size(left.saturating_add(right));
         }
-        handle.bump_metadata_generation();
-        self.write_with(Durability::Synced)?;
-        handle.bump_metadata_generation();
+        self.write_new_bounds(&handle)?;
         if sizes.is_none() {
             // The size is measured again, with the new bounds.
             handle.reset_size();

@@ -61,7 +61,9 @@ fn apply_one(
     batch: &mut WriteBatch,
 ) -> (Result<ApplyResult, Halt>, u64) {
     let (bytes_before, freed) = (batch.data_bytes(), range.applier.freed_bytes);
+    let first = batch.len();
     let applied = range.applier.apply(entry, supported, batch);
+    range.handle.indexes.stage(range.handle.range_id(), entry.index, batch.iter_from(first));
     range.handle.add_bytes(batch.data_bytes() - bytes_before);
     let freed = range.applier.freed_bytes - freed;
     if freed > 0 {
@@ -138,8 +140,9 @@ impl ApplyThread {
     pub(super) fn handle(&mut self, task: ApplyTask) -> Result<bool, String> {
         self.steps.step();
         match task {
-            ApplyTask::Register { applier, handle } => {
+            ApplyTask::Register { applier, handle, reset } => {
                 self.write()?;
+                handle.indexes.load(&reset, &*self.engine.snapshot(), &applier.descriptor);
                 handle.publish_applied(
                     applier.applied.index,
                     applier.largest_commit,
@@ -308,13 +311,21 @@ impl ApplyThread {
             split,
             inherited,
         )?;
-        handle.bump_metadata_generation();
-        self.write_with(Durability::Synced)?;
-        handle.bump_metadata_generation();
+        self.write_new_bounds(&handle)?;
         let Some(right) = right else { return Ok(()) };
         tracing::info!(%range_id, right = %right.descriptor.range_id, "the range was split");
         let campaign = handle.is_leader();
         self.shared.adopt(right, campaign, right_bytes);
+        Ok(())
+    }
+
+    /// Writes the batch of a split or a merge, which changes the range's fences and range tombstones as a whole.
+    fn write_new_bounds(&mut self, handle: &ReplicaHandle) -> Result<(), String> {
+        handle.bump_metadata_generation();
+        let reset = handle.indexes.reset();
+        self.write_with(Durability::Synced)?;
+        handle.bump_metadata_generation();
+        handle.indexes.load(&reset, &*self.engine.snapshot(), &handle.descriptor());
         Ok(())
     }
 
@@ -347,6 +358,7 @@ impl ApplyThread {
                 &applier.descriptor,
             );
             if effects.metadata {
+                range.handle.indexes.publish();
                 range.handle.bump_metadata_generation();
             }
             if effects.intents {

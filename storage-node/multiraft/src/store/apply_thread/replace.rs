@@ -43,6 +43,7 @@ impl ApplyThread {
         let Replacement { range_id, replica_id, ref successors, history_floor } = *replacement;
         self.write()?;
         let Some(mut range) = self.ranges.remove(&range_id) else { return Ok(()) };
+        range.handle.indexes.reset();
         self.drop_pending_merge(range_id);
         self.shared.halted.remove(range_id);
         if !successors.is_empty() {

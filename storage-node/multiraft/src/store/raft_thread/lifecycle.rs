@@ -112,8 +112,9 @@ impl RaftThread {
     }
 
     pub(super) fn register_applier(&self, applier: Applier, handle: Arc<ReplicaHandle>) {
+        let reset = handle.indexes.reset();
         // The apply thread ends before this one only if the process is failing; the send error is ignored.
-        let _ = self.apply_thread.send(ApplyTask::Register { applier, handle });
+        let _ = self.apply_thread.send(ApplyTask::Register { applier, handle, reset });
     }
 
     fn new_core(

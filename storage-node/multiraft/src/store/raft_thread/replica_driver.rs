@@ -387,6 +387,7 @@ impl ReplicaDriver {
         let done = Box::new(move |result| {
             sender.send(RaftTask::Installed { range_id, result });
         });
+        self.handle.indexes.reset();
         shared.snapshots.install(pending.snapshot, done);
     }
 

@@ -1,0 +1,273 @@
+//! An in-memory index of the tombstones of a range, for reads.
+//!
+//! A tombstone `[start, end)` at `T` hides every version of a key in its span with a commit timestamp below `T`
+//! from every read at or above `T`. Versions at or above `T` are not affected.
+//!
+//! A deletion of several ranges is a transaction. Until it is resolved, each of its parts is an intent, which blocks
+//! reads and writes of its span like the intent of a single key.
+
+mod hidden;
+mod index;
+
+pub(crate) use hidden::HiddenKeys;
+
+use crate::key::{SpanBounds, bounds, decode_key, split_version, versioned_key};
+use crate::record::{LockRecord, TombstoneRecord, WriteRecord};
+use crate::{Mutation, Result};
+use hidden::LaterWrites;
+use index::{CommittedTombstone, Extent, TombstoneIndex, ordered_end};
+use rangedb_engine::{Family, Snapshot};
+use rangedb_types::{RequestId, Span, Timestamp};
+use std::sync::{Arc, Mutex, PoisonError};
+
+/// The tombstones of one range in one state. A lookup or a change takes logarithmic time, and none if there are no
+/// tombstones. Clones share their memory.
+///
+/// A set is only valid with a snapshot that has the same tombstones: with an older snapshot it shows a state that never
+/// existed, with a newer one it may miss a deletion.
+#[derive(Clone, Debug, Default)]
+pub struct TombstoneSet {
+    committed: TombstoneIndex,
+    /// Deletions of transactions that are not resolved, ordered by start. Each has its span.
+    intents: Vec<LockRecord>,
+    /// Shared with the sets of earlier and later states. `None` while no tombstone is tracked.
+    later_writes: Option<Arc<Mutex<LaterWrites>>>,
+}
+
+/// One stored tombstone.
+pub(crate) struct Tombstone<'a> {
+    pub(crate) start: Vec<u8>,
+    pub(crate) timestamp: Timestamp,
+    pub(crate) record: TombstoneRecord<'a>,
+}
+
+impl<'a> Tombstone<'a> {
+    fn decode(key: &[u8], record: &'a [u8]) -> Result<Self> {
+        let (start, timestamp) = decode_start(key)?;
+        Ok(Self { start, timestamp, record: TombstoneRecord::decode(record)? })
+    }
+
+    fn span(&self) -> Span {
+        Span { start: self.start.clone(), end: self.record.end.to_vec() }
+    }
+
+    fn intent(&self) -> Result<Option<LockRecord>> {
+        let with_span = |lock| LockRecord { span: Some(self.span()), ..lock };
+        Ok(self.record.intent.map(LockRecord::decode).transpose()?.map(with_span))
+    }
+
+    fn committed(&self, is_tracked: bool) -> Arc<CommittedTombstone> {
+        CommittedTombstone::new(self.span(), self.timestamp, self.record.request_id, is_tracked)
+    }
+}
+
+fn decode_start(key: &[u8]) -> Result<(Vec<u8>, Timestamp)> {
+    let (encoded, timestamp) = split_version(Family::RangeTombstone, key)?;
+    Ok((decode_key(Family::RangeTombstone, encoded)?, timestamp))
+}
+
+/// The span of a record of the range tombstone family.
+///
+/// # Errors
+/// `Damaged` or `NewerFormat`.
+pub fn tombstone_span(key: &[u8], record: &[u8]) -> Result<Span> {
+    Ok(Tombstone::decode(key, record)?.span())
+}
+
+impl TombstoneSet {
+    #[must_use]
+    pub const fn empty() -> Self {
+        Self { committed: TombstoneIndex::new(), intents: Vec::new(), later_writes: None }
+    }
+
+    /// Reads every tombstone that starts in `span`, which must be the range's whole span: no tombstone of a range
+    /// starts outside of it.
+    ///
+    /// # Errors
+    /// Engine errors and damage.
+    pub fn load(snapshot: &dyn Snapshot, span: &Span) -> Result<Self> {
+        let (mut committed, mut intents) = (Vec::new(), Vec::new());
+        for_each_tombstone(snapshot, span, |tombstone| {
+            match tombstone.intent()? {
+                Some(intent) => intents.push(intent),
+                None => committed.push(tombstone.committed(false)),
+            }
+            Ok(())
+        })?;
+        Ok(Self { committed: TombstoneIndex::of(committed), intents, later_writes: None })
+    }
+
+    /// Updates the set for a change of the range tombstone family. From then on, every record that is put into the write
+    /// family must be passed to [`Self::record_write`] before it is visible.
+    ///
+    /// # Errors
+    /// `Damaged` or `NewerFormat`; the set is then invalid.
+    pub fn apply(&mut self, key: &[u8], record: Option<&[u8]>) -> Result<()> {
+        let (start, timestamp) = decode_start(key)?;
+        let is_new = !self.committed.remove(&start, timestamp);
+        self.intents.retain(|it| (it.start_ts, &span_of(it).start) != (timestamp, &start));
+        if self.committed.is_empty() {
+            self.later_writes = None;
+        }
+        let Some(record) = record else { return Ok(()) };
+        let tombstone = Tombstone { start, timestamp, record: TombstoneRecord::decode(record)? };
+        if let Some(intent) = tombstone.intent()? {
+            let at = self.intents.partition_point(|it| span_of(it).start < tombstone.start);
+            self.intents.insert(at, intent);
+        } else {
+            self.committed.insert(tombstone.committed(is_new));
+            self.later_writes.get_or_insert_default();
+        }
+        Ok(())
+    }
+
+    /// Takes note of a record of the write family. A key that cannot be decoded is ignored: no read can return it.
+    pub fn record_write(&self, write_key: &[u8], record: &[u8]) {
+        if let Some(later_writes) = &self.later_writes
+            && WriteRecord::decode(record).ok().is_none_or(|record| record.kind.is_version())
+            && let Ok((encoded, version)) = split_version(Family::Write, write_key)
+            && let Ok(key) = decode_key(Family::Write, encoded)
+            && self.committed.greatest(|it| it.may_cover(&key, version).then_some(())).is_some()
+        {
+            later_writes.lock().unwrap_or_else(PoisonError::into_inner).add(&key, version);
+        }
+    }
+
+    /// The deletions of spans whose transactions are not resolved.
+    #[must_use]
+    pub fn intents(&self) -> &[LockRecord] {
+        &self.intents
+    }
+
+    /// The intent that deletes a key, if there is one.
+    #[must_use]
+    pub fn intent_over(&self, key: &[u8]) -> Option<&LockRecord> {
+        self.intents.iter().find(|intent| span_of(intent).contains(key))
+    }
+
+    /// The intents that overlap a span.
+    pub fn intents_over<'a>(&'a self, span: &'a Span) -> impl Iterator<Item = &'a LockRecord> {
+        self.intents.iter().filter(|intent| span_of(intent).overlaps(span))
+    }
+
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.committed.is_empty() && self.intents.is_empty()
+    }
+
+    /// True if any tombstone is newer than `timestamp`.
+    #[must_use]
+    pub fn any_after(&self, timestamp: Timestamp) -> bool {
+        self.committed.newest_timestamp() > Some(timestamp)
+    }
+
+    /// The newest timestamp at which any key of `span` was deleted.
+    #[must_use]
+    pub fn newest_over(&self, span: &Span) -> Option<Timestamp> {
+        let (start, end) = ((false, span.start.as_slice()), ordered_end(span));
+        let found = self
+            .committed
+            .greatest(|it| ((false, it.start) < end && start < it.end).then_some(it.newest));
+        found.map(|tombstone| tombstone.timestamp)
+    }
+
+    /// True if a read at `read_ts` does not see the version `commit_ts` of `key`.
+    #[must_use]
+    pub fn hides(&self, key: &[u8], commit_ts: Timestamp, read_ts: Timestamp) -> bool {
+        self.newest(key, read_ts).is_some_and(|deleted_at| commit_ts < deleted_at)
+    }
+
+    /// The newest timestamp, at or below `read_ts`, at which `key` was deleted.
+    #[must_use]
+    pub fn newest(&self, key: &[u8], read_ts: Timestamp) -> Option<Timestamp> {
+        self.newest_tombstone(key, read_ts).map(|tombstone| tombstone.timestamp)
+    }
+
+    /// The committed tombstones at or above a timestamp, by timestamp and start.
+    pub(crate) fn since(&self, timestamp: Timestamp) -> impl Iterator<Item = &CommittedTombstone> {
+        self.committed.since(timestamp)
+    }
+
+    /// The committed tombstones of a request above a timestamp.
+    pub(crate) fn of_request(
+        &self,
+        request_id: RequestId,
+        above: Timestamp,
+    ) -> impl Iterator<Item = &CommittedTombstone> {
+        self.committed.of_request(request_id, above)
+    }
+
+    fn newest_tombstone(&self, key: &[u8], read_ts: Timestamp) -> Option<&CommittedTombstone> {
+        self.committed.greatest(|it| it.may_cover(key, read_ts).then_some(it.newest.min(read_ts)))
+    }
+
+    /// Spans around `key` whose versions are all hidden from a read at `read_ts`: that of the newest tombstone, under
+    /// which the least was written, and that of the tombstone with the greatest `reach`.
+    fn hidden_spans<'a, R: Ord>(
+        &'a self,
+        key: &[u8],
+        read_ts: Timestamp,
+        reach: impl Fn(Extent<'a>) -> R,
+    ) -> [Option<Span>; 2] {
+        let Some(later_writes) = &self.later_writes else { return [None, None] };
+        let Some(newest) = self.newest_tombstone(key, read_ts) else { return [None, None] };
+        let widest = self.committed.greatest(|it| it.may_cover(key, read_ts).then(|| reach(it)));
+        let later_writes = later_writes.lock().unwrap_or_else(PoisonError::into_inner);
+        [Some(newest), widest].map(|tombstone| {
+            let tombstone = tombstone.filter(|it| it.is_tracked)?;
+            later_writes.unwritten(&tombstone.span, key, tombstone.timestamp)
+        })
+    }
+}
+
+/// The span of an intent of a [`TombstoneSet`].
+fn span_of(intent: &LockRecord) -> &Span {
+    intent.span.as_ref().expect("every intent of a tombstone has its span")
+}
+
+/// Calls `visit` with every stored tombstone that starts in `span`, in key order. Intents are among them.
+pub(crate) fn for_each_tombstone(
+    snapshot: &dyn Snapshot,
+    span: &Span,
+    mut visit: impl FnMut(Tombstone<'_>) -> Result<()>,
+) -> Result<()> {
+    let SpanBounds { lower, upper } = bounds(span);
+    let mut iter = snapshot.iterator(Family::RangeTombstone, &lower, &upper)?;
+    let mut valid = iter.seek_to_first()?;
+    while valid {
+        visit(Tombstone::decode(iter.key(), iter.value())?)?;
+        valid = iter.next()?;
+    }
+    Ok(())
+}
+
+/// The mutations that cut every tombstone of `span` in two at the split key of the range. They belong in the batch
+/// that applies the split.
+///
+/// # Errors
+/// Engine errors and damage.
+pub fn tombstones_for_split(
+    snapshot: &dyn Snapshot,
+    span: &Span,
+    split_key: &[u8],
+) -> Result<Vec<Mutation>> {
+    let mut mutations = Vec::new();
+    let left = Span { start: span.start.clone(), end: split_key.to_vec() };
+    for_each_tombstone(snapshot, &left, |tombstone| {
+        let end = tombstone.record.end;
+        if end.is_empty() || end > split_key {
+            let part = |start: &[u8], end: &[u8]| {
+                let key = versioned_key(start, tombstone.timestamp);
+                let record = TombstoneRecord { end, ..tombstone.record };
+                Mutation::put(Family::RangeTombstone, key, record.encode())
+            };
+            mutations.push(part(&tombstone.start, split_key));
+            mutations.push(part(split_key, end));
+        }
+        Ok(())
+    })?;
+    Ok(mutations)
+}
+
+#[cfg(test)]
+mod tests;
