@@ -128,6 +128,22 @@ fn loaded_keys_must_ascend_and_are_invisible_until_ingestion() {
 }
 
 #[test]
+fn a_deleted_span_does_not_include_its_end() {
+    for end in [&b"m"[..], b"m\0", b"a\0"] {
+        let dir = tempfile::tempdir().expect("a folder");
+        let engine = open_at(dir.path(), true);
+        put(&*engine, Family::Lock, b"a", b"inside");
+        put(&*engine, Family::Lock, end, b"outside");
+        // One file that ends with the end of the span, below level 0, whose files are never dropped.
+        engine.flush().expect("flush");
+        engine.compact(b"a", b"z").expect("compact");
+        engine.delete_span(Family::Lock, b"a", end).expect("delete_span");
+        assert_eq!(engine.get(Family::Lock, b"a").expect("get"), None);
+        assert_eq!(engine.get(Family::Lock, end).expect("get").as_deref(), Some(&b"outside"[..]));
+    }
+}
+
+#[test]
 fn a_deleted_span_frees_its_space_unless_a_snapshot_exists() {
     let dir = tempfile::tempdir().expect("a folder");
     let engine = open_at(dir.path(), true);

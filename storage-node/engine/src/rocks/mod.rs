@@ -297,9 +297,13 @@ impl Engine for RocksEngine {
         }
         let (db, handle) = (self.database.db(), self.database.handle(family));
         let may_drop = !self.has_snapshots() && self.database.may_compact(family);
-        if may_drop {
-            let drop_files =
-                || db.delete_file_in_range_cf(handle, start, end).map_err(self.database.errors());
+        let last = key_before(end);
+        if may_drop && start <= last.as_slice() {
+            // Unlike a range deletion, this call includes its end (`include_end` in RocksDB's `convenience.h`).
+            let drop_files = || {
+                db.delete_file_in_range_cf(handle, start, last.as_slice())
+                    .map_err(self.database.errors())
+            };
             self.retry_while_disk_full(drop_files)?;
         }
         let mut batch = WriteBatch::new();
@@ -412,6 +416,15 @@ impl Engine for RocksEngine {
         self.database.db().cancel_all_background_work(true);
         synced
     }
+}
+
+/// A key closely below `end`, which must not be empty. Most keys have no direct predecessor.
+fn key_before(end: &[u8]) -> Vec<u8> {
+    let mut key = end.to_vec();
+    if let Some(lower) = key.pop().and_then(|last| last.checked_sub(1)) {
+        key.extend_from_slice(&[lower, u8::MAX]);
+    }
+    key
 }
 
 /// The uncompressed size of keys and values, from the text of a family's aggregated table properties.
