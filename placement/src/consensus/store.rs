@@ -191,7 +191,7 @@ impl Store {
         let mut waits = false;
         loop {
             match self.db.write_opt(next, &options) {
-                Err(error) if is_full(&error) => {
+                Err(error) if is_full(error.as_ref()) => {
                     if !std::mem::replace(&mut waits, true) {
                         tracing::warn!(%error, "the database waits for free disk space");
                     }
@@ -332,10 +332,10 @@ pub(super) fn has_entry(store: &Store, log_id: &LogId) -> Result<bool, StoreErro
 }
 
 /// True if nothing was written because the disk is full. After a failed sync the contents of the disk are unknown.
-fn is_full(error: &rocksdb::Error) -> bool {
-    let words = error.as_ref();
-    let full = words.contains("No space left on device") || words.contains("Disk quota exceeded");
-    full && !words.contains("While fsync") && !words.contains("While fdatasync")
+/// A used-up quota does not count: RocksDB never recovers from it.
+fn is_full(words: &str) -> bool {
+    let is_sync = words.contains("While fsync") || words.contains("While fdatasync");
+    words.contains("No space left on device") && !is_sync
 }
 
 fn database_options() -> Options {
@@ -358,4 +358,16 @@ fn table_options() -> Options {
     options.set_write_buffer_size(WRITE_BUFFER_BYTES);
     options.set_compression_type(rocksdb::DBCompressionType::Lz4);
     options
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_errors_from_which_rocksdb_recovers_are_waited_out() {
+        assert!(is_full("IO error: No space left on device: While appending to file: /d/4.log"));
+        assert!(!is_full("IO error: No space left on device: While fdatasync: /d/4.log"));
+        assert!(!is_full("IO error: While appending to file: /d/4.log: Disk quota exceeded"));
+    }
 }

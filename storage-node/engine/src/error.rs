@@ -16,6 +16,9 @@ pub enum EngineError {
     /// Nothing was changed. Writes do not return this error: they wait for free space.
     #[error("the disk is full: {detail}; free some space")]
     Full { detail: String },
+    /// RocksDB recovers only from `ENOSPC`. After `EDQUOT` it refuses every write until it is opened again.
+    #[error("the disk quota is used up: {detail}; raise it or free some space, then start again")]
+    DiskQuota { detail: String },
     #[error("the engine in {path} is in use by another process; stop that one first")]
     Locked { path: PathBuf },
     #[error("the engine in {path} cannot be written: {detail}; make it writable for this user")]

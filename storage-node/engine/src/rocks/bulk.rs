@@ -1,7 +1,7 @@
 //! Bulk loading: sorted keys are written to table files, which are then ingested.
 
 use super::Database;
-use super::error::convert;
+use super::error::convert_external;
 use super::options::Tuning;
 use crate::{BulkLoader, EngineError, Family, Result};
 use rocksdb::{IngestExternalFileOptions, Options, SstFileWriter};
@@ -59,7 +59,7 @@ impl RocksBulkLoader {
         let writer =
             Writer::try_new(self.tuning.family(family), |options| -> Result<RawWriter<'_>> {
                 let writer = SstFileWriter::create(options);
-                writer.open(&path).map_err(convert)?;
+                writer.open(&path).map_err(convert_external)?;
                 Ok(writer)
             })?;
         let load = &mut self.families[family.index()];
@@ -72,7 +72,7 @@ impl RocksBulkLoader {
 impl FamilyLoad {
     fn finish_file(&mut self) -> Result<()> {
         let Some(mut writer) = self.writer.take() else { return Ok(()) };
-        writer.with_dependent_mut(|_, writer| writer.finish()).map_err(convert)
+        writer.with_dependent_mut(|_, writer| writer.finish()).map_err(convert_external)
     }
 }
 
@@ -92,7 +92,7 @@ impl BulkLoader for RocksBulkLoader {
         }
         let load = &mut self.families[family.index()];
         let writer = load.writer.as_mut().expect("a file was started above");
-        writer.with_dependent_mut(|_, writer| writer.put(key, value)).map_err(convert)?;
+        writer.with_dependent_mut(|_, writer| writer.put(key, value)).map_err(convert_external)?;
         load.last_key.clear();
         load.last_key.extend_from_slice(key);
         self.bytes += (key.len() + value.len()) as u64;

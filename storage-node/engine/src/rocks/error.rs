@@ -10,11 +10,23 @@ pub(super) fn convert(error: rocksdb::Error) -> EngineError {
     classify(kind, error.into_string())
 }
 
+/// Converts an error of a file outside the database, which can be written again whatever the space was short of.
+pub(super) fn convert_external(error: rocksdb::Error) -> EngineError {
+    match convert(error) {
+        EngineError::DiskQuota { detail } => EngineError::Full { detail },
+        other => other,
+    }
+}
+
 fn classify(kind: ErrorKind, detail: String) -> EngineError {
-    let full = detail.contains("No space left on device") || detail.contains("Disk quota exceeded");
     // After a failed sync the contents of the disk are unknown, even if the reason is a full disk.
-    if full && !detail.contains("While fsync") && !detail.contains("While fdatasync") {
+    let is_sync = detail.contains("While fsync") || detail.contains("While fdatasync");
+    if !is_sync && detail.contains("No space left on device") {
         return EngineError::Full { detail };
+    }
+    // `IOError` in RocksDB's `env/io_posix.cc` marks only `ENOSPC` as an error from which it recovers.
+    if !is_sync && detail.contains("Disk quota exceeded") {
+        return EngineError::DiskQuota { detail };
     }
     match kind {
         ErrorKind::Corruption => EngineError::Corruption { detail },
@@ -52,6 +64,13 @@ fn classify_open(path: &Path, kind: ErrorKind, detail: String) -> EngineError {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_used_up_quota_is_fatal_and_names_its_cause() {
+        let detail = "IO error: While appending to file: /d/000004.log: Disk quota exceeded";
+        let error = classify(ErrorKind::IOError, detail.to_owned());
+        assert!(error.is_fatal() && error.to_string().starts_with("the disk quota is used up"));
+    }
 
     #[test]
     fn errors_while_opening_are_classified() {
