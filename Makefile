@@ -65,6 +65,7 @@ package: setup ## Write an archive, a Debian package and the Python packages to 
 
 verify: setup-test ## Check format, lints and types
 	$(CARGO) fmt --all --check
+	$(CARGO) fmt --check --manifest-path tests/fuzz/Cargo.toml
 	deploy/lint.sh $(OR_SKIPPED)
 	$(RUN_CARGO) clippy --workspace --all-targets --locked -- -D warnings
 
@@ -75,7 +76,7 @@ test: verify ## Those, and the tests of whole clusters and of the Python client
 	@$(RUN_TESTS) short
 	@$(RUN_TESTS) python $(OR_SKIPPED)
 
-LONG_PARTS := remaining chaos-transactions chaos-keys rounds load blackbox openapi model sim upgrade packages install \
+LONG_PARTS := remaining chaos-transactions chaos-keys rounds load blackbox openapi model sim fuzz upgrade packages install \
 	compose systemd
 test-long: setup-test ## The remaining tests and the long forms; PART=name runs one part of at most 30 minutes
 	@for part in $(or $(PART),$(LONG_PARTS)); do $(RUN_TESTS) "$$part" $(OR_SKIPPED); done

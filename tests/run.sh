@@ -106,6 +106,7 @@ case $part in
         RANGEDB_SIM_RANGES=100000 deploy/cargo.sh test --locked --release -p rangedb-planner --test simulation -- --nocapture
         deploy/cargo.sh test --locked --release -p rangedb-replica -p rangedb-multiraft --lib sim::
         ;;
+    fuzz) tests/fuzz/run.sh "$@" ;;
     upgrade)
         RANGEDB_PREVIOUS_BIN_DIR=$(deploy/build-commit.sh c098985)
         export RANGEDB_PREVIOUS_BIN_DIR

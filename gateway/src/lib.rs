@@ -38,3 +38,5 @@ pub use api::grpc::SEEN_VERSION_METADATA;
 pub use api::rest::parse_rest_input;
 pub use server::{Server, ShutdownError, StartError, start, start_at, start_within};
 pub use settings::{InvalidSetting, Settings};
+#[doc(hidden)]
+pub use transaction::sign_token_again;

@@ -115,7 +115,12 @@ fn every_dependency_is_justified() {
     let manifest = repository.text("Cargo.toml");
     let page = repository.text(rules::dependencies::PAGE);
     let mut findings = rules::dependencies::check_page(&manifest, &page);
-    for member in repository.texts_named("Cargo.toml") {
+    // The fuzz package is not a member.
+    for member in repository
+        .texts_named("Cargo.toml")
+        .into_iter()
+        .filter(|it| it.path != "tests/fuzz/Cargo.toml")
+    {
         findings.extend(rules::dependencies::check_member(&member));
     }
     report(findings);

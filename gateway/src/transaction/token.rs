@@ -139,6 +139,13 @@ impl TokenSigner {
     }
 }
 
+/// Verifies a token with a secret, and returns the token of the state that it holds. For fuzzing and property tests.
+#[must_use]
+pub fn sign_token_again(secret: &[u8], token: &[u8]) -> Option<Bytes> {
+    let key = hmac::Key::new(hmac::HMAC_SHA256, secret);
+    verified(&key, token).map(|token| signed(&key, &token))
+}
+
 fn signed(key: &hmac::Key, token: &Token) -> Bytes {
     let state = token.pessimistic.clone().unwrap_or_default();
     let spans = state.spans.as_slice().iter().cloned();
