@@ -29,7 +29,7 @@ pub const PIPELINE_OPERATIONS_MAX: usize = 16_384;
 const TRANSACTION_FIELDS_MAX: usize = 1_000_100;
 const CALL_FIELDS_MAX: usize = 20_000;
 
-const LIST_LIMITS: [ListLimits; 6] = [
+const LIST_LIMITS: [ListLimits; 9] = [
     ListLimits {
         message: "PipelineRequest",
         fields_max: PIPELINE_OPERATIONS_MAX,
@@ -37,30 +37,13 @@ const LIST_LIMITS: [ListLimits; 6] = [
         path: &[1, 6],
         nested_max: 500_000,
     },
-    ListLimits {
-        message: "BatchGetRequest",
-        fields_max: CALL_FIELDS_MAX,
-        path: &[],
-        nested_max: 0,
-    },
-    ListLimits {
-        message: "ConditionalRequest",
-        fields_max: CALL_FIELDS_MAX,
-        path: &[],
-        nested_max: 0,
-    },
-    ListLimits {
-        message: "BatchRequest",
-        fields_max: TRANSACTION_FIELDS_MAX,
-        path: &[],
-        nested_max: 0,
-    },
-    ListLimits {
-        message: "AcquireRequest",
-        fields_max: TRANSACTION_FIELDS_MAX,
-        path: &[],
-        nested_max: 0,
-    },
+    ListLimits::flat("BatchGetRequest", CALL_FIELDS_MAX),
+    ListLimits::flat("ConditionalRequest", CALL_FIELDS_MAX),
+    ListLimits::flat("PutUserRequest", CALL_FIELDS_MAX),
+    ListLimits::flat("PutRoleRequest", CALL_FIELDS_MAX),
+    ListLimits::flat("CreateApiKeyRequest", CALL_FIELDS_MAX),
+    ListLimits::flat("BatchRequest", TRANSACTION_FIELDS_MAX),
+    ListLimits::flat("AcquireRequest", TRANSACTION_FIELDS_MAX),
     ListLimits {
         message: "CommitRequest",
         fields_max: TRANSACTION_FIELDS_MAX,
@@ -120,6 +103,10 @@ impl<U: Message + Name + Default> Decoder for BoundedDecoder<U> {
 }
 
 impl ListLimits {
+    const fn flat(message: &'static str, fields_max: usize) -> Self {
+        Self { message, fields_max, path: &[], nested_max: 0 }
+    }
+
     fn check(&self, message: &[u8]) -> Result<(), Status> {
         let (mut fields, mut nested) = (0, 0);
         for (number, content) in Fields(message) {
