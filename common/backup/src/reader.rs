@@ -19,15 +19,26 @@ pub fn data_files(
     let (archive, version, span) = (archive.clone(), Timestamp(backup.version), span.clone());
     let mut parts = backup.parts();
     parts.retain(|(_, part)| part.overlaps(&span));
-    let indexes = stream::iter(parts).then(move |(part, _)| {
+    let indexes = stream::iter(parts).then(move |(part, span)| {
         let archive = archive.clone();
-        async move { archive.read::<Index>(&layout::index(version, part)).await }
+        async move { read_index(&archive, &layout::index(version, part), &span).await }
     });
     let files = indexes.map_ok(|index| stream::iter(index.files).map(Ok)).try_flatten();
-    let is_needed = move |file: &DataFile| {
-        ready(span.overlaps(&Span { start: file.start.clone(), end: file.end.clone() }))
-    };
-    files.try_filter(is_needed).boxed()
+    files.try_filter(move |file| ready(span.overlaps(&span_of(file)))).boxed()
+}
+
+/// Readers join the files of backups by key, so files out of order would bring back replaced values.
+async fn read_index(archive: &Archive, name: &str, part: &Span) -> Result<Index> {
+    let index: Index = archive.read(name).await?;
+    let is_inside = |file: &DataFile| file.start < file.end && part.covers(&span_of(file));
+    if index.files.iter().all(is_inside) && index.files.is_sorted_by(|a, b| a.end <= b.start) {
+        return Ok(index);
+    }
+    Err(Error::Damaged { file: archive.shown(name), why: "its files are out of order" })
+}
+
+fn span_of(file: &DataFile) -> Span {
+    Span { start: file.start.clone(), end: file.end.clone() }
 }
 
 /// The entries of a data file that lie in a span.
@@ -36,7 +47,10 @@ pub fn data_files(
 /// The file is missing or damaged; those of the store.
 pub async fn read_data(archive: &Archive, file: &DataFile, span: &Span) -> Result<Vec<Entry>> {
     let Entries { mut entries } = archive.read(&file.name).await?;
-    if entries.len() as u64 != file.entries || !entries.is_sorted_by(|a, b| a.key < b.key) {
+    let listed = span_of(file);
+    let is_ordered = entries.is_sorted_by(|a, b| a.key < b.key)
+        && entries.iter().all(|entry| listed.contains(&entry.key));
+    if entries.len() as u64 != file.entries || !is_ordered {
         let file = archive.shown(&file.name);
         return Err(Error::Damaged { file, why: "it does not match its index" });
     }

@@ -62,7 +62,10 @@ fn files() -> Vec<(String, Vec<u8>)> {
 
 fn seeds() -> Vec<Vec<u8>> {
     let contents = (0_u8..).zip(files()).map(|(at, (_, content))| [&[at], &content[..]].concat());
-    contents.chain([[&[WHOLE_FILE], &envelope("CLUSTER", &[])[..]].concat()]).collect()
+    let whole = [&[WHOLE_FILE], &envelope("CLUSTER", &[])[..]].concat();
+    let listed_twice = [&[1], &files()[1].1.repeat(2)[..]].concat();
+    let outside_of_its_part = [&[2], &list(&[put("a", 1), put("x", 2)])[..]].concat();
+    contents.chain([whole, listed_twice, outside_of_its_part]).collect()
 }
 
 fn envelope(name: &str, content: &[u8]) -> Vec<u8> {
