@@ -69,3 +69,13 @@ fn a_changed_backup_is_refused_or_can_be_restored() {
 fn only_valid_tokens_are_accepted() {
     check(&checks::tokens::SUBJECT, 1_000);
 }
+
+#[test]
+fn rest_refuses_any_input_by_a_short_document() {
+    check(&checks::rest_json::SUBJECT, 300);
+}
+
+#[test]
+fn whatever_is_imported_can_be_exported_and_imported_again() {
+    check(&checks::imports::SUBJECT, 300);
+}

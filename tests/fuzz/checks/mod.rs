@@ -6,7 +6,9 @@
 pub mod authority;
 pub mod backup_files;
 pub mod codec;
+pub mod imports;
 pub mod records;
+pub mod rest_json;
 pub mod tokens;
 
 /// The parsers of one kind of input.
@@ -20,6 +22,13 @@ pub struct Subject {
 
 /// The longest text with which an input may be refused.
 const ERROR_BYTES_MAX: usize = 4 << 10;
+
+/// Repeats the byte at a place that `choice` selects, so that an error which quotes its input becomes too long.
+fn stretched(input: &[u8], choice: u8) -> Vec<u8> {
+    let (before, after) = input.split_at(usize::from(choice) % input.len().max(1));
+    let run = after.first().map_or_else(Vec::new, |byte| vec![*byte; ERROR_BYTES_MAX]);
+    [before, &run, after].concat()
+}
 
 fn block_on<T>(future: impl Future<Output = T>) -> T {
     thread_local! {

@@ -80,6 +80,7 @@ fn check(input: &[u8]) {
         check_user_token(&input[..at], &input[at + 1..]);
     }
     check_transaction_token(input);
+    super::rest_json::check_refusals(format!("cursor={}", BASE64.encode(input)).as_bytes());
 }
 
 /// Even with a valid signature, only claims that a plain reading confirms are accepted.
