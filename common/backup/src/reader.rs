@@ -9,6 +9,9 @@ use futures::future::ready;
 use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 use rangedb_types::{Span, Timestamp};
 
+/// Longer than every name of a data file. Errors repeat the name.
+const NAME_BYTES_MAX: usize = 128;
+
 /// The data files of a backup that may have keys of a span, in key order. The stream goes on after an error.
 #[must_use]
 pub fn data_files(
@@ -30,11 +33,13 @@ pub fn data_files(
 /// Readers join the files of backups by key, so files out of order would bring back replaced values.
 async fn read_index(archive: &Archive, name: &str, part: &Span) -> Result<Index> {
     let index: Index = archive.read(name).await?;
-    let is_inside = |file: &DataFile| file.start < file.end && part.covers(&span_of(file));
-    if index.files.iter().all(is_inside) && index.files.is_sorted_by(|a, b| a.end <= b.start) {
+    let is_valid = |file: &DataFile| {
+        file.name.len() <= NAME_BYTES_MAX && file.start < file.end && part.covers(&span_of(file))
+    };
+    if index.files.iter().all(is_valid) && index.files.is_sorted_by(|a, b| a.end <= b.start) {
         return Ok(index);
     }
-    Err(Error::Damaged { file: archive.shown(name), why: "its files are out of order" })
+    Err(Error::Damaged { file: archive.shown(name), why: "its files are invalid or out of order" })
 }
 
 fn span_of(file: &DataFile) -> Span {

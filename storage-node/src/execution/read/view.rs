@@ -62,8 +62,8 @@ impl RangeSnapshot {
             .map(Some)
     }
 
-    /// Takes a snapshot of one replica, whether it leads or not. Its bounds and its applied index are read from
-    /// the same snapshot. `None` if the snapshot holds no state of this replica, or a damaged one.
+    /// Takes a snapshot of one replica, whether it leads or not. Its bounds and its applied index are read from the same
+    /// snapshot. `None` if the snapshot holds no state of this replica, or a damaged one.
     pub fn of_replica(
         engine: &dyn Engine,
         replica: &dyn LocalReplica,
