@@ -9,6 +9,7 @@ use crate::formats::{Lines, Object, Objects, excerpt};
 use crate::user_file;
 use bytes::Bytes;
 use rangedb_client::{Client, Conditional, Error, Operations, Version};
+use rangedb_json::WriteOp;
 use rangedb_types::limits::BATCH_BYTES_MAX;
 use std::collections::HashMap;
 use std::ffi::OsString;
@@ -149,18 +150,11 @@ fn parse(input: impl Read + Send + 'static) -> Result<Vec<Write>, Failure> {
 }
 
 fn write_of(object: &Object) -> Result<Write, String> {
-    object.check_fields(&["op"])?;
-    let op = object.text("op")?.ok_or("missing field `op`")?;
-    let key = object.bytes("key")?.ok_or("either `key` or `key_base64` is required")?;
-    let (value, ttl) = (object.bytes("value")?, object.ttl()?);
-    match (op.to_ascii_lowercase().as_str(), value) {
-        ("put", Some(value)) => Ok(Write { key, value: Some(value), ttl }),
-        ("put", None) => Err("a put needs `value` or `value_base64`".to_owned()),
-        ("delete", None) if ttl.is_none() => Ok(Write { key, value: None, ttl: None }),
-        ("delete", _) => Err("a delete has no value and no `ttl_ms`".to_owned()),
-        _ => {
-            Err(format!("unknown variant `{}`, expected `put` or `delete`", excerpt(op.as_bytes())))
-        }
+    let rangedb_json::Write { key, op } = object.to_write()?;
+    match op {
+        WriteOp::Put { value, ttl } => Ok(Write { key, value: Some(value), ttl }),
+        WriteOp::Delete => Ok(Write { key, value: None, ttl: None }),
+        WriteOp::Check => Err("`op` is `put` or `delete`; only REST has `check`".to_owned()),
     }
 }
 
@@ -206,8 +200,8 @@ mod tests {
     fn errors_contain_the_line_number() {
         for (line, words) in [
             (r#"{"op":"put","key":"k"}"#, "line 2: a put needs `value`"),
-            (r#"{"op":"delete","key":"k","value":"v"}"#, "line 2: a delete has no value"),
-            (r#"{"op":"delete","key":"k","ttl_ms":1}"#, "line 2: a delete has no value"),
+            (r#"{"op":"delete","key":"k","value":"v"}"#, "line 2: only a put has a value"),
+            (r#"{"op":"delete","key":"k","ttl_ms":1}"#, "line 2: only a put has a time to live"),
             (r#"{"op":"put","key":"k","value":"v","ttl_ms":0}"#, "line 2: `ttl_ms` must be"),
             (r#"{"op":"move","key":"k"}"#, "line 2: unknown variant"),
             (r#"{"op":"delete"}"#, "line 2: either `key`"),

@@ -112,6 +112,23 @@ impl Object {
         ttl([text(TTL_NAMES[0])?.map(str::as_bytes), text(TTL_NAMES[1])?.map(str::as_bytes)])
     }
 
+    /// The object as a write of a batch, which is what REST accepts but for the letter case and the form of numbers.
+    pub fn to_write(&self) -> Result<rangedb_json::Write, String> {
+        self.check_fields(&["op"])?;
+        let mut members = Vec::new();
+        members.extend(self.raw("op")?.map(|op| ("op", op.to_ascii_lowercase())));
+        for name in Self::RECORD_FIELDS.into_iter().filter(|name| !TTL_NAMES.contains(name)) {
+            members.extend(self.raw(name)?.map(|json| (name, json.to_owned())));
+        }
+        members.extend(self.ttl()?.map(|ttl| (TTL_NAMES[0], ttl.as_millis().to_string())));
+        let text = json_object(members.into_iter().map(|(name, json)| (name, json.into_bytes())));
+        let write: rangedb_json::WriteJson = rangedb_json::from_slice(&text).map_err(|error| {
+            // The position is not one of the file.
+            error.to_string().split(" at line ").next().unwrap_or_default().to_owned()
+        })?;
+        write.into_write().map_err(|invalid| invalid.message)
+    }
+
     /// The whole object without white space.
     pub(super) fn to_json(&self) -> Vec<u8> {
         let members = self.members.iter();
