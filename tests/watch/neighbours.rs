@@ -11,7 +11,12 @@ use rangedb_tests::{admin, wait};
 /// Checks that only `logs/` has lost this version.
 async fn check_history(client: &Client, version: Version) -> Result<()> {
     ensure!(is_too_old(&client.get_at("logs/1", version).await));
-    ensure!(is_too_old(&client.watch(WatchQuery::all().after(version)).await));
+    // A range that answers late refuses the watch after its first response.
+    let refused = async || {
+        ensure!(is_too_old(&client.watch(WatchQuery::all().after(version)).await));
+        Ok(())
+    };
+    wait::until("the watch is refused at once", LIMIT, refused).await?;
     for key in ["a/1", "orders/1"] {
         let old = client.get_at(key, version).await?;
         ensure!(old.is_some_and(|old| old.value == "old"), "{key}");

@@ -173,6 +173,7 @@ impl Watcher {
         };
         watcher.subscribe(deadline).await?;
         watcher.read_past(deadline).await?;
+        watcher.read_other_ranges(version, deadline).await?;
         // The client knows from the first response on from where it has to go on.
         let first = WatchResponse { changes: Vec::new(), version: version.0 };
         watcher.responses.push_front(first);
@@ -196,12 +197,15 @@ impl Watcher {
         };
         self.parts = subscriptions.into_iter().map(part).collect();
         self.is_live = false;
-        let until = reached.unwrap_or_default();
+        self.catch_up_to(reached.unwrap_or_default());
+        Ok(())
+    }
+
+    fn catch_up_to(&mut self, until: Timestamp) {
         self.catch_up = (until > self.version).then(|| {
             let (dispatcher, span) = (Arc::clone(&self.hub.dispatcher), self.options.span.clone());
             (HistoryReader::new(dispatcher, span, self.version, PAGE_BYTES, false), until)
         });
-        Ok(())
     }
 
     /// Reads the first page of the past, so that a version that is too old is refused at once.
@@ -223,6 +227,32 @@ impl Watcher {
                     tokio::time::sleep(pause).await;
                 }
                 Ok(()) => return Ok(()),
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads on until every range has accepted the first version, because the first page comes from one of them. A range
+    /// that takes too long refuses it after the first response.
+    async fn read_other_ranges(
+        &mut self,
+        first: Timestamp,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        let now = Instant::now();
+        let end = now + TURN_MAX.min(deadline.saturating_duration_since(now) / 2);
+        while self.version == first
+            && let Some(until) = self.catch_up.as_ref().map(|(_, until)| *until)
+        {
+            match timeout_at(end, self.read_page()).await {
+                Ok(Ok(())) => {}
+                Ok(Err(failure)) if is_temporary(&failure) => break,
+                Ok(Err(failure)) => return Err(failure),
+                Err(_) => {
+                    // A reader that was cancelled has lost its position.
+                    self.catch_up_to(until);
+                    break;
+                }
             }
         }
         Ok(())
