@@ -79,6 +79,8 @@ async fn wait_for_takeover(client: &Client, stalled: u64) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_whose_disk_does_not_respond_loses_its_quiescent_ranges() -> Result<()> {
     let (cluster, client) = InProcessCluster::start_split_at(1, &["m"]).await?;
+    // The gateway learns the leader that it has to leave.
+    client.put("z", "old").await?;
     let (node_id, address) = quiescent_leader(&client).await?;
     let node = cluster.nodes.iter().find(|node| node.address() == address).context("it is ours")?;
     node.disk.set_sync(SyncBehaviour::Blocked);

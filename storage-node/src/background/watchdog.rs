@@ -57,12 +57,13 @@ pub struct Stall {
 struct ProgressHistory(BTreeMap<WatchedThread, (Option<u64>, Duration)>);
 
 impl ProgressHistory {
-    /// Records one check. `None`: the thread need not make progress now.
-    fn record(&mut self, thread: WatchedThread, steps: Option<u64>) {
+    /// Records one check, and returns the time without progress. `None`: the thread need not make progress now.
+    fn record(&mut self, thread: WatchedThread, steps: Option<u64>) -> Duration {
         let (before, length) = self.0.entry(thread).or_default();
         let is_unchanged = steps.is_some() && steps == *before;
         *length = if is_unchanged { *length + CHECK_INTERVAL } else { Duration::ZERO };
         *before = steps;
+        *length
     }
 
     fn stalls(&self, length_min: Duration) -> impl Iterator<Item = Stall> {
@@ -90,30 +91,29 @@ impl Watchdog {
         let mut history = ProgressHistory::default();
         let mut until_transfer = Duration::ZERO;
         while stop.run_until_cancelled(tokio::time::sleep(CHECK_INTERVAL)).await.is_some() {
+            self.record_progress(&mut history, pause_after);
             let is_log_full = self.log.is_waiting_for_space();
-            self.record_progress(&mut history, is_log_full);
-            let longest = history.stalls(pause_after).max_by_key(|stall| stall.length);
+            let counts = |it: &Stall| !(is_log_full && matches!(it.thread, WatchedThread::Raft(_)));
+            let longest = history.stalls(pause_after).filter(counts).max_by_key(|it| it.length);
             self.outbox.set_heartbeats_paused(is_log_full || longest.is_some());
             let stall = longest.filter(|stall| stall.length >= 2 * pause_after);
             self.publish(stall);
             until_transfer = until_transfer.saturating_sub(CHECK_INTERVAL);
             if stall.is_some() && until_transfer.is_zero() {
                 until_transfer = TRANSFER_INTERVAL;
-                let raft_threads = history.stalls(pause_after).filter_map(|it| match it.thread {
-                    WatchedThread::Raft(index) => Some(index),
-                    _ => None,
-                });
-                self.store.transfer_leaders_from_stalled_node(&raft_threads.collect::<Vec<_>>());
+                self.store.transfer_leaders_from_stalled_node();
             }
         }
     }
 
-    fn record_progress(&self, history: &mut ProgressHistory, is_log_full: bool) {
+    fn record_progress(&self, history: &mut ProgressHistory, pause_after: Duration) {
         // RocksDB also holds writes back when its compactions have no space.
         let is_disk_full = self.store.own_disk().state() >= DiskState::Full;
         let retries = self.engine.full_disk_retries();
         for (index, (raft, apply)) in self.store.thread_steps().into_iter().enumerate() {
-            history.record(WatchedThread::Raft(index), (!is_log_full).then_some(raft));
+            let length = history.record(WatchedThread::Raft(index), Some(raft));
+            // Also while it waits for disk space: then too, other nodes take over.
+            self.store.set_raft_thread_stalled(index, length >= pause_after);
             let apply = (!is_disk_full).then_some(apply.wrapping_add(retries));
             history.record(WatchedThread::Apply(index), apply);
         }

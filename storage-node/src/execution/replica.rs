@@ -34,6 +34,10 @@ pub trait LocalReplica: Send + Sync {
     fn descriptor(&self) -> Arc<RangeDescriptor>;
     fn leader(&self) -> Option<Replica>;
 
+    fn is_stalled(&self) -> bool {
+        false
+    }
+
     /// Present only while this replica leads and has applied the first entry of its term, so that
     /// everything acknowledged by earlier leaders is in the engine.
     fn leadership(&self) -> Option<Leadership>;
@@ -104,6 +108,10 @@ impl LocalReplica for ReplicaHandle {
 
     fn leader(&self) -> Option<Replica> {
         ReplicaHandle::leader(self)
+    }
+
+    fn is_stalled(&self) -> bool {
+        ReplicaHandle::is_stalled(self)
     }
 
     fn leadership(&self) -> Option<Leadership> {

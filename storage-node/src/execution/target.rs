@@ -43,6 +43,10 @@ pub fn resolve_target(
 ) -> Result<Target, RequestError> {
     let replica = replicas.replica(range_id).ok_or(RequestError::RangeNotFound(range_id))?;
     let descriptor = replica.descriptor();
+    // It cannot learn of its successor, and any other answer would keep the gateway here.
+    if replica.is_stalled() {
+        return Err(RequestError::NotLeader { leader: None, range: descriptor });
+    }
     if descriptor.epoch.version != epoch.version {
         return Err(RequestError::EpochMismatch { ranges: replicas.overlapping(&span()) });
     }

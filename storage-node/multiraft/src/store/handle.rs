@@ -175,6 +175,12 @@ impl ReplicaHandle {
         Arc::clone(&self.published.read().descriptor)
     }
 
+    /// True while the replica's Raft thread is stalled: others may lead, whatever it has published.
+    #[must_use]
+    pub fn is_stalled(&self) -> bool {
+        self.raft_thread.is_stalled.load(Ordering::Relaxed)
+    }
+
     /// The leader as this replica knows it.
     #[must_use]
     pub fn leader(&self) -> Option<Replica> {

@@ -1,7 +1,7 @@
 //! Whether the threads of the store make progress, and the transfer of leaderships while one does not. Must not know:
 //! when a thread counts as stalled.
 
-use super::{Store, thread_index};
+use super::Store;
 use rangedb_types::{DiskState, ReplicaRole};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -38,16 +38,20 @@ impl Store {
         self.shared.settings.replica.election_timeout()
     }
 
+    /// Records whether a Raft thread is stalled, for [`super::ReplicaHandle::is_stalled`].
+    pub fn set_raft_thread_stalled(&self, index: usize, is_stalled: bool) {
+        self.raft_threads[index].is_stalled.store(is_stalled, Ordering::Relaxed);
+    }
+
     /// Transfers leaderships to voters that have caught up, and whose nodes are not stalled. Leaves out the ranges of
-    /// these Raft threads, which would execute the transfers only when they are no longer needed.
-    pub fn transfer_leaders_from_stalled_node(&self, stalled_raft_threads: &[usize]) {
+    /// stalled Raft threads, which would execute the transfers only when they are no longer needed.
+    pub fn transfer_leaders_from_stalled_node(&self) {
         let (now, limit) = (self.now(), self.election_timeout());
         let mut working = self.shared.peers.activity();
         working.retain(|peer| now.since(peer.at) <= limit);
         for status in self.statuses().iter().filter(|status| status.is_leader) {
             let range = &status.descriptor;
-            if stalled_raft_threads.contains(&thread_index(range.range_id, self.raft_threads.len()))
-            {
+            if self.raft_thread(range.range_id).is_stalled.load(Ordering::Relaxed) {
                 continue;
             }
             let candidates = range.replicas.iter().filter(|member| {

@@ -12,7 +12,7 @@ use rangedb_replica::apply::Applier;
 use rangedb_service::memory::{ByteBudget, Reservation};
 use rangedb_types::{RangeDescriptor, RangeId, ReplicaId};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 /// Maximum number of tasks that may wait for one thread before tasks from outside the store are rejected.
 const INBOX_TASKS_MAX: usize = 100_000;
@@ -111,13 +111,15 @@ pub struct RaftTaskSender {
     waiting: Arc<AtomicUsize>,
     /// The budget for messages from other nodes.
     inbox: ByteBudget,
+    /// The thread has taken no step for longer than an election timeout.
+    pub(super) is_stalled: Arc<AtomicBool>,
 }
 
 impl RaftTaskSender {
     #[must_use]
     pub fn new(sender: Sender<RaftTask>, inbox_bytes: u64) -> Self {
         let inbox = ByteBudget::new(inbox_bytes);
-        Self { sender, waiting: Arc::new(AtomicUsize::new(0)), inbox }
+        Self { sender, waiting: Arc::new(AtomicUsize::new(0)), inbox, is_stalled: Arc::default() }
     }
 
     /// Sends a message from another node. False if the budget is exhausted; Raft sends the message again.
