@@ -1,13 +1,13 @@
 //! What a new cluster gets from a backup besides keys.
 
-use crate::commands::{Administrator, folder_of, key_option, smallest, start_secured};
+use crate::commands::{Administrator, JOB_ERRORS, folder_of, key_option, smallest, start_secured};
 use crate::state::{compare, fill};
 use anyhow::{Result, ensure};
 use rangedb_client::RangeQuery;
 use rangedb_proto::internal::v1::RaiseTimestampsRequest;
 use rangedb_proto::internal::v1::placement_backups_client::PlacementBackupsClient;
 use rangedb_proto::v1::{DeleteApiKeyRequest, ListApiKeysRequest};
-use rangedb_tests::logs::PEER_LOST;
+use rangedb_tests::logs::{PEER_LOST, UNDER_FAULTS};
 use rangedb_tests::processes::READY_LIMIT;
 use rangedb_tests::{ProcessCluster, wait};
 use rangedb_types::Timestamp;
@@ -93,7 +93,6 @@ async fn a_restore_has_the_metadata_of_its_moment() -> Result<()> {
     let (source, admin) = start_secured(1).await?;
     let (client, caller) = (source.client().await?, source.caller(0).await?);
     let place = format!("{} {}", folder_of(&source), key_option(&source, "5")?);
-    caller.create_role("reader", &[("read", b"bulk/")]).await?;
     let (revoked, _) = caller.create_api_key(&["reader"]).await?;
     admin.run("keyspaces set bulk/ --bytes-max 1MiB --evict lru").await?;
     let schedule = admin.run(&format!("backup schedule {place} --log")).await?;
@@ -145,4 +144,33 @@ async fn a_restored_rule_evicts_no_keys_that_it_did_not_apply_to() -> Result<()>
     ensure!(keyspaces[0]["prefix"] == "other/", "{keyspaces}");
     ensure!(client.count(RangeQuery::prefix("bulk/")).await? == 400);
     cluster.finish(&[]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_change_of_the_metadata_outlasts_the_gateway_that_has_seen_it() -> Result<()> {
+    let mut source = ProcessCluster::start(smallest()).await?;
+    let (admin, url) = (Administrator::of(&source.endpoints()), folder_of(&source));
+    admin.run("keyspaces set bulk/ --bytes-max 1MiB --evict lru").await?;
+    let schedule = admin.run(&format!("backup schedule {url} --log")).await?;
+    admin.wait_for_job(&schedule, |job| job["version"].is_string()).await?;
+    admin.run("keyspaces remove bulk/").await?;
+    // The log is three seconds behind, so it does not have the change yet.
+    source.gateways[0].kill()?;
+    source.gateways[0].start()?;
+    source.wait_until_ready().await?;
+    admin.run("keyspaces set other/ --ttl-default 1h").await?;
+    let client = source.client().await?;
+    fill(&client, 400).await?;
+    let moment = client.put("last", "key").await?;
+    admin.wait_until_restorable(moment).await?;
+
+    let target = ProcessCluster::start(smallest()).await?;
+    let admin = Administrator::of(&target.endpoints());
+    let job = admin.run(&format!("backup restore {url} --metadata")).await?;
+    let keyspaces = admin.run("keyspaces list").await?;
+    ensure!(keyspaces[0]["prefix"] == "other/", "{keyspaces}");
+    ensure!(!job["message"].to_string().contains("not restored"), "{job}");
+    ensure!(compare((&client, "bulk/", moment), (&target.client().await?, "bulk/")).await? == 400);
+    target.finish(&[]).await?;
+    source.finish(&[UNDER_FAULTS, JOB_ERRORS].concat()).await
 }
