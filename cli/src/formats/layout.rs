@@ -284,13 +284,14 @@ impl Sample<'_> {
         };
         let has_space = |row: &Row| row.cells[0].text.contains(&b' ');
         let is_set_off = first.next_line < second.line;
-        let is_prose = has_space(first) && !has_space(second);
-        let is_comment = |row: &Row| row.cells[0].text.starts_with(b"# ");
+        let has_capital = |row: &Row| row.cells[0].text.first().is_some_and(u8::is_ascii_uppercase);
+        let is_prose = (has_space(first) && !has_space(second))
+            || (has_capital(first) && !has_capital(second));
         let is_title = match first.width() {
             1 => is_set_off || (is_prose && second.width() > 1),
             _ => is_set_off && is_prose,
         };
-        if is_title || is_comment(first) {
+        if is_title || first.cells[0].text.starts_with(b"# ") {
             let why = format!(
                 "`{shown}` may be a title or a key; use --skip-lines {} or --header no",
                 second.line - 1

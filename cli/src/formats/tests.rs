@@ -140,6 +140,7 @@ fn an_ambiguous_file_is_refused_before_its_first_record() {
         ("a.csv", b"a,1\nb,Zo\xeb\n", "line 2: the text is not UTF-8"),
         ("a.csv", b"# Exported,today\na,1\n", "--skip-lines 1"),
         ("a.csv", b"Our users, all\n\na,1\n", "--skip-lines 2"),
+        ("a.csv", b"Users,\nuser/1,Ada\n", "--skip-lines 1"),
         ("a.tsv", b"Users\na\t1\n", "--skip-lines"),
         ("a.tsv", b"Users\t\n\t\na\t1\n", "--skip-lines 2"),
         ("a.tsv", b"Our users\t\na\t1\n", "--skip-lines 1"),
@@ -241,7 +242,7 @@ fn generator() -> StdRng {
 
 /// Bytes that mean something in one of the formats.
 fn awkward_bytes(random: &mut StdRng) -> Vec<u8> {
-    let pieces: Vec<_> = "key value Key sep= a 1 é = + - @ ' \" \" , ; \t \n \r \\ \\t # { } [ ] : ``` \0 \x1b \u{9b} \u{202e} \u{feff}"
+    let pieces: Vec<_> = "key value Key A sep= a 1 é = + - @ ' \" \" , ; \t \n \r \\ \\t # { } [ ] : ``` \0 \x1b \u{9b} \u{202e} \u{feff}"
         .split(' ')
         .map(str::as_bytes)
         .chain([&b" "[..], b" ", b"\xff"])

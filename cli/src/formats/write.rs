@@ -159,14 +159,16 @@ fn text_of(record: &Record, format: Format, is_first: bool) -> Result<Vec<u8>, &
 /// A line as `range` prints it, with more escapes where detection would take it for something else than a record.
 fn tsv_line(record: &Record, is_first: bool) -> String {
     let (mut key, value) = (printable(&record.key), printable(&record.value));
-    if key.trim().is_empty() || (is_first && value.trim().is_empty()) {
+    let may_be_title = is_first && value.trim().is_empty();
+    if key.trim().is_empty() || may_be_title {
         key = key.replace(' ', "\\x20");
     }
     let name = key.trim().trim_matches('"').trim().to_lowercase();
     let is_name = super::Object::RECORD_FIELDS.contains(&name.as_str());
+    let is_title = key.starts_with("# ") || (may_be_title && key.starts_with(char::is_uppercase));
     if let Some(first) = key.chars().next().filter(char::is_ascii)
         && first != '\\'
-        && (is_name || first == '"' || (is_first && (first == '#' || name == "sep=")))
+        && (is_name || first == '"' || (is_first && (is_title || name == "sep=")))
     {
         key.replace_range(..1, &format!("\\x{:02x}", u32::from(first)));
     }
