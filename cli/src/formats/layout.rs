@@ -62,7 +62,7 @@ pub fn detect(
         separator = separator.or(Some(named));
         lines.skip(1)?;
     }
-    let text = whole_lines(lines.peek(SAMPLE_BYTES)?).to_vec();
+    let text = whole_lines(lines.peek(SAMPLE_BYTES)?);
     let sample = Sample { lines, text, format, options };
     sample.check_encoding()?;
     let separators = separator.map_or_else(|| sample.separators(), |separator| vec![separator]);
@@ -73,11 +73,21 @@ pub fn detect(
     sample.layout(dialect, header)
 }
 
-/// Removes a line that the end of the sample cuts off, unless it is the only one.
-fn whole_lines(sample: &[u8]) -> &[u8] {
+/// Removes a line that the end of the sample cuts off. If it is the only one, closes its last quote instead.
+fn whole_lines(sample: &[u8]) -> Vec<u8> {
+    if sample.len() < SAMPLE_BYTES {
+        return sample.to_vec();
+    }
     let end = sample.iter().rposition(|byte| b"\r\n".contains(byte)).map_or(0, |at| at + 1);
-    let is_whole = sample.len() < SAMPLE_BYTES || sample[..end].trim_ascii().is_empty();
-    if is_whole { sample } else { &sample[..end] }
+    if !sample[..end].trim_ascii().is_empty() {
+        return sample[..end].to_vec();
+    }
+    // The last character may be cut off, too.
+    let end = sample.iter().rposition(|byte| byte & 0xc0 != 0x80).unwrap_or(sample.len());
+    let mut text = sample[..end].to_vec();
+    let quotes = text.iter().filter(|&&byte| byte == b'"').count();
+    text.extend((quotes % 2 == 1).then_some(b'"'));
+    text
 }
 
 impl Sample<'_> {

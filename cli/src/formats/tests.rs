@@ -197,6 +197,13 @@ fn a_bad_line_ends_the_records_with_its_number() {
     }
 }
 
+#[test]
+fn a_first_row_may_be_longer_than_the_sample() {
+    let value = "é".repeat(SAMPLE_BYTES / 2);
+    let records = found("-", format!("\"ab\"\t\"{value}\"\n\"c\"\t\"1\"\n"));
+    assert!(records == [format!("ab={value}"), "c=1".to_owned()]);
+}
+
 /// Repeats a text for ever.
 struct Endless(&'static [u8], usize);
 
