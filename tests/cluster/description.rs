@@ -53,6 +53,7 @@ impl Described {
                 || schema["type"] == kind
                 || list("type").is_some_and(|kinds| kinds.contains(&kind)))
             && list("enum").is_none_or(|values| values.contains(value))
+            && schema.get("not").is_none_or(|other| !self.allows(other, value))
             && list("oneOf").is_none_or(|parts| matching(parts) == 1)
             && list("anyOf").is_none_or(|parts| matching(parts) > 0)
             && value.as_array().into_iter().flatten().all(|it| self.allows(&schema["items"], it))

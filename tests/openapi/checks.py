@@ -22,6 +22,7 @@ BEYOND_THE_SCHEMA = re.compile(
             "not valid base64url",
             "is written twice",
             "conditions and operations; at most",
+            "must contain its reads",
             # Values that only the server can make.
             "cursor",
             "token",

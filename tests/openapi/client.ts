@@ -50,14 +50,12 @@ export const wrongWrites: Schemas["Write"][] = [
   { op: "put", key: "a" },
   // @ts-expect-error A write has a key.
   { op: "delete" },
-  // @ts-expect-error Only a put has a value.
-  { op: "delete", key: "a", value: "1" },
   // @ts-expect-error Only a conditional batch reads.
   { op: "get", key: "a" },
 ];
 export const wrongConditions: Schemas["Condition"][] = [
-  // @ts-expect-error A condition has one predicate.
-  { key: "a", exists: true, value: "1" },
+  // @ts-expect-error A condition has a predicate.
+  { key: "a" },
   // @ts-expect-error A version is a string.
   { key: "a", version: 7 },
 ];

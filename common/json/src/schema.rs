@@ -12,6 +12,9 @@ use serde_json::{Map, Value, json};
 pub const BASE64_PATTERN: &str =
     "^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/][AQgw]==|[A-Za-z0-9+/]{2}[AEIMQUYcgkosw048]=)?$";
 
+/// A bound may lie just after the longest key.
+pub const BOUND_BYTES_MAX: usize = KEY_BYTES_MAX + 1;
+
 /// A member in one form of an object.
 #[derive(Clone, Copy, Debug)]
 pub enum Member {
@@ -22,7 +25,7 @@ pub enum Member {
     Is(&'static str, &'static [&'static str]),
 }
 
-/// Alternatives. With one of them, the members that only the others have are missing or null.
+/// Alternatives that exclude each other. With one of them, the members that only the others have are missing or null.
 pub type Choice = &'static [&'static [Member]];
 /// The forms of an object: one alternative of each choice.
 pub type Forms = &'static [Choice];
@@ -95,8 +98,9 @@ pub fn restrict(schema: &mut Value, forms: Forms) {
                 member["minLength"] = json!(1);
                 KEY_BYTES_MAX
             }
-            "prefix" | "start" | "end" => KEY_BYTES_MAX,
-            "value" => VALUE_BYTES_MAX,
+            "prefix" | "start" | "end" => BOUND_BYTES_MAX,
+            // Tools fold a length into the pattern of base64, which becomes too large for them.
+            "value" if !name.ends_with("_base64") => VALUE_BYTES_MAX,
             _ if member.get("items").is_some() => {
                 member["maxItems"] = json!(ELEMENTS_MAX);
                 continue;
@@ -112,14 +116,16 @@ pub fn restrict(schema: &mut Value, forms: Forms) {
         all = pairs.map(|(form, chosen)| with_alternative(form, schema, choice, chosen)).collect();
     }
     if !forms.is_empty() {
-        schema["anyOf"] = all.into();
+        schema["oneOf"] = all.into();
     }
 }
 
 fn with_alternative(form: &Value, schema: &Value, choice: Choice, chosen: &[Member]) -> Value {
     let mut form = form.clone();
     for other in choice.iter().copied().flatten() {
-        form["properties"][other.name()] = json!({ "type": "null" });
+        // Missing or null. TypeScript clients (openapi-fetch) do not accept a member whose only type is `null`.
+        let kind = &schema["properties"][other.name()]["type"][0];
+        form["properties"][other.name()] = json!({ "not": { "type": kind } });
     }
     for member in chosen {
         let types = &schema["properties"][member.name()]["type"];
@@ -162,17 +168,18 @@ mod tests {
         schemas
     }
 
-    /// True if one of the forms allows an object without nulls.
+    /// True if exactly one of the forms allows an object without nulls.
     fn allows(schema: &Value, object: &Value) -> bool {
-        schema["anyOf"].as_array().unwrap().iter().any(|form| {
+        let allowing = schema["oneOf"].as_array().unwrap().iter().filter(|form| {
             let mut required = form["required"].as_array().unwrap().iter();
             required.all(|name| object.get(name.as_str().unwrap()).is_some())
                 && object.as_object().unwrap().iter().all(|(name, value)| {
                     let member = &form["properties"][name];
-                    member["type"] != "null"
+                    member["not"].is_null()
                         && member["enum"].as_array().is_none_or(|values| values.contains(value))
                 })
-        })
+        });
+        allowing.count() == 1
     }
 
     #[test]

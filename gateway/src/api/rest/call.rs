@@ -13,6 +13,7 @@ use axum::extract::Request;
 use axum::http::{Extensions, HeaderMap, HeaderName, Method, Uri, header};
 use bytes::Bytes;
 use rangedb_service::calls::{CallReservation, RequestReservation};
+use std::num::NonZeroU64;
 use std::time::Duration;
 use tonic::metadata::MetadataMap;
 
@@ -126,14 +127,11 @@ fn single_value<'a>(
 }
 
 fn timeout(query: &Query, headers: &HeaderMap) -> Result<Option<Duration>, Failure> {
-    let mut millis: Option<u64> = query.parse_value("timeout_ms")?;
-    if millis.is_none() {
-        let name = HeaderName::from_static(TIMEOUT_HEADER);
-        let header = single_value(headers, &name, "Timeout-Ms")?;
-        millis = header.map(str::parse::<u64>).transpose().map_err(|_| {
-            Failure::invalid("Timeout-Ms", "the timeout is a number of milliseconds")
-        })?;
-    }
+    let header = single_value(headers, &HeaderName::from_static(TIMEOUT_HEADER), "Timeout-Ms")?;
+    let of_header = header.map(str::parse::<NonZeroU64>).transpose().map_err(|_| {
+        Failure::invalid("Timeout-Ms", "the timeout is a number of milliseconds, at least 1")
+    })?;
+    let millis = query.parse_value("timeout_ms")?.or(of_header.map(NonZeroU64::get));
     if millis == Some(0) {
         return Err(Failure::invalid("timeout_ms", "the timeout must be at least 1 ms"));
     }
@@ -162,7 +160,9 @@ mod tests {
         assert!(timeout("/keys/a?timeout_ms=250", None).unwrap().is_some());
         assert_eq!(timeout("/keys/a", Some("250")), timeout("/keys/a?timeout_ms=250", Some("9")));
         assert!(timeout(&format!("/keys/a?timeout_ms={}", u64::MAX), None).unwrap().is_some());
-        for refused in [timeout("/keys/a?timeout_ms=0", None), timeout("/keys/a", Some("1s"))] {
+        for refused in
+            [timeout("/keys/a?timeout_ms=0", None), timeout("/keys/a?timeout_ms=1", Some("1s"))]
+        {
             assert_eq!(refused, None);
         }
     }

@@ -70,6 +70,9 @@ pub fn document() -> Value {
             complete(path, operation);
         }
     }
+    // `utoipa` describes an optional body as one that may be `null`, and a body without a type as optional.
+    document["paths"]["/transactions"]["post"]["requestBody"]["required"] = json!(false);
+    document["paths"]["/keys/{key}"]["put"]["requestBody"]["required"] = json!(true);
     document
 }
 

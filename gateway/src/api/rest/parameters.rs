@@ -3,6 +3,7 @@
 //! Owns: their schemas. Must not know: the routes.
 
 use rangedb_auth::NAME_BYTES_MAX;
+use rangedb_json::schema::BOUND_BYTES_MAX;
 use rangedb_types::limits::KEY_BYTES_MAX;
 use utoipa::IntoParams;
 use utoipa::openapi::path::{Parameter, ParameterBuilder, ParameterIn};
@@ -40,7 +41,7 @@ parameters! {
     Encoding: Query "encoding", text().enum_values(Some(["base64url"])),
         "Keys in the path and the query are base64url. Use it for keys such as `..`, which HTTP clients change";
 
-    Key: Path "key", key(1), "The key, percent-encoded: 1 byte to 8 KiB. A slash may stay as it is";
+    Key: Path "key", key(), "The key, percent-encoded: 1 byte to 8 KiB. A slash may stay as it is";
     At: Query "at", version(), "Read this version instead of the latest";
     MaxAgeMs: Query "max_age_ms", positive(),
         "Any replica may answer with a state that is at most this old. Not with `at`";
@@ -48,7 +49,8 @@ parameters! {
         "The key expires after this time, such as `30s` or `1h`. Without it, an earlier time to live is removed";
     NewTtl: RequiredQuery "ttl", matching(TTL_PATTERN),
         "The time from now on, such as `30s` or `1h`; `none`: the key does not expire";
-    IfMatch: Header "If-Match", matching("^\"[1-9][0-9]{0,18}\"$"), "Only if the key has this ETag";
+    IfMatch: Header "If-Match", matching("^\"[1-9][0-9]{0,18}\"$").min_length(Some(3)),
+        "Only if the key has this ETag";
     IfAbsent: Header "If-None-Match", text().enum_values(Some(["*"])),
         "Only if the key does not exist. Not with `If-Match`";
     IfMatchAny: Header "If-Match", matching("^[ -~]*$"), "412 unless the key has one of these ETags";
@@ -56,9 +58,9 @@ parameters! {
     IdempotencyKey: Header "Idempotency-Key", matching("^\"?[!#-~][ -~]*$"),
         "A random UUID. The request can be repeated with it for one minute and is applied once";
 
-    Prefix: Query "prefix", key(0), "All keys with this prefix. Not with `start` or `end`";
-    Start: Query "start", key(0), "The first key";
-    End: Query "end", key(0), "The first key that is not included; it is larger than `start`";
+    Prefix: Query "prefix", bound(), "All keys with this prefix. Not with `start` or `end`";
+    Start: Query "start", bound(), "The first key";
+    End: Query "end", bound(), "The first key that is not included; it is larger than `start`";
     Limit: Query "limit", positive(),
         "Maximum number of entries: of a page 1,000 by default and at most 10,000, of a stream unlimited by default";
     Reverse: Query "reverse", flag(), "From the end to the start";
@@ -67,7 +69,7 @@ parameters! {
     PageCursor: Query "cursor", matching("^[A-Za-z0-9_-]{12,}$"),
         "The cursor of the last page, with the same other parameters";
 
-    WatchedKey: Query "key", key(1), "Only this key. Not with `prefix`, `start` or `end`";
+    WatchedKey: Query "key", key(), "Only this key. Not with `prefix`, `start` or `end`";
     FromVersion: Query "from", version(), "Changes after this version; without it, from now on";
     LastEventId: Header "Last-Event-ID", matching("^[0-9]{0,19}$"),
         "The `id` of the last event that the client has received; replaces `from`";
@@ -97,8 +99,12 @@ fn matching(pattern: &str) -> ObjectBuilder {
     text().pattern(Some(pattern))
 }
 
-fn key(length_min: usize) -> ObjectBuilder {
-    text().min_length(Some(length_min)).max_length(Some(KEY_BYTES_MAX))
+fn key() -> ObjectBuilder {
+    text().min_length(Some(1)).max_length(Some(KEY_BYTES_MAX))
+}
+
+fn bound() -> ObjectBuilder {
+    text().max_length(Some(BOUND_BYTES_MAX))
 }
 
 fn name() -> ObjectBuilder {

@@ -157,7 +157,7 @@ impl RollbackJson {
 }
 
 /// Begins a transaction. Read with its id as `at`. It leaves nothing behind if it is never committed.
-#[utoipa::path(post, path = "/transactions", request_body = Option<BeginJson>,
+#[utoipa::path(post, path = "/transactions", request_body = BeginJson,
     responses((status = 200, description = "The transaction", body = BegunJson)))]
 pub async fn begin(State(rest): State<Arc<Rest>>, request: Request) -> Result<Response, Problem> {
     let (call, body) = Call::new(request, &[])?;
