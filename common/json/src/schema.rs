@@ -195,7 +195,7 @@ mod tests {
             for (set, op) in
                 (0..1 << members.len()).flat_map(|set| ops.iter().map(move |op| (set, op)))
             {
-                let chosen = members.iter().enumerate().filter(|(bit, _)| set >> bit & 1 == 1);
+                let chosen = members.iter().enumerate().filter(|(bit, _)| (set >> bit) & 1 == 1);
                 let value = |member: &Value| match member["type"][0].as_str() {
                     Some("string") => json!("1234"),
                     Some("integer") => json!(1),
