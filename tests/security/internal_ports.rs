@@ -17,7 +17,7 @@ const NODE: &str = "storage-node";
 const GATEWAY: &str = "gateway";
 
 /// A method of placement or of storage nodes, a kind of process that calls it, and kinds that must not.
-const METHODS: [(&str, &str, &str, &[&str]); 18] = [
+const METHODS: [(&str, &str, &str, &[&str]); 19] = [
     (PLACEMENT, "Consensus/Vote", PLACEMENT, &[NODE, GATEWAY]),
     (PLACEMENT, "Consensus/AppendEntries", PLACEMENT, &[NODE, GATEWAY]),
     (PLACEMENT, "Consensus/InstallSnapshot", PLACEMENT, &[NODE, GATEWAY]),
