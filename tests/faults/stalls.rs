@@ -1,5 +1,5 @@
-//! Processes that are alive but blocked: a log that nobody reads stops nothing, and a node whose threads make no progress
-//! loses its ranges, also the quiescent ones.
+//! Processes that are alive but blocked: a log that nobody reads stops nothing, and a node whose threads make no
+//! progress loses its ranges, also the quiescent ones.
 
 use anyhow::{Context as _, Result, ensure};
 use rangedb_client::Client;

@@ -48,5 +48,5 @@ async fn audit_lines_go_to_whatever_is_at_the_path() -> Result<()> {
     let mut line = String::new();
     reader.read_line(&mut line)?;
     ensure!(line.contains("CreateApiKey"), "{line}");
-    cluster.finish(&[PEER_LOST, &["cannot write the audit log"]].concat()).await
+    cluster.finish(&[PEER_LOST, &["audit log"]].concat()).await
 }

@@ -52,8 +52,8 @@ impl Watchdog {
     }
 }
 
-/// Returns when the core has answered, and the state machine has applied something or has nothing to apply. Also returns
-/// if openraft has stopped, which is reported elsewhere.
+/// Returns when the core has answered, and the state machine has applied something or has nothing to apply. Also
+/// returns if openraft has stopped, which is reported elsewhere.
 async fn progress(raft: &Raft) {
     let mut metrics = raft.metrics();
     let before = metrics.borrow().last_applied;
