@@ -149,8 +149,8 @@ async fn wait_until_serving(
 #[tokio::test(flavor = "multi_thread")]
 async fn folders_from_old_snapshots_are_refused_after_a_restart_of_the_whole_cluster() -> Result<()>
 {
-    let mut cluster =
-        ProcessCluster::start(Topology { gateways: 1, ..Topology::default() }).await?;
+    let topology = Topology { gateways: 1, secure: true, ..Topology::default() };
+    let mut cluster = ProcessCluster::start(topology).await?;
     cluster.wait_until_replicated().await?;
     let client = cluster.client().await?;
     let saved = tempfile::tempdir()?;
