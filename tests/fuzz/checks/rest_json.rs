@@ -68,7 +68,7 @@ pub(super) fn check_refusals(input: &[u8]) -> usize {
     for line in &refusals {
         assert!(line.len() < ERROR_BYTES_MAX && line.trim_end().lines().count() == 1, "{line}");
         let problem: Value = serde_json::from_str(line).expect("a problem is JSON");
-        assert!(matches!(problem["error"]["status"].as_u64(), Some(400..500)), "{line}");
+        assert!(matches!(problem["status"].as_u64(), Some(400..500)), "{line}");
     }
     refusals.len()
 }
