@@ -5,6 +5,7 @@ use crate::commands::{
 };
 use anyhow::{Result, ensure};
 use futures::TryStreamExt as _;
+use rangedb_client::proto::{PutRequest, RequestContext};
 use rangedb_client::{Client, RangeQuery, Version, WatchQuery};
 use rangedb_tests::logs::PEER_LOST;
 use rangedb_tests::{admin, http, wait};
@@ -41,6 +42,12 @@ async fn check_refused(client: &Client, http: &str, version: Version) -> Result<
     // The client asks until its timeout.
     let impatient = client.with_timeout(Duration::from_secs(1));
     ensure!(impatient.transaction_status(version, "a").await.is_err(), "the outcome is not known");
+    let request_id = vec![7; 16].into();
+    let context =
+        RequestContext { request_id, seen_version: version.0, retry: true, ..Default::default() };
+    let put = PutRequest { key: "retried".into(), context: Some(context), ..Default::default() };
+    let retried = client.key_value().put(put).await.map_err(|status| status.code());
+    ensure!(matches!(retried, Err(tonic::Code::Unknown)), "a retry: {retried:?}");
     let last_id = [("Last-Event-ID", &*version.to_string())];
     let resumed = http::send(http, "GET /watch?timeout_ms=20000", &last_id, b"").await?;
     ensure!(resumed.status == 410, "{resumed:?}");

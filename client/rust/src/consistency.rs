@@ -7,6 +7,9 @@ use rangedb_proto::v1::consistency::{Follower, Level, Stale};
 use rangedb_proto::v1::{self, GetResponse, RequestContext};
 use std::time::{Duration, Instant};
 
+/// How long a stale read waits for a version that completes its session.
+const SESSION_TIMEOUT: Duration = Duration::from_millis(500);
+
 /// The consistency of a read, which determines the replicas that may serve it. See `docs/consistency.md`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Consistency {
@@ -58,7 +61,7 @@ impl Client {
         consistency: Consistency,
     ) -> Result<Option<Value>, Error> {
         let key = key.into();
-        self.complete_session(consistency).await?;
+        let consistency = self.complete_session(consistency).await;
         self.get_in(key, consistency.context(self)).await
     }
 
@@ -76,21 +79,25 @@ impl Client {
         K::Item: Into<Bytes>,
     {
         let keys = keys.into_iter().map(Into::into).collect();
-        self.complete_session(consistency).await?;
+        let consistency = self.complete_session(consistency).await;
         self.batch_get_in(keys, consistency.context(self)).await
     }
 
     /// Before a stale read, makes the session include the reads that returned no version. Only clients that use stale
-    /// reads pay for it, with one call after any number of such reads.
-    pub(crate) async fn complete_session(&self, consistency: Consistency) -> Result<(), Error> {
+    /// reads pay for it, with one call after any number of such reads. Returns the consistency to read with: if that
+    /// call fails, as it does without placement, only a linearizable read is sure not to go back.
+    pub(crate) async fn complete_session(&self, consistency: Consistency) -> Consistency {
         let (shared, began) = (self.shared(), Instant::now());
         if matches!(consistency, Consistency::Stale(age) if shared.versions.is_session_behind(age))
         {
             // A follower read has a new timestamp as its version, and without keys it needs no range.
-            self.batch_get_in(Vec::new(), Consistency::Follower.context(self)).await?;
+            let brief = self.with_timeout(self.options().timeout.min(SESSION_TIMEOUT));
+            if brief.batch_get_in(Vec::new(), Consistency::Follower.context(self)).await.is_err() {
+                return Consistency::Linearizable;
+            }
             shared.versions.session_caught_up(began);
         }
-        Ok(())
+        consistency
     }
 
     /// Later stale reads of this client are at least as new as a read of the latest state, which found a value of this

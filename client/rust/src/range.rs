@@ -201,7 +201,8 @@ impl Client {
         context: Option<RequestContext>,
     ) -> Result<Entries, Error> {
         limits::bounds(&query.start, &query.end)?;
-        self.complete_session(query.consistency).await?;
+        let consistency = self.complete_session(query.consistency).await;
+        let query = query.consistency(consistency);
         let request = query.into_request(self);
         let request = RangeRequest { context: context.or(request.context), ..request };
         let page_time = self.options().timeout;
@@ -239,7 +240,8 @@ impl Client {
     /// `Invalid` if the query has a limit. See [`Error`].
     pub async fn count(&self, query: RangeQuery) -> Result<u64, Error> {
         limits::bounds(&query.start, &query.end)?;
-        self.complete_session(query.consistency).await?;
+        let consistency = self.complete_session(query.consistency).await;
+        let query = query.consistency(consistency);
         let request = RangeRequest { count_only: true, ..query.into_request(self) };
         let attempts = self.attempts().with_time_share(TimeShare::Long);
         let counted = self.repeat_with(attempts, |gateway, time| {

@@ -4,6 +4,7 @@
 //! after it would not learn which keys are gone.
 
 use crate::errors::Failure;
+use rangedb_proto::v1::RequestContext;
 use rangedb_types::Timestamp;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -19,6 +20,18 @@ impl HistoryStart {
 
     pub fn raise(&self, version: Timestamp) {
         self.0.fetch_max(version.0, Ordering::AcqRel);
+    }
+
+    /// Checks the context of a write. Its first attempt may have been applied by another cluster, and restored here
+    /// without its request id.
+    ///
+    /// # Errors
+    /// `OutcomeUnknown`.
+    pub fn check_retry(&self, context: Option<&RequestContext>) -> Result<(), Failure> {
+        let Some(context) = context.filter(|context| context.retry) else { return Ok(()) };
+        let seen = Timestamp(context.seen_version);
+        self.check(seen)
+            .map_err(|_| Failure::OutcomeUnknown { request_id: context.request_id.clone(), seen })
     }
 
     /// Checks a version that a client has sent. No oracle returns small numbers: 1 is how clients ask for everything.

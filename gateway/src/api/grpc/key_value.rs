@@ -99,6 +99,7 @@ impl KeyValueService {
             }
             self.renew_seen_version(deadline).await;
         }
+        self.dispatcher.history_start.check_retry(context)?;
         validation::write_identity(context, timestamps.latest_seen())
     }
 

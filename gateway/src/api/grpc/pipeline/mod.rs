@@ -316,11 +316,13 @@ impl PipelineStream {
             }
             Some(WireOperation::Put(request)) => {
                 self.caller.authorize(&request)?;
+                self.context.dispatcher.history_start.check_retry(request.context.as_ref())?;
                 let key = request.key.clone();
                 (checked_put(request, recent)?, key)
             }
             Some(WireOperation::Delete(request)) => {
                 self.caller.authorize(&request)?;
+                self.context.dispatcher.history_start.check_retry(request.context.as_ref())?;
                 let key = request.key.clone();
                 (checked_delete(request, recent)?, key)
             }
