@@ -10,7 +10,7 @@ use bytes::Bytes;
 use std::collections::HashSet;
 
 /// The column in which `export` says how it changed the other cells: words like `key:base64` and `value:apostrophe`.
-pub const MARKS: &str = "rangedb_escapes";
+pub const MARKS: &str = "rangedb-escapes";
 /// Maximum number of columns that a message lists.
 const LISTED_MAX: usize = 6;
 
