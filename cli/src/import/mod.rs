@@ -142,10 +142,13 @@ async fn resume(
     let Skipped { digest, samples } = skipped.ok_or_else(|| {
         state.refusal("belongs to another file, or the records that were imported have changed")
     })?;
-    // Without both ids, only the data can show that this is the cluster of the earlier run.
+    // Without both ids, only the data can show that this is the cluster of the earlier run. Some of the keys may have
+    // expired or changed since.
+    let (sampled, mut different) = (samples.len(), 0);
     for (key, value) in samples.into_iter().filter(|_| !is_same_cluster) {
         let stored = database.get_many(vec![key.clone()]).await?.pop().flatten();
-        if stored.is_none_or(|stored| Digest::of(&stored) != value) {
+        different += usize::from(stored.is_none_or(|stored| Digest::of(&stored) != value));
+        if 2 * different > sampled {
             let key = excerpt(&key);
             let why =
                 format!("may belong to another cluster: `{key}` is not stored as in the file");

@@ -34,15 +34,9 @@ fn invalid(why: impl Display) -> Error {
     Error::Invalid(format!("the location of backups is /FOLDER or s3://BUCKET/PATH: {why}"))
 }
 
-/// The folder of `/FOLDER` or `file:///FOLDER`, without `//` and `/./`.
+/// The folder of `/FOLDER` or `file:///FOLDER`, without `//` and `/./`. Neither form is percent-decoded.
 fn folder_of(url: &str) -> Result<String> {
-    let path = if url.starts_with("file://") {
-        let url = reqwest::Url::parse(url).ok().filter(|_| !url.contains(['?', '#']));
-        let path = url.and_then(|url| url.to_file_path().ok());
-        path.ok_or_else(|| invalid("a URL of a folder has no host, query or fragment"))?
-    } else {
-        PathBuf::from(url)
-    };
+    let path = PathBuf::from(url.strip_prefix("file://").unwrap_or(url));
     if !path.is_absolute() || path.parent().is_none() {
         return Err(invalid("this one is neither"));
     }
@@ -215,12 +209,12 @@ mod tests {
 
     #[test]
     fn a_folder_has_one_name_however_it_is_written() {
-        let names = ["/a b/c", "/a b//c/", "/a b/./c", "file:///a%20b/c", "file://localhost/a b/c"];
+        let names = ["/a b/c", "/a b//c/", "/a b/./c", "file:///a b/c"];
         for url in names {
             assert_eq!(Store::open(url).unwrap().url(), "/a b/c", "{url}");
         }
-        assert_eq!(Store::open("/a%20b").unwrap().url(), "/a%20b");
-        let folders = ["", "/", "a", "/a/../b", "/a\r", "file://a/b", "file:///a#b", "ftp://a/b"];
+        assert_eq!(Store::open("file:///a%20b").unwrap().url(), "/a%20b");
+        let folders = ["", "/", "a", "/a/../b", "/a\r", "file://a/b", "ftp://a/b"];
         for url in folders.into_iter().chain(["s3://", "s3://../a", "s3://a:1/b", "s3://a/b?c"]) {
             assert!(matches!(Store::open(url), Err(Error::Invalid(_))), "{url}");
         }

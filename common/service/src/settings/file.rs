@@ -63,11 +63,11 @@ fn parse(text: &str, format: FileFormat) -> Result<Dict, String> {
     match format {
         FileFormat::Toml => Toml::from_str(text).map_err(|error| error.to_string()),
         FileFormat::Json => Json::from_str::<UniqueKeys>(text)
-            .and_then(|UniqueKeys| Json::from_str(text))
+            .and_then(|_| Json::from_str(text))
             .map_err(|error| error.to_string()),
         // A file without settings is "null".
         FileFormat::Yaml => Yaml::from_str::<UniqueKeys>(text)
-            .and_then(|UniqueKeys| Yaml::from_str::<Option<Dict>>(text))
+            .and_then(|_| Yaml::from_str::<Option<Dict>>(text))
             .map(Option::unwrap_or_default)
             .map_err(|error| error.to_string()),
     }
@@ -93,13 +93,15 @@ fn hint(text: &str) -> Option<String> {
         .find_map(|(number, line)| Some(format!("line {number} {}", cause(line)?)))
 }
 
-/// Any document in which no table has a key twice. The parsers of JSON and YAML would silently use the last one, and
-/// so lose all settings of a table that is begun a second time.
-struct UniqueKeys;
+/// Any document in which no table is begun twice. The parsers of JSON and YAML would silently use the last one, and
+/// so lose all settings of the first.
+struct UniqueKeys {
+    is_table: bool,
+}
 
 impl<'de> Deserialize<'de> for UniqueKeys {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_any(Self)
+        deserializer.deserialize_any(Self { is_table: false })
     }
 }
 
@@ -128,11 +130,11 @@ impl<'de> Visitor<'de> for UniqueKeys {
 
     fn visit_map<A: MapAccess<'de>>(self, mut table: A) -> Result<Self, A::Error> {
         let mut keys = BTreeSet::new();
-        while let Some((key, Self)) = table.next_entry::<String, Self>()? {
-            if let Some(key) = keys.replace(key) {
+        while let Some((key, value)) = table.next_entry::<String, Self>()? {
+            if let Some(key) = keys.replace(key).filter(|_| value.is_table) {
                 return Err(de::Error::custom(format!("`{}` is given twice", key.escape_debug())));
             }
         }
-        Ok(self)
+        Ok(Self { is_table: true })
     }
 }

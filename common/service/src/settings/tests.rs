@@ -235,7 +235,7 @@ fn a_refused_file_names_its_cause() {
         ("s.toml", "listen\u{a0}= \"a\"".as_bytes(), "no-break space"),
         ("s.yaml", "listen\u{a0}: a".as_bytes(), r"listen\u{a0}"),
         ("s.yaml", b"log:\n  format: json\nlog:\n  filter: warn\n", "`log` is given twice"),
-        ("s.json", br#"{"log": {"format": "a", "format": "b"}}"#, "`format` is given twice"),
+        ("s.json", br#"{"log": {"format": "json"}, "log": {}}"#, "`log` is given twice"),
     ] {
         let line = refused(load_file(name, content));
         assert!(line.contains(cause), "{line}");

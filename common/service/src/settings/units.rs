@@ -12,8 +12,6 @@ pub enum UnitError {
     Size(String),
     #[error("`{0}` is not a time; write for example 500ms, 10s or 5m")]
     Time(String),
-    #[error("`{0}` is ambiguous; write m for minutes, or months")]
-    MinutesOrMonths(String),
 }
 
 /// A size in bytes, written as `96MiB`, `64KiB`, `1GiB`, `1500B` or a plain number of bytes. Decimal units (`kB`, `MB`,
@@ -144,11 +142,9 @@ impl FromStr for Period {
     type Err = UnitError;
 
     fn from_str(text: &str) -> Result<Self, UnitError> {
-        // humantime reads `5M` as months.
-        if text.split(|it: char| !it.is_alphabetic()).any(|unit| unit == "M") {
-            return Err(UnitError::MinutesOrMonths(text.to_owned()));
-        }
-        humantime::parse_duration(&text.trim().to_lowercase())
+        // As written first, because `5M` is five months.
+        humantime::parse_duration(text.trim())
+            .or_else(|_| humantime::parse_duration(&text.trim().to_lowercase()))
             .map(Self)
             .map_err(|_| UnitError::Time(text.to_owned()))
     }
@@ -259,7 +255,10 @@ mod tests {
         for (text, millis) in [("10S", 10_000), ("500MS", 500), ("1H 5MIN", 3_900_000)] {
             assert_eq!(text.parse(), Ok(Period(Duration::from_millis(millis))), "{text}");
         }
-        assert!("5M".parse::<Period>().unwrap_err().to_string().contains("months"));
+        assert_eq!(
+            "5M".parse::<Period>().unwrap().get(),
+            humantime::parse_duration("5months").unwrap()
+        );
         assert_eq!(serde_json::from_str::<Period>("0").unwrap(), "0".parse().unwrap());
     }
 

@@ -100,7 +100,7 @@ impl Call {
 
 /// Refuses conditions where they have no meaning, since the caller relies on them.
 fn refuse_conditions(method: &Method, headers: &HeaderMap) -> Result<(), Failure> {
-    let field = if headers.contains_key(header::IF_MATCH) {
+    let field = if headers.get(header::IF_MATCH).is_some_and(|tags| tags != "*") {
         "If-Match"
     } else if headers.contains_key(header::IF_NONE_MATCH) && !method.is_safe() {
         // A read with this header only offers to do without the answer.
@@ -128,10 +128,15 @@ fn single_value<'a>(
 
 fn timeout(query: &Query, headers: &HeaderMap) -> Result<Option<Duration>, Failure> {
     let header = single_value(headers, &HeaderName::from_static(TIMEOUT_HEADER), "Timeout-Ms")?;
-    let of_header = header.map(str::parse::<NonZeroU64>).transpose().map_err(|_| {
-        Failure::invalid("Timeout-Ms", "the timeout is a number of milliseconds, at least 1")
-    })?;
-    let millis = query.parse_value("timeout_ms")?.or(of_header.map(NonZeroU64::get));
+    let of_query: Option<u64> = query.parse_value("timeout_ms")?;
+    let of_header = header
+        .filter(|_| of_query.is_none())
+        .map(str::parse::<NonZeroU64>)
+        .transpose()
+        .map_err(|_| {
+            Failure::invalid("Timeout-Ms", "the timeout is a number of milliseconds, at least 1")
+        })?;
+    let millis = of_query.or(of_header.map(NonZeroU64::get));
     if millis == Some(0) {
         return Err(Failure::invalid("timeout_ms", "the timeout must be at least 1 ms"));
     }
@@ -160,9 +165,7 @@ mod tests {
         assert!(timeout("/keys/a?timeout_ms=250", None).unwrap().is_some());
         assert_eq!(timeout("/keys/a", Some("250")), timeout("/keys/a?timeout_ms=250", Some("9")));
         assert!(timeout(&format!("/keys/a?timeout_ms={}", u64::MAX), None).unwrap().is_some());
-        for refused in
-            [timeout("/keys/a?timeout_ms=0", None), timeout("/keys/a?timeout_ms=1", Some("1s"))]
-        {
+        for refused in [timeout("/keys/a?timeout_ms=0", None), timeout("/keys/a", Some("1s"))] {
             assert_eq!(refused, None);
         }
     }
