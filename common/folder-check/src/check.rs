@@ -218,6 +218,10 @@ impl FolderCheck {
 
     fn store(&self, folder: &Path, lineage: Lineage) -> io::Result<()> {
         let has_begun = lineage.last().is_some_and(|last| last.id == self.id);
+        if !has_begun && file::has_override(folder) {
+            // A start that is refused must not make the folder the newest.
+            return Ok(());
+        }
         let address = if has_begun { &self.options.address } else { &self.former_address };
         let seen = self.seen.lock().to_stored();
         let content = IncarnationFile::new(address.clone(), lineage, seen);

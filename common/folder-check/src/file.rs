@@ -34,7 +34,7 @@ impl IncarnationFile {
     pub fn load(folder: &Path) -> Result<Self, DataDirError> {
         let empty = || Self::new(String::new(), Lineage::default(), Vec::new());
         let stored = read(folder).map(|stored| stored.unwrap_or_else(empty));
-        if !folder.join(OVERRIDE_FILE).exists() {
+        if !has_override(folder) {
             return stored;
         }
         tracing::warn!(
@@ -55,6 +55,11 @@ impl IncarnationFile {
     pub fn prepare(&self, folder: &Path) -> io::Result<()> {
         replace_json(folder, PREPARED_FILE, self)
     }
+}
+
+/// True until a start has used up the override.
+pub(crate) fn has_override(folder: &Path) -> bool {
+    folder.join(OVERRIDE_FILE).exists()
 }
 
 /// Makes the prepared content the present one, and uses up the override.

@@ -26,8 +26,10 @@ fn peers(core: &Core) -> Peers {
     let stored = Arc::clone(&core.raft.server_metrics().borrow().membership_config);
     let (membership, own) = (stored.membership(), core.own.id);
     let others = membership.nodes().map(|(id, _)| *id).filter(|id| *id != own);
-    Peers {
-        addresses: others.filter_map(|id| core.address_of(id)).collect(),
-        are_needed: membership.voter_ids().any(|id| id != own),
-    }
+    let addresses = others.filter_map(|id| core.address_of(id));
+    let are_needed = membership.voter_ids().any(|id| id != own);
+    // All members that the folder knows may have been replaced while this one was down.
+    let configured = core.own.peers.iter().filter(|(id, _)| are_needed && **id != own);
+    let addresses = addresses.chain(configured.map(|(_, address)| address.clone())).collect();
+    Peers { addresses, are_needed }
 }
