@@ -23,12 +23,14 @@ impl HistoryStart {
     }
 
     /// Checks the context of a write. Its first attempt may have been applied by another cluster, and restored here
-    /// without its request id.
+    /// without its request id. A search of the kept versions only makes no claim about older ones.
     ///
     /// # Errors
     /// `OutcomeUnknown`.
     pub fn check_retry(&self, context: Option<&RequestContext>) -> Result<(), Failure> {
-        let Some(context) = context.filter(|context| context.retry) else { return Ok(()) };
+        let Some(context) = context.filter(|it| it.retry && !it.search_kept_only) else {
+            return Ok(());
+        };
         let seen = Timestamp(context.seen_version);
         self.check(seen)
             .map_err(|_| Failure::OutcomeUnknown { request_id: context.request_id.clone(), seen })

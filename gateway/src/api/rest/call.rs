@@ -186,8 +186,10 @@ mod tests {
             (Method::PUT, header::IF_NONE_MATCH, false),
             (Method::PUT, header::ACCEPT, true),
         ] {
-            let headers = HeaderMap::from_iter([(name, "*".parse().unwrap())]);
+            let headers = HeaderMap::from_iter([(name, "\"7\"".parse().unwrap())]);
             assert_eq!(refuse_conditions(&method, &headers).is_ok(), is_accepted, "{headers:?}");
         }
+        let any = HeaderMap::from_iter([(header::IF_MATCH, "*".parse().unwrap())]);
+        assert!(refuse_conditions(&Method::GET, &any).is_ok());
     }
 }
