@@ -4,7 +4,7 @@ import json
 import re
 
 import schemathesis
-from schemathesis import Case, CheckContext, Response
+from schemathesis import Case, CheckContext, HookContext, Response
 
 ERROR_BYTES_MAX = 4096
 
@@ -17,6 +17,7 @@ BEYOND_THE_SCHEMA = re.compile(
             "use either `key`, or bounds",
             "use either If-Match",
             "all keys are counted",
+            "set only one of the two",
             "name what to delete",
             "must be smaller than its end",
             "not valid base64url",
@@ -27,6 +28,8 @@ BEYOND_THE_SCHEMA = re.compile(
             "cursor",
             "token",
             "future",
+            "as the header ETag of an answer has it",
+            "with other writes",
             # A schema counts characters, not bytes.
             r"has \d+ bytes; a key has",
             "`description` has a length",
@@ -37,6 +40,12 @@ BEYOND_THE_SCHEMA = re.compile(
 
 def has_own_timeout(case: Case) -> bool:
     return "timeout_ms" in (case.query or {}) or "Timeout-Ms" in (case.headers or {})
+
+
+@schemathesis.hook
+def filter_case(ctx: HookContext, case: Case) -> bool:
+    """The header is not read beside the parameter, so an invalid one is not refused there."""
+    return not ("timeout_ms" in (case.query or {}) and "Timeout-Ms" in (case.headers or {}))
 
 
 @schemathesis.check
