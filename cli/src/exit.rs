@@ -83,7 +83,7 @@ impl Failure {
         }
         let line = format!("rangedb-cli: {}", rangedb_types::text::printable_lines(&self.message));
         if rangedb_service::logging::control().is_some() {
-            // `dev` ends even if nobody reads its log.
+            // `dev` ends even if its log is not read.
             rangedb_service::process::print_line(&line);
         } else {
             eprintln!("{line}");

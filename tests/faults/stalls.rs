@@ -1,4 +1,4 @@
-//! Processes that are alive but blocked: a log that nobody reads stops nothing, and a node whose threads make no
+//! Processes that are alive but blocked: an unread log stops nothing, and a node whose threads make no
 //! progress loses its ranges, also the quiescent ones.
 
 use anyhow::{Context as _, Result, ensure};

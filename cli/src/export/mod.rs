@@ -183,7 +183,7 @@ async fn copy(
     tokio::select! {
         (read, written) = futures::future::join(read, &mut write) => read.and(written)?,
         failure = stopped => {
-            // The writer marks the output as incomplete, unless nobody reads it.
+            // The writer marks the output as incomplete, unless the pipe is not read.
             let _ = tokio::time::timeout(LAST_WRITE_TIMEOUT, write).await;
             return Err(failure);
         }

@@ -40,7 +40,7 @@ fn copy_of(folder: &TempDir) -> TempDir {
 }
 
 impl Process {
-    /// Serves at a new address, and calls nobody yet.
+    /// Serves at a new address, and calls no peer yet.
     async fn listen(kind: ProcessKind, folder: &TempDir) -> Self {
         let data_dir = Arc::new(DataDir::open(folder.path(), kind.name(), 1).unwrap());
         data_dir.set_cluster_id(ClusterId(7)).unwrap();

@@ -1,4 +1,4 @@
-//! The queue in front of stderr, which may be a pipe that nobody reads or a file on a stalled disk.
+//! The queue in front of stderr, which may be an unread pipe or a file on a stalled disk.
 //!
 //! Owns: the queue and the thread that empties it. Must not know: what the lines mean. Invariants: a thread that logs
 //! never waits for stderr; a full queue drops its oldest lines, so that the reason of an exit is kept; every lost line

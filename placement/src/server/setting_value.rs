@@ -7,7 +7,7 @@ use rangedb_service::{Bytes, Period};
 const UNITS_MS: [(&str, u128); 5] =
     [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1000), ("ms", 1)];
 
-/// The value as it is stored. One that the log understands, or that nobody does, stays as it is.
+/// The value as it is stored. One that is valid in the log's grammar, or in neither grammar, is unchanged.
 pub(super) fn stored_form(name: &str, value: &str) -> String {
     let value = value.trim();
     let rewritten = if settings::is_size(name) && settings::parse_bytes(value).is_none() {

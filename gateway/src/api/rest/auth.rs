@@ -307,7 +307,7 @@ pub async fn put_role(
     Ok(Json(RoleJson { name, grants: texts(grants), built_in }).into_response())
 }
 
-/// Deletes a role that nobody has.
+/// Deletes a role that no user or API key has.
 #[utoipa::path(delete, path = "/auth/roles/{name}", operation_id = "deleteRole", params(Name),
     responses((status = 204, description = "Deleted")))]
 pub async fn delete_role(
