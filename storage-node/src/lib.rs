@@ -2,6 +2,7 @@
 
 pub mod background;
 pub mod execution;
+pub mod keyspaces;
 pub mod memory;
 pub mod server;
 pub mod service;

@@ -9,7 +9,6 @@ pub mod disk_monitor;
 pub mod expiry;
 pub mod gc;
 pub mod heartbeat;
-pub mod keyspaces;
 pub mod recovery;
 pub mod split;
 pub mod watchdog;

@@ -6,7 +6,8 @@
 use super::error::RequestError;
 use super::latch::Scope;
 use super::replica::{LocalReplica, LocalReplicas};
-use super::state::{ExecutionState, ExecutionStates, KeyspaceReservation, LedRange};
+use super::state::{ExecutionState, ExecutionStates};
+use crate::keyspaces::{KeyspaceAdmission, LedRange};
 use rangedb_multiraft::store::{Leadership, ProposeError, QuorumSpace};
 use rangedb_types::{Epoch, RangeDescriptor, RangeId, Span};
 use std::sync::Arc;
@@ -18,7 +19,7 @@ pub struct Target {
     parts: Arc<Parts>,
     pub leadership: Leadership,
     /// What the request may add to key spaces. It is here because a proposal keeps its target until it is settled.
-    pub reservations: Option<Arc<[KeyspaceReservation]>>,
+    pub keyspaces: Option<Arc<KeyspaceAdmission>>,
 }
 
 struct Parts {
@@ -56,7 +57,7 @@ pub fn resolve_target(
     }
     let state = states.get_or_create(range_id, replica.replica_id());
     let parts = Parts { replica, state, descriptor, replicas: Arc::clone(replicas) };
-    Ok(Target { parts: Arc::new(parts), leadership, reservations: None })
+    Ok(Target { parts: Arc::new(parts), leadership, keyspaces: None })
 }
 
 fn current_leadership(

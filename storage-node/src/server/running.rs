@@ -8,13 +8,12 @@ use crate::background::damage::DamageTasks;
 use crate::background::deadlock::{Detector, DetectorClient, WaitForReporter};
 use crate::background::disk_monitor::DiskMonitor;
 use crate::background::expiry::ExpirySweeper;
-use crate::background::gc::{Abandoned, CacheCollector, GarbageCollector, Reclaimer};
+use crate::background::gc::{Abandoned, GarbageCollector, Reclaimer};
 use crate::background::heartbeat;
 use crate::background::heartbeat::{
     CommandHandler, Heartbeat, ManagedReplicas, Meter, PeerStatus, PlacementLinkError,
     ReplicaManager,
 };
-use crate::background::keyspaces::{KeyspaceManager, KnownRules};
 use crate::background::recovery::{RecoveryExecutor, points};
 use crate::background::split::Splitter;
 use crate::background::watchdog::Watchdog;
@@ -25,6 +24,7 @@ use crate::execution::txn::{TransactionExecutor, WaitForEdges};
 use crate::execution::write;
 use crate::execution::write::Writer;
 use crate::execution::{LocalReplicas, TimestampSource};
+use crate::keyspaces::{CacheCollector, KeyspaceManager, KnownRules};
 use crate::service::{self, Admission, NodeService, RequestDispatcher};
 use rangedb_multiraft::merge::Merger;
 use rangedb_multiraft::removals;

@@ -4,9 +4,9 @@ use super::fields::{invalid, key, span};
 use super::metrics::Kind;
 use crate::execution::RequestError;
 use crate::execution::read::{HistoryOptions, LogCursor, ReadAt};
-use crate::execution::state::{Keyspace, KeyspaceReservation, KeyspaceTable, LedRange};
 use crate::execution::txn::TransactionStep;
 use crate::execution::write::{WriteIdentity, WriteOperation};
+use crate::keyspaces::{KeyspaceAdmission, KeyspaceTable, LedRange};
 use bytes::Bytes;
 use rangedb_mvcc::history::Position;
 use rangedb_mvcc::txn::WriteOp;
@@ -80,10 +80,6 @@ impl DataOperation {
         }
     }
 
-    pub(super) const fn is_retried_write(&self) -> bool {
-        matches!(self, Self::Write { identity, .. } if identity.retry)
-    }
-
     /// Applies the rules of key spaces to all puts: sets the default time to live, and reserves space for new data.
     ///
     /// # Errors
@@ -92,29 +88,14 @@ impl DataOperation {
         &mut self,
         keyspaces: &KeyspaceTable,
         range: LedRange,
-    ) -> Result<Option<Arc<[KeyspaceReservation]>>, RequestError> {
-        if keyspaces.is_empty() {
-            return Ok(None);
-        }
-        let mut added: Vec<(Arc<Keyspace>, usize)> = Vec::new();
-        // `value`: `None` if the value is stored already.
-        let mut apply = |key: &Bytes, ttl_ms: &mut u64, value: Option<&Bytes>| {
-            let Some(keyspace) = keyspaces.find(key) else { return };
-            if *ttl_ms == 0 {
-                *ttl_ms = keyspace.rule.ttl_default_ms;
-            }
-            let Some(value) = value.filter(|_| keyspace.rule.bytes_max > 0) else { return };
-            match added.iter_mut().find(|(known, _)| Arc::ptr_eq(known, &keyspace)) {
-                Some((_, bytes)) => *bytes += key.len() + value.len(),
-                None => added.push((keyspace, key.len() + value.len())),
-            }
-        };
-        match self {
+    ) -> Result<Option<Arc<KeyspaceAdmission>>, RequestError> {
+        let is_retry = matches!(self, Self::Write { identity, .. } if identity.retry);
+        keyspaces.admit(range, is_retry, |data| match self {
             Self::Write { operation: WriteOperation::Put { key, value, ttl_ms, .. }, .. } => {
-                apply(key, ttl_ms, Some(&*value));
+                data.put(key, value, ttl_ms);
             }
             Self::Write { operation: WriteOperation::Renew { key, ttl_ms, .. }, .. } => {
-                apply(key, ttl_ms, None);
+                data.renew(key, ttl_ms);
             }
             Self::TransactionStep(
                 TransactionStep::Prewrite { writes, .. }
@@ -122,13 +103,11 @@ impl DataOperation {
                 | TransactionStep::Acquire { writes, .. },
             ) => writes.iter_mut().for_each(|(key, write_op)| {
                 if let WriteOp::Put { value, ttl_ms } = write_op {
-                    apply(key, ttl_ms, Some(&*value));
+                    data.put(key, value, ttl_ms);
                 }
             }),
             _ => {}
-        }
-        let reserved = added.iter().map(|(it, bytes)| keyspaces.reserve(it, range, *bytes as u64));
-        (!added.is_empty()).then(|| reserved.collect()).transpose()
+        })
     }
 
     const fn is_read_at_version(&self) -> bool {
@@ -319,7 +298,7 @@ fn scan_options(scan: &wire::NodeScan) -> ScanOptions {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::execution::state::{Eviction, KeyspaceRule};
+    use crate::keyspaces::{Eviction, KeyspaceRule};
 
     fn request(operation: Option<Operation>) -> wire::DataRequest {
         let epoch = Some(wire::Epoch { version: 1, conf_version: 1 });
@@ -377,7 +356,10 @@ mod tests {
         };
         let ttl_of = |key, ttl_ms, retry| -> Result<u64, RequestError> {
             let mut put = write(key, ttl_ms, retry);
-            put.apply_keyspaces(&table, LedRange { range_id: RangeId(1), version: 1, term: 1 })?;
+            let range = LedRange { range_id: RangeId(1), version: 1, term: 1 };
+            if let Some(admission) = put.apply_keyspaces(&table, range)? {
+                admission.confirm(0)?;
+            }
             let DataOperation::Write { operation: WriteOperation::Put { ttl_ms, .. }, .. } = put
             else {
                 panic!("a put")

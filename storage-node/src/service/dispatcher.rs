@@ -7,7 +7,6 @@ use super::flow_control::{InFlightRequests, ResponseSender, ResponseStream, chan
 use super::metrics::Kind;
 use super::traced::{self, RequestSpan};
 use super::{encode, metrics, steps};
-use crate::background::keyspaces::CacheReads;
 use crate::execution::read::{FollowerRead, Get, GetResult, HistoryOptions, ReadAt, Reader, Scan};
 use crate::execution::state::ExecutionStates;
 use crate::execution::txn::{TransactionExecutor, TransactionStep};
@@ -15,6 +14,7 @@ use crate::execution::write::{
     Batch, CommitStatusQuery, Write, WriteIdentity, WriteRequest, WriteResult, Writer,
 };
 use crate::execution::{LocalReplicas, RequestError, Target, resolve_target};
+use crate::keyspaces::CacheReads;
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _};
 use prost::Message as _;
@@ -276,15 +276,10 @@ impl RequestDispatcher {
     ) -> Result<(), RequestError> {
         let DeferredRequest { tag, mut decoded, deadline } = request;
         let kind = decoded.operation.kind();
-        let mut is_keyspace_full = false;
         if decoded.operation.adds_data() {
             target.check_disk_space()?;
-            match decoded.operation.apply_keyspaces(&self.states.keyspaces, target.led_range()) {
-                Err(RequestError::KeyspaceFull) if decoded.operation.is_retried_write() => {
-                    is_keyspace_full = true;
-                }
-                reserved => target.reservations = reserved?,
-            }
+            target.keyspaces =
+                decoded.operation.apply_keyspaces(&self.states.keyspaces, target.led_range())?;
         }
         let bytes_max = decoded.answer_bytes_max;
         match decoded.operation {
@@ -310,9 +305,7 @@ impl RequestDispatcher {
                 target.check_scope(&operation.scope())?;
                 let (key, bytes) = operation.first_key_and_size();
                 target.state().traffic.record_write(&key, bytes);
-                let keyspace = operation.renewal_keyspace(&self.states.keyspaces);
-                let write =
-                    Write { target, operation, identity, is_keyspace_full, keyspace, deadline };
+                let write = Write { target, operation, identity, deadline };
                 routed.add_write(tag, kind, WriteRequest::Write(write));
             }
             DataOperation::CommitStatus { key, request_id, seen_version } => {

@@ -1,6 +1,6 @@
 //! Metrics of garbage collection.
 
-use prometheus::{IntCounter, IntGauge, register_int_gauge};
+use prometheus::IntCounter;
 use std::sync::LazyLock;
 
 fn counter(name: &str, help: &str) -> IntCounter {
@@ -23,16 +23,7 @@ pub(super) static ABANDONED: LazyLock<IntCounter> = LazyLock::new(|| {
     )
 });
 
-pub(super) static CACHE_DISK_BYTES: LazyLock<IntGauge> = LazyLock::new(|| {
-    register_int_gauge!(
-        "rangedb_node_cache_disk_bytes",
-        "Size in table files of this node's replicas of key spaces with eviction"
-    )
-    .expect("the metric is registered once")
-});
-
 pub(super) fn register() {
-    LazyLock::force(&CACHE_DISK_BYTES);
     LazyLock::force(&ABANDONED);
     LazyLock::force(&VERSIONS);
     LazyLock::force(&PASSES);

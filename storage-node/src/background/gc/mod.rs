@@ -9,24 +9,22 @@
 //! * The safe point of a key is replicated before anything below it is removed, and never decreases.
 //! * The removals of a page are applied before the next page is read.
 //! * A range tombstone is removed only after a complete pass was applied.
-//! * Ranges of key spaces with eviction are left to [`CacheCollector`], which keeps less history.
+//! * Ranges of key spaces with eviction are left to `keyspaces::CacheCollector`, which keeps less history.
 
 mod abandoned;
-mod cache_space;
-mod caches;
 mod metrics;
 mod pass;
 mod reclaim;
 
 pub use abandoned::{Abandoned, AbandonedBatch};
-pub use caches::CacheCollector;
+pub(crate) use pass::PassResult;
 pub use pass::Removed;
 pub use reclaim::Reclaimer;
 
 use crate::execution::TimestampSource;
 use crate::execution::state::{ExecutionState, ExecutionStates};
 use crate::settings::ClusterSettings;
-use pass::{Pass, PassError, PassResult};
+use pass::{Pass, PassError};
 use rangedb_engine::Engine;
 use rangedb_multiraft::store::{Leadership, ReplicaHandle, Store};
 use rangedb_placement_client::{PlacementClient, PlacementRpc};
@@ -149,7 +147,7 @@ impl GarbageCollector {
     }
 
     /// Transactions that began at or below `ended_until` have ended.
-    async fn pass(
+    pub(crate) async fn pass(
         &self,
         handle: &ReplicaHandle,
         state: &ExecutionState,
@@ -172,7 +170,7 @@ impl GarbageCollector {
     }
 
     /// The timestamps below which versions may be removed. Placement takes the holds into account.
-    async fn safe_point(&self) -> Option<SafePointResponse> {
+    pub(crate) async fn safe_point(&self) -> Option<SafePointResponse> {
         let fetch =
             |mut rpc: PlacementRpc| async move { rpc.safe_point(SafePointRequest {}).await };
         match self.placement.call(fetch, Instant::now() + TIMEOUT).await {

@@ -22,7 +22,7 @@ const REMOVALS_PER_ENTRY: usize = 500;
 
 /// Why a pass was aborted. The next round starts another one.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum PassError {
+pub(crate) enum PassError {
     #[error(transparent)]
     Propose(#[from] ProposeError),
     #[error(transparent)]
@@ -45,9 +45,9 @@ pub struct Removed {
 }
 
 /// The result of a complete pass.
-pub(super) struct PassResult {
+pub(crate) struct PassResult {
     /// A later safe point will leave more to remove.
-    pub(super) has_more_later: bool,
+    pub(crate) has_more_later: bool,
 }
 
 pub(super) struct Pass<'a> {

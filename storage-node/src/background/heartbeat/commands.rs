@@ -4,7 +4,7 @@ use super::metrics;
 use super::report::ReplicaStatuses;
 use crate::background::recovery::RecoveryExecutor;
 use crate::background::split::{SplitAt, SplitCommand, Splitter};
-use crate::execution::state::{Eviction, KeyspaceRule, KeyspaceTable};
+use crate::keyspaces::{Eviction, KeyspaceRule, KeyspaceTable};
 use crate::settings::ClusterSettings;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;

@@ -1,6 +1,6 @@
 use super::*;
 use crate::background::split::SplitCommand;
-use crate::execution::state::{Eviction, KeyspaceTable, KeyspaceUsage};
+use crate::keyspaces::{Eviction, KeyspaceTable, KeyspaceUsage};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use rangedb_engine::{EngineKind, EngineSettings};

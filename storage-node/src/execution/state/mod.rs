@@ -1,30 +1,22 @@
-//! What request execution keeps in memory for each replica of this node, and for each key space.
+//! What request execution keeps in memory for each replica of this node.
 //!
 //! Owns: the state, and when it is created and dropped. Must not know: requests. It is lost with the process and with
 //! the leadership: everything that must last is replicated.
 
-mod allowance;
-mod keyspaces;
 mod lock_waits;
 mod range_metadata;
-mod recency;
 mod timestamp_gate;
 mod traffic;
-mod write_pacer;
 
-pub use allowance::{LedRange, RangeSizes};
-pub use keyspaces::{
-    Eviction, Keyspace, KeyspaceReservation, KeyspaceRule, KeyspaceTable, KeyspaceUsage,
-};
 pub use lock_waits::{LockWaitGuard, LockWaitQueues};
 pub use range_metadata::{
     Generations, IntentHint, RangeMetadata, RangeMetadataCache, SnapshotGenerations,
 };
-pub use recency::{Recency, SLOTS_TOTAL_MAX};
 pub use timestamp_gate::{InFlightWrite, ReadStart, TimestampGate, TimestampGateError};
 pub use traffic::{Traffic, TrafficTotals};
 
 use crate::execution::latch::Latches;
+use crate::keyspaces::KeyspaceTable;
 use parking_lot::{Mutex, RwLock};
 use rangedb_mvcc::state::GcState;
 use rangedb_types::{RangeId, ReplicaId};

@@ -2,12 +2,10 @@
 
 use crate::execution::error::RequestError;
 use crate::execution::latch::{Mode, Scope};
-use crate::execution::state::{Keyspace, KeyspaceTable};
 use crate::execution::target::Target;
 use bytes::Bytes;
 use rangedb_mvcc::Condition;
 use rangedb_types::{RequestId, Span, Timestamp};
-use std::sync::Arc;
 use tokio::time::Instant;
 
 /// What a write does.
@@ -55,12 +53,6 @@ impl WriteOperation {
             Self::Renew { key, .. } | Self::Delete { key, .. } => (key.clone(), key.len()),
             Self::DeleteRange { span } => (Bytes::copy_from_slice(&span.start), 0),
         }
-    }
-
-    /// The key space of the key, if this is a renewal.
-    #[must_use]
-    pub fn renewal_keyspace(&self, keyspaces: &KeyspaceTable) -> Option<Arc<Keyspace>> {
-        if let Self::Renew { key, .. } = self { keyspaces.find(key) } else { None }
     }
 
     pub(super) const fn condition(&self) -> Condition {
@@ -115,10 +107,6 @@ pub struct Write {
     pub target: Target,
     pub operation: WriteOperation,
     pub identity: WriteIdentity,
-    /// A retry into a full key space. It is refused, unless an earlier attempt was applied.
-    pub is_keyspace_full: bool,
-    /// For a renewal: its key space, which admits it when the size of the value is known.
-    pub keyspace: Option<Arc<Keyspace>>,
     pub deadline: Instant,
 }
 

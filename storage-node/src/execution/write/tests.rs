@@ -40,15 +40,13 @@ impl TestNode {
         identity: WriteIdentity,
         timeout: Duration,
     ) -> WriteRequest {
-        let target = self.target();
-        WriteRequest::Write(Write {
-            target,
-            operation,
-            identity,
-            is_keyspace_full: false,
-            keyspace: self.states.keyspaces.find(b"cache/"),
-            deadline: Instant::now() + timeout,
-        })
+        let mut target = self.target();
+        if let WriteOperation::Renew { key, .. } = &operation {
+            let (keyspaces, range) = (&self.states.keyspaces, target.led_range());
+            target.keyspaces = keyspaces.admit(range, false, |it| it.renew(key, &mut 0)).unwrap();
+        }
+        let deadline = Instant::now() + timeout;
+        WriteRequest::Write(Write { target, operation, identity, deadline })
     }
 
     async fn run(&self, work: Vec<WriteRequest>) -> Vec<WriteResult> {
@@ -522,7 +520,7 @@ async fn a_write_that_exceeds_a_log_entry_is_refused_with_the_limit() {
 
 #[tokio::test]
 async fn renewals_in_a_cache_wait_for_disk_space() {
-    use crate::execution::state::{Eviction, KeyspaceRule};
+    use crate::keyspaces::{Eviction, KeyspaceRule};
     let node = TestNode::start();
     node.put("cache/k", &"x".repeat(100)).await;
     let (prefix, eviction) = ("cache/".into(), Eviction::Lru);

@@ -79,14 +79,12 @@ impl Writer {
             let now = self.timestamp(write.deadline).await?;
             decision = self.check_preconditions(&write, now).await;
         }
-        let mut expires = None;
+        let (mut expires, mut renewed_bytes) = (None, 0);
         match decision {
             Ok(WriteDecision::Propose) => {}
             Ok(WriteDecision::ProposeBefore(expiry)) => expires = Some(expiry),
             Ok(WriteDecision::Renew { value, expiry }) => {
-                if let Some(keyspace) = &write.keyspace {
-                    keyspace.admit_renewal(value.len() as u64)?;
-                }
+                renewed_bytes = value.len() as u64;
                 expires = expiry;
                 write.operation = renewed(write.operation, value);
             }
@@ -105,8 +103,8 @@ impl Writer {
             }
             Err(error) => return Err(error),
         }
-        if write.is_keyspace_full {
-            return Err(RequestError::KeyspaceFull);
+        if let Some(admission) = &write.target.keyspaces {
+            admission.confirm(renewed_bytes)?;
         }
         self.timestamp_and_propose(write, latch, expires).await
     }

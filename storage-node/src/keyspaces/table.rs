@@ -1,14 +1,14 @@
 //! The rules of key spaces, and what this node knows about their use.
 //!
 //! Owns: the rules as placement sent them last, finding the key space of a key, and admitting new data. Must not know:
-//! requests, how the use is measured (`background::keyspaces`).
+//! requests, how the use is measured (`manager`).
 //!
 //! Invariant: no key belongs to two key spaces, which placement guarantees.
 
 use super::allowance::{Allowance, LedRange, RangeSizes};
 use super::recency::Recency;
 use super::write_pacer::WritePacer;
-use crate::execution::error::RequestError;
+use crate::execution::RequestError;
 use parking_lot::{Mutex, RwLock};
 use rangedb_proto::internal::v1::{KeyspaceAllowance, KeyspaceUse};
 use rangedb_types::Span;

@@ -37,8 +37,17 @@ pub(super) static LIVE_BYTES: LazyLock<IntGauge> = LazyLock::new(|| {
     .expect(ONCE)
 });
 
+pub(super) static CACHE_DISK_BYTES: LazyLock<IntGauge> = LazyLock::new(|| {
+    register_int_gauge!(
+        "rangedb_node_cache_disk_bytes",
+        "Size in table files of this node's replicas of key spaces with eviction"
+    )
+    .expect(ONCE)
+});
+
 /// Registers every metric at zero.
 pub(super) fn register() {
+    LazyLock::force(&CACHE_DISK_BYTES);
     LazyLock::force(&HITS);
     LazyLock::force(&MISSES);
     LazyLock::force(&EVICTIONS);

@@ -4,7 +4,7 @@
 //! Owns: the file. Must not know: what the rules mean. Invariant: nothing else depends on the file; an unreadable file is
 //! treated as missing.
 
-use crate::execution::state::{KeyspaceRule, KeyspaceTable};
+use crate::keyspaces::{KeyspaceRule, KeyspaceTable};
 use rangedb_service::data_dir::replace_json;
 use serde::{Deserialize, Serialize};
 use std::io::{self, ErrorKind};
@@ -71,7 +71,7 @@ fn read(folder: &Path) -> io::Result<Vec<KeyspaceRule>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::execution::state::Eviction;
+    use crate::keyspaces::Eviction;
 
     #[tokio::test]
     async fn a_node_that_starts_knows_the_rules_and_a_damaged_file_is_ignored() {

@@ -5,9 +5,8 @@
 //! time.
 
 use super::cache_space::{CacheSpace, NodeSpace, RETENTION, SpacePressure};
-use super::pass::PassResult;
-use super::{GarbageCollector, metrics};
-use crate::execution::state::Keyspace;
+use super::{Keyspace, metrics};
+use crate::background::gc::{GarbageCollector, PassResult};
 use futures::{StreamExt as _, stream};
 use parking_lot::Mutex;
 use rangedb_engine::DiskUsage;

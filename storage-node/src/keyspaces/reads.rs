@@ -4,7 +4,7 @@
 
 use super::metrics;
 use crate::execution::read::{Get, GetResult};
-use crate::execution::state::{Eviction, Keyspace, KeyspaceTable};
+use crate::keyspaces::{Eviction, Keyspace, KeyspaceTable};
 use bytes::Bytes;
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -8,32 +8,14 @@
 //! * Nothing is evicted while the node stays within its allowance.
 //! * Keys are removed by writes of the leader, which watches see.
 //! * A round of placement is confirmed only by a measurement that began after it was adopted.
-//!
-//! | module | what |
-//! |---|---|
-//! | `live_sizes` | measures the keys and present values of each range |
-//! | `evictor`, `sampler` | remove keys; choose them |
-//! | `reads` | records which keys are read |
-//! | `known_rules` | keeps the rules on disk |
 
-mod evictor;
-mod known_rules;
-mod live_sizes;
-mod metrics;
-mod reads;
-mod sampler;
-
-pub use known_rules::KnownRules;
-pub use reads::CacheReads;
-
-use crate::execution::state::{
-    Eviction, ExecutionStates, Keyspace, KeyspaceUsage, RangeSizes, SLOTS_TOTAL_MAX,
-};
+use super::evictor::{EvictionContext, Evictor};
+use super::live_sizes::{LiveSizes, MeasuredPart};
+use super::{Eviction, Keyspace, KeyspaceUsage, KnownRules, RangeSizes, SLOTS_TOTAL_MAX, metrics};
+use crate::execution::ExecutionStates;
 use crate::execution::txn::TransactionExecutor;
 use crate::execution::{LocalReplicas, TimestampSource};
-use evictor::{EvictionContext, Evictor};
 use futures::future::join_all;
-use live_sizes::{LiveSizes, MeasuredPart};
 use parking_lot::Mutex;
 use rangedb_engine::Engine;
 use rangedb_multiraft::store::Store;

@@ -7,9 +7,9 @@
 use super::live_sizes::MeasuredPart;
 use super::metrics;
 use super::sampler::{Candidate, EvictionSampler, PARTS};
-use crate::execution::state::{Eviction, ExecutionStates, Keyspace};
+use super::{Eviction, Keyspace};
 use crate::execution::txn::{StepResult, TransactionExecutor, TransactionStep};
-use crate::execution::{LocalReplicas, resolve_target};
+use crate::execution::{ExecutionStates, LocalReplicas, resolve_target};
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use rangedb_engine::Engine;
@@ -282,7 +282,7 @@ async fn propose(context: &EvictionContext, removal: Removal) -> u64 {
 mod tests {
     use super::*;
     use crate::execution::LocalReplica as _;
-    use crate::execution::state::{KeyspaceRule, SLOTS_TOTAL_MAX};
+    use crate::keyspaces::{KeyspaceRule, SLOTS_TOTAL_MAX};
     use crate::testing::{BEGINNING, TestNode};
     use rangedb_engine::{Durability, Snapshot, WriteBatch};
     use rangedb_mvcc::live_size::live_size;

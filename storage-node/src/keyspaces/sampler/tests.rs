@@ -1,7 +1,7 @@
 //! Eviction under a skewed load, beside an exact LRU.
 
 use super::*;
-use crate::execution::state::{Recency, SLOTS_TOTAL_MAX};
+use crate::keyspaces::{Recency, SLOTS_TOTAL_MAX};
 use rangedb_types::{Random as _, SeededRandom, Timestamp};
 use std::collections::{BTreeMap, HashMap};
 

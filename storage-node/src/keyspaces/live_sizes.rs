@@ -4,7 +4,7 @@
 //! All calls block. Invariant: after each update, the size of a range is that in the snapshot which was taken for it,
 //! unless the range is marked as outdated.
 
-use crate::execution::state::{Keyspace, LedRange};
+use crate::keyspaces::{Keyspace, LedRange};
 use rangedb_engine::{Engine, Snapshot};
 use rangedb_multiraft::store::{IndexCursor, ReplicaHandle, Store};
 use rangedb_mvcc::TombstoneSet;

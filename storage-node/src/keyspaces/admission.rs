@@ -1,0 +1,92 @@
+//! Applies the rules of key spaces to a request that adds data.
+
+use super::{Keyspace, KeyspaceReservation, KeyspaceTable, LedRange};
+use crate::execution::RequestError;
+use std::sync::Arc;
+
+/// Collects the puts of one request.
+pub struct NewData<'a> {
+    table: &'a KeyspaceTable,
+    /// The bytes that are added to each key space with a limit.
+    added: Vec<(Arc<Keyspace>, u64)>,
+    renewed: Option<Arc<Keyspace>>,
+}
+
+impl NewData<'_> {
+    /// Counts a put, and sets its time to live if it has none.
+    pub fn put(&mut self, key: &[u8], value: &[u8], ttl_ms: &mut u64) {
+        let Some(keyspace) = self.find(key, ttl_ms).filter(|it| it.rule.bytes_max > 0) else {
+            return;
+        };
+        let bytes = (key.len() + value.len()) as u64;
+        match self.added.iter_mut().find(|(known, _)| Arc::ptr_eq(known, &keyspace)) {
+            Some((_, added)) => *added += bytes,
+            None => self.added.push((keyspace, bytes)),
+        }
+    }
+
+    /// As [`Self::put`], for a value that is stored already.
+    pub fn renew(&mut self, key: &[u8], ttl_ms: &mut u64) {
+        self.renewed = self.find(key, ttl_ms);
+    }
+
+    fn find(&self, key: &[u8], ttl_ms: &mut u64) -> Option<Arc<Keyspace>> {
+        let keyspace = self.table.find(key)?;
+        if *ttl_ms == 0 {
+            *ttl_ms = keyspace.rule.ttl_default_ms;
+        }
+        Some(keyspace)
+    }
+}
+
+/// The decision about a request in key spaces. It must be kept until the request is applied or has failed.
+pub struct KeyspaceAdmission {
+    /// `None` for a retry into a full key space.
+    reservations: Option<Vec<KeyspaceReservation>>,
+    /// The key space of a renewal, whose size is not known yet.
+    renewed: Option<Arc<Keyspace>>,
+}
+
+impl KeyspaceAdmission {
+    /// Called when no earlier attempt of a write was found. `renewed_bytes` is the size of a value that is stored again.
+    ///
+    /// # Errors
+    /// `KeyspaceFull`, or `NotReady` if a cache is short of disk space.
+    pub fn confirm(&self, renewed_bytes: u64) -> Result<(), RequestError> {
+        if self.reservations.is_none() {
+            return Err(RequestError::KeyspaceFull);
+        }
+        self.renewed.as_ref().map_or(Ok(()), |keyspace| keyspace.admit_renewal(renewed_bytes))
+    }
+}
+
+impl KeyspaceTable {
+    /// Admits the puts that `collect` names. `None` if no limit concerns them. A retry into a full key space is refused
+    /// later, by [`KeyspaceAdmission::confirm`], because an earlier attempt may have been applied.
+    ///
+    /// # Errors
+    /// `KeyspaceFull` or `NotReady`.
+    pub fn admit(
+        &self,
+        range: LedRange,
+        is_retry: bool,
+        collect: impl FnOnce(&mut NewData<'_>),
+    ) -> Result<Option<Arc<KeyspaceAdmission>>, RequestError> {
+        if self.is_empty() {
+            return Ok(None);
+        }
+        let mut data = NewData { table: self, added: Vec::new(), renewed: None };
+        collect(&mut data);
+        let NewData { added, renewed, .. } = data;
+        if added.is_empty() && renewed.is_none() {
+            return Ok(None);
+        }
+        let reserved: Result<Vec<_>, _> =
+            added.iter().map(|(keyspace, bytes)| self.reserve(keyspace, range, *bytes)).collect();
+        let reservations = match reserved {
+            Err(RequestError::KeyspaceFull) if is_retry => None,
+            reserved => Some(reserved?),
+        };
+        Ok(Some(Arc::new(KeyspaceAdmission { reservations, renewed })))
+    }
+}
