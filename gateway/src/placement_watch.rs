@@ -50,7 +50,7 @@ pub async fn watch<W: Watch>(
             received = follow(&mut watch, placement) => received,
         };
         if received {
-            backoff = Backoff::new(RETRY_PAUSE_FIRST, RETRY_PAUSE_MAX);
+            backoff.reset();
         }
         tokio::select! {
             () = cancel.cancelled() => return,

@@ -5,7 +5,7 @@
 use crate::error::{AttemptError, Error};
 use crate::retry_budget::RetryBudget;
 use crate::write::WriteId;
-use rangedb_types::{Random as _, SystemRandom};
+use rangedb_types::Backoff;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
@@ -45,7 +45,7 @@ pub struct Attempts {
     /// False for calls that release locks or keep them: refusing these prolongs an overload.
     needs_budget: bool,
     has_used_budget: bool,
-    pause: Duration,
+    backoff: Backoff,
     attempt_began: Instant,
     /// The last error that was not caused by a lack of time.
     failed: Option<Error>,
@@ -65,7 +65,7 @@ impl Attempts {
             maybe_applied: false,
             needs_budget: true,
             has_used_budget: false,
-            pause: PAUSE_FIRST,
+            backoff: Backoff::new(PAUSE_FIRST, PAUSE_LONGEST),
             attempt_began,
             failed: None,
         }
@@ -169,9 +169,7 @@ impl Attempts {
     /// # Errors
     /// The final error of the call if there is no time for another attempt, or it is not possible.
     async fn pause(&mut self, requested: Duration, error: &Error) -> Result<(), Error> {
-        let pause = self.pause.max(requested);
-        let until = Instant::now() + (pause / 2).max(requested) + SystemRandom.jitter(pause / 2);
-        self.pause = (self.pause * 2).min(PAUSE_LONGEST);
+        let until = Instant::now() + self.backoff.pause_at_least(requested);
         // To find an earlier attempt, the servers need a version from before it.
         let can_repeat = match self.write {
             Some(write) => !self.maybe_applied || !write.seen.is_zero(),

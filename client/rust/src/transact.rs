@@ -3,7 +3,7 @@
 use crate::transaction::{Isolation, Transaction, TransactionOptions};
 use crate::{Client, Error, TransactionScope, Version};
 use bytes::Bytes;
-use rangedb_types::{Random as _, SystemRandom};
+use rangedb_types::Backoff;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -18,18 +18,18 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(600);
 /// The retry policy after conflicts. Pauses grow and are randomized, so that one of many competing clients succeeds.
 struct RetrySchedule {
     deadline: Instant,
-    pause: Duration,
+    backoff: Backoff,
 }
 
 impl RetrySchedule {
     fn new(timeout: Duration) -> Self {
-        Self { deadline: Instant::now() + timeout, pause: RETRY_PAUSE_FIRST }
+        let backoff = Backoff::new(RETRY_PAUSE_FIRST, RETRY_PAUSE_LONGEST);
+        Self { deadline: Instant::now() + timeout, backoff }
     }
 
     /// Waits until the next run. Returns false if there is not enough time for one.
     async fn next(&mut self) -> bool {
-        let time = self.pause / 2 + SystemRandom.jitter(self.pause / 2);
-        self.pause = (self.pause * 2).min(RETRY_PAUSE_LONGEST);
+        let time = self.backoff.pause();
         if Instant::now() + time >= self.deadline {
             return false;
         }

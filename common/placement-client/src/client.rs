@@ -9,7 +9,7 @@ use rangedb_proto::internal::v1::placement_admin_client::PlacementAdminClient;
 use rangedb_proto::internal::v1::placement_client::PlacementClient as WireClient;
 use rangedb_service::grpc::{MESSAGE_BYTES_MAX, ProcessKind, Security, endpoint};
 use rangedb_service::traces::Propagation;
-use rangedb_types::{ClusterId, Random as _, SystemRandom};
+use rangedb_types::{Backoff, ClusterId};
 use std::collections::HashMap;
 use std::future::Future;
 use std::sync::Arc;
@@ -29,9 +29,9 @@ pub type AdminRpc = PlacementAdminClient<MemberChannel>;
 
 /// Maximum time of one attempt before another member is tried.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
-/// First and longest pause between attempts. The actual pause is random, between zero and this value.
-const BACKOFF_FIRST: Duration = Duration::from_millis(20);
-const BACKOFF_MAX: Duration = Duration::from_millis(400);
+/// First and longest pause between attempts.
+const BACKOFF_FIRST: Duration = Duration::from_millis(15);
+const BACKOFF_MAX: Duration = Duration::from_millis(250);
 /// A search that ends earlier without an answer is not logged, because its time was too short.
 const SEARCH_SHORTEST: Duration = Duration::from_millis(500);
 /// After this time without a leader an administrator must act.
@@ -219,7 +219,7 @@ impl PlacementClient {
             return Err(no_leader("no leader was found before the deadline"));
         };
         let began = Instant::now();
-        let mut backoff = BACKOFF_FIRST;
+        let mut backoff = Backoff::new(BACKOFF_FIRST, BACKOFF_MAX);
         let mut reason = String::from("no member responded before the deadline");
         loop {
             if let Some(leader) = self.known_leader() {
@@ -318,7 +318,7 @@ impl PlacementClient {
         F: Fn(MemberChannel) -> A,
         A: Future<Output = Result<Response<T>, Status>>,
     {
-        let mut backoff = BACKOFF_FIRST;
+        let mut backoff = Backoff::new(BACKOFF_FIRST, BACKOFF_MAX);
         loop {
             let leader = self.leader(deadline).await?;
             let limit = deadline.min(Instant::now() + ATTEMPT_TIMEOUT);
@@ -504,11 +504,9 @@ pub(crate) fn is_member_failure(status: &Status) -> bool {
         || matches!(status.code(), Code::Unavailable | Code::Cancelled | Code::Unknown)
 }
 
-/// Waits a random time up to `backoff`, then doubles `backoff`. Fails immediately if the wait would exceed the
-/// deadline.
-pub(crate) async fn pause(backoff: &mut Duration, deadline: Instant) -> Result<(), ()> {
-    let until = Instant::now() + SystemRandom.jitter(*backoff);
-    *backoff = (*backoff * 2).min(BACKOFF_MAX);
+/// Waits for the next pause. Fails immediately if the wait would exceed the deadline.
+async fn pause(backoff: &mut Backoff, deadline: Instant) -> Result<(), ()> {
+    let until = Instant::now() + backoff.pause();
     if until >= deadline {
         return Err(());
     }

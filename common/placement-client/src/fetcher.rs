@@ -2,16 +2,16 @@
 //!
 //! Invariant: the waiters of a fetch were in the queue before the fetch was sent.
 
-use crate::client::{Leader, PlacementClient, pause, placement_client};
+use crate::client::{Leader, PlacementClient, placement_client};
 use crate::timestamps::{TimestampClient, Waiter};
 use rangedb_proto::internal::v1::{TimestampBatch, TimestampRequest};
 use rangedb_service::traces::TraceContext;
-use rangedb_types::{MonotonicTime, Timestamp};
+use rangedb_types::{Backoff, MonotonicTime, Timestamp};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
@@ -30,7 +30,8 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 const REFRESH_INTERVAL: Duration = Duration::from_secs(120);
 /// After this time without a leader, cancelled waiters are removed before the search continues.
 const SEARCH_STEP: Duration = Duration::from_secs(1);
-const BACKOFF_FIRST: Duration = Duration::from_millis(10);
+const BACKOFF_FIRST: Duration = Duration::from_millis(8);
+const BACKOFF_MAX: Duration = Duration::from_millis(250);
 
 /// A request that has no response yet.
 struct Fetch {
@@ -57,7 +58,7 @@ pub(crate) async fn run(
 
 async fn fetch_forever(client: &TimestampClient, placement: &PlacementClient) {
     let mut next_tag = 1;
-    let mut backoff = BACKOFF_FIRST;
+    let mut backoff = Backoff::new(BACKOFF_FIRST, BACKOFF_MAX);
     loop {
         client.remove_cancelled();
         let Ok(leader) = placement.leader(Instant::now() + SEARCH_STEP).await else { continue };
@@ -66,8 +67,7 @@ async fn fetch_forever(client: &TimestampClient, placement: &PlacementClient) {
             Err(status) => {
                 debug!(address = %leader.address, %status, "could not open a timestamp stream");
                 placement.invalidate(&leader, Some(&status));
-                // The deadline is far away, so the pause always ends first.
-                let _ = pause(&mut backoff, Instant::now() + REFRESH_INTERVAL).await;
+                sleep(backoff.pause()).await;
                 continue;
             }
         };
@@ -78,7 +78,7 @@ async fn fetch_forever(client: &TimestampClient, placement: &PlacementClient) {
         placement.invalidate(&leader, Some(&status));
         next_tag = session.next_tag;
         client.requeue_fetches(session.fetches);
-        let _ = pause(&mut backoff, Instant::now() + REFRESH_INTERVAL).await;
+        sleep(backoff.pause()).await;
     }
 }
 
@@ -101,7 +101,7 @@ impl Session {
     }
 
     /// Fetches timestamps until the stream fails. Returns the reason.
-    async fn serve(&mut self, client: &TimestampClient, backoff: &mut Duration) -> Status {
+    async fn serve(&mut self, client: &TimestampClient, backoff: &mut Backoff) -> Status {
         let mut refresh_at = Instant::now();
         loop {
             let idle = self.fetches.is_empty();
@@ -116,7 +116,7 @@ impl Session {
                     Ok(Some(batch)) => {
                         self.distribute(client, batch);
                         refresh_at = Instant::now() + REFRESH_INTERVAL;
-                        *backoff = BACKOFF_FIRST;
+                        backoff.reset();
                     }
                     Ok(None) => return Status::unavailable("the member ended the stream"),
                     Err(status) => return status,

@@ -1,5 +1,6 @@
 //! Decides when to log that placement does not respond: immediately, and then at growing intervals. Pure.
 
+use rangedb_types::Backoff;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -17,22 +18,21 @@ pub(crate) struct OutageLog {
 struct Outage {
     since: Instant,
     next_line: Instant,
-    pause: Duration,
+    backoff: Backoff,
 }
 
 impl OutageLog {
     /// Records a failed search. Returns how long the outage has lasted if it must be logged now.
     pub(crate) fn record_failure(&mut self, now: Instant) -> Option<Duration> {
         let Some(current) = &mut self.current else {
-            let (since, pause) = (now, PAUSE_FIRST);
-            self.current = Some(Outage { since, next_line: now + pause, pause });
+            let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_LONGEST);
+            self.current = Some(Outage { since: now, next_line: now + backoff.step(), backoff });
             return Some(Duration::ZERO);
         };
         if now < current.next_line {
             return None;
         }
-        current.pause = (current.pause * 2).min(PAUSE_LONGEST);
-        current.next_line = now + current.pause;
+        current.next_line = now + current.backoff.step();
         Some(now - current.since)
     }
 

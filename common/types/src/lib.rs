@@ -4,6 +4,7 @@
 //! Owns: the meaning and validity of these values. Must not know: tokio, tonic, RocksDB, Raft, files or sockets.
 //! Invariant: all types are plain data.
 
+pub mod backoff;
 pub mod clock;
 pub mod disk;
 pub mod epoch;
@@ -11,12 +12,14 @@ pub mod feature_level;
 pub mod ids;
 pub mod key;
 pub mod limits;
+pub mod pacer;
 pub mod random;
 pub mod range;
 pub mod text;
 pub mod timestamp;
 pub mod transaction_id;
 
+pub use backoff::Backoff;
 pub use clock::{ManualClock, MonotonicClock, MonotonicTime, SkewedClock, SystemClock, WallClock};
 pub use disk::{DiskSpace, DiskState};
 pub use epoch::Epoch;
@@ -25,6 +28,7 @@ pub use feature_level::{
 };
 pub use ids::{ClusterId, NodeId, PlacementId, RangeId, ReplicaId, RequestId};
 pub use key::{KeyError, Span};
+pub use pacer::Pacer;
 pub use random::{Random, SeededRandom, SystemRandom};
 pub use range::{RangeDescriptor, Replica, ReplicaRole};
 pub use timestamp::Timestamp;

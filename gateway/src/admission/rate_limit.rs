@@ -1,4 +1,4 @@
-//! The rate limits of users: a token bucket each, as the generic cell rate algorithm (ITU-T I.371).
+//! The rate limits of users: a token bucket each.
 //!
 //! Owns: the state of the buckets. Must not know: who sets the limits. Invariants: a request that is larger than the
 //! bucket is permitted if the bucket is full, and uses up future tokens; the number of buckets is bounded. Each gateway
@@ -6,6 +6,7 @@
 
 use parking_lot::Mutex;
 use rangedb_auth::Identity;
+use rangedb_types::Pacer;
 use std::collections::HashMap;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -30,8 +31,8 @@ pub fn request_units(operations: usize, bytes: usize, is_write: bool) -> u32 {
 /// The buckets of all identities.
 #[derive(Debug, Default)]
 pub struct RateLimiter {
-    /// When the bucket of an identity is full again. A missing one is full.
-    full_at: Mutex<HashMap<Identity, Instant>>,
+    /// A missing one is full.
+    buckets: Mutex<HashMap<Identity, Pacer<Instant>>>,
 }
 
 impl RateLimiter {
@@ -50,26 +51,21 @@ impl RateLimiter {
         if limit == 0 || units == 0 {
             return Ok(());
         }
-        let cost = Duration::from_secs(units.into()) / limit;
-        let mut full_at = self.full_at.lock();
-        let known = full_at.get_mut(identity);
-        let used = known.as_ref().map_or(Duration::ZERO, |at| at.saturating_duration_since(now));
-        let exceeding = (used + cost.min(BURST)).saturating_sub(BURST);
-        if !exceeding.is_zero() {
-            return Err(exceeding);
+        let mut buckets = self.buckets.lock();
+        if let Some(bucket) = buckets.get_mut(identity) {
+            bucket.set_rate(limit.into());
+            return bucket.try_take(units.into(), now);
         }
-        let next = now + used + cost;
-        if let Some(known) = known {
-            *known = next;
-            return Ok(());
-        }
-        if full_at.len() >= IDENTITIES_MAX {
-            full_at.retain(|_, at| *at > now);
-            if full_at.len() >= IDENTITIES_MAX {
-                full_at.clear();
+        if buckets.len() >= IDENTITIES_MAX {
+            buckets.values_mut().for_each(|bucket| bucket.refill(now));
+            buckets.retain(|_, bucket| !bucket.is_full());
+            if buckets.len() >= IDENTITIES_MAX {
+                buckets.clear();
             }
         }
-        full_at.insert(identity.clone(), next);
+        let mut bucket = Pacer::new(limit.into(), BURST, now);
+        bucket.take(units.into());
+        buckets.insert(identity.clone(), bucket);
         Ok(())
     }
 }
@@ -125,6 +121,6 @@ mod tests {
             let user = user(&number.to_string());
             assert_eq!(limiter.charge(&user, 100, 1, now), Ok(()));
         }
-        assert!(limiter.full_at.lock().len() <= IDENTITIES_MAX);
+        assert!(limiter.buckets.lock().len() <= IDENTITIES_MAX);
     }
 }

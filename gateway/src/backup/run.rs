@@ -6,9 +6,9 @@ use crate::errors::Failure;
 use parking_lot::Mutex;
 use rangedb_backup::{Archive, EncryptionKey, Store};
 use rangedb_backup_jobs::{Change, Job, JobState, Location, Progress};
-use rangedb_types::{Random as _, SystemRandom, Timestamp};
+use rangedb_types::{Pacer, Random as _, SystemRandom, Timestamp};
 use std::time::Duration;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep};
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause before a job tries again after an error.
@@ -50,8 +50,7 @@ struct RunState {
     /// The number of the last report. A report contains all updates of the earlier ones.
     sequence: u64,
     lease_expires: Timestamp,
-    /// When the bandwidth limit allows the next byte.
-    next_byte: Instant,
+    bandwidth: Pacer<Instant>,
 }
 
 impl Run {
@@ -67,7 +66,7 @@ impl Run {
             has_archive: true,
             sequence: job.lease.sequence,
             lease_expires: job.lease.expires,
-            next_byte: Instant::now(),
+            bandwidth: Pacer::new(job.bytes_per_second, Duration::ZERO, Instant::now()),
         });
         Ok(Self { jobs, job, key: EncryptionKey::from_bytes(&key)?, state })
     }
@@ -106,16 +105,10 @@ impl Run {
     /// Counts bytes as done, and waits until the bandwidth limit allows them.
     pub(super) async fn throttle(&self, bytes: u64) {
         self.add_done(bytes);
-        let Some(micros) = (bytes * 1_000_000).checked_div(self.job.bytes_per_second) else {
-            return;
-        };
-        let allowed = {
-            let mut state = self.state.lock();
-            let allowed = state.next_byte.max(Instant::now());
-            state.next_byte = allowed + Duration::from_micros(micros);
-            allowed
-        };
-        sleep_until(allowed).await;
+        if self.job.bytes_per_second > 0 {
+            let wait = self.state.lock().bandwidth.reserve(bytes, Instant::now());
+            sleep(wait).await;
+        }
     }
 
     pub(super) fn set_error(&self, activity: Activity, error: Option<&JobError>) {

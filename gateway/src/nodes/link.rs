@@ -218,7 +218,7 @@ impl Link {
             };
             self.close();
             if began.elapsed() > HEALTHY_AFTER {
-                backoff = Backoff::new(RECONNECT_PAUSE_FIRST, RECONNECT_PAUSE_MAX);
+                backoff.reset();
                 (lost, warned) = (None, false);
             }
             // The first failure is logged at info level, a long outage once as a warning, and everything else at

@@ -66,7 +66,7 @@ impl FeatureLevelSync {
                 return;
             }
             if began.elapsed() > RETRY_PAUSE_MAX {
-                backoff = Backoff::new(RETRY_PAUSE_FIRST, RETRY_PAUSE_MAX);
+                backoff.reset();
             }
             tokio::select! {
                 () = cancel.cancelled() => return,

@@ -168,7 +168,7 @@ impl Feed {
             };
             match advanced {
                 Ok(()) => {
-                    backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
+                    backoff.reset();
                     tokio::time::sleep(ROUND_PAUSE).await;
                 }
                 // This gateway was suspended or cut off for very long, or keys were reclaimed or recovered.

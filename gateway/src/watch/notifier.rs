@@ -124,7 +124,7 @@ impl Notifier {
                 tracing::debug!(%node, %status, "the stream of change notifications broke");
             }
             if began.elapsed() > PAUSE_MAX {
-                backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
+                backoff.reset();
             }
             tokio::time::sleep(backoff.pause()).await;
         }

@@ -281,7 +281,7 @@ impl Watcher {
                 self.take_changes().await
             };
             match step {
-                Ok(()) => backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX),
+                Ok(()) => backoff.reset(),
                 Err(failure) if is_temporary(&failure) => {
                     tracing::debug!(%failure, "a watch waits for a range");
                     tokio::time::sleep(backoff.pause()).await;

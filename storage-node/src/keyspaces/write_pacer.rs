@@ -1,5 +1,6 @@
-//! Limits the write rate of a cache that is short of disk space: a token bucket. Must not know: how the rate is chosen.
+//! Limits the write rate of a cache that is short of disk space. Must not know: how the rate is chosen.
 
+use rangedb_types::Pacer;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -8,8 +9,8 @@ const FULL_TIME_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
 pub(super) struct WritePacer {
-    /// The bytes that may still be written, and when they were last added to; `None` without a limit.
-    tokens: Option<(i64, Instant)>,
+    /// The bytes that may still be written; `None` without a limit.
+    bytes: Option<Pacer<Instant>>,
     full_since: Option<Instant>,
 }
 
@@ -18,22 +19,23 @@ impl WritePacer {
     pub(super) fn refill(&mut self, rate: Option<u64>, is_full: bool, now: Instant) {
         self.full_since = is_full.then(|| self.full_since.unwrap_or(now));
         let rate = rate.filter(|_| self.full_since.is_none_or(|since| now - since < FULL_TIME_MAX));
-        self.tokens = rate.map(|rate| {
-            let rate = i64::try_from(rate).unwrap_or(i64::MAX);
-            let (left, at) = self.tokens.unwrap_or((rate, now));
-            let added = (rate as f64 * (now - at).as_secs_f64()) as i64;
-            (left.saturating_add(added).min(rate), now)
+        let old = self.bytes.take();
+        self.bytes = rate.map(|rate| {
+            let mut pacer = old.unwrap_or_else(|| Pacer::new(rate, Duration::from_secs(1), now));
+            pacer.set_rate(rate);
+            pacer.refill(now);
+            pacer
         });
     }
 
     pub(super) fn is_exhausted(&self) -> bool {
-        self.tokens.is_some_and(|(left, _)| left <= 0)
+        self.bytes.as_ref().is_some_and(Pacer::is_empty)
     }
 
     /// A write may be larger than the bucket. Later ones then wait longer.
     pub(super) fn record_write(&mut self, bytes: u64) {
-        if let Some((left, _)) = &mut self.tokens {
-            *left = left.saturating_sub_unsigned(bytes);
+        if let Some(pacer) = &mut self.bytes {
+            pacer.take(bytes);
         }
     }
 }

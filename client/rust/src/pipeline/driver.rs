@@ -3,7 +3,7 @@
 use super::state::State;
 use crate::client::{Shared, key_value};
 use crate::endpoints::Gateway;
-use rangedb_types::{Random as _, SystemRandom};
+use rangedb_types::Backoff;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
@@ -16,7 +16,7 @@ const RECONNECT_LONGEST: Duration = Duration::from_millis(500);
 
 /// Runs until the pipeline is closed and its last operation has completed.
 pub async fn run(state: Arc<State>, shared: Arc<Shared>) {
-    let mut pause = RECONNECT_FIRST;
+    let mut backoff = Backoff::new(RECONNECT_FIRST, RECONNECT_LONGEST);
     while !state.is_closed() || state.is_busy() {
         let gateway = shared.endpoints.current();
         let began = Instant::now();
@@ -34,14 +34,13 @@ pub async fn run(state: Arc<State>, shared: Arc<Shared>) {
         }
         shared.endpoints.switch_from(&gateway);
         if began.elapsed() > RECONNECT_LONGEST * 2 {
-            pause = RECONNECT_FIRST;
+            backoff.reset();
         }
         tokio::select! {
-            () = sleep(pause / 2 + SystemRandom.jitter(pause / 2)) => {}
+            () = sleep(backoff.pause()) => {}
             () = state.closed() => {}
         }
         state.expire(Instant::now());
-        pause = (pause * 2).min(RECONNECT_LONGEST);
     }
 }
 

@@ -10,7 +10,7 @@ use crate::error::{AttemptError, Error, RetryAdvice, classify_status};
 use crate::range::first_message;
 use crate::{Client, Version};
 use rangedb_proto::v1::{WatchRequest, WatchResponse};
-use rangedb_types::{Random as _, SystemRandom};
+use rangedb_types::Backoff;
 use std::time::Duration;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::{Request, Status, Streaming};
@@ -28,13 +28,14 @@ pub struct Connection {
     /// Another cluster refuses to continue the watch, whatever its versions are.
     cluster_id: Option<AsciiMetadataValue>,
     stream: Option<(Gateway, Streaming<WatchResponse>)>,
-    pause: Duration,
+    backoff: Backoff,
 }
 
 impl Connection {
     pub fn new(client: Client, request: WatchRequest) -> Self {
         let assembly = Assembly::after(Version(request.after_version));
-        Self { client, request, assembly, cluster_id: None, stream: None, pause: PAUSE_FIRST }
+        let backoff = Backoff::new(PAUSE_FIRST, PAUSE_LONGEST);
+        Self { client, request, assembly, cluster_id: None, stream: None, backoff }
     }
 
     /// Opens a stream after the last complete version. Returns what its first response completes.
@@ -84,7 +85,7 @@ impl Connection {
                     Ok(Some(response)) => {
                         let progress = self.add(response)?;
                         if !progress.is_empty() {
-                            self.pause = PAUSE_FIRST;
+                            self.backoff.reset();
                         }
                         progress
                     }
@@ -127,8 +128,7 @@ impl Connection {
 
     async fn reopen(&mut self) -> Result<Vec<Progress>, Error> {
         loop {
-            tokio::time::sleep(self.pause / 2 + SystemRandom.jitter(self.pause / 2)).await;
-            self.pause = (self.pause * 2).min(PAUSE_LONGEST);
+            tokio::time::sleep(self.backoff.pause()).await;
             match self.open().await {
                 Err(error) if error.retry_advice() == RetryAdvice::Safe => {
                     tracing::debug!(%error, "a watch could not continue yet");

@@ -18,7 +18,6 @@ pub(crate) mod sim_worker;
 mod stage;
 #[cfg(test)]
 mod tests;
-mod throttle;
 mod worker;
 
 pub use inbox::SnapshotInbox;

@@ -5,7 +5,6 @@ use super::chunk::{self, FORMAT, Totals};
 use super::inbox::is_connection_failure;
 use super::metrics::{Metrics, failed};
 use super::send_attempts::{FailureKind, SendAttempts};
-use super::throttle::Throttle;
 use super::{SendJob, SnapshotSettings};
 use crate::transport::{AddressBook, NodeIdentity, encode_parts, error_text, hello};
 use futures::StreamExt as _;
@@ -15,7 +14,7 @@ use rangedb_mvcc::state::{LevelState, RangeRecord as _};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::raft_transport_client::RaftTransportClient;
 use rangedb_proto::internal::v1::snapshot_part::Part;
-use rangedb_types::{NodeId, RangeId, ReplicaId};
+use rangedb_types::{NodeId, Pacer, RangeId, ReplicaId};
 use std::sync::Arc;
 use std::time::{Duration, Instant as StdInstant};
 use tokio::runtime::Handle;
@@ -25,6 +24,8 @@ use tokio_util::sync::CancellationToken;
 use tonic::Code;
 use tonic::transport::Channel;
 
+/// Maximum time for which the unused bandwidth of all outgoing snapshots is saved.
+const BURST: Duration = Duration::from_millis(250);
 /// Maximum number of chunks that are read before the connection accepts them.
 const CHUNKS_AHEAD: usize = 4;
 /// How often a transfer is checked for a stall.
@@ -35,7 +36,7 @@ pub(super) struct Sender {
     identity: NodeIdentity,
     addresses: Arc<AddressBook>,
     settings: SnapshotSettings,
-    throttle: Arc<Throttle>,
+    pacer: Arc<Mutex<Pacer<Instant>>>,
     queue_slots: Arc<Semaphore>,
     send_slots: Semaphore,
     attempts: Arc<SendAttempts>,
@@ -87,7 +88,7 @@ impl Sender {
         Self {
             identity,
             addresses,
-            throttle: Arc::new(Throttle::new(settings.bandwidth.0)),
+            pacer: Arc::new(Mutex::new(Pacer::new(settings.bandwidth.0, BURST, Instant::now()))),
             queue_slots: Arc::new(Semaphore::new(waiting_max + settings.sends_max)),
             send_slots: Semaphore::new(settings.sends_max),
             attempts: Arc::default(),
@@ -253,7 +254,7 @@ impl Sender {
         let read_job = Arc::clone(job);
         let reader =
             tokio::task::spawn_blocking(move || read(&read_job, first_chunk, &parts, &stop));
-        let stream = throttled(header, receiver, Arc::clone(&self.throttle), Arc::clone(&progress));
+        let stream = throttled(header, receiver, Arc::clone(&self.pacer), Arc::clone(&progress));
         let call = client.snapshot(stream);
         let receipt = tokio::select! {
             receipt = call => receipt.map_err(|status| {
@@ -365,15 +366,18 @@ fn read(
 fn throttled(
     header: wire::SnapshotPart,
     parts: mpsc::Receiver<wire::SnapshotPart>,
-    throttle: Arc<Throttle>,
+    pacer: Arc<Mutex<Pacer<Instant>>>,
     progress: Arc<Mutex<TransferProgress>>,
 ) -> impl Stream<Item = wire::SnapshotPart> + Send + 'static {
     let rest = stream::unfold(parts, move |mut parts| {
-        let (throttle, progress) = (Arc::clone(&throttle), Arc::clone(&progress));
+        let (pacer, progress) = (Arc::clone(&pacer), Arc::clone(&progress));
         async move {
             let part = parts.recv().await?;
             if let Some(Part::Chunk(chunk)) = &part.part {
-                throttle.wait_for(chunk.entries.len()).await;
+                let wait = pacer.lock().reserve(chunk.entries.len() as u64, Instant::now());
+                if !wait.is_zero() {
+                    tokio::time::sleep(wait).await;
+                }
                 Metrics::get().sent_bytes.inc_by(chunk.entries.len() as u64);
             }
             let ended = matches!(part.part, Some(Part::End(_)));

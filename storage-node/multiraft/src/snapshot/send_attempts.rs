@@ -7,7 +7,7 @@
 
 use parking_lot::Mutex;
 use rangedb_proto::internal::v1 as wire;
-use rangedb_types::{RangeId, ReplicaId};
+use rangedb_types::{Backoff, RangeId, ReplicaId};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -41,6 +41,7 @@ struct Attempt {
     in_progress: bool,
     /// Since the last success.
     failures: u32,
+    backoff: Backoff,
     /// When the first attempt failed for another reason than a busy node.
     failing_since: Option<Instant>,
     /// Duration of the longest failed attempt.
@@ -69,6 +70,7 @@ impl SendAttempts {
                 range_id,
                 in_progress: true,
                 failures: 0,
+                backoff: Backoff::new(PAUSE_MIN, PAUSE_MAX),
                 failing_since: None,
                 longest: Duration::ZERO,
                 reason: String::new(),
@@ -100,12 +102,11 @@ impl SendAttempts {
         if kind == FailureKind::Failed {
             attempt.failing_since.get_or_insert(now);
         }
-        let doubled = PAUSE_MIN.saturating_mul(1 << attempt.failures.min(10));
         attempt.failures = attempt.failures.saturating_add(1);
         attempt.longest = attempt.longest.max(now.duration_since(attempt.at));
         (attempt.in_progress, attempt.at) = (false, now);
         reason.clone_into(&mut attempt.reason);
-        (doubled.min(longest), is_first)
+        (attempt.backoff.step().min(longest), is_first)
     }
 
     /// True if the attempts for a replica have failed repeatedly and for a long time.

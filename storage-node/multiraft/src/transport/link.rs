@@ -6,11 +6,10 @@ use super::wire::{encode, hello};
 use super::{AddressBook, NodeIdentity, Outbound};
 use futures::StreamExt as _;
 use futures::stream::{self, Stream};
-use rand::Rng as _;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::raft_transport_client::RaftTransportClient;
 use rangedb_service::disk::SharedDiskState;
-use rangedb_types::NodeId;
+use rangedb_types::{Backoff, NodeId};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -83,7 +82,7 @@ impl Outage {
 impl PeerLink {
     /// Runs until it is cancelled.
     pub async fn run(mut self) {
-        let mut backoff = BACKOFF_MIN;
+        let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         let mut outage = Outage::default();
         while let Some(address) = self.wait_for_work().await {
             let cancel = self.cancel.clone();
@@ -93,7 +92,7 @@ impl PeerLink {
             };
             let reason = match end {
                 LinkEnd::AddressChanged => {
-                    backoff = BACKOFF_MIN;
+                    backoff.reset();
                     continue;
                 }
                 LinkEnd::Failed(reason) => reason,
@@ -130,11 +129,9 @@ impl PeerLink {
     }
 
     /// False if the link must end.
-    async fn pause(&mut self, backoff: &mut Duration) -> bool {
-        let pause = rand::rng().random_range(*backoff / 2..=*backoff);
-        *backoff = (*backoff * 2).min(BACKOFF_MAX);
+    async fn pause(&mut self, backoff: &mut Backoff) -> bool {
         tokio::select! {
-            () = tokio::time::sleep(pause) => true,
+            () = tokio::time::sleep(backoff.pause()) => true,
             // The new address may work: try it at once.
             changed = self.addresses.changed() => changed.is_ok(),
             () = self.cancel.cancelled() => false,
@@ -145,7 +142,7 @@ impl PeerLink {
     async fn stream(
         &mut self,
         address: &str,
-        backoff: &mut Duration,
+        backoff: &mut Backoff,
         outage: &mut Outage,
     ) -> LinkEnd {
         let endpoint = match self.address_book.endpoint(address) {
@@ -178,7 +175,7 @@ impl PeerLink {
                 }),
                 () = &mut healthy, if !is_healthy => {
                     is_healthy = true;
-                    *backoff = BACKOFF_MIN;
+                    backoff.reset();
                     if std::mem::take(outage).since.is_some() {
                         tracing::info!(node_id = %self.to, address, "sending raft messages again");
                     }

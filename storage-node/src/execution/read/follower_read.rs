@@ -9,7 +9,7 @@ use crate::execution::target::Target;
 use bytes::Bytes;
 use rangedb_multiraft::store::ReadError;
 use rangedb_mvcc::{Page, ScanOptions};
-use rangedb_types::{Span, Timestamp};
+use rangedb_types::{Backoff, Span, Timestamp};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -137,13 +137,13 @@ async fn wait_until_applied(
     index: u64,
     deadline: Instant,
 ) -> Result<(), RequestError> {
-    let mut pause = PAUSE_MIN;
+    let mut backoff = Backoff::new(PAUSE_MIN, PAUSE_MAX);
     while replica.applied_index() < index {
+        let pause = backoff.step();
         if Instant::now() + pause >= deadline {
             return Err(NOT_CLOSED);
         }
         sleep(pause).await;
-        pause = (pause * 2).min(PAUSE_MAX);
     }
     Ok(())
 }
