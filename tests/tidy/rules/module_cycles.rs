@@ -21,6 +21,12 @@ pub struct Allowed {
 
 pub const ALLOWED: &[Allowed] = &[
     Allowed {
+        folder: "storage-node",
+        from: &["execution", "background"],
+        to: "keyspaces",
+        reason: "key spaces admit requests and take rules from the heartbeat, and they evict and collect through both",
+    },
+    Allowed {
         folder: "storage-node/engine",
         from: &["settings"],
         to: "rocks",
