@@ -13,6 +13,8 @@
 #[cfg(feature = "server")]
 mod accept;
 #[cfg(feature = "server")]
+mod applications;
+#[cfg(feature = "server")]
 mod authority;
 #[cfg(feature = "server")]
 mod connection;
@@ -29,13 +31,15 @@ pub mod text_file;
 #[cfg(feature = "server")]
 pub use accept::{ACCEPT_RETRY_INTERVAL, is_connection_error};
 #[cfg(feature = "server")]
+pub use applications::serve_applications;
+#[cfg(feature = "server")]
 pub use connection::Connection;
 pub use security::{
     CertificateError, ConnectionInfo, PeerIdentity, ProcessKind, ProcessKinds, SUPPORTED_KEYS,
     Security, unsupported_key_kind,
 };
 #[cfg(feature = "server")]
-pub use server::{ClientKind, application_server_builder, serve, serve_clients, server_builder};
+pub use server::{ClientKind, serve, serve_clients, server_builder};
 pub use stream::Stream;
 
 use connector::Connector;

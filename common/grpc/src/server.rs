@@ -2,7 +2,6 @@
 
 use crate::accept::Acceptor;
 use crate::{
-    APPLICATION_CONNECTION_WINDOW_BYTES, APPLICATION_STREAM_WINDOW_BYTES, APPLICATION_STREAMS_MAX,
     CONCURRENT_STREAMS_MAX, CONNECTION_WINDOW_BYTES, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT,
     STREAM_WINDOW_BYTES, Security,
 };
@@ -43,15 +42,6 @@ pub fn server_builder() -> Server {
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_concurrent_streams(CONCURRENT_STREAMS_MAX)
-}
-
-/// A server for applications, with the transport settings and without services.
-#[must_use]
-pub fn application_server_builder() -> Server {
-    server_builder()
-        .initial_stream_window_size(APPLICATION_STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(APPLICATION_CONNECTION_WINDOW_BYTES)
-        .max_concurrent_streams(APPLICATION_STREAMS_MAX)
 }
 
 /// Serves the processes of the cluster over plain TCP until `stop` is cancelled, then waits for open calls. The caller
@@ -163,9 +153,9 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let stop = CancellationToken::new();
-        let server = application_server_builder().add_routes(Routes::default());
-        let (clients, plain) = (ClientKind::Applications, Security::default());
-        let server = tokio::spawn(serve_clients(server, listener, clients, plain, stop.clone()));
+        let serve = |_| async { tonic::Status::unimplemented("").into_http::<String>() };
+        let plain = Security::default();
+        let server = tokio::spawn(crate::serve_applications(serve, listener, plain, stop.clone()));
         for authority in [
             None,
             Some(&b"gateway.example:8081"[..]),
@@ -177,6 +167,6 @@ mod tests {
             assert_eq!(answered(address, authority).await, HEADERS, "{authority:?}");
         }
         stop.cancel();
-        server.await.unwrap().unwrap();
+        server.await.unwrap();
     }
 }

@@ -2,15 +2,9 @@
 //!
 //! Invariant: a caller holds at most three quarters of the places that the others have left.
 
-use axum::body::{Body, HttpBody};
-use axum::response::Response;
-use bytes::Bytes;
-use http_body::{Frame, SizeHint};
 use parking_lot::Mutex;
 use std::collections::HashMap;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 
 /// A caller gets a place if it holds fewer than this many times the free ones.
 const HELD_PER_FREE_MAX: usize = 3;
@@ -51,14 +45,6 @@ impl CallPlaces {
     }
 }
 
-impl CallPlace {
-    /// Keeps the place until the response is sent or dropped.
-    #[must_use]
-    pub fn hold_during(self, response: Response) -> Response {
-        response.map(|body| Body::new(PlacedBody { body, _place: self }))
-    }
-}
-
 impl Drop for CallPlace {
     fn drop(&mut self) {
         let mut state = self.places.0.lock();
@@ -67,31 +53,6 @@ impl Drop for CallPlace {
             Some(held) if *held > 1 => *held -= 1,
             _ => drop(state.held.remove(&self.caller)),
         }
-    }
-}
-
-struct PlacedBody {
-    body: Body,
-    _place: CallPlace,
-}
-
-impl HttpBody for PlacedBody {
-    type Data = Bytes;
-    type Error = axum::Error;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        Pin::new(&mut self.body).poll_frame(cx)
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
     }
 }
 
@@ -105,10 +66,10 @@ mod tests {
         let take_all = |caller| std::iter::from_fn(|| places.take(caller)).collect::<Vec<_>>();
         let (mut first, second) = (take_all(1), take_all(2));
         assert_eq!((first.len(), second.len()), (48, 12));
-        let response = first.remove(0).hold_during(Response::default());
+        let kept = first.remove(0);
         drop((first, second));
         assert_eq!(places.0.lock().free, 63);
-        drop(response);
+        drop(kept);
         assert!(places.0.lock().held.is_empty());
     }
 }

@@ -10,7 +10,7 @@ mod rate_limit;
 mod shedding;
 mod window;
 
-pub use call_places::CallPlaces;
+pub use call_places::{CallPlace, CallPlaces};
 pub use priority::{Origin, Priority};
 pub use rate_limit::{RateLimiter, request_units};
 pub use shedding::LoadShedder;

@@ -1,16 +1,16 @@
-//! The tower layer that recognises the caller of every request, over gRPC and HTTP.
+//! What every call passes before its service, over gRPC and HTTP: its caller is recognised, it gets a place and
+//! memory, and its trace begins.
 //!
-//! Owns: which calls need no identity, and how many calls a caller may have open. Must not know: permissions.
+//! Owns: that order, which calls need no identity, and how many calls a caller may have open. Must not know:
+//! permissions, and what is called.
 
-use super::{AuditEvent, Auth, Caller, Outcome};
-use crate::admission::{CallPlaces, LoadShedder, Origin, Priority};
+use crate::admission::{CallPlace, CallPlaces, LoadShedder, Origin, Priority};
+use crate::auth::{AuditEvent, Auth, Caller, Outcome};
 use crate::errors::Failure;
-use axum::Router;
 use axum::body::{Body, to_bytes};
-use axum::extract::{Request, State};
-use axum::middleware::{Next, from_fn_with_state};
+use axum::extract::Request;
 use axum::response::Response;
-use rangedb_service::calls::CallMemory;
+use rangedb_service::calls::{ADMINISTRATION, CallLimits, Protocol};
 use rangedb_service::grpc::ConnectionInfo;
 use rangedb_service::traces;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
@@ -24,77 +24,104 @@ const ANONYMOUS_BYTES_MAX: usize = 16 << 10;
 const ANONYMOUS_TIMEOUT: Duration = Duration::from_secs(5);
 /// One in this many open calls may be without an identity.
 const ANONYMOUS_DIVISOR: usize = 8;
-/// These calls have memory of their own.
-const ADMINISTRATION: &str = "/rangedb.v1.Admin/";
 
-/// How an interface recognises callers.
+/// The admission of calls, which all interfaces of a gateway share. Cheap to clone.
 #[derive(Clone)]
-pub struct IdentityLayer {
-    pub auth: Arc<Auth>,
-    /// Paths of calls that need no identity.
-    pub open_paths: &'static [&'static str],
-    /// Converts the status of a refused call into its response.
-    pub refuse: fn(Status) -> Response,
-    /// Only for gRPC. It is applied here, because a layer of its own would cost every call.
-    pub shedder: Option<Arc<LoadShedder>>,
-    pub open_calls: OpenCalls,
-}
-
-/// The places for the open calls of all interfaces. Only a gateway that requires an identity uses them.
-#[derive(Clone)]
-pub struct OpenCalls {
-    /// Shared out by identity.
+pub struct Entrance {
+    auth: Arc<Auth>,
+    limits: CallLimits,
+    shedder: Arc<LoadShedder>,
+    /// Shared out by identity. Only a gateway that requires an identity uses places.
     identified: CallPlaces,
     /// Shared out by address.
     anonymous: CallPlaces,
 }
 
-impl OpenCalls {
+/// What differs between gRPC and HTTP.
+pub struct Interface {
+    pub protocol: Protocol,
+    /// Paths of calls that need no identity.
+    pub open_paths: &'static [&'static str],
+    /// Converts the status of a refused call into its response.
+    pub refuse: fn(Status) -> Response,
+}
+
+impl Entrance {
+    /// `shed` counts the calls that are refused before they are decoded.
     #[must_use]
-    pub fn new(memory: &CallMemory) -> Self {
-        let all = memory.calls_max();
+    pub fn new(auth: Arc<Auth>, limits: CallLimits, shed: prometheus::IntCounter) -> Self {
+        let all = limits.memory.calls_max();
         let anonymous = all / ANONYMOUS_DIVISOR;
-        Self { identified: CallPlaces::new(all - anonymous), anonymous: CallPlaces::new(anonymous) }
+        Self {
+            auth,
+            limits,
+            shedder: Arc::new(LoadShedder::new(shed)),
+            identified: CallPlaces::new(all - anonymous),
+            anonymous: CallPlaces::new(anonymous),
+        }
     }
-}
 
-/// Refuses calls without valid credentials. The others have their [`Caller`] in their extensions.
-pub fn require_identity(routes: Router, layer: IdentityLayer) -> Router {
-    routes.layer(from_fn_with_state(Arc::new(layer), serve))
-}
+    /// Passes a request to `service`, with its [`Caller`] in its extensions, or refuses it. `held` is kept until the
+    /// response is sent or dropped.
+    pub async fn serve<F: Future<Output = Response>>(
+        &self,
+        interface: &Interface,
+        mut request: Request,
+        held: impl Send + Unpin + 'static,
+        service: impl FnOnce(Request) -> F,
+    ) -> Response {
+        let is_open = interface.open_paths.contains(&request.uri().path());
+        let admitted = if is_open {
+            Box::pin(self.admit_anonymous(&mut request)).await
+        } else {
+            self.admit_identified(&mut request)
+        };
+        let (origin, place) = match admitted {
+            Ok(admitted) => admitted,
+            Err(failure) => return (interface.refuse)(failure.into()),
+        };
+        let backlog = tokio::runtime::Handle::current().metrics().global_queue_depth();
+        if interface.protocol != Protocol::Http
+            && self.shedder.sheds(origin.caller, request.uri().path(), backlog)
+        {
+            return Box::pin(self.shedder.refuse(request)).await;
+        }
+        let call = match self.limits.begin(&mut request, interface.protocol) {
+            Ok(call) => call,
+            Err(refusal) => return (interface.refuse)(refusal),
+        };
+        // Only known callers can have their calls traced.
+        let mut response = origin.scope(traces::serve_call(request, !is_open, service)).await;
+        self.shedder.record_response(origin.caller, &response);
+        call.finish(&mut response, (place, held));
+        response
+    }
 
-async fn serve(State(layer): State<Arc<IdentityLayer>>, request: Request, next: Next) -> Response {
-    let served = if layer.open_paths.contains(&request.uri().path()) {
-        layer.serve_anonymous(request, next).await
-    } else {
-        layer.serve_identified(request, next).await
-    };
-    served.unwrap_or_else(|failure| (layer.refuse)(failure.into()))
-}
-
-impl IdentityLayer {
     /// Receives the whole request first: an outsider must not hold memory by a request that never ends.
-    async fn serve_anonymous(&self, request: Request, next: Next) -> Result<Response, Failure> {
+    async fn admit_anonymous(
+        &self,
+        request: &mut Request,
+    ) -> Result<(Origin, Option<CallPlace>), Failure> {
         if self.auth.records.is_none() {
-            return Ok(next.run(request).await);
+            return Ok((Origin::default(), None));
         }
         let address = request.extensions().get::<ConnectionInfo>().and_then(|it| it.address);
         let caller = BuildHasherDefault::<DefaultHasher>::new().hash_one(address.map(|it| it.ip()));
-        let place = self.open_calls.anonymous.take(caller).ok_or(Failure::Overloaded)?;
-        let (parts, body) = request.into_parts();
+        let place = self.anonymous.take(caller).ok_or(Failure::Overloaded)?;
+        let body = std::mem::take(request.body_mut());
         let body = timeout(ANONYMOUS_TIMEOUT, to_bytes(body, ANONYMOUS_BYTES_MAX)).await;
         // If the connection has failed instead, the response is not sent.
         let body = body.map_err(|_| Failure::Overloaded)?.map_err(|_| Failure::TooLarge {
             message: format!("a request without a login has at most {ANONYMOUS_BYTES_MAX} bytes"),
         })?;
-        Ok(place.hold_during(next.run(Request::from_parts(parts, Body::from(body))).await))
+        *request.body_mut() = Body::from(body);
+        Ok((Origin::default(), Some(place)))
     }
 
-    async fn serve_identified(
+    fn admit_identified(
         &self,
-        mut request: Request,
-        next: Next,
-    ) -> Result<Response, Failure> {
+        request: &mut Request,
+    ) -> Result<(Origin, Option<CallPlace>), Failure> {
         let (connection, path) =
             (request.extensions().get::<ConnectionInfo>(), request.uri().path());
         let address = connection.and_then(|it| it.address).map(|it| it.ip());
@@ -111,25 +138,12 @@ impl IdentityLayer {
             priority: Priority::of_call(request.headers()),
             caller: caller.number(address),
         };
-        let backlog = tokio::runtime::Handle::current().metrics().global_queue_depth();
-        if let Some(shedder) = &self.shedder
-            && shedder.sheds(origin.caller, path, backlog)
-        {
-            return Ok(shedder.refuse(request).await);
-        }
+        // Calls of administrators have memory of their own.
         let is_limited = self.auth.records.is_some()
             && !(path.starts_with(ADMINISTRATION) && caller.may_administer().is_ok());
-        let place = is_limited.then(|| self.open_calls.identified.take(origin.caller));
+        let place = is_limited.then(|| self.identified.take(origin.caller));
         let place = place.map(|place| place.ok_or(Failure::Overloaded)).transpose()?;
         request.extensions_mut().insert(caller);
-        // Only known callers can have their calls traced.
-        let response = origin.scope(traces::serve_call(request, next)).await;
-        if let Some(shedder) = &self.shedder {
-            shedder.record_response(origin.caller, &response);
-        }
-        Ok(match place {
-            Some(place) => place.hold_during(response),
-            None => response,
-        })
+        Ok((origin, place))
     }
 }

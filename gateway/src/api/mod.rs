@@ -5,6 +5,7 @@
 //! know: routes, links, retries. Invariant: only `server` imports this module.
 
 pub mod conditional;
+mod entrance;
 mod error_details;
 pub mod grpc;
 pub mod read_options;
@@ -12,3 +13,5 @@ pub mod rest;
 pub mod transaction_buffers;
 pub mod validation;
 pub mod values;
+
+pub use entrance::{Entrance, Interface};

@@ -15,7 +15,7 @@ pub struct Authorized<T> {
 /// The caller of a request. Streams check their messages one by one with it.
 ///
 /// # Errors
-/// `Internal` if the request did not pass the identity layer: then nobody may do anything.
+/// `Internal` if the request has no recognised caller.
 pub fn caller_of<T>(request: &Request<T>) -> Result<Caller, Failure> {
     let caller = request.extensions().get::<Caller>().cloned();
     caller.ok_or_else(|| Failure::Internal { message: "the caller was not checked".to_owned() })

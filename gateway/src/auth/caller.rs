@@ -65,7 +65,7 @@ impl Caller {
     ) -> Result<Self, Failure> {
         let auth = Arc::clone(auth);
         let Some(records) = &auth.records else {
-            let session = Arc::new(Session::anonymous());
+            let session = Arc::clone(&auth.anonymous);
             return Ok(Self { auth, session, generation: 0 });
         };
         let (principals, generation) = records.current()?;

@@ -10,7 +10,6 @@ mod audit_file;
 mod authorized;
 mod caller;
 mod closed;
-mod layer;
 mod needs;
 mod passwords;
 mod records;
@@ -18,7 +17,6 @@ mod records;
 pub use audit::{AuditEvent, AuditLog, Outcome};
 pub use authorized::{Authorized, OpenCall, authorized, caller_of};
 pub use caller::Caller;
-pub use layer::{IdentityLayer, OpenCalls, require_identity};
 pub use needs::Protected;
 pub use records::{AuthRecords, RecordWatch};
 
@@ -26,7 +24,7 @@ use crate::admission::RateLimiter;
 use crate::errors::Failure;
 use closed::ClosedPrefixes;
 use passwords::Passwords;
-use rangedb_auth::{Secret, hash_password, verify_password};
+use rangedb_auth::{Secret, Session, hash_password, verify_password};
 use rangedb_types::{Random as _, SystemRandom};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -38,6 +36,8 @@ pub struct Auth {
     pub records: Option<Arc<AuthRecords>>,
     pub audit: AuditLog,
     pub closed: ClosedPrefixes,
+    /// The session of all callers of a gateway that requires no identity.
+    anonymous: Arc<Session>,
     limiter: RateLimiter,
     passwords: Passwords,
 }
@@ -46,7 +46,8 @@ impl Auth {
     #[must_use]
     pub fn new(records: Option<Arc<AuthRecords>>, audit: AuditLog) -> Arc<Self> {
         let (limiter, passwords) = (RateLimiter::default(), Passwords::default());
-        Arc::new(Self { records, audit, closed: ClosedPrefixes::default(), limiter, passwords })
+        let (closed, anonymous) = (ClosedPrefixes::default(), Arc::new(Session::anonymous()));
+        Arc::new(Self { records, audit, closed, anonymous, limiter, passwords })
     }
 
     /// Checks a password that a client at `address` sent. `stored` is the hash of the user's password; `None` if there is no such user.

@@ -5,15 +5,14 @@
 mod feature_levels;
 mod readiness;
 
-use crate::admission::{LoadShedder, Priority};
+use crate::admission::Priority;
+use crate::api::Entrance;
 use crate::api::grpc::{
-    AdminService, AuthService, BackupsService, DiagnosticsService, KeyValueService, PipelineLimits,
-    ServiceLimits, TransactionsService,
+    AdminService, AuthService, BackupsService, DiagnosticsService, GrpcRouter, KeyValueService,
+    PipelineLimits, ServiceLimits, TransactionsService,
 };
-use crate::api::rest::{self, Rest};
-use crate::auth::{
-    AuditLog, Auth, AuthRecords, IdentityLayer, OpenCalls, RecordWatch, require_identity,
-};
+use crate::api::rest::{self, HttpCalls, Rest};
+use crate::auth::{AuditLog, Auth, AuthRecords, RecordWatch};
 use crate::backup::{Jobs, execute_jobs};
 use crate::dispatch::{BackgroundTasks, Dispatcher, OperationLimits};
 use crate::errors::Failure;
@@ -31,9 +30,8 @@ use rangedb_proto::v1::FILE_DESCRIPTOR_SET;
 use rangedb_proto::v1::admin_server::AdminServer;
 use rangedb_proto::v1::auth_server::AuthServer;
 use rangedb_proto::v1::backups_server::BackupsServer;
-use rangedb_proto::v1::key_value_server::KeyValueServer;
 use rangedb_proto::v1::transactions_server::TransactionsServer;
-use rangedb_service::calls::{self, CallLimits, CallMemory, HttpCalls};
+use rangedb_service::calls::{CallLimits, CallMemory};
 use rangedb_service::grpc::{ClientKind, ProcessKind, Security};
 use rangedb_service::inspection::Inspector;
 use rangedb_service::net::BindError;
@@ -44,7 +42,6 @@ use rangedb_types::{ClusterLevels, FeatureGate, SupportedLevels};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -68,10 +65,6 @@ const STREAMS: [&str; 3] = [
     "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
     "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
 ];
-
-/// Calls that need no identity.
-const OPEN_PATHS: [&str; 3] =
-    ["/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch", "/rangedb.v1.Auth/Login"];
 
 /// Why a gateway did not start.
 #[derive(Debug, thiserror::Error)]
@@ -217,17 +210,11 @@ async fn start_server(
         transactions: Arc::clone(&transactions),
         auth: Arc::clone(&users),
         memory: memory.clone(),
-        open_calls: OpenCalls::new(&memory),
     };
     let refused = dispatcher.metrics.refused[Priority::Normal as usize].clone();
     let admin =
         AdminService::new(Arc::clone(&placement), dispatcher, request_timeout, stop.clone());
     let services = TonicRoutes::default()
-        .add_service(
-            KeyValueServer::from_arc(key_value)
-                .max_decoding_message_size(MESSAGE_BYTES_MAX)
-                .max_encoding_message_size(usize::MAX),
-        )
         .add_service(
             TransactionsServer::from_arc(transactions).max_decoding_message_size(MESSAGE_BYTES_MAX),
         )
@@ -239,16 +226,9 @@ async fn start_server(
         .add_service(reflection()?.build_v1().map_err(StartError::Reflection)?)
         .add_service(reflection()?.build_v1alpha().map_err(StartError::Reflection)?);
 
-    let http_calls = http_calls(memory.clone(), &stop);
-    let services = calls::limit_messages(services, call_limits(memory), MESSAGE_BYTES_MAX);
-    let identity = IdentityLayer {
-        auth: Arc::clone(&auth),
-        open_paths: &OPEN_PATHS,
-        refuse: |status| status.into_http(),
-        shedder: Some(Arc::new(LoadShedder::new(refused))),
-        open_calls: rest.open_calls.clone(),
-    };
-    let services = require_identity(services.into_axum_router(), identity).into();
+    let entrance = Entrance::new(Arc::clone(&auth), call_limits(memory), refused);
+    let services = GrpcRouter::new(entrance.clone(), key_value, services);
+    let http_calls = HttpCalls { entrance, open: TaskTracker::new(), stop: stop.clone() };
     let (failed, failure) = watch::channel(None);
     let levels = FeatureGate::new(supported, ClusterLevels::default());
     tasks.spawn(execute_jobs(
@@ -259,12 +239,13 @@ async fn start_server(
         stop.clone(),
     ));
     let follower = FeatureLevelSync { levels, address };
-    let (followed, cancel) = (failed.clone(), background.clone());
+    let (followed, cancel) = (failed, background.clone());
     tasks.spawn(async move { follower.run(&placement, followed, cancel).await });
-    let grpc =
-        tokio::spawn(serve_grpc(grpc_listener, services, security.clone(), stop.clone(), failed));
+    let serve = move |request| services.serve(request);
+    let grpc = grpc::serve_applications(serve, grpc_listener, security.clone(), stop.clone());
+    let grpc = tokio::spawn(grpc);
     let open_http_calls = http_calls.open.clone();
-    let rest_routes = rest::router(rest, http_calls, auth, http_address.ip().is_loopback());
+    let rest_routes = rest::router(rest, http_calls, http_address.ip().is_loopback());
     let http_routes = http::router(&health).merge(rest_routes);
     let http_routes = http::with_grpc_hint(http_routes, grpc_address.port());
     let (clients, stopped) = (ClientKind::Applications, background.clone());
@@ -356,15 +337,6 @@ fn call_limits(memory: CallMemory) -> CallLimits {
     }
 }
 
-fn http_calls(memory: CallMemory, stop: &CancellationToken) -> HttpCalls {
-    HttpCalls {
-        limits: call_limits(memory),
-        refuse: rest::refuse,
-        open: TaskTracker::new(),
-        stop: stop.clone(),
-    }
-}
-
 fn service_limits(settings: &Settings) -> ServiceLimits {
     let request_timeout = settings.request_timeout.get();
     ServiceLimits {
@@ -382,24 +354,6 @@ fn reflection() -> Result<tonic_reflection::server::Builder<'static>, StartError
     Ok(tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(FILE_DESCRIPTOR_SET)
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET))
-}
-
-async fn serve_grpc(
-    listener: TcpListener,
-    services: TonicRoutes,
-    security: Security,
-    stop: CancellationToken,
-    failed: watch::Sender<Option<String>>,
-) {
-    let server = grpc::application_server_builder().add_routes(services);
-    let (clients, stopped) = (ClientKind::Applications, stop.clone());
-    let serving = grpc::serve_clients(server, listener, clients, security, stopped);
-    if let Err(error) = serving.await {
-        tracing::error!(%error, "gRPC server stopped");
-        failed.send_replace(Some(format!("the gRPC server stopped: {error}")));
-    } else if !stop.is_cancelled() {
-        failed.send_replace(Some("the gRPC server stopped by itself".to_owned()));
-    }
 }
 
 impl Server {

@@ -78,9 +78,17 @@ impl Server {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let stop = CancellationToken::new();
-        let routes = server_builder().add_routes(Routes::default());
-        let serving = serve_clients(routes, listener, clients, security.clone(), stop.clone());
-        Self { address, stop, task: tokio::spawn(serving) }
+        let (security, stopped) = (security.clone(), stop.clone());
+        let task = tokio::spawn(async move {
+            if clients == ClientKind::Servers {
+                let routes = server_builder().add_routes(Routes::default());
+                return serve_clients(routes, listener, clients, security, stopped).await;
+            }
+            let serve = |_| async { tonic::Status::unimplemented("").into_http::<String>() };
+            crate::serve_applications(serve, listener, security, stopped).await;
+            Ok(())
+        });
+        Self { address, stop, task }
     }
 
     fn channel(&self, security: &Security) -> Channel {

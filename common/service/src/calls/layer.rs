@@ -1,4 +1,5 @@
-//! The tower layer that applies [`CallMemory`] to the services of a server.
+//! Applies [`CallMemory`] to a call, over gRPC and HTTP alike: before its service gets the request, and after it has
+//! responded.
 
 use super::memory::{CallMemory, CallMemoryExhausted, CallReservation};
 use super::metrics;
@@ -7,6 +8,7 @@ use super::response_body::{ResponseBody, ResponseReservation};
 use crate::grpc::MESSAGE_BYTES_MAX;
 use axum::body::{Body, HttpBody as _};
 use axum::extract::{Request, State};
+use axum::http::header::CONTENT_LENGTH;
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::Response;
 use tonic::Status;
@@ -16,7 +18,7 @@ use tonic::service::Routes;
 const HEALTH_CHECK: &str = "/grpc.health.v1.Health/Check";
 
 /// Calls of administrators have a part of the memory for themselves.
-const ADMINISTRATION: &str = "/rangedb.v1.Admin/";
+pub const ADMINISTRATION: &str = "/rangedb.v1.Admin/";
 
 /// A login needs no identity, so these calls must not reserve much memory.
 const ACCOUNTS: &str = "/rangedb.v1.Auth/";
@@ -37,57 +39,92 @@ pub struct CallLimits {
     pub refusal: fn(&CallMemoryExhausted) -> Status,
 }
 
+/// How the body of a request is divided into messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Protocol {
+    Grpc {
+        message_bytes_max: usize,
+    },
+    /// The body is one message. Its reader limits the length.
+    Http,
+}
+
+/// A call whose service has the request.
+#[derive(Debug)]
+pub struct LimitedCall {
+    reservation: RequestReservation,
+    memory: CallMemory,
+    is_stream: bool,
+    is_http: bool,
+}
+
+impl CallLimits {
+    /// Reserves the memory with which a call starts. The request's body then reserves what its messages need.
+    ///
+    /// # Errors
+    /// The call is refused.
+    pub fn begin(&self, request: &mut Request, protocol: Protocol) -> Result<LimitedCall, Status> {
+        let path = request.uri().path();
+        let reservation = match self.memory.start_call(path.starts_with(ADMINISTRATION)) {
+            Ok(reservation) => reservation,
+            Err(_) if path == HEALTH_CHECK => CallReservation::default(),
+            Err(exhausted) => {
+                metrics::REFUSED.with_label_values(&[self.server]).inc();
+                return Err((self.refusal)(&exhausted));
+            }
+        };
+        let reservation = RequestReservation::new(reservation);
+        let (is_stream, is_account) = (self.streams.contains(&path), path.starts_with(ACCOUNTS));
+        let (body, limits) = (std::mem::take(request.body_mut()), self.clone());
+        *request.body_mut() = Body::new(match protocol {
+            Protocol::Http => RequestBody::of_http(body, reservation.clone(), limits),
+            Protocol::Grpc { message_bytes_max: most } => {
+                let message_bytes_max = if is_account { ACCOUNT_MESSAGE_BYTES_MAX } else { most };
+                let rules = MessageRules { is_stream, message_bytes_max };
+                RequestBody::new(body, reservation.clone(), limits, rules)
+            }
+        });
+        request.extensions_mut().insert(reservation.clone());
+        let (memory, is_http) = (self.memory.clone(), protocol == Protocol::Http);
+        Ok(LimitedCall { reservation, memory, is_stream, is_http })
+    }
+}
+
+impl LimitedCall {
+    /// Keeps the memory of the response, and `held`, until the response is sent or dropped.
+    pub fn finish(self, response: &mut Response, held: impl Send + Unpin + 'static) {
+        if !self.is_stream {
+            // The request has been processed, so its memory is free.
+            drop(self.reservation.take());
+        }
+        if response.body().is_end_stream() {
+            return shorten_error(response.headers_mut());
+        }
+        let body = std::mem::take(response.body_mut());
+        if let Some(length) = body.size_hint().exact().filter(|_| self.is_http) {
+            response.headers_mut().entry(CONTENT_LENGTH).or_insert(length.into());
+        }
+        let next = response.extensions_mut().remove::<ResponseReservation>();
+        let body = ResponseBody::new(body, next, self.memory, (self.reservation, held));
+        *response.body_mut() = Body::new(body);
+    }
+}
+
 /// Applies the limits to all services.
 #[must_use]
 pub fn limit(services: Routes, limits: CallLimits) -> Routes {
-    limit_messages(services, limits, MESSAGE_BYTES_MAX)
+    services.into_axum_router().layer(from_fn_with_state(limits, serve)).into()
 }
 
-/// Like [`limit`], for services whose messages have a maximum length of their own.
-#[must_use]
-pub fn limit_messages(services: Routes, limits: CallLimits, message_bytes_max: usize) -> Routes {
-    let state = (limits, message_bytes_max);
-    services.into_axum_router().layer(from_fn_with_state(state, serve)).into()
-}
-
-async fn serve(
-    State((limits, message_bytes_max)): State<(CallLimits, usize)>,
-    request: Request,
-    next: Next,
-) -> Response {
-    let path = request.uri().path();
-    let reservation = match limits.memory.start_call(path.starts_with(ADMINISTRATION)) {
-        Ok(reservation) => reservation,
-        Err(_) if path == HEALTH_CHECK => CallReservation::default(),
-        Err(exhausted) => {
-            metrics::REFUSED.with_label_values(&[limits.server]).inc();
-            return (limits.refusal)(&exhausted).into_http::<Body>();
+async fn serve(State(limits): State<CallLimits>, mut request: Request, next: Next) -> Response {
+    match limits.begin(&mut request, Protocol::Grpc { message_bytes_max: MESSAGE_BYTES_MAX }) {
+        Ok(call) => {
+            let mut response = next.run(request).await;
+            call.finish(&mut response, ());
+            response
         }
-    };
-    let reservation = RequestReservation::new(reservation);
-    let memory = limits.memory.clone();
-    let (mut parts, body) = request.into_parts();
-    parts.extensions.insert(reservation.clone());
-    let is_stream = limits.streams.contains(&parts.uri.path());
-    let message_bytes_max = if parts.uri.path().starts_with(ACCOUNTS) {
-        ACCOUNT_MESSAGE_BYTES_MAX
-    } else {
-        message_bytes_max
-    };
-    let expected = MessageRules { is_stream, message_bytes_max };
-    let body = Body::new(RequestBody::new(body, reservation.clone(), limits, expected));
-    let response = next.run(Request::from_parts(parts, body)).await;
-    if !is_stream {
-        // The request has been processed, so its memory is free.
-        drop(reservation.take());
+        Err(refusal) => refusal.into_http(),
     }
-    let (mut parts, body) = response.into_parts();
-    if body.is_end_stream() {
-        shorten_error(&mut parts.headers);
-        return Response::from_parts(parts, body);
-    }
-    let next = parts.extensions.remove::<ResponseReservation>();
-    Response::from_parts(parts, Body::new(ResponseBody::new(body, next, memory, reservation)))
 }
 
 /// Shortens a message that quotes a long input. A caller cannot read headers above its limit, and reports another error.

@@ -11,7 +11,6 @@
 //! * A client that stops sending or receiving is cancelled, and so is one that sends too slowly while other calls wait
 //!   for memory.
 
-mod http_layer;
 mod layer;
 mod memory;
 mod metrics;
@@ -19,8 +18,7 @@ mod request_body;
 mod response_body;
 mod transfers;
 
-pub use http_layer::{HttpCalls, limit_http};
-pub use layer::{CallLimits, limit, limit_messages};
+pub use layer::{ADMINISTRATION, CallLimits, LimitedCall, Protocol, limit};
 pub use memory::{
     CallMemory, CallMemoryExhausted, CallReservation, RESERVATION_TIMEOUT, SMALL_BYTES_MAX,
 };

@@ -6,7 +6,6 @@
 //! Owns: the reservation for the unsent rest. Must not know: what a response contains.
 
 use super::memory::CallReservation;
-use super::request_body::RequestReservation;
 use super::transfers::{Transfer, TransferGuard};
 use super::{CallMemory, SMALL_BYTES_MAX};
 use axum::Error;
@@ -18,7 +17,6 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::time::Instant;
-use tokio_util::task::task_tracker::TaskTrackerToken;
 use tonic::Status;
 
 /// Bytes passed to HTTP/2 at a time.
@@ -133,14 +131,12 @@ impl ResponseTransfer {
 }
 
 /// The body of a response.
-pub(super) struct ResponseBody {
+pub(super) struct ResponseBody<H> {
     state: State,
     memory: CallMemory,
     next: Option<ResponseReservation>,
-    /// The reservation for the request, held until the call ends.
-    _call: RequestReservation,
-    /// Lets shutdown wait for the end of the call.
-    _open: Option<TaskTrackerToken>,
+    /// What the call holds until it ends, such as the reservation for its request.
+    _held: H,
 }
 
 enum State {
@@ -148,25 +144,20 @@ enum State {
     Large { transfer: Arc<ResponseTransfer>, _guard: TransferGuard },
 }
 
-impl ResponseBody {
+impl<H> ResponseBody<H> {
     pub(super) fn new(
         body: Body,
         next: Option<ResponseReservation>,
         memory: CallMemory,
-        call: RequestReservation,
+        held: H,
     ) -> Self {
         let is_stream = next.as_ref().is_some_and(|next| next.is_stream);
         let state = State::Small(body);
-        let mut response = Self { state, memory, next, _call: call, _open: None };
+        let mut response = Self { state, memory, next, _held: held };
         if is_stream {
             response.track(Bytes::new());
         }
         response
-    }
-
-    /// Holds `open` until the response is sent.
-    pub(super) fn with_token(self, open: TaskTrackerToken) -> Self {
-        Self { _open: Some(open), ..self }
     }
 
     /// Registers the response as a transfer that can be cancelled. `data` is the frame already read from its body.
@@ -188,7 +179,7 @@ impl ResponseBody {
     }
 }
 
-impl HttpBody for ResponseBody {
+impl<H: Unpin> HttpBody for ResponseBody<H> {
     type Data = Bytes;
     type Error = Error;
 

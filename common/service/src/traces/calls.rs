@@ -5,19 +5,24 @@ use super::{CallerTrace, TraceContext, TraceSpan, sample, within};
 use axum::extract::Request;
 use axum::middleware::{Next, from_fn};
 use axum::response::Response;
+use futures::future::Either;
 use tonic::service::{Interceptor, Routes};
 use tonic::{Code, Status};
 
 /// Callers choose the path, so the name that is made of it is limited.
 const NAME_CHARS_MAX: usize = 80;
 
-/// Serves a call of an application, in a span if it is sampled.
-pub async fn serve_call(request: Request, next: Next) -> Response {
+/// Serves a call of an application, in a span if it may be traced and is sampled.
+pub fn serve_call<F: Future<Output = Response>>(
+    request: Request,
+    may_trace: bool,
+    service: impl FnOnce(Request) -> F,
+) -> impl Future<Output = Response> {
     let caller = CallerTrace::of_call(request.headers());
-    if sample(caller) {
-        return Box::pin(serve_in_span(caller.parent(), request, next)).await;
+    if may_trace && sample(caller) {
+        return Either::Left(Box::pin(serve_in_span(caller.parent(), request, service)));
     }
-    next.run(request).await
+    Either::Right(service(request))
 }
 
 /// Adds a span to the calls that another process of the cluster has sampled.
@@ -26,17 +31,21 @@ pub fn continue_traces(services: Routes) -> Routes {
     let serve = |request: Request, next: Next| async move {
         match CallerTrace::of_call(request.headers()).parent() {
             None => next.run(request).await,
-            parent => serve_in_span(parent, request, next).await,
+            parent => serve_in_span(parent, request, |request| next.run(request)).await,
         }
     };
     services.into_axum_router().layer(from_fn(serve)).into()
 }
 
 /// The span ends with the head of the response, which contains the error of a refused call.
-async fn serve_in_span(parent: Option<TraceContext>, request: Request, next: Next) -> Response {
+async fn serve_in_span<F: Future<Output = Response>>(
+    parent: Option<TraceContext>,
+    request: Request,
+    service: impl FnOnce(Request) -> F,
+) -> Response {
     let name = span_name(request.method().as_str(), request.uri().path());
     let mut span = TraceSpan::server(name, parent);
-    let response = within(span.context(), next.run(request)).await;
+    let response = within(span.context(), service(request)).await;
     let status = response.status();
     span.set("http.response.status_code", status.as_u16().into());
     if status.is_server_error() {

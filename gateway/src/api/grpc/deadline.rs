@@ -5,6 +5,7 @@
 use crate::errors::Failure;
 use std::time::Duration;
 use tokio::time::Instant;
+use tonic::codegen::http::HeaderMap;
 use tonic::metadata::MetadataMap;
 
 /// Maximum timeout of a call, equal to that of a transaction. The header itself allows years.
@@ -51,6 +52,12 @@ fn within(metadata: &MetadataMap, default: Duration, max: Duration) -> Result<In
 #[must_use]
 pub fn is_given(metadata: &MetadataMap) -> bool {
     metadata.contains_key("grpc-timeout")
+}
+
+/// The timeout that the client has given, if it is well-formed.
+#[must_use]
+pub fn timeout_of(headers: &HeaderMap) -> Option<Duration> {
+    parse(headers.get("grpc-timeout")?.to_str().ok()?)
 }
 
 /// Parses the header: at most eight digits and a unit (gRPC over HTTP/2, "Timeout").

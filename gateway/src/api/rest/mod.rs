@@ -31,19 +31,22 @@ mod watch;
 pub use parsers::parse_rest_input;
 
 use super::grpc::{AuthService, KeyValueService, SEEN_VERSION_METADATA, TransactionsService};
-use crate::auth::{Auth, IdentityLayer, OpenCalls, require_identity};
+use super::{Entrance, Interface};
 use axum::Router;
+use axum::extract::{Request, State};
 use axum::http::StatusCode;
-use axum::middleware::{from_fn, from_fn_with_state};
+use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, delete, get, post, put};
 use call::Call;
 use problem::Problem;
 use rangedb_proto::v1::key_value_server::KeyValue as _;
 use rangedb_proto::v1::{BatchGetRequest, RequestContext};
-use rangedb_service::calls::{CallMemory, HttpCalls, limit_http};
+use rangedb_service::calls::{CallMemory, Protocol};
 use rangedb_types::Timestamp;
 use std::sync::Arc;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 use tonic::Status;
 
 /// What the routes use.
@@ -53,7 +56,6 @@ pub struct Rest {
     pub auth: Arc<AuthService>,
     /// The memory of all calls of the server.
     pub memory: CallMemory,
-    pub open_calls: OpenCalls,
 }
 
 impl Rest {
@@ -73,22 +75,39 @@ impl Rest {
     }
 }
 
-/// Paths that need no identity.
-const OPEN_PATHS: [&str; 2] = ["/auth/login", "/openapi.json"];
+static HTTP: Interface =
+    Interface { protocol: Protocol::Http, open_paths: &["/auth/login", "/openapi.json"], refuse };
 
-/// The routes. `calls` limits them, and `auth` knows the callers; `is_loopback`: the server listens on loopback only.
-pub fn router(rest: Rest, calls: HttpCalls, auth: Arc<Auth>, is_loopback: bool) -> Router {
-    let (mut router, open_calls) = (Router::new(), rest.open_calls.clone());
+/// How the calls over HTTP are admitted and ended.
+#[derive(Clone)]
+pub struct HttpCalls {
+    pub entrance: Entrance,
+    /// The open calls. Shutdown waits until their responses are sent or dropped.
+    pub open: TaskTracker,
+    /// Cancelled when the server stops. Later calls are refused.
+    pub stop: CancellationToken,
+}
+
+async fn admit(State(calls): State<Arc<HttpCalls>>, request: Request, next: Next) -> Response {
+    let open = calls.open.token();
+    if calls.stop.is_cancelled() {
+        return refuse(Status::unavailable("this server is stopping; use another one"));
+    }
+    calls.entrance.serve(&HTTP, request, open, |request| next.run(request)).await
+}
+
+/// The routes. `is_loopback`: the server listens on loopback only.
+pub fn router(rest: Rest, calls: HttpCalls, is_loopback: bool) -> Router {
+    let mut router = Router::new();
     for (path, methods) in routes() {
         router = router.route(path, methods);
     }
     // The route of a key does not match an empty one, whose error is more helpful than 404.
     let router = router.route("/keys/", key_methods());
     let router = router.method_not_allowed_fallback(refuse_method).with_state(Arc::new(rest));
-    let identity =
-        IdentityLayer { auth, open_paths: &OPEN_PATHS, refuse, shedder: None, open_calls };
     let receivers = unread::Receivers { tasks: calls.open.clone(), stop: calls.stop.clone() };
-    require_identity(limit_http(router, calls), identity)
+    router
+        .layer(from_fn_with_state(Arc::new(calls), admit))
         .layer(from_fn(events::keep_reconnecting))
         .layer(from_fn_with_state(is_loopback, browser::guard))
         .layer(from_fn_with_state(receivers, unread::receive_rest))
@@ -120,7 +139,7 @@ fn key_methods() -> MethodRouter<Arc<Rest>> {
 }
 
 /// The response to a call that was refused before it reached its route.
-pub fn refuse(status: Status) -> Response {
+fn refuse(status: Status) -> Response {
     Problem::from(status).into_response()
 }
 

@@ -3,7 +3,7 @@
 //! Owns: what all operations have in common. Must not know: what any of them does.
 
 use super::parameters::{TimeoutHeader, TimeoutMs};
-use super::{OPEN_PATHS, auth, batch, events, keys, list, transactions, watch};
+use super::{HTTP, auth, batch, events, keys, list, transactions, watch};
 use axum::http::header;
 use axum::response::{IntoResponse as _, Response};
 use rangedb_json::schema::{self, reference};
@@ -81,7 +81,7 @@ fn complete(path: &str, operation: &mut Value) {
         // They would be the names of our modules, of which generators make classes.
         members.remove("tags");
     }
-    if OPEN_PATHS.contains(&path) {
+    if HTTP.open_paths.contains(&path) {
         operation["security"] = json!([]);
     }
     if path != "/openapi.json" {
