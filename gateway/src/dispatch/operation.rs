@@ -102,6 +102,8 @@ pub struct ReadOptions {
     pub policy: ReadPolicy,
     /// The caller has named no version: if this one is no longer kept, the read can be repeated at a newer one.
     pub accepts_newer: bool,
+    /// Each key of a get is a read of its own, so the values need not show one version.
+    pub independent: bool,
 }
 
 /// Which replicas may answer a read.
@@ -283,6 +285,7 @@ impl Operation {
                 read_version: at.version.0,
                 bypass: at.bypass.into_iter().map(Into::into).collect(),
                 reader: at.reader.0,
+                independent: at.independent,
             }),
             Self::TransactionStep(step) => {
                 WireOperation::TransactionStep(wire::TransactionStep { kind: Some(step.kind) })

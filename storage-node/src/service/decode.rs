@@ -160,7 +160,10 @@ pub(super) fn decode(request: wire::DataRequest) -> Result<DecodedRequest, Reque
             }
             DataOperation::Get {
                 keys: get.keys,
-                at: read_at(get.read_version, get.bypass, get.reader),
+                at: ReadAt {
+                    independent: get.independent,
+                    ..read_at(get.read_version, get.bypass, get.reader)
+                },
             }
         }
         Operation::Put(put) => DataOperation::Write {
@@ -246,7 +249,7 @@ fn decode_history(history: wire::NodeHistory) -> Result<DataOperation, RequestEr
 
 fn read_at(version: u64, bypass: Vec<wire::TransactionId>, reader: u64) -> ReadAt {
     let bypass = bypass.into_iter().map(Into::into).collect();
-    ReadAt { version: Timestamp(version), bypass, reader: Timestamp(reader) }
+    ReadAt { version: Timestamp(version), bypass, reader: Timestamp(reader), independent: false }
 }
 
 fn timeout(timeout_ms: u32) -> Duration {

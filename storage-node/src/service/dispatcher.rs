@@ -286,7 +286,8 @@ impl RequestDispatcher {
             DataOperation::Get { keys, at } => {
                 keys.iter().try_for_each(|key| target.check_key(key))?;
                 keys.iter().for_each(|key| target.state().traffic.record_read(key));
-                let get = Get { tag, target, keys, bytes_max, deadline };
+                let get =
+                    Get { tag, target, keys, independent: at.independent, bytes_max, deadline };
                 if at.version.is_zero() {
                     routed.cache_reads.add(&self.states.keyspaces, &get);
                     routed.gets.push(get);

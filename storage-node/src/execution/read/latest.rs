@@ -1,6 +1,7 @@
 //! Executes gets of the latest state, which usually need no timestamp.
 //!
-//! Invariant: a get returns the state of one version, which is not below any that was allocated before the get began.
+//! Invariant: a get (each key of an independent one) returns the state of one version,
+//! which is not below any that was allocated before the get began.
 //! So gets have one order with all other reads and writes, on any keys (`docs/decisions/049-reads-wait-for-writers.md`).
 
 use super::metrics;
@@ -59,10 +60,10 @@ impl Reader {
         // Writes of different keys may be applied in another order than their versions.
         let is_ordered = gets.iter().zip(&writers).zip(&at).map(|((get, writers), at)| {
             let latches = &get.target.state().latches;
-            match get.keys.len() {
-                1 => writers.is_empty(),
-                _ => views[*at].is_some() && latches.had_no_writers_since(*writers),
+            if get.independent || get.keys.len() == 1 {
+                return writers.is_empty();
             }
+            views[*at].is_some() && latches.had_no_writers_since(*writers)
         });
         let is_ordered: Vec<bool> = is_ordered.collect();
         let mut answers = Vec::with_capacity(gets.len());
@@ -168,8 +169,9 @@ impl Reader {
         self.await_writers(target, ReadKeys::Listed(&get.keys), writers, deadline).await?;
         let (keys, range) = (get.keys.clone(), target.clone());
         let later = target.state().latches.writers(ReadKeys::Listed(&keys));
+        let is_single = get.independent || keys.len() == 1;
         let latest = self.read_confirmed(target, deadline, move |view| {
-            let is_ordered = keys.len() == 1 || range.state().latches.had_no_writers_since(later);
+            let is_ordered = is_single || range.state().latches.had_no_writers_since(later);
             // Fails for intents, whose transactions may be acknowledged at a version above the applied one.
             let found = values(view, &keys, ReadContext::LATEST, bytes_max)?;
             if is_ordered {

@@ -33,6 +33,8 @@ pub struct Get {
     pub tag: u64,
     pub target: Target,
     pub keys: Vec<Bytes>,
+    /// Each key is a read of its own, so the values need not show one version.
+    pub independent: bool,
     /// Maximum bytes of values in the answer.
     pub bytes_max: usize,
     pub deadline: Instant,
@@ -47,6 +49,8 @@ pub struct ReadAt {
     pub bypass: Vec<TransactionId>,
     /// The start timestamp of the pessimistic transaction that reads; zero if there is none.
     pub reader: Timestamp,
+    /// See [`Get::independent`].
+    pub independent: bool,
 }
 
 impl ReadAt {

@@ -74,6 +74,7 @@ impl TestNode {
     async fn get(&self, key: &str, version: Timestamp) -> Result<Option<Bytes>, RequestError> {
         let target = resolve_target(&self.replicas, &self.states, RANGE, EPOCH, Span::all).unwrap();
         let get = Get {
+            independent: false,
             tag: 0,
             target,
             keys: vec![bytes(key)],

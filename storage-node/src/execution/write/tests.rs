@@ -94,8 +94,14 @@ impl TestNode {
         let target = self.target();
         let keys = vec![Bytes::copy_from_slice(key.as_bytes())];
         let at = ReadAt { version: read_version, ..ReadAt::default() };
-        let get =
-            Get { tag: 0, target, keys, bytes_max: usize::MAX, deadline: Instant::now() + SOON };
+        let get = Get {
+            tag: 0,
+            target,
+            keys,
+            independent: false,
+            bytes_max: usize::MAX,
+            deadline: Instant::now() + SOON,
+        };
         let values = self.reader.get_at(get, at).await.unwrap();
         values[0].clone().map(|value| (value.bytes, value.version))
     }

@@ -3,7 +3,7 @@
 //! Owns: which reads share a request. Must not know: what the results are.
 
 use super::waiters::{GetWaiter, OperationTicket, StreamContext, WriteWaiter};
-use crate::dispatch::Operation;
+use crate::dispatch::{Operation, ReadOptions};
 use crate::nodes::{RequestOutcome, RequestWaiter, Submission};
 use crate::routing::Route;
 use bytes::Bytes;
@@ -95,7 +95,8 @@ impl RequestBatch {
         for group in std::mem::take(&mut self.groups) {
             let ReadGroup { route, node, deadline, keys, tickets } = group;
             let expected: u64 = tickets.iter().map(|ticket| ticket.answer_bytes).sum();
-            let operation = Operation::get(keys);
+            let at = ReadOptions { independent: true, ..ReadOptions::default() };
+            let operation = Operation::Get { keys, at };
             let waiter = Box::new(GetWaiter {
                 context: Arc::clone(context),
                 tickets,

@@ -11,7 +11,14 @@ impl TestNode {
     async fn get_latest(&self, keys: &[&'static str], timeout: Duration) -> GetResult {
         let (keys, deadline) =
             (keys.iter().copied().map(Bytes::from).collect(), Instant::now() + timeout);
-        let get = Get { tag: 0, target: self.target(), keys, bytes_max: usize::MAX, deadline };
+        let get = Get {
+            tag: 0,
+            target: self.target(),
+            keys,
+            independent: false,
+            bytes_max: usize::MAX,
+            deadline,
+        };
         let (sender, mut answers) = tokio::sync::mpsc::unbounded_channel();
         self.reader.get_batch(vec![get], move |results| sender.send(results).unwrap());
         loop {
