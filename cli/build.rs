@@ -1,8 +1,10 @@
-//! Compiles the part of etcd's API that the benchmark uses. Does not need protoc.
+//! Compiles the services that the benchmark calls: a part of etcd's API, and an echo. Does not need protoc.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=proto");
-    let files = protox::compile(["etcd.proto"], ["proto"])?;
-    tonic_prost_build::configure().build_server(false).bytes(".").compile_fds(files)?;
+    for (file, has_server) in [("etcd.proto", false), ("echo.proto", true)] {
+        let files = protox::compile([file], ["proto"])?;
+        tonic_prost_build::configure().build_server(has_server).bytes(".").compile_fds(files)?;
+    }
     Ok(())
 }

@@ -1,39 +1,72 @@
 //! `bench`: a benchmark with a closed or an open loop.
 //!
 //! Owns: its arguments and its report. Must not know: protocols. Invariants: the warm-up is not measured; failed
-//! operations count as errors only.
+//! operations and wrong answers count as errors only.
 
 mod cpu;
+mod fsync;
+mod keys;
 mod load;
+mod measured;
 mod open_loop;
 mod report;
 mod target;
+mod workload;
 
 use crate::arguments::Options;
 use crate::connect;
 use crate::exit::{Exit, Failure};
-use load::Load;
+use keys::{Distribution, Keys, Values};
 use rangedb_service::{Bytes as Size, Period};
 use rangedb_types::limits::VALUE_BYTES_MAX;
-use report::{Operation, Report};
+use report::Report;
+use std::net::SocketAddr;
 use std::time::Duration;
-use target::Target;
+use target::{Protocol, Target};
+use workload::{Mixture, Operation, Workload, Ycsb};
 
 /// The default endpoint of etcd.
 const DEFAULT_ETCD_ENDPOINT: &str = "127.0.0.1:2379";
+/// The default address of the echo server.
+const DEFAULT_ECHO_ENDPOINT: &str = "127.0.0.1:8089";
 
 #[derive(Debug, clap::Args)]
 pub struct BenchArguments {
     #[command(subcommand)]
-    workload: Workload,
+    command: BenchCommand,
 }
 
 #[derive(Debug, clap::Subcommand)]
-enum Workload {
+enum BenchCommand {
     /// Write random keys
     Put(LoadArguments),
     /// Read random keys, after writing all of them
     Get(LoadArguments),
+    /// Read a key, then write it if it is unchanged, and repeat that until it is
+    Update(LoadArguments),
+    /// Write --batch-keys random keys atomically
+    Batch(LoadArguments),
+    /// Read --scan-keys consecutive keys, after writing all keys
+    Scan(LoadArguments),
+    /// Measure the time from the answer to a put until a watch delivers its change
+    Watch(LoadArguments),
+    /// Run a core workload of YCSB
+    Ycsb {
+        #[arg(value_enum, ignore_case = true)]
+        workload: Ycsb,
+        #[command(flatten)]
+        load: LoadArguments,
+    },
+    /// Send empty messages to `bench echo-server`: the ceiling of gRPC on this machine
+    Echo(LoadArguments),
+    /// Answer `bench echo` until a signal arrives
+    EchoServer {
+        /// Address to listen on
+        #[arg(long, value_name = "IP:PORT", default_value = DEFAULT_ECHO_ENDPOINT)]
+        listen: SocketAddr,
+    },
+    /// Append to a file and sync it: the ceiling of the disk
+    Fsync(fsync::FsyncArguments),
 }
 
 /// The kind of calls.
@@ -95,7 +128,25 @@ struct LoadArguments {
           value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
     keys: u64,
 
-    /// For `get`: do not write the keys, because an earlier run with the same --keys has written them
+    /// How often each key is chosen [default: uniform; for ycsb that of the workload]
+    #[arg(long, value_enum)]
+    distribution: Option<Distribution>,
+
+    /// Each key is this text and a number of ten digits
+    #[arg(long, value_name = "TEXT", default_value = "/bench/")]
+    prefix: String,
+
+    /// Number of keys in a batch
+    #[arg(long, value_name = "N", default_value_t = 10,
+          value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    batch_keys: u32,
+
+    /// Number of keys in a scan
+    #[arg(long, value_name = "N", default_value_t = 100,
+          value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    scan_keys: u32,
+
+    /// Do not write the keys before reading them, because an earlier run with the same --keys has written them
     #[arg(long)]
     no_fill: bool,
 
@@ -112,6 +163,44 @@ struct LoadArguments {
     /// Database to measure [default endpoint of etcd: 127.0.0.1:2379]
     #[arg(long, value_enum, default_value_t = TargetSystem::Rangedb)]
     target: TargetSystem,
+}
+
+impl LoadArguments {
+    const fn closed_loop_clients(&self) -> usize {
+        if self.rate.is_some() { 0 } else { self.clients as usize }
+    }
+
+    const fn connections(&self) -> usize {
+        match self.api {
+            Api::Unary => self.channels as usize,
+            Api::Stream => self.streams as usize,
+        }
+    }
+
+    /// The protocol for an operation, or why the arguments do not suit it.
+    fn protocol(&self, operation: Operation) -> Result<Protocol, &'static str> {
+        use Operation::{Batch, Echo, Scan, ShortScan, Watch};
+        match (operation, self.target, self.api) {
+            (Batch, ..) if u64::from(self.batch_keys) > self.keys => {
+                Err("--batch-keys must be at most --keys")
+            }
+            (Scan | ShortScan, ..) if u64::from(self.scan_keys) > self.keys => {
+                Err("--scan-keys must be at most --keys")
+            }
+            (Watch, ..) if self.rate.is_some() => Err("watch has no open loop; leave out --rate"),
+            (Echo, _, Api::Unary) => Ok(Protocol::Echo),
+            (Echo, _, Api::Stream) => Ok(Protocol::EchoStream),
+            (_, TargetSystem::Etcd, Api::Unary) => Ok(Protocol::Etcd),
+            (_, TargetSystem::Etcd, Api::Stream) => {
+                Err("etcd does not support streams; use --api unary")
+            }
+            (_, TargetSystem::Rangedb, Api::Unary) => Ok(Protocol::Unary),
+            (Batch | Scan | ShortScan | Watch, TargetSystem::Rangedb, Api::Stream) => {
+                Err("a stream carries no batches, scans or watches; use --api unary")
+            }
+            (_, TargetSystem::Rangedb, Api::Stream) => Ok(Protocol::Stream),
+        }
+    }
 }
 
 fn seconds(text: &str) -> Result<Duration, String> {
@@ -137,51 +226,50 @@ fn value_size(text: &str) -> Result<usize, String> {
 /// # Errors
 /// No server responds, or no operation succeeded.
 pub async fn run(arguments: BenchArguments, options: &Options) -> Result<(), Failure> {
-    let (what, arguments) = match arguments.workload {
-        Workload::Put(arguments) => (Operation::Put, arguments),
-        Workload::Get(arguments) => (Operation::Get, arguments),
+    let (mixture, arguments) = match arguments.command {
+        BenchCommand::Put(load) => (Mixture::only("put", Operation::Put), load),
+        BenchCommand::Get(load) => (Mixture::only("get", Operation::Get), load),
+        BenchCommand::Update(load) => (Mixture::only("update", Operation::Update), load),
+        BenchCommand::Batch(load) => (Mixture::only("batch", Operation::Batch), load),
+        BenchCommand::Scan(load) => (Mixture::only("scan", Operation::Scan), load),
+        BenchCommand::Watch(load) => (Mixture::only("watch", Operation::Watch), load),
+        BenchCommand::Ycsb { workload, load } => (Mixture::ycsb(workload), load),
+        BenchCommand::Echo(load) => (Mixture::only("echo", Operation::Echo), load),
+        BenchCommand::EchoServer { listen } => return target::echo::serve(listen).await,
+        BenchCommand::Fsync(arguments) => return fsync::run(&arguments, options),
     };
-    let endpoints = match arguments.target {
-        TargetSystem::Rangedb => options.gateways(),
-        TargetSystem::Etcd => options.endpoints_or(DEFAULT_ETCD_ENDPOINT),
+    let protocol = arguments.protocol(mixture.main).map_err(Failure::usage)?;
+    let endpoints = match protocol {
+        Protocol::Unary | Protocol::Stream => options.gateways(),
+        Protocol::Etcd => options.endpoints_or(DEFAULT_ETCD_ENDPOINT),
+        Protocol::Echo | Protocol::EchoStream => options.endpoints_or(DEFAULT_ECHO_ENDPOINT),
     };
-    let (channels, streams) = (arguments.channels as usize, arguments.streams as usize);
-    let credentials = connect::credentials(options)?;
-    let target = match (arguments.target, arguments.api) {
-        (TargetSystem::Rangedb, Api::Unary) => {
-            Target::unary(&endpoints, channels, &credentials).await?
-        }
-        (TargetSystem::Rangedb, Api::Stream) => {
-            Target::stream(&endpoints, streams, options.timeout(), &credentials).await?
-        }
-        (TargetSystem::Etcd, Api::Unary) => Target::etcd(&endpoints, channels).await?,
-        (TargetSystem::Etcd, Api::Stream) => {
-            return Err(Failure::usage("etcd does not support streams; use --api unary"));
-        }
-    };
-    let load = Load {
-        what,
-        clients: if arguments.rate.is_some() { 0 } else { arguments.clients as usize },
-        rate: arguments.rate,
-        keys: arguments.keys,
-        fill: what == Operation::Get && !arguments.no_fill,
-        value_bytes: arguments.value_size,
-        warmup: arguments.warmup,
-        measured: arguments.seconds,
-        timeout: options.timeout(),
-    };
-    let measured = load::run(load.clone(), target).await?;
-    let report = Report::new(&load, &measured, &arguments, &endpoints);
-    crate::output::print(options.output, &report, Report::text)?;
-    match measured.first_error {
-        Some(why) if measured.latency.is_empty() => Err(Failure::new(
-            Exit::Unavailable,
-            format!("no operation succeeded; first error: {why}"),
-        )),
-        Some(why) => {
-            eprintln!("rangedb-cli: {} errors; first error: {why}", measured.errors);
-            Ok(())
-        }
-        None => Ok(()),
+    let (credentials, timeout) = (connect::credentials(options)?, options.timeout());
+    let mut targets = Vec::new();
+    for address in endpoints.iter().cycle().take(arguments.connections()) {
+        targets.push(Target::connect(protocol, address, &credentials, timeout).await?);
     }
+    let distribution = arguments.distribution.unwrap_or(mixture.distribution);
+    let workload = Workload {
+        mixture,
+        targets,
+        keys: Keys::new(&arguments.prefix, arguments.keys, distribution),
+        values: Values::new(arguments.value_size),
+        value_bytes: arguments.value_size,
+        batch_keys: arguments.batch_keys as usize,
+        scan_keys: u64::from(arguments.scan_keys),
+        timeout,
+    };
+    let measured = load::run(workload, &arguments).await?;
+    let report = Report::new(mixture, &measured, &arguments, &endpoints);
+    crate::output::print(options.output, &report, Report::text)?;
+    let Some(why) = measured.first_error.as_ref().map(|error| &error.message) else {
+        return Ok(());
+    };
+    if measured.operations() == 0 {
+        let message = format!("no operation succeeded; first error: {why}");
+        return Err(Failure::new(Exit::Unavailable, message));
+    }
+    eprintln!("rangedb-cli: {} errors; first error: {why}", measured.errors);
+    Ok(())
 }

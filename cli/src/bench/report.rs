@@ -1,49 +1,57 @@
 //! The report of a benchmark. Owns: its format. Must not know: how the values were measured.
 
-use super::load::{Load, Measured, micros};
-use super::{Api, LoadArguments, TargetSystem};
+use super::keys::Distribution;
+use super::measured::{Measured, micros};
+use super::workload::{Mixture, Operation};
+use super::{LoadArguments, TargetSystem};
+use hdrhistogram::Histogram;
 use serde::Serialize;
+use std::time::Duration;
 
 /// If operations are sent later than this, the load generator is too slow for the rate.
 const DELAY_MAX_US: u64 = 100_000;
 
-/// The measured operation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Operation {
-    Put,
-    Get,
-}
-
-impl Operation {
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Put => "put",
-            Self::Get => "get",
-        }
-    }
-}
-
 /// Results and parameters of a benchmark.
 #[derive(Debug, Serialize)]
 pub struct Report {
-    ops_per_second: f64,
-    errors: u64,
-    latency_us: LatencyJson,
-    operations: u64,
-    seconds: f64,
+    #[serde(flatten)]
+    results: Results,
     command: &'static str,
     target: &'static str,
     api: &'static str,
     clients: usize,
     /// Number of connections or streams that the clients share.
-    connections: u32,
+    connections: usize,
     keys: u64,
+    distribution: Distribution,
     value_bytes: usize,
     endpoints: Vec<String>,
+    /// How often an update found its key changed, and began again.
+    conflicts: u64,
+    /// Successful operations before and after the measured time, without those that write the keys first.
+    unmeasured_operations: u64,
     /// CPU time of this process during the measurement.
     client_cpu_seconds: Option<f64>,
     /// `None` for a closed loop.
     open_loop: Option<OpenLoopJson>,
+}
+
+/// Rates and latencies.
+#[derive(Debug, Serialize)]
+pub struct Results {
+    ops_per_second: f64,
+    errors: u64,
+    latency_us: LatencyJson,
+    operations: u64,
+    seconds: f64,
+    by_operation: Vec<OperationJson>,
+}
+
+#[derive(Debug, Serialize)]
+struct OperationJson {
+    operation: &'static str,
+    operations: u64,
+    latency_us: LatencyJson,
 }
 
 /// What became of the operations of an open loop. `offered` is the sum of `operations` (served), `refused`, `failed`
@@ -89,44 +97,73 @@ struct LatencyJson {
     mean: f64,
 }
 
+impl LatencyJson {
+    fn new(latency: &Histogram<u64>) -> Self {
+        let at = |quantile| latency.value_at_quantile(quantile);
+        let (max, mean) = (latency.max(), latency.mean().round());
+        Self { p50: at(0.5), p95: at(0.95), p99: at(0.99), p999: at(0.999), max, mean }
+    }
+}
+
+impl Results {
+    pub fn new(measured: &Measured, time: Duration) -> Self {
+        let (operations, seconds) = (measured.operations(), time.as_secs_f64());
+        let by_operation = measured.latencies.iter().map(|(operation, latency)| OperationJson {
+            operation: operation.name(),
+            operations: latency.len(),
+            latency_us: LatencyJson::new(latency),
+        });
+        Self {
+            ops_per_second: (((operations - measured.late) as f64 / seconds) * 10.0).round() / 10.0,
+            errors: measured.errors,
+            latency_us: LatencyJson::new(&measured.latency()),
+            operations,
+            seconds,
+            by_operation: by_operation.collect(),
+        }
+    }
+
+    pub fn table(&self) -> String {
+        let rows = self.by_operation.iter().map(|row| {
+            let LatencyJson { p50, p95, p99, p999, max, .. } = row.latency_us;
+            let numbers = [row.operations, p50, p95, p99, p999, max].map(|it| it.to_string());
+            [row.operation.to_owned()].into_iter().chain(numbers).collect::<Vec<_>>()
+        });
+        let head = ["operation", "count", "p50, µs", "p95", "p99", "p999", "max"];
+        format!(
+            "operations/s         {:.0}\nerrors               {}\n{}",
+            self.ops_per_second,
+            self.errors,
+            crate::output::table(&head, rows)
+        )
+    }
+}
+
 impl Report {
     pub(super) fn new(
-        load: &Load,
+        mixture: Mixture,
         measured: &Measured,
         arguments: &LoadArguments,
         endpoints: &[String],
     ) -> Self {
-        let seconds = load.measured.as_secs_f64();
-        let operations = measured.latency.len();
-        let at = |quantile| measured.latency.value_at_quantile(quantile);
         Self {
-            ops_per_second: (((operations - measured.late) as f64 / seconds) * 10.0).round() / 10.0,
-            errors: measured.errors,
-            latency_us: LatencyJson {
-                p50: at(0.5),
-                p95: at(0.95),
-                p99: at(0.99),
-                p999: at(0.999),
-                max: measured.latency.max(),
-                mean: measured.latency.mean().round(),
-            },
-            operations,
-            seconds,
-            command: load.what.name(),
+            results: Results::new(measured, arguments.seconds),
+            command: mixture.name,
             target: match arguments.target {
+                _ if mixture.main == Operation::Echo => "echo-server",
                 TargetSystem::Rangedb => "rangedb",
                 TargetSystem::Etcd => "etcd",
             },
             api: arguments.api.name(),
-            clients: load.clients,
-            connections: match arguments.api {
-                Api::Unary => arguments.channels,
-                Api::Stream => arguments.streams,
-            },
-            keys: load.keys,
-            value_bytes: load.value_bytes,
+            clients: arguments.closed_loop_clients(),
+            connections: arguments.connections(),
+            keys: arguments.keys,
+            distribution: arguments.distribution.unwrap_or(mixture.distribution),
+            value_bytes: arguments.value_size,
             endpoints: endpoints.to_vec(),
-            open_loop: load.rate.map(|rate| OpenLoopJson {
+            conflicts: measured.conflicts,
+            unmeasured_operations: measured.unmeasured,
+            open_loop: arguments.rate.map(|rate| OpenLoopJson {
                 rate,
                 offered: measured.offered,
                 refused: measured.refused,
@@ -139,29 +176,24 @@ impl Report {
     }
 
     pub fn text(&self) -> String {
-        let latency = &self.latency_us;
         let clients = match self.open_loop {
             Some(_) => "open loop".to_owned(),
             None => format!("{} clients", self.clients),
         };
-        let mut lines = vec![
-            format!(
-                "{} {} over {}, {clients} on {} connections, {} keys, {} B values, {} s",
-                self.target,
-                self.command,
-                self.api,
-                self.connections,
-                self.keys,
-                self.value_bytes,
-                self.seconds
-            ),
-            format!("operations/s         {:.0}", self.ops_per_second),
-            format!("errors               {}", self.errors),
-            format!(
-                "latency, µs          p50 {}  p95 {}  p99 {}  p999 {}  max {}",
-                latency.p50, latency.p95, latency.p99, latency.p999, latency.max
-            ),
-        ];
+        let title = format!(
+            "{} {} over {}, {clients} on {} connections, {} keys, {} B values, {} s",
+            self.target,
+            self.command,
+            self.api,
+            self.connections,
+            self.keys,
+            self.value_bytes,
+            self.results.seconds
+        );
+        let mut lines = vec![title, self.results.table()];
+        if self.conflicts > 0 {
+            lines.push(format!("conflicts            {}", self.conflicts));
+        }
         lines.extend(self.open_loop.iter().flat_map(OpenLoopJson::lines));
         lines.join("\n")
     }
@@ -171,34 +203,24 @@ impl Report {
 mod tests {
     use super::*;
     use crate::arguments::{Arguments, Command};
-    use crate::bench::{BenchArguments, Workload};
+    use crate::bench::workload::Done;
+    use crate::bench::{BenchArguments, BenchCommand};
     use clap::Parser as _;
-    use std::time::Duration;
 
     #[test]
     fn the_json_fields_of_the_report_are_stable() {
         let line = ["x", "bench", "get", "--seconds", "2", "--clients", "3", "--api", "stream"];
-        let Command::Bench(BenchArguments { workload: Workload::Get(arguments) }) =
+        let Command::Bench(BenchArguments { command: BenchCommand::Get(arguments) }) =
             Arguments::parse_from(line).command
         else {
             panic!("it is a get");
         };
-        let load = Load {
-            what: Operation::Get,
-            clients: 3,
-            rate: None,
-            keys: 4,
-            fill: true,
-            value_bytes: 5,
-            warmup: Duration::from_secs(1),
-            measured: arguments.seconds,
-            timeout: Duration::from_secs(1),
-        };
+        let gets = Mixture::only("get", Operation::Get);
         let mut measured = Measured { errors: 1, ..Measured::default() };
         for value in 1..=1000 {
-            measured.latency.record(value).unwrap();
+            measured.record(Operation::Get, Ok(Done::default()), Duration::from_micros(value));
         }
-        let report = Report::new(&load, &measured, &arguments, &["h:1".to_owned()]);
+        let report = Report::new(gets, &measured, &arguments, &["h:1".to_owned()]);
         let json: serde_json::Value =
             serde_json::from_str(&serde_json::to_string(&report).unwrap()).unwrap();
         assert_eq!(json["ops_per_second"], 500.0);
@@ -210,10 +232,10 @@ mod tests {
         assert_eq!(json["api"], "stream");
         assert!(report.text().contains("p999") && json["open_loop"].is_null());
 
-        let load = Load { rate: Some(700), clients: 0, ..load };
+        let arguments = LoadArguments { rate: Some(700), ..arguments };
         let counts =
             Measured { offered: 1_010, late: 500, refused: 3, errors: 5, unsent: 5, ..measured };
-        let report = Report::new(&load, &counts, &arguments, &["h:1".to_owned()]);
+        let report = Report::new(gets, &counts, &arguments, &["h:1".to_owned()]);
         let json = serde_json::to_value(&report).unwrap();
         assert_eq!(json["ops_per_second"], 250.0, "late answers do not count");
         let counts = &json["open_loop"];

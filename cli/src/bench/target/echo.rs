@@ -1,0 +1,120 @@
+//! A gRPC service that does nothing, and its clients. Its rate is the ceiling for every service on the same transport.
+
+use super::{Answer, OperationError};
+use crate::connect::request;
+use crate::exit::Failure;
+use futures::StreamExt as _;
+use futures::channel::{mpsc, oneshot};
+use futures::stream::BoxStream;
+use rangedb_client::AuthenticatedChannel;
+use rangedb_service::grpc::{self, ClientKind, Security};
+use std::net::SocketAddr;
+use std::time::Duration;
+use tokio::net::TcpListener;
+use tokio::task::JoinSet;
+use tonic::{Request, Response, Status, Streaming};
+use wire::Nothing;
+use wire::echo_client::EchoClient;
+use wire::echo_server::{Echo, EchoServer};
+
+#[allow(clippy::all, reason = "generated code")]
+mod wire {
+    tonic::include_proto!("rangedb.bench");
+}
+
+/// Serves with the transport of a gateway, until a signal ends the process.
+///
+/// # Errors
+/// The address cannot be used.
+pub async fn serve(address: SocketAddr) -> Result<(), Failure> {
+    let listener = TcpListener::bind(address)
+        .await
+        .map_err(|error| Failure::other(format!("cannot listen on {address}: {error}")))?;
+    let router = grpc::application_server_builder().add_service(EchoServer::new(EchoService));
+    let (clients, security) = (ClientKind::Applications, Security::default());
+    let served = grpc::serve_clients(router, listener, clients, security, Default::default()).await;
+    served.map_err(|error| Failure::other(format!("the echo server failed: {error}")))
+}
+
+struct EchoService;
+
+#[tonic::async_trait]
+impl Echo for EchoService {
+    type EachStream = Streaming<Nothing>;
+
+    async fn once(&self, request: Request<Nothing>) -> Result<Response<Nothing>, Status> {
+        Ok(Response::new(request.into_inner()))
+    }
+
+    async fn each(
+        &self,
+        request: Request<Streaming<Nothing>>,
+    ) -> Result<Response<Self::EachStream>, Status> {
+        Ok(Response::new(request.into_inner()))
+    }
+}
+
+/// One call for each echo.
+pub struct EchoCalls {
+    rpc: EchoClient<AuthenticatedChannel>,
+    timeout: Duration,
+}
+
+impl EchoCalls {
+    pub fn new(channel: AuthenticatedChannel, timeout: Duration) -> Self {
+        Self { rpc: EchoClient::new(channel), timeout }
+    }
+
+    pub async fn echo(&self) -> Answer<()> {
+        self.rpc.clone().once(request(Nothing {}, self.timeout)).await?;
+        Ok(())
+    }
+}
+
+type Waiter = oneshot::Sender<()>;
+
+/// One message of a stream for each echo. Its queues have at most one entry for each unanswered operation.
+pub struct EchoStream {
+    unsent: mpsc::UnboundedSender<Waiter>,
+    _reader: JoinSet<()>,
+}
+
+impl EchoStream {
+    pub async fn open(channel: AuthenticatedChannel, timeout: Duration) -> Answer<Self> {
+        let (unsent, to_send) = mpsc::unbounded();
+        let (sent, unanswered) = mpsc::unbounded();
+        let mut rpc = EchoClient::new(channel);
+        let answers = rpc.each(request(messages(to_send, sent), timeout)).await?.into_inner();
+        let mut reader = JoinSet::new();
+        reader.spawn(wake_in_order(answers, unanswered));
+        Ok(Self { unsent, _reader: reader })
+    }
+
+    pub async fn echo(&self) -> Answer<()> {
+        let (waiter, answer) = oneshot::channel();
+        // If the stream has ended, the waiter is dropped, which the next line reports.
+        let _ = self.unsent.unbounded_send(waiter);
+        answer.await.map_err(|_| OperationError::failed("the stream has ended"))
+    }
+}
+
+fn messages(
+    to_send: mpsc::UnboundedReceiver<Waiter>,
+    sent: mpsc::UnboundedSender<Waiter>,
+) -> BoxStream<'static, Nothing> {
+    let message = move |waiter: Waiter| {
+        let _ = sent.unbounded_send(waiter);
+        Nothing {}
+    };
+    to_send.map(message).boxed()
+}
+
+async fn wake_in_order(
+    mut answers: Streaming<Nothing>,
+    mut unanswered: mpsc::UnboundedReceiver<Waiter>,
+) {
+    while let Ok(Some(_)) = answers.message().await {
+        let Some(waiter) = unanswered.next().await else { return };
+        let _ = waiter.send(());
+    }
+}

@@ -1,0 +1,101 @@
+//! etcd with one gRPC call for each request. Its revisions serve as versions.
+
+use super::{Answer, Found, Scanned, WatchedVersions};
+use crate::connect::{RESPONSE_BYTES_MAX, request};
+use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use rangedb_client::AuthenticatedChannel;
+use std::time::Duration;
+use wire::kv_client::KvClient;
+use wire::watch_client::WatchClient;
+
+#[allow(clippy::all, reason = "generated code")]
+mod wire {
+    tonic::include_proto!("etcdserverpb");
+}
+
+/// Compares the revision of the last change of a key.
+const COMPARE_TARGET_MOD: i32 = 2;
+
+pub struct Etcd {
+    rpc: KvClient<AuthenticatedChannel>,
+    /// Boxed, so that the variants of `Target` have about the same size.
+    watches: Box<WatchClient<AuthenticatedChannel>>,
+    timeout: Duration,
+}
+
+impl Etcd {
+    pub fn new(channel: AuthenticatedChannel, timeout: Duration) -> Self {
+        let rpc = KvClient::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
+        Self { rpc, watches: Box::new(WatchClient::new(channel)), timeout }
+    }
+
+    pub async fn put(&self, key: Bytes, value: Bytes) -> Answer<u64> {
+        let put = request(wire::PutRequest { key, value }, self.timeout);
+        Ok(revision(self.rpc.clone().put(put).await?.into_inner().header))
+    }
+
+    pub async fn put_if(&self, key: Bytes, value: Bytes, version: u64) -> Answer<bool> {
+        let unchanged = wire::Compare {
+            target: COMPARE_TARGET_MOD,
+            key: key.clone(),
+            mod_revision: version.cast_signed(),
+        };
+        Ok(self.txn(vec![unchanged], vec![(key, value)]).await?.succeeded)
+    }
+
+    pub async fn batch(&self, writes: Vec<(Bytes, Bytes)>) -> Answer<u64> {
+        let response = self.txn(Vec::new(), writes).await?;
+        Ok(if response.succeeded { revision(response.header) } else { 0 })
+    }
+
+    async fn txn(
+        &self,
+        compare: Vec<wire::Compare>,
+        writes: Vec<(Bytes, Bytes)>,
+    ) -> Answer<wire::TxnResponse> {
+        let puts = writes.into_iter().map(|(key, value)| wire::RequestOp {
+            request_put: Some(wire::PutRequest { key, value }),
+        });
+        let txn = request(wire::TxnRequest { compare, success: puts.collect() }, self.timeout);
+        Ok(self.rpc.clone().txn(txn).await?.into_inner())
+    }
+
+    pub async fn get(&self, key: Bytes) -> Answer<Option<Found>> {
+        let entries = self.range(key, Bytes::new()).await?;
+        Ok(entries.first().map(|entry| Found {
+            version: entry.mod_revision.cast_unsigned(),
+            value_bytes: entry.value.len(),
+        }))
+    }
+
+    pub async fn scan(&self, start: Bytes, end: Bytes) -> Answer<Scanned> {
+        let entries = self.range(start, end).await?;
+        let mut scanned = Scanned::default();
+        entries.iter().for_each(|entry| scanned.add(&entry.value));
+        Ok(scanned)
+    }
+
+    async fn range(&self, key: Bytes, range_end: Bytes) -> Answer<Vec<wire::EtcdKeyValue>> {
+        let range = request(wire::RangeRequest { key, range_end }, self.timeout);
+        Ok(self.rpc.clone().range(range).await?.into_inner().kvs)
+    }
+
+    pub async fn watch(&self, key: Bytes) -> Answer<WatchedVersions> {
+        let create = wire::WatchRequest { create_request: Some(wire::WatchCreateRequest { key }) };
+        // etcd's own client also keeps its side of the stream open.
+        let requests = stream::iter([create]).chain(stream::pending());
+        let mut watches = self.watches.as_ref().clone();
+        let messages = watches.watch(requests).await?.into_inner();
+        Ok(messages.map_ok(versions).boxed())
+    }
+}
+
+fn revision(header: Option<wire::ResponseHeader>) -> u64 {
+    header.map_or(0, |header| header.revision.cast_unsigned())
+}
+
+fn versions(message: wire::WatchResponse) -> Vec<u64> {
+    let entries = message.events.into_iter().filter_map(|event| event.kv);
+    entries.map(|entry| entry.mod_revision.cast_unsigned()).collect()
+}

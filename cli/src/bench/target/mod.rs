@@ -1,0 +1,204 @@
+//! Connections to the measured system.
+//!
+//! Owns: connections, and the choice of the protocol. Must not know: workloads, timing. Invariant: for all systems,
+//! unary calls are plain gRPC calls of the same library, with a deadline and without retries.
+
+pub mod echo;
+mod etcd;
+mod stream;
+mod unary;
+
+use crate::connect;
+use crate::exit::{Exit, Failure};
+use bytes::Bytes;
+use futures::stream::BoxStream;
+use rangedb_client::{AuthenticatedChannel, Credentials};
+use rangedb_service::grpc::ProcessKind;
+use std::time::Duration;
+use tonic::{Code, Status};
+
+/// Why an operation failed.
+#[derive(Clone, Debug)]
+pub struct OperationError {
+    /// The server refused the operation because of overload or a rate limit.
+    pub is_refused: bool,
+    pub message: String,
+}
+
+impl OperationError {
+    pub fn failed(message: impl Into<String>) -> Self {
+        Self { is_refused: false, message: message.into() }
+    }
+}
+
+impl From<Status> for OperationError {
+    fn from(status: Status) -> Self {
+        let message = format!("{:?}: {}", status.code(), status.message());
+        Self { is_refused: status.code() == Code::ResourceExhausted, message }
+    }
+}
+
+impl From<rangedb_client::Error> for OperationError {
+    fn from(error: rangedb_client::Error) -> Self {
+        Self { is_refused: error.code() == Code::ResourceExhausted, message: error.to_string() }
+    }
+}
+
+pub type Answer<T> = Result<T, OperationError>;
+
+/// The versions of the changes in each message of a watch.
+pub type WatchedVersions = BoxStream<'static, Result<Vec<u64>, Status>>;
+
+/// What a get has found.
+#[derive(Clone, Copy, Debug)]
+pub struct Found {
+    pub version: u64,
+    pub value_bytes: usize,
+}
+
+/// What a scan has found.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Scanned {
+    pub keys: u64,
+    pub empty_values: u64,
+}
+
+impl Scanned {
+    fn add(&mut self, value: &[u8]) {
+        self.keys += 1;
+        self.empty_values += u64::from(value.is_empty());
+    }
+}
+
+/// The protocol of a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Protocol {
+    Unary,
+    Stream,
+    Etcd,
+    Echo,
+    EchoStream,
+}
+
+/// One connection or stream, which many clients share.
+pub enum Target {
+    Unary(unary::Unary),
+    Stream(stream::PipelineStream),
+    Etcd(etcd::Etcd),
+    Echo(echo::EchoCalls),
+    EchoStream(echo::EchoStream),
+}
+
+impl Target {
+    /// # Errors
+    /// The address is invalid or does not respond.
+    pub async fn connect(
+        protocol: Protocol,
+        address: &str,
+        credentials: &Credentials,
+        timeout: Duration,
+    ) -> Result<Self, Failure> {
+        let plain = Credentials::default();
+        Ok(match protocol {
+            Protocol::Unary => {
+                Self::Unary(unary::Unary::new(channel(address, credentials).await?, timeout))
+            }
+            Protocol::Stream => {
+                Self::Stream(stream::PipelineStream::open(address, credentials, timeout).await?)
+            }
+            Protocol::Etcd => Self::Etcd(etcd::Etcd::new(channel(address, &plain).await?, timeout)),
+            Protocol::Echo => {
+                Self::Echo(echo::EchoCalls::new(channel(address, &plain).await?, timeout))
+            }
+            Protocol::EchoStream => {
+                let opened = echo::EchoStream::open(channel(address, &plain).await?, timeout).await;
+                Self::EchoStream(opened.map_err(|error| cannot_connect(address, &error.message))?)
+            }
+        })
+    }
+
+    /// Writes a key, and returns the version of the write.
+    pub async fn put(&self, key: Bytes, value: Bytes) -> Answer<u64> {
+        match self {
+            Self::Unary(target) => target.put(key, value).await,
+            Self::Stream(target) => target.put(key, value).await,
+            Self::Etcd(target) => target.put(key, value).await,
+            Self::Echo(_) | Self::EchoStream(_) => unsupported(),
+        }
+    }
+
+    /// Reads a key linearizably.
+    pub async fn get(&self, key: Bytes) -> Answer<Option<Found>> {
+        match self {
+            Self::Unary(target) => target.get(key).await,
+            Self::Stream(target) => target.get(key).await,
+            Self::Etcd(target) => target.get(key).await,
+            Self::Echo(_) | Self::EchoStream(_) => unsupported(),
+        }
+    }
+
+    /// Writes a key if it has this version. Returns whether it had.
+    pub async fn put_if(&self, key: Bytes, value: Bytes, version: u64) -> Answer<bool> {
+        match self {
+            Self::Unary(target) => target.put_if(key, value, version).await,
+            Self::Stream(target) => target.put_if(key, value, version).await,
+            Self::Etcd(target) => target.put_if(key, value, version).await,
+            Self::Echo(_) | Self::EchoStream(_) => unsupported(),
+        }
+    }
+
+    /// Writes different keys atomically, and returns the version of the writes.
+    pub async fn batch(&self, writes: Vec<(Bytes, Bytes)>) -> Answer<u64> {
+        match self {
+            Self::Unary(target) => target.batch(writes).await,
+            Self::Etcd(target) => target.batch(writes).await,
+            Self::Stream(_) | Self::Echo(_) | Self::EchoStream(_) => unsupported(),
+        }
+    }
+
+    /// Reads the keys and values of `[start, end)` linearizably.
+    pub async fn scan(&self, start: Bytes, end: Bytes) -> Answer<Scanned> {
+        match self {
+            Self::Unary(target) => target.scan(start, end).await,
+            Self::Etcd(target) => target.scan(start, end).await,
+            Self::Stream(_) | Self::Echo(_) | Self::EchoStream(_) => unsupported(),
+        }
+    }
+
+    /// Watches a key. Its first message confirms that all later changes are delivered.
+    pub async fn watch(&self, key: Bytes) -> Answer<WatchedVersions> {
+        match self {
+            Self::Unary(target) => target.watch(key).await,
+            Self::Etcd(target) => target.watch(key).await,
+            Self::Stream(_) | Self::Echo(_) | Self::EchoStream(_) => unsupported(),
+        }
+    }
+
+    /// Sends an empty message, and waits for the answer.
+    pub async fn echo(&self) -> Answer<()> {
+        match self {
+            Self::Echo(target) => target.echo().await,
+            Self::EchoStream(target) => target.echo().await,
+            Self::Unary(_) | Self::Stream(_) | Self::Etcd(_) => unsupported(),
+        }
+    }
+}
+
+fn unsupported<T>() -> Answer<T> {
+    Err(OperationError::failed("the protocol does not have this operation"))
+}
+
+async fn channel(
+    address: &str,
+    credentials: &Credentials,
+) -> Result<AuthenticatedChannel, Failure> {
+    let endpoint =
+        connect::endpoint(address)?.with_security(credentials.security(), ProcessKind::Gateway);
+    let channel =
+        endpoint.connect().await.map_err(|error| cannot_connect(address, &error.to_string()))?;
+    Ok(credentials.authenticate(channel))
+}
+
+fn cannot_connect(address: &str, why: &str) -> Failure {
+    Failure::new(Exit::Unavailable, format!("cannot connect to {address}: {why}"))
+}

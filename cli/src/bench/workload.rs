@@ -1,0 +1,290 @@
+//! The operations of a benchmark, and their mixtures.
+//!
+//! Owns: the requests of each operation, and the check of their answers. Must not know: protocols, when operations are
+//! sent. Invariant: an operation with a wrong or empty answer is an error.
+
+use super::keys::{Distribution, Keys, Values};
+use super::target::{Answer, Found, OperationError, Scanned, Target, WatchedVersions};
+use futures::StreamExt as _;
+use rand::Rng as _;
+use rand::rngs::SmallRng;
+use std::time::Duration;
+use tokio::time::Instant;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Operation {
+    Get,
+    Put,
+    /// A put of a new key.
+    Insert,
+    /// A get, then a put if the key is unchanged; repeated until it is.
+    Update,
+    Batch,
+    Scan,
+    /// A scan of a random number of keys, as in YCSB.
+    ShortScan,
+    /// A put, and the wait for its change.
+    Watch,
+    Echo,
+    Fsync,
+}
+
+impl Operation {
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Get => "get",
+            Self::Put => "put",
+            Self::Insert => "insert",
+            Self::Update => "update",
+            Self::Batch => "batch",
+            Self::Scan | Self::ShortScan => "scan",
+            Self::Watch => "watch",
+            Self::Echo => "echo",
+            Self::Fsync => "fsync",
+        }
+    }
+}
+
+/// A named mixture of operations.
+#[derive(Clone, Copy, Debug)]
+pub struct Mixture {
+    pub name: &'static str,
+    pub main: Operation,
+    /// Another operation, and its percentage.
+    pub other: Option<(Operation, u8)>,
+    /// The default.
+    pub distribution: Distribution,
+}
+
+/// The core workloads of Cooper et al., "Benchmarking Cloud Serving Systems with YCSB".
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+pub enum Ycsb {
+    /// 50 % gets, 50 % puts
+    A,
+    /// 95 % gets, 5 % puts
+    B,
+    /// Only gets
+    C,
+    /// 95 % gets of the latest keys, 5 % inserts
+    D,
+    /// 95 % scans of 1 to --scan-keys keys, 5 % inserts
+    E,
+    /// 50 % gets, 50 % updates (read, then write if unchanged)
+    F,
+}
+
+impl Mixture {
+    pub const fn only(name: &'static str, main: Operation) -> Self {
+        Self { name, main, other: None, distribution: Distribution::Uniform }
+    }
+
+    pub const fn ycsb(workload: Ycsb) -> Self {
+        use Distribution::{Latest, Zipfian};
+        use Operation::{Get, Insert, Put, ShortScan, Update};
+        let (name, main, other, distribution) = match workload {
+            Ycsb::A => ("ycsb-a", Get, Some((Put, 50)), Zipfian),
+            Ycsb::B => ("ycsb-b", Get, Some((Put, 5)), Zipfian),
+            Ycsb::C => ("ycsb-c", Get, None, Zipfian),
+            Ycsb::D => ("ycsb-d", Get, Some((Insert, 5)), Latest),
+            Ycsb::E => ("ycsb-e", ShortScan, Some((Insert, 5)), Zipfian),
+            Ycsb::F => ("ycsb-f", Get, Some((Update, 50)), Zipfian),
+        };
+        Self { name, main, other, distribution }
+    }
+
+    /// True if the keys must exist.
+    pub const fn reads(&self) -> bool {
+        use Operation::{Get, Scan, ShortScan, Update};
+        matches!(self.main, Get | Update | Scan | ShortScan)
+    }
+
+    pub fn choose(&self, random: &mut SmallRng) -> Operation {
+        match self.other {
+            Some((other, percent)) if random.random_range(0..100_u8) < percent => other,
+            _ => self.main,
+        }
+    }
+}
+
+/// What all clients share.
+pub struct Workload {
+    pub mixture: Mixture,
+    pub targets: Vec<Target>,
+    pub keys: Keys,
+    pub values: Values,
+    pub value_bytes: usize,
+    /// Neither is larger than the number of keys, if the mixture uses it.
+    pub batch_keys: usize,
+    pub scan_keys: u64,
+    pub timeout: Duration,
+}
+
+/// The state of one client.
+pub struct Caller {
+    pub number: usize,
+    pub random: SmallRng,
+    watch: Option<WatchedVersions>,
+}
+
+impl Caller {
+    pub fn new(number: usize, random: SmallRng) -> Self {
+        Self { number, random, watch: None }
+    }
+}
+
+/// A successful operation.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Done {
+    /// How often an update found its key changed.
+    pub conflicts: u64,
+    /// The start of the latency, if that is not the start of the operation.
+    pub measured_from: Option<Instant>,
+}
+
+impl Workload {
+    pub async fn execute(&self, operation: Operation, caller: &mut Caller) -> Answer<Done> {
+        let (target, random) = (self.target(caller.number), &mut caller.random);
+        match operation {
+            Operation::Get => {
+                let key = self.keys.name(self.keys.choose(random));
+                self.check_found(target.get(key).await?)?;
+            }
+            Operation::Put => {
+                let number = self.keys.choose(random);
+                self.put(number, caller).await?;
+            }
+            Operation::Insert => {
+                let number = self.keys.begin_insert();
+                let written = self.put(number, caller).await;
+                self.keys.finish_insert(number, written.is_ok());
+                written?;
+            }
+            Operation::Update => return self.update(target, random).await,
+            Operation::Batch => self.batch(target, random).await?,
+            Operation::Scan => self.scan(target, self.scan_keys, random).await?,
+            Operation::ShortScan => {
+                let count = random.random_range(1..=self.scan_keys);
+                self.scan(target, count, random).await?;
+            }
+            Operation::Watch => {
+                let watched = Box::pin(tokio::time::timeout(self.timeout, self.watch(caller)));
+                return watched.await.map_err(|_| OperationError::failed("no change in time"))?;
+            }
+            Operation::Echo => target.echo().await?,
+            Operation::Fsync => return Err(OperationError::failed("fsync is not a request")),
+        }
+        Ok(Done::default())
+    }
+
+    fn target(&self, caller: usize) -> &Target {
+        &self.targets[caller % self.targets.len()]
+    }
+
+    pub async fn put(&self, number: u64, caller: &mut Caller) -> Answer<u64> {
+        let (key, value) = (self.keys.name(number), self.values.next(&mut caller.random));
+        check_version(self.target(caller.number).put(key, value).await?)
+    }
+
+    async fn update(&self, target: &Target, random: &mut SmallRng) -> Answer<Done> {
+        let key = self.keys.name(self.keys.choose(random));
+        let deadline = Instant::now() + self.timeout;
+        let mut done = Done::default();
+        while Instant::now() < deadline {
+            let version = self.check_found(target.get(key.clone()).await?)?;
+            if target.put_if(key.clone(), self.values.next(random), version).await? {
+                return Ok(done);
+            }
+            done.conflicts += 1;
+        }
+        Err(OperationError::failed("the key of an update was changed in every attempt"))
+    }
+
+    async fn batch(&self, target: &Target, random: &mut SmallRng) -> Answer<()> {
+        let mut writes = Vec::with_capacity(self.batch_keys);
+        for number in self.keys.choose_different(self.batch_keys, random) {
+            writes.push((self.keys.name(number), self.values.next(random)));
+        }
+        check_version(target.batch(writes).await?).map(drop)
+    }
+
+    /// The span has exactly `count` keys. With a limit and an open end, etcd would count all further keys.
+    async fn scan(&self, target: &Target, count: u64, random: &mut SmallRng) -> Answer<()> {
+        let first = self.keys.choose(random).min(self.keys.existing() - count);
+        let scanned = target.scan(self.keys.name(first), self.keys.name(first + count)).await?;
+        check_scanned(scanned, count, self.value_bytes)
+    }
+
+    /// Each client writes a key of its own, and watches it over the next connection, thus at another server if there
+    /// are several. After an error it opens a new watch.
+    async fn watch(&self, caller: &mut Caller) -> Answer<Done> {
+        let number = caller.number as u64;
+        let mut watch = match caller.watch.take() {
+            Some(watch) => watch,
+            None => {
+                let mut watch =
+                    self.target(caller.number + 1).watch(self.keys.name(number)).await?;
+                next_versions(&mut watch).await?;
+                watch
+            }
+        };
+        let version = self.put(number, caller).await?;
+        let answered = Instant::now();
+        while !next_versions(&mut watch).await?.contains(&version) {}
+        caller.watch = Some(watch);
+        Ok(Done { conflicts: 0, measured_from: Some(answered) })
+    }
+
+    /// Returns the version. The size is not compared, because another run may have written the value.
+    fn check_found(&self, found: Option<Found>) -> Answer<u64> {
+        match found {
+            None => Err(OperationError::failed("a key that was written is missing")),
+            Some(Found { value_bytes: 0, .. }) if self.value_bytes > 0 => {
+                Err(OperationError::failed("a value that was written is empty"))
+            }
+            Some(found) => check_version(found.version),
+        }
+    }
+}
+
+async fn next_versions(watch: &mut WatchedVersions) -> Answer<Vec<u64>> {
+    Ok(watch.next().await.ok_or_else(|| OperationError::failed("the watch has ended"))??)
+}
+
+fn check_version(version: u64) -> Answer<u64> {
+    if version == 0 {
+        Err(OperationError::failed("the answer has no version"))
+    } else {
+        Ok(version)
+    }
+}
+
+fn check_scanned(scanned: Scanned, count: u64, value_bytes: usize) -> Answer<()> {
+    let Scanned { keys, empty_values } = scanned;
+    if keys == count && (empty_values == 0 || value_bytes == 0) {
+        return Ok(());
+    }
+    let message = format!("a scan of {count} keys found {keys}, and {empty_values} empty values");
+    Err(OperationError::failed(message))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rand::SeedableRng as _;
+
+    #[test]
+    fn a_scan_with_missing_keys_or_values_is_an_error() {
+        check_scanned(Scanned { keys: 3, empty_values: 0 }, 3, 256).unwrap();
+        check_scanned(Scanned { keys: 3, empty_values: 3 }, 3, 0).unwrap();
+        for (keys, empty_values) in [(0, 0), (2, 0), (4, 0), (3, 1)] {
+            check_scanned(Scanned { keys, empty_values }, 3, 256).unwrap_err();
+        }
+    }
+
+    #[test]
+    fn a_mixture_has_its_percentages() {
+        let (mixture, mut random) = (Mixture::ycsb(Ycsb::B), SmallRng::seed_from_u64(1));
+        let puts = (0..10_000).filter(|_| mixture.choose(&mut random) == Operation::Put).count();
+        assert!((400..600).contains(&puts), "{puts}");
+    }
+}
