@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs missing packages for a build (with "test" or "python" for a test run, with "package" for packages, with
-# "compose" for container images). Prints nothing and takes a moment if nothing is missing. Supports apt (Debian, Ubuntu); on other systems it
-# names the packages to install.
+# "compose" for container images, with "model" for the model checker). Prints nothing and takes a moment if nothing is
+# missing. Supports apt (Debian, Ubuntu); on other systems it names the packages to install.
 set -euo pipefail
 purpose=${1:-build}
 
@@ -34,6 +34,9 @@ if [ "$purpose" = test ]; then
     command -v shellcheck >/dev/null 2>&1 || missing+=(shellcheck)
     command -v curl >/dev/null 2>&1 || missing+=(curl)
 fi
+if [ "$purpose" = model ]; then
+    command -v spin >/dev/null 2>&1 || missing+=(spin)
+fi
 if [ "$purpose" = package ]; then
     command -v xz >/dev/null 2>&1 || missing+=(xz-utils)
     ! command -v dpkg >/dev/null 2>&1 || command -v dpkg-shlibdeps >/dev/null 2>&1 || missing+=(dpkg-dev)
@@ -51,7 +54,7 @@ have_libclang && have_clang_headers || need_clang=yes
 
 if [ ${#missing[@]} -gt 0 ] || [ "$need_clang" = yes ]; then
     command -v apt-get >/dev/null 2>&1 ||
-        die "please install a C++ compiler, libclang with its headers, git, and for 'make test' Prometheus, ShellCheck, curl and Python with venv (apt is not available)"
+        die "please install a C++ compiler, libclang with its headers, git, and for 'make test' Prometheus, ShellCheck, curl and Python with venv, and spin for the models (apt is not available)"
     as_root=()
     if [ "$(id -u)" -ne 0 ]; then
         command -v sudo >/dev/null 2>&1 ||

@@ -98,6 +98,8 @@ case $part in
         tests/openapi/run.sh "$programs"
         ;;
     model)
+        deploy/setup.sh model
+        tests/models/run.sh
         build_tests dev
         RANGEDB_TEST_ROUNDS=${RANGEDB_TEST_ROUNDS:-1} run_tests --profile long -E 'test(transaction::model)'
         ;;
