@@ -1,14 +1,19 @@
-//! Confirms leadership in quorum rounds that all waiting callers share.
+//! Confirms leadership in quorum rounds that all waiting callers share, and keeps the lease that they give.
 //!
-//! Invariant: a round counts only for callers that waited before it began.
+//! Invariants: a round counts only for callers that waited before it began. It is recorded in the lease before they
+//! are answered. It renews the lease only if feature level 2 was active when it began: leaders of releases without that
+//! level do not wait for leases.
 
 use super::core::Core;
 use super::error::LeadershipError;
 use super::leadership::Term;
+use super::lease::Lease;
 use super::metrics::ROUNDS;
 use super::types::{EffectiveMembership, Vote};
 use super::vote_check::{VoteCheck, VoteChecker};
 use openraft::error::{CheckIsLeaderError, RaftError};
+use parking_lot::Mutex;
+use rangedb_types::{FeatureLevel, MonotonicClock as _, SystemClock};
 use std::sync::Arc;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
@@ -17,10 +22,13 @@ use tokio_util::sync::CancellationToken;
 /// Maximum number of callers that one round serves. Further ones wait for a place in the queue.
 const CALLERS_MAX: usize = 4_096;
 
-type Caller = oneshot::Sender<Result<Term, LeadershipError>>;
+/// `None` asks for a round that only renews the lease.
+type Caller = Option<oneshot::Sender<Result<Term, LeadershipError>>>;
 
 pub(super) struct Confirmer {
     callers: mpsc::Sender<Caller>,
+    lease: Arc<Mutex<Lease>>,
+    clock: SystemClock,
 }
 
 impl Confirmer {
@@ -30,7 +38,34 @@ impl Confirmer {
         cancel: CancellationToken,
     ) -> (Self, impl Future<Output = ()> + Send + 'static) {
         let (callers, queue) = mpsc::channel(CALLERS_MAX);
-        (Self { callers }, run(core, queue, cancel))
+        let (lease, clock) = (Arc::<Mutex<Lease>>::default(), SystemClock::new());
+        let checker = VoteChecker::new(Arc::clone(&core));
+        let rounds = Rounds { checker, verified: None, lease: Arc::clone(&lease), clock };
+        (Self { callers, lease, clock }, run(core, rounds, queue, cancel))
+    }
+
+    /// The term of the lease, if it holds now. Starts the round that renews it when that is due.
+    pub(super) fn leased_term(&self) -> Option<Term> {
+        let mut lease = self.lease.lock();
+        let now = self.clock.now();
+        let term = lease.valid_term(now)?;
+        if lease.take_renewal(now) {
+            // The callers in a full queue cause a round, too.
+            let _full = self.callers.try_send(None);
+        }
+        Some(term)
+    }
+
+    /// Waits until the leases of all leaders before the last confirmed term have ended.
+    pub(super) async fn outwait_leases(&self, deadline: Instant) -> Result<(), LeadershipError> {
+        loop {
+            let left = self.lease.lock().wait_left(self.clock.now());
+            if left.is_zero() {
+                return Ok(());
+            }
+            let waited = tokio::time::timeout_at(deadline, tokio::time::sleep(left)).await;
+            waited.map_err(|_| LeadershipError::Timeout)?;
+        }
     }
 
     /// Confirms that this member leads at some moment after the call, and that it has applied everything that any
@@ -39,7 +74,7 @@ impl Confirmer {
         loop {
             let (caller, result) = oneshot::channel();
             let round = async {
-                self.callers.send(caller).await.map_err(|_| LeadershipError::Stopped)?;
+                self.callers.send(Some(caller)).await.map_err(|_| LeadershipError::Stopped)?;
                 result.await.unwrap_or(Err(LeadershipError::Stopped))
             };
             match tokio::time::timeout_at(deadline, round).await {
@@ -52,9 +87,13 @@ impl Confirmer {
     }
 }
 
-async fn run(core: Arc<Core>, mut queue: mpsc::Receiver<Caller>, cancel: CancellationToken) {
-    let mut callers = Vec::new();
-    let mut rounds = Rounds { checker: VoteChecker::new(Arc::clone(&core)), verified: None };
+async fn run(
+    core: Arc<Core>,
+    mut rounds: Rounds,
+    mut queue: mpsc::Receiver<Caller>,
+    cancel: CancellationToken,
+) {
+    let mut callers: Vec<Caller> = Vec::new();
     loop {
         let received = tokio::select! {
             () = cancel.cancelled() => return,
@@ -63,7 +102,7 @@ async fn run(core: Arc<Core>, mut queue: mpsc::Receiver<Caller>, cancel: Cancell
         if received == 0 {
             return;
         }
-        callers.retain(|caller| !caller.is_closed());
+        callers.retain(|caller| caller.as_ref().is_none_or(|caller| !caller.is_closed()));
         if callers.is_empty() {
             continue;
         }
@@ -79,7 +118,7 @@ async fn run(core: Arc<Core>, mut queue: mpsc::Receiver<Caller>, cancel: Cancell
             // Members that did not answer are unlikely to answer immediately.
             tokio::time::sleep(core.tuning.heartbeat / 10).await;
         }
-        for caller in callers.drain(..) {
+        for caller in callers.drain(..).flatten() {
             // The caller may have timed out; the send error is ignored.
             let _timed_out = caller.send(result.clone());
         }
@@ -90,13 +129,28 @@ struct Rounds {
     checker: VoteChecker,
     /// The vote under which openraft's own round succeeded: everything of earlier terms is applied here.
     verified: Option<Vote>,
+    lease: Arc<Mutex<Lease>>,
+    clock: SystemClock,
 }
 
 impl Rounds {
-    /// Runs one quorum round. The first round under a vote is openraft's, which also ensures that everything of earlier
-    /// terms is applied here. Everything answered in this term was applied here before, so later rounds only check that
-    /// no other leader was elected.
+    /// Runs one quorum round, and records it in the lease.
     async fn next(&mut self, core: &Core) -> Result<Term, LeadershipError> {
+        let may_lease = core.own.levels().is_active(FeatureLevel::SECOND);
+        let began = self.clock.now();
+        let term = self.ask_quorum(core).await?;
+        let mut lease = self.lease.lock();
+        lease.record_round(term, self.clock.now());
+        if may_lease {
+            lease.renew(began);
+        }
+        Ok(term)
+    }
+
+    /// The first round under a vote is openraft's, which also ensures that everything of earlier terms is applied here.
+    /// Everything answered in this term was applied here before, so later rounds only check that no other leader was
+    /// elected.
+    async fn ask_quorum(&mut self, core: &Core) -> Result<Term, LeadershipError> {
         let (vote, membership) = vote_and_membership(core).await?;
         if self.verified != Some(vote) {
             linearizable_round(core, vote).await?;

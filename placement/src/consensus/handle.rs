@@ -222,6 +222,22 @@ impl Consensus {
         self.confirmer.confirm(deadline).await
     }
 
+    /// As [`Self::confirm_leadership`], and then waits until no earlier leader hands out timestamps under its lease.
+    pub(crate) async fn confirm_for_timestamps(
+        &self,
+        deadline: Instant,
+    ) -> Result<Term, LeadershipError> {
+        let term = self.confirmer.confirm(deadline).await?;
+        self.confirmer.outwait_leases(deadline).await?;
+        Ok(term)
+    }
+
+    /// The term of this member's lease, if it holds: no later leader has handed out a timestamp yet. One may have been
+    /// elected and have changed the state, so the lease says nothing about `read`.
+    pub(crate) fn leased_term(&self) -> Option<Term> {
+        self.confirmer.leased_term()
+    }
+
     /// Reads the applied state. Keep it short: no command is applied meanwhile.
     pub fn read<R>(&self, read: impl FnOnce(&State) -> R) -> R {
         self.core.shared.read(read)

@@ -17,6 +17,7 @@ mod founding;
 mod handle;
 mod identity;
 mod leadership;
+mod lease;
 mod levels;
 mod log_store;
 mod member_clocks;

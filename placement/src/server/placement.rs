@@ -101,17 +101,7 @@ impl Placement for Services {
         request: Request<Streaming<wire::TimestampRequest>>,
     ) -> Result<Response<Self::TimestampsStream>, Status> {
         let leader = self.leader_state()?;
-        let (outgoing, responses) = mpsc::channel(RESPONSES_MAX);
-        let services = self.clone();
-        let requests = request.into_inner();
-        self.tasks.spawn(async move {
-            let _open = OpenStream::new("timestamps");
-            let refused = timestamps::serve(&services, &leader, requests, &outgoing).await;
-            if let Err(status) = refused {
-                let _gone = outgoing.send_timeout(Err(status), super::CALL_TIMEOUT).await;
-            }
-        });
-        Ok(Response::new(Box::pin(ReceiverStream::new(responses))))
+        Ok(Response::new(timestamps::responses(self.clone(), &leader, request.into_inner())))
     }
 
     async fn allocate_ids(

@@ -1,114 +1,81 @@
-//! The stream of timestamps: serves all requests that wait with one batch, in order.
+//! The stream of timestamps. The task of the call itself reads a request, allocates its batch and writes the response,
+//! one request at a time: clients have only one in flight.
 
 use super::status::timestamp_status;
-use super::{CALL_TIMEOUT, ResponseSender, Services, not_leader};
+use super::{CALL_TIMEOUT, ResponseStream, Services, not_leader};
 use crate::leader::LeaderState;
-use crate::metrics::{TIMESTAMP_REQUESTS, TIMESTAMP_SECONDS, TIMESTAMPS};
+use crate::metrics::{OpenStream, TIMESTAMP_REQUESTS, TIMESTAMP_SECONDS, TIMESTAMPS};
 use crate::tso::BATCH_MAX;
-use futures::{FutureExt as _, StreamExt as _};
+use futures::{StreamExt as _, stream};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_service::traces::{TraceContext, TraceSpan};
 use rangedb_types::Timestamp;
+use std::sync::Arc;
 use tokio::time::Instant;
 use tonic::{Status, Streaming};
 
-/// Maximum number of requests that one batch serves.
-const REQUESTS_MAX: usize = 64;
 /// Maximum number of traces of one request.
 const TRACES_MAX: usize = 64;
 
-/// Serves the stream until it ends. The caller receives an error as the last message.
-pub(super) async fn serve(
-    services: &Services,
+/// The responses to a stream of requests. They end with the first error, at the latest with the leadership term.
+pub(super) fn responses(
+    services: Services,
     leader: &LeaderState,
-    mut requests: Streaming<wire::TimestampRequest>,
-    outgoing: &ResponseSender<wire::TimestampBatch>,
-) -> Result<(), Status> {
-    let mut postponed = None;
-    loop {
-        let first = match postponed.take() {
-            Some(request) => request,
-            None => tokio::select! {
-                () = leader.ended().cancelled() => return Err(not_leader(&services.consensus)),
-                () = outgoing.closed() => return Ok(()),
-                request = requests.next() => match request {
-                    Some(Ok(request)) => request,
-                    // The caller has disconnected.
-                    Some(Err(_)) | None => return Ok(()),
-                },
-            },
-        };
-        let mut total = checked(&first)?;
-        let mut batch = vec![first];
-        while batch.len() < REQUESTS_MAX {
-            let Some(Some(Ok(request))) = requests.next().now_or_never() else { break };
-            let count = checked(&request)?;
-            if total + count > BATCH_MAX {
-                postponed = Some(request);
-                break;
-            }
-            total += count;
-            batch.push(request);
-        }
-        let spans = trace_spans(&batch, total);
-        let first = tokio::select! {
-            () = leader.ended().cancelled() => return Err(not_leader(&services.consensus)),
-            first = allocate(services, total) => first?,
-        };
-        drop(spans);
-        TIMESTAMP_REQUESTS.inc_by(batch.len() as u64);
-        if !send_batches(leader, outgoing, &batch, first).await {
-            return Ok(());
-        }
-    }
-}
-
-/// A span of the allocation for each trace that waits for it.
-fn trace_spans(requests: &[wire::TimestampRequest], total: u32) -> Vec<TraceSpan> {
-    let traces = requests.iter().flat_map(|request| request.traces.iter().take(TRACES_MAX));
-    let spans = traces.filter_map(|trace| TraceContext::decode(trace)).map(|parent| {
-        let mut span = TraceSpan::server("allocate_timestamps", Some(parent));
-        span.set("rangedb.timestamps", total.into());
-        span
+    requests: Streaming<wire::TimestampRequest>,
+) -> ResponseStream<wire::TimestampBatch> {
+    let (open, consensus) = (OpenStream::new("timestamps"), Arc::clone(&services.consensus));
+    let batches = stream::unfold(Box::new((services, requests)), |mut state| async move {
+        // Without a request the caller has disconnected.
+        let request = state.1.next().await?.ok()?;
+        let response = respond(&state.0, request).await;
+        Some((response, state))
     });
-    spans.collect()
+    let ended = leader.ended().clone();
+    let batches = batches.take_until(ended.clone().cancelled_owned());
+    let refusal = stream::once(async move {
+        drop(open);
+        ended.is_cancelled().then(|| Err(not_leader(&consensus)))
+    });
+    Box::pin(batches.chain(refusal.filter_map(std::future::ready)))
 }
 
-fn checked(request: &wire::TimestampRequest) -> Result<u32, Status> {
-    if (1..=BATCH_MAX).contains(&request.count) {
-        return Ok(request.count);
+async fn respond(
+    services: &Services,
+    request: wire::TimestampRequest,
+) -> Result<wire::TimestampBatch, Status> {
+    let wire::TimestampRequest { tag, count, traces } = request;
+    if !(1..=BATCH_MAX).contains(&count) {
+        return Err(Status::invalid_argument(format!("`count` must be from 1 to {BATCH_MAX}")));
     }
-    Err(Status::invalid_argument(format!("`count` must be from 1 to {BATCH_MAX}")))
+    let parents = traces.iter().take(TRACES_MAX).filter_map(|trace| TraceContext::decode(trace));
+    let _spans: Vec<_> = parents.map(|parent| trace_span(parent, count)).collect();
+    let started = Instant::now();
+    let first = match services.timestamps.batch_under_lease(count) {
+        Some(first) => Ok(first),
+        // Boxed, so that the usual case moves a small future.
+        None => Box::pin(after_round(services, count, started + CALL_TIMEOUT)).await,
+    };
+    TIMESTAMP_SECONDS.observe(started.elapsed().as_secs_f64());
+    let first = first?.0;
+    TIMESTAMP_REQUESTS.inc();
+    TIMESTAMPS.inc_by(u64::from(count));
+    Ok(wire::TimestampBatch { tag, first, count })
 }
 
-async fn allocate(services: &Services, total: u32) -> Result<Timestamp, Status> {
-    let timer = TIMESTAMP_SECONDS.start_timer();
-    let allocated = services.timestamps.batch(total, Instant::now() + CALL_TIMEOUT).await;
-    timer.observe_duration();
-    let (first, _count) =
-        allocated.map_err(|error| timestamp_status(&services.consensus, &error))?;
-    TIMESTAMPS.inc_by(u64::from(total));
-    Ok(first)
-}
-
-/// Divides the timestamps among the requests. False if the caller has disconnected.
-async fn send_batches(
-    leader: &LeaderState,
-    outgoing: &ResponseSender<wire::TimestampBatch>,
-    requests: &[wire::TimestampRequest],
-    first: Timestamp,
-) -> bool {
-    let mut next = first.0;
-    for request in requests {
-        let response = wire::TimestampBatch { tag: request.tag, first: next, count: request.count };
-        next += u64::from(request.count);
-        let sent = tokio::select! {
-            sent = outgoing.send(Ok(response)) => sent.is_ok(),
-            () = leader.ended().cancelled() => true,
-        };
-        if !sent {
-            return false;
-        }
+async fn after_round(
+    services: &Services,
+    count: u32,
+    deadline: Instant,
+) -> Result<Timestamp, Status> {
+    match services.timestamps.batch(count, deadline).await {
+        Ok((first, _count)) => Ok(first),
+        Err(error) => Err(timestamp_status(&services.consensus, &error)),
     }
-    true
+}
+
+/// A span of the allocation, for a trace that waits for it.
+fn trace_span(parent: TraceContext, count: u32) -> TraceSpan {
+    let mut span = TraceSpan::server("allocate_timestamps", Some(parent));
+    span.set("rangedb.timestamps", count.into());
+    span
 }

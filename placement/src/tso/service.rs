@@ -1,8 +1,8 @@
 //! Allocates batches of timestamps on the leader.
 //!
-//! Leadership is confirmed for each batch. The window is extended ahead of the clock, but only while there are
-//! requests. A member allocates nothing before it has compared its clock with those of the other members, and repeats
-//! that regularly.
+//! A batch is allocated under the leader's lease, or after a quorum round. The window is extended ahead of the clock,
+//! but only while there are requests. A member allocates nothing before it has compared its clock with those of the
+//! other members, and repeats that regularly.
 
 mod clock_monitor;
 
@@ -111,8 +111,23 @@ impl TimestampService {
         service
     }
 
-    /// Allocates `count` timestamps (at least one, at most [`BATCH_MAX`]). Returns the first, and the number. All of
-    /// them are above every timestamp that any caller received before this call.
+    /// Allocates `count` timestamps (at least one, at most [`BATCH_MAX`]) without waiting, and returns the first. All of
+    /// them are above every timestamp that any caller received before this call. `None` without a lease or a window:
+    /// then [`Self::batch`] gets them.
+    #[must_use]
+    pub fn batch_under_lease(&self, count: u32) -> Option<Timestamp> {
+        let term = self.consensus.leased_term()?;
+        if !*self.compared.borrow() {
+            return None;
+        }
+        match self.attempt(term, count) {
+            Attempt::Allocated(first) => Some(first),
+            Attempt::NeedsWindow | Attempt::LaterTerm => None,
+        }
+    }
+
+    /// The same after a quorum round, so the state that is read next is up to date, too. Returns the first timestamp,
+    /// and the number.
     ///
     /// # Errors
     /// `TimestampError`; nothing was allocated.
@@ -123,7 +138,7 @@ impl TimestampService {
     ) -> Result<(Timestamp, u32), TimestampError> {
         let count = count.clamp(1, BATCH_MAX);
         loop {
-            let term = self.consensus.confirm_leadership(deadline).await?;
+            let term = self.consensus.confirm_for_timestamps(deadline).await?;
             self.wait_for_comparison(deadline).await?;
             let mut extended = self.extended.subscribe();
             match self.attempt(term, count) {
@@ -179,7 +194,7 @@ impl TimestampService {
         if self.cancel.is_cancelled() { TimestampError::Stopped } else { TimestampError::Timeout }
     }
 
-    /// Allocates timestamps in `term`. Leadership was confirmed in it after the caller's request.
+    /// Allocates timestamps in `term`. A round or the lease has confirmed it after the caller's request.
     fn attempt(&self, term: Term, count: u32) -> Attempt {
         let mut current = self.current.lock();
         let current = &mut *current;

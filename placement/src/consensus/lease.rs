@@ -1,0 +1,116 @@
+//! The lease of placement's leader: while it holds, no other member hands out timestamps. Pure.
+//!
+//! A quorum round proves that no later leader had been elected when it began (`vote_check`). The lease counts from
+//! that moment. Every leader waits for longer than a lease before its first timestamp, counted from the end of its
+//! first round, which is after its election. So all leases of earlier leaders have ended by then. Voters promise
+//! nothing, and nothing is stored. `tests/models/oracle_lease.pml` is the model, and reads the two constants.
+
+use super::leadership::Term;
+use rangedb_types::MonotonicTime;
+use std::time::Duration;
+
+/// A fifth shorter than [`SUCCESSOR_WAIT`], because the rates of clocks differ. Members of other releases rely on it:
+/// a longer lease needs a new feature level.
+pub(super) const LEASE_LENGTH: Duration = Duration::from_millis(160);
+/// How long a new leader hands out no timestamps.
+pub(super) const SUCCESSOR_WAIT: Duration = Duration::from_millis(200);
+/// A request renews a lease of which less than this is left. Without requests it ends.
+const RENEW_BEFORE: Duration = Duration::from_millis(100);
+
+/// The lease of one member.
+#[derive(Debug, Default)]
+pub(super) struct Lease {
+    /// The last term in which a round succeeded.
+    term: Option<Term>,
+    /// From this time on no leader before `term` has a lease.
+    begins: MonotonicTime,
+    until: MonotonicTime,
+    is_renewing: bool,
+}
+
+impl Lease {
+    /// Records that a round in `term` has succeeded by `now`.
+    pub(super) fn record_round(&mut self, term: Term, now: MonotonicTime) {
+        if self.term != Some(term) {
+            *self = Self { term: Some(term), begins: now + SUCCESSOR_WAIT, ..Self::default() };
+        }
+    }
+
+    /// Renews the lease by the round that was recorded last, which had not begun before `began`.
+    pub(super) fn renew(&mut self, began: MonotonicTime) {
+        self.until = began + LEASE_LENGTH;
+        self.is_renewing = false;
+    }
+
+    /// How long a leader before the last recorded round may still have a lease.
+    pub(super) fn wait_left(&self, now: MonotonicTime) -> Duration {
+        self.begins.since(now)
+    }
+
+    /// The term in which this member may hand out timestamps to the requests that arrived before `now`.
+    pub(super) fn valid_term(&self, now: MonotonicTime) -> Option<Term> {
+        self.term.filter(|_| self.begins <= now && now < self.until)
+    }
+
+    /// True once for each lease, when it is time for the next round.
+    pub(super) fn take_renewal(&mut self, now: MonotonicTime) -> bool {
+        self.until.since(now) < RENEW_BEFORE && !std::mem::replace(&mut self.is_renewing, true)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const fn at(ms: u64) -> MonotonicTime {
+        MonotonicTime(Duration::from_millis(ms))
+    }
+
+    fn round(lease: &mut Lease, term: u64, began_ms: u64, ended_ms: u64) {
+        lease.record_round(Term(term), at(ended_ms));
+        lease.renew(at(began_ms));
+    }
+
+    #[test]
+    fn a_lease_counts_from_the_beginning_of_its_round() {
+        let mut lease = Lease::default();
+        assert_eq!(lease.valid_term(at(0)), None);
+        round(&mut lease, 1, 0, 10);
+        round(&mut lease, 1, 1_000, 1_100);
+        assert_eq!(lease.valid_term(at(1_159)), Some(Term(1)));
+        assert_eq!(lease.valid_term(at(1_160)), None);
+        round(&mut lease, 1, 2_000, 5_000);
+        assert_eq!(lease.valid_term(at(5_000)), None, "the member was paused during the round");
+    }
+
+    #[test]
+    fn every_term_waits_from_the_end_of_its_first_round() {
+        let mut lease = Lease::default();
+        for (term, start) in [(1, 0), (3, 250)] {
+            round(&mut lease, term, start, start + 10);
+            round(&mut lease, term, start + 150, start + 160);
+            assert_eq!(lease.wait_left(at(start + 160)), Duration::from_millis(50));
+            assert_eq!(lease.valid_term(at(start + 209)), None);
+            assert_eq!(lease.valid_term(at(start + 210)), Some(Term(term)));
+        }
+    }
+
+    #[test]
+    fn a_round_that_renews_nothing_gives_no_lease_and_ends_that_of_an_earlier_term() {
+        let mut lease = Lease::default();
+        round(&mut lease, 1, 0, 0);
+        round(&mut lease, 1, 1_000, 1_000);
+        lease.record_round(Term(2), at(1_010));
+        assert!((1_010..2_000).all(|ms| lease.valid_term(at(ms)).is_none()));
+    }
+
+    #[test]
+    fn many_requests_ask_for_one_renewal() {
+        let mut lease = Lease::default();
+        for start in [0, 1_000] {
+            round(&mut lease, 1, start, start);
+            let asked = (start..start + 160).filter(|ms| lease.take_renewal(at(*ms)));
+            assert_eq!(asked.collect::<Vec<_>>(), [start + 61]);
+        }
+    }
+}
