@@ -126,7 +126,7 @@ pub(crate) static RANGE_REPORTS: LazyLock<IntCounter> = LazyLock::new(|| {
 });
 
 pub(crate) static TIMESTAMPS: LazyLock<IntCounter> = LazyLock::new(|| {
-    counter("rangedb_placement_timestamps_total", "Timestamps allocated over streams.")
+    counter("rangedb_placement_timestamps_total", "Timestamps allocated for nodes and gateways.")
 });
 
 pub(crate) static TIMESTAMP_REQUESTS: LazyLock<IntCounter> = LazyLock::new(|| {

@@ -6,6 +6,7 @@ use crate::server::Services;
 use crate::settings::{InvalidSettings, Settings};
 use crate::tso::TimestampService;
 use crate::{auth, inspection, leader, old_format, readiness};
+use rangedb_placement_client::LocalOracle;
 use rangedb_service::calls::{self, CallLimits, CallMemory};
 use rangedb_service::data_dir::{DataDir, DataDirError, IDENTITY_FILE};
 use rangedb_service::grpc::{ClientKind, ProcessKind, Security};
@@ -16,7 +17,7 @@ use rangedb_service::traces::continue_traces;
 use rangedb_service::{Health, MemoryUsage, grpc, http};
 use rangedb_types::{FeatureGate, SupportedLevels, SystemClock, WallClock};
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -282,6 +283,12 @@ impl Server {
     #[must_use]
     pub fn is_leader(&self) -> bool {
         self.consensus.leadership().borrow().is_leader
+    }
+
+    /// The oracle of this member, for `TimestampClient::start_with` in the same process.
+    #[must_use]
+    pub fn local_oracle(&self) -> Weak<dyn LocalOracle> {
+        Arc::<TimestampService>::downgrade(&self.timestamps)
     }
 
     /// The cluster's feature levels as this member knows them.

@@ -11,6 +11,7 @@ mod discovery;
 mod error;
 mod fetcher;
 mod outage_log;
+mod queue;
 mod timestamps;
 
 pub use client::{
@@ -18,7 +19,7 @@ pub use client::{
     is_misdirected, member_channel, placement_client,
 };
 pub use error::PlacementError;
-pub use timestamps::TimestampClient;
+pub use timestamps::{LocalOracle, TimestampClient};
 
 /// The metadata key of an error from a member that is not the leader. Its value is the leader's address, or empty.
 pub const LEADER_METADATA: &str = "rangedb-placement-leader";

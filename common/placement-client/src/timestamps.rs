@@ -2,13 +2,15 @@
 
 use crate::client::PlacementClient;
 use crate::error::PlacementError;
-use crate::fetcher;
-use parking_lot::Mutex;
-use rangedb_service::traces::{TraceContext, TraceSpan};
-use rangedb_types::{MonotonicClock, MonotonicTime, SystemClock, Timestamp};
-use std::sync::Arc;
+use crate::fetcher::Fetcher;
+use crate::queue::{Queue, Waiter};
+use parking_lot::{Mutex, MutexGuard};
+use rangedb_service::traces::TraceSpan;
+use rangedb_types::{ClusterId, MonotonicClock, MonotonicTime, SystemClock, Timestamp};
 use std::sync::atomic::{AtomicU64, Ordering};
-use tokio::sync::{Notify, oneshot, watch};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -16,10 +18,13 @@ use tokio_util::sync::CancellationToken;
 /// Maximum number of requests that wait for the next fetch.
 const WAITERS_MAX: usize = 200_000;
 
-/// Receives the timestamp of one request.
-pub(crate) struct Waiter {
-    pub(crate) sender: oneshot::Sender<Timestamp>,
-    pub(crate) trace: Option<TraceContext>,
+/// The oracle of a placement member that runs in the same process as its client.
+pub trait LocalOracle: Send + Sync {
+    /// True if the member belongs to this cluster, and to this generation of its placement.
+    fn belongs_to(&self, cluster_id: ClusterId, generation: u64) -> bool;
+
+    /// A timestamp above all that any caller received before this call, if the member can allocate one without waiting.
+    fn allocate(&self) -> Option<Timestamp>;
 }
 
 /// Provides timestamps of the oracle. A request joins the next fetch, never one that is already in flight, because the
@@ -28,7 +33,6 @@ pub(crate) struct Waiter {
 /// An idle client fetches one timestamp every two minutes, which keeps [`Self::latest_seen`] recent.
 pub struct TimestampClient {
     pub(crate) queue: Mutex<Queue>,
-    pub(crate) arrived: Notify,
     /// False while no fetch can be in flight.
     pub(crate) has_stream: watch::Sender<bool>,
     latest_seen: AtomicU64,
@@ -38,19 +42,23 @@ pub struct TimestampClient {
     task: tokio::sync::Mutex<Option<JoinHandle<()>>>,
 }
 
-#[derive(Default)]
-pub(crate) struct Queue {
-    /// In order of arrival.
-    pub(crate) waiters: Vec<Waiter>,
-    pub(crate) stopped: bool,
-}
-
 impl TimestampClient {
     /// Starts the background task. It stops when `cancel` is cancelled, and all waiting requests fail.
     #[must_use]
     pub fn start(client: Arc<PlacementClient>, cancel: CancellationToken) -> Arc<Self> {
+        Self::start_with(client, None, cancel)
+    }
+
+    /// As [`Self::start`], in a process that may have a placement member. While that holds the oracle's lease, requests
+    /// call it directly.
+    #[must_use]
+    pub fn start_with(
+        placement: Arc<PlacementClient>,
+        local: Option<Weak<dyn LocalOracle>>,
+        cancel: CancellationToken,
+    ) -> Arc<Self> {
         let this = Self::manual();
-        let task = tokio::spawn(fetcher::run(this.clone(), client, cancel));
+        let task = tokio::spawn(Fetcher { client: this.clone(), placement, local }.run(cancel));
         if let Ok(mut slot) = this.task.try_lock() {
             *slot = Some(task);
         }
@@ -67,7 +75,6 @@ impl TimestampClient {
         Arc::new(Self {
             clock,
             queue: Mutex::new(Queue::default()),
-            arrived: Notify::new(),
             has_stream: watch::Sender::new(false),
             latest_seen: AtomicU64::new(0),
             fetched: Mutex::new(None),
@@ -86,28 +93,46 @@ impl TimestampClient {
     /// `NoLeader` at the deadline, `Overloaded` if too many requests are waiting, `Stopped` after shutdown.
     pub async fn get(&self, deadline: Instant) -> Result<Timestamp, PlacementError> {
         let span = TraceSpan::client("timestamp");
-        let (sender, answer) = oneshot::channel();
-        let first = {
+        let answer = {
             let mut queue = self.queue.lock();
-            if queue.stopped {
+            if let Some(timestamp) = self.allocate_locally(&queue) {
+                return Ok(timestamp);
+            }
+            if queue.is_stopped {
                 return Err(PlacementError::Stopped);
             }
             if queue.waiters.len() >= WAITERS_MAX {
                 return Err(PlacementError::Overloaded);
             }
+            let (sender, answer) = oneshot::channel();
             queue.waiters.push(Waiter { sender, trace: span.context() });
-            queue.waiters.len() == 1
+            Self::wake_writer(queue);
+            answer
         };
-        // The background task always takes the whole queue, so only the first waiter must notify it.
-        if first {
-            self.arrived.notify_one();
-        }
         match timeout_at(deadline, answer).await {
             Ok(Ok(timestamp)) => Ok(timestamp),
             Ok(Err(_)) => Err(PlacementError::Stopped),
             Err(_) => Err(PlacementError::NoLeader {
                 reason: "no timestamp arrived before the deadline".to_owned(),
             }),
+        }
+    }
+
+    /// The queue is locked, so that the stream does not close before the timestamp counts in [`Self::latest_seen`].
+    fn allocate_locally(&self, queue: &Queue) -> Option<Timestamp> {
+        let local = queue.local.as_ref()?.upgrade()?;
+        let sent = self.clock.now();
+        let timestamp = local.allocate()?;
+        self.fetched(timestamp, sent);
+        Some(timestamp)
+    }
+
+    /// Releases the queue, and wakes the writer of the stream if it has a fetch to send.
+    pub(crate) fn wake_writer(mut queue: MutexGuard<'_, Queue>) {
+        let writer = queue.take_due_writer();
+        drop(queue);
+        if let Some(writer) = writer {
+            writer.wake();
         }
     }
 
@@ -132,6 +157,12 @@ impl TimestampClient {
         let elapsed = self.clock.now().since(sent).as_millis();
         let elapsed = u64::try_from(elapsed).unwrap_or(u64::MAX);
         Some(Timestamp::new(fetched.physical_ms().saturating_add(elapsed).saturating_add(1), 0))
+    }
+
+    /// How long ago the newest timestamp was requested.
+    pub(crate) fn newest_age(&self) -> Option<Duration> {
+        let (_, sent) = (*self.fetched.lock())?;
+        Some(self.clock.now().since(sent))
     }
 
     pub(crate) fn fetched(&self, timestamp: Timestamp, sent: MonotonicTime) {
@@ -160,7 +191,6 @@ impl TimestampClient {
 mod tests {
     use super::*;
     use rangedb_types::ManualClock;
-    use std::time::Duration;
 
     /// Regression: with `Instant`, which stops during suspension, stale reads exceeded their `max_age`.
     #[test]

@@ -9,9 +9,11 @@ mod clock_monitor;
 use self::clock_monitor::ClockMonitor;
 use super::oracle::{BATCH_MAX, Oracle, WindowExtension};
 use crate::consensus::{Consensus, LeadershipError, Term};
+use crate::metrics::TIMESTAMPS;
 use crate::state::{Command, Response};
 use parking_lot::Mutex;
-use rangedb_types::{MonotonicClock, Timestamp, WallClock};
+use rangedb_placement_client::LocalOracle;
+use rangedb_types::{ClusterId, MonotonicClock, Timestamp, WallClock};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
@@ -278,6 +280,17 @@ impl TimestampService {
     pub async fn shutdown(&self) {
         self.cancel.cancel();
         self.tasks.wait().await;
+    }
+}
+
+impl LocalOracle for TimestampService {
+    fn belongs_to(&self, cluster_id: ClusterId, generation: u64) -> bool {
+        self.consensus.cluster_id() == Some(cluster_id)
+            && self.consensus.read(|state| state.generation().number) == generation
+    }
+
+    fn allocate(&self) -> Option<Timestamp> {
+        self.batch_under_lease(1).inspect(|_| TIMESTAMPS.inc())
     }
 }
 
