@@ -36,9 +36,10 @@ half_done_or_over() { half_done || ! kill -0 "$import" 2>/dev/null; }
 
 rm -f "$state"
 began=$(date +%s.%N)
+# Record by record, so that the import lasts until the node is killed.
 # Not through the function `cli`, because the pid must be that of the process itself.
 env -u RANGEDB_ENDPOINTS -u RANGEDB_OUTPUT "$binaries/rangedb-cli" --endpoints "$first" --timeout 30s \
-    import "$index" --resume-file "$state" &
+    import "$index" --resume-file "$state" --in-flight 256 &
 import=$!
 trap 'kill "$import" 2>/dev/null || true' EXIT
 wait_for 600 half_done_or_over || die "half of the import is not done after 10 minutes"

@@ -211,6 +211,11 @@ impl Database {
         Ok(Self { pipeline: client.pipeline(), client })
     }
 
+    #[must_use]
+    pub const fn client(&self) -> &Client {
+        &self.client
+    }
+
     /// Writes a key through the pipeline. Waits while the cluster refuses writes because there are too many.
     ///
     /// # Errors

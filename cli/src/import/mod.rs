@@ -1,22 +1,21 @@
 //! `import`: writes all records of a file, or verifies that they are stored.
 //!
-//! Owns: its arguments, messages and progress bar. Must not know: file formats (`formats`), which records are in flight
-//! (`ack_tracker`). Invariant: records are skipped only if this cluster has acknowledged them.
+//! Owns: its arguments, messages and progress bar. Must not know: file formats (`formats`), the order of writes
+//! (`write`). Invariant: records are skipped only if this cluster has acknowledged them.
 
-mod ack_tracker;
 mod preview;
 mod resume;
 mod source;
 mod verify;
+mod window;
 mod write;
 
 use crate::arguments::Options;
 use crate::data::Database;
 use crate::exit::Failure;
-use crate::formats::{ReadOptions, Record, excerpt};
+use crate::formats::{ReadOptions, excerpt};
 use crate::output::{Output, OutputFormat};
 use crate::user_file::{self, blocking, shown};
-use ack_tracker::AckTracker;
 use indicatif::{ProgressBar, ProgressStyle};
 use preview::Preview;
 use resume::{Digest, StateFile};
@@ -24,9 +23,8 @@ use serde::Serialize;
 use source::{Skipped, Source};
 use std::path::PathBuf;
 use std::time::Instant;
+use window::{WINDOW_BYTES_MAX, WINDOW_BYTES_MIN, Windows};
 
-/// Default number of concurrent writes.
-const IN_FLIGHT: usize = 256;
 const IN_FLIGHT_MAX: i64 = 4096;
 
 #[derive(Debug, clap::Args)]
@@ -55,14 +53,13 @@ pub struct ImportArguments {
     #[arg(long, value_name = "FILE")]
     resume_file: Option<PathBuf>,
 
-    /// Number of concurrent writes
+    /// Write the records one by one, N at a time, instead of in sorted runs. Slower, but other writes wait less
     #[arg(
         long,
         value_name = "N",
-        default_value_t = IN_FLIGHT as u32,
         value_parser = clap::value_parser!(u32).range(1..=IN_FLIGHT_MAX)
     )]
-    in_flight: u32,
+    in_flight: Option<u32>,
 }
 
 #[derive(Debug, Serialize)]
@@ -171,9 +168,12 @@ async fn write(
     if resumed_at > 0 {
         bar.suspend(|| eprintln!("rangedb-cli: resuming after record {resumed_at}"));
     }
-    let ack_tracker = AckTracker::new(resumed_at, digest, arguments.in_flight as usize);
-    let put = |Record { key, value, ttl }: Record| database.put_pipelined(key, value, ttl);
-    let (records, result) = write::write_all(source.read(), ack_tracker, state.as_ref(), put).await;
+    let in_flight = arguments.in_flight.map(|count| count as usize);
+    let window_bytes = if in_flight.is_some() { WINDOW_BYTES_MIN } else { WINDOW_BYTES_MAX };
+    let windows = Windows::new(source.read(), resumed_at, digest, window_bytes);
+    let (mut records, write) =
+        (resumed_at, |window| write::write_window(&database, window, in_flight));
+    let result = write::write_all(windows, &mut records, state.as_ref(), write).await;
     bar.finish_and_clear();
     if let Err(failure) = result {
         let kept = match &state {
@@ -182,7 +182,7 @@ async fn write(
             }
             None => "; use --resume-file to make imports resumable".to_owned(),
         };
-        let message = format!("{failure}; {records} records were imported{kept}");
+        let message = format!("{failure}; the first {records} records were imported{kept}");
         return Err(Failure::new(failure.exit, message));
     }
     if let Some(state) = &state {

@@ -72,6 +72,10 @@ impl CommitMessages {
         self.messages.last_mut().expect("there is always one message")
     }
 
+    pub fn into_messages(self) -> Vec<CommitRequest> {
+        self.messages
+    }
+
     const fn time_share(&self) -> TimeShare {
         let long = self.messages.len() > 1 || self.keys > LONG_KEYS;
         if long { TimeShare::Long } else { TimeShare::Short }

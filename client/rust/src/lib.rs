@@ -38,6 +38,7 @@ mod limits;
 mod overlay;
 mod pessimistic;
 mod pipeline;
+mod put_many;
 mod range;
 mod retry_budget;
 mod scope;

@@ -15,7 +15,7 @@ use crate::errors::Failure;
 use crate::metrics::Method;
 use crate::transaction::{
     CommitInput, Isolation, PessimisticState, ReadSet, Token, TokenSigner, Write, acquire, commit,
-    commit_pessimistic, renew, resolve_failed_commit, roll_back, roll_back_pessimistic,
+    commit_pessimistic, renew, resolve_failed_commit, roll_back, roll_back_pessimistic, write_runs,
 };
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _, stream};
@@ -35,6 +35,8 @@ use tonic::{Code, Request, Response, Status, Streaming};
 /// The default timeout of a transaction, and the maximum.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const TIMEOUT_MAX: Duration = Duration::from_secs(600);
+/// Metadata of a Commit whose writes need not be atomic.
+const NON_ATOMIC_METADATA: &str = "rangedb-non-atomic";
 
 /// The service for applications.
 pub struct TransactionsService {
@@ -124,6 +126,8 @@ impl TransactionsService {
         let deadline = deadline::for_call(request.metadata(), self.request_timeout)?;
         let mut memory = RequestMemory::new(&request, &self.dispatcher);
         let caller = caller_of(&request)?;
+        let is_non_atomic =
+            request.metadata().get(NON_ATOMIC_METADATA).is_some_and(|value| value == "true");
         let received = receive_commit(&caller, request.into_inner(), &mut memory, deadline);
         // Without the deadline, a stalled upload would hold memory for an unlimited time.
         let received = timeout_at(deadline, received).await.map_err(|_| {
@@ -132,6 +136,9 @@ impl TransactionsService {
                 "the writes did not arrive before the deadline; give the call more time",
             )
         })??;
+        if is_non_atomic {
+            return self.commit_runs(&caller, received, deadline).await;
+        }
         let (is_first, primary) = (received.is_first, received.writes.first_key());
         let committed = self.commit_received(&caller, received, memory, deadline).await;
         committed.map_err(|failure| match failure {
@@ -141,6 +148,26 @@ impl TransactionsService {
             }
             failure => failure,
         })
+    }
+
+    /// Commits the writes as sorted runs. They leave no intents, so the call may be dropped at any time.
+    async fn commit_runs(
+        &self,
+        caller: &Caller,
+        received: ReceivedCommit,
+        deadline: Instant,
+    ) -> Result<CommitResponse, Failure> {
+        let token = self.tokens.read(&received.token, &caller.owner(), deadline).await?;
+        if !matches!(token.isolation, Isolation::Snapshot) || token.pessimistic.is_some() {
+            let message = "a Commit that is not atomic needs an optimistic transaction with snapshot isolation";
+            return Err(Failure::invalid("token", message));
+        }
+        if token.is_expired(self.estimated_now(deadline).await?) {
+            return Err(Failure::Expired);
+        }
+        let writes = received.writes.sorted_off_thread().await?;
+        let version = write_runs(&self.dispatcher, token.id, &writes, deadline).await?;
+        Ok(CommitResponse { version: version.0 })
     }
 
     async fn commit_received(

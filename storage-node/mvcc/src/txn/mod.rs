@@ -14,6 +14,7 @@ mod delete_span;
 mod key_status;
 mod prewrite;
 mod resolve;
+mod run;
 mod status;
 
 pub use acquire::{AcquiredLock, acquire};
@@ -25,6 +26,7 @@ pub use resolve::{
     IntentPage, commit, intents_below, mark_resolved, resolve, resolve_keys, roll_back,
     scan_intents, transaction_intents,
 };
+pub use run::untouched_keys;
 pub use status::{
     PrimaryStatus, PrimaryStatusQuery, SecondaryStatus, check_primary, check_secondaries, renew,
 };

@@ -13,7 +13,7 @@ use rangedb_mvcc::txn::{
     AcquiredLock, ActionError, CheckedReads, PreparedWrite, PrimaryStatus, PrimaryStatusQuery,
     SpanDeletion, Transaction, WriteOp, acquire, check_primary, check_reads, check_secondaries,
     commit, load_intent, mark_resolved, prepare_deletion, prepare_write, prewrite_lock, renew,
-    resolve, resolve_keys, roll_back, transaction_intents,
+    resolve, resolve_keys, roll_back, transaction_intents, untouched_keys,
 };
 use rangedb_mvcc::{Mutation, Value, expire};
 use rangedb_types::{Span, Timestamp, TransactionId};
@@ -22,6 +22,9 @@ use rangedb_types::{Span, Timestamp, TransactionId};
 const PREWRITE_PAGE: usize = 256;
 /// Intents of one page of `Resolve`.
 const RESOLVE_PAGE: usize = 512;
+
+/// From this number on, the keys of a step are checked together.
+const CHECKED_TOGETHER_MIN: usize = 32;
 
 /// Versions that one page of `CheckReads` scans.
 const CHECK_PAGE: usize = 50_000;
@@ -423,8 +426,16 @@ fn prepare_writes(
     is_one_phase: bool,
 ) -> Result<Vec<PreparedWrite>, RequestError> {
     let (mut prepared, mut conflict) = (Vec::with_capacity(writes.len()), None);
-    for (key, write_op) in writes {
-        let tombstones = &view.metadata.tombstones;
+    let (tombstones, mut untouched) = (&view.metadata.tombstones, Vec::new());
+    if writes.len() >= CHECKED_TOGETHER_MIN {
+        let keys: Vec<_> = writes.iter().map(|(key, _)| &key[..]).collect();
+        untouched = untouched_keys(&*view.snapshot, tombstones, transaction, &keys)?;
+    }
+    for (at, (key, write_op)) in writes.iter().enumerate() {
+        if untouched.get(at) == Some(&true) {
+            prepared.push(PreparedWrite::of_untouched(key.clone(), write_op.clone()));
+            continue;
+        }
         match prepare_write(&*view.snapshot, tombstones, transaction, key.clone(), write_op.clone())
         {
             Ok(write) => prepared.push(write),

@@ -7,6 +7,9 @@ use rangedb_mvcc::Value;
 use rangedb_mvcc::txn::{PrimaryStatus, PrimaryStatusQuery, SecondaryStatus, Transaction, WriteOp};
 use rangedb_types::{Span, Timestamp, TransactionId};
 
+/// A one-phase commit of more keys takes one latch on their span.
+const LATCHED_KEYS_MAX: usize = 256;
+
 /// Keys and spans that a serializable transaction has read, all of them in this range.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReadSet {
@@ -211,6 +214,9 @@ impl TransactionStep {
             Scope::keys(writes.iter().map(|(key, _)| key.clone()).collect())
         };
         Some(match self {
+            Self::OnePhaseCommit { writes, .. } if writes.len() > LATCHED_KEYS_MAX => {
+                Scope::Span(span_of_keys(writes.iter().map(|(key, _)| key)))
+            }
             Self::Prewrite { writes, .. }
             | Self::OnePhaseCommit { writes, .. }
             | Self::Acquire { writes, .. } => keys(writes),

@@ -1,0 +1,125 @@
+//! Writes many keys as sorted runs, for imports and restores (`docs/import-export.md`).
+//!
+//! A run is a part of the keys that lies in one range. It is a one-phase commit of its own: one request, one latch, one
+//! timestamp and one Raft entry, without intents. Invariant: a run is only ever divided, never joined with other keys.
+//! So if an earlier attempt has committed one of its keys, it has committed all of them.
+
+use super::range_batches::Keyed as _;
+use super::steps::execute_step;
+use super::write::Write;
+use crate::dispatch::{Dispatcher, KeyBound, TransactionStep};
+use crate::errors::Failure;
+use crate::routing::KeyPosition;
+use futures::stream::{FuturesUnordered, StreamExt as _};
+use rangedb_proto::internal::v1::transaction_step::{self, Kind};
+use rangedb_types::{Random as _, SystemRandom, Timestamp, TransactionId};
+use tokio::time::Instant;
+
+/// Limits of a run; a single value may be larger. Other writes of its span wait for it.
+pub const RUN_KEYS_MAX: usize = 4_096;
+const RUN_BYTES_MAX: usize = 1 << 20;
+const CONCURRENT_RUNS_MAX: usize = 8;
+/// How often the runs of one call are divided again because ranges changed.
+const REGROUPINGS_MAX: usize = 64;
+
+/// Writes keys that are sorted and distinct, not atomically. Returns a version at which all of them are written.
+///
+/// `snapshot` is a timestamp that no other call uses. A run fails if one of its keys has a newer version, so a run that
+/// arrives late never replaces what its caller has written since.
+///
+/// # Errors
+/// `WriteConflict`, or any other failure of a commit. Some runs may be written.
+pub async fn write_runs(
+    dispatcher: &Dispatcher,
+    snapshot: Timestamp,
+    writes: &[Write],
+    deadline: Instant,
+) -> Result<Timestamp, Failure> {
+    // The digest only has to differ from that of another call with this snapshot.
+    let id = TransactionId { start_ts: snapshot, writes_digest: SystemRandom.next_u64().max(1) };
+    let mut undivided = vec![writes];
+    let mut running = FuturesUnordered::new();
+    let (mut version, mut regroupings) = (snapshot, 0);
+    loop {
+        while running.len() < CONCURRENT_RUNS_MAX
+            && let Some(part) = undivided.pop()
+        {
+            let Some(first) = part.first() else { continue };
+            let end = dispatcher.range_end(&KeyPosition::At(first.key.clone()), deadline).await?;
+            let (run, rest) = part.split_at(run_length(part, &end));
+            undivided.push(rest);
+            running.push(commit_run(dispatcher, id, run, deadline));
+        }
+        let Some((run, committed)) = running.next().await else { return Ok(version) };
+        match committed {
+            Ok(at) | Err(Failure::AlreadyCommitted { version: at }) => version = version.max(at),
+            Err(Failure::SeveralRanges) if regroupings < REGROUPINGS_MAX => {
+                regroupings += 1;
+                undivided.push(run);
+            }
+            Err(Failure::OutcomeUnknown { .. }) => {
+                let primary = run[0].key.clone();
+                return Err(Failure::TransactionOutcomeUnknown { id: snapshot, primary });
+            }
+            Err(failure) => return Err(failure),
+        }
+    }
+}
+
+/// How many of the writes form the first run, in a range that ends at `end`.
+fn run_length(writes: &[Write], end: &[u8]) -> usize {
+    let mut bytes = 0;
+    let fits = |write: &&Write| {
+        bytes += write.byte_size();
+        bytes <= RUN_BYTES_MAX && (end.is_empty() || write.key[..] < *end)
+    };
+    writes.iter().take(RUN_KEYS_MAX).take_while(fits).count().max(1)
+}
+
+/// Returns the run with its result.
+async fn commit_run<'a>(
+    dispatcher: &Dispatcher,
+    id: TransactionId,
+    run: &'a [Write],
+    deadline: Instant,
+) -> (&'a [Write], Result<Timestamp, Failure>) {
+    let (first, last) = (run[0].key.clone(), run[run.len() - 1].key.clone());
+    let transaction = transaction_step::Transaction {
+        id: Some(id.into()),
+        snapshot_version: id.start_ts.0,
+        primary: first.clone(),
+        // A run leaves no intents.
+        lifetime_ms: 1,
+        sequence: 1,
+    };
+    let kind = Kind::OnePhaseCommit(transaction_step::OnePhaseCommit {
+        transaction: Some(transaction),
+        writes: run.iter().map(Write::to_wire).collect(),
+        reads: None,
+    });
+    let step = TransactionStep { first, upper: KeyBound::Included(last), kind };
+    let result = execute_step(dispatcher, step, deadline).await;
+    (run, result.map(|result| Timestamp(result.version)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::write::WriteOp;
+    use super::*;
+
+    fn writes(count: usize, value_bytes: usize) -> Vec<Write> {
+        let write_op = WriteOp::Put(vec![0; value_bytes].into());
+        let write =
+            |at| Write { key: format!("{at:05}").into(), write_op: write_op.clone(), ttl_ms: 0 };
+        (0..count).map(write).collect()
+    }
+
+    #[test]
+    fn a_run_ends_with_its_range_or_at_a_limit() {
+        assert_eq!(run_length(&writes(100, 1), b""), 100);
+        assert_eq!(run_length(&writes(100, 1), b"00040"), 40);
+        assert_eq!(run_length(&writes(5_000, 1), b""), RUN_KEYS_MAX);
+        assert_eq!(run_length(&writes(100, 300 << 10), b""), 3);
+        assert_eq!(run_length(&writes(2, 2 << 20), b""), 1);
+    }
+}
