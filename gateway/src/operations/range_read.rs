@@ -11,6 +11,7 @@ use crate::errors::Failure;
 use crate::nodes::CallerId;
 use crate::routing::KeyPosition;
 use bytes::Bytes;
+use futures::stream::{FuturesOrdered, StreamExt as _};
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::{NodeEntry, NodeScanResult};
 use rangedb_service::calls::{CallReservation, SMALL_BYTES_MAX};
@@ -26,6 +27,8 @@ const FIRST_PAGE_BYTES: u64 = SMALL_BYTES_MAX;
 const PAGE_GROWTH: u64 = 4;
 /// A stale read with a limit asks so many further ranges whether they keep its version. It rarely reaches more.
 const LIMITED_CHECKS_MAX: usize = 16;
+/// Ranges that one read counts at the same time. Each occupies a read thread of a node.
+const CONCURRENT_COUNTS_MAX: usize = 4;
 
 /// The keys to read.
 #[derive(Clone, Debug)]
@@ -165,21 +168,67 @@ impl RangeReader {
     /// # Errors
     /// The failure to read a page.
     pub async fn next_page(&mut self) -> Result<Option<(RangePage, CallReservation)>, Failure> {
+        if self.remaining.count_only && !self.finished {
+            Box::pin(self.count_ranges()).await?;
+            let page = RangePage { entries: Vec::new(), count: self.counted, version: self.version };
+            return Ok(Some((page, CallReservation::default())));
+        }
         while !self.finished {
-            // A read that counts returns only after the last range.
             let deadline = self.page_deadline.deadline();
             let (page, range, reservation) = self.read(deadline).await?;
             self.version = self.version.max(Timestamp(page.read_version));
-            self.counted += page.count;
             let entries = self.advance(page, &range);
             if !entries.is_empty() || (self.finished && !self.sent_any) {
                 self.sent_any = true;
-                let count = if self.remaining.count_only { self.counted } else { 0 };
-                let page = RangePage { entries, count, version: self.version };
+                let page = RangePage { entries, count: 0, version: self.version };
                 return Ok(Some((page, reservation)));
             }
         }
         Ok(None)
+    }
+
+    /// Counts the remaining span, several ranges at a time. After a failure, the ranges before it stay counted.
+    async fn count_ranges(&mut self) -> Result<(), Failure> {
+        self.remaining.reverse = false;
+        let deadline = self.page_deadline.deadline();
+        if self.version.is_zero() && !self.is_in_one_range(deadline).await {
+            self.version = self.dispatcher.timestamp(deadline).await?;
+        }
+        let (mut counting, mut next) = (FuturesOrdered::new(), Some(self.remaining.start.clone()));
+        loop {
+            while counting.len() < CONCURRENT_COUNTS_MAX
+                && let Some(start) = next.take()
+            {
+                let mut part = Self { counted: 0, ..self.clone() };
+                // Only a version that is known can be shared. Without a route, the read itself reports the failure.
+                if !self.version.is_zero() {
+                    let position = KeyPosition::At(start.clone());
+                    let end = self.dispatcher.range_end(&position, self.page_deadline.deadline());
+                    next = end.await.ok().filter(|end| !reaches(end, &self.remaining.end));
+                }
+                part.remaining.start = start;
+                part.remaining.end = next.clone().unwrap_or(part.remaining.end);
+                counting.push_back(part.count_pages());
+            }
+            let Some(part) = counting.next().await.transpose()? else {
+                self.finished = true;
+                return Ok(());
+            };
+            self.counted += part.counted;
+            self.version = part.version;
+            self.remaining.start = part.remaining.end;
+        }
+    }
+
+    /// Counts the remaining span page by page.
+    async fn count_pages(mut self) -> Result<Self, Failure> {
+        while !self.finished {
+            let (page, range, _) = self.read(self.page_deadline.deadline()).await?;
+            self.version = self.version.max(Timestamp(page.read_version));
+            self.counted += page.count;
+            self.advance(page, &range);
+        }
+        Ok(self)
     }
 
     /// Reads one page from one range.
