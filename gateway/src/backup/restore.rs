@@ -21,7 +21,7 @@ use rangedb_types::limits::check_key;
 use rangedb_types::{Span, Timestamp};
 
 /// Files that are read or written at the same time.
-const CONCURRENT_FILES_MAX: usize = 2;
+const CONCURRENT_FILES_MAX: usize = 3;
 /// Changes are combined until they use this much memory, so that a key that changes often is written rarely.
 const CHANGES_BYTES_MAX: u64 = 16 << 20;
 

@@ -33,6 +33,13 @@ fn query(span: &Span) -> RangeQuery {
     }
 }
 
+/// Reads from leaders, without retries of its own.
+pub(super) fn reader(jobs: &Jobs, span: &Span, version: Timestamp) -> RangeReader {
+    let at = ReadOptions { version, ..ReadOptions::default() };
+    let deadline = PageDeadline::PerPage(PAGE_TIMEOUT);
+    RangeReader::new(Arc::clone(&jobs.dispatcher), query(span), at, deadline)
+}
+
 /// Reads from followers that have closed the version, and otherwise from leaders.
 fn pages(
     jobs: &Jobs,

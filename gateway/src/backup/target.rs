@@ -1,29 +1,30 @@
 //! Closes and writes the keys that a restore or a rewind replaces.
 //!
-//! Invariant: every batch is a transaction whose snapshot lies within the lease of the job. A gateway that takes the job
+//! Invariant: every batch is a sorted run whose snapshot lies within the lease of the job. A gateway that takes the job
 //! over writes the keys of all unfinished batches again, above that snapshot. So a late batch of its predecessor is either
 //! overwritten or refused as a write conflict.
 
 use super::error::{JobError, Retries};
 use super::jobs::deadline;
 use super::run::{Activity, Run};
-use super::scan::Entries;
+use super::scan::{self, Entries};
 use crate::dispatch::ReadOptions;
 use crate::errors::Failure;
 use crate::operations::{batch_get, ttl_ms};
 use crate::routing::KeyPosition;
-use crate::transaction::{Keyed as _, Write, WriteOp, commit_at_snapshot};
+use crate::transaction::{Keyed as _, RUN_KEYS_MAX, Write, WriteOp, write_runs};
 use bytes::Bytes;
 use futures::future::ready;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use rangedb_backup::{Entry, EntryKind};
 use rangedb_backup_jobs::JobState;
-use rangedb_types::Timestamp;
+use rangedb_types::{Span, Timestamp};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// Limits of a batch that is committed in one round. A single value may be larger.
-const BATCH_KEYS_MAX: usize = 256;
+/// The keys of a batch for a key space that is nearly full. Up to so many are also read back one by one.
+const SMALL_BATCH_KEYS_MAX: usize = 256;
+/// The size of a batch. A single value may be larger.
 const BATCH_BYTES_MAX: u64 = 512 << 10;
 const CONCURRENT_BATCHES_MAX: usize = 4;
 /// The time in which gateways learn of a closed prefix, and calls that have passed their check end.
@@ -62,7 +63,8 @@ pub(super) async fn write(
     moment: Timestamp,
     when_full: WhenFull,
 ) -> Result<u64, JobError> {
-    let batcher = Batcher { run, entries: entries.fuse().boxed(), next: None };
+    let keys_max = if when_full == WhenFull::Wait { SMALL_BATCH_KEYS_MAX } else { RUN_KEYS_MAX };
+    let batcher = Batcher { run, entries: entries.fuse().boxed(), keys_max, next: None };
     let batches = stream::try_unfold(batcher, Batcher::next_batch).boxed();
     let written = batches.map_ok(|batch| write_batch(run, batch, moment, when_full));
     let written = written.try_buffer_unordered(CONCURRENT_BATCHES_MAX);
@@ -79,6 +81,7 @@ pub(super) async fn delete(run: &Run, entries: Entries<'_>) -> Result<u64, JobEr
 struct Batcher<'a> {
     run: &'a Run,
     entries: Entries<'a>,
+    keys_max: usize,
     /// The entry that did not fit into the last batch.
     next: Option<Entry>,
 }
@@ -95,7 +98,7 @@ impl Batcher<'_> {
         while let Some(entry) = self.entries.try_next().await? {
             bytes += entry.size_bytes();
             let is_outside = !end.is_empty() && entry.key >= end;
-            if is_outside || bytes > BATCH_BYTES_MAX || batch.len() == BATCH_KEYS_MAX {
+            if is_outside || bytes > BATCH_BYTES_MAX || batch.len() == self.keys_max {
                 self.next = Some(entry);
                 break;
             }
@@ -149,7 +152,10 @@ async fn write_batch(
 /// Commits a batch and reads it back.
 async fn commit_and_compare(run: &Run, writes: &[Write]) -> Result<(), JobError> {
     let (dispatcher, snapshot) = (&run.jobs.dispatcher, run.timestamp_in_lease().await?);
-    let version = commit_at_snapshot(dispatcher, snapshot, writes.to_vec(), deadline()).await?;
+    let version = write_runs(dispatcher, snapshot, writes, deadline()).await?;
+    if writes.len() > SMALL_BATCH_KEYS_MAX && is_whole_span(run, writes, version).await {
+        return Ok(());
+    }
     let keys: Vec<Bytes> = writes.iter().map(|write| write.key.clone()).collect();
     let at = ReadOptions { version, ..ReadOptions::default() };
     let (values, _memory) = match batch_get(dispatcher, &keys, at, deadline(), true).await {
@@ -165,4 +171,28 @@ async fn commit_and_compare(run: &Run, writes: &[Write]) -> Result<(), JobError>
         return Err(Failure::Corrupt { message }.into());
     }
     Ok(())
+}
+
+/// True if the span of a batch has exactly its puts, as after a full backup. One scan costs much less than a get for each
+/// key. False at the first difference, and if the scan fails.
+async fn is_whole_span(run: &Run, writes: &[Write], version: Timestamp) -> bool {
+    let [first, .., last] = writes else { return false };
+    let span = Span { start: first.key.to_vec(), end: Span::of_key(&last.key).end };
+    let mut reader = scan::reader(&run.jobs, &span, version);
+    let puts = writes.iter().filter_map(|write| match &write.write_op {
+        WriteOp::Put(value) => Some((&write.key, value)),
+        WriteOp::Delete | WriteOp::Check => None,
+    });
+    let mut puts = puts.collect::<Vec<_>>().into_iter();
+    loop {
+        match reader.next_page().await {
+            Ok(Some((page, _memory))) => {
+                if !page.entries.iter().all(|it| puts.next() == Some((&it.key, &it.value))) {
+                    return false;
+                }
+            }
+            Ok(None) => return puts.next().is_none(),
+            Err(_) => return false,
+        }
+    }
 }
