@@ -1,36 +1,33 @@
 //! `export`: writes the keys of one version to a file.
 //!
-//! Owns: its arguments, the version and its hold, and continuing a read that broke off. Must not know: file formats,
+//! Owns: its arguments, the version and its hold. Must not know: file formats, how keys are read (`read`),
 //! how the file is replaced (`target`). Invariants: all records are of one version; a slow reader of the output blocks
 //! only the thread that writes, so the hold is renewed.
 
+mod read;
 mod target;
 
 use crate::arguments::Options;
 use crate::data::{Encoding, client};
 use crate::exit::Failure;
-use crate::formats::{Compression, Format, Record};
+use crate::formats::{Compression, Format};
 use crate::output::{Output, OutputFormat};
 use crate::user_file::{self, blocking};
-use bytes::Bytes;
-use futures::{FutureExt as _, StreamExt as _};
+use futures::FutureExt as _;
 use indicatif::{ProgressBar, ProgressStyle};
-use rangedb_client::{Client, Entry, Error, HeldVersion, RangeQuery, Version};
+use rangedb_client::{Client, Error, HeldVersion, Version};
+use read::Scan;
 use serde::Serialize;
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::pin::pin;
 use std::time::{Duration, Instant};
-use target::{Batch, Target};
+use target::Target;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
 /// Maximum number of batches between the reader and the writer.
 const BATCHES_AHEAD_MAX: usize = 2;
-/// A batch with keys and values of this total size is full.
-const BATCH_BYTES: usize = 256 << 10;
-/// A read that breaks off this many times without a new record fails.
-const ATTEMPTS_MAX: u32 = 5;
 /// How long an interrupted export waits for its writer.
 const LAST_WRITE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -81,20 +78,6 @@ struct ExportedJson {
     seconds: f64,
 }
 
-/// The state of the read.
-struct Scan {
-    /// The first key, and later the last one that was read.
-    start: Bytes,
-    end: Bytes,
-    /// Zero until a hold or the first page has chosen one.
-    version: Version,
-    drop_ttl: bool,
-    records: u64,
-    bytes: u64,
-    batch: Vec<Record>,
-    batch_bytes: usize,
-}
-
 /// Runs `export`.
 ///
 /// # Errors
@@ -108,7 +91,7 @@ pub async fn run(arguments: ExportArguments, options: &Options) -> Result<(), Fa
         Failure::usage("the file name has no known extension; use --format json, csv or tsv")
     })?;
     let compression = arguments.compression.or_else(|| Compression::of_path(&path));
-    let mut scan = Scan::new(arguments)?;
+    let mut scan = scan_of(arguments)?;
     let client = client(options).await?;
     let stopped = stop_signal()?;
     let hold = hold(&client, scan.version).await?;
@@ -194,93 +177,16 @@ async fn copy(
     }
 }
 
-impl Scan {
-    fn new(arguments: ExportArguments) -> Result<Self, Failure> {
-        let bytes = |text: Option<OsString>| arguments.encoding.bytes(text.unwrap_or_default());
-        let (start, end) = match arguments.prefix {
-            Some(prefix) => {
-                let start = bytes(Some(prefix))?;
-                let end = rangedb_types::key::prefix_end(&start).into();
-                (start, end)
-            }
-            None => (bytes(arguments.start)?, bytes(arguments.end)?),
-        };
-        Ok(Self {
-            start,
-            end,
-            version: Version(arguments.at.unwrap_or(0)),
-            drop_ttl: arguments.drop_ttl,
-            records: 0,
-            bytes: 0,
-            batch: Vec::new(),
-            batch_bytes: 0,
-        })
-    }
-
-    /// Sends all records, and marks the last batch. Ends early without an error if the writer has failed.
-    async fn read_all(
-        &mut self,
-        client: &Client,
-        sender: &mpsc::Sender<Batch>,
-        bar: &ProgressBar,
-    ) -> Result<(), Failure> {
-        let mut attempts = 0;
-        loop {
-            let before = self.records;
-            let Err(error) = self.read_rest(client, sender, bar).await else { return Ok(()) };
-            attempts = if self.records > before { 1 } else { attempts + 1 };
-            // The client waits and retries for its whole timeout when it opens a read.
-            let may_pass = matches!(
-                error,
-                Error::Unavailable { .. }
-                    | Error::NoGateway { .. }
-                    | Error::Overloaded { .. }
-                    | Error::QuotaExceeded { .. }
-            );
-            if !may_pass || attempts == ATTEMPTS_MAX {
-                return Err(error.into());
-            }
+fn scan_of(arguments: ExportArguments) -> Result<Scan, Failure> {
+    let bytes = |text: Option<OsString>| arguments.encoding.bytes(text.unwrap_or_default());
+    let (start, end) = match arguments.prefix {
+        Some(prefix) => {
+            let start = bytes(Some(prefix))?;
+            let end = rangedb_types::key::prefix_end(&start).into();
+            (start, end)
         }
-    }
-
-    async fn read_rest(
-        &mut self,
-        client: &Client,
-        sender: &mpsc::Sender<Batch>,
-        bar: &ProgressBar,
-    ) -> Result<(), Error> {
-        let query = RangeQuery::between(self.start.clone(), self.end.clone()).at(self.version);
-        let mut entries = client.range(query).await?;
-        if self.version.is_zero() {
-            self.version = entries.version();
-        }
-        loop {
-            let entry = entries.next().await.transpose()?;
-            let is_last = entry.is_none();
-            if let Some(entry) = entry {
-                self.add(entry);
-            }
-            if is_last || self.batch_bytes >= BATCH_BYTES {
-                bar.set_message(self.records.to_string());
-                bar.set_position(self.bytes);
-                self.batch_bytes = 0;
-                let batch = Batch { records: std::mem::take(&mut self.batch), is_last };
-                if sender.send(batch).await.is_err() || is_last {
-                    return Ok(());
-                }
-            }
-        }
-    }
-
-    fn add(&mut self, Entry { key, value, expires_in, .. }: Entry) {
-        // A continued read begins with the last key of the one before.
-        if self.records > 0 && key == self.start {
-            return;
-        }
-        self.start = key.clone();
-        self.records += 1;
-        self.bytes += (key.len() + value.len()) as u64;
-        self.batch_bytes += key.len() + value.len();
-        self.batch.push(Record { key, value, ttl: expires_in.filter(|_| !self.drop_ttl) });
-    }
+        None => (bytes(arguments.start)?, bytes(arguments.end)?),
+    };
+    let (version, drop_ttl) = (Version(arguments.at.unwrap_or(0)), arguments.drop_ttl);
+    Ok(Scan { start, end, version, drop_ttl, records: 0, bytes: 0 })
 }

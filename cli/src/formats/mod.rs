@@ -50,6 +50,13 @@ pub struct Record {
     pub ttl: Option<Duration>,
 }
 
+impl Record {
+    /// The memory that it takes.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        size_of::<Self>() + self.key.len() + self.value.len()
+    }
+}
+
 /// Why a file cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {

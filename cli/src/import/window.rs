@@ -15,8 +15,6 @@ use tokio::time::{Instant, timeout_at};
 /// The size of the first window. Each further one is four times as large, so that writing begins early.
 pub const WINDOW_BYTES_MIN: usize = 1 << 20;
 pub const WINDOW_BYTES_MAX: usize = 32 << 20;
-/// The memory of a record besides its key and value.
-const RECORD_BYTES: usize = size_of::<Record>();
 /// A window ends this long after its first record, so that the records of a slow pipe are written.
 const WINDOW_TIME_MAX: Duration = Duration::from_secs(1);
 
@@ -78,8 +76,7 @@ impl Windows {
             end.get_or_insert_with(|| Instant::now() + WINDOW_TIME_MAX);
             match batch {
                 Some(Ok(batch)) => {
-                    let size = |it: &Record| RECORD_BYTES + it.key.len() + it.value.len();
-                    bytes += batch.iter().map(size).sum::<usize>();
+                    bytes += batch.iter().map(Record::memory_bytes).sum::<usize>();
                     records.extend(batch);
                 }
                 Some(Err(failure)) => self.failure = Some(failure),
