@@ -243,6 +243,11 @@ pub(crate) fn excerpt(bytes: &[u8]) -> String {
 
 /// Escapes as `range` does, and also every other character that is invisible or changes the direction of text.
 pub(crate) fn printable(bytes: &[u8]) -> String {
+    // Without an early exit, the compiler checks many bytes at once.
+    let is_escaped = |byte: &u8| !(b' '..=b'~').contains(byte) || *byte == b'\\';
+    if bytes.iter().filter(|byte| is_escaped(byte)).count() == 0 {
+        return std::str::from_utf8(bytes).expect("the bytes are ASCII").to_owned();
+    }
     let mut text = String::with_capacity(bytes.len());
     for character in crate::output::escape(bytes).chars() {
         // After a letter, so that combining marks count as printable.

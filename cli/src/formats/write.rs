@@ -9,6 +9,7 @@ use super::{Format, Record, deb822, excerpt, printable};
 use crate::output::milliseconds;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use rangedb_json::RecordJson;
 use rangedb_types::text::printable_json;
 use std::io::{self, Write};
 
@@ -16,6 +17,8 @@ use std::io::{self, Write};
 const FORMULA_STARTS: [char; 8] = ['=', '+', '-', '@', '＝', '＋', '－', '＠'];
 /// Ends output that is not whole. It is invalid in every format: it has an open quote, no tab and no colon.
 const INCOMPLETE: &[u8] = b"\n\"this export is incomplete\n";
+/// Enough for the names and quotes of most records in JSON.
+const JSON_FRAME_BYTES: usize = 64;
 
 /// Why a record was not written.
 #[derive(Debug, thiserror::Error)]
@@ -120,44 +123,40 @@ fn text_of(record: &Record, format: Format, is_first: bool) -> Result<Vec<u8>, &
         );
     }
     let base64 = |bytes: &[u8]| json_string(&BASE64.encode(bytes));
-    let members = match format {
-        Format::Tsv => return Ok(tsv_line(record, is_first).into_bytes()),
+    let mut text = Vec::with_capacity(record.key.len() + record.value.len() + JSON_FRAME_BYTES);
+    match format {
+        Format::Json | Format::Tsv | Format::Deb822 => {}
+        _ if is_first => text.push(b'\n'),
+        _ => text.extend(b",\n"),
+    }
+    match format {
+        Format::Tsv => push_tsv_line(&mut text, record, is_first),
         Format::Deb822 => return paragraph(record),
-        Format::Etcd => vec![("key", base64(&record.key)), ("value", base64(&record.value))],
+        Format::Etcd => {
+            let members = [("key", base64(&record.key)), ("value", base64(&record.value))];
+            text.extend(json_object(members.into_iter()));
+        }
         Format::Consul => {
             let key = std::str::from_utf8(&record.key);
             let key = key.map_err(|_| "the keys of Consul are UTF-8; use JSON or CSV")?;
-            vec![
-                ("key", json_string(key)),
-                ("flags", b"0".to_vec()),
-                ("value", base64(&record.value)),
-            ]
+            let (flags, value) = (b"0".to_vec(), base64(&record.value));
+            let members = [("key", json_string(key)), ("flags", flags), ("value", value)];
+            text.extend(json_object(members.into_iter()));
         }
         Format::Json | Format::JsonArray | Format::Csv => {
-            let field = |text_name, base64_name, bytes: &[u8]| match std::str::from_utf8(bytes) {
-                Ok(text) => (text_name, json_string(text)),
-                Err(_) => (base64_name, base64(bytes)),
-            };
-            let mut members = vec![
-                field("key", "key_base64", &record.key),
-                field("value", "value_base64", &record.value),
-            ];
-            let ttl = record.ttl.map(|ttl| milliseconds(ttl).to_string().into_bytes());
-            members.extend(ttl.map(|ttl| (TTL_NAMES[1], ttl)));
-            members
+            let json = RecordJson::new(&record.key, &record.value, record.ttl);
+            serde_json::to_writer(&mut text, &json).expect("every record has a form in JSON");
+            text.extend((format == Format::Json).then_some(b'\n'));
         }
-    };
-    let (before, after) = match format {
-        Format::Json => ("", "\n"),
-        _ if is_first => ("\n", ""),
-        _ => (",\n", ""),
-    };
-    let object = json_object(members.into_iter());
-    Ok([before, &printable_json(&String::from_utf8_lossy(&object)), after].concat().into_bytes())
+    }
+    if format == Format::Tsv || (text.is_ascii() && !text.contains(&0x7f)) {
+        return Ok(text);
+    }
+    Ok(printable_json(&String::from_utf8_lossy(&text)).into_owned().into_bytes())
 }
 
 /// A line as `range` prints it, with more escapes where detection would take it for something else than a record.
-fn tsv_line(record: &Record, is_first: bool) -> String {
+fn push_tsv_line(text: &mut Vec<u8>, record: &Record, is_first: bool) {
     let (mut key, value) = (printable(&record.key), printable(&record.value));
     let may_be_title = is_first && value.trim().is_empty();
     if key.trim().is_empty() || may_be_title {
@@ -172,7 +171,9 @@ fn tsv_line(record: &Record, is_first: bool) -> String {
     {
         key.replace_range(..1, &format!("\\x{:02x}", u32::from(first)));
     }
-    format!("{key}\t{value}\n")
+    for part in [key.as_str(), "\t", value.as_str(), "\n"] {
+        text.extend_from_slice(part.as_bytes());
+    }
 }
 
 fn paragraph(record: &Record) -> Result<Vec<u8>, &'static str> {

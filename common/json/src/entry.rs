@@ -102,6 +102,29 @@ impl<'a> EntryJson<'a> {
     }
 }
 
+/// An entry without its version, as an export writes it.
+#[derive(Debug, Serialize)]
+pub struct RecordJson<'a> {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key_base64: Option<Base64<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value_base64: Option<Base64<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    expires_in_ms: Option<u64>,
+}
+
+impl<'a> RecordJson<'a> {
+    #[must_use]
+    pub fn new(key: &'a [u8], value: &'a [u8], expires_in: Option<Duration>) -> Self {
+        let ((key, key_base64), (value, value_base64)) = (pair(Some(key)), pair(Some(value)));
+        Self { key, key_base64, value, value_base64, expires_in_ms: expires_in.map(milliseconds) }
+    }
+}
+
 /// A duration as a number.
 #[must_use]
 pub fn milliseconds(duration: Duration) -> u64 {
