@@ -38,8 +38,6 @@ const SAMPLE_BYTES: usize = 1 << 20;
 const RECORD_BYTES_MAX: usize = 64 << 20;
 /// Maximum number of cells in a row, and of members in an object. Spreadsheets have the same limit.
 const COLUMNS_MAX: usize = 16_384;
-/// Maximum number of bytes of input that a message quotes in one place.
-const EXCERPT_BYTES_MAX: usize = 48;
 
 /// A key and its value.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -230,15 +228,9 @@ impl Notes {
     }
 }
 
-/// The beginning of a user's bytes, safe to print on a terminal.
+/// The beginning of a user's bytes, safe to print on a terminal. Letters of all scripts stay readable.
 pub(crate) fn excerpt(bytes: &[u8]) -> String {
-    if bytes.len() <= EXCERPT_BYTES_MAX {
-        return printable(bytes);
-    }
-    // Not inside a character, which has at most three continuation bytes.
-    let is_start = |&end: &usize| bytes[end] & 0xc0 != 0x80;
-    let end = (EXCERPT_BYTES_MAX - 3..=EXCERPT_BYTES_MAX).rfind(is_start);
-    format!("{}…", printable(&bytes[..end.unwrap_or(EXCERPT_BYTES_MAX)]))
+    rangedb_types::text::excerpt_with(bytes, printable)
 }
 
 /// Escapes as `range` does, and also every other character that is invisible or changes the direction of text.

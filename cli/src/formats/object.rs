@@ -8,6 +8,7 @@ use super::{COLUMNS_MAX, ReadError, excerpt};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
+use rangedb_types::limits::TTL_MS_MAX;
 use serde::Deserializer as _;
 use serde::de::{Error as _, MapAccess, Visitor};
 use serde_json::value::RawValue;
@@ -15,9 +16,6 @@ use std::time::Duration;
 
 /// The names of a time to live in milliseconds: that of writes, and that of reads.
 pub const TTL_NAMES: [&str; 2] = ["ttl_ms", "expires_in_ms"];
-
-/// The limit of gateways. It is checked here too, so that the error has a line number.
-const TTL_MS_MAX: u64 = 10 * 366 * 86_400_000;
 
 type Members = Vec<(String, Box<RawValue>)>;
 

@@ -60,10 +60,19 @@ fn replace(
 /// The start of a key or value as printable ASCII, for a message.
 #[must_use]
 pub fn excerpt(bytes: &[u8]) -> String {
-    match bytes.split_at_checked(EXCERPT_BYTES_MAX) {
-        Some((start, [_, ..])) => format!("{}{ELLIPSIS}", start.escape_ascii()),
-        _ => bytes.escape_ascii().to_string(),
+    excerpt_with(bytes, |start| start.escape_ascii().to_string())
+}
+
+/// The start of a key or value, as `escape` writes it.
+#[must_use]
+pub fn excerpt_with(bytes: &[u8], escape: impl FnOnce(&[u8]) -> String) -> String {
+    if bytes.len() <= EXCERPT_BYTES_MAX {
+        return escape(bytes);
     }
+    // Not inside a character, which has at most three continuation bytes.
+    let is_start = |&end: &usize| bytes[end] & 0xc0 != 0x80;
+    let end = (EXCERPT_BYTES_MAX - 3..=EXCERPT_BYTES_MAX).rfind(is_start);
+    escape(&bytes[..end.unwrap_or(EXCERPT_BYTES_MAX)]) + ELLIPSIS
 }
 
 /// The message without as much of its middle as exceeds `bytes_max`. The cause usually stands before or after the

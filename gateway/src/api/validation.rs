@@ -10,7 +10,7 @@ use rangedb_proto::v1::condition::Predicate;
 use rangedb_proto::v1::consistency::Level;
 use rangedb_proto::v1::{self, RequestContext};
 use rangedb_types::key::SYSTEM_PREFIX;
-use rangedb_types::limits::{
+use rangedb_types::limits::{TTL_MS_MAX, 
     BATCH_GET_KEYS_MAX, KEY_BYTES_MAX, LimitError, REQUEST_ID_LIFETIME_MS, check_key, check_value,
 };
 use rangedb_types::{Random, SystemRandom, Timestamp};
@@ -131,9 +131,6 @@ fn is_too_old(seen: Timestamp, recent: Timestamp) -> bool {
 fn new_request_id() -> Bytes {
     Bytes::copy_from_slice(&SystemRandom.next_id().to_be_bytes())
 }
-
-/// The longest time to live.
-const TTL_MS_MAX: u64 = 10 * 366 * 86_400_000;
 
 /// # Errors
 /// `Invalid` if the time to live is too long.

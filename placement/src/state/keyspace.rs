@@ -6,7 +6,7 @@
 use super::{KEYSPACES, Rejection, State, StoredKey};
 use rangedb_types::Span;
 use rangedb_types::key::SYSTEM_PREFIX;
-use rangedb_types::limits::KEY_BYTES_MAX;
+use rangedb_types::limits::{KEY_BYTES_MAX, TTL_MS_MAX};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -15,7 +15,6 @@ pub const KEYSPACES_MAX: usize = 1_000;
 /// The smallest byte limit of a key space.
 const BYTES_MAX_MIN: u64 = 1 << 20;
 const TTL_MS_MIN: u64 = 1_000;
-const TTL_MS_MAX: u64 = 10 * 366 * 86_400_000;
 
 /// What happens when a key space reaches its byte limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
