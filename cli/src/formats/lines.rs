@@ -52,6 +52,19 @@ impl Lines {
         Ok(lone > count_feeds(sample))
     }
 
+    /// Takes carriage returns for text if the file also has line feeds. True if they have ended lines until now, which
+    /// the first of the names from [`Self::open`] says.
+    pub(super) fn keep_returns_between_feeds(&mut self) -> Result<bool, ReadError> {
+        let is_changed = self.ends_with_return && self.peek(SAMPLE_BYTES)?.contains(&b'\n');
+        self.ends_with_return &= !is_changed;
+        Ok(is_changed)
+    }
+
+    /// True if a carriage return alone ends a line.
+    pub(super) const fn ends_with_return(&self) -> bool {
+        self.ends_with_return
+    }
+
     /// The number of the line that the next byte belongs to, from 1.
     pub(super) const fn line(&self) -> u64 {
         self.line

@@ -96,7 +96,10 @@ pub fn read(
     input: impl Read + Send + 'static,
     options: &ReadOptions,
 ) -> Result<Records, ReadError> {
-    let (mut lines, layers) = Lines::open(input, options.encoding)?;
+    let (mut lines, mut layers) = Lines::open(input, options.encoding)?;
+    if options.is_literal_tsv() && lines.keep_returns_between_feeds()? {
+        layers.remove(0);
+    }
     lines.skip(options.skip_lines.unwrap_or(0))?;
     let format = choose_format(&mut lines, options)?;
     options.check(format)?;

@@ -234,6 +234,13 @@ fn what_a_file_loses_is_noted() {
 }
 
 #[test]
+fn literal_tsv_keeps_lone_carriage_returns_or_names_them() {
+    assert_eq!(found("a --format tsv", "a\tx\ry\rz\rw\nb\t2\n"), ["a=x\ry\rz\rw", "b=2"]);
+    let refused = found("a --format tsv", "a\tx\ry");
+    assert!(refused[1].contains("carriage returns end its lines"), "{refused:?}");
+}
+
+#[test]
 fn excerpts_are_short_and_printable() {
     let shown = excerpt("e\u{301}\x1b\u{9b}\u{202e}\u{feff}".as_bytes());
     assert_eq!(shown, "e\u{301}\\x1b\\xc2\\x9b\\xe2\\x80\\xae\\xef\\xbb\\xbf");

@@ -4,6 +4,9 @@
 use super::{Lines, Parsed, ReadError, Record};
 use bytes::Bytes;
 
+const RETURNS_END_LINES: &str =
+    " (the file has no line feeds, so carriage returns end its lines; write \\r for one in a value)";
+
 /// Reads a line. Skips those that are empty or have only spaces.
 pub fn next(lines: &mut Lines) -> Parsed {
     let mut buffer = Vec::new();
@@ -13,7 +16,9 @@ pub fn next(lines: &mut Lines) -> Parsed {
             return Ok(None);
         }
         if buffer.iter().any(|&byte| byte != b' ') {
-            return Ok(Some((line, parse(&buffer).map_err(|why| ReadError::bad(line, why))?)));
+            let hint = if lines.ends_with_return() { RETURNS_END_LINES } else { "" };
+            let record = parse(&buffer).map_err(|why| ReadError::bad(line, why + hint))?;
+            return Ok(Some((line, record)));
         }
     }
 }
