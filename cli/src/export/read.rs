@@ -131,7 +131,8 @@ impl Part {
     async fn read_ahead(mut self) -> Self {
         let mut bytes = 0;
         while !self.is_read && bytes < PART_BYTES_MAX && self.read_batch().await.is_ok() {
-            bytes += self.batches.back().into_iter().flatten().map(Record::memory_bytes).sum::<usize>();
+            bytes +=
+                self.batches.back().into_iter().flatten().map(Record::memory_bytes).sum::<usize>();
         }
         self.entries = None;
         self

@@ -244,7 +244,10 @@ fn literal_tsv_keeps_lone_carriage_returns_or_names_them() {
 fn excerpts_are_short_and_printable() {
     let shown = excerpt("e\u{301}\x1b\u{9b}\u{202e}\u{feff}".as_bytes());
     assert_eq!(shown, "e\u{301}\\x1b\\xc2\\x9b\\xe2\\x80\\xae\\xef\\xbb\\xbf");
-    assert_eq!(excerpt(format!("a{}", "é".repeat(99)).as_bytes()), format!("a{}...", "é".repeat(23)));
+    assert_eq!(
+        excerpt(format!("a{}", "é".repeat(99)).as_bytes()),
+        format!("a{}...", "é".repeat(23))
+    );
 }
 
 fn generator() -> StdRng {

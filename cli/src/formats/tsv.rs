@@ -4,8 +4,7 @@
 use super::{Lines, Parsed, ReadError, Record};
 use bytes::Bytes;
 
-const RETURNS_END_LINES: &str =
-    " (the file has no line feeds, so carriage returns end its lines; write \\r for one in a value)";
+const RETURNS_END_LINES: &str = " (the file has no line feeds, so carriage returns end its lines; write \\r for one in a value)";
 
 /// Reads a line. Skips those that are empty or have only spaces.
 pub fn next(lines: &mut Lines) -> Parsed {

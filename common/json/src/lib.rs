@@ -18,6 +18,8 @@ pub use binary::{
     text_or_base64,
 };
 pub use change::{Change, ChangeJson, ChangeKind};
-pub use entry::{CountJson, ENTRY_BYTES, EntryJson, RecordJson, VersionJson, VersionNumber, milliseconds};
+pub use entry::{
+    CountJson, ENTRY_BYTES, EntryJson, RecordJson, VersionJson, VersionNumber, milliseconds,
+};
 pub use operation::{Operation, OperationJson, Write, WriteJson, WriteOp};
 pub use strict::{ELEMENTS_MAX, from_slice};

@@ -10,8 +10,9 @@ use rangedb_proto::v1::condition::Predicate;
 use rangedb_proto::v1::consistency::Level;
 use rangedb_proto::v1::{self, RequestContext};
 use rangedb_types::key::SYSTEM_PREFIX;
-use rangedb_types::limits::{TTL_MS_MAX, 
-    BATCH_GET_KEYS_MAX, KEY_BYTES_MAX, LimitError, REQUEST_ID_LIFETIME_MS, check_key, check_value,
+use rangedb_types::limits::{
+    BATCH_GET_KEYS_MAX, KEY_BYTES_MAX, LimitError, REQUEST_ID_LIFETIME_MS, TTL_MS_MAX, check_key,
+    check_value,
 };
 use rangedb_types::{Random, SystemRandom, Timestamp};
 

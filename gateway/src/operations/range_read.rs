@@ -170,7 +170,8 @@ impl RangeReader {
     pub async fn next_page(&mut self) -> Result<Option<(RangePage, CallReservation)>, Failure> {
         if self.remaining.count_only && !self.finished {
             Box::pin(self.count_ranges()).await?;
-            let page = RangePage { entries: Vec::new(), count: self.counted, version: self.version };
+            let page =
+                RangePage { entries: Vec::new(), count: self.counted, version: self.version };
             return Ok(Some((page, CallReservation::default())));
         }
         while !self.finished {

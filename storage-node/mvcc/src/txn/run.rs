@@ -26,8 +26,9 @@ pub fn untouched_keys(
     };
     let span = Span { start: first.to_vec(), end: Span::of_key(last).end };
     let SpanBounds { lower, upper } = bounds(&span);
-    let has_any =
-        |family| -> Result<bool> { Ok(snapshot.iterator(family, &lower, &upper)?.seek_to_first()?) };
+    let has_any = |family| -> Result<bool> {
+        Ok(snapshot.iterator(family, &lower, &upper)?.seek_to_first()?)
+    };
     if tombstones.any_after(txn.id.start_ts)
         || tombstones.intents_over(&span).next().is_some()
         || has_any(Family::Lock)?
