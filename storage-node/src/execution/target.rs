@@ -6,7 +6,7 @@
 use super::error::RequestError;
 use super::latch::Scope;
 use super::replica::{LocalReplica, LocalReplicas};
-use super::state::{ExecutionState, ExecutionStates};
+use super::state::{ExecutionState, ExecutionStates, RangeMetadata};
 use crate::keyspaces::{KeyspaceAdmission, LedRange};
 use rangedb_multiraft::store::{Leadership, ProposeError, QuorumSpace};
 use rangedb_types::{Epoch, RangeDescriptor, RangeId, Span};
@@ -144,6 +144,16 @@ impl Target {
             Scope::Keys(keys) => keys.iter().try_for_each(|key| self.check_key(key)),
             Scope::Span(span) => self.check_span(span),
         }
+    }
+
+    /// The metadata of the range, if it is known without the engine that no key of the scope has an intent. The caller
+    /// holds the latch of the scope, and uses the result only for a proposal.
+    #[must_use]
+    pub fn metadata_without_intents(&self, scope: &Scope) -> Option<Arc<RangeMetadata>> {
+        let metadata = self.state().metadata.get(self.replica().metadata_generation())?;
+        let is_free = metadata.tombstones.intents().is_empty()
+            && self.state().intents.is_free(self.leadership, scope);
+        is_free.then_some(metadata)
     }
 
     /// Refuses new data while the disks of the range's replicas are full.

@@ -27,6 +27,7 @@ pub(super) fn decode(step: wire::TransactionStep) -> Result<TransactionStep, Req
                 .map(|others| others.keys.iter().map(|key| key.to_vec()).collect()),
             commit_before: (prewrite.commit_before > 0)
                 .then_some(Timestamp(prewrite.commit_before)),
+            waits_for_older: prewrite.waits_for_older,
         },
         Kind::OnePhaseCommit(commit) => TransactionStep::OnePhaseCommit {
             transaction: transaction(commit.transaction)?,
@@ -36,7 +37,7 @@ pub(super) fn decode(step: wire::TransactionStep) -> Result<TransactionStep, Req
         Kind::Commit(commit) => TransactionStep::Commit {
             id: id(commit.id)?,
             commit_ts: version(commit.commit_version)?,
-            keys: keys(commit.keys)?,
+            keys: keys([commit.keys, commit.secondaries].concat())?,
             unresolved: commit.unresolved,
         },
         Kind::Acquire(acquire) => TransactionStep::Acquire {
@@ -204,8 +205,10 @@ fn writes(writes: Vec<transaction_step::Write>) -> Result<Vec<(Bytes, WriteOp)>,
 pub(super) fn encode_result(step: StepResult) -> Answer {
     let mut result = wire::TransactionStepResult::default();
     match step {
-        StepResult::Prewritten(version) | StepResult::Committed(version) => {
-            result.version = version.0
+        StepResult::Prewritten(version) => result.version = version.0,
+        StepResult::Committed(version) => {
+            result.version = version.0;
+            result.secondaries_committed = true;
         }
         StepResult::Expiring(expiry) => result.expiry_version = expiry.0,
         StepResult::PrimaryStatus(status) => result.state = Some(encode_primary_status(status)),

@@ -105,6 +105,13 @@ pub fn prepare_write(
     Ok(PreparedWrite { key, content, own, snapshot_expiry })
 }
 
+/// [`prepare_write`] for a transaction without a snapshot. The caller knows that the key has no intent, and no record of
+/// the transaction.
+#[must_use]
+pub const fn prepare_blind_write(key: Bytes, write_op: WriteOp) -> PreparedWrite {
+    PreparedWrite { key, content: Content::New(write_op), own: None, snapshot_expiry: None }
+}
+
 /// Prepares to prewrite a pessimistic intent of the transaction with the content that it has.
 #[must_use]
 pub fn prewrite_lock(key: Bytes, own: LockRecord) -> PreparedWrite {
@@ -314,7 +321,8 @@ pub(super) const fn has_long_value(lock: &LockRecord) -> bool {
 /// Replaces an intent by its write record. An intent that only checks the key becomes a commit-only record, so that a
 /// repeated call does not take the transaction for one that never reached the key. `unresolved`: other keys of the
 /// transaction may still have intents.
-pub(super) fn commit_intent(
+#[must_use]
+pub fn commit_intent(
     key: &[u8],
     lock: &LockRecord,
     commit_ts: Timestamp,

@@ -9,7 +9,6 @@ use bytes::Bytes;
 use rangedb_engine::{Engine, Snapshot};
 use rangedb_multiraft::store::{IndexCursor, RangeIndexes};
 use rangedb_mvcc::state::{AppliedState, DamageMark, GcState, RangeRecord as _, RangeState};
-use rangedb_mvcc::txn::intents_below;
 use rangedb_types::{RangeDescriptor, Span, Timestamp};
 use std::sync::Arc;
 
@@ -17,7 +16,6 @@ use std::sync::Arc;
 pub struct RangeSnapshot {
     pub snapshot: Arc<dyn Snapshot>,
     pub metadata: Arc<RangeMetadata>,
-    generations: SnapshotGenerations,
 }
 
 /// How the leadership behind a snapshot is confirmed.
@@ -36,9 +34,7 @@ impl RangeSnapshot {
     #[cfg(feature = "fault-injection")]
     #[must_use]
     pub fn without_metadata(snapshot: Arc<dyn Snapshot>) -> Self {
-        let none = Generations { metadata: 0, intents: 0 };
-        let generations = SnapshotGenerations { before: none, after: none };
-        Self { snapshot, metadata: Arc::default(), generations }
+        Self { snapshot, metadata: Arc::default() }
     }
 
     /// Takes a snapshot; `None` if the lease does not hold. Blocks on the engine.
@@ -84,10 +80,7 @@ impl RangeSnapshot {
         let RangeIndexes { fences, tombstones } =
             cursor.at(&*snapshot, range_id, &state.descriptor.span)?;
         let metadata = Arc::new(RangeMetadata { fences, tombstones, safe_points });
-        // Odd, so that nothing is cached from this snapshot.
-        let unknown = Generations { metadata: 1, intents: 1 };
-        let generations = SnapshotGenerations { before: unknown, after: unknown };
-        Ok(Some((Self { snapshot, metadata, generations }, state.descriptor, applied.index)))
+        Ok(Some((Self { snapshot, metadata }, state.descriptor, applied.index)))
     }
 
     /// Refuses a read of versions that may have been removed from these keys or spans. The snapshot is older than this
@@ -106,23 +99,6 @@ impl RangeSnapshot {
         if read_version >= oldest { Ok(()) } else { Err(RequestError::TooOld { oldest }) }
     }
 
-    /// Scans the range for intents, at most every 100 ms, and records in [`crate::execution::state::IntentHint`] if
-    /// there are none.
-    ///
-    /// # Errors
-    /// Engine errors and damage.
-    pub fn refresh_intent_hint(&self, target: &Target) -> Result<(), RequestError> {
-        let hint = &target.state().intent_hint;
-        let Some(generations) = self.generations.all().filter(|_| hint.take_scan_due()) else {
-            return Ok(());
-        };
-        let found = intents_below(&*self.snapshot, target.span(), Timestamp::MAX, 1)?;
-        if found.intents.is_empty() && self.metadata.tombstones.intents().is_empty() {
-            hint.set_no_intents(generations);
-        }
-        Ok(())
-    }
-
     /// Adds the metadata to a snapshot that was taken under confirmed leadership, and after the cursor.
     pub fn from_snapshot(
         snapshot: Arc<dyn Snapshot>,
@@ -136,7 +112,7 @@ impl RangeSnapshot {
         let cache = &target.state().metadata;
         let generation = generations.metadata();
         if let Some(metadata) = generation.and_then(|generation| cache.get(generation)) {
-            return Ok(Self { snapshot, metadata, generations });
+            return Ok(Self { snapshot, metadata });
         }
         metrics::METADATA_LOADED.inc();
         let RangeIndexes { fences, tombstones } =
@@ -149,6 +125,6 @@ impl RangeSnapshot {
         if let Some(generation) = generation {
             cache.put(generation, Arc::clone(&metadata));
         }
-        Ok(Self { snapshot, metadata, generations })
+        Ok(Self { snapshot, metadata })
     }
 }

@@ -3,15 +3,19 @@
 //! Owns: the state, and when it is created and dropped. Must not know: requests. It is lost with the process and with
 //! the leadership: everything that must last is replicated.
 
+mod intent_table;
 mod lock_waits;
 mod range_metadata;
+mod recent_transactions;
 mod timestamp_gate;
 mod traffic;
 
-pub use lock_waits::{LockWaitGuard, LockWaitQueues};
-pub use range_metadata::{
-    Generations, IntentHint, RangeMetadata, RangeMetadataCache, SnapshotGenerations,
+pub use intent_table::{
+    AWAITED_AGE_MAX, IntentChange, IntentLoad, IntentTable, IntentWait, IntentWaiters,
 };
+pub use lock_waits::{LockWaitGuard, LockWaitQueues};
+pub use range_metadata::{Generations, RangeMetadata, RangeMetadataCache, SnapshotGenerations};
+pub use recent_transactions::RecentTransactions;
 pub use timestamp_gate::{InFlightWrite, ReadStart, TimestampGate, TimestampGateError};
 pub use traffic::{Traffic, TrafficTotals};
 
@@ -29,7 +33,8 @@ pub struct ExecutionState {
     pub latches: Latches,
     pub timestamp_gate: Arc<TimestampGate>,
     pub metadata: RangeMetadataCache,
-    pub intent_hint: IntentHint,
+    pub intents: IntentTable,
+    pub recent_transactions: RecentTransactions,
     pub lock_waits: LockWaitQueues,
     pub traffic: Traffic,
     /// The safe points that were proposed here, whatever the bounds were. Later proposals never carry smaller ones.
@@ -43,7 +48,8 @@ impl ExecutionState {
             latches: Latches::default(),
             timestamp_gate: Arc::default(),
             metadata: RangeMetadataCache::default(),
-            intent_hint: IntentHint::default(),
+            intents: IntentTable::default(),
+            recent_transactions: RecentTransactions::default(),
             lock_waits: LockWaitQueues::default(),
             traffic: Traffic::default(),
             proposed_safe_points: Mutex::default(),
@@ -92,8 +98,13 @@ impl ExecutionStates {
         self.states.read().values().for_each(|state| visit(state));
     }
 
-    /// Drops the states of the ranges for which `keep` is false.
+    /// Drops the states of the ranges for which `keep` is false, and frees what the others have not used since the last
+    /// call.
     pub fn retain(&self, keep: impl Fn(RangeId) -> bool) {
         self.states.write().retain(|range_id, _| keep(*range_id));
+        self.for_each(|state| {
+            state.intents.trim();
+            state.recent_transactions.trim();
+        });
     }
 }

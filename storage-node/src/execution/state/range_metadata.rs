@@ -11,10 +11,6 @@ use parking_lot::Mutex;
 use rangedb_mvcc::state::GcState;
 use rangedb_mvcc::{FenceSet, TombstoneSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
-
-/// How often a range that had intents is scanned for intents, at most.
-const INTENT_SCAN_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The metadata that a request needs besides the keys it touches.
 #[derive(Debug, Default)]
@@ -42,39 +38,6 @@ impl RangeMetadataCache {
 
     pub fn put(&self, generation: u64, metadata: Arc<RangeMetadata>) {
         *self.cached.lock() = Some((generation, metadata));
-    }
-}
-
-/// Records that a range holds no intents, so that plain writes need not read the engine.
-///
-/// A write holds the latches of its keys, and an intent is applied before its latch is released. So a range that had
-/// no intents at the current generations has none now on the keys of that write.
-#[derive(Default)]
-pub struct IntentHint {
-    no_intents_at: Mutex<Option<Generations>>,
-    scanned_at: Mutex<Option<Instant>>,
-}
-
-impl IntentHint {
-    /// True if the range is known to hold no intents.
-    #[must_use]
-    pub fn has_no_intents(&self, replica: &dyn LocalReplica) -> bool {
-        let generations = Generations::of(replica);
-        generations.are_even() && *self.no_intents_at.lock() == Some(generations)
-    }
-
-    pub fn set_no_intents(&self, at: Generations) {
-        *self.no_intents_at.lock() = Some(at);
-    }
-
-    /// True if the range is due for a scan, which then counts as done.
-    pub fn take_scan_due(&self) -> bool {
-        let mut scanned_at = self.scanned_at.lock();
-        let is_due = scanned_at.is_none_or(|at| at.elapsed() >= INTENT_SCAN_INTERVAL);
-        if is_due {
-            *scanned_at = Some(Instant::now());
-        }
-        is_due
     }
 }
 

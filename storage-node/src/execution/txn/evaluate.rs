@@ -212,8 +212,9 @@ impl TransactionStep {
             }
             Self::Commit { id, commit_ts, keys, unresolved } => {
                 let mut mutations = Vec::new();
-                for key in keys {
-                    mutations.extend(commit(snapshot, *id, key, *commit_ts, *unresolved)?);
+                for (at, key) in keys.iter().enumerate() {
+                    let unresolved = *unresolved && at == 0;
+                    mutations.extend(commit(snapshot, *id, key, *commit_ts, unresolved)?);
                 }
                 ready(mutations, *commit_ts, StepResult::Committed(*commit_ts))
             }

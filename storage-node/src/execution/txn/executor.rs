@@ -4,18 +4,19 @@
 //! know: what a step writes.
 
 use super::evaluate::{Evaluation, StepDecision};
+use super::proposal::propose;
 use super::status_checks::StatusChecks;
 use super::step::{StepResult, TransactionStep};
 use crate::execution::error::RequestError;
-use crate::execution::latch::{Latch, Mode};
+use crate::execution::latch::{Latch, Mode, Scope};
 use crate::execution::read::{LocalRead, RangeSnapshot, Reader};
-use crate::execution::state::{InFlightWrite, LockWaitGuard, TimestampGateError};
+use crate::execution::state::{
+    AWAITED_AGE_MAX, InFlightWrite, IntentWait, LockWaitGuard, TimestampGateError,
+};
 use crate::execution::target::Target;
 use crate::execution::timestamps::TimestampSource;
-use crate::execution::write::command;
 use bytes::Bytes;
 use rangedb_mvcc::txn::{PrimaryStatusQuery, load_intent};
-use rangedb_proto::internal::v1::WriteCommand;
 use rangedb_types::Timestamp;
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,8 +30,6 @@ const HOLDER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a finished call keeps its queue position and its wait-for edge for the next call of the same transaction.
 const HANDOVER_TIME: Duration = Duration::from_millis(300);
 
-const TIMED_OUT: RequestError =
-    RequestError::OutcomeUnknown("the deadline passed during the proposal");
 const TOO_MANY_WAITING: RequestError =
     RequestError::Overloaded("too many transactions wait in the range");
 
@@ -253,7 +252,55 @@ impl TransactionExecutor {
             self.reader.await_writes(&target, commit_ts, deadline).await?;
             return self.check_reads(&target, step, deadline).await;
         }
-        let latch = acquire_latch(&mut target, &step, deadline).await?;
+        let scope = step.scope().expect("a step that writes has a scope");
+        if step.is_blind_commit() {
+            let latch = target.state().latches.enqueue(scope.clone(), Mode::Shared)?;
+            let latch = await_latch(&mut target, latch, deadline).await?;
+            if let Some(evaluation) = step.evaluate_from_memory(&target, &scope) {
+                return self.propose_evaluated(target, step, evaluation, latch, deadline).await;
+            }
+        }
+        let latch = acquire_latch(&mut target, &step, &scope, deadline).await?;
+        match step.evaluate_from_memory(&target, &scope) {
+            Some(evaluation) => {
+                self.propose_evaluated(target, step, evaluation, latch, deadline).await
+            }
+            None => Box::pin(self.execute_on_snapshot(target, step, latch, deadline)).await,
+        }
+    }
+
+    /// Proposes a step that was evaluated from memory.
+    async fn propose_evaluated(
+        &self,
+        target: Target,
+        step: TransactionStep,
+        evaluation: Evaluation,
+        latch: Latch,
+        deadline: Instant,
+    ) -> Result<StepResult, RequestError> {
+        let mut in_flight = None;
+        if evaluation.needs_timestamp() {
+            in_flight = Some(self.begin_write(&target, deadline).await?);
+        }
+        let version = in_flight.as_ref().map_or(Timestamp::ZERO, InFlightWrite::version);
+        let StepDecision::Propose { mutations, version, result } =
+            step.decide(Ok(evaluation), version)
+        else {
+            unreachable!("an evaluation from memory writes, and depends on no value that expires")
+        };
+        propose(target, mutations, version, (in_flight, latch), deadline).await?;
+        Ok(result)
+    }
+
+    /// Executes a step whose latch is held, and that has to read the engine.
+    async fn execute_on_snapshot(
+        &self,
+        target: Target,
+        step: TransactionStep,
+        latch: Latch,
+        deadline: Instant,
+    ) -> Result<StepResult, RequestError> {
+        self.reader.load_intents(&target, deadline).await;
         let now = match step {
             TransactionStep::CheckStatus { ref query, .. } => query.now,
             _ => Timestamp::ZERO,
@@ -280,8 +327,7 @@ impl TransactionExecutor {
                 },
                 StepDecision::Answer(Err(error)) => return Err(error),
                 StepDecision::Propose { mutations, version, result } => {
-                    let command = command::of_mutations(mutations, version)?;
-                    propose(target, command, in_flight, latch, deadline).await?;
+                    propose(target, mutations, version, (in_flight, latch), deadline).await?;
                     return Ok(result);
                 }
             }
@@ -297,11 +343,8 @@ impl TransactionExecutor {
         must_confirm: bool,
         deadline: Instant,
     ) -> Result<LocalRead<Result<Evaluation, RequestError>>, RequestError> {
-        let (step, evaluated) = (step.clone(), target.clone());
-        let evaluate = move |view: &RangeSnapshot| {
-            view.refresh_intent_hint(&evaluated)?;
-            step.evaluate(view, now)
-        };
+        let step = step.clone();
+        let evaluate = move |view: &RangeSnapshot| step.evaluate(view, now);
         if !must_confirm {
             return self.reader.read_local(target, deadline, evaluate).await;
         }
@@ -342,6 +385,7 @@ impl TransactionExecutor {
     ) -> Result<InFlightWrite, RequestError> {
         for _ in 0..TIMESTAMP_ATTEMPTS_MAX {
             let version = self.timestamps.get(deadline).await?;
+            target.state().recent_transactions.init_floor(target.leadership, version);
             match target.state().timestamp_gate.begin_write(target.term(), version) {
                 Ok(in_flight) => return Ok(in_flight),
                 Err(TimestampGateError::BelowServedRead) => {}
@@ -354,40 +398,53 @@ impl TransactionExecutor {
     }
 }
 
+/// Latches the keys of a step for itself alone, when it has waited for the intents that it may wait for.
 async fn acquire_latch(
     target: &mut Target,
     step: &TransactionStep,
+    scope: &Scope,
     deadline: Instant,
 ) -> Result<Latch, RequestError> {
-    let latches = &target.state().latches;
-    let latch = match step.latch_parts() {
-        Some(parts) => latches.enqueue_all(parts),
-        None => {
-            let scope = step.scope().expect("a step that writes has a scope");
-            latches.enqueue(scope, Mode::Exclusive)
-        }
+    let mut younger_waiters = None;
+    loop {
+        let latches = &target.state().latches;
+        let latch = match step.latch_parts() {
+            Some(parts) => latches.enqueue_all(parts),
+            None => latches.enqueue(scope.clone(), Mode::Exclusive),
+        };
+        // They queue behind this latch.
+        drop(younger_waiters);
+        let latch = await_latch(target, latch?, deadline).await?;
+        let Some(wait) = wait_for_older(target, step, deadline) else { return Ok(latch) };
+        // The intent is resolved under the same latch.
+        drop(latch);
+        younger_waiters = timeout_at(wait.until, wait.removed).await.ok().and_then(Result::ok);
+    }
+}
+
+/// Begins to wait for an intent. A transaction waits only for older ones, so these waits form no cycle. Near the
+/// deadline the step does not wait, so that its refusal names the intent.
+fn wait_for_older(
+    target: &Target,
+    step: &TransactionStep,
+    deadline: Instant,
+) -> Option<IntentWait> {
+    let TransactionStep::Prewrite { transaction, writes, waits_for_older: true, .. } = step else {
+        return None;
     };
-    let mut latch = latch?;
+    if Instant::now() + 2 * AWAITED_AGE_MAX > deadline {
+        return None;
+    }
+    let keys = writes.iter().map(|(key, _)| key);
+    target.state().intents.wait_for_older(target.leadership, transaction.id.start_ts, keys)
+}
+
+async fn await_latch(
+    target: &mut Target,
+    mut latch: Latch,
+    deadline: Instant,
+) -> Result<Latch, RequestError> {
     latch.wait(deadline).await?;
     target.refresh()?;
     Ok(latch)
-}
-
-/// Proposes a command and waits for its outcome. Latch and timestamp are held until then, even if the caller is
-/// dropped.
-async fn propose(
-    target: Target,
-    command: WriteCommand,
-    in_flight: Option<InFlightWrite>,
-    latch: Latch,
-    deadline: Instant,
-) -> Result<(), RequestError> {
-    let proposed = target.replica().propose(target.leadership, command);
-    let settled = tokio::spawn(async move {
-        let outcome = proposed.await;
-        drop(in_flight);
-        drop(latch);
-        outcome.map_err(|error| target.propose_error(&error))
-    });
-    timeout_at(deadline, settled).await.map_err(|_| TIMED_OUT)?.map_err(|_| TIMED_OUT)?
 }

@@ -10,6 +10,8 @@
 
 mod evaluate;
 mod executor;
+mod from_memory;
+mod proposal;
 #[cfg(feature = "fault-injection")]
 pub mod standalone;
 mod status_checks;

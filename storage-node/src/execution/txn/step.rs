@@ -41,6 +41,8 @@ pub enum TransactionStep {
         secondaries: Option<Vec<Vec<u8>>>,
         /// The earliest expiry of a value in the snapshot that the coordinator knows.
         commit_before: Option<Timestamp>,
+        /// The step waits for recent intents of older transactions, instead of being refused.
+        waits_for_older: bool,
     },
     /// Commits without intents. `reads` must be unchanged since the transaction's snapshot, and stay so until the
     /// commit is applied.
@@ -53,7 +55,7 @@ pub enum TransactionStep {
         id: TransactionId,
         commit_ts: Timestamp,
         keys: Vec<Bytes>,
-        /// Of a primary: other keys are resolved after it, and `MarkResolved` follows.
+        /// The first key is the primary: keys of other ranges are resolved after it, and `MarkResolved` follows.
         unresolved: bool,
     },
     MarkResolved {

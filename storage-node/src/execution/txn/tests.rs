@@ -67,6 +67,7 @@ impl TestNode {
             writes,
             secondaries: None,
             commit_before: None,
+            waits_for_older: false,
         })
         .await
     }
@@ -211,26 +212,6 @@ async fn a_pushed_transaction_commits_above_the_read() {
 }
 
 #[tokio::test]
-async fn plain_writes_check_for_intents_only_while_there_are_any() {
-    let node = TestNode::start();
-    let id = node.oracle.now();
-    node.prewrite(id, &["c"], "1").await.unwrap();
-    assert!(!node.state().intent_hint.has_no_intents(&*node.replica));
-    let keys = vec![bytes("c")];
-    let check = states(id, "c");
-    assert!(matches!(node.execute(check).await.unwrap(), StepResult::SecondaryStatuses(found)
-        if matches!(found[..], [SecondaryStatus::Prewritten { .. }])));
-    node.execute(TransactionStep::Rollback { id: TransactionId::new(id), keys }).await.unwrap();
-    until("the hint says that there are no intents", || {
-        // Every step refreshes the hint, at most every 100 ms.
-        let check = node.execute(states(id, "d"));
-        futures::executor::block_on(check).unwrap();
-        node.state().intent_hint.has_no_intents(&*node.replica)
-    })
-    .await;
-}
-
-#[tokio::test]
 async fn changed_reads_are_found() {
     let node = TestNode::start();
     let id = node.oracle.now();
@@ -272,6 +253,7 @@ async fn a_replaced_leader_answers_no_transaction_step_from_its_old_state() {
             writes: puts(&["c"], "1"),
             secondaries: None,
             commit_before: None,
+            waits_for_older: false,
         },
         TransactionStep::CommitSpan {
             transaction,

@@ -53,10 +53,7 @@ impl Writer {
         {
             return false;
         }
-        let generation = target.replica().metadata_generation();
-        let metadata = target.state().metadata.get(generation);
-        target.state().intent_hint.has_no_intents(target.replica())
-            && metadata.is_some_and(|metadata| metadata.fences.get(identity.request_id).is_none())
+        is_unobstructed(write)
     }
 
     /// Fetches a timestamp that no other call gets. It is valid for any number of writes of different keys whose
@@ -120,17 +117,12 @@ impl Writer {
         let gate = &target.state().timestamp_gate;
         let lookup = identity.retry || gate.needs_lookup(target.leadership, identity.seen_version);
         let is_blind = !operation.reads_value();
-        let intents = !target.state().intent_hint.has_no_intents(target.replica());
-        if !lookup && !intents && is_blind {
-            let generation = target.replica().metadata_generation();
-            let metadata = target.state().metadata.get(generation);
-            if metadata.is_some_and(|metadata| !is_fenced(&metadata, identity.request_id)) {
-                return Ok(WriteDecision::Propose);
-            }
+        if !lookup && is_blind && is_unobstructed(write) {
+            return Ok(WriteDecision::Propose);
         }
-        let (operation, identity, evaluated) = (operation.clone(), *identity, target.clone());
+        self.reader.load_intents(target, *deadline).await;
+        let (operation, identity) = (operation.clone(), *identity);
         let evaluate = move |view: &RangeSnapshot| {
-            view.refresh_intent_hint(&evaluated)?;
             evaluate_preconditions(view, &operation, &identity, lookup, now)
         };
         if is_blind {
@@ -312,6 +304,12 @@ async fn wait_for_latch(latch: &mut Latch, deadline: Instant) -> Result<(), Requ
 /// True if an attempt with this `seen_version` is refused at `now`.
 fn is_too_old(now: Timestamp, seen_version: Timestamp) -> bool {
     now.since(seen_version) > Duration::from_millis(REQUEST_ID_LIFETIME_MS)
+}
+
+/// True if it is known without the engine that neither an intent nor a fence stops the write.
+fn is_unobstructed(write: &Write) -> bool {
+    let metadata = write.target.metadata_without_intents(&write.operation.scope());
+    metadata.is_some_and(|metadata| !is_fenced(&metadata, write.identity.request_id))
 }
 
 fn is_fenced(metadata: &RangeMetadata, request_id: RequestId) -> bool {

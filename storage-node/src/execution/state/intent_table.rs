@@ -1,0 +1,379 @@
+//! The intents of a range, in the memory of its leader.
+//!
+//! Owns: the copy of the range's lock family, when that copy is complete, and the requests that wait for an intent.
+//! Must not know: steps, the engine.
+//!
+//! Only steps of transactions change intents, and each reports its changes after they are applied and before it
+//! releases its latch. So a complete table is exact for every key whose latch the caller holds. It belongs to one
+//! leadership with unchanged bounds, and what follows from it may only be used for a proposal under that leadership.
+//!
+//! **Loading.** Changes are recorded from the beginning of a load on, removals too. The snapshot is taken after that
+//! beginning, and provides the keys without a recorded change. A change that is applied before the snapshot and
+//! reported after the load replaces an equal entry.
+
+use crate::execution::latch::Scope;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use rangedb_multiraft::store::Leadership;
+use rangedb_mvcc::key::encode_key;
+use rangedb_mvcc::record::LockRecord;
+use rangedb_types::Timestamp;
+use std::collections::HashMap;
+use std::time::Duration;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+/// Maximum size of the table of one range. Beyond it the table is dropped, and requests read the engine.
+const BYTES_MAX: usize = 4 << 20;
+/// The size of an entry without its key and record.
+const ENTRY_BYTES: usize = 128;
+/// The pause after a load that did not lead to a lasting table.
+const LOAD_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of requests that wait for one intent.
+const WAITERS_MAX: usize = 1024;
+/// Requests wait for an intent until it has this age. An older one may belong to a long or abandoned transaction.
+pub const AWAITED_AGE_MAX: Duration = Duration::from_millis(100);
+
+/// A key of the lock family and its new record; `None` if the intent is removed.
+pub type IntentChange = (Bytes, Option<Bytes>);
+
+/// The table of one replica.
+#[derive(Default)]
+pub struct IntentTable {
+    table: Mutex<Table>,
+}
+
+#[derive(Default)]
+struct Table {
+    /// The term and the version of the bounds.
+    owner: (u64, u64),
+    phase: Phase,
+    /// By encoded key.
+    entries: HashMap<Bytes, Entry>,
+    bytes: usize,
+    /// The beginning of the last load, which also identifies it.
+    load_began: Option<Instant>,
+    is_changed_since_trim: bool,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Phase {
+    #[default]
+    Unknown,
+    Loading,
+    Complete,
+}
+
+#[derive(Default)]
+struct Entry {
+    /// `None` only during a load: the intent was removed.
+    record: Option<Bytes>,
+    /// `None` for an intent that was loaded.
+    placed_at: Option<Instant>,
+    waiters: IntentWaiters,
+}
+
+/// Requests that wait for one intent, the oldest transaction last. Dropping the list wakes that one and hands it the
+/// rest, so that the requests can queue for their latches in the order of their ids.
+#[derive(Default)]
+pub struct IntentWaiters(Vec<(Timestamp, oneshot::Sender<IntentWaiters>)>);
+
+impl Drop for IntentWaiters {
+    fn drop(&mut self) {
+        while let Some((_, oldest)) = self.0.pop() {
+            if let Err(mut rest) = oldest.send(Self(std::mem::take(&mut self.0))) {
+                self.0 = std::mem::take(&mut rest.0);
+            }
+        }
+    }
+}
+
+/// The wait of a request for the removal of an intent.
+pub struct IntentWait {
+    pub removed: oneshot::Receiver<IntentWaiters>,
+    /// When the intent reaches [`AWAITED_AGE_MAX`].
+    pub until: Instant,
+}
+
+/// Identifies a load.
+#[derive(Clone, Copy)]
+pub struct IntentLoad {
+    leadership: Leadership,
+    began: Instant,
+}
+
+impl IntentTable {
+    /// True if no key of the scope has an intent. Intents of spans are not in the table.
+    #[must_use]
+    pub fn is_free(&self, leadership: Leadership, scope: &Scope) -> bool {
+        let table = self.table.lock();
+        let is_free = |key: &Bytes| !table.entries.contains_key(&encode_key(key)[..]);
+        table.is_complete(leadership)
+            && match scope {
+                _ if table.entries.is_empty() => true,
+                Scope::Key(key) => is_free(key),
+                Scope::Keys(keys) => keys.iter().all(is_free),
+                Scope::Span(_) => false,
+            }
+    }
+
+    /// The intents of the keys, if each has one and the table is complete.
+    #[must_use]
+    pub fn get_all(&self, leadership: Leadership, keys: &[Bytes]) -> Option<Vec<LockRecord>> {
+        let table = self.table.lock();
+        if !table.is_complete(leadership) {
+            return None;
+        }
+        keys.iter().map(|key| table.entries.get(&encode_key(key)[..])?.intent()).collect()
+    }
+
+    /// Begins to wait for a recent, prewritten intent on one of the keys, if its transaction is older than `id`.
+    #[must_use]
+    pub fn wait_for_older<'a>(
+        &self,
+        leadership: Leadership,
+        id: Timestamp,
+        mut keys: impl Iterator<Item = &'a Bytes>,
+    ) -> Option<IntentWait> {
+        let mut table = self.table.lock();
+        if !table.is_complete(leadership) {
+            return None;
+        }
+        keys.find_map(|key| {
+            let entry = table.entries.get_mut(&encode_key(key)[..])?;
+            let until = entry.placed_at? + AWAITED_AGE_MAX;
+            let holder = entry.intent()?;
+            let waiters = &mut entry.waiters.0;
+            let may_wait = holder.start_ts < id && !holder.pessimistic && Instant::now() < until;
+            (may_wait && waiters.len() < WAITERS_MAX).then(|| {
+                let (wake, removed) = oneshot::channel();
+                waiters.insert(waiters.partition_point(|(other, _)| *other > id), (id, wake));
+                IntentWait { removed, until }
+            })
+        })
+    }
+
+    /// Records applied changes. The caller still holds the latch of their keys.
+    pub fn apply(&self, leadership: Leadership, changes: Vec<IntentChange>) {
+        if changes.is_empty() {
+            return;
+        }
+        let now = Instant::now();
+        let mut table = self.table.lock();
+        if !table.enter(leadership) || table.phase == Phase::Unknown {
+            return;
+        }
+        table.is_changed_since_trim = true;
+        for (key, record) in changes {
+            table.set(key, record, Some(now));
+        }
+        table.enforce_limit();
+    }
+
+    /// Drops the table, because it is not known whether some changes were applied.
+    pub fn invalidate(&self, leadership: Leadership) {
+        let mut table = self.table.lock();
+        if table.enter(leadership) {
+            table.clear();
+        }
+    }
+
+    /// Begins a load if the table is not complete and one is due. The caller takes its snapshot afterwards.
+    #[must_use]
+    pub fn begin_load(&self, leadership: Leadership) -> Option<IntentLoad> {
+        let mut table = self.table.lock();
+        if !table.enter(leadership)
+            || table.phase == Phase::Complete
+            || table.load_began.is_some_and(|began| began.elapsed() < LOAD_INTERVAL)
+        {
+            return None;
+        }
+        let began = Instant::now();
+        table.clear();
+        (table.phase, table.load_began) = (Phase::Loading, Some(began));
+        Some(IntentLoad { leadership, began })
+    }
+
+    /// Ends a load with all intents of its snapshot, or with `None` if they could not be read.
+    pub fn finish_load(&self, load: IntentLoad, intents: Option<Vec<(Vec<u8>, LockRecord)>>) {
+        let encode = |(key, lock): (Vec<u8>, LockRecord)| {
+            (Bytes::from(encode_key(&key)), Bytes::from(lock.encode()))
+        };
+        let found: Option<Vec<_>> = intents.map(|found| found.into_iter().map(encode).collect());
+        let mut table = self.table.lock();
+        let is_current = table.phase == Phase::Loading && table.load_began == Some(load.began);
+        if table.owner != owner(load.leadership) || !is_current {
+            return;
+        }
+        let Some(found) = found else { return table.clear() };
+        for (key, record) in found {
+            if !table.entries.contains_key(&key) {
+                table.set(key, Some(record), None);
+            }
+        }
+        table.entries.retain(|_, entry| entry.record.is_some());
+        table.bytes = table.entries.iter().map(|(key, entry)| entry.byte_size(key)).sum();
+        table.phase = Phase::Complete;
+        table.enforce_limit();
+    }
+
+    /// Frees the memory of a table that has not changed since the last call, such as that of a former leader.
+    pub fn trim(&self) {
+        let mut table = self.table.lock();
+        if std::mem::take(&mut table.is_changed_since_trim) {
+            return;
+        }
+        if table.entries.is_empty() {
+            table.entries.shrink_to_fit();
+        } else {
+            table.clear();
+        }
+    }
+}
+
+const fn owner(leadership: Leadership) -> (u64, u64) {
+    (leadership.term, leadership.epoch.version)
+}
+
+impl Table {
+    /// Begins with an unknown table if the leadership is new; false if it is over.
+    fn enter(&mut self, leadership: Leadership) -> bool {
+        let owner = owner(leadership);
+        if owner > self.owner {
+            *self = Self { owner, ..Self::default() };
+        }
+        owner == self.owner
+    }
+
+    fn is_complete(&self, leadership: Leadership) -> bool {
+        self.phase == Phase::Complete && self.owner == owner(leadership)
+    }
+
+    fn clear(&mut self) {
+        (self.phase, self.entries, self.bytes) = (Phase::Unknown, HashMap::new(), 0);
+    }
+
+    fn enforce_limit(&mut self) {
+        if self.bytes > BYTES_MAX {
+            self.clear();
+        }
+    }
+
+    /// An intent that replaces another one is of the same transaction, and keeps its age and its waiters.
+    fn set(&mut self, key: Bytes, record: Option<Bytes>, now: Option<Instant>) {
+        let before = self.entries.remove(&key);
+        self.bytes -= before.as_ref().map_or(0, |entry| entry.byte_size(&key));
+        if record.is_none() && self.phase == Phase::Complete {
+            return;
+        }
+        let mut entry = before.unwrap_or_else(|| Entry { placed_at: now, ..Entry::default() });
+        entry.record = record;
+        self.bytes += entry.byte_size(&key);
+        self.entries.insert(key, entry);
+    }
+}
+
+impl Entry {
+    fn intent(&self) -> Option<LockRecord> {
+        LockRecord::decode(self.record.as_ref()?).ok()
+    }
+
+    fn byte_size(&self, key: &Bytes) -> usize {
+        ENTRY_BYTES + key.len() + self.record.as_ref().map_or(0, Bytes::len)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rangedb_mvcc::record::LockKind;
+    use rangedb_types::Epoch;
+
+    const LEADER: Leadership = Leadership { term: 7, epoch: Epoch { version: 3, conf_version: 1 } };
+
+    fn lock(id: u64) -> LockRecord {
+        LockRecord {
+            kind: LockKind::Delete,
+            pessimistic: false,
+            start_ts: Timestamp(id),
+            writes_digest: 0,
+            min_commit_ts: Timestamp(id + 1),
+            lifetime_ms: 3_000,
+            sequence: 1,
+            primary: b"a".to_vec(),
+            short_value: None,
+            secondaries: None,
+            ttl_ms: 0,
+            span: None,
+        }
+    }
+
+    fn change(key: &str, id: Option<u64>) -> Vec<IntentChange> {
+        vec![(encode_key(key.as_bytes()).into(), id.map(|id| lock(id).encode().into()))]
+    }
+
+    fn is_free(table: &IntentTable, leadership: Leadership, key: &'static str) -> bool {
+        table.is_free(leadership, &Scope::Key(key.into()))
+    }
+
+    fn loaded() -> IntentTable {
+        let table = IntentTable::default();
+        table.finish_load(table.begin_load(LEADER).unwrap(), Some(Vec::new()));
+        table
+    }
+
+    #[test]
+    fn changes_during_a_load_replace_what_the_snapshot_shows() {
+        let table = IntentTable::default();
+        let load = table.begin_load(LEADER).unwrap();
+        table.apply(LEADER, change("removed", None));
+        table.apply(LEADER, change("replaced", Some(9)));
+        assert!(!is_free(&table, LEADER, "other"), "nothing is known before the load ends");
+        let found = ["kept", "removed", "replaced"].map(|key| (key.as_bytes().to_vec(), lock(5)));
+        table.finish_load(load, Some(found.to_vec()));
+        assert!(is_free(&table, LEADER, "removed") && is_free(&table, LEADER, "other"));
+        let intents = table.get_all(LEADER, &["kept".into(), "replaced".into()]);
+        assert_eq!(intents, Some(vec![lock(5), lock(9)]));
+    }
+
+    #[test]
+    fn a_table_serves_only_its_own_term_and_bounds() {
+        let merged = Leadership { epoch: Epoch { version: 4, ..LEADER.epoch }, ..LEADER };
+        for next in [Leadership { term: 8, ..LEADER }, merged] {
+            let table = loaded();
+            assert!(is_free(&table, LEADER, "a") && !is_free(&table, next, "a"));
+            table.finish_load(table.begin_load(next).unwrap(), Some(Vec::new()));
+            table.apply(LEADER, change("a", Some(5)));
+            assert!(is_free(&table, next, "a") && !is_free(&table, LEADER, "b"));
+        }
+    }
+
+    #[test]
+    fn a_table_beyond_its_limit_is_dropped() {
+        let table = loaded();
+        for number in 0..BYTES_MAX / ENTRY_BYTES {
+            table.apply(LEADER, change(&number.to_string(), Some(5)));
+        }
+        assert!(!is_free(&table, LEADER, "other"));
+        assert_eq!(table.table.lock().bytes, 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_younger_transactions_wait_and_the_oldest_is_woken_first() {
+        let table = loaded();
+        table.apply(LEADER, change("a", Some(5)));
+        let key = Bytes::from("a");
+        let wait = |id| table.wait_for_older(LEADER, Timestamp(id), std::iter::once(&key));
+        assert!(wait(4).is_none() && wait(5).is_none());
+        let [mut eight, six, mut seven] = [8, 6, 7].map(|id| wait(id).unwrap().removed);
+        drop(six);
+        table.apply(LEADER, change("a", None));
+        let rest = seven.try_recv().ok();
+        assert!(rest.is_some() && eight.try_recv().is_err());
+        drop(rest);
+        assert!(eight.try_recv().is_ok());
+        table.apply(LEADER, change("a", Some(7)));
+        tokio::time::advance(AWAITED_AGE_MAX).await;
+        assert!(wait(8).is_none(), "the intent is too old");
+    }
+}

@@ -1,0 +1,116 @@
+//! The transactions that may have write records in a range, in the memory of its leader.
+//!
+//! Owns: the proof that a transaction has neither a version nor a rollback record in the range, so that its first
+//! write needs no search for them. Must not know: steps, the engine.
+//!
+//! Invariant: the id of every transaction with a write record is at or below the floor, or in the set. A step adds its
+//! id before it proposes a record. The floor begins at a timestamp that was fetched under the leadership and the
+//! bounds, which is above the id of every transaction that wrote before, and rises to each id that leaves the set.
+
+use parking_lot::Mutex;
+use rangedb_multiraft::store::Leadership;
+use rangedb_types::Timestamp;
+use std::collections::BTreeSet;
+
+/// Maximum number of ids of one range.
+const IDS_MAX: usize = 8192;
+
+/// The transactions of one replica.
+#[derive(Default)]
+pub struct RecentTransactions {
+    recent: Mutex<Recent>,
+}
+
+#[derive(Default)]
+struct Recent {
+    /// The term and the version of the bounds.
+    owner: (u64, u64),
+    /// False until a timestamp was fetched under this owner.
+    has_floor: bool,
+    floor: Timestamp,
+    ids: BTreeSet<Timestamp>,
+    /// The greatest id at the last call of `trim`.
+    trimmed_next: Timestamp,
+}
+
+impl RecentTransactions {
+    /// Takes a timestamp that was fetched under this leadership as the floor, if there is none yet.
+    pub fn init_floor(&self, leadership: Leadership, fetched: Timestamp) {
+        let mut recent = self.recent.lock();
+        if recent.enter(leadership) && !recent.has_floor {
+            (recent.has_floor, recent.floor) = (true, recent.floor.max(fetched));
+        }
+    }
+
+    /// True if the transaction has no write record in the range.
+    #[must_use]
+    pub fn is_new(&self, leadership: Leadership, id: Timestamp) -> bool {
+        let mut recent = self.recent.lock();
+        recent.enter(leadership)
+            && recent.has_floor
+            && id > recent.floor
+            && !recent.ids.contains(&id)
+    }
+
+    /// Adds a transaction that is about to get a write record. Returns what [`Self::is_new`] did before, so that one of
+    /// several concurrent attempts gets true.
+    pub fn add(&self, leadership: Leadership, id: Timestamp) -> bool {
+        let mut recent = self.recent.lock();
+        if !recent.enter(leadership) || id <= recent.floor || !recent.ids.insert(id) {
+            return false;
+        }
+        if recent.ids.len() > IDS_MAX {
+            recent.floor = recent.ids.pop_first().expect("the set is not empty");
+        }
+        recent.has_floor
+    }
+
+    /// Removes the ids up to the greatest one of the last call, so that an idle range holds none.
+    pub fn trim(&self) {
+        let mut recent = self.recent.lock();
+        recent.floor = recent.floor.max(recent.trimmed_next);
+        let above = recent.floor.next();
+        recent.ids = recent.ids.split_off(&above);
+        recent.trimmed_next = recent.ids.last().copied().unwrap_or_default();
+    }
+}
+
+impl Recent {
+    /// Begins without a floor if the leadership is new; false if it is over.
+    fn enter(&mut self, leadership: Leadership) -> bool {
+        let owner = (leadership.term, leadership.epoch.version);
+        if owner > self.owner {
+            *self = Self { owner, ..Self::default() };
+        }
+        owner == self.owner
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rangedb_types::Epoch;
+
+    const LEADER: Leadership = Leadership { term: 7, epoch: Epoch { version: 3, conf_version: 1 } };
+
+    #[test]
+    fn a_transaction_is_new_at_most_once() {
+        let recent = RecentTransactions::default();
+        let is_new = |id: usize| recent.is_new(LEADER, Timestamp(id as u64));
+        assert!(!is_new(20), "there is no floor");
+        recent.init_floor(LEADER, Timestamp(10));
+        assert!(!is_new(10) && is_new(11));
+        let added = 12..20 + IDS_MAX;
+        for id in added.clone() {
+            assert!(recent.add(LEADER, Timestamp(id as u64)));
+            assert!(!recent.add(LEADER, Timestamp(id as u64)));
+        }
+        for ids_left in [IDS_MAX, IDS_MAX, 0] {
+            assert_eq!(recent.recent.lock().ids.len(), ids_left);
+            assert!(!added.clone().any(is_new) && is_new(added.end));
+            recent.trim();
+        }
+        assert!(!recent.is_new(Leadership { term: 8, ..LEADER }, Timestamp::MAX));
+        assert!(!is_new(added.end), "the term is over");
+    }
+}

@@ -1,0 +1,126 @@
+//! Evaluates the most frequent steps without reading the engine.
+//!
+//! Owns: when the leader's memory (`IntentTable`, `RecentTransactions`) is enough for a step, and keeping that memory
+//! up to date. Must not know: latches and timestamps, which the executor provides. Invariant: an evaluation from memory
+//! equals that on a snapshot, and leads to a proposal. Refusals and repetitions are left to the snapshot.
+
+use super::evaluate::Evaluation;
+use super::step::{StepResult, TransactionStep};
+use crate::execution::latch::Scope;
+use crate::execution::read::{RangeSnapshot, Reader};
+use crate::execution::state::IntentChange;
+use crate::execution::target::Target;
+use bytes::Bytes;
+use rangedb_engine::Family;
+use rangedb_mvcc::Mutation;
+use rangedb_mvcc::record::WriteRecord;
+use rangedb_mvcc::txn::{
+    CheckedReads, Transaction, WriteOp, commit_intent, intents_below, prepare_blind_write,
+};
+use rangedb_types::{Timestamp, TransactionId};
+use tokio::time::Instant;
+
+/// A range with more intents is not loaded.
+const LOADED_INTENTS_MAX: usize = 4096;
+
+impl TransactionStep {
+    /// True for a one-phase commit that depends on no value. Its evaluation from memory needs only a shared latch.
+    pub(super) const fn is_blind_commit(&self) -> bool {
+        matches!(self, Self::OnePhaseCommit { transaction, reads, .. }
+            if transaction.snapshot_ts.is_zero() && reads.is_empty())
+    }
+
+    /// Evaluates the step, whose latch over `scope` is held; `None` if that takes a snapshot.
+    pub(super) fn evaluate_from_memory(
+        &self,
+        target: &Target,
+        scope: &Scope,
+    ) -> Option<Evaluation> {
+        let recent = &target.state().recent_transactions;
+        match self {
+            Self::OnePhaseCommit { transaction, writes, .. } if self.is_blind_commit() => {
+                // Two attempts of one commit may share the latch. Only one of them adds the id.
+                let is_first = is_unobstructed(target, transaction, scope)
+                    && recent.add(target.leadership, transaction.id.start_ts);
+                is_first.then(|| blind_writes(writes))
+            }
+            Self::Prewrite { transaction, writes, commit_before: None, .. }
+                if transaction.snapshot_ts.is_zero() =>
+            {
+                let is_first = is_unobstructed(target, transaction, scope)
+                    && recent.is_new(target.leadership, transaction.id.start_ts);
+                is_first.then(|| blind_writes(writes))
+            }
+            Self::Commit { id, commit_ts, keys, unresolved } => {
+                let mutations = commit_intents(target, *id, keys, *commit_ts, *unresolved)?;
+                let result = StepResult::Committed(*commit_ts);
+                Some(Evaluation::Ready { mutations, version: *commit_ts, result })
+            }
+            Self::ResolveKeys { id, keys, commit_ts: Some(commit_ts) } => {
+                let mutations = commit_intents(target, *id, keys, *commit_ts, false)?;
+                Some(Evaluation::Ready { mutations, version: *commit_ts, result: StepResult::Done })
+            }
+            _ => None,
+        }
+    }
+}
+
+/// True if the keys have no intents, and the transaction began above their safe point.
+fn is_unobstructed(target: &Target, transaction: &Transaction, scope: &Scope) -> bool {
+    let metadata = target.metadata_without_intents(scope);
+    metadata.is_some_and(|it| transaction.id.start_ts > scope.safe_point(&it.safe_points))
+}
+
+fn blind_writes(writes: &[(Bytes, WriteOp)]) -> Evaluation {
+    let writes = writes.iter().cloned().map(|(key, write_op)| prepare_blind_write(key, write_op));
+    Evaluation::Writes { writes: writes.collect(), reads: CheckedReads::default() }
+}
+
+/// The mutations that commit the keys, if the transaction has prewritten all of them. `unresolved` applies to the first.
+fn commit_intents(
+    target: &Target,
+    id: TransactionId,
+    keys: &[Bytes],
+    commit_ts: Timestamp,
+    unresolved: bool,
+) -> Option<Vec<Mutation>> {
+    let intents = target.state().intents.get_all(target.leadership, keys)?;
+    let mut mutations = Vec::with_capacity(2 * keys.len());
+    for (at, (key, lock)) in keys.iter().zip(&intents).enumerate() {
+        if !lock.id().matches(id) || lock.pessimistic || commit_ts < lock.min_commit_ts {
+            return None;
+        }
+        mutations.extend(commit_intent(key, lock, commit_ts, unresolved && at == 0));
+    }
+    Some(mutations)
+}
+
+/// Records the transaction of mutations that are about to be proposed. Returns their changes of intents, which are
+/// recorded when they are applied.
+pub(super) fn record_proposal(target: &Target, mutations: &[Mutation]) -> Vec<IntentChange> {
+    let of = |family| mutations.iter().filter(move |mutation| mutation.family == family);
+    // All write records of a step have one start timestamp.
+    if let Some(record) = of(Family::Write).find_map(|mutation| mutation.value.as_ref()) {
+        let record = WriteRecord::decode(record).expect("the step has encoded it");
+        target.state().recent_transactions.add(target.leadership, record.start_ts);
+    }
+    of(Family::Lock).map(|mutation| (mutation.key.clone(), mutation.value.clone())).collect()
+}
+
+impl Reader {
+    /// Loads the intents of the range into memory, if they are not there and a load is due. A failure is left to the
+    /// read of the caller's own request to report.
+    pub async fn load_intents(&self, target: &Target, deadline: Instant) {
+        let Some(load) = target.state().intents.begin_load(target.leadership) else { return };
+        let loaded = target.clone();
+        let read = move |view: &RangeSnapshot| {
+            let page =
+                intents_below(&*view.snapshot, loaded.span(), Timestamp::MAX, LOADED_INTENTS_MAX);
+            let all = page.ok().filter(|page| page.resume.is_none());
+            loaded.state().intents.finish_load(load, all.map(|page| page.intents));
+        };
+        if self.read_local(target, deadline, read).await.is_err() {
+            target.state().intents.finish_load(load, None);
+        }
+    }
+}
