@@ -9,12 +9,12 @@ use super::range_batches::{Keyed, first_batch, for_each_batch, for_each_range, i
 use super::read_set::{ReadCheck, ReadSet};
 use super::status_check::{RollbackPolicy, StatusCheck, TransactionOutcome};
 use super::steps::{
-    commit_primary, execute_step, mark_resolved, resolve, resolve_span, single_key_step,
+    commit_primary, commit_primary_with, execute_step, mark_resolved, resolve, resolve_span,
+    single_key_step,
 };
 use super::token::Token;
 use super::write::{Write, WriteOp};
-use crate::backoff::Backoff;
-use crate::dispatch::{AttemptFailures, Dispatcher, KeyBound, TransactionStep, WriteIdentity};
+use crate::dispatch::{Dispatcher, KeyBound, TransactionStep, WriteIdentity};
 use crate::errors::Failure;
 use bytes::Bytes;
 use rangedb_proto::internal::v1::transaction_step::{self, Kind};
@@ -32,9 +32,6 @@ pub(super) const INTENT_LIFETIME: Duration = Duration::from_secs(3);
 pub(super) const CLEAN_UP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Up to about this size, a value is written again when its intent is resolved.
 const INLINE_BYTES_MAX: usize = 1 << 10;
-/// Pauses before a batch is retried after a conflict.
-const RETRY_PAUSE_FIRST: Duration = Duration::from_millis(4);
-const RETRY_PAUSE_MAX: Duration = Duration::from_millis(200);
 
 /// A write whose intent is to be resolved. A long value is not written again, so only its key counts.
 struct ResolvedWrite<'a>(&'a Write);
@@ -50,53 +47,36 @@ impl Keyed for ResolvedWrite<'_> {
     }
 }
 
-/// Writes all keys at one version, regardless of their current values. `writes` must be sorted by key, without
-/// duplicates, and not empty.
+/// Commits writes that depend on nothing, as the transaction `id`. Makes a single attempt. `writes` must be sorted by
+/// key, without duplicates, and not empty.
 ///
 /// # Errors
 /// `TransactionOutcomeUnknown` if the writes may have been committed; after any other failure they were not.
-pub async fn write_all(
+pub(super) async fn commit_batch(
     dispatcher: &Arc<Dispatcher>,
-    writes: Vec<Write>,
+    id: Timestamp,
+    writes: Arc<Vec<Write>>,
     deadline: Instant,
 ) -> Result<Timestamp, Failure> {
-    let writes = Arc::new(writes);
-    let mut backoff = Backoff::new(RETRY_PAUSE_FIRST, RETRY_PAUSE_MAX);
-    let mut failures = AttemptFailures::until(deadline);
-    loop {
-        let began = Instant::now();
-        let id = dispatcher.timestamp(deadline).await.map_err(|it| failures.add(began, it))?;
-        let committer = Committer {
-            dispatcher: Arc::clone(dispatcher),
-            id: TransactionId::new(id),
-            snapshot: Timestamp::ZERO,
-            lifetime: INTENT_LIFETIME,
-            reads: None,
-            writes: Arc::clone(&writes),
-            deletion: None,
-            deadline,
-        };
-        match committer.run().await {
-            // The transaction yielded to another one to avoid a deadlock, or was rolled back as abandoned. A new one
-            // can replace it, because nothing depends on its id.
-            Err(failure @ (Failure::KeyLocked { .. } | Failure::Aborted)) => {
-                let failure = failures.add(began, failure);
-                let pause = backoff.pause();
-                if Instant::now() + pause >= deadline {
-                    return Err(failure);
-                }
-                tokio::time::sleep(pause).await;
-            }
-            done => return done.map_err(|failure| failures.add(began, failure)),
-        }
-    }
+    let committer = Committer {
+        dispatcher: Arc::clone(dispatcher),
+        id: TransactionId::new(id),
+        snapshot: Timestamp::ZERO,
+        lifetime: INTENT_LIFETIME,
+        reads: None,
+        writes,
+        deletion: None,
+        is_batch: true,
+        deadline,
+    };
+    committer.run().await
 }
 
 /// Commits writes that depend on reads at version `id`, which is also the transaction's id. Makes a single attempt.
-/// `writes` are as for [`write_all`].
+/// `writes` are as for [`super::write_all`].
 ///
 /// # Errors
-/// As [`write_all`]; also `WriteConflict`, `KeyLocked` or `Aborted`, after which the caller may read and try again.
+/// As [`super::write_all`]; also `WriteConflict`, `KeyLocked` or `Aborted`, after which the caller may read and try again.
 pub async fn commit_at_snapshot(
     dispatcher: &Arc<Dispatcher>,
     id: Timestamp,
@@ -111,6 +91,7 @@ pub async fn commit_at_snapshot(
         reads: None,
         writes: Arc::new(writes),
         deletion: None,
+        is_batch: false,
         deadline,
     };
     committer.run().await
@@ -137,6 +118,7 @@ pub async fn delete_span(
         reads: None,
         writes: Arc::new(vec![Write { key, write_op: WriteOp::Check, ttl_ms: 0 }]),
         deletion: Some(Arc::new(SpanDeletion { span: (start, end), identity: identity.clone() })),
+        is_batch: false,
         deadline,
     };
     committer.two_phase().await.map_err(|failure| match failure {
@@ -169,7 +151,7 @@ pub struct CommitInput {
 /// Commits an optimistic transaction. `now` is the estimated time of the oracle.
 ///
 /// # Errors
-/// As [`write_all`].
+/// As [`super::write_all`].
 pub async fn commit(
     dispatcher: &Arc<Dispatcher>,
     token: &Token,
@@ -211,6 +193,8 @@ struct Committer {
     reads: Option<Arc<ReadSet>>,
     writes: Arc<Vec<Write>>,
     deletion: Option<Arc<SpanDeletion>>,
+    /// After a conflict, the caller replaces the transaction by a new one.
+    is_batch: bool,
     deadline: Instant,
 }
 
@@ -234,6 +218,7 @@ impl Committer {
             reads: reads.map(Arc::new),
             writes: Arc::new(writes),
             deletion: None,
+            is_batch: false,
             deadline,
         }
     }
@@ -368,6 +353,7 @@ impl Committer {
                     writes: self.writes_to_wire(part),
                     secondaries: secondaries.filter(|_| part[0] == 0).cloned(),
                     commit_before,
+                    waits_for_older: self.is_batch && secondaries.is_some(),
                 })
             };
             let wanted = std::mem::take(&mut indexes);
@@ -503,11 +489,13 @@ impl Committer {
             // The primary must be resolved first. Garbage collection may remove the committed version of another key,
             // and then only the primary shows that the transaction was committed.
             CommitState::AllPrewritten(version) => {
-                let primary = self.primary();
-                commit_primary(dispatcher, *id, primary, version, true, *deadline).await?;
-                self.resolve_committed(version).await
+                let in_range = first_batch(dispatcher, &self.writes, *deadline).await?;
+                let others = self.writes[1..in_range].iter().map(|write| write.key.clone());
+                let keys = (self.primary(), others.collect());
+                let with = commit_primary_with(dispatcher, *id, keys, version, *deadline).await?;
+                self.resolve_committed(1 + with, version).await
             }
-            CommitState::PrimaryCommitted(version) => self.resolve_committed(version).await,
+            CommitState::PrimaryCommitted(version) => self.resolve_committed(1, version).await,
             CommitState::Unknown => {
                 let check = StatusCheck {
                     dispatcher,
@@ -519,8 +507,10 @@ impl Committer {
                     deadline: *deadline,
                 };
                 match check.run().await? {
-                    TransactionOutcome::Committed(version) => self.resolve_committed(version).await,
-                    TransactionOutcome::RolledBack => self.resolve_secondaries(None).await,
+                    TransactionOutcome::Committed(version) => {
+                        self.resolve_committed(1, version).await
+                    }
+                    TransactionOutcome::RolledBack => self.resolve_secondaries(1, None).await,
                     TransactionOutcome::Pending { .. } => Ok(()),
                 }
             }
@@ -528,14 +518,18 @@ impl Committer {
     }
 
     /// Resolves the other keys of a committed primary, and then marks it as resolved. Until then garbage collection
-    /// keeps its version.
-    async fn resolve_committed(&self, version: Timestamp) -> Result<(), Failure> {
-        self.resolve_secondaries(Some(version)).await?;
+    /// keeps its version. The writes before the index `from` are resolved already.
+    async fn resolve_committed(&self, from: usize, version: Timestamp) -> Result<(), Failure> {
+        self.resolve_secondaries(from, Some(version)).await?;
         mark_resolved(&self.dispatcher, self.id, self.primary(), version, self.deadline).await
     }
 
-    async fn resolve_secondaries(&self, version: Option<Timestamp>) -> Result<(), Failure> {
-        let others: Vec<_> = self.writes[1..].iter().map(ResolvedWrite).collect();
+    async fn resolve_secondaries(
+        &self,
+        from: usize,
+        version: Option<Timestamp>,
+    ) -> Result<(), Failure> {
+        let others: Vec<_> = self.writes[from..].iter().map(ResolvedWrite).collect();
         let step = |part: &[usize]| {
             let keys = part.iter().map(|at| others[*at].key().clone()).collect();
             resolve(self.id, keys, version)

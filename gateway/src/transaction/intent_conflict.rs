@@ -142,10 +142,11 @@ pub(super) async fn resolve_if_decided(
 }
 
 /// True for a step that writes intents, if its transaction is younger than the other one. Of two transactions that
-/// wait for each other, one must yield.
+/// wait for each other, one must yield. A step that waits for older transactions on the node yields to all.
 fn must_yield(operation: &Operation, intent: &Intent) -> bool {
     let Operation::TransactionStep(step) = operation else { return false };
     let own = match &step.kind {
+        Kind::Prewrite(prewrite) if prewrite.waits_for_older => return true,
         Kind::Prewrite(prewrite) => prewrite.transaction.as_ref().and_then(|own| own.id),
         Kind::CheckReads(check) => check.id,
         Kind::DeleteSpan(delete) => delete.transaction.as_ref().and_then(|own| own.id),

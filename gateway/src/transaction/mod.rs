@@ -3,9 +3,10 @@
 //! Owns: the order of steps, and how intent conflicts are resolved. Must not know: how routes are maintained, links,
 //! what a step does on its node. Invariants: the primary of a transaction is resolved before its other keys; a
 //! transaction that may be committed is never reported as failed; no state is kept between calls, except for
-//! background tasks that resolve intents.
+//! background tasks that resolve intents, and unused ids for batches.
 
 mod abandoned;
+mod batch;
 mod batch_size;
 mod commit;
 mod commit_window;
@@ -27,7 +28,8 @@ mod token;
 mod write;
 
 pub use abandoned::resolve_abandoned;
-pub use commit::{CommitInput, commit, commit_at_snapshot, write_all};
+pub use batch::{BatchIds, write_all};
+pub use commit::{CommitInput, commit, commit_at_snapshot};
 pub use conditional::{Branch, Conditional, ConditionalResult, Predicate};
 pub use delete_range::delete_range;
 pub use digest::digest;

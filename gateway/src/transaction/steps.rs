@@ -60,10 +60,40 @@ pub(super) async fn commit_primary(
         commit_version,
         keys,
         unresolved,
+        secondaries: Vec::new(),
     });
     match execute_step(dispatcher, single_key_step(key, kind), deadline).await {
         Ok(_) => Ok(version),
         Err(Failure::AlreadyCommitted { version }) => Ok(version),
+        Err(failure) => Err(failure),
+    }
+}
+
+/// Commits the primary of an async commit as unresolved, and with it some `secondaries` of its range, which are sorted
+/// and follow it. Returns how many of those were committed: all or none.
+pub(super) async fn commit_primary_with(
+    dispatcher: &Dispatcher,
+    id: TransactionId,
+    (primary, secondaries): (&Bytes, Vec<Bytes>),
+    version: Timestamp,
+    deadline: Instant,
+) -> Result<usize, Failure> {
+    let count = secondaries.len();
+    let upper = KeyBound::Included(secondaries.last().unwrap_or(primary).clone());
+    let kind = Kind::Commit(transaction_step::Commit {
+        id: Some(id.into()),
+        commit_version: version.0,
+        keys: vec![primary.clone()],
+        unresolved: true,
+        secondaries,
+    });
+    let step = TransactionStep { first: primary.clone(), upper, kind };
+    match execute_step(dispatcher, step, deadline).await {
+        Ok(result) if result.secondaries_committed => Ok(count),
+        Ok(_) | Err(Failure::AlreadyCommitted { .. }) => Ok(0),
+        Err(Failure::SeveralRanges) => {
+            commit_primary(dispatcher, id, primary, version, true, deadline).await.map(|_| 0)
+        }
         Err(failure) => Err(failure),
     }
 }

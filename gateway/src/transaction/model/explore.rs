@@ -293,7 +293,7 @@ async fn finish(world: &mut World, scenario: &Scenario) -> Result<(), String> {
 async fn overwrite(dispatcher: Arc<Dispatcher>) {
     let deadline = Instant::now() + CHECK_TIMEOUT;
     let put = |name: &str| Write { key: key(name), write_op: WriteOp::Put(key("last")), ttl_ms: 0 };
-    write_all(&dispatcher, vec![put("a"), put("b")], deadline).await.expect("a last write");
+    write_all(&dispatcher, None, vec![put("a"), put("b")], deadline).await.expect("a last write");
 }
 
 /// Runs work to completion, while messages are delivered in their order.

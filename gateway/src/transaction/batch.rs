@@ -1,0 +1,122 @@
+//! Batches: writes that depend on nothing, committed at one version.
+//!
+//! Owns: their transaction ids, and beginning again after a conflict. Must not know: how a transaction is committed.
+
+use super::commit::commit_batch;
+use super::write::Write;
+use crate::backoff::Backoff;
+use crate::dispatch::{AttemptFailures, Dispatcher};
+use crate::errors::Failure;
+use futures::future::try_join_all;
+use rangedb_service::traces::TraceContext;
+use rangedb_types::Timestamp;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Mutex;
+use tokio::time::{Instant, timeout_at};
+
+/// Pauses before a batch is retried after a conflict.
+const RETRY_PAUSE_FIRST: Duration = Duration::from_millis(4);
+const RETRY_PAUSE_MAX: Duration = Duration::from_millis(200);
+/// Maximum number of ids that are fetched together.
+const IDS_MAX: usize = 256;
+/// Older ids are not used: the lifetime of intents counts from the id, and safe points must stay below it.
+const ID_AGE_MAX: Duration = Duration::from_millis(100);
+
+/// Transaction ids that are fetched ahead, so that most batches do not wait for the oracle before they begin.
+///
+/// A batch reads nothing, so its id only has to be unique. Its version is fetched by the leaders, under their latches.
+#[derive(Default)]
+pub struct BatchIds {
+    /// Held during a fetch, so that calls get their ids in the order of their arrival: a batch waits only for older ones.
+    stock: Mutex<Stock>,
+}
+
+#[derive(Default)]
+struct Stock {
+    ids: Vec<Timestamp>,
+    used: usize,
+    fetched_at: Option<Instant>,
+}
+
+impl BatchIds {
+    async fn take<F>(&self, fetch: impl Fn() -> F, deadline: Instant) -> Result<Timestamp, Failure>
+    where
+        F: Future<Output = Result<Timestamp, Failure>>,
+    {
+        let mut stock = timeout_at(deadline, self.stock.lock()).await.map_err(|_| {
+            let why = "no timestamp arrived before the deadline".to_owned();
+            Failure::PlacementUnavailable { why }
+        })?;
+        let is_stale = stock.fetched_at.is_none_or(|at| at.elapsed() >= ID_AGE_MAX);
+        if is_stale || stock.used == stock.ids.len() {
+            // The number follows the demand.
+            let count = (2 * stock.used).clamp(1, IDS_MAX);
+            let ids = try_join_all((0..count).map(|_| fetch())).await?;
+            *stock = Stock { ids, used: 0, fetched_at: Some(Instant::now()) };
+        }
+        stock.used += 1;
+        Ok(stock.ids[stock.used - 1])
+    }
+}
+
+/// Writes all keys at one version, regardless of their current values. `writes` must be sorted by key, without
+/// duplicates, and not empty. The first attempt takes its id from `ids`, if they are given.
+///
+/// # Errors
+/// `TransactionOutcomeUnknown` if the writes may have been committed; after any other failure they were not.
+pub async fn write_all(
+    dispatcher: &Arc<Dispatcher>,
+    ids: Option<&BatchIds>,
+    writes: Vec<Write>,
+    deadline: Instant,
+) -> Result<Timestamp, Failure> {
+    let writes = Arc::new(writes);
+    let mut backoff = Backoff::new(RETRY_PAUSE_FIRST, RETRY_PAUSE_MAX);
+    let mut failures = AttemptFailures::until(deadline);
+    // A trace would show the fetches of other calls' ids.
+    let mut ids = ids.filter(|_| TraceContext::current().is_none());
+    loop {
+        let (began, is_id_early) = (Instant::now(), ids.is_some());
+        let id = match ids.take() {
+            Some(ids) => ids.take(|| dispatcher.timestamp(deadline), deadline).await,
+            None => dispatcher.timestamp(deadline).await,
+        };
+        let id = id.map_err(|failure| failures.add(began, failure))?;
+        match commit_batch(dispatcher, id, Arc::clone(&writes), deadline).await {
+            // A safe point was raised to the present after the id was fetched.
+            Err(Failure::TransactionTooOld) if is_id_early => {}
+            // The transaction yielded to another one to avoid a deadlock, or was rolled back as abandoned. A new one
+            // can replace it, because nothing depends on its id.
+            Err(failure @ (Failure::KeyLocked { .. } | Failure::Aborted)) => {
+                let failure = failures.add(began, failure);
+                let pause = backoff.pause();
+                if Instant::now() + pause >= deadline {
+                    return Err(failure);
+                }
+                tokio::time::sleep(pause).await;
+            }
+            done => return done.map_err(|failure| failures.add(began, failure)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::cell::Cell;
+
+    #[tokio::test(start_paused = true)]
+    async fn ids_are_used_once_and_in_order_and_only_while_they_are_recent() {
+        let (ids, last) = (BatchIds::default(), Cell::new(0));
+        let fetch = || std::future::ready(Ok(Timestamp(last.replace(last.get() + 1) + 1)));
+        let deadline = Instant::now() + Duration::from_secs(60);
+        for expected in 1..=1_000 {
+            assert_eq!(ids.take(fetch, deadline).await, Ok(Timestamp(expected)));
+        }
+        let fetched = last.get();
+        assert!(fetched > 1_000 && fetched < 1_000 + IDS_MAX as u64);
+        tokio::time::advance(ID_AGE_MAX).await;
+        assert_eq!(ids.take(fetch, deadline).await, Ok(Timestamp(fetched + 1)));
+    }
+}
