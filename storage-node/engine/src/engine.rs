@@ -1,6 +1,6 @@
 //! The interface of an engine. All calls block: never make them on the threads of an async runtime.
 
-use crate::{EngineDamage, EngineStats, Family, Result, VERSION_BYTES, WriteBatch};
+use crate::{EngineDamage, EngineStats, Family, Result, VERSION_BYTES, WriteBatch, without_version};
 use bytes::Bytes;
 use std::path::Path;
 use std::sync::Arc;
@@ -32,6 +32,21 @@ pub trait Engine: Send + Sync {
     /// # Errors
     /// `Corruption` or `Io`.
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>>;
+
+    /// The first record of a prefix in the write family, now, if the version cache knows it and the lock family lacks
+    /// the prefix. `Some(None)` if the prefix has no record. It does not block.
+    fn cached_version(&self, _prefix: &[u8]) -> Option<Option<VersionEntry>> {
+        None
+    }
+
+    /// Reports a read of so many prefixes of the write family from `start` on. Some calls load keys of `[start, end)`
+    /// into the version cache. No prefix in the span may begin with another one or with a bound.
+    ///
+    /// # Errors
+    /// `Corruption` or `Io`.
+    fn cache_versions(&self, _start: &[u8], _end: &[u8], _keys: usize) -> Result<()> {
+        Ok(())
+    }
 
     /// Makes all writes so far durable. It waits for free space like `write`. Without a write-ahead log it is `flush`.
     ///
@@ -155,6 +170,15 @@ pub trait Snapshot: Send + Sync {
     /// `Corruption` or `Io`.
     fn iterator(&self, family: Family, lower: &[u8], upper: &[u8]) -> Result<Box<dyn Iter + '_>>;
 
+    /// [`Snapshot::iterator`] of the write family that may use the version cache. For callers that move by
+    /// [`Iter::next_prefix`].
+    ///
+    /// # Errors
+    /// `Corruption` or `Io`.
+    fn version_iterator(&self, lower: &[u8], upper: &[u8]) -> Result<Box<dyn Iter + '_>> {
+        self.iterator(Family::Write, lower, upper)
+    }
+
     /// For versioned families: the first key at or after `seek` that equals `seek` except for the version. Much cheaper
     /// than an iterator, because Bloom filters exclude most files.
     ///
@@ -206,6 +230,16 @@ pub trait Iter: Send {
     /// # Errors
     /// `Corruption` or `Io`; `Invalid` if the iterator is not valid.
     fn prev(&mut self) -> Result<bool>;
+
+    /// For versioned families: moves past the remaining versions of the current prefix.
+    ///
+    /// # Errors
+    /// As `next`.
+    fn next_prefix(&mut self) -> Result<bool> {
+        let prefix = without_version(self.key()).to_vec();
+        while self.next()? && without_version(self.key()) == prefix {}
+        Ok(self.valid())
+    }
 
     /// True if there is a key at the current position.
     fn valid(&self) -> bool;

@@ -3,6 +3,11 @@
 /// The length of the version (a timestamp) at the end of a key.
 pub const VERSION_BYTES: usize = 8;
 
+/// The prefix of a key of a versioned family.
+pub(crate) fn without_version(key: &[u8]) -> &[u8] {
+    &key[..key.len().saturating_sub(VERSION_BYTES)]
+}
+
 /// A column family: one ordered map of the engine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u32)]

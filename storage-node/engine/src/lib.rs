@@ -10,6 +10,7 @@ mod damage;
 mod engine;
 mod error;
 mod family;
+mod newest;
 mod old_format;
 mod rocks;
 mod settings;
@@ -25,6 +26,8 @@ pub use family::{Family, VERSION_BYTES};
 pub use old_format::{OLD_FAMILIES, has_old_format};
 pub use settings::{EngineKind, EngineSettings, open, remove_damaged_files};
 pub use stats::EngineStats;
+
+use family::without_version;
 
 /// The result of every call of an engine.
 pub type Result<T, E = EngineError> = std::result::Result<T, E>;

@@ -47,7 +47,7 @@ impl FromStr for EngineKind {
 /// The settings of an engine. None of them changes the format on disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EngineSettings {
-    /// The size of the cache for blocks, indexes and filters.
+    /// The size of the caches: a quarter for the newest versions of keys, the rest for blocks, indexes and filters.
     pub block_cache_bytes: u64,
     /// The size at which the in-memory table of one family is flushed.
     pub write_buffer_bytes: u64,
@@ -60,6 +60,12 @@ pub struct EngineSettings {
     pub background_jobs: u32,
     /// The maximum number of open files.
     pub open_files_max: u32,
+}
+
+impl EngineSettings {
+    pub(crate) const fn version_cache_bytes(&self) -> u64 {
+        self.block_cache_bytes / 4
+    }
 }
 
 impl Default for EngineSettings {

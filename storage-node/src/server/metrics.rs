@@ -27,6 +27,7 @@ struct Metrics {
     block_cache: IntGauge,
     block_cache_hits: IntCounter,
     block_cache_misses: IntCounter,
+    version_cache: IntGauge,
     iterator_moves: IntCounter,
     follower_lag: IntGauge,
     lagging_followers: IntGauge,
@@ -65,6 +66,10 @@ static METRICS: LazyLock<Metrics> = LazyLock::new(|| {
         block_cache_misses: counter(
             "rangedb_engine_block_cache_misses_total",
             "Blocks that were read from files",
+        ),
+        version_cache: gauge(
+            "rangedb_engine_version_cache_bytes",
+            "Memory of the cached newest versions of keys",
         ),
         iterator_moves: counter(
             "rangedb_engine_iterator_moves_total",
@@ -120,6 +125,7 @@ fn update_engine(before: &EngineStats, now: &EngineStats) {
     metrics.memtable_bytes.set(gauge(now.memtable_bytes));
     metrics.memtables.set(gauge(now.memtables));
     metrics.block_cache.set(gauge(now.block_cache_bytes));
+    metrics.version_cache.set(gauge(now.version_cache_bytes));
     let grown = |now: u64, before: u64| now.saturating_sub(before);
     metrics.block_cache_hits.inc_by(grown(now.block_cache_hits, before.block_cache_hits));
     metrics.block_cache_misses.inc_by(grown(now.block_cache_misses, before.block_cache_misses));
@@ -167,6 +173,7 @@ mod tests {
             "rangedb_engine_running_flushes",
             "rangedb_engine_stalled_seconds_total",
             "rangedb_engine_stalling",
+            "rangedb_engine_version_cache_bytes",
         ];
         assert_eq!(names, expected);
     }

@@ -38,6 +38,7 @@ struct FamilyLoad {
     writer: Option<Writer>,
     /// The finished files and the current one, in key order.
     paths: Vec<PathBuf>,
+    first_key: Vec<u8>,
     last_key: Vec<u8>,
 }
 
@@ -87,6 +88,9 @@ impl BulkLoader for RocksBulkLoader {
         if load.writer.as_ref().is_some_and(|w| w.borrow_dependent().file_size() >= FILE_BYTES) {
             load.finish_file()?;
         }
+        if load.paths.is_empty() {
+            load.first_key = key.to_vec();
+        }
         if load.writer.is_none() {
             self.start_file(family)?;
         }
@@ -115,10 +119,13 @@ impl BulkLoader for RocksBulkLoader {
             let mut options = IngestExternalFileOptions::default();
             options.set_move_files(true);
             let handle = self.database.handle(family);
-            self.database
-                .db()
-                .ingest_external_file_cf_opts(handle, &options, paths)
-                .map_err(self.database.errors())?;
+            let ingest = || {
+                let db = self.database.db();
+                db.ingest_external_file_cf_opts(handle, &options, paths).map_err(self.database.errors())
+            };
+            let FamilyLoad { first_key, last_key, .. } = &self.families[family.index()];
+            let end = [last_key.as_slice(), &[0]].concat();
+            self.database.versions().track_span((first_key, &end), ingest)?;
         }
         Ok(())
     }

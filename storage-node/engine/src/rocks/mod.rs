@@ -16,9 +16,10 @@ mod snapshot;
 mod stats;
 mod synced_sequence;
 
+use crate::newest::VersionCache;
 use crate::{
     BatchOp, BulkLoader, DiskUsage, Durability, Engine, EngineDamage, EngineError, EngineSettings,
-    EngineStats, Family, Result, Snapshot, VerifyReport, WriteBatch,
+    EngineStats, Family, Result, Snapshot, VerifyReport, VersionEntry, WriteBatch,
 };
 use bulk::RocksBulkLoader;
 use bytes::Bytes;
@@ -51,6 +52,8 @@ type Handles<'a> = [&'a ColumnFamily; Family::ALL.len()];
 pub(crate) struct Instance {
     db: DB,
     damage: Mutex<EngineDamage>,
+    /// Every change of the write family and the lock family must pass through it.
+    versions: VersionCache,
 }
 
 self_cell!(
@@ -65,6 +68,10 @@ self_cell!(
 impl Database {
     fn db(&self) -> &DB {
         &self.borrow_owner().db
+    }
+
+    fn versions(&self) -> &VersionCache {
+        &self.borrow_owner().versions
     }
 
     /// The conversion for all errors of an open database: it records damage.
@@ -228,7 +235,8 @@ impl RocksEngine {
 impl Engine for RocksEngine {
     fn write(&self, batch: &WriteBatch, durability: Durability) -> Result<()> {
         self.check_open()?;
-        self.retry_while_disk_full(|| self.write_once(batch, durability))
+        let write = || self.retry_while_disk_full(|| self.write_once(batch, durability));
+        self.database.versions().track(batch, write)
     }
 
     fn snapshot(&self) -> Arc<dyn Snapshot> {
@@ -238,6 +246,14 @@ impl Engine for RocksEngine {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>> {
         let value = self.database.db().get_cf(self.database.handle(family), key);
         Ok(value.map_err(self.database.errors())?.map(Bytes::from))
+    }
+
+    fn cached_version(&self, prefix: &[u8]) -> Option<Option<VersionEntry>> {
+        self.database.versions().newest_now(prefix)
+    }
+
+    fn cache_versions(&self, start: &[u8], end: &[u8], keys: usize) -> Result<()> {
+        self.database.versions().record_read((start, end), keys, || self.snapshot())
     }
 
     fn sync_wal(&self) -> Result<()> {
@@ -304,7 +320,8 @@ impl Engine for RocksEngine {
                 db.delete_file_in_range_cf(handle, start, last.as_slice())
                     .map_err(self.database.errors())
             };
-            self.retry_while_disk_full(drop_files)?;
+            let versions = self.database.versions();
+            versions.track_span((start, end), || self.retry_while_disk_full(drop_files))?;
         }
         let mut batch = WriteBatch::new();
         batch.delete_span(family, start, end);

@@ -45,7 +45,7 @@ pub(super) fn open(path: &Path, tuning: &Tuning) -> Result<Opened> {
         .map_err(|error| convert_open(path, error))?;
     let synced_sequence = SyncedSequence::open(path, db.latest_sequence_number())?;
     check_format(path, &db)?;
-    let instance = Instance { db, damage: Mutex::default() };
+    let instance = Instance { db, damage: Mutex::default(), versions: tuning.version_cache() };
     let database = Database::try_new(instance, |instance| handles(path, &instance.db))?;
     if !damaged.is_empty() {
         database.load_damaged_files(&damaged)?;

@@ -1,6 +1,7 @@
 //! The options of RocksDB. All families share the block cache and the memory for write buffers.
 
-use crate::{EngineSettings, Family, VERSION_BYTES};
+use crate::newest::VersionCache;
+use crate::{EngineSettings, Family, VERSION_BYTES, without_version};
 use rocksdb::{
     BlockBasedOptions, Cache, DBCompressionType, DBRecoveryMode, LogLevel, Options, SliceTransform,
     WriteBufferManager,
@@ -55,12 +56,16 @@ impl Tuning {
         Self {
             settings: settings.clone(),
             // Hits take no lock. An estimated entry size of 0 lets the cache adapt to the actual sizes.
-            cache: Cache::new_hyper_clock_cache(to_usize(settings.block_cache_bytes), 0),
+            cache: Cache::new_hyper_clock_cache(to_usize(settings.block_cache_bytes - settings.version_cache_bytes()), 0),
             write_buffers: WriteBufferManager::new_write_buffer_manager(
                 to_usize(settings.write_buffer_total_bytes),
                 false,
             ),
         }
+    }
+
+    pub(super) fn version_cache(&self) -> VersionCache {
+        VersionCache::new(to_usize(self.settings.version_cache_bytes()))
     }
 
     pub(super) const fn settings(&self) -> &EngineSettings {
@@ -151,10 +156,6 @@ impl Tuning {
         table.set_pin_l0_filter_and_index_blocks_in_cache(true);
         table
     }
-}
-
-fn without_version(key: &[u8]) -> &[u8] {
-    &key[..key.len() - VERSION_BYTES]
 }
 
 fn has_version(key: &[u8]) -> bool {

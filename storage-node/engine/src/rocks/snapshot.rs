@@ -1,11 +1,17 @@
 //! Snapshots and iterators.
 
 use super::Database;
-use crate::{EngineError, Family, Iter, Result, Snapshot, VERSION_BYTES, VersionEntry};
+use crate::newest::{CacheView, CachedIter};
+use crate::{EngineError, Family, Iter, Result, Snapshot, VERSION_BYTES, VersionEntry, without_version};
 use bytes::Bytes;
 use rocksdb::{DB, DBRawIteratorWithThreadMode, ReadOptions, SnapshotWithThreadMode};
 use self_cell::self_cell;
 use std::sync::Arc;
+
+/// The versions of one key that are stepped over before an iterator seeks instead.
+const STEPS_BEFORE_SEEK: usize = 8;
+/// After such a key, this many keys get one step only: neighbours tend to have as many versions.
+const EARLY_SEEKS: usize = 8;
 
 type RawSnapshot<'a> = SnapshotWithThreadMode<'a, DB>;
 
@@ -20,14 +26,25 @@ self_cell!(
 
 pub(super) struct RocksSnapshot {
     snapshot: OwnedSnapshot,
+    /// See [`CacheView`].
+    settled: u64,
     /// The engine counts its snapshots by the references to this value.
     _counted: Arc<()>,
 }
 
 impl RocksSnapshot {
     pub(super) fn new(database: Arc<Database>, counted: Arc<()>) -> Self {
+        let settled = database.versions().settled();
         let snapshot = OwnedSnapshot::new(database, |database| database.db().snapshot());
-        Self { snapshot, _counted: counted }
+        Self { snapshot, settled, _counted: counted }
+    }
+
+    fn cache(&self) -> CacheView<'_> {
+        CacheView { cache: self.database().versions(), settled: self.settled }
+    }
+
+    fn cached_first_version(&self, family: Family, seek: &[u8]) -> Option<Option<VersionEntry>> {
+        if family == Family::Write { self.cache().first_version(seek) } else { None }
     }
 
     fn raw(&self) -> &RawSnapshot<'_> {
@@ -57,12 +74,18 @@ impl RocksSnapshot {
 
 impl Snapshot for RocksSnapshot {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>> {
+        if family == Family::Lock && self.cache().has_no_locks(&[key]) {
+            return Ok(None);
+        }
         let value =
             self.raw().get_cf(self.handle(family), key).map_err(self.database().errors())?;
         Ok(value.map(Bytes::from))
     }
 
     fn multi_get(&self, family: Family, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>> {
+        if family == Family::Lock && self.cache().has_no_locks(keys) {
+            return Ok(vec![None; keys.len()]);
+        }
         let mut options = ReadOptions::default();
         options.set_snapshot(self.raw());
         let sorted = keys.is_sorted();
@@ -87,14 +110,27 @@ impl Snapshot for RocksSnapshot {
             options.set_iterate_upper_bound(upper);
         }
         let iter = self.raw().raw_iterator_cf_opt(self.handle(family), options);
-        Ok(Box::new(RocksIter { database: self.database(), iter, valid: false }))
+        let database = self.database();
+        Ok(Box::new(RocksIter { database, iter, valid: false, prefix: Vec::new(), early_seeks: 0 }))
+    }
+
+    fn version_iterator(&self, lower: &[u8], upper: &[u8]) -> Result<Box<dyn Iter + '_>> {
+        Ok(Box::new(CachedIter::new(self.cache(), self, lower, upper)))
     }
 
     fn first_version(&self, family: Family, seek: &[u8]) -> Result<Option<VersionEntry>> {
-        first_version(self.database(), &mut self.prefix_iterator(family)?, seek)
+        match self.cached_first_version(family, seek) {
+            Some(found) => Ok(found),
+            None => first_version(self.database(), &mut self.prefix_iterator(family)?, seek),
+        }
     }
 
     fn first_versions(&self, family: Family, seeks: &[&[u8]]) -> Result<Vec<Option<VersionEntry>>> {
+        let cached: Option<Vec<_>> =
+            seeks.iter().map(|seek| self.cached_first_version(family, seek)).collect();
+        if let Some(found) = cached.filter(|found| !found.is_empty()) {
+            return Ok(found);
+        }
         let mut iter = self.prefix_iterator(family)?;
         seeks.iter().map(|seek| first_version(self.database(), &mut iter, seek)).collect()
     }
@@ -127,6 +163,10 @@ struct RocksIter<'a> {
     iter: DBRawIteratorWithThreadMode<'a, DB>,
     /// A cached `iter.valid()`, which is a call into RocksDB.
     valid: bool,
+    /// A reused buffer of `next_prefix`.
+    prefix: Vec<u8>,
+    /// What is left of [`EARLY_SEEKS`].
+    early_seeks: usize,
 }
 
 impl RocksIter<'_> {
@@ -178,6 +218,27 @@ impl Iter for RocksIter<'_> {
     fn prev(&mut self) -> Result<bool> {
         self.check_valid()?;
         self.iter.prev();
+        self.check_move()
+    }
+
+    fn next_prefix(&mut self) -> Result<bool> {
+        self.check_valid()?;
+        self.prefix.clear();
+        self.prefix.extend_from_slice(without_version(self.iter.key().unwrap_or_default()));
+        let is_early = self.early_seeks > 0;
+        self.early_seeks = self.early_seeks.saturating_sub(1);
+        let steps = if is_early { 1 } else { STEPS_BEFORE_SEEK };
+        for _ in 0..steps {
+            if !self.next()? || without_version(self.key()) != self.prefix {
+                return Ok(self.valid);
+            }
+        }
+        if !is_early {
+            self.early_seeks = EARLY_SEEKS;
+        }
+        // The additional byte sorts behind the last possible version.
+        self.prefix.extend_from_slice(&[u8::MAX; VERSION_BYTES + 1]);
+        self.iter.seek(&self.prefix);
         self.check_move()
     }
 

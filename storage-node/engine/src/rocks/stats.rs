@@ -32,6 +32,7 @@ impl RocksEngine {
             block_cache_bytes: whole("rocksdb.block-cache-usage"),
             block_cache_hits: counted(Ticker::BlockCacheHit),
             block_cache_misses: counted(Ticker::BlockCacheMiss),
+            version_cache_bytes: self.database.versions().bytes() as u64,
             iterator_moves: [Ticker::NumberDbSeek, Ticker::NumberDbNext, Ticker::NumberDbPrev]
                 .into_iter()
                 .map(counted)

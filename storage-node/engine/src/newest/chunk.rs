@@ -1,0 +1,167 @@
+//! The cached contents of one span.
+
+use crate::{BatchOp, Family, Result, Snapshot, VERSION_BYTES, VersionEntry, without_version};
+use bytes::Bytes;
+use std::collections::BTreeSet;
+
+/// The keys of each family that one load reads.
+pub(super) const LOADED_KEYS_MAX: usize = if cfg!(test) { 4 } else { 128 };
+/// A chunk with more records is split, and one with more locks is dropped.
+const KEYS_MAX: usize = 2 * LOADED_KEYS_MAX;
+/// The estimated memory of a record or a lock besides its bytes, and of a chunk besides its contents.
+const ENTRY_OVERHEAD_BYTES: usize = 128;
+const CHUNK_OVERHEAD_BYTES: usize = 256;
+
+/// A key of the write family and its value, in one allocation.
+#[derive(Clone)]
+pub(super) struct Record {
+    bytes: Bytes,
+    key_len: usize,
+}
+
+impl Record {
+    fn new(key: &[u8], value: &[u8]) -> Self {
+        Self { bytes: [key, value].concat().into(), key_len: key.len() }
+    }
+
+    pub(super) fn key(&self) -> &[u8] {
+        &self.bytes[..self.key_len]
+    }
+
+    pub(super) fn value(&self) -> &[u8] {
+        &self.bytes[self.key_len..]
+    }
+
+    pub(super) fn prefix(&self) -> &[u8] {
+        without_version(self.key())
+    }
+
+    fn size(&self) -> usize {
+        self.bytes.len() + ENTRY_OVERHEAD_BYTES
+    }
+}
+
+/// A key of the span that is missing here is missing in the engine.
+#[derive(Clone)]
+pub(super) struct Chunk {
+    /// Exclusive, and never inside the versions of a key.
+    pub(super) end: Vec<u8>,
+    /// The first record of every prefix, in key order.
+    pub(super) records: Vec<Record>,
+    locks: BTreeSet<Vec<u8>>,
+    /// The memory of records and locks.
+    content_bytes: usize,
+}
+
+impl Chunk {
+    /// Reads the first keys of `[start, end)`.
+    pub(super) fn load(snapshot: &dyn Snapshot, start: &[u8], mut end: Vec<u8>) -> Result<Self> {
+        let (mut records, mut locks) = (Vec::new(), BTreeSet::new());
+        let mut iter = snapshot.iterator(Family::Write, start, &end)?;
+        let mut valid = iter.seek_to_first()?;
+        while valid && records.len() < LOADED_KEYS_MAX {
+            records.push(Record::new(iter.key(), iter.value()));
+            valid = iter.next_prefix()?;
+        }
+        if valid {
+            end = without_version(iter.key()).to_vec();
+        }
+        let mut iter = snapshot.iterator(Family::Lock, start, &end)?;
+        let mut valid = iter.seek_to_first()?;
+        while valid && locks.len() < LOADED_KEYS_MAX {
+            locks.insert(iter.key().to_vec());
+            valid = iter.next()?;
+        }
+        if valid {
+            end = iter.key().to_vec();
+            records.retain(|record| record.key() < end.as_slice());
+        }
+        Ok(Self::new(end, records, locks))
+    }
+
+    fn new(end: Vec<u8>, records: Vec<Record>, locks: BTreeSet<Vec<u8>>) -> Self {
+        let sizes = records.iter().map(Record::size).chain(locks.iter().map(|key| lock_size(key)));
+        let content_bytes = sizes.sum();
+        Self { end, records, locks, content_bytes }
+    }
+
+    /// The estimated memory. The start counts as much as the end.
+    pub(super) fn bytes(&self) -> usize {
+        self.content_bytes + 2 * self.end.len() + CHUNK_OVERHEAD_BYTES
+    }
+
+    /// The index of the first record at or after `key`.
+    pub(super) fn position(&self, key: &[u8]) -> usize {
+        self.records.partition_point(|record| record.key() < key)
+    }
+
+    pub(super) fn has_lock(&self, key: &[u8]) -> bool {
+        self.locks.contains(key)
+    }
+
+    pub(super) fn newest(&self, prefix: &[u8]) -> Option<VersionEntry> {
+        let record = &self.records[self.find(prefix).ok()?];
+        let version = *record.key().last_chunk::<VERSION_BYTES>()?;
+        Some(VersionEntry { version, value: record.bytes.slice(record.key_len..) })
+    }
+
+    fn find(&self, prefix: &[u8]) -> Result<usize, usize> {
+        self.records.binary_search_by(|record| record.prefix().cmp(prefix))
+    }
+
+    /// Applies a change, which the chunk may contain already. False if the chunk must be dropped.
+    pub(super) fn apply(&mut self, op: BatchOp<'_>) -> bool {
+        match op {
+            BatchOp::Put { family: Family::Write, key, value } => self.put(key, value),
+            // The record that takes the place of the first one is not known here.
+            BatchOp::Delete { family: Family::Write, key } => {
+                return self.records.get(self.position(key)).is_none_or(|it| it.key() != key);
+            }
+            BatchOp::Put { key, .. } => {
+                if self.locks.insert(key.to_vec()) {
+                    self.content_bytes += lock_size(key);
+                }
+            }
+            BatchOp::Delete { key, .. } => {
+                if self.locks.remove(key) {
+                    self.content_bytes -= lock_size(key);
+                }
+            }
+            BatchOp::DeleteSpan { .. } => return false,
+        }
+        self.locks.len() <= KEYS_MAX
+    }
+
+    fn put(&mut self, key: &[u8], value: &[u8]) {
+        let record = Record::new(key, value);
+        match self.find(record.prefix()) {
+            // Versions are not always written in their order.
+            Ok(at) if self.records[at].key() < key => {}
+            Ok(at) => {
+                self.content_bytes = self.content_bytes + record.size() - self.records[at].size();
+                self.records[at] = record;
+            }
+            Err(at) => {
+                self.content_bytes += record.size();
+                self.records.insert(at, record);
+            }
+        }
+    }
+
+    /// Takes the upper half of a chunk that has too many records. It starts at the new end of this one.
+    pub(super) fn split_if_large(&mut self) -> Option<Self> {
+        if self.records.len() <= KEYS_MAX {
+            return None;
+        }
+        let records = self.records.split_off(self.records.len() / 2);
+        self.records.shrink_to_fit();
+        let end = std::mem::replace(&mut self.end, records[0].prefix().to_vec());
+        let upper = Self::new(end, records, self.locks.split_off(&self.end));
+        self.content_bytes -= upper.content_bytes;
+        Some(upper)
+    }
+}
+
+const fn lock_size(key: &[u8]) -> usize {
+    key.len() + ENTRY_OVERHEAD_BYTES
+}

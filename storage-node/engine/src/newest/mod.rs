@@ -1,0 +1,168 @@
+//! The version cache: for some spans of keys, the newest record of every key of the write family, and which keys have
+//! an entry in the lock family. Reads of these spans do not pay for old versions.
+//!
+//! Owns: the cached spans, their memory, and which snapshots may use them. Must not know: what a record means. It needs
+//! keys whose prefixes (the part before the version) do not begin with one another, and concurrent writes must not
+//! change the same key.
+//!
+//! Invariant: a read uses a chunk only if the chunk equals the engine at the moment that the read shows. So the cache
+//! changes no result. Every change of the two families passes through [`VersionCache::track`] and has a number:
+//!
+//! ```text
+//! change 7:  marks its chunks with 7 ── writes to the engine ── updates its chunks ── settled = 7
+//! snapshot:  reads `settled` ── is taken ── uses chunks whose mark is not above what it has read
+//! ```
+//!
+//! A change at or below `settled` is in both the snapshot and the chunk. A change that has not marked the chunk yet is
+//! in neither. Any other change has left a greater mark.
+
+mod chunk;
+mod iter;
+mod spans;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use iter::CachedIter;
+
+use crate::{BatchOp, Family, Result, Snapshot, VERSION_BYTES, VersionEntry, WriteBatch};
+use chunk::Chunk;
+use spans::Spans;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, RwLock, RwLockReadGuard, RwLockWriteGuard};
+
+/// A chunk is loaded after reads of this many keys that are not cached.
+const MISSES_PER_LOAD: usize = 8;
+/// The same if the chunk replaces another one. Reads of more data than fits then spend little time on loads.
+const MISSES_PER_REPLACEMENT: usize = 32 * chunk::LOADED_KEYS_MAX;
+
+const NO_PANIC: &str = "no holder of the lock panics";
+
+pub(crate) struct VersionCache {
+    spans: RwLock<Spans>,
+    /// All changes up to this number have ended.
+    settled: AtomicU64,
+    /// Keys that were read outside of the cached spans since the last load.
+    misses: AtomicUsize,
+}
+
+/// The cache as one snapshot may use it.
+#[derive(Clone, Copy)]
+pub(crate) struct CacheView<'a> {
+    pub(crate) cache: &'a VersionCache,
+    /// [`VersionCache::settled`] from before the snapshot was taken.
+    pub(crate) settled: u64,
+}
+
+impl VersionCache {
+    pub(crate) fn new(bytes_max: usize) -> Self {
+        let spans = RwLock::new(Spans::new(bytes_max));
+        Self { spans, settled: AtomicU64::new(0), misses: AtomicUsize::new(0) }
+    }
+
+    pub(crate) fn settled(&self) -> u64 {
+        self.settled.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.read().bytes()
+    }
+
+    /// Runs `write`, which applies `batch` to the engine.
+    pub(crate) fn track(&self, batch: &WriteBatch, write: impl FnOnce() -> Result<()>) -> Result<()> {
+        if cached_ops(batch).next().is_none() {
+            return write();
+        }
+        let number = self.write().begin_change(batch);
+        let result = write();
+        let mut spans = self.write();
+        let settled = spans.end_change(number, batch, result.is_ok());
+        self.settled.store(settled, Ordering::Release);
+        result
+    }
+
+    /// Runs `change`, which changes keys of `[start, end)` in any way.
+    pub(crate) fn track_span(
+        &self,
+        (start, end): (&[u8], &[u8]),
+        change: impl FnOnce() -> Result<()>,
+    ) -> Result<()> {
+        let mut batch = WriteBatch::new();
+        batch.delete_span(Family::Write, start, end);
+        self.track(&batch, change)
+    }
+
+    /// See [`crate::Engine::cached_version`].
+    pub(crate) fn newest_now(&self, prefix: &[u8]) -> Option<Option<VersionEntry>> {
+        let spans = self.spans.try_read().ok()?;
+        let chunk = spans.usable(prefix, self.settled())?;
+        (!chunk.has_lock(prefix)).then(|| chunk.newest(prefix))
+    }
+
+    /// See [`crate::Engine::cache_versions`].
+    pub(crate) fn record_read(
+        &self,
+        (start, end): (&[u8], &[u8]),
+        keys: usize,
+        snapshot: impl FnOnce() -> Arc<dyn Snapshot>,
+    ) -> Result<()> {
+        let spans = self.read();
+        let Some(gap) = spans.first_gap(start, keys).filter(|gap| *gap < end) else {
+            return Ok(());
+        };
+        let due = if spans.is_nearly_full() { MISSES_PER_REPLACEMENT } else { MISSES_PER_LOAD };
+        if self.misses.fetch_add(keys, Ordering::Relaxed) + keys < due {
+            return Ok(());
+        }
+        let gap = gap.to_vec();
+        drop(spans);
+        let Some(end) = self.write().begin_load(&gap, end) else { return Ok(()) };
+        self.misses.store(0, Ordering::Relaxed);
+        // A change that this snapshot lacks ends after `begin_load`, and is then applied to the chunk.
+        let (chunk, result) = match Chunk::load(&*snapshot(), &gap, end) {
+            Ok(chunk) => (Some(chunk), Ok(())),
+            Err(error) => (None, Err(error)),
+        };
+        self.write().end_load(chunk);
+        result
+    }
+
+    fn read(&self) -> RwLockReadGuard<'_, Spans> {
+        self.spans.read().expect(NO_PANIC)
+    }
+
+    fn write(&self) -> RwLockWriteGuard<'_, Spans> {
+        self.spans.write().expect(NO_PANIC)
+    }
+}
+
+impl CacheView<'_> {
+    /// True if the lock family is known to lack these keys.
+    pub(crate) fn has_no_locks(self, keys: &[&[u8]]) -> bool {
+        let spans = self.cache.read();
+        keys.iter().all(|key| spans.usable(key, self.settled).is_some_and(|it| !it.has_lock(key)))
+    }
+
+    /// [`Snapshot::first_version`] of the write family; `None` if the cache does not know it.
+    pub(crate) fn first_version(self, seek: &[u8]) -> Option<Option<VersionEntry>> {
+        let (prefix, version) = seek.split_last_chunk::<VERSION_BYTES>()?;
+        let newest = self.cache.read().usable(prefix, self.settled)?.newest(prefix);
+        newest.as_ref().is_none_or(|newest| newest.version >= *version).then_some(newest)
+    }
+
+    /// The chunk with this key, or else the smallest greater key at which there may be one.
+    fn chunk(self, key: &[u8]) -> Result<Arc<Chunk>, Option<Vec<u8>>> {
+        let spans = self.cache.read();
+        let chunk = spans.usable(key, self.settled).cloned();
+        chunk.ok_or_else(|| spans.next_start(key).map(<[u8]>::to_vec))
+    }
+}
+
+/// The changes of a batch that concern the cache.
+fn cached_ops(batch: &WriteBatch) -> impl Iterator<Item = BatchOp<'_>> {
+    batch.iter().filter(|op| {
+        let (BatchOp::Put { family, .. }
+        | BatchOp::Delete { family, .. }
+        | BatchOp::DeleteSpan { family, .. }) = op;
+        matches!(family, Family::Write | Family::Lock)
+    })
+}

@@ -1,0 +1,229 @@
+//! Compares all reads through the cache with those of plain iterators, which never use it.
+
+use super::spans::UNREAD_CHANGES_MAX;
+use super::*;
+use crate::{Durability, Engine, EngineKind, EngineSettings, Iter, without_version};
+use std::hash::{BuildHasher as _, RandomState};
+use std::sync::atomic::AtomicBool;
+
+const KEYS: u8 = 48;
+const END: &[u8] = b"l";
+
+struct Random(u64);
+
+impl Random {
+    fn seeded() -> Self {
+        let given = std::env::var("RANGEDB_TEST_SEED").ok().and_then(|seed| seed.parse().ok());
+        let seed = given.unwrap_or_else(|| RandomState::new().hash_one(0));
+        println!("RANGEDB_TEST_SEED={seed}");
+        Self(seed)
+    }
+
+    fn below(&mut self, end: u8) -> u8 {
+        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+        ((self.0 >> 33) % u64::from(end)) as u8
+    }
+
+    fn prefix(&mut self) -> Vec<u8> {
+        prefix(self.below(KEYS))
+    }
+
+    fn key(&mut self) -> Vec<u8> {
+        key(self.below(KEYS), self.below(12))
+    }
+
+    /// Versions in any order, locks, and the removal of both.
+    fn batch(&mut self) -> WriteBatch {
+        let mut batch = WriteBatch::new();
+        for _ in 0..=self.below(4) {
+            match self.below(100) {
+                0..55 => batch.put(Family::Write, &self.key(), &[self.below(255); 20]),
+                55..75 => batch.delete(Family::Write, &self.key()),
+                75..85 => batch.put(Family::Lock, &self.prefix(), b"lock"),
+                85..98 => batch.delete(Family::Lock, &self.prefix()),
+                98 => batch.delete_span(Family::Lock, &self.prefix(), &self.prefix()),
+                _ => batch.delete_span(Family::Write, &self.key(), &self.key()),
+            }
+        }
+        batch
+    }
+}
+
+fn prefix(number: u8) -> Vec<u8> {
+    vec![b'k', number]
+}
+
+fn key(number: u8, version: u8) -> Vec<u8> {
+    [&prefix(number)[..], &[!version; VERSION_BYTES][..]].concat()
+}
+
+fn open(block_cache_bytes: u64) -> (tempfile::TempDir, Arc<dyn Engine>) {
+    let folder = tempfile::tempdir().unwrap();
+    let settings = EngineSettings { block_cache_bytes, ..EngineSettings::default() };
+    let engine = crate::open(EngineKind::RocksDb, &folder.path().join("data"), &settings).unwrap();
+    (folder, engine)
+}
+
+fn put(number: u8, version: u8) -> WriteBatch {
+    let mut batch = WriteBatch::new();
+    batch.put(Family::Write, &key(number, version), &[version]);
+    batch
+}
+
+fn stored_version(snapshot: &dyn Snapshot, seek: &[u8]) -> Option<VersionEntry> {
+    let mut iter = snapshot.iterator(Family::Write, seek, END).unwrap();
+    let is_found = iter.seek_to_first().unwrap() && without_version(iter.key()) == &seek[..2];
+    is_found.then(|| VersionEntry {
+        version: *iter.key().last_chunk().unwrap(),
+        value: iter.value().to_vec().into(),
+    })
+}
+
+fn has_stored_lock(snapshot: &dyn Snapshot, key: &[u8]) -> bool {
+    let mut iter = snapshot.iterator(Family::Lock, key, END).unwrap();
+    iter.seek_to_first().unwrap() && iter.key() == key
+}
+
+fn step_to_next_prefix(iter: &mut dyn Iter) -> Result<bool> {
+    let prefix = without_version(iter.key()).to_vec();
+    while iter.next()? && iter.key().starts_with(&prefix) {}
+    Ok(iter.valid())
+}
+
+fn compare(snapshot: &dyn Snapshot, random: &mut Random) {
+    let (seek, lock) = (random.key(), random.prefix());
+    let expected = stored_version(snapshot, &seek);
+    assert_eq!(snapshot.first_version(Family::Write, &seek).unwrap(), expected);
+    assert_eq!(snapshot.first_versions(Family::Write, &[&seek[..]]).unwrap(), [expected]);
+    let is_locked = has_stored_lock(snapshot, &lock);
+    assert_eq!(snapshot.get(Family::Lock, &lock).unwrap().is_some(), is_locked);
+    assert_eq!(snapshot.multi_get(Family::Lock, &[&lock[..]]).unwrap()[0].is_some(), is_locked);
+
+    let first = random.below(KEYS);
+    let (lower, upper) = (prefix(first), prefix(first + 1 + random.below(KEYS)));
+    let mut cached = snapshot.version_iterator(&lower, &upper).unwrap();
+    let mut plain = snapshot.iterator(Family::Write, &lower, &upper).unwrap();
+    assert_eq!(cached.seek_to_first().unwrap(), plain.seek_to_first().unwrap());
+    for _ in 0..24 {
+        assert_eq!((cached.key(), cached.value()), (plain.key(), plain.value()));
+        let (seek, bare) = (random.key(), random.prefix());
+        let (found, expected) = match random.below(16) {
+            0 => (cached.seek(&bare), plain.seek(&bare)),
+            choice if choice == 1 || !plain.valid() => (cached.seek(&seek), plain.seek(&seek)),
+            2 | 3 => (cached.next(), plain.next()),
+            4 => (cached.prev(), plain.prev()),
+            _ => (cached.next_prefix(), step_to_next_prefix(&mut *plain)),
+        };
+        assert_eq!((found.unwrap(), cached.valid()), (expected.unwrap(), plain.valid()));
+    }
+}
+
+#[test]
+fn cached_reads_equal_plain_ones_under_all_changes() {
+    let mut random = Random::seeded();
+    // The smaller cache holds a part of the keys.
+    for block_cache_bytes in [24 << 10, 8 << 20] {
+        let (folder, engine) = open(block_cache_bytes);
+        let (mut old, mut hits) = (engine.snapshot(), 0);
+        for round in 0..1000 {
+            match random.below(200) {
+                0 => engine.delete_span(Family::Write, &random.prefix(), &random.prefix()).unwrap(),
+                1 => {
+                    let files = folder.path().join(round.to_string());
+                    std::fs::create_dir(&files).unwrap();
+                    let mut loader = engine.bulk_loader(&files).unwrap();
+                    loader.add(Family::Write, &key(random.below(KEYS), 20), b"loaded").unwrap();
+                    loader.add(Family::Lock, &random.prefix(), b"loaded").unwrap();
+                    loader.ingest().unwrap();
+                }
+                2..20 => old = engine.snapshot(),
+                _ => engine.write(&random.batch(), Durability::Buffered).unwrap(),
+            }
+            engine.cache_versions(&random.prefix(), END, 200).unwrap();
+            let (now, asked) = (engine.snapshot(), random.prefix());
+            if let Some(newest) = engine.cached_version(&asked) {
+                assert_eq!(newest, stored_version(&*now, &asked));
+                assert!(!has_stored_lock(&*now, &asked));
+                hits += 1;
+            }
+            compare(&*now, &mut random);
+            compare(&*old, &mut random);
+            assert!(engine.stats().version_cache_bytes <= block_cache_bytes / 4);
+        }
+        assert!(hits > 50, "{hits}");
+    }
+}
+
+#[test]
+fn cached_reads_equal_plain_ones_beside_concurrent_writes_and_loads() {
+    let (mut random, (_folder, engine)) = (Random::seeded(), open(8 << 20));
+    let (mut writes, is_done) = (Random(!random.0), AtomicBool::new(false));
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            let written =
+                (0..5000).try_for_each(|_| engine.write(&writes.batch(), Durability::Buffered));
+            is_done.store(true, Ordering::Release);
+            written.unwrap();
+        });
+        while !is_done.load(Ordering::Acquire) {
+            engine.cache_versions(&random.prefix(), END, 200).unwrap();
+            compare(&*engine.snapshot(), &mut random);
+        }
+    });
+}
+
+#[test]
+fn a_write_during_a_load_reaches_the_chunk() {
+    let (cache, (_folder, engine)) = (VersionCache::new(1 << 20), open(8 << 20));
+    let snapshot = || {
+        let (before, batch) = (engine.snapshot(), put(1, 7));
+        cache.track(&batch, || engine.write(&batch, Durability::Buffered)).unwrap();
+        before
+    };
+    cache.record_read((&prefix(0), END), MISSES_PER_LOAD, snapshot).unwrap();
+    assert_eq!(cache.newest_now(&prefix(1)).unwrap().unwrap().value, [7_u8][..]);
+}
+
+#[test]
+fn a_chunk_is_not_used_while_it_is_written() {
+    let (cache, (_folder, engine)) = (VersionCache::new(1 << 20), open(8 << 20));
+    // The first write begins before the chunk exists.
+    for version in [1, 2] {
+        let batch = put(1, version);
+        let write = || {
+            cache.record_read((&prefix(0), END), MISSES_PER_LOAD, || engine.snapshot())?;
+            engine.write(&batch, Durability::Buffered)?;
+            assert_eq!(cache.newest_now(&prefix(1)), None);
+            Ok(())
+        };
+        cache.track(&batch, write).unwrap();
+        assert_eq!(cache.newest_now(&prefix(1)).unwrap().unwrap().value, [version][..]);
+    }
+    cache.track(&put(1, 3), || Err(crate::EngineError::Closed)).unwrap_err();
+    assert_eq!(cache.bytes(), 0, "the outcome of the write is unknown");
+}
+
+#[test]
+fn a_cached_scan_does_not_move_over_old_versions_and_unread_chunks_are_dropped() {
+    let (_folder, engine) = open(8 << 20);
+    for (number, version) in (0..KEYS).flat_map(|number| (0..20).map(move |it| (number, it))) {
+        engine.write(&put(number, version), Durability::Buffered).unwrap();
+    }
+    for _ in 0..KEYS {
+        engine.cache_versions(&prefix(0), END, KEYS.into()).unwrap();
+    }
+    let (before, snapshot) = (engine.stats().iterator_moves, engine.snapshot());
+    let mut iter = snapshot.version_iterator(&prefix(0), END).unwrap();
+    assert!(iter.seek_to_first().unwrap());
+    for number in 0..KEYS {
+        assert_eq!(iter.key(), key(number, 19));
+        assert_eq!(iter.next_prefix().unwrap(), number + 1 < KEYS);
+    }
+    drop(iter);
+    assert_eq!(engine.stats().iterator_moves, before);
+    for _ in 0..=UNREAD_CHANGES_MAX {
+        engine.write(&put(0, 20), Durability::Buffered).unwrap();
+    }
+    assert_eq!(engine.cached_version(&prefix(0)), None);
+    assert!(engine.cached_version(&prefix(KEYS - 1)).is_some());
+}
