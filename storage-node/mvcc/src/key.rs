@@ -80,12 +80,18 @@ pub fn encode_key_into(key: &[u8], encoded: &mut Vec<u8>) {
 /// # Errors
 /// `Damaged` if it is not an encoded key.
 pub fn decode_key(family: Family, encoded: &[u8]) -> Result<Vec<u8>> {
+    let mut key = Vec::with_capacity(encoded.len().saturating_sub(1));
+    decode_key_into(family, encoded, &mut key)?;
+    Ok(key)
+}
+
+/// Appends the decoded key.
+pub(crate) fn decode_key_into(family: Family, encoded: &[u8], key: &mut Vec<u8>) -> Result<()> {
     let damaged = |detail| MvccError::Damaged { family, detail };
     let mut rest = match encoded.split_first() {
         Some((&KEY_SPACE, rest)) => rest,
         _ => return Err(damaged("the key has the wrong first byte")),
     };
-    let mut key = Vec::with_capacity(rest.len());
     loop {
         let zero = rest
             .iter()
@@ -94,7 +100,7 @@ pub fn decode_key(family: Family, encoded: &[u8]) -> Result<Vec<u8>> {
         key.extend_from_slice(&rest[..zero]);
         match rest.get(zero + 1) {
             Some(&ESCAPED_ZERO) => key.push(0),
-            Some(&TERMINATOR) if rest.len() == zero + 2 => return Ok(key),
+            Some(&TERMINATOR) if rest.len() == zero + 2 => return Ok(()),
             _ => return Err(damaged("the key has an invalid escape sequence")),
         }
         rest = &rest[zero + 2..];

@@ -34,7 +34,7 @@ pub use condition::{
 pub use error::MvccError;
 pub use fence::FenceSet;
 pub use key::{FamilySpan, SpanBounds, bounds, replicated_spans};
-pub use read::{ReadContext, Value, get, multi_get};
+pub use read::{ReadContext, Value, get, get_cached, multi_get};
 pub use scan::{COUNT_PER_PAGE, Entry, Page, ScanOptions, check_no_intents, scan};
 pub use tombstone::{TombstoneSet, tombstone_span, tombstones_for_split};
 pub use write::{Mutation, SHORT_VALUE_BYTES_MAX, delete, delete_range, expire, put};

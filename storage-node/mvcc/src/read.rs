@@ -4,7 +4,7 @@ use crate::key::{decode_version, encode_key, encode_version};
 use crate::record::{LockKind, LockRecord, WriteKind, WriteRecord, decode_value};
 use crate::{MvccError, Result, TombstoneSet};
 use bytes::Bytes;
-use rangedb_engine::{Family, Snapshot, VERSION_BYTES, VersionEntry};
+use rangedb_engine::{Engine, Family, Snapshot, VERSION_BYTES, VersionEntry};
 use rangedb_types::{Timestamp, TransactionId};
 
 /// A value and its version (the commit timestamp of its write).
@@ -69,6 +69,28 @@ pub fn get(
     }
     check_span_intents(tombstones, key, &context)?;
     get_committed(snapshot, tombstones, key, context.read_ts)
+}
+
+/// [`get`] of the latest version from the version cache of the engine; `None` if that does not decide it. It does not
+/// block. `tombstones` must not change during the call.
+#[must_use]
+pub fn get_cached(
+    engine: &dyn Engine,
+    tombstones: &TombstoneSet,
+    key: &[u8],
+) -> Option<Option<Value>> {
+    let newest = engine.cached_version(&encode_key(key))?;
+    if tombstones.intent_over(key).is_some() {
+        return None;
+    }
+    let Some(entry) = newest else { return Some(None) };
+    let (version, record) = (decode_version(entry.version), WriteRecord::decode(&entry.value).ok()?);
+    if record.kind.is_removal() || tombstones.hides(key, version, Timestamp::MAX) {
+        return Some(None);
+    }
+    record.check_readable().ok()?;
+    let short = record.short_value.filter(|_| record.kind == WriteKind::Put)?;
+    Some(Some(Value { bytes: entry.value.slice_ref(short), version, expiry: record.expiry }))
 }
 
 /// Fails if an intent that deletes a whole span blocks the read of a key.

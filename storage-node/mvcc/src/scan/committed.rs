@@ -1,12 +1,12 @@
 //! Scans of committed versions.
 
 use super::{COUNT_PER_PAGE, Entry, Page, ScanOptions, first_blocked};
-use crate::key::{bounds, decode_key, encode_version, split_version};
+use crate::key::{bounds, decode_key, decode_key_into, encode_version, split_version};
 use crate::read::long_value;
 use crate::record::{WriteKind, WriteRecord};
 use crate::tombstone::HiddenKeys;
 use crate::{MvccError, ReadContext, Result, TombstoneSet};
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use rangedb_engine::{Family, Iter, Snapshot};
 use rangedb_types::key::next_key;
 use rangedb_types::{Span, Timestamp};
@@ -15,6 +15,8 @@ use rangedb_types::{Span, Timestamp};
 const STEPS_BEFORE_SEEK: usize = 8;
 /// The number of keys that one page visits, including those that the read does not see. It bounds the time of a page.
 const VISITED_KEYS_MAX: usize = if cfg!(test) { 16 } else { 2 * COUNT_PER_PAGE };
+/// Keys and short values of a page share allocations of at most this size.
+const BLOCK_BYTES_MAX: usize = 32 << 10;
 
 /// Reads one page of committed versions. Intents of the reader itself are ignored.
 pub(super) fn scan(
@@ -46,12 +48,18 @@ pub(super) fn scan(
         options,
         bytes: 0,
         visited: 0,
-        last: Bytes::new(),
+        key: Vec::new(),
+        last: Vec::new(),
+        block: BytesMut::new(),
         page: Page::default(),
     };
     if let Some(free) = free.filter(|free| free.end.is_empty() || free.start < free.end) {
         let bounds = bounds(&free);
-        let iter = snapshot.iterator(Family::Write, &bounds.lower, &bounds.upper)?;
+        let iter = if options.reverse {
+            snapshot.iterator(Family::Write, &bounds.lower, &bounds.upper)?
+        } else {
+            snapshot.version_iterator(&bounds.lower, &bounds.upper)?
+        };
         let cursor = Cursor { iter, tombstones, encoded: Vec::new(), seek: Vec::new() };
         if options.reverse {
             scan_reverse(cursor, &mut builder)?;
@@ -237,15 +245,8 @@ impl Cursor<'_> {
 
     /// Moves past every version of the current key.
     fn skip_key(&mut self) -> Result<bool> {
-        let mut here = self.version_here()?;
-        let mut steps = 0;
-        while here.is_some() {
-            here = if steps == STEPS_BEFORE_SEEK {
-                self.seek_version(Timestamp::ZERO)?
-            } else {
-                self.next_version()?
-            };
-            steps += 1;
+        if self.version_here()?.is_some() {
+            return Ok(self.iter.next_prefix()?);
         }
         Ok(self.iter.valid())
     }
@@ -268,8 +269,12 @@ struct PageBuilder<'a> {
     options: &'a ScanOptions,
     bytes: usize,
     visited: usize,
+    /// A reused buffer for the decoded key.
+    key: Vec<u8>,
     /// The last key of the page.
-    last: Bytes,
+    last: Vec<u8>,
+    /// The unused rest of the present allocation for keys and values.
+    block: BytesMut,
     page: Page,
 }
 
@@ -295,35 +300,45 @@ impl PageBuilder<'_> {
         if record.kind != WriteKind::Put {
             return Ok(PageState::Open);
         }
-        let key = decode_key(Family::Write, encoded)?;
-        if record.is_expired_at(self.read_ts) || self.tombstones.hides(&key, version, self.read_ts)
+        self.key.clear();
+        decode_key_into(Family::Write, encoded, &mut self.key)?;
+        if record.is_expired_at(self.read_ts) || self.tombstones.hides(&self.key, version, self.read_ts)
         {
             return Ok(PageState::Open);
         }
-        let value = if self.options.keys_only || self.options.count_only {
-            Bytes::new()
-        } else {
+        let (mut short, mut long): (&[u8], Option<Bytes>) = (&[], None);
+        if !self.options.keys_only && !self.options.count_only {
             record.check_readable()?;
             match record.short_value {
-                Some(short) => Bytes::copy_from_slice(short),
-                None => long_value(self.snapshot, encoded, record.start_ts)?,
+                Some(value) => short = value,
+                None => long = Some(long_value(self.snapshot, encoded, record.start_ts)?),
             }
-        };
-        let size = key.len() + value.len();
+        }
+        let size = self.key.len() + long.as_ref().map_or(short.len(), Bytes::len);
         if !self.page.entries.is_empty() && self.bytes + size > self.options.bytes_max {
             self.resume_after_last();
             return Ok(PageState::Full);
         }
         self.page.count += 1;
         self.page.has_expiring |= record.expiry.is_some();
-        self.last = key.into();
+        std::mem::swap(&mut self.last, &mut self.key);
         if self.options.count_only {
             return Ok(PageState::Open);
         }
         self.bytes += size;
-        let (key, expiry) = (self.last.clone(), record.expiry);
-        self.page.entries.push(Entry { key, value, version, expiry });
+        self.reserve(self.last.len() + short.len());
+        let key = copy_to(&mut self.block, &self.last);
+        let value = long.unwrap_or_else(|| copy_to(&mut self.block, short));
+        self.page.entries.push(Entry { key, value, version, expiry: record.expiry });
         Ok(PageState::Open)
+    }
+
+    /// Makes room for one entry. A new block is large enough for as many of its size as the page has so far.
+    fn reserve(&mut self, size: usize) {
+        if self.block.capacity() < size {
+            let wanted = (size * self.page.count.max(4)).min(BLOCK_BYTES_MAX);
+            self.block = BytesMut::with_capacity(wanted.max(size));
+        }
     }
 
     fn is_full(&self) -> bool {
@@ -334,8 +349,14 @@ impl PageBuilder<'_> {
     fn resume_after_last(&mut self) {
         let last = &self.last;
         self.page.resume =
-            Some(if self.options.reverse { last.clone() } else { next_key(last).into() });
+            Some(if self.options.reverse { last.clone() } else { next_key(last) }.into());
     }
+}
+
+/// A copy of `bytes` in the allocation of `block`.
+fn copy_to(block: &mut BytesMut, bytes: &[u8]) -> Bytes {
+    block.extend_from_slice(bytes);
+    block.split().freeze()
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@
 //! which is not below any that was allocated before the get began.
 //! So gets have one order with all other reads and writes, on any keys (`docs/decisions/049-reads-wait-for-writers.md`).
 
+use super::cached::report_read;
 use super::metrics;
 use super::reader::{DEADLINE_PASSED, Get, ReadAt, Reader};
 use super::values::{GetResult, JOB_BYTES_MAX, value_bytes, values, values_within_job};
@@ -31,6 +32,10 @@ impl Reader {
     where
         A: Fn(Vec<(u64, GetResult)>) + Clone + Send + 'static,
     {
+        let cached = self.take_cached(&mut gets);
+        if !cached.is_empty() {
+            answer(cached);
+        }
         while !gets.is_empty() {
             let mut keys = 0;
             let fits = gets.iter().take_while(|get| {
@@ -53,6 +58,9 @@ impl Reader {
         A: Fn(Vec<(u64, GetResult)>) + Clone + Send + 'static,
     {
         let now = Instant::now();
+        // One get stands for all: each is the first as often as its keys are read.
+        let sample = gets.first().and_then(|get| Some((get.target.clone(), get.keys.first()?.clone())));
+        let count = gets.len();
         let writers =
             gets.iter().map(|get| get.target.state().latches.writers(ReadKeys::Listed(&get.keys)));
         let writers: Vec<Writers> = writers.collect();
@@ -102,6 +110,9 @@ impl Reader {
         }
         self.get_after_read_index(unconfirmed, &answer);
         self.get_at_present(expiring, &answer);
+        if let Some((target, key)) = sample {
+            report_read(&*self.engine, &target, &key, count);
+        }
     }
 
     /// Takes one snapshot. Returns its views of the ranges, and for each get the index of its view.

@@ -53,6 +53,14 @@ pub static METADATA_LOADED: LazyLock<prometheus::IntCounter> = LazyLock::new(|| 
     .expect(ONCE)
 });
 
+pub static CACHED_GETS: LazyLock<prometheus::IntCounter> = LazyLock::new(|| {
+    prometheus::register_int_counter!(
+        "rangedb_node_cached_gets_total",
+        "Gets that were answered from the version cache, without a read thread"
+    )
+    .expect(ONCE)
+});
+
 /// Histories by how their changes were found: in the `log`, or by a `scan` of the data.
 pub static HISTORIES: LazyLock<IntCounterVec> = LazyLock::new(|| {
     register_int_counter_vec!(
@@ -75,4 +83,5 @@ pub fn register() {
     }
     LazyLock::force(&WRITES_AWAITED);
     LazyLock::force(&METADATA_LOADED);
+    LazyLock::force(&CACHED_GETS);
 }

@@ -13,6 +13,7 @@
 //! * The range metadata (fences, range tombstones, safe point) used with a snapshot belongs to that snapshot.
 //! * The async runtime is never blocked.
 
+mod cached;
 mod follower_read;
 mod history;
 mod latest;

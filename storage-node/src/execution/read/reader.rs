@@ -1,6 +1,7 @@
 //! Executes scans and reads at a timestamp, and confirms the leadership for all reads.
 
 use super::ReadPool;
+use super::cached::report_page;
 use super::metrics;
 use super::values::{GetResult, page, values};
 use super::view::{LeadershipCheck, RangeSnapshot};
@@ -19,7 +20,7 @@ use std::sync::Arc;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::task::TaskTracker;
 
-/// Attempts of a scan of the latest state, which starts again if a newer version was applied meanwhile.
+/// Attempts of a scan of the latest state, which starts again if its version turns out to be too old.
 const LATEST_ATTEMPTS_MAX: usize = 4;
 
 /// A scan uses the version of the range's last commit only if it is not older than this.
@@ -149,8 +150,8 @@ impl Reader {
         // All acknowledged writes have versions at or below this one. Later pages are read at the same version and must
         // show the same state, so this page must wait for writes in flight, too.
         let mut version = self.latest_version(&scan.target);
-        for _ in 0..LATEST_ATTEMPTS_MAX {
-            match self.scan_latest(&scan, version).await? {
+        for attempt in 0..LATEST_ATTEMPTS_MAX {
+            match self.scan_latest(&scan, version, attempt == 0).await? {
                 Ok(page) if page.resume.is_none() || page.count == scan.options.limit => {
                     return Ok((page, version));
                 }
@@ -176,9 +177,12 @@ impl Reader {
         let Scan { target, span, options, at, deadline } = scan;
         let (span, options, at) = (span.clone(), *options, at.clone());
         self.await_writes(target, version, *deadline).await?;
+        let (engine, range) = (Arc::clone(&self.engine), target.clone());
         self.read_confirmed(target, *deadline, move |view| {
             view.check_version(version, &[], std::slice::from_ref(&span))?;
-            page(view, &span, at.context_at(version), &options)
+            let page = page(view, &span, at.context_at(version), &options)?;
+            report_page(&*engine, &range, &page, &options);
+            Ok(page)
         })
         .await
     }
@@ -186,28 +190,36 @@ impl Reader {
     /// Scans the latest state. Returns the largest applied version instead if it is newer than `version`. A transaction
     /// may be applied long after its commit timestamp was fetched, so the largest version must be read from the
     /// snapshot. Returns `None` instead if values of the page may have expired since `version`.
+    ///
+    /// Only the first attempt looks for intents and newer versions. The version that it returns is not below any that
+    /// was acknowledged before the scan began, whatever is applied later.
     async fn scan_latest(
         &self,
         scan: &Scan,
         version: Timestamp,
+        is_first: bool,
     ) -> Result<Result<Page, Option<Timestamp>>, RequestError> {
         let Scan { target, span, options, at, deadline } = scan;
         let (span, options, at) = (span.clone(), *options, at.clone());
-        let range_id = target.range_id();
+        let (engine, range) = (Arc::clone(&self.engine), target.clone());
         self.close_and_await(target, version, *deadline).await?;
         self.read_confirmed(target, *deadline, move |view| {
             let snapshot = &*view.snapshot;
-            // The transaction of an intent may already be acknowledged at a version above this one, so the caller must
-            // choose a version.
-            let tombstones = &view.metadata.tombstones;
-            rangedb_mvcc::check_no_intents(snapshot, tombstones, &span, at.context())?;
-            let applied = AppliedState::load(snapshot, range_id)?.unwrap_or_default().max_version;
             // Later pages are read at the version of this one.
-            let oldest = applied.max(view.metadata.safe_points.of_span(&span));
+            let mut oldest = view.metadata.safe_points.of_span(&span);
+            if is_first {
+                // The transaction of an intent may already be acknowledged at a version above this one, so the caller
+                // must choose a version.
+                let tombstones = &view.metadata.tombstones;
+                rangedb_mvcc::check_no_intents(snapshot, tombstones, &span, at.context())?;
+                let applied = AppliedState::load(snapshot, range.range_id())?.unwrap_or_default();
+                oldest = oldest.max(applied.max_version);
+            }
             if oldest > version {
                 return Ok(Err(Some(oldest)));
             }
             let page = page(view, &span, at.context_at(version), &options)?;
+            report_page(&*engine, &range, &page, &options);
             Ok(if page.has_expiring { Err(None) } else { Ok(page) })
         })
         .await

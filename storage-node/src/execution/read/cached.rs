@@ -1,0 +1,69 @@
+//! Answers gets from the version cache of the engine, on the thread that received them, and tells the engine which keys
+//! clients read.
+//!
+//! Invariant: a cached get passes the same checks as one on a read thread. Everything that has to wait is left to those.
+
+use super::metrics;
+use super::reader::{Get, Reader};
+use super::values::GetResult;
+use crate::execution::latch::ReadKeys;
+use crate::execution::target::Target;
+use rangedb_engine::Engine;
+use rangedb_mvcc::{Page, ScanOptions, Value, bounds};
+use rangedb_types::Span;
+use tokio::time::Instant;
+
+impl Reader {
+    /// Removes the gets that the cache answers, and returns their results.
+    pub(super) fn take_cached(&self, gets: &mut Vec<Get>) -> Vec<(u64, GetResult)> {
+        let (mut answers, now) = (Vec::new(), Instant::now());
+        gets.retain(|get| {
+            let found = if now < get.deadline { self.get_cached(get) } else { None };
+            let Some(value) = found else { return true };
+            answers.push((get.tag, Ok(vec![value])));
+            false
+        });
+        if !answers.is_empty() {
+            metrics::CACHED_GETS.inc_by(answers.len() as u64);
+            metrics::CONFIRMED.with_label_values(&["lease"]).inc_by(answers.len() as u64);
+        }
+        answers
+    }
+
+    /// The latest value of a single key; `None` if a read thread is needed.
+    fn get_cached(&self, get: &Get) -> Option<Option<Value>> {
+        let [key] = get.keys.as_slice() else { return None };
+        let (target, replica) = (&get.target, get.target.replica());
+        let writers = target.state().latches.writers(ReadKeys::Listed(&get.keys));
+        if !writers.is_empty() || !replica.lease_holds(target.term()) {
+            return None;
+        }
+        // Only the metadata of even generations is cached.
+        let generation = replica.metadata_generation();
+        let metadata = target.state().metadata.get(generation)?;
+        let value = rangedb_mvcc::get_cached(&*self.engine, &metadata.tombstones, key)?;
+        // Only the oracle knows whether a value has expired.
+        let is_final =
+            value.as_ref().is_none_or(|it| it.expiry.is_none() && it.bytes.len() <= get.bytes_max);
+        let is_confirmed = replica.metadata_generation() == generation
+            && replica.lease_holds(target.term())
+            && target.is_current();
+        (is_final && is_confirmed).then_some(value)
+    }
+}
+
+/// Reports a read of so many keys from `start` on. Blocks on the engine.
+pub(super) fn report_read(engine: &dyn Engine, target: &Target, start: &[u8], keys: usize) {
+    let rest = bounds(&Span { start: start.to_vec(), end: target.span().end.clone() });
+    // The read itself has succeeded, and the engine has recorded any damage.
+    if let Err(error) = engine.cache_versions(&rest.lower, &rest.upper, keys) {
+        tracing::debug!(%error, "could not load keys into the version cache");
+    }
+}
+
+/// Reports the entries of a page. Reverse scans do not use the cache.
+pub(super) fn report_page(engine: &dyn Engine, target: &Target, page: &Page, options: &ScanOptions) {
+    if let Some(first) = page.entries.first().filter(|_| !options.reverse) {
+        report_read(engine, target, &first.key, page.count);
+    }
+}
