@@ -126,13 +126,19 @@ impl Snapshot for RocksSnapshot {
     }
 
     fn first_versions(&self, family: Family, seeks: &[&[u8]]) -> Result<Vec<Option<VersionEntry>>> {
-        let cached: Option<Vec<_>> =
-            seeks.iter().map(|seek| self.cached_first_version(family, seek)).collect();
-        if let Some(found) = cached.filter(|found| !found.is_empty()) {
-            return Ok(found);
+        let (mut stored, mut found) = (None, Vec::with_capacity(seeks.len()));
+        for seek in seeks {
+            if let Some(cached) = self.cached_first_version(family, seek) {
+                found.push(cached);
+                continue;
+            }
+            let iter = match stored.take() {
+                Some(iter) => iter,
+                None => self.prefix_iterator(family)?,
+            };
+            found.push(first_version(self.database(), stored.insert(iter), seek)?);
         }
-        let mut iter = self.prefix_iterator(family)?;
-        seeks.iter().map(|seek| first_version(self.database(), &mut iter, seek)).collect()
+        Ok(found)
     }
 }
 

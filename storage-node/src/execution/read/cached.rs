@@ -3,6 +3,7 @@
 //!
 //! Invariant: a cached get passes the same checks as one on a read thread. Everything that has to wait is left to those.
 
+use super::latest::KEYS_PER_JOB_MAX;
 use super::metrics;
 use super::reader::{Get, Reader};
 use super::values::GetResult;
@@ -19,8 +20,8 @@ impl Reader {
         let (mut answers, now) = (Vec::new(), Instant::now());
         gets.retain(|get| {
             let found = if now < get.deadline { self.get_cached(get) } else { None };
-            let Some(value) = found else { return true };
-            answers.push((get.tag, Ok(vec![value])));
+            let Some(values) = found else { return true };
+            answers.push((get.tag, Ok(values)));
             false
         });
         if !answers.is_empty() {
@@ -30,25 +31,33 @@ impl Reader {
         answers
     }
 
-    /// The latest value of a single key; `None` if a read thread is needed.
-    fn get_cached(&self, get: &Get) -> Option<Option<Value>> {
-        let [key] = get.keys.as_slice() else { return None };
+    /// The latest values; `None` if a read thread is needed.
+    fn get_cached(&self, get: &Get) -> Option<Vec<Option<Value>>> {
         let (target, replica) = (&get.target, get.target.replica());
-        let writers = target.state().latches.writers(ReadKeys::Listed(&get.keys));
-        if !writers.is_empty() || !replica.lease_holds(target.term()) {
+        if get.keys.len() > KEYS_PER_JOB_MAX || !replica.lease_holds(target.term()) {
             return None;
         }
+        let latches = &target.state().latches;
+        let writers = Some(latches.writers(ReadKeys::Listed(&get.keys))).filter(|it| it.is_empty())?;
         // Only the metadata of even generations is cached.
         let generation = replica.metadata_generation();
         let metadata = target.state().metadata.get(generation)?;
-        let value = rangedb_mvcc::get_cached(&*self.engine, &metadata.tombstones, key)?;
-        // Only the oracle knows whether a value has expired.
-        let is_final =
-            value.as_ref().is_none_or(|it| it.expiry.is_none() && it.bytes.len() <= get.bytes_max);
+        let (mut values, mut room) = (Vec::with_capacity(get.keys.len()), get.bytes_max);
+        for key in &get.keys {
+            let value = rangedb_mvcc::get_cached(&*self.engine, &metadata.tombstones, key)?;
+            // Only the oracle knows whether a value has expired.
+            if value.as_ref().is_some_and(|value| value.expiry.is_some()) {
+                return None;
+            }
+            room = room.checked_sub(value.as_ref().map_or(0, |value| value.bytes.len()))?;
+            values.push(value);
+        }
+        let is_ordered =
+            get.independent || get.keys.len() == 1 || latches.had_no_writers_since(writers);
         let is_confirmed = replica.metadata_generation() == generation
             && replica.lease_holds(target.term())
             && target.is_current();
-        (is_final && is_confirmed).then_some(value)
+        (is_ordered && is_confirmed).then_some(values)
     }
 }
 

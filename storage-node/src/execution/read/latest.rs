@@ -20,7 +20,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 /// Keys that one job of the pool reads, unless a single request asks for more. A longer job would delay other requests.
-const KEYS_PER_JOB_MAX: usize = 256;
+pub(super) const KEYS_PER_JOB_MAX: usize = 256;
 
 /// The view of a range in the snapshot of a job; `None` without a lease.
 type LeasedView = Option<Result<RangeSnapshot, RequestError>>;
@@ -58,9 +58,9 @@ impl Reader {
         A: Fn(Vec<(u64, GetResult)>) + Clone + Send + 'static,
     {
         let now = Instant::now();
-        // One get stands for all: each is the first as often as its keys are read.
+        // One key stands for all: each is the first as often as it is read.
         let sample = gets.first().and_then(|get| Some((get.target.clone(), get.keys.first()?.clone())));
-        let count = gets.len();
+        let count: usize = gets.iter().map(|get| get.keys.len()).sum();
         let writers =
             gets.iter().map(|get| get.target.state().latches.writers(ReadKeys::Listed(&get.keys)));
         let writers: Vec<Writers> = writers.collect();
