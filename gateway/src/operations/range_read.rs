@@ -25,6 +25,10 @@ use tokio::time::Instant;
 /// of a page is reserved before it is read.
 const FIRST_PAGE_BYTES: u64 = SMALL_BYTES_MAX;
 const PAGE_GROWTH: u64 = 4;
+/// The first page of a read with a small limit has this much room for each entry. A second page would need a timestamp
+/// and two more reads of the range.
+const ENTRY_BYTES: u64 = 1280;
+const SMALL_LIMIT_MAX: u64 = 200;
 /// A stale read with a limit asks so many further ranges whether they keep its version. It rarely reaches more.
 const LIMITED_CHECKS_MAX: usize = 16;
 /// Ranges that one read counts at the same time. Each occupies a read thread of a node.
@@ -103,7 +107,9 @@ impl RangeReader {
         page_deadline: PageDeadline,
     ) -> Self {
         let ReadOptions { version, policy, reader, accepts_newer, .. } = at;
-        let next_page_bytes = FIRST_PAGE_BYTES.min(query.page_bytes);
+        let entries = query.limit.filter(|limit| *limit <= SMALL_LIMIT_MAX && !query.keys_only);
+        let first_page_bytes = FIRST_PAGE_BYTES.max(entries.unwrap_or(0) * ENTRY_BYTES);
+        let next_page_bytes = first_page_bytes.min(query.page_bytes);
         Self {
             dispatcher,
             remaining: query,
