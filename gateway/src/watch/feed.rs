@@ -19,7 +19,7 @@ use std::time::Duration;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-/// The pause between two reads, so that changes are read together.
+/// The pause after a read during which further changes were notified, so that frequent changes are read together.
 const ROUND_PAUSE: Duration = Duration::from_millis(1);
 /// How often a feed without changes moves on, and how far behind the present. Followers have closed such a version.
 /// The sum must be less than the 15 seconds for which caches keep their versions.
@@ -169,7 +169,9 @@ impl Feed {
             match advanced {
                 Ok(()) => {
                     backoff.reset();
-                    tokio::time::sleep(ROUND_PAUSE).await;
+                    if handle.wanted.load(Ordering::Acquire) > self.reader.reached().0 {
+                        tokio::time::sleep(ROUND_PAUSE).await;
+                    }
                 }
                 // This gateway was suspended or cut off for very long, or keys were reclaimed or recovered.
                 Err(Failure::VersionTooOld { .. }) => break,

@@ -12,11 +12,12 @@ use std::collections::{BTreeMap, HashMap};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
-/// Changes within this time are combined into one message.
-const PAUSE: Duration = Duration::from_millis(1);
+/// A change that comes this soon after a message waits as long, so that frequent changes are combined.
+const PAUSE: Duration = Duration::from_micros(500);
 /// Maximum number of spans of one stream.
 const SPANS_MAX: usize = 100_000;
 
@@ -68,6 +69,7 @@ struct Notifications<S> {
     spans: NotifiedSpans,
     store: Store,
     stop: CancellationToken,
+    sent_at: Instant,
 }
 
 /// Serves one stream.
@@ -78,7 +80,8 @@ pub(super) fn serve(
 ) -> BoxStream<'static, Result<ChangedSpans, Status>> {
     let feed = store.subscribe_changes();
     let spans = NotifiedSpans::default();
-    let notifications = Notifications { requests: Box::pin(requests), feed, spans, store, stop };
+    let (requests, sent_at) = (Box::pin(requests), Instant::now());
+    let notifications = Notifications { requests, feed, spans, store, stop, sent_at };
     // The gateway waits for the first message: from then on it hears of every change.
     let first = stream::once(async { Ok(ChangedSpans::default()) });
     let rest = stream::unfold(Some(notifications), |open| async {
@@ -113,7 +116,10 @@ impl<S: Stream<Item = Result<NotifyChangesRequest, Status>>> Notifications<S> {
                 changed = self.feed.take() => {
                     let spans = self.changed_spans(&changed);
                     if !spans.is_empty() {
-                        tokio::time::sleep(PAUSE).await;
+                        if self.sent_at.elapsed() < PAUSE {
+                            tokio::time::sleep(PAUSE).await;
+                        }
+                        self.sent_at = Instant::now();
                         return Ok(Some(ChangedSpans { spans }));
                     }
                 }
