@@ -32,8 +32,18 @@ pub struct GarbagePage {
     pub resume: Option<Vec<u8>>,
     /// Versions or range tombstones above the safe point will make other versions garbage later.
     pub more_later: bool,
+    /// The number of records that were read, and of those among them for which `more_later` is set.
+    pub visited: usize,
+    pub pending: usize,
     /// Primaries of transactions that may have intents on other keys; at most [`UNRESOLVED_MAX`] of them.
     pub unresolved: Vec<UnresolvedPrimary>,
+}
+
+impl GarbagePage {
+    fn add_pending(&mut self, is_pending: bool) {
+        self.more_later |= is_pending;
+        self.pending += usize::from(is_pending);
+    }
 }
 
 /// The maximum number of unresolved primaries in a page.
@@ -73,14 +83,13 @@ pub fn find_garbage(
     let mut iter = snapshot.iterator(Family::Write, &bounds.lower, &bounds.upper)?;
     let more_later = tombstones.any_after(safe_point);
     let mut page = GarbagePage { more_later, ..GarbagePage::default() };
-    let mut visited = 0;
     let mut progress: Option<KeyProgress> = None;
     let mut valid = iter.seek_to_first()?;
     while valid {
         let (encoded, version) = split_version(Family::Write, iter.key())?;
         if progress.as_ref().is_none_or(|progress| progress.encoded != encoded) {
             finish_key(&mut progress, &mut page);
-            if visited >= limits.versions_max || page.removals.len() >= limits.removals_max {
+            if page.visited >= limits.versions_max || page.removals.len() >= limits.removals_max {
                 page.resume = Some(decode_key(Family::Write, encoded)?);
                 return Ok(page);
             }
@@ -90,11 +99,10 @@ pub fn find_garbage(
         }
         let key = progress.as_mut().expect("set above");
         let record = WriteRecord::decode(iter.value())?;
-        visited += 1;
+        page.visited += 1;
         key.versions += 1;
         if version > safe_point {
-            page.more_later |=
-                key.versions > 1 || record.kind != WriteKind::Put || record.unresolved;
+            page.add_pending(key.versions > 1 || record.kind != WriteKind::Put || record.unresolved);
         } else {
             if record.unresolved && page.unresolved.len() < UNRESOLVED_MAX {
                 let (key, id) = (decode_key(Family::Write, &key.encoded)?, record.id());
@@ -150,7 +158,7 @@ fn visit(
         }
         WriteKind::Put if !progress.found_visible && !hidden()? => {
             progress.found_visible = true;
-            page.more_later |= progress.versions > 1;
+            page.add_pending(progress.versions > 1);
         }
         WriteKind::Put => {
             progress.found_visible = true;

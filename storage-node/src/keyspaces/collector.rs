@@ -169,7 +169,7 @@ impl CacheCollector {
         let state = self.collector.states.get_or_create(range_id, handle.replica_id());
         let pass = self.collector.pass(&handle, &state, leadership, safe_point, ended_until);
         match pass.await {
-            Ok(PassResult { has_more_later }) => {
+            Ok(PassResult { has_more_later, .. }) => {
                 (range_id, (!has_more_later).then(|| handle.applied_index()))
             }
             Err(error) => {

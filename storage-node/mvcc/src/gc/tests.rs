@@ -70,7 +70,7 @@ fn the_newest_version_is_kept_and_a_deletion_removes_all() {
     let page =
         find_garbage(&*engine.snapshot(), &load(&*engine), &Span::all(), Timestamp(10), LIMITS)
             .unwrap();
-    assert!(page.more_later && page.resume.is_none());
+    assert!(page.more_later && page.pending == 1 && page.resume.is_none());
     pass(&*engine, Timestamp(10), LIMITS);
     assert_eq!((count(&*engine, Family::Write), count(&*engine, Family::Data)), (2, 1));
     pass(&*engine, Timestamp(20), LIMITS);
@@ -78,7 +78,7 @@ fn the_newest_version_is_kept_and_a_deletion_removes_all() {
     let page =
         find_garbage(&*engine.snapshot(), &load(&*engine), &Span::all(), Timestamp(30), LIMITS)
             .unwrap();
-    assert_eq!(page, GarbagePage { bytes: page.bytes, ..GarbagePage::default() });
+    assert_eq!(page, GarbagePage { bytes: page.bytes, visited: 1, ..GarbagePage::default() });
 }
 
 #[test]

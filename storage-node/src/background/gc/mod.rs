@@ -15,6 +15,7 @@ mod abandoned;
 mod metrics;
 mod pass;
 mod reclaim;
+mod schedule;
 
 pub use abandoned::{Abandoned, AbandonedBatch};
 pub(crate) use pass::PassResult;
@@ -30,6 +31,7 @@ use rangedb_multiraft::store::{Leadership, ReplicaHandle, Store};
 use rangedb_placement_client::{PlacementClient, PlacementRpc};
 use rangedb_proto::internal::v1::{SafePointRequest, SafePointResponse};
 use rangedb_types::{FeatureLevel, RangeId, Timestamp};
+use schedule::{RangeProgress, Work};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -55,8 +57,10 @@ const FLUSH_REST_BYTES: u64 = 1 << 20;
 /// The result of a range's last pass.
 #[derive(Clone, Copy)]
 struct LastPass {
-    applied_index: u64,
-    has_more_later: bool,
+    result: PassResult,
+    /// The range and the time when it began.
+    progress: RangeProgress,
+    at: Instant,
 }
 
 /// Collects garbage on one node.
@@ -124,19 +128,28 @@ impl GarbageCollector {
             let range_id = status.descriptor.range_id;
             let Some(handle) = self.store.replica(range_id) else { continue };
             let Some(leadership) = handle.leadership() else { continue };
-            let before = last_passes.get(&range_id).copied();
-            let idle = before.is_some_and(|before| {
-                !before.has_more_later && before.applied_index == handle.applied_index()
+            // Taken before the pass, which does not see all writes that are applied while it runs.
+            let (progress, at) = (RangeProgress::of(&handle), Instant::now());
+            let last = last_passes.get(&range_id).copied();
+            let work = last.map_or(Work::Pass, |last| {
+                schedule::work(&last.result, &last.progress, &progress, at - last.at)
             });
-            if let Some(before) = before.filter(|_| idle) {
-                current.insert(range_id, before);
+            if let Some(last) = last.filter(|_| work != Work::Pass) {
+                current.insert(range_id, last);
+            }
+            if work == Work::Nothing {
                 continue;
             }
             let state = self.states.get_or_create(range_id, handle.replica_id());
-            match self.pass(&handle, &state, leadership, safe_point, safe_point).await {
-                Ok(PassResult { has_more_later }) => {
-                    let applied_index = handle.applied_index();
-                    current.insert(range_id, LastPass { applied_index, has_more_later });
+            let pass = self.new_pass(&handle, &state, leadership, safe_point, safe_point);
+            let done = if work == Work::Pass {
+                pass.run().await.map(Some)
+            } else {
+                pass.find_expired_intents(status.descriptor.span.clone()).await.map(|_| None)
+            };
+            match done {
+                Ok(result) => {
+                    current.extend(result.map(|result| (range_id, LastPass { result, progress, at })));
                 }
                 Err(error) => {
                     tracing::debug!(%range_id, %error, "a garbage collection pass was aborted")
@@ -155,7 +168,18 @@ impl GarbageCollector {
         safe_point: Timestamp,
         ended_until: Timestamp,
     ) -> Result<PassResult, PassError> {
-        let pass = Pass {
+        self.new_pass(handle, state, leadership, safe_point, ended_until).run().await
+    }
+
+    fn new_pass<'a>(
+        &'a self,
+        handle: &'a ReplicaHandle,
+        state: &'a ExecutionState,
+        leadership: Leadership,
+        safe_point: Timestamp,
+        ended_until: Timestamp,
+    ) -> Pass<'a> {
+        Pass {
             engine: &self.engine,
             handle,
             state,
@@ -165,8 +189,7 @@ impl GarbageCollector {
             ended_until,
             now: self.timestamps.latest_seen(),
             abandoned: &self.abandoned,
-        };
-        pass.run().await
+        }
     }
 
     /// The timestamps below which versions may be removed. Placement takes the holds into account.

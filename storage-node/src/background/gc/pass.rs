@@ -45,9 +45,15 @@ pub struct Removed {
 }
 
 /// The result of a complete pass.
+#[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct PassResult {
     /// A later safe point will leave more to remove.
     pub(crate) has_more_later: bool,
+    /// The number of records that were read, and of those that will become garbage without further writes.
+    pub(super) visited: usize,
+    pub(super) pending: usize,
+    /// Later passes have work that these numbers do not show: range tombstones, safe points of spans, or primaries.
+    pub(super) has_uncounted: bool,
 }
 
 pub(super) struct Pass<'a> {
@@ -80,15 +86,19 @@ impl Pass<'_> {
         }
         // Found before the garbage that they hide: the intent of a deletion may become a tombstone while the pages are
         // read, and the keys of earlier pages still need that one.
-        let obsolete = self.find_obsolete_tombstones(range.span.clone()).await?;
+        let (obsolete, has_newer) = self.find_obsolete_tombstones(range.span.clone()).await?;
         let mut span = range.span.clone();
         let stored = self.load_safe_points().await?;
         let has_more_later = stored.span_safe_points().any(|it| it > self.safe_point);
-        let mut result = PassResult { has_more_later };
+        let mut result = PassResult { has_more_later, has_uncounted: has_more_later, ..PassResult::default() };
+        result.has_uncounted |= has_newer;
         let mut is_replicated = false;
         loop {
             let page = self.find_garbage(range.span.clone(), span.clone()).await?;
             result.has_more_later |= page.more_later || !page.unresolved.is_empty();
+            result.has_uncounted |= !page.unresolved.is_empty();
+            result.visited += page.visited;
+            result.pending += page.pending;
             self.abandoned.add(Vec::new(), page.unresolved);
             if !page.removals.is_empty() {
                 if !is_replicated {
@@ -140,7 +150,7 @@ impl Pass<'_> {
 
     /// Reports intents of transactions that have ended. True if the range has any intents, which a later pass may have
     /// to report.
-    async fn find_expired_intents(&self, whole: Span) -> Result<bool, PassError> {
+    pub(super) async fn find_expired_intents(&self, whole: Span) -> Result<bool, PassError> {
         let (engine, ended_until, now) = (Arc::clone(self.engine), self.ended_until, self.now);
         // A prewritten intent does not wait for the safe point: it limits the version up to which a recovery is complete.
         let is_over = move |lock: &LockRecord| {
@@ -178,12 +188,13 @@ impl Pass<'_> {
         Ok(scan.await.map_err(|_| PassError::Stopping)??)
     }
 
-    async fn find_obsolete_tombstones(&self, whole: Span) -> Result<Vec<Mutation>, PassError> {
+    /// Their removals, and whether there are newer ones.
+    async fn find_obsolete_tombstones(&self, whole: Span) -> Result<(Vec<Mutation>, bool), PassError> {
         let (engine, safe_point) = (Arc::clone(self.engine), self.safe_point);
         let (range_id, cursor) = (self.handle.range_id(), self.handle.index_cursor());
         let scan = tokio::task::spawn_blocking(move || {
             let indexes = cursor.at(&*engine.snapshot(), range_id, &whole);
-            indexes.map(|indexes| obsolete_tombstones(&indexes.tombstones, safe_point))
+            indexes.map(|it| (obsolete_tombstones(&it.tombstones, safe_point), it.tombstones.any_after(safe_point)))
         });
         Ok(scan.await.map_err(|_| PassError::Stopping)??)
     }
