@@ -1,6 +1,8 @@
 //! The interface of an engine. All calls block: never make them on the threads of an async runtime.
 
-use crate::{EngineDamage, EngineStats, Family, Result, VERSION_BYTES, WriteBatch, without_version};
+use crate::{
+    EngineDamage, EngineStats, Family, Result, VERSION_BYTES, WriteBatch, without_version,
+};
 use bytes::Bytes;
 use std::path::Path;
 use std::sync::Arc;

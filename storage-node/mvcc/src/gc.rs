@@ -102,7 +102,9 @@ pub fn find_garbage(
         page.visited += 1;
         key.versions += 1;
         if version > safe_point {
-            page.add_pending(key.versions > 1 || record.kind != WriteKind::Put || record.unresolved);
+            page.add_pending(
+                key.versions > 1 || record.kind != WriteKind::Put || record.unresolved,
+            );
         } else {
             if record.unresolved && page.unresolved.len() < UNRESOLVED_MAX {
                 let (key, id) = (decode_key(Family::Write, &key.encoded)?, record.id());

@@ -84,7 +84,8 @@ pub fn get_cached(
         return None;
     }
     let Some(entry) = newest else { return Some(None) };
-    let (version, record) = (decode_version(entry.version), WriteRecord::decode(&entry.value).ok()?);
+    let (version, record) =
+        (decode_version(entry.version), WriteRecord::decode(&entry.value).ok()?);
     if record.kind.is_removal() || tombstones.hides(key, version, Timestamp::MAX) {
         return Some(None);
     }

@@ -68,7 +68,11 @@ impl VersionCache {
     }
 
     /// Runs `write`, which applies `batch` to the engine.
-    pub(crate) fn track(&self, batch: &WriteBatch, write: impl FnOnce() -> Result<()>) -> Result<()> {
+    pub(crate) fn track(
+        &self,
+        batch: &WriteBatch,
+        write: impl FnOnce() -> Result<()>,
+    ) -> Result<()> {
         if cached_ops(batch).next().is_none() {
             return write();
         }

@@ -108,7 +108,11 @@ impl Spans {
     }
 
     /// Where a read of so many keys from `start` on leaves the chunks.
-    pub(super) fn first_gap<'a>(&'a self, mut start: &'a [u8], mut keys: usize) -> Option<&'a [u8]> {
+    pub(super) fn first_gap<'a>(
+        &'a self,
+        mut start: &'a [u8],
+        mut keys: usize,
+    ) -> Option<&'a [u8]> {
         for _ in 0..GAP_SEARCH_CHUNKS_MAX {
             let Some(Slot { chunk, .. }) = self.slot(start) else { return Some(start) };
             let cached = chunk.records.len() - chunk.position(start);

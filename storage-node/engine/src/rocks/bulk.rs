@@ -121,7 +121,8 @@ impl BulkLoader for RocksBulkLoader {
             let handle = self.database.handle(family);
             let ingest = || {
                 let db = self.database.db();
-                db.ingest_external_file_cf_opts(handle, &options, paths).map_err(self.database.errors())
+                db.ingest_external_file_cf_opts(handle, &options, paths)
+                    .map_err(self.database.errors())
             };
             let FamilyLoad { first_key, last_key, .. } = &self.families[family.index()];
             let end = [last_key.as_slice(), &[0]].concat();

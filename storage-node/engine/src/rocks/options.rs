@@ -56,7 +56,10 @@ impl Tuning {
         Self {
             settings: settings.clone(),
             // Hits take no lock. An estimated entry size of 0 lets the cache adapt to the actual sizes.
-            cache: Cache::new_hyper_clock_cache(to_usize(settings.block_cache_bytes - settings.version_cache_bytes()), 0),
+            cache: Cache::new_hyper_clock_cache(
+                to_usize(settings.block_cache_bytes - settings.version_cache_bytes()),
+                0,
+            ),
             write_buffers: WriteBufferManager::new_write_buffer_manager(
                 to_usize(settings.write_buffer_total_bytes),
                 false,

@@ -2,7 +2,9 @@
 
 use super::Database;
 use crate::newest::{CacheView, CachedIter};
-use crate::{EngineError, Family, Iter, Result, Snapshot, VERSION_BYTES, VersionEntry, without_version};
+use crate::{
+    EngineError, Family, Iter, Result, Snapshot, VERSION_BYTES, VersionEntry, without_version,
+};
 use bytes::Bytes;
 use rocksdb::{DB, DBRawIteratorWithThreadMode, ReadOptions, SnapshotWithThreadMode};
 use self_cell::self_cell;

@@ -302,7 +302,8 @@ impl PageBuilder<'_> {
         }
         self.key.clear();
         decode_key_into(Family::Write, encoded, &mut self.key)?;
-        if record.is_expired_at(self.read_ts) || self.tombstones.hides(&self.key, version, self.read_ts)
+        if record.is_expired_at(self.read_ts)
+            || self.tombstones.hides(&self.key, version, self.read_ts)
         {
             return Ok(PageState::Open);
         }

@@ -149,7 +149,8 @@ impl GarbageCollector {
             };
             match done {
                 Ok(result) => {
-                    current.extend(result.map(|result| (range_id, LastPass { result, progress, at })));
+                    current
+                        .extend(result.map(|result| (range_id, LastPass { result, progress, at })));
                 }
                 Err(error) => {
                     tracing::debug!(%range_id, %error, "a garbage collection pass was aborted")

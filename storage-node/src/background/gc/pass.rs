@@ -90,7 +90,8 @@ impl Pass<'_> {
         let mut span = range.span.clone();
         let stored = self.load_safe_points().await?;
         let has_more_later = stored.span_safe_points().any(|it| it > self.safe_point);
-        let mut result = PassResult { has_more_later, has_uncounted: has_more_later, ..PassResult::default() };
+        let mut result =
+            PassResult { has_more_later, has_uncounted: has_more_later, ..PassResult::default() };
         result.has_uncounted |= has_newer;
         let mut is_replicated = false;
         loop {
@@ -189,12 +190,20 @@ impl Pass<'_> {
     }
 
     /// Their removals, and whether there are newer ones.
-    async fn find_obsolete_tombstones(&self, whole: Span) -> Result<(Vec<Mutation>, bool), PassError> {
+    async fn find_obsolete_tombstones(
+        &self,
+        whole: Span,
+    ) -> Result<(Vec<Mutation>, bool), PassError> {
         let (engine, safe_point) = (Arc::clone(self.engine), self.safe_point);
         let (range_id, cursor) = (self.handle.range_id(), self.handle.index_cursor());
         let scan = tokio::task::spawn_blocking(move || {
             let indexes = cursor.at(&*engine.snapshot(), range_id, &whole);
-            indexes.map(|it| (obsolete_tombstones(&it.tombstones, safe_point), it.tombstones.any_after(safe_point)))
+            indexes.map(|it| {
+                (
+                    obsolete_tombstones(&it.tombstones, safe_point),
+                    it.tombstones.any_after(safe_point),
+                )
+            })
         });
         Ok(scan.await.map_err(|_| PassError::Stopping)??)
     }

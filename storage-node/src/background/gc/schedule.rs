@@ -78,7 +78,8 @@ mod tests {
         let last = PassResult { visited: 320_000, ..PassResult::default() };
         let before = RangeProgress { size_bytes: Some(90_000_000), ..RangeProgress::default() };
         let one = RangeProgress { applied_index: 1, size_bytes: Some(90_000_300), ..before };
-        let soon = |last: PassResult, now: RangeProgress| work(&last, &before, &now, Duration::ZERO);
+        let soon =
+            |last: PassResult, now: RangeProgress| work(&last, &before, &now, Duration::ZERO);
         assert_eq!(soon(last, before), Work::Nothing);
         assert_eq!(soon(last, one), Work::Intents);
         assert_eq!(work(&last, &before, &one, DELAY_MAX), Work::Pass);

@@ -38,7 +38,8 @@ impl Reader {
             return None;
         }
         let latches = &target.state().latches;
-        let writers = Some(latches.writers(ReadKeys::Listed(&get.keys))).filter(|it| it.is_empty())?;
+        let writers =
+            Some(latches.writers(ReadKeys::Listed(&get.keys))).filter(|it| it.is_empty())?;
         // Only the metadata of even generations is cached.
         let generation = replica.metadata_generation();
         let metadata = target.state().metadata.get(generation)?;
@@ -71,7 +72,12 @@ pub(super) fn report_read(engine: &dyn Engine, target: &Target, start: &[u8], ke
 }
 
 /// Reports the entries of a page. Reverse scans do not use the cache.
-pub(super) fn report_page(engine: &dyn Engine, target: &Target, page: &Page, options: &ScanOptions) {
+pub(super) fn report_page(
+    engine: &dyn Engine,
+    target: &Target,
+    page: &Page,
+    options: &ScanOptions,
+) {
     if let Some(first) = page.entries.first().filter(|_| !options.reverse) {
         report_read(engine, target, &first.key, page.count);
     }

@@ -59,7 +59,8 @@ impl Reader {
     {
         let now = Instant::now();
         // One key stands for all: each is the first as often as it is read.
-        let sample = gets.first().and_then(|get| Some((get.target.clone(), get.keys.first()?.clone())));
+        let sample =
+            gets.first().and_then(|get| Some((get.target.clone(), get.keys.first()?.clone())));
         let count: usize = gets.iter().map(|get| get.keys.len()).sum();
         let writers =
             gets.iter().map(|get| get.target.state().latches.writers(ReadKeys::Listed(&get.keys)));
