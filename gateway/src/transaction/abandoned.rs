@@ -110,7 +110,8 @@ fn record_result(
     }
 }
 
-/// Resolves the intents of a committed transaction in all ranges, and then marks its primary as resolved.
+/// Resolves the intents of a committed transaction in the spans that its primary names, and then marks that as resolved.
+/// A primary of feature level 1 names none, so all ranges are visited.
 async fn resolve_transaction(
     dispatcher: &Dispatcher,
     primary: &UnresolvedPrimary,
@@ -125,8 +126,12 @@ async fn resolve_transaction(
             keys: Vec::new(),
         })
     };
-    let everything = [(Bytes::new(), Bytes::new())];
-    for_each_range(dispatcher, &everything, deadline, &resolve).await?;
+    let named = primary.intent_spans.iter().map(|span| (span.start.clone(), span.end.clone()));
+    let mut spans: Vec<_> = named.collect();
+    if spans.is_empty() {
+        spans.push((Bytes::new(), Bytes::new()));
+    }
+    for_each_range(dispatcher, &spans, deadline, &resolve).await?;
     let id = primary.id.unwrap_or_default().into();
     let version = Timestamp(primary.commit_version);
     mark_resolved(dispatcher, id, &primary.key, version, deadline).await

@@ -4,6 +4,7 @@
 //! executed.
 
 use super::commit_window::CommitWindow;
+use super::condensed_spans::CondensedSpans;
 use super::outcome::resolve_failed_commit;
 use super::range_batches::{Keyed, first_batch, for_each_batch, for_each_range, is_large};
 use super::read_set::{ReadCheck, ReadSet};
@@ -248,6 +249,14 @@ impl Committer {
         &self.writes[0].key
     }
 
+    fn intent_spans(&self) -> CondensedSpans {
+        let mut spans = CondensedSpans::of_sorted(&self.writes);
+        if let Some(deletion) = &self.deletion {
+            spans.add_span(&deletion.span.0, &deletion.span.1);
+        }
+        spans
+    }
+
     fn all_writes(&self) -> Vec<usize> {
         (0..self.writes.len()).collect()
     }
@@ -421,9 +430,9 @@ impl Committer {
                 };
                 check.run(reads).await.map_err(undecided)?;
             }
-            let primary = self.primary();
+            let (primary, spans) = (self.primary(), self.intent_spans());
             let committed =
-                commit_primary(&self.dispatcher, self.id, primary, version, true, self.deadline)
+                commit_primary(&self.dispatcher, self.id, primary, version, &spans, self.deadline)
                     .await;
             match committed {
                 // A reader has raised the minimum commit timestamp meanwhile.
@@ -491,8 +500,9 @@ impl Committer {
             CommitState::AllPrewritten(version) => {
                 let in_range = first_batch(dispatcher, &self.writes, *deadline).await?;
                 let others = self.writes[1..in_range].iter().map(|write| write.key.clone());
-                let keys = (self.primary(), others.collect());
-                let with = commit_primary_with(dispatcher, *id, keys, version, *deadline).await?;
+                let (keys, spans) = ((self.primary(), others.collect()), self.intent_spans());
+                let with =
+                    commit_primary_with(dispatcher, *id, keys, version, &spans, *deadline).await?;
                 self.resolve_committed(1 + with, version).await
             }
             CommitState::PrimaryCommitted(version) => self.resolve_committed(1, version).await,

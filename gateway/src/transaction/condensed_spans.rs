@@ -3,12 +3,16 @@
 //! Owns: how spans are condensed. Must not know: tokens. Invariants: every added key lies in a span; spans are
 //! sorted, and neither overlap nor touch.
 
+use super::range_batches::Keyed;
 use bytes::Bytes;
-use rangedb_types::key::next_key;
+use rangedb_proto::internal::v1::transaction_step::Span;
+use rangedb_types::key::{next_key, prefix_end};
 
 /// Maximum number of spans, and length of their bounds. A longer bound is cut, which widens the span.
 const SPANS_MAX: usize = 16;
 const BOUND_BYTES_MAX: usize = 64;
+/// Many keys are divided into this many runs, which are then condensed.
+const RUNS_MAX: usize = 64;
 
 /// Spans that contain all added keys, and possibly others between them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -32,14 +36,26 @@ impl CondensedSpans {
         if self.0.iter().any(|(start, end)| contains(start, end, key)) {
             return;
         }
-        let (start, end) = if key.len() < BOUND_BYTES_MAX {
-            (key.to_vec(), next_key(key))
-        } else {
-            let cut = &key[..BOUND_BYTES_MAX];
-            (cut.to_vec(), rangedb_types::key::prefix_end(cut))
-        };
-        self.0.push((start.into(), end.into()));
+        self.0.push(covering(key, key));
         self.condense();
+    }
+
+    /// The spans of items that are sorted by key.
+    #[must_use]
+    pub(super) fn of_sorted<T: Keyed>(items: &[T]) -> Self {
+        let runs = items.chunks(items.len().div_ceil(RUNS_MAX).max(1));
+        Self::new(runs.map(|run| covering(run[0].key(), run[run.len() - 1].key())).collect())
+    }
+
+    /// Adds all keys of a span.
+    pub(super) fn add_span(&mut self, start: &[u8], end: &[u8]) {
+        let (start, last) = covering(start, end);
+        self.0.push((start, if end.is_empty() { Bytes::new() } else { last }));
+        self.condense();
+    }
+
+    pub(super) fn to_wire(&self) -> Vec<Span> {
+        self.0.iter().cloned().map(|(start, end)| Span { start, end }).collect()
     }
 
     fn condense(&mut self) {
@@ -64,6 +80,13 @@ impl CondensedSpans {
     }
 }
 
+/// A span with short bounds that contains both keys.
+fn covering(first: &[u8], last: &[u8]) -> (Bytes, Bytes) {
+    let start = Bytes::copy_from_slice(&first[..first.len().min(BOUND_BYTES_MAX)]);
+    let end = last.get(..BOUND_BYTES_MAX).map_or_else(|| next_key(last), prefix_end);
+    (start, end.into())
+}
+
 fn contains(start: &[u8], end: &[u8], key: &[u8]) -> bool {
     start <= key && (end.is_empty() || key < end)
 }
@@ -82,6 +105,22 @@ fn closest_pair(spans: &[(Bytes, Bytes)]) -> usize {
 mod tests {
     use super::*;
     use rangedb_types::{Random as _, SeededRandom};
+
+    #[test]
+    fn sorted_keys_and_spans_are_covered_by_few_short_spans() {
+        for (count, length) in [(1, 4), (10, 4), (1_000, 4), (1_000, 100)] {
+            let key = |number: usize| Bytes::from(format!("{:x<length$}", format!("{number:04}")));
+            let keys: Vec<_> = (0..count).map(key).collect();
+            let mut spans = CondensedSpans::of_sorted(&keys);
+            spans.add_span(b"y", b"");
+            let covers = |key: &[u8]| spans.0.iter().any(|(start, end)| contains(start, end, key));
+            assert!(keys.iter().all(|key| covers(key)) && covers(b"y") && covers(b"zz"));
+            assert!(!covers(b"a") && spans.0.len() <= SPANS_MAX);
+            assert!(
+                spans.0.iter().all(|(start, end)| start.len().max(end.len()) <= BOUND_BYTES_MAX)
+            );
+        }
+    }
 
     #[test]
     fn near_keys_share_a_span() {

@@ -324,8 +324,9 @@ impl PessimisticCommitter<'_> {
                 };
                 check.run(reads).await.map_err(undecided)?;
             }
-            let (id, primary) = (self.id(), &self.state.primary);
-            match commit_primary(self.dispatcher, id, primary, version, true, self.deadline).await {
+            let (id, primary, spans) = (self.id(), &self.state.primary, &self.state.spans);
+            match commit_primary(self.dispatcher, id, primary, version, spans, self.deadline).await
+            {
                 Err(Failure::CommitTooEarly { .. }) => {}
                 done => return done,
             }

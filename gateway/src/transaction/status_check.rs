@@ -3,6 +3,7 @@
 //! Owns: when a pending transaction is rolled back, and how an async commit is completed. Must not know: who needs
 //! the outcome.
 
+use super::condensed_spans::CondensedSpans;
 use super::range_batches::for_each_batch;
 use super::steps::{
     commit_primary, mark_resolved, primary_status, resolve, roll_back_key, transaction_of,
@@ -155,9 +156,9 @@ impl StatusCheck<'_> {
         version: Timestamp,
         resolve_others: bool,
     ) -> Result<TransactionOutcome, Failure> {
-        let (id, primary) = (self.id, self.primary);
+        let (id, primary, spans) = (self.id, self.primary, CondensedSpans::of_sorted(keys));
         let committed =
-            commit_primary(self.dispatcher, id, primary, version, true, self.deadline).await;
+            commit_primary(self.dispatcher, id, primary, version, &spans, self.deadline).await;
         let version = match committed {
             Ok(version) => version,
             Err(Failure::Aborted | Failure::TransactionTooOld) => {

@@ -2,6 +2,7 @@
 //!
 //! Owns: building them, and interpreting their results. Must not know: the order of steps.
 
+use super::condensed_spans::CondensedSpans;
 use super::range_batches::for_each_range;
 use crate::dispatch::{Dispatcher, Execution, KeyBound, Operation, TransactionStep};
 use crate::errors::Failure;
@@ -44,14 +45,14 @@ pub(super) async fn primary_status(
     result.state.and_then(|state| state.state).ok_or_else(Failure::unexpected_answer)
 }
 
-/// Commits a primary. Returns its commit timestamp, which may be from an earlier call. With `unresolved`, its other
-/// keys still have intents, and [`mark_resolved`] must follow.
+/// Commits a primary. Returns its commit timestamp, which may be from an earlier call. Its other keys still
+/// have intents, which lie in `spans`, and [`mark_resolved`] must follow.
 pub(super) async fn commit_primary(
     dispatcher: &Dispatcher,
     id: TransactionId,
     key: &Bytes,
     version: Timestamp,
-    unresolved: bool,
+    spans: &CondensedSpans,
     deadline: Instant,
 ) -> Result<Timestamp, Failure> {
     let (keys, commit_version) = (vec![key.clone()], version.0);
@@ -59,8 +60,9 @@ pub(super) async fn commit_primary(
         id: Some(id.into()),
         commit_version,
         keys,
-        unresolved,
+        unresolved: true,
         secondaries: Vec::new(),
+        intent_spans: spans.to_wire(),
     });
     match execute_step(dispatcher, single_key_step(key, kind), deadline).await {
         Ok(_) => Ok(version),
@@ -69,13 +71,14 @@ pub(super) async fn commit_primary(
     }
 }
 
-/// Commits the primary of an async commit as unresolved, and with it some `secondaries` of its range, which are sorted
+/// [`commit_primary`] for an async commit, together with some `secondaries` of its range, which are sorted
 /// and follow it. Returns how many of those were committed: all or none.
 pub(super) async fn commit_primary_with(
     dispatcher: &Dispatcher,
     id: TransactionId,
     (primary, secondaries): (&Bytes, Vec<Bytes>),
     version: Timestamp,
+    spans: &CondensedSpans,
     deadline: Instant,
 ) -> Result<usize, Failure> {
     let count = secondaries.len();
@@ -86,13 +89,14 @@ pub(super) async fn commit_primary_with(
         keys: vec![primary.clone()],
         unresolved: true,
         secondaries,
+        intent_spans: spans.to_wire(),
     });
     let step = TransactionStep { first: primary.clone(), upper, kind };
     match execute_step(dispatcher, step, deadline).await {
         Ok(result) if result.secondaries_committed => Ok(count),
         Ok(_) | Err(Failure::AlreadyCommitted { .. }) => Ok(0),
         Err(Failure::SeveralRanges) => {
-            commit_primary(dispatcher, id, primary, version, true, deadline).await.map(|_| 0)
+            commit_primary(dispatcher, id, primary, version, spans, deadline).await.map(|_| 0)
         }
         Err(failure) => Err(failure),
     }

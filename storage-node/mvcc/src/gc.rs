@@ -56,6 +56,8 @@ pub struct UnresolvedPrimary {
     pub key: Vec<u8>,
     pub id: TransactionId,
     pub version: Timestamp,
+    /// The spans that contain those intents; empty if they are unknown.
+    pub spans: Vec<Span>,
 }
 
 /// The progress of the pass within one key. Its versions are visited from the newest to the oldest.
@@ -108,7 +110,8 @@ pub fn find_garbage(
         } else {
             if record.unresolved && page.unresolved.len() < UNRESOLVED_MAX {
                 let (key, id) = (decode_key(Family::Write, &key.encoded)?, record.id());
-                page.unresolved.push(UnresolvedPrimary { key, id, version });
+                let spans = record.decode_spans()?;
+                page.unresolved.push(UnresolvedPrimary { key, id, version, spans });
             }
             let before = page.removals.len();
             visit(snapshot, key, version, &record, tombstones, safe_point, &mut page)?;

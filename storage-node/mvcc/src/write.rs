@@ -64,6 +64,7 @@ pub fn put(
         expiry: expiry(commit_ts, ttl_ms),
         encryption_key_id: None,
         unresolved: false,
+        intent_spans: &[],
         short_value: short.then_some(value),
     };
     let key = Bytes::from(versioned_key(key, commit_ts));
@@ -104,6 +105,7 @@ fn removal(kind: WriteKind, key: &[u8], commit_ts: Timestamp, request_id: Reques
         expiry: None,
         encryption_key_id: None,
         unresolved: false,
+        intent_spans: &[],
         short_value: None,
     };
     Mutation::put(Family::Write, versioned_key(key, commit_ts), record.encode())

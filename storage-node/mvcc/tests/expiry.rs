@@ -108,6 +108,7 @@ fn rollback(key: &[u8], at: Timestamp) -> Mutation {
         expiry: None,
         encryption_key_id: None,
         unresolved: false,
+        intent_spans: &[],
         short_value: None,
     };
     Mutation::put(Family::Write, versioned_key(key, at), record.encode())

@@ -5,7 +5,9 @@
 
 use rangedb_engine::{BatchOp, WriteBatch};
 use rangedb_mvcc::key::{KEY_SPACE_END, bounds, encode_key, versioned_key};
-use rangedb_mvcc::record::{LockKind, LockRecord, TombstoneRecord, WriteKind, WriteRecord};
+use rangedb_mvcc::record::{
+    LockKind, LockRecord, TombstoneRecord, WriteKind, WriteRecord, encode_spans,
+};
 use rangedb_mvcc::state::{
     AppliedState, PendingInstall, RangeRecord, RangeState, ReplicaTombstone, StoreRecord,
 };
@@ -85,9 +87,21 @@ fn all_fields(out: &mut String, at: Timestamp) {
         expiry: Some(at),
         encryption_key_id: Some(9),
         unresolved: true,
+        intent_spans: &[],
         short_value: Some(b"v"),
     };
     line(out, "write record: all fields", &record.encode());
+    let intent_spans = &encode_spans(&[Span { start: b"a".to_vec(), end: b"b".to_vec() }]);
+    let (request_id, writes_digest, expiry, encryption_key_id) = (RequestId(0), 0, None, None);
+    let record = WriteRecord {
+        request_id,
+        writes_digest,
+        expiry,
+        encryption_key_id,
+        intent_spans,
+        ..record
+    };
+    line(out, "write record: unresolved, with intents from a to b", &record.encode());
     let record = WriteRecord {
         kind: WriteKind::Rollback,
         start_ts: at,
@@ -96,6 +110,7 @@ fn all_fields(out: &mut String, at: Timestamp) {
         expiry: None,
         encryption_key_id: None,
         unresolved: false,
+        intent_spans: &[],
         short_value: None,
     };
     line(out, "write record: rollback", &record.encode());

@@ -291,6 +291,7 @@ impl History {
             expiry: None,
             encryption_key_id: None,
             unresolved: false,
+            intent_spans: &[],
             short_value: None,
         };
         let key = versioned_key(words.key(1), words.ts());

@@ -11,7 +11,7 @@ use rangedb_multiraft::store::{
 };
 use rangedb_proto::internal::v1::WriteCommand;
 use rangedb_service::traces::TraceSpan;
-use rangedb_types::{RangeDescriptor, RangeId, Replica, ReplicaId, Span, Timestamp};
+use rangedb_types::{FeatureLevel, RangeDescriptor, RangeId, Replica, ReplicaId, Span, Timestamp};
 use std::sync::Arc;
 
 /// The ranges that have a replica on this node.
@@ -24,6 +24,11 @@ pub trait LocalReplicas: Send + Sync {
     /// Whether a majority of the disks of the range accept new data.
     fn quorum_space(&self, _range: &RangeDescriptor) -> QuorumSpace {
         QuorumSpace::Available
+    }
+
+    /// True if proposals may use the formats of this feature level.
+    fn is_level_active(&self, _level: FeatureLevel) -> bool {
+        true
     }
 }
 
@@ -90,6 +95,10 @@ impl LocalReplicas for Store {
 
     fn quorum_space(&self, range: &RangeDescriptor) -> QuorumSpace {
         Store::quorum_space(self, range)
+    }
+
+    fn is_level_active(&self, level: FeatureLevel) -> bool {
+        Store::is_level_active(self, level)
     }
 }
 

@@ -9,7 +9,7 @@ use super::replica::{LocalReplica, LocalReplicas};
 use super::state::{ExecutionState, ExecutionStates, RangeMetadata};
 use crate::keyspaces::{KeyspaceAdmission, LedRange};
 use rangedb_multiraft::store::{Leadership, ProposeError, QuorumSpace};
-use rangedb_types::{Epoch, RangeDescriptor, RangeId, Span};
+use rangedb_types::{Epoch, FeatureLevel, RangeDescriptor, RangeId, Span};
 use std::sync::Arc;
 
 /// A range that this node led when the request arrived, with the bounds that the request was made for. Proposals and
@@ -154,6 +154,12 @@ impl Target {
         let is_free = metadata.tombstones.intents().is_empty()
             && self.state().intents.is_free(self.leadership, scope);
         is_free.then_some(metadata)
+    }
+
+    /// True if proposals may use the formats of this feature level.
+    #[must_use]
+    pub fn is_level_active(&self, level: FeatureLevel) -> bool {
+        self.parts.replicas.is_level_active(level)
     }
 
     /// Refuses new data while the disks of the range's replicas are full.

@@ -38,7 +38,7 @@ pub(super) fn decode(step: wire::TransactionStep) -> Result<TransactionStep, Req
             id: id(commit.id)?,
             commit_ts: version(commit.commit_version)?,
             keys: keys([commit.keys, commit.secondaries].concat())?,
-            unresolved: commit.unresolved,
+            unresolved: commit.unresolved.then_some(spans(&commit.intent_spans)?),
         },
         Kind::Acquire(acquire) => TransactionStep::Acquire {
             transaction: transaction(acquire.transaction)?,
@@ -260,6 +260,10 @@ fn encode_secondary_status(status: SecondaryStatus) -> wire::TransactionState {
     })
 }
 
+fn encode_span(span: Span) -> transaction_step::Span {
+    transaction_step::Span { start: span.start.into(), end: span.end.into() }
+}
+
 /// Encodes the abandoned intents and records that a gateway has to resolve.
 pub(super) fn encode_abandoned(batch: AbandonedBatch) -> wire::TakeAbandonedIntentsResponse {
     let intents = batch.intents.into_iter().map(|(key, lock)| intent(key, &lock));
@@ -267,6 +271,7 @@ pub(super) fn encode_abandoned(batch: AbandonedBatch) -> wire::TakeAbandonedInte
         key: primary.key.into(),
         id: Some(primary.id.into()),
         commit_version: primary.version.0,
+        intent_spans: primary.spans.into_iter().map(encode_span).collect(),
     });
     wire::TakeAbandonedIntentsResponse {
         intents: intents.collect(),

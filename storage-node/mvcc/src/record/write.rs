@@ -1,11 +1,13 @@
 //! The write family: one record for each version of a key, and the records of transactions that left no version.
 
-use crate::codec::Reader;
+use crate::codec::{Reader, put_bytes};
 use crate::{MvccError, Result};
 use rangedb_engine::Family;
-use rangedb_types::{RequestId, Timestamp, TransactionId};
+use rangedb_types::{RequestId, Span, Timestamp, TransactionId};
 
 const FORMAT: u8 = 1;
+/// The format of a record with intent spans, from feature level 2 on.
+const FORMAT_WITH_SPANS: u8 = 2;
 
 const HAS_REQUEST_ID: u8 = 1;
 const HAS_EXPIRY: u8 = 1 << 1;
@@ -64,6 +66,8 @@ pub struct WriteRecord<'a> {
     /// This is the primary's record of a transaction that may still have intents on other keys. The record is the only
     /// proof of the commit until they are resolved, so garbage collection must keep it.
     pub unresolved: bool,
+    /// Of an unresolved record: the spans that contain those intents, from [`encode_spans`]. Empty if they are unknown.
+    pub intent_spans: &'a [u8],
     pub short_value: Option<&'a [u8]>,
 }
 
@@ -71,9 +75,10 @@ impl<'a> WriteRecord<'a> {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let short = self.short_value.unwrap_or_default();
-        let mut record = Vec::with_capacity(3 + 8 + 16 + 8 + 8 + 4 + short.len());
+        let mut record =
+            Vec::with_capacity(3 + 8 + 16 + 8 + 8 + 4 + self.intent_spans.len() + short.len());
         let flag = |set: bool, flag: u8| if set { flag } else { 0 };
-        record.push(FORMAT);
+        record.push(if self.intent_spans.is_empty() { FORMAT } else { FORMAT_WITH_SPANS });
         record.push(match self.kind {
             WriteKind::Put => 1,
             WriteKind::Delete => 2,
@@ -102,6 +107,9 @@ impl<'a> WriteRecord<'a> {
         if let Some(key_id) = self.encryption_key_id {
             record.extend_from_slice(&key_id.to_be_bytes());
         }
+        if !self.intent_spans.is_empty() {
+            put_bytes(&mut record, self.intent_spans);
+        }
         record.extend_from_slice(short);
         record
     }
@@ -109,7 +117,7 @@ impl<'a> WriteRecord<'a> {
     /// # Errors
     /// `Damaged` or `NewerFormat`.
     pub fn decode(record: &'a [u8]) -> Result<Self> {
-        let mut reader = Reader::with_format(Family::Write, record, FORMAT)?;
+        let mut reader = Reader::with_format(Family::Write, record, FORMAT_WITH_SPANS)?;
         let kind = match reader.u8()? {
             1 => WriteKind::Put,
             2 => WriteKind::Delete,
@@ -128,6 +136,7 @@ impl<'a> WriteRecord<'a> {
         let writes_digest = if has(HAS_WRITES_DIGEST) { reader.u64()? } else { 0 };
         let expiry = has(HAS_EXPIRY).then(|| reader.u64()).transpose()?.map(Timestamp);
         let encryption_key_id = has(HAS_KEY_ID).then(|| reader.u32()).transpose()?;
+        let intent_spans = if record[0] == FORMAT_WITH_SPANS { reader.bytes()? } else { &[] };
         let short_value = has(HAS_SHORT_VALUE).then(|| reader.rest());
         reader.end()?;
         let unresolved = has(UNRESOLVED);
@@ -139,8 +148,21 @@ impl<'a> WriteRecord<'a> {
             expiry,
             encryption_key_id,
             unresolved,
+            intent_spans,
             short_value,
         })
+    }
+
+    /// Decodes `intent_spans`.
+    ///
+    /// # Errors
+    /// `Damaged`.
+    pub fn decode_spans(&self) -> Result<Vec<Span>> {
+        let (mut reader, mut spans) = (Reader::new(Family::Write, self.intent_spans), Vec::new());
+        while reader.remaining() > 0 {
+            spans.push(Span { start: reader.bytes()?.to_vec(), end: reader.bytes()?.to_vec() });
+        }
+        Ok(spans)
     }
 
     /// True if reads at `read_ts` do not see the value because its time to live is over. A read of the latest version
@@ -172,6 +194,17 @@ impl<'a> WriteRecord<'a> {
     }
 }
 
+/// Encodes the `intent_spans` of a write record.
+#[must_use]
+pub fn encode_spans(spans: &[Span]) -> Vec<u8> {
+    let mut encoded = Vec::new();
+    for span in spans {
+        put_bytes(&mut encoded, &span.start);
+        put_bytes(&mut encoded, &span.end);
+    }
+    encoded
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -185,8 +218,10 @@ mod tests {
                 WriteKind::Expire,
             ]),
             start_ts: u64, request_id: u128, writes_digest: u64, expiry: Option<u64>, encryption_key_id: Option<u32>,
-            short: Option<Vec<u8>>, unresolved: bool,
+            short: Option<Vec<u8>>, unresolved: bool, bounds: Vec<(Vec<u8>, Vec<u8>)>,
         ) {
+            let spans: Vec<_> = bounds.into_iter().map(|(start, end)| Span { start, end }).collect();
+            let intent_spans = &encode_spans(&spans);
             let record = WriteRecord {
                 kind,
                 start_ts: Timestamp(start_ts),
@@ -195,10 +230,12 @@ mod tests {
                 expiry: expiry.map(Timestamp),
                 encryption_key_id,
                 unresolved,
+                intent_spans,
                 short_value: short.as_deref(),
             };
             let bytes = record.encode();
             prop_assert_eq!(WriteRecord::decode(&bytes), Ok(record));
+            prop_assert_eq!(record.decode_spans(), Ok(spans));
         }
 
         #[test]
@@ -213,7 +250,7 @@ mod tests {
     #[test]
     fn newer_formats_and_damaged_records_are_refused() {
         let refused = |bytes: &[u8]| WriteRecord::decode(bytes).expect_err("refused");
-        assert_eq!(refused(&[2]), MvccError::NewerFormat { family: Family::Write, found: 2 });
+        assert_eq!(refused(&[3]), MvccError::NewerFormat { family: Family::Write, found: 3 });
         assert!(refused(&[1, 9, 0, 0, 0, 0, 0, 0, 0, 0, 1]).is_corruption());
         assert!(refused(&[1, 1, 0x80, 0, 0, 0, 0, 0, 0, 0, 1]).is_corruption());
         assert!(refused(&[1, 1, 0, 0, 0]).is_corruption());

@@ -7,12 +7,12 @@ use super::key_status::{KeyHistory, KeyOutcome, load_key_history};
 use super::{ActionError, Result, Transaction};
 use crate::key::{encode_key, versioned_key};
 use crate::read::expiry_at;
-use crate::record::{LockKind, LockRecord, WriteKind, WriteRecord, encode_value};
+use crate::record::{LockKind, LockRecord, WriteKind, WriteRecord, encode_spans, encode_value};
 use crate::write::{SHORT_VALUE_BYTES_MAX, expiry};
 use crate::{Mutation, TombstoneSet};
 use bytes::Bytes;
 use rangedb_engine::{Family, Snapshot};
-use rangedb_types::{RequestId, Timestamp, TransactionId};
+use rangedb_types::{RequestId, Span, Timestamp, TransactionId};
 
 /// What a transaction does to a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -249,7 +249,7 @@ impl PreparedWrite {
         match (self.content, self.own) {
             (Content::Existing, own) => {
                 let own = own.expect("existing content has an intent");
-                commit_intent(&self.key, &own, commit_ts, false)
+                commit_intent(&self.key, &own, commit_ts, None)
             }
             (Content::New(write_op), own) => {
                 let mut mutations =
@@ -320,18 +320,20 @@ pub(super) const fn has_long_value(lock: &LockRecord) -> bool {
 
 /// Replaces an intent by its write record. An intent that only checks the key becomes a commit-only record, so that a
 /// repeated call does not take the transaction for one that never reached the key. `unresolved`: other keys of the
-/// transaction may still have intents.
+/// transaction may still have intents, in these spans; anywhere if there are none.
 #[must_use]
 pub fn commit_intent(
     key: &[u8],
     lock: &LockRecord,
     commit_ts: Timestamp,
-    unresolved: bool,
+    unresolved: Option<&[Span]>,
 ) -> Vec<Mutation> {
     let mut mutations = vec![Mutation::remove(Family::Lock, encode_key(key))];
     let record = commit_record(lock.kind, lock.id(), lock.short_value.as_deref());
     let expiry = expiry(commit_ts, lock.ttl_ms);
-    mutations.push(put_record(key, &WriteRecord { unresolved, expiry, ..record }, commit_ts));
+    let intent_spans = &encode_spans(unresolved.unwrap_or_default());
+    let record = WriteRecord { unresolved: unresolved.is_some(), intent_spans, expiry, ..record };
+    mutations.push(put_record(key, &record, commit_ts));
     mutations
 }
 
@@ -361,6 +363,7 @@ pub(super) fn write_record(
         expiry: None,
         encryption_key_id: None,
         unresolved: false,
+        intent_spans: &[],
         short_value,
     }
 }

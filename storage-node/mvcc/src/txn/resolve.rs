@@ -11,7 +11,7 @@ use rangedb_engine::{Family, Snapshot};
 use rangedb_types::{Span, Timestamp, TransactionId};
 
 /// Commits a transaction on one key. `unresolved`: the key is the primary, and intents on other keys are resolved
-/// later; [`mark_resolved`] must follow.
+/// later, in these spans or, if there are none, anywhere; [`mark_resolved`] must follow.
 ///
 /// # Errors
 /// `Committed` if the key was committed before, which callers treat as success; `CommitTooEarly`; `Aborted` if the
@@ -21,7 +21,7 @@ pub fn commit(
     id: TransactionId,
     key: &[u8],
     commit_ts: Timestamp,
-    unresolved: bool,
+    unresolved: Option<&[Span]>,
 ) -> Result<Vec<Mutation>> {
     let aborted = || ActionError::Aborted { key: key.to_vec() };
     match key_status(snapshot, key, id)? {
@@ -110,7 +110,7 @@ pub fn resolve_keys(
 
 fn resolve_intent(key: &[u8], lock: &LockRecord, commit_ts: Option<Timestamp>) -> Vec<Mutation> {
     match commit_ts {
-        Some(commit_ts) if !lock.pessimistic => commit_intent(key, lock, commit_ts, false),
+        Some(commit_ts) if !lock.pessimistic => commit_intent(key, lock, commit_ts, None),
         // A late call acquired the key after the transaction had ended: the commit does not include it.
         Some(_) => remove_intent(key, lock),
         None => roll_back_intent(key, lock),
@@ -204,7 +204,7 @@ pub fn mark_resolved(
     if !record.id().matches(id) || !record.unresolved {
         return Ok(Vec::new());
     }
-    let record = WriteRecord { unresolved: false, ..record };
+    let record = WriteRecord { unresolved: false, intent_spans: &[], ..record };
     Ok(vec![Mutation::put(Family::Write, key, record.encode())])
 }
 

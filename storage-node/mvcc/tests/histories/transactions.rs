@@ -96,8 +96,9 @@ fn run_silent(history: &History, command: &str, words: &Words<'_>) -> Result<Str
     let mutations = match command {
         "commit" => {
             let (at, unresolved) = (commit_ts(words), words.has("unresolved"));
-            let each =
-                keys.iter().map(|key| commit(snapshot, txn.id, key.as_bytes(), at, unresolved));
+            let each = keys.iter().map(|key| {
+                commit(snapshot, txn.id, key.as_bytes(), at, unresolved.then_some(&[][..]))
+            });
             each.collect::<Result<Vec<_>, _>>()?.concat()
         }
         "abort" => {

@@ -84,7 +84,7 @@ mod tests {
     fn primary(number: usize) -> UnresolvedPrimary {
         let key = format!("{number:06}").into_bytes();
         let id = TransactionId::new(Timestamp(1));
-        UnresolvedPrimary { key, id, version: Timestamp(2) }
+        UnresolvedPrimary { key, id, version: Timestamp(2), spans: Vec::new() }
     }
 
     #[test]

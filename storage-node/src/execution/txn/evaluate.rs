@@ -213,7 +213,7 @@ impl TransactionStep {
             Self::Commit { id, commit_ts, keys, unresolved } => {
                 let mut mutations = Vec::new();
                 for (at, key) in keys.iter().enumerate() {
-                    let unresolved = *unresolved && at == 0;
+                    let unresolved = unresolved.as_deref().filter(|_| at == 0);
                     mutations.extend(commit(snapshot, *id, key, *commit_ts, unresolved)?);
                 }
                 ready(mutations, *commit_ts, StepResult::Committed(*commit_ts))
@@ -271,8 +271,7 @@ impl TransactionStep {
                 if writes.iter().all(|write| write.key() != transaction.primary) {
                     // The transaction is already decided. `commit` returns its outcome as an error, or the transaction
                     // was aborted.
-                    let _ended =
-                        commit(snapshot, transaction.id, &transaction.primary, now, false)?;
+                    let _ended = commit(snapshot, transaction.id, &transaction.primary, now, None)?;
                     return Err(RequestError::Aborted);
                 }
                 check_not_prewritten(&writes)?;

@@ -17,7 +17,7 @@ use crate::execution::target::Target;
 use crate::execution::timestamps::TimestampSource;
 use bytes::Bytes;
 use rangedb_mvcc::txn::{PrimaryStatusQuery, load_intent};
-use rangedb_types::Timestamp;
+use rangedb_types::{FeatureLevel, Timestamp};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
@@ -91,9 +91,14 @@ impl TransactionExecutor {
     pub async fn execute(
         &self,
         target: Target,
-        step: TransactionStep,
+        mut step: TransactionStep,
         deadline: Instant,
     ) -> Result<StepResult, RequestError> {
+        if let TransactionStep::Commit { unresolved: Some(spans), .. } = &mut step
+            && !target.is_level_active(FeatureLevel::SECOND)
+        {
+            spans.clear();
+        }
         if let TransactionStep::Acquire { .. } = step {
             return self.acquire(target, step, deadline).await;
         }

@@ -17,7 +17,7 @@ use rangedb_mvcc::record::WriteRecord;
 use rangedb_mvcc::txn::{
     CheckedReads, Transaction, WriteOp, commit_intent, intents_below, prepare_blind_write,
 };
-use rangedb_types::{Timestamp, TransactionId};
+use rangedb_types::{Span, Timestamp, TransactionId};
 use tokio::time::Instant;
 
 /// A range with more intents is not loaded.
@@ -52,12 +52,13 @@ impl TransactionStep {
                 is_first.then(|| blind_writes(writes))
             }
             Self::Commit { id, commit_ts, keys, unresolved } => {
-                let mutations = commit_intents(target, *id, keys, *commit_ts, *unresolved)?;
+                let mutations =
+                    commit_intents(target, *id, keys, *commit_ts, unresolved.as_deref())?;
                 let result = StepResult::Committed(*commit_ts);
                 Some(Evaluation::Ready { mutations, version: *commit_ts, result })
             }
             Self::ResolveKeys { id, keys, commit_ts: Some(commit_ts) } => {
-                let mutations = commit_intents(target, *id, keys, *commit_ts, false)?;
+                let mutations = commit_intents(target, *id, keys, *commit_ts, None)?;
                 Some(Evaluation::Ready { mutations, version: *commit_ts, result: StepResult::Done })
             }
             _ => None,
@@ -82,7 +83,7 @@ fn commit_intents(
     id: TransactionId,
     keys: &[Bytes],
     commit_ts: Timestamp,
-    unresolved: bool,
+    unresolved: Option<&[Span]>,
 ) -> Option<Vec<Mutation>> {
     let intents = target.state().intents.get_all(target.leadership, keys)?;
     let mut mutations = Vec::with_capacity(2 * keys.len());
@@ -90,7 +91,7 @@ fn commit_intents(
         if !lock.id().matches(id) || lock.pessimistic || commit_ts < lock.min_commit_ts {
             return None;
         }
-        mutations.extend(commit_intent(key, lock, commit_ts, unresolved && at == 0));
+        mutations.extend(commit_intent(key, lock, commit_ts, unresolved.filter(|_| at == 0)));
     }
     Some(mutations)
 }

@@ -55,8 +55,9 @@ pub enum TransactionStep {
         id: TransactionId,
         commit_ts: Timestamp,
         keys: Vec<Bytes>,
-        /// The first key is the primary: keys of other ranges are resolved after it, and `MarkResolved` follows.
-        unresolved: bool,
+        /// The first key is the primary: keys of other ranges are resolved after it, and `MarkResolved` follows. They lie
+        /// in these spans; anywhere if there are none.
+        unresolved: Option<Vec<Span>>,
     },
     MarkResolved {
         id: TransactionId,

@@ -106,7 +106,7 @@ async fn a_transaction_goes_from_intents_to_versions() {
         id: TransactionId::new(id),
         commit_ts,
         keys: vec![bytes("c")],
-        unresolved: false,
+        unresolved: None,
     };
     assert_eq!(node.execute(commit.clone()).await.unwrap(), StepResult::Committed(commit_ts));
     let again = node.execute(commit).await;
@@ -199,7 +199,7 @@ async fn a_pushed_transaction_commits_above_the_read() {
         id: TransactionId::new(id),
         commit_ts: read,
         keys: vec![bytes("c")],
-        unresolved: false,
+        unresolved: None,
     };
     assert_eq!(
         node.execute(early).await,
@@ -262,7 +262,7 @@ async fn a_replaced_leader_answers_no_transaction_step_from_its_old_state() {
         },
         TransactionStep::Resolve { id, span, commit_ts: Some(commit_ts) },
         TransactionStep::ResolveKeys { id, keys: keys.clone(), commit_ts: Some(commit_ts) },
-        TransactionStep::Commit { id, commit_ts, keys: keys.clone(), unresolved: false },
+        TransactionStep::Commit { id, commit_ts, keys: keys.clone(), unresolved: None },
         TransactionStep::CheckSecondaries { id, keys, rollback_if_absent: false, push_above: None },
         TransactionStep::CheckStatus { query, without_intent: false },
         TransactionStep::MarkResolved { id, commit_ts, primary: bytes("x") },
