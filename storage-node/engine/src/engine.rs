@@ -172,6 +172,11 @@ pub trait Snapshot: Send + Sync {
     /// `Corruption` or `Io`.
     fn iterator(&self, family: Family, lower: &[u8], upper: &[u8]) -> Result<Box<dyn Iter + '_>>;
 
+    /// Ascending keys that include all those of `[lower, upper)` in the lock family, if the version cache knows them.
+    fn lock_candidates(&self, _lower: &[u8], _upper: &[u8]) -> Option<Vec<Vec<u8>>> {
+        None
+    }
+
     /// [`Snapshot::iterator`] of the write family that may use the version cache. For callers that move by
     /// [`Iter::next_prefix`].
     ///

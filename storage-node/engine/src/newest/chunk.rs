@@ -2,13 +2,12 @@
 
 use crate::{BatchOp, Family, Result, Snapshot, VERSION_BYTES, VersionEntry, without_version};
 use bytes::Bytes;
-use std::collections::BTreeSet;
 
-/// The keys of each family that one load reads.
+/// The keys that one load reads.
 pub(super) const LOADED_KEYS_MAX: usize = if cfg!(test) { 4 } else { 128 };
-/// A chunk with more records is split, and one with more locks is dropped.
+/// A chunk with more records is split.
 const KEYS_MAX: usize = 2 * LOADED_KEYS_MAX;
-/// The estimated memory of a record or a lock besides its bytes, and of a chunk besides its contents.
+/// The estimated memory of a record besides its bytes, and of a chunk besides its contents.
 const ENTRY_OVERHEAD_BYTES: usize = 128;
 const CHUNK_OVERHEAD_BYTES: usize = 256;
 
@@ -48,15 +47,14 @@ pub(super) struct Chunk {
     pub(super) end: Vec<u8>,
     /// The first record of every prefix, in key order.
     pub(super) records: Vec<Record>,
-    locks: BTreeSet<Vec<u8>>,
-    /// The memory of records and locks.
+    /// The memory of the records.
     content_bytes: usize,
 }
 
 impl Chunk {
     /// Reads the first keys of `[start, end)`.
     pub(super) fn load(snapshot: &dyn Snapshot, start: &[u8], mut end: Vec<u8>) -> Result<Self> {
-        let (mut records, mut locks) = (Vec::new(), BTreeSet::new());
+        let mut records = Vec::new();
         let mut iter = snapshot.iterator(Family::Write, start, &end)?;
         let mut valid = iter.seek_to_first()?;
         while valid && records.len() < LOADED_KEYS_MAX {
@@ -66,23 +64,12 @@ impl Chunk {
         if valid {
             end = without_version(iter.key()).to_vec();
         }
-        let mut iter = snapshot.iterator(Family::Lock, start, &end)?;
-        let mut valid = iter.seek_to_first()?;
-        while valid && locks.len() < LOADED_KEYS_MAX {
-            locks.insert(iter.key().to_vec());
-            valid = iter.next()?;
-        }
-        if valid {
-            end = iter.key().to_vec();
-            records.retain(|record| record.key() < end.as_slice());
-        }
-        Ok(Self::new(end, records, locks))
+        Ok(Self::new(end, records))
     }
 
-    fn new(end: Vec<u8>, records: Vec<Record>, locks: BTreeSet<Vec<u8>>) -> Self {
-        let sizes = records.iter().map(Record::size).chain(locks.iter().map(|key| lock_size(key)));
-        let content_bytes = sizes.sum();
-        Self { end, records, locks, content_bytes }
+    fn new(end: Vec<u8>, records: Vec<Record>) -> Self {
+        let content_bytes = records.iter().map(Record::size).sum();
+        Self { end, records, content_bytes }
     }
 
     /// The estimated memory. The start counts as much as the end.
@@ -93,10 +80,6 @@ impl Chunk {
     /// The index of the first record at or after `key`.
     pub(super) fn position(&self, key: &[u8]) -> usize {
         self.records.partition_point(|record| record.key() < key)
-    }
-
-    pub(super) fn has_lock(&self, key: &[u8]) -> bool {
-        self.locks.contains(key)
     }
 
     pub(super) fn newest(&self, prefix: &[u8]) -> Option<VersionEntry> {
@@ -112,24 +95,16 @@ impl Chunk {
     /// Applies a change, which the chunk may contain already. False if the chunk must be dropped.
     pub(super) fn apply(&mut self, op: BatchOp<'_>) -> bool {
         match op {
-            BatchOp::Put { family: Family::Write, key, value } => self.put(key, value),
+            BatchOp::Put { key, value, .. } => {
+                self.put(key, value);
+                true
+            }
             // The record that takes the place of the first one is not known here.
-            BatchOp::Delete { family: Family::Write, key } => {
-                return self.records.get(self.position(key)).is_none_or(|it| it.key() != key);
-            }
-            BatchOp::Put { key, .. } => {
-                if self.locks.insert(key.to_vec()) {
-                    self.content_bytes += lock_size(key);
-                }
-            }
             BatchOp::Delete { key, .. } => {
-                if self.locks.remove(key) {
-                    self.content_bytes -= lock_size(key);
-                }
+                self.records.get(self.position(key)).is_none_or(|it| it.key() != key)
             }
-            BatchOp::DeleteSpan { .. } => return false,
+            BatchOp::DeleteSpan { .. } => false,
         }
-        self.locks.len() <= KEYS_MAX
     }
 
     fn put(&mut self, key: &[u8], value: &[u8]) {
@@ -156,12 +131,8 @@ impl Chunk {
         let records = self.records.split_off(self.records.len() / 2);
         self.records.shrink_to_fit();
         let end = std::mem::replace(&mut self.end, records[0].prefix().to_vec());
-        let upper = Self::new(end, records, self.locks.split_off(&self.end));
+        let upper = Self::new(end, records);
         self.content_bytes -= upper.content_bytes;
         Some(upper)
     }
-}
-
-const fn lock_size(key: &[u8]) -> usize {
-    key.len() + ENTRY_OVERHEAD_BYTES
 }

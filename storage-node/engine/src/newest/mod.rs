@@ -1,5 +1,5 @@
-//! The version cache: for some spans of keys, the newest record of every key of the write family, and which keys have
-//! an entry in the lock family. Reads of these spans do not pay for old versions.
+//! The version cache: for some spans of keys, the newest record of every key of the write family; and the keys of the
+//! lock family. Reads then pay neither for old versions nor for removed locks.
 //!
 //! Owns: the cached spans, their memory, and which snapshots may use them. Must not know: what a record means. It needs
 //! keys whose prefixes (the part before the version) do not begin with one another, and concurrent writes must not
@@ -18,6 +18,7 @@
 
 mod chunk;
 mod iter;
+mod locks;
 mod spans;
 #[cfg(test)]
 mod tests;
@@ -73,7 +74,7 @@ impl VersionCache {
         batch: &WriteBatch,
         write: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
-        if cached_ops(batch).next().is_none() {
+        if ops_of(batch, Family::Write).chain(ops_of(batch, Family::Lock)).next().is_none() {
             return write();
         }
         let number = self.write().begin_change(batch);
@@ -87,19 +88,39 @@ impl VersionCache {
     /// Runs `change`, which changes keys of `[start, end)` in any way.
     pub(crate) fn track_span(
         &self,
+        family: Family,
         (start, end): (&[u8], &[u8]),
         change: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
         let mut batch = WriteBatch::new();
-        batch.delete_span(Family::Write, start, end);
+        batch.delete_span(family, start, end);
         self.track(&batch, change)
     }
 
     /// See [`crate::Engine::cached_version`].
     pub(crate) fn newest_now(&self, prefix: &[u8]) -> Option<Option<VersionEntry>> {
         let spans = self.spans.try_read().ok()?;
-        let chunk = spans.usable(prefix, self.settled())?;
-        (!chunk.has_lock(prefix)).then(|| chunk.newest(prefix))
+        let settled = self.settled();
+        let chunk = spans.usable(prefix, settled)?;
+        spans.locks.lacks(prefix, settled).then(|| chunk.newest(prefix))
+    }
+
+    /// Loads the keys of the lock family if that is due after a read of so many keys.
+    pub(crate) fn load_locks(
+        &self,
+        keys: usize,
+        snapshot: impl FnOnce() -> Arc<dyn Snapshot>,
+    ) -> Result<()> {
+        if !self.read().locks.is_load_due(keys) {
+            return Ok(());
+        }
+        let Some(bytes_max) = self.write().locks.begin_load() else { return Ok(()) };
+        let (stored, result) = match locks::read_keys(&*snapshot(), bytes_max) {
+            Ok(stored) => (stored, Ok(())),
+            Err(error) => (None, Err(error)),
+        };
+        self.write().end_lock_load(stored);
+        result
     }
 
     /// See [`crate::Engine::cache_versions`].
@@ -143,7 +164,12 @@ impl CacheView<'_> {
     /// True if the lock family is known to lack these keys.
     pub(crate) fn has_no_locks(self, keys: &[&[u8]]) -> bool {
         let spans = self.cache.read();
-        keys.iter().all(|key| spans.usable(key, self.settled).is_some_and(|it| !it.has_lock(key)))
+        keys.iter().all(|key| spans.locks.lacks(key, self.settled))
+    }
+
+    /// See [`Snapshot::lock_candidates`].
+    pub(crate) fn lock_candidates(self, lower: &[u8], upper: &[u8]) -> Option<Vec<Vec<u8>>> {
+        self.cache.read().locks.between(lower, upper, self.settled)
     }
 
     /// [`Snapshot::first_version`] of the write family; `None` if the cache does not know it.
@@ -161,12 +187,11 @@ impl CacheView<'_> {
     }
 }
 
-/// The changes of a batch that concern the cache.
-fn cached_ops(batch: &WriteBatch) -> impl Iterator<Item = BatchOp<'_>> {
-    batch.iter().filter(|op| {
+fn ops_of(batch: &WriteBatch, wanted: Family) -> impl Iterator<Item = BatchOp<'_>> {
+    batch.iter().filter(move |op| {
         let (BatchOp::Put { family, .. }
         | BatchOp::Delete { family, .. }
         | BatchOp::DeleteSpan { family, .. }) = op;
-        matches!(family, Family::Write | Family::Lock)
+        *family == wanted
     })
 }

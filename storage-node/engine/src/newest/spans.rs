@@ -1,8 +1,9 @@
 //! The chunks of the cache by their spans: applies changes to them, adds loaded ones, and evicts.
 
-use super::cached_ops;
 use super::chunk::Chunk;
-use crate::{BatchOp, WriteBatch};
+use super::locks::LockKeys;
+use super::ops_of;
+use crate::{BatchOp, Family, WriteBatch};
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
@@ -76,6 +77,7 @@ pub(super) struct Spans {
     /// Eviction continues behind this key.
     hand: Vec<u8>,
     load: Option<Load>,
+    pub(super) locks: LockKeys,
     /// The number of the last change that has begun, and those of the changes that have not ended, in ascending order.
     begun: u64,
     running: Vec<u64>,
@@ -83,11 +85,16 @@ pub(super) struct Spans {
 
 impl Spans {
     pub(super) fn new(bytes_max: usize) -> Self {
-        Self { bytes_max, ..Self::default() }
+        let locks = LockKeys::new(bytes_max / 4);
+        Self { bytes_max: bytes_max - bytes_max / 4, locks, ..Self::default() }
     }
 
     pub(super) const fn bytes(&self) -> usize {
-        self.bytes
+        self.bytes + self.locks.bytes()
+    }
+
+    pub(super) fn end_lock_load(&mut self, stored: Option<Vec<Vec<u8>>>) {
+        self.locks.end_load(stored, self.begun);
     }
 
     pub(super) const fn is_nearly_full(&self) -> bool {
@@ -126,10 +133,11 @@ impl Spans {
     pub(super) fn begin_change(&mut self, batch: &WriteBatch) -> u64 {
         self.begun += 1;
         self.running.push(self.begun);
+        ops_of(batch, Family::Lock).for_each(|op| self.locks.announce(op));
         if self.slots.is_empty() {
             return self.begun;
         }
-        for op in cached_ops(batch) {
+        for op in ops_of(batch, Family::Write) {
             match op {
                 BatchOp::Put { key, .. } | BatchOp::Delete { key, .. } => {
                     if let Some((_, slot)) = slot_mut(&mut self.slots, key) {
@@ -145,8 +153,9 @@ impl Spans {
     /// Updates the chunks, or drops them if the outcome of the batch is unknown. Returns the number up to which all
     /// changes have ended.
     pub(super) fn end_change(&mut self, number: u64, batch: &WriteBatch, is_applied: bool) -> u64 {
+        ops_of(batch, Family::Lock).for_each(|op| self.locks.apply(op, number, is_applied));
         if !self.slots.is_empty() || self.load.is_some() {
-            for op in cached_ops(batch) {
+            for op in ops_of(batch, Family::Write) {
                 if let Some(load) = &mut self.load {
                     load.record(op, is_applied);
                 }

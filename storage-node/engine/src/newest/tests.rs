@@ -101,6 +101,14 @@ fn compare(snapshot: &dyn Snapshot, random: &mut Random) {
 
     let first = random.below(KEYS);
     let (lower, upper) = (prefix(first), prefix(first + 1 + random.below(KEYS)));
+    if let Some(candidates) = snapshot.lock_candidates(&lower, &upper) {
+        let mut locks = snapshot.iterator(Family::Lock, &lower, &upper).unwrap();
+        let mut valid = locks.seek_to_first().unwrap();
+        while valid {
+            assert!(candidates.iter().any(|key| key == locks.key()));
+            valid = locks.next().unwrap();
+        }
+    }
     let mut cached = snapshot.version_iterator(&lower, &upper).unwrap();
     let mut plain = snapshot.iterator(Family::Write, &lower, &upper).unwrap();
     assert_eq!(cached.seek_to_first().unwrap(), plain.seek_to_first().unwrap());
@@ -122,7 +130,7 @@ fn compare(snapshot: &dyn Snapshot, random: &mut Random) {
 fn cached_reads_equal_plain_ones_under_all_changes() {
     let mut random = Random::seeded();
     // The smaller cache holds a part of the keys.
-    for block_cache_bytes in [24 << 10, 8 << 20] {
+    for block_cache_bytes in [56 << 10, 8 << 20] {
         let (folder, engine) = open(block_cache_bytes);
         let (mut old, mut hits) = (engine.snapshot(), 0);
         for round in 0..1000 {
@@ -175,6 +183,7 @@ fn cached_reads_equal_plain_ones_beside_concurrent_writes_and_loads() {
 #[test]
 fn a_write_during_a_load_reaches_the_chunk() {
     let (cache, (_folder, engine)) = (VersionCache::new(1 << 20), open(8 << 20));
+    cache.load_locks(1, || engine.snapshot()).unwrap();
     let snapshot = || {
         let (before, batch) = (engine.snapshot(), put(1, 7));
         cache.track(&batch, || engine.write(&batch, Durability::Buffered)).unwrap();
@@ -185,8 +194,30 @@ fn a_write_during_a_load_reaches_the_chunk() {
 }
 
 #[test]
+fn locks_that_change_during_a_load_are_known() {
+    let (cache, (_folder, engine)) = (VersionCache::new(1 << 20), open(8 << 20));
+    let replace = |old: u8, new: u8| {
+        let mut batch = WriteBatch::new();
+        batch.delete(Family::Lock, &prefix(old));
+        batch.put(Family::Lock, &prefix(new), b"lock");
+        cache.track(&batch, || engine.write(&batch, Durability::Buffered)).unwrap();
+    };
+    replace(0, 1);
+    replace(0, 2);
+    let snapshot = || {
+        let before = engine.snapshot();
+        replace(2, 3);
+        before
+    };
+    cache.load_locks(1, snapshot).unwrap();
+    let view = CacheView { cache: &cache, settled: cache.settled() };
+    assert_eq!(view.lock_candidates(b"k", END), Some(vec![prefix(1), prefix(3)]));
+}
+
+#[test]
 fn a_chunk_is_not_used_while_it_is_written() {
     let (cache, (_folder, engine)) = (VersionCache::new(1 << 20), open(8 << 20));
+    cache.load_locks(1, || engine.snapshot()).unwrap();
     // The first write begins before the chunk exists.
     for version in [1, 2] {
         let batch = put(1, version);

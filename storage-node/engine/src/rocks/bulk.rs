@@ -126,7 +126,7 @@ impl BulkLoader for RocksBulkLoader {
             };
             let FamilyLoad { first_key, last_key, .. } = &self.families[family.index()];
             let end = [last_key.as_slice(), &[0]].concat();
-            self.database.versions().track_span((first_key, &end), ingest)?;
+            self.database.versions().track_span(family, (first_key, &end), ingest)?;
         }
         Ok(())
     }

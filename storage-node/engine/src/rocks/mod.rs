@@ -253,6 +253,7 @@ impl Engine for RocksEngine {
     }
 
     fn cache_versions(&self, start: &[u8], end: &[u8], keys: usize) -> Result<()> {
+        self.database.versions().load_locks(keys, || self.snapshot())?;
         self.database.versions().record_read((start, end), keys, || self.snapshot())
     }
 
@@ -321,7 +322,7 @@ impl Engine for RocksEngine {
                     .map_err(self.database.errors())
             };
             let versions = self.database.versions();
-            versions.track_span((start, end), || self.retry_while_disk_full(drop_files))?;
+            versions.track_span(family, (start, end), || self.retry_while_disk_full(drop_files))?;
         }
         let mut batch = WriteBatch::new();
         batch.delete_span(family, start, end);

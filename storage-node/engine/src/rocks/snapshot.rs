@@ -116,6 +116,10 @@ impl Snapshot for RocksSnapshot {
         Ok(Box::new(RocksIter { database, iter, valid: false, prefix: Vec::new(), early_seeks: 0 }))
     }
 
+    fn lock_candidates(&self, lower: &[u8], upper: &[u8]) -> Option<Vec<Vec<u8>>> {
+        self.cache().lock_candidates(lower, upper)
+    }
+
     fn version_iterator(&self, lower: &[u8], upper: &[u8]) -> Result<Box<dyn Iter + '_>> {
         Ok(Box::new(CachedIter::new(self.cache(), self, lower, upper)))
     }

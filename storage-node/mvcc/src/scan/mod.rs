@@ -154,6 +154,19 @@ fn first_blocking_lock(
     context: &ReadContext<'_>,
     reverse: bool,
 ) -> Result<Option<(Vec<u8>, LockRecord)>> {
+    if let Some(mut keys) = snapshot.lock_candidates(&bounds.lower, &bounds.upper) {
+        if reverse {
+            keys.reverse();
+        }
+        for key in keys {
+            let Some(record) = snapshot.get(Family::Lock, &key)? else { continue };
+            let lock = LockRecord::decode(&record)?;
+            if context.is_blocked_by(&lock) {
+                return Ok(Some((decode_key(Family::Lock, &key)?, lock)));
+            }
+        }
+        return Ok(None);
+    }
     let mut iter = snapshot.iterator(Family::Lock, &bounds.lower, &bounds.upper)?;
     let mut valid = if reverse { iter.seek_to_last()? } else { iter.seek_to_first()? };
     while valid {
