@@ -28,6 +28,8 @@ enum Step {
     Rollback(Vec<u8>),
     Split(Vec<u8>),
     Flush,
+    /// Loads the keys of a span into the version cache.
+    Cache(Span),
 }
 
 #[derive(Clone, Debug, Default)]
@@ -79,6 +81,7 @@ fn step() -> impl Strategy<Value = Step> {
         1 => key().prop_map(Step::Rollback),
         1 => key().prop_map(Step::Split),
         1 => Just(Step::Flush),
+        2 => span().prop_map(Step::Cache),
     ]
 }
 
@@ -161,6 +164,10 @@ fn apply(engine: &dyn Engine, model: &mut Model, number: u64, step: &Step) {
             write(engine, &cuts);
         }
         Step::Flush => engine.flush().expect("flush"),
+        Step::Cache(span) => {
+            let bounds = rangedb_mvcc::bounds(span);
+            engine.cache_versions(&bounds.lower, &bounds.upper, 100).expect("load");
+        }
     }
 }
 
@@ -240,6 +247,16 @@ fn check(snapshot: &dyn Snapshot, model: &Model, query: &Query) {
     }
 }
 
+fn check_cached(engine: &dyn Engine, model: &Model) {
+    let tombstones = TombstoneSet::load(&*engine.snapshot(), &Span::all()).expect("tombstones");
+    for key in model.versions.keys() {
+        if let Some(value) = rangedb_mvcc::get_cached(engine, &tombstones, key) {
+            let found = value.as_ref().map(|value| (value.version.0, &value.bytes[..]));
+            assert_eq!(found, model.get(key, u64::MAX));
+        }
+    }
+}
+
 /// Every request is found above every timestamp before its own, and with no other request id.
 fn check_requests(snapshot: &dyn Snapshot, steps: &[Step]) {
     let tombstones = TombstoneSet::load(snapshot, &Span::all()).expect("tombstones");
@@ -254,7 +271,7 @@ fn check_requests(snapshot: &dyn Snapshot, steps: &[Step]) {
                 };
                 Ok(find_delete_range(&tombstones, span, id, above).map(version))
             }
-            Step::Rollback(_) | Step::Split(_) | Step::Flush => Ok(None),
+            Step::Rollback(_) | Step::Split(_) | Step::Flush | Step::Cache(_) => Ok(None),
         };
         let expected =
             matches!(step, Step::Put(..) | Step::Delete(_) | Step::DeleteRange(_)).then_some(ts);
@@ -294,6 +311,7 @@ proptest! {
                 check(&**snapshot, model, query);
             }
         }
+        check_cached(&*engine, &model);
         check_requests(&*engine.snapshot(), &steps);
     }
 

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 impl Reader {
     /// Removes the gets that the cache answers, and returns their results.
-    pub(super) fn take_cached(&self, gets: &mut Vec<Get>) -> Vec<(u64, GetResult)> {
+    pub(crate) fn take_cached(&self, gets: &mut Vec<Get>) -> Vec<(u64, GetResult)> {
         let (mut answers, now) = (Vec::new(), Instant::now());
         gets.retain(|get| {
             let found = if now < get.deadline { self.get_cached(get) } else { None };

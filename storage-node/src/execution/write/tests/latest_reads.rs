@@ -105,3 +105,38 @@ async fn a_scan_of_several_pages_reads_at_the_present_time() {
     node.oracle.set_unavailable(true);
     assert_eq!(version(0).await, written);
 }
+
+#[tokio::test]
+async fn a_cached_get_passes_the_checks_of_other_reads() {
+    let node = Arc::new(TestNode::start());
+    node.put("a", "old").await;
+    // `None` if the get needs a read thread.
+    let at_once = |target: Target, bytes_max: usize| {
+        let (keys, deadline) = (vec!["a".into(), "b".into()], Instant::now() + SOON);
+        let get = Get { tag: 0, target, keys, independent: false, bytes_max, deadline };
+        let mut results = node.reader.take_cached(&mut vec![get]);
+        results.pop().map(|(_, result)| found(result))
+    };
+    assert_eq!(at_once(node.target(), usize::MAX), None, "nothing was read yet");
+    for _ in 0..8 {
+        assert_eq!(found(node.get_latest(&["a", "b"], SOON).await), [true, false]);
+    }
+    until("the keys are cached", || at_once(node.target(), usize::MAX).is_some()).await;
+    assert_eq!(at_once(node.target(), 2), None, "the value does not fit");
+
+    node.replica.hold_proposals();
+    let write = node.spawn_put("b");
+    until("the write is proposed", || node.replica.has_held_proposals()).await;
+    assert_eq!(at_once(node.target(), usize::MAX), None, "a write holds a latch");
+    node.replica.release_proposals();
+    write.await.unwrap();
+    until("the write has ended", || node.state().latches.is_empty()).await;
+    assert_eq!(at_once(node.target(), usize::MAX), Some(vec![true, true]));
+
+    node.replica.set_lease(false);
+    assert_eq!(at_once(node.target(), usize::MAX), None, "there is no lease");
+    node.replica.set_lease(true);
+    let before = node.target();
+    node.replica.change_bounds();
+    assert_eq!(at_once(before, usize::MAX), None, "the bounds have changed");
+}
