@@ -19,6 +19,18 @@ pub enum Condition {
     Absent,
 }
 
+impl Condition {
+    /// True if it holds for a key with this value.
+    #[must_use]
+    pub fn holds(self, current: Option<&Value>) -> bool {
+        match self {
+            Self::None => true,
+            Self::VersionIs(version) => current.is_some_and(|value| value.version == version),
+            Self::Absent => current.is_none(),
+        }
+    }
+}
+
 /// Why a conditional write is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConditionError {
@@ -44,18 +56,11 @@ pub fn check_condition(
     condition: Condition,
     now: Timestamp,
 ) -> Result<Option<Timestamp>, ConditionError> {
-    let holds = |current: &Option<Value>| match condition {
-        Condition::None => true,
-        Condition::VersionIs(version) => {
-            current.as_ref().is_some_and(|value| value.version == version)
-        }
-        Condition::Absent => current.is_none(),
-    };
     if condition == Condition::None {
         return Ok(None);
     }
     let current = current_value(snapshot, tombstones, key, now)?;
-    if !holds(&current) {
+    if !condition.holds(current.as_ref()) {
         return Err(ConditionError::Failed { current });
     }
     Ok(current.and_then(|current| current.expiry))

@@ -146,11 +146,17 @@ impl Target {
         }
     }
 
+    /// The present metadata of the range, if it is in memory.
+    #[must_use]
+    pub fn cached_metadata(&self) -> Option<Arc<RangeMetadata>> {
+        self.state().metadata.get(self.replica().metadata_generation())
+    }
+
     /// The metadata of the range, if it is known without the engine that no key of the scope has an intent. The caller
     /// holds the latch of the scope, and uses the result only for a proposal.
     #[must_use]
     pub fn metadata_without_intents(&self, scope: &Scope) -> Option<Arc<RangeMetadata>> {
-        let metadata = self.state().metadata.get(self.replica().metadata_generation())?;
+        let metadata = self.cached_metadata()?;
         let is_free = metadata.tombstones.intents().is_empty()
             && self.state().intents.is_free(self.leadership, scope);
         is_free.then_some(metadata)

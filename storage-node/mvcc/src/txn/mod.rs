@@ -22,7 +22,7 @@ pub use check_reads::{CheckedReads, check_reads};
 pub use delete_span::{SpanDeletion, prepare_deletion};
 pub use key_status::load_intent;
 pub use prewrite::{
-    PreparedWrite, WriteOp, commit_intent, prepare_blind_write, prepare_write, prewrite_lock,
+    PreparedWrite, WriteOp, commit_intent, prepare_checked_write, prepare_write, prewrite_lock,
 };
 pub use resolve::{
     IntentPage, commit, intents_below, mark_resolved, resolve, resolve_keys, roll_back,

@@ -105,10 +105,10 @@ pub fn prepare_write(
     Ok(PreparedWrite { key, content, own, snapshot_expiry })
 }
 
-/// [`prepare_write`] for a transaction without a snapshot. The caller knows that the key has no intent, and no record of
-/// the transaction.
+/// [`prepare_write`] for a caller that knows the result: the key has no intent and no record of the transaction, and
+/// neither a version nor an expiry above the transaction's snapshot, if there is one.
 #[must_use]
-pub const fn prepare_blind_write(key: Bytes, write_op: WriteOp) -> PreparedWrite {
+pub const fn prepare_checked_write(key: Bytes, write_op: WriteOp) -> PreparedWrite {
     PreparedWrite { key, content: Content::New(write_op), own: None, snapshot_expiry: None }
 }
 

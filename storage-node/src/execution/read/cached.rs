@@ -31,6 +31,17 @@ impl Reader {
         answers
     }
 
+    /// The latest value of a key whose latch the caller holds alone, if the cache shows that the key has no intent, and
+    /// that its newest record is this value, which does not expire. The result may only be used for a proposal.
+    #[must_use]
+    pub fn get_latched(&self, target: &Target, key: &[u8]) -> Option<Option<Value>> {
+        let generation = target.replica().metadata_generation();
+        let metadata = target.state().metadata.get(generation)?;
+        let value = rangedb_mvcc::get_cached(&*self.engine, &metadata.tombstones, key)?;
+        let expires = value.as_ref().is_some_and(|value| value.expiry.is_some());
+        (!expires && target.replica().metadata_generation() == generation).then_some(value)
+    }
+
     /// The latest values; `None` if a read thread is needed.
     fn get_cached(&self, get: &Get) -> Option<Vec<Option<Value>>> {
         let (target, replica) = (&get.target, get.target.replica());

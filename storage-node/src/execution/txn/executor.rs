@@ -261,12 +261,12 @@ impl TransactionExecutor {
         if step.is_blind_commit() {
             let latch = target.state().latches.enqueue(scope.clone(), Mode::Shared)?;
             let latch = await_latch(&mut target, latch, deadline).await?;
-            if let Some(evaluation) = step.evaluate_from_memory(&target, &scope) {
+            if let Some(evaluation) = step.evaluate_from_memory(&self.reader, &target, &scope) {
                 return self.propose_evaluated(target, step, evaluation, latch, deadline).await;
             }
         }
         let latch = acquire_latch(&mut target, &step, &scope, deadline).await?;
-        match step.evaluate_from_memory(&target, &scope) {
+        match step.evaluate_from_memory(&self.reader, &target, &scope) {
             Some(evaluation) => {
                 self.propose_evaluated(target, step, evaluation, latch, deadline).await
             }

@@ -1,8 +1,9 @@
 //! Evaluates the most frequent steps without reading the engine.
 //!
-//! Owns: when the leader's memory (`IntentTable`, `RecentTransactions`) is enough for a step, and keeping that memory
-//! up to date. Must not know: latches and timestamps, which the executor provides. Invariant: an evaluation from memory
-//! equals that on a snapshot, and leads to a proposal. Refusals and repetitions are left to the snapshot.
+//! Owns: when the leader's memory (`IntentTable`, `RecentTransactions`, the version cache) is enough for a step, and
+//! keeping the first two up to date. Must not know: latches and timestamps, which the executor provides. Invariant: an
+//! evaluation from memory equals that on a snapshot, and leads to a proposal. Refusals and repetitions are left to the
+//! snapshot.
 
 use super::evaluate::Evaluation;
 use super::step::{StepResult, TransactionStep};
@@ -15,13 +16,15 @@ use rangedb_engine::Family;
 use rangedb_mvcc::Mutation;
 use rangedb_mvcc::record::WriteRecord;
 use rangedb_mvcc::txn::{
-    CheckedReads, Transaction, WriteOp, commit_intent, intents_below, prepare_blind_write,
+    CheckedReads, Transaction, WriteOp, commit_intent, intents_below, prepare_checked_write,
 };
 use rangedb_types::{Span, Timestamp, TransactionId};
 use tokio::time::Instant;
 
 /// A range with more intents is not loaded.
 const LOADED_INTENTS_MAX: usize = 4096;
+/// More keys are not looked up in the version cache, because that would delay other tasks of the thread.
+const CACHED_KEYS_MAX: usize = 256;
 
 impl TransactionStep {
     /// True for a one-phase commit that depends on no value. Its evaluation from memory needs only a shared latch.
@@ -33,6 +36,7 @@ impl TransactionStep {
     /// Evaluates the step, whose latch over `scope` is held; `None` if that takes a snapshot.
     pub(super) fn evaluate_from_memory(
         &self,
+        reader: &Reader,
         target: &Target,
         scope: &Scope,
     ) -> Option<Evaluation> {
@@ -42,14 +46,22 @@ impl TransactionStep {
                 // Two attempts of one commit may share the latch. Only one of them adds the id.
                 let is_first = is_unobstructed(target, transaction, scope)
                     && recent.add(target.leadership, transaction.id.start_ts);
-                is_first.then(|| blind_writes(writes))
+                is_first.then(|| new_writes(writes))
             }
             Self::Prewrite { transaction, writes, commit_before: None, .. }
                 if transaction.snapshot_ts.is_zero() =>
             {
                 let is_first = is_unobstructed(target, transaction, scope)
                     && recent.is_new(target.leadership, transaction.id.start_ts);
-                is_first.then(|| blind_writes(writes))
+                is_first.then(|| new_writes(writes))
+            }
+            Self::OnePhaseCommit { transaction, writes, reads } if reads.is_empty() => {
+                are_unchanged(reader, target, transaction, writes, scope)
+                    .then(|| new_writes(writes))
+            }
+            Self::Prewrite { transaction, writes, commit_before: None, .. } => {
+                are_unchanged(reader, target, transaction, writes, scope)
+                    .then(|| new_writes(writes))
             }
             Self::Commit { id, commit_ts, keys, unresolved } => {
                 let mutations =
@@ -72,8 +84,26 @@ fn is_unobstructed(target: &Target, transaction: &Transaction, scope: &Scope) ->
     metadata.is_some_and(|it| transaction.id.start_ts > scope.safe_point(&it.safe_points))
 }
 
-fn blind_writes(writes: &[(Bytes, WriteOp)]) -> Evaluation {
-    let writes = writes.iter().cloned().map(|(key, write_op)| prepare_blind_write(key, write_op));
+/// True if the newest record of every key is a value from before the transaction, which began above their safe point.
+fn are_unchanged(
+    reader: &Reader,
+    target: &Target,
+    transaction: &Transaction,
+    writes: &[(Bytes, WriteOp)],
+    scope: &Scope,
+) -> bool {
+    let start_ts = transaction.id.start_ts;
+    let is_unchanged = |(key, _): &(Bytes, WriteOp)| {
+        reader.get_latched(target, key).flatten().is_some_and(|value| value.version < start_ts)
+    };
+    // The safe point is read last: it is raised before any record below it is removed.
+    writes.len() <= CACHED_KEYS_MAX
+        && writes.iter().all(is_unchanged)
+        && target.cached_metadata().is_some_and(|it| start_ts > scope.safe_point(&it.safe_points))
+}
+
+fn new_writes(writes: &[(Bytes, WriteOp)]) -> Evaluation {
+    let writes = writes.iter().cloned().map(|(key, write_op)| prepare_checked_write(key, write_op));
     Evaluation::Writes { writes: writes.collect(), reads: CheckedReads::default() }
 }
 

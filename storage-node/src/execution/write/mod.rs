@@ -1,7 +1,8 @@
 //! Writes on the leader: latch, check, fetch a timestamp, propose, answer.
 //!
 //! Owns: the order of these operations, request ids and fences. Must not know: the wire, Raft. A plain first attempt
-//! reads nothing from the engine. All plain first attempts of one message share a timestamp.
+//! reads nothing from the engine: it has no condition, or one that holds for the value in the version cache. All plain
+//! first attempts of one message share a timestamp.
 //!
 //! The operations of a write, and the reasons for their order:
 //!

@@ -3,7 +3,7 @@
 use super::request::{CommitStatusQuery, Write, WriteIdentity, WriteOperation};
 use super::{command, metrics};
 use crate::execution::error::RequestError;
-use crate::execution::latch::{Latch, Mode};
+use crate::execution::latch::Latch;
 use crate::execution::read::{RangeSnapshot, Reader};
 use crate::execution::state::{InFlightWrite, RangeMetadata, TimestampGateError};
 use crate::execution::target::Target;
@@ -47,13 +47,29 @@ impl Writer {
 
     /// True if the write, whose latch is held, needs nothing but a timestamp.
     pub(super) fn is_plain(&self, write: &Write) -> bool {
-        let Write { target, identity, .. } = write;
-        if write.mode() == Mode::Exclusive
-            || target.state().timestamp_gate.needs_lookup(target.leadership, identity.seen_version)
-        {
+        !matches!(write.operation, WriteOperation::DeleteRange { .. })
+            && self.passes_in_memory(write)
+    }
+
+    /// True if it is known without reading the engine that the write passes all preconditions.
+    fn passes_in_memory(&self, write: &Write) -> bool {
+        let Write { target, operation, identity, .. } = write;
+        let gate = &target.state().timestamp_gate;
+        if identity.retry || gate.needs_lookup(target.leadership, identity.seen_version) {
             return false;
         }
-        is_unobstructed(write)
+        let metadata = match operation {
+            _ if !operation.reads_value() => target.metadata_without_intents(&operation.scope()),
+            WriteOperation::Put { key, condition, .. }
+            | WriteOperation::Delete { key, condition } => {
+                let current = self.reader.get_latched(target, key);
+                current
+                    .filter(|it| condition.holds(it.as_ref()))
+                    .and_then(|_| target.cached_metadata())
+            }
+            _ => None,
+        };
+        metadata.is_some_and(|metadata| !is_fenced(&metadata, identity.request_id))
     }
 
     /// Fetches a timestamp that no other call gets. It is valid for any number of writes of different keys whose
@@ -117,7 +133,7 @@ impl Writer {
         let gate = &target.state().timestamp_gate;
         let lookup = identity.retry || gate.needs_lookup(target.leadership, identity.seen_version);
         let is_blind = !operation.reads_value();
-        if !lookup && is_blind && is_unobstructed(write) {
+        if self.passes_in_memory(write) {
             return Ok(WriteDecision::Propose);
         }
         self.reader.load_intents(target, *deadline).await;
@@ -304,12 +320,6 @@ async fn wait_for_latch(latch: &mut Latch, deadline: Instant) -> Result<(), Requ
 /// True if an attempt with this `seen_version` is refused at `now`.
 fn is_too_old(now: Timestamp, seen_version: Timestamp) -> bool {
     now.since(seen_version) > Duration::from_millis(REQUEST_ID_LIFETIME_MS)
-}
-
-/// True if it is known without the engine that neither an intent nor a fence stops the write.
-fn is_unobstructed(write: &Write) -> bool {
-    let metadata = write.target.metadata_without_intents(&write.operation.scope());
-    metadata.is_some_and(|metadata| !is_fenced(&metadata, write.identity.request_id))
 }
 
 fn is_fenced(metadata: &RangeMetadata, request_id: RequestId) -> bool {
