@@ -50,7 +50,6 @@ pub struct FakeReplica {
     has_lease: AtomicBool,
     read_index_succeeds: AtomicBool,
     metadata_generation: AtomicU64,
-    intent_generation: AtomicU64,
     largest_commit: AtomicU64,
     pub read_index_rounds: AtomicUsize,
     pub proposals: AtomicUsize,
@@ -84,7 +83,6 @@ impl FakeReplica {
             has_lease: AtomicBool::new(true),
             read_index_succeeds: AtomicBool::new(true),
             metadata_generation: AtomicU64::new(0),
-            intent_generation: AtomicU64::new(0),
             largest_commit: AtomicU64::new(0),
             read_index_rounds: AtomicUsize::new(0),
             proposals: AtomicUsize::new(0),
@@ -157,10 +155,9 @@ impl FakeReplica {
 
     fn apply(&self, write: &WriteCommand) {
         let mut batch = WriteBatch::new();
-        let (mut metadata, mut intents) = (false, false);
+        let mut metadata = false;
         for mutation in &write.mutations {
             let family = Family::from_number(mutation.family).expect("a family");
-            intents |= family == Family::Lock && mutation.value.is_some();
             metadata |= matches!(family, Family::Meta | Family::RangeTombstone);
             match &mutation.value {
                 Some(value) => batch.put(family, &mutation.key, value),
@@ -173,9 +170,6 @@ impl FakeReplica {
         let bump = || {
             if metadata {
                 self.metadata_generation.fetch_add(1, Ordering::SeqCst);
-            }
-            if intents {
-                self.intent_generation.fetch_add(1, Ordering::SeqCst);
             }
         };
         bump();
@@ -255,10 +249,6 @@ impl LocalReplica for FakeReplica {
 
     fn metadata_generation(&self) -> u64 {
         self.metadata_generation.load(Ordering::SeqCst)
-    }
-
-    fn intent_generation(&self) -> u64 {
-        self.intent_generation.load(Ordering::SeqCst)
     }
 }
 

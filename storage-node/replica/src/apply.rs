@@ -53,8 +53,6 @@ pub struct Applier {
     pub level: FeatureLevel,
     /// The estimated number of bytes that removals have freed since the replica was loaded.
     pub freed_bytes: u64,
-    /// The number of intents that were written since the replica was loaded.
-    pub intents_placed: u64,
 }
 
 /// The range is frozen until it is merged into its left neighbour.
@@ -161,8 +159,6 @@ impl Applier {
             for mutation in &write.mutations {
                 let family = Family::from_number(mutation.family).expect("checked above");
                 metadata_changed |= matches!(family, Family::Meta | Family::RangeTombstone);
-                let is_intent = family == Family::Lock && mutation.value.is_some();
-                self.intents_placed += u64::from(is_intent);
                 match &mutation.value {
                     Some(value) => batch.put(family, &mutation.key, value),
                     None => batch.delete(family, &mutation.key),

@@ -75,9 +75,6 @@ pub trait LocalReplica: Send + Sync {
         IndexCursor::default()
     }
 
-    /// Incremented before and after intents are placed: odd while they are applied.
-    fn intent_generation(&self) -> u64;
-
     /// The keys that some applied log entries have written; `None` if the log does not tell. Blocks on the log.
     fn written_keys(&self, _after: u64, _last: u64, _above: Timestamp) -> Option<WrittenKeys> {
         None
@@ -163,10 +160,6 @@ impl LocalReplica for ReplicaHandle {
 
     fn index_cursor(&self) -> IndexCursor {
         ReplicaHandle::index_cursor(self)
-    }
-
-    fn intent_generation(&self) -> u64 {
-        ReplicaHandle::intent_generation(self)
     }
 
     fn written_keys(&self, after: u64, last: u64, above: Timestamp) -> Option<WrittenKeys> {

@@ -81,7 +81,6 @@ pub struct ReplicaHandle {
     applied_index: AtomicU64,
     largest_commit: AtomicU64,
     metadata_generation: AtomicU64,
-    intent_generation: AtomicU64,
     pub(super) indexes: IndexVersions,
     size: RangeSize,
     frozen: RwLock<Option<Freeze>>,
@@ -130,7 +129,6 @@ impl ReplicaHandle {
             applied_index: AtomicU64::new(0),
             largest_commit: AtomicU64::new(0),
             metadata_generation: AtomicU64::new(0),
-            intent_generation: AtomicU64::new(0),
             indexes: IndexVersions::default(),
             size: RangeSize::default(),
             frozen: RwLock::new(None),
@@ -320,13 +318,6 @@ impl ReplicaHandle {
     #[must_use]
     pub const fn closed_timestamps(&self) -> &ClosedTimestampTracker {
         &self.closed_timestamps
-    }
-
-    /// A sequence lock over placed intents, as [`Self::metadata_generation`]. Intents that arrive with a snapshot, a
-    /// split or a merge change the metadata generation only.
-    #[must_use]
-    pub fn intent_generation(&self) -> u64 {
-        self.intent_generation.load(Ordering::SeqCst)
     }
 
     /// Estimate of the range's data bytes, including all versions; `None` until the size is measured.
@@ -524,10 +515,5 @@ impl ReplicaHandle {
     /// Call before and after a write to fences or range tombstones becomes visible.
     pub(super) fn bump_metadata_generation(&self) {
         self.metadata_generation.fetch_add(1, Ordering::SeqCst);
-    }
-
-    /// Call before and after placed intents become visible.
-    pub(super) fn bump_intent_generation(&self) {
-        self.intent_generation.fetch_add(1, Ordering::SeqCst);
     }
 }

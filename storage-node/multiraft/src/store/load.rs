@@ -193,7 +193,6 @@ mod tests {
             frozen: None,
             level: FeatureLevel::FIRST,
             freed_bytes: 0,
-            intents_placed: 0,
         }
     }
 

@@ -91,7 +91,6 @@ fn applier(state: RangeState, applied: AppliedState, frozen: Option<FreezeState>
         frozen,
         level: FeatureLevel::FIRST,
         freed_bytes: 0,
-        intents_placed: 0,
         replica_id: state.replica_id,
         descriptor: Arc::new(state.descriptor),
         applied: LogPosition { index: applied.index, term: applied.term },
@@ -190,7 +189,6 @@ pub fn split_off(
         frozen: None,
         level,
         freed_bytes: 0,
-        intents_placed: 0,
     };
     put(batch, &applier, true);
     Ok(Some(applier))
@@ -268,6 +266,5 @@ pub fn empty(replica_id: ReplicaId, descriptor: RangeDescriptor) -> Applier {
         frozen: None,
         level: FeatureLevel::FIRST,
         freed_bytes: 0,
-        intents_placed: 0,
     }
 }

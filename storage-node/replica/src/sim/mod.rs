@@ -120,7 +120,6 @@ impl Cluster {
                 frozen: None,
                 level: FeatureLevel::FIRST,
                 freed_bytes: 0,
-                intents_placed: 0,
             };
             let disk = Arc::new(SimDisk::new(initial_log()));
             let (applied, stalled) = (Vec::new(), None);

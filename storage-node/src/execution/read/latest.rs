@@ -11,7 +11,7 @@ use super::values::{GetResult, JOB_BYTES_MAX, value_bytes, values, values_within
 use super::view::{LeadershipCheck, RangeSnapshot};
 use crate::execution::error::RequestError;
 use crate::execution::latch::{ReadKeys, Writers};
-use crate::execution::state::{Generations, SnapshotGenerations};
+use crate::execution::state::SnapshotGenerations;
 use crate::execution::target::Target;
 use rangedb_mvcc::ReadContext;
 use rangedb_mvcc::state::{AppliedState, RangeRecord as _};
@@ -122,7 +122,7 @@ impl Reader {
         for get in gets {
             let known = ranges.iter().any(|(target, ..)| is_same_target(target, &get.target));
             if !known {
-                let before = Generations::of(get.target.replica());
+                let before = get.target.replica().metadata_generation();
                 let leased = get.target.replica().lease_holds(get.target.term());
                 ranges.push((&get.target, SnapshotGenerations { before, after: before }, leased));
             }
@@ -131,7 +131,7 @@ impl Reader {
             ranges.iter().map(|(target, ..)| target.replica().index_cursor()).collect();
         let snapshot = self.engine.snapshot();
         for (target, generations, leased) in &mut ranges {
-            generations.after = Generations::of(target.replica());
+            generations.after = target.replica().metadata_generation();
             *leased = *leased && target.replica().lease_holds(target.term());
         }
         let views: Vec<LeasedView> = ranges

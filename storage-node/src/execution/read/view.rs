@@ -3,7 +3,7 @@
 use super::metrics;
 use crate::execution::error::RequestError;
 use crate::execution::replica::LocalReplica;
-use crate::execution::state::{Generations, RangeMetadata, SnapshotGenerations};
+use crate::execution::state::{RangeMetadata, SnapshotGenerations};
 use crate::execution::target::Target;
 use bytes::Bytes;
 use rangedb_engine::{Engine, Snapshot};
@@ -48,9 +48,9 @@ impl RangeSnapshot {
         if !may_read() {
             return Ok(None);
         }
-        let (before, cursor) = (Generations::of(replica), replica.index_cursor());
+        let (before, cursor) = (replica.metadata_generation(), replica.index_cursor());
         let snapshot = engine.snapshot();
-        let after = Generations::of(replica);
+        let after = replica.metadata_generation();
         if !may_read() {
             return Ok(None);
         }

@@ -6,7 +6,6 @@
 //! that was loaded from a snapshot is cached only if the generation was the same even number before and after the
 //! snapshot was taken. The same rule decides whether a cached value belongs to another snapshot.
 
-use crate::execution::replica::LocalReplica;
 use parking_lot::Mutex;
 use rangedb_mvcc::state::GcState;
 use rangedb_mvcc::{FenceSet, TombstoneSet};
@@ -41,42 +40,17 @@ impl RangeMetadataCache {
     }
 }
 
-/// The generations of one replica. An odd one is in the middle of a change.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Generations {
-    pub metadata: u64,
-    pub intents: u64,
-}
-
-impl Generations {
-    #[must_use]
-    pub fn of(replica: &dyn LocalReplica) -> Self {
-        Self { metadata: replica.metadata_generation(), intents: replica.intent_generation() }
-    }
-
-    const fn are_even(self) -> bool {
-        self.metadata.is_multiple_of(2) && self.intents.is_multiple_of(2)
-    }
-}
-
 /// The generations just before and just after a snapshot was taken.
 #[derive(Clone, Copy)]
 pub struct SnapshotGenerations {
-    pub before: Generations,
-    pub after: Generations,
+    pub before: u64,
+    pub after: u64,
 }
 
 impl SnapshotGenerations {
-    /// The metadata generation of the snapshot; `None` if a change was applied while it was taken.
+    /// The generation of the snapshot; `None` if a change was applied while it was taken.
     #[must_use]
     pub fn metadata(self) -> Option<u64> {
-        let (before, after) = (self.before.metadata, self.after.metadata);
-        (before == after && before.is_multiple_of(2)).then_some(before)
-    }
-
-    /// Both generations of the snapshot; `None` if a change of either was applied while it was taken.
-    #[must_use]
-    pub fn all(self) -> Option<Generations> {
-        (self.before == self.after && self.before.are_even()).then_some(self.before)
+        (self.before == self.after && self.before.is_multiple_of(2)).then_some(self.before)
     }
 }

@@ -47,8 +47,6 @@ struct BatchEffects {
     changes: Vec<ConfChangeV2>,
     /// Fences or range tombstones were written.
     metadata: bool,
-    /// Intents were placed.
-    intents: bool,
     /// The bounds changed.
     bounds_changed: bool,
 }
@@ -225,7 +223,6 @@ impl ApplyThread {
     ) -> Result<Option<ApplyResult>, String> {
         let applies = |range: &&mut AppliedRange| !range.removed && !range.halted;
         let Some(range) = self.ranges.get_mut(&range_id).filter(applies) else { return Ok(None) };
-        let intents = range.applier.intents_placed;
         let supported = self.shared.levels.supported();
         let (applied, freed) = apply_one(range, entry, supported, &mut self.batch);
         let applied = match applied {
@@ -236,11 +233,7 @@ impl ApplyThread {
             }
         };
         self.shared.freed_bytes.fetch_add(freed, Ordering::Relaxed);
-        let effects = self.effects.entry(range_id).or_default();
-        if range.applier.intents_placed > intents && !effects.intents {
-            effects.intents = true;
-            range.handle.bump_intent_generation();
-        }
+        self.effects.entry(range_id).or_default();
         Ok(Some(applied))
     }
 
@@ -360,9 +353,6 @@ impl ApplyThread {
             if effects.metadata {
                 range.handle.indexes.publish();
                 range.handle.bump_metadata_generation();
-            }
-            if effects.intents {
-                range.handle.bump_intent_generation();
             }
             if self.shared.change_feeds.has_subscribers() && range.handle.is_leader() {
                 self.shared.change_feeds.mark(range_id, applier.largest_commit);

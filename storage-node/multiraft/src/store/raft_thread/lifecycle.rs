@@ -52,7 +52,6 @@ impl RaftThread {
             frozen: None,
             level: FeatureLevel::FIRST,
             freed_bytes: 0,
-            intents_placed: 0,
         };
         range_state::create(self.shared.engine.as_ref(), &applier)?;
         let state = self.reset_log(replica_id, INITIAL_POSITION)?;
