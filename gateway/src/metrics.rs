@@ -102,7 +102,8 @@ pub struct Metrics {
     pub queue_bytes: IntGauge,
     pub pipeline_streams: IntGauge,
     pub pipeline_operations: IntCounter,
-    pub pipeline_messages: IntCounterVec,
+    pub pipeline_messages_in: IntCounter,
+    pub pipeline_messages_out: IntCounter,
     pub range_pages: IntCounter,
     pub recent_timestamp: IntGauge,
     pub watches: IntGauge,
@@ -146,6 +147,11 @@ impl Metrics {
         let retries = counters("rangedb_gateway_retries_total", "Repeated attempts.", &["reason"]);
         // An alert uses this series, so it exists before its first event.
         retries.with_label_values(&["overloaded"]);
+        let pipeline_messages = counters(
+            "rangedb_gateway_pipeline_messages_total",
+            "Messages on Pipeline streams.",
+            &["direction"],
+        );
         let refused = counters(
             "rangedb_gateway_refused_total",
             "Requests that were refused because a storage node or the gateway is overloaded.",
@@ -244,11 +250,8 @@ impl Metrics {
                 "rangedb_gateway_pipeline_operations_total",
                 "Operations received on Pipeline streams.",
             ),
-            pipeline_messages: counters(
-                "rangedb_gateway_pipeline_messages_total",
-                "Messages on Pipeline streams.",
-                &["direction"],
-            ),
+            pipeline_messages_in: pipeline_messages.with_label_values(&["in"]),
+            pipeline_messages_out: pipeline_messages.with_label_values(&["out"]),
             range_pages: counter("rangedb_gateway_range_pages_total", "Pages of range reads sent."),
             recent_timestamp: gauge(
                 "rangedb_gateway_recent_timestamp_seconds",
@@ -313,7 +316,6 @@ mod tests {
         metrics.record_request(Method::Get, Code::Unavailable, Duration::from_millis(1));
         metrics.retries.with_label_values(&["lost"]).inc();
         metrics.route_fetches.with_label_values(&["ok"]).inc();
-        metrics.pipeline_messages.with_label_values(&["in"]).inc();
         let mut names: Vec<_> = prometheus::gather()
             .iter()
             .map(|family| family.get_name().to_owned())

@@ -13,9 +13,7 @@ use bytes::Bytes;
 use rangedb_proto::internal::v1::Intent;
 use rangedb_service::calls::CallReservation;
 use rangedb_types::{RangeId, Timestamp};
-use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 /// Redirects that are followed immediately. Later attempts pause, so that two replicas that name each other as leader
@@ -50,8 +48,6 @@ pub enum RetryReason {
     TimedOut,
     /// The node does not know whether the write was applied.
     OutcomeUnknown,
-    /// An intent of another transaction blocks the operation.
-    Locked,
 }
 
 impl RetryReason {
@@ -71,7 +67,6 @@ impl RetryReason {
             Self::Lost => "lost",
             Self::TimedOut => "timed_out",
             Self::OutcomeUnknown => "outcome_unknown",
-            Self::Locked => "locked",
         }
     }
 
@@ -88,7 +83,6 @@ impl RetryReason {
             Self::Lost => "the connection to its node broke",
             Self::TimedOut => "its node did not answer in time",
             Self::OutcomeUnknown => "its leader changed during the request",
-            Self::Locked => "a transaction holds the key",
         }
     }
 
@@ -123,17 +117,32 @@ pub struct NextAttempt {
     pub refresh: bool,
 }
 
-/// One operation in progress.
+/// One operation in progress. It is small, and allocates nothing until an attempt fails.
 #[derive(Debug)]
 pub struct Execution {
+    began: Instant,
     pub deadline: Instant,
+    /// Retries until the deadline while nodes are overloaded. For streams, which apply back-pressure to their client
+    /// instead.
+    retry_overload: bool,
+    /// See [`crate::nodes::Submission::caller`].
+    pub caller: CallerId,
+    /// The priority of the call.
+    pub priority: Priority,
+    /// The limit of the answer, which the node is told; 0: none. Invariant: this much memory is reserved, in
+    /// `reservation` or by the caller that has set the limit.
+    pub answer_bytes_max: u64,
+    pub reservation: CallReservation,
+    failed: Option<Box<FailedAttempts>>,
+}
+
+/// The state of an operation after its first attempt has failed.
+#[derive(Debug)]
+struct FailedAttempts {
     /// From here on, a write that surely was not applied is not retried: if the answer to another attempt arrived too
     /// late, the outcome would be unknown. Nodes reserve the same time for returning their answer, so there is no
     /// further attempt after one that used all of its time.
     final_phase: Instant,
-    /// Retries until the deadline while nodes are overloaded. For streams, which apply back-pressure to their client
-    /// instead.
-    retry_overload: bool,
     maybe_applied: bool,
     attempts: u32,
     redirects: u32,
@@ -141,18 +150,6 @@ pub struct Execution {
     backoff: Backoff,
     attempt_began: Instant,
     failures: AttemptFailures,
-    /// See [`crate::nodes::Submission::caller`].
-    pub caller: CallerId,
-    /// The priority of the call.
-    pub priority: Priority,
-    /// The memory reserved for the answer.
-    pub reservation: CallReservation,
-    /// Memory for the answer that the caller has reserved.
-    pub shared_reservation_bytes: u64,
-    /// Limits the large answers of a caller with many operations in progress.
-    pub answer_permits: Option<Arc<Semaphore>>,
-    /// Held for a large answer until it has been delivered.
-    pub answer_permit: Option<OwnedSemaphorePermit>,
 }
 
 impl Retry {
@@ -160,13 +157,6 @@ impl Retry {
     #[must_use]
     pub const fn new(reason: RetryReason, range_id: RangeId) -> Self {
         Self { reason, why: None, range_id, redirected: false }
-    }
-
-    /// A retry after an attempt encountered an intent. [`super::Dispatcher::execute`] makes it, and resolves the intent
-    /// if it is still there.
-    #[must_use]
-    pub const fn locked() -> Self {
-        Self { reason: RetryReason::Locked, why: None, range_id: RangeId(0), redirected: true }
     }
 
     /// The failure of the operation, if this was its last attempt and nothing was applied.
@@ -186,38 +176,54 @@ impl Execution {
     /// For an operation that began at `began`, possibly with an attempt made by the caller.
     #[must_use]
     pub fn new(began: Instant, deadline: Instant, retry_overload: bool) -> Self {
-        let final_phase = final_phase_start(began, deadline);
         let Origin { priority, caller } = Origin::current();
         Self {
-            deadline,
-            final_phase,
             retry_overload,
-            maybe_applied: false,
-            attempts: 0,
-            redirects: 0,
-            overloads: 0,
-            backoff: Backoff::new(PAUSE_FIRST, PAUSE_MAX),
-            attempt_began: began,
-            failures: AttemptFailures::new(final_phase),
-            caller: CallerId::Call(caller),
-            priority,
-            reservation: CallReservation::default(),
-            shared_reservation_bytes: 0,
-            answer_permits: None,
-            answer_permit: None,
+            ..Self::of_caller(CallerId::Call(caller), priority, began, deadline)
         }
     }
 
-    /// Maximum size of the answer; 0: unlimited.
+    /// For an operation that does not belong to the call of the running task. It waits for an overload to end.
     #[must_use]
-    pub fn answer_bytes_max(&self) -> u64 {
-        self.shared_reservation_bytes.max(self.reservation.bytes())
+    pub fn of_caller(
+        caller: CallerId,
+        priority: Priority,
+        began: Instant,
+        deadline: Instant,
+    ) -> Self {
+        Self {
+            began,
+            deadline,
+            retry_overload: true,
+            caller,
+            priority,
+            answer_bytes_max: 0,
+            reservation: CallReservation::default(),
+            failed: None,
+        }
     }
 
     /// True if an attempt of this execution may have been applied.
     #[must_use]
-    pub const fn maybe_applied(&self) -> bool {
-        self.maybe_applied
+    pub fn maybe_applied(&self) -> bool {
+        self.failed.as_ref().is_some_and(|failed| failed.maybe_applied)
+    }
+
+    fn failed(&mut self) -> &mut FailedAttempts {
+        let (began, deadline) = (self.began, self.deadline);
+        self.failed.get_or_insert_with(|| {
+            let final_phase = final_phase_start(began, deadline);
+            Box::new(FailedAttempts {
+                final_phase,
+                maybe_applied: false,
+                attempts: 0,
+                redirects: 0,
+                overloads: 0,
+                backoff: Backoff::new(PAUSE_FIRST, PAUSE_MAX),
+                attempt_began: began,
+                failures: AttemptFailures::new(final_phase),
+            })
+        })
     }
 
     /// Decides what follows a failed attempt.
@@ -230,32 +236,34 @@ impl Execution {
         retry: &Retry,
         now: Instant,
     ) -> Result<NextAttempt, Failure> {
-        self.attempts += 1;
-        self.maybe_applied |= retry.reason.may_be_applied();
-        self.failures.add(self.attempt_began, retry.failure());
-        if let Some(overloads_max) = self.overloads_max(retry.reason)
-            && !self.maybe_applied
+        self.failed().maybe_applied |= retry.reason.may_be_applied();
+        let nothing_applied = may_write(operation) && !self.has_unknown_outcome(operation);
+        let (overloads_max, deadline) = (self.overloads_max(retry.reason), self.deadline);
+        let failed = self.failed();
+        failed.attempts += 1;
+        failed.failures.add(failed.attempt_began, retry.failure());
+        if let Some(overloads_max) = overloads_max
+            && !failed.maybe_applied
         {
-            self.overloads += 1;
-            if self.overloads > overloads_max {
+            failed.overloads += 1;
+            if failed.overloads > overloads_max {
                 return Err(self.final_failure(operation));
             }
         }
-        let redirect = retry.redirected && self.redirects < REDIRECTS_MAX;
+        let redirect = retry.redirected && failed.redirects < REDIRECTS_MAX;
         let pause = if redirect {
-            self.redirects += 1;
+            failed.redirects += 1;
             Duration::ZERO
         } else {
-            self.backoff.pause()
+            failed.backoff.pause()
         };
-        let nothing_applied = may_write(operation) && !self.has_unknown_outcome(operation);
-        if now + pause >= if nothing_applied { self.final_phase } else { self.deadline } {
+        if now + pause >= if nothing_applied { failed.final_phase } else { deadline } {
             return Err(self.final_failure(operation));
         }
         let refresh = retry.reason == RetryReason::RangeNotFound
             || (retry.reason == RetryReason::EpochMismatch && !retry.redirected)
-            || (retry.reason.is_misrouted() && self.attempts.is_multiple_of(REFRESH_EVERY));
-        self.attempt_began = now + pause;
+            || (retry.reason.is_misrouted() && failed.attempts.is_multiple_of(REFRESH_EVERY));
+        failed.attempt_began = now + pause;
         Ok(NextAttempt { pause, refresh })
     }
 
@@ -271,7 +279,8 @@ impl Execution {
 
     /// Records that an attempt encountered an intent; nothing was applied by it.
     pub fn record_intent(&mut self, intent: &Intent) {
-        self.failures.add(self.attempt_began, Failure::key_locked(intent));
+        let failed = self.failed();
+        failed.failures.add(failed.attempt_began, Failure::key_locked(intent));
     }
 
     /// Continues after a conflict with an intent, which was being resolved from `began` to `now`.
@@ -286,10 +295,10 @@ impl Execution {
         now: Instant,
     ) -> Result<(), Failure> {
         let Err(failure) = resolved else {
-            self.attempt_began = now;
+            self.failed().attempt_began = now;
             return Ok(());
         };
-        self.failures.add(began, failure);
+        self.failed().failures.add(began, failure);
         // An earlier attempt may still be applied.
         Err(self.final_failure(operation))
     }
@@ -314,7 +323,7 @@ impl Execution {
     /// True for a write of which an attempt may have been applied, by this execution or by an earlier call.
     fn has_unknown_outcome(&self, operation: &Operation) -> bool {
         may_write(operation)
-            && (self.maybe_applied || operation.identity().is_some_and(|of| of.retry))
+            && (self.maybe_applied() || operation.identity().is_some_and(|of| of.retry))
     }
 
     /// The final failure of an operation that received no answer.
@@ -326,7 +335,8 @@ impl Execution {
                 .map_or((Bytes::new(), Timestamp::ZERO), |of| (of.request_id.clone(), of.seen));
             return Failure::OutcomeUnknown { request_id, seen };
         }
-        self.failures.reported().cloned().unwrap_or_else(|| {
+        let reported = self.failed.as_ref().and_then(|failed| failed.failures.reported());
+        reported.cloned().unwrap_or_else(|| {
             let why = RetryReason::TimedOut.description().to_owned();
             Failure::RangeUnavailable { range_id: RangeId(0), why }
         })

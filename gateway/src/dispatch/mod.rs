@@ -3,13 +3,15 @@
 //! Owns: attempts, and the memory reserved for their answers. Must not know: the public interface. Invariants: no
 //! attempt exceeds its own time limit; a write is retried only with the same request id, and is marked as a retry
 //! once an earlier attempt may have been applied.
+//!
+//! A first attempt is `submission`, `Nodes::submit` and `interpret`, for a call as for a Pipeline. All that has to
+//! wait for something else than the node's answer is in `resume`, whose state is allocated only when it is needed.
 
 mod attempt_failures;
 mod execution;
 mod history_start;
 mod intent_resolver;
 mod interpret;
-mod large_value_cache;
 mod operation;
 mod replica_reads;
 mod request;
@@ -24,37 +26,30 @@ pub use operation::{
     ReadPolicy, Scan, TransactionStep, WriteIdentity, detached,
 };
 
-use crate::admission::{Origin, Priority};
+use crate::admission::Origin;
 use crate::errors::Failure;
 use crate::metrics::Metrics;
-use crate::nodes::{
-    CallerId, Link, Nodes, RequestOutcome, RequestWaiter, Submission, oneshot_waiter,
-};
+use crate::nodes::{Nodes, RequestOutcome, Submission, oneshot_waiter};
 use crate::routing::{KeyPosition, Route, Routes};
 use bytes::Bytes;
-use large_value_cache::LargeValueCache;
+use futures::future::BoxFuture;
 use rangedb_placement_client::{PlacementError, TimestampClient};
+use rangedb_proto::internal::v1::ReplicaRead;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
-use rangedb_service::calls::{CALL_BYTES, CallMemory, CallReservation, SMALL_BYTES_MAX};
-use rangedb_service::memory::{ByteBudget, Reservation};
-use rangedb_service::traces;
-use rangedb_types::limits::VALUE_BYTES_MAX;
+use rangedb_service::calls::{CALL_BYTES, CallMemory, CallReservation};
+use rangedb_service::traces::{self, TraceSpan};
 use rangedb_types::{NodeId, RangeId, Timestamp};
-use request::{attempt_span, data_request, operation_in_range, out_of_range};
+use request::{attempt_span, out_of_range};
 use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::OwnedSemaphorePermit;
-use tokio::time::{Instant, timeout_at};
+use tokio::sync::oneshot;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 /// If memory is short, the value of a single key may use this much of the memory that every call has.
 const OWN_ANSWER_BYTES: u64 = CALL_BYTES / 2;
-/// Permits needed for a large answer.
-const LARGE_ANSWER_PERMITS: u32 = 16;
-/// Permits of one caller: enough for four large answers at a time.
-pub const ANSWER_PERMITS: usize = 64;
 
 /// Executes operations. One instance serves the whole gateway.
 pub struct Dispatcher {
@@ -65,10 +60,6 @@ pub struct Dispatcher {
     pub metrics: Arc<Metrics>,
     /// Memory for requests and answers of calls.
     pub memory: CallMemory,
-    /// Limits the bytes of large answers in flight from storage nodes. Small answers share the streams with them, and
-    /// must not wait for more than this.
-    large_answers: ByteBudget,
-    pub large_values: LargeValueCache,
     pub history_start: HistoryStart,
     attempt_timeout: Duration,
     new_intent_resolver: NewIntentResolver,
@@ -98,15 +89,13 @@ pub struct OperationAnswer {
     pub route: Arc<Route>,
     /// The memory reserved for the answer; to be held as long as the answer.
     pub reservation: CallReservation,
-    /// See [`Execution::answer_permit`].
-    pub answer_permit: Option<OwnedSemaphorePermit>,
 }
 
 impl OperationAnswer {
     fn new(answer: Answer, route: Arc<Route>, execution: Execution) -> Self {
-        let Execution { mut reservation, answer_permit, .. } = execution;
+        let Execution { mut reservation, .. } = execution;
         reservation.shrink_to(value_bytes(&answer));
-        Self { answer, route, reservation, answer_permit }
+        Self { answer, route, reservation }
     }
 }
 
@@ -135,7 +124,6 @@ impl Dispatcher {
         new_intent_resolver: NewIntentResolver,
     ) -> Arc<Self> {
         let OperationLimits { memory, attempt_timeout } = limits;
-        let large_answers = ByteBudget::new(VALUE_BYTES_MAX as u64);
         Arc::new(Self {
             background,
             routes,
@@ -143,10 +131,8 @@ impl Dispatcher {
             timestamps,
             metrics,
             memory,
-            large_answers,
             attempt_timeout,
             new_intent_resolver,
-            large_values: LargeValueCache::default(),
             history_start: HistoryStart::default(),
         })
     }
@@ -203,103 +189,123 @@ impl Dispatcher {
         operation: &Operation,
         mut execution: Execution,
     ) -> Result<OperationAnswer, Failure> {
-        let wanted = self.initial_answer_bytes(operation, &mut execution);
-        if wanted > execution.answer_bytes_max() {
-            self.reserve_answer(&mut execution, wanted).await?;
+        let first = match self.first_route(operation, &mut execution) {
+            Some(route) => match self.attempt_on(&route, operation, &execution).await {
+                AttemptResult::Done(answer) => {
+                    return Ok(OperationAnswer::new(answer, route, execution));
+                }
+                failed => Some(failed),
+            },
+            None => None,
+        };
+        self.resume(operation, execution, first).await
+    }
+
+    /// The route of the first attempt, if it goes to the leader and has to wait neither for memory nor for placement.
+    fn first_route(&self, operation: &Operation, execution: &mut Execution) -> Option<Arc<Route>> {
+        let needs_leader = operation.read_policy().is_none_or(|(_, policy)| policy.needs_leader());
+        if !needs_leader || !self.try_reserve_first_answer(operation, execution) {
+            return None;
         }
-        if let Some((answer, route)) = self.read_from_replica(operation, &mut execution).await {
-            return Ok(OperationAnswer::new(answer, route, execution));
+        match operation.single_key() {
+            Some(key) => self.routes.cached_at(key),
+            None => self.routes.cached(&operation.position()),
+        }
+    }
+
+    /// Continues an operation after an attempt that has brought no answer; `None`: it has had no attempt yet.
+    ///
+    /// # Errors
+    /// As [`Self::execute`].
+    #[inline(never)]
+    pub fn resume<'a>(
+        &'a self,
+        operation: &'a Operation,
+        execution: Execution,
+        failed: Option<AttemptResult>,
+    ) -> BoxFuture<'a, Result<OperationAnswer, Failure>> {
+        Box::pin(self.attempt_until_answered(operation, execution, failed))
+    }
+
+    async fn attempt_until_answered(
+        &self,
+        operation: &Operation,
+        mut execution: Execution,
+        mut failed: Option<AttemptResult>,
+    ) -> Result<OperationAnswer, Failure> {
+        if failed.is_none() {
+            if !self.try_reserve_first_answer(operation, &mut execution) {
+                self.reserve_answer(&mut execution, operation.answer_bytes()).await?;
+            }
+            if let Some((answer, route)) = self.read_from_replica(operation, &mut execution).await {
+                return Ok(OperationAnswer::new(answer, route, execution));
+            }
         }
         // Copied only after a conflict with an intent, because a read may then have to bypass a transaction.
         let mut operation = Cow::Borrowed(operation);
         let mut resolver = None;
         loop {
-            let retry = match self.attempt(&operation, &execution).await {
-                (AttemptResult::Done(answer), Some(route)) => {
+            let (result, route) = match failed.take() {
+                Some(result) => (result, None),
+                None => self.attempt(&operation, &execution).await,
+            };
+            match result {
+                AttemptResult::Done(answer) => {
+                    let route = route.expect("an answer implies a route");
                     return Ok(OperationAnswer::new(answer, route, execution));
                 }
-                (AttemptResult::AnswerTooLarge(bytes), _) => {
-                    self.large_values.add(&operation, bytes);
-                    self.reserve_answer(&mut execution, bytes).await?;
-                    continue;
-                }
-                (AttemptResult::Failed(failure), _) => {
+                AttemptResult::Failed(failure) => {
                     return Err(execution.failure_after_refusal(&operation, failure));
                 }
-                (AttemptResult::Retry(retry), _) => retry,
-                (AttemptResult::KeyLocked(intent), _) => {
+                AttemptResult::AnswerTooLarge(bytes) => {
+                    self.reserve_answer(&mut execution, bytes).await?;
+                }
+                AttemptResult::Retry(retry) => {
+                    self.prepare_retry(&operation, &mut execution, retry).await?;
+                }
+                AttemptResult::KeyLocked(intent) => {
                     execution.record_intent(&intent);
                     let began = Instant::now();
                     let resolver =
                         resolver.get_or_insert_with(|| self.intent_resolver(execution.deadline));
                     let resolved = resolver.resolve(self, operation.to_mut(), &intent).await;
                     execution.after_conflict(&operation, began, resolved, Instant::now())?;
-                    continue;
                 }
-                (AttemptResult::Done(_), None) => unreachable!("an answer implies a route"),
-            };
-            self.prepare_retry(&operation, &mut execution, retry).await?;
+            }
         }
     }
 
-    /// The memory to reserve before the first attempt. Waiting reads must not use up the memory with which other
-    /// calls start: so a read of one key may begin with less, and is repeated if its value is larger.
-    fn initial_answer_bytes(&self, operation: &Operation, execution: &mut Execution) -> u64 {
-        let known = self.large_values.bytes_of(operation);
-        if execution.answer_bytes_max() > 0 {
-            return known;
+    /// Sets the limit of the first answer, unless the caller has. False if the memory is not available now.
+    fn try_reserve_first_answer(&self, operation: &Operation, execution: &mut Execution) -> bool {
+        let bytes = operation.answer_bytes();
+        if bytes == 0 || execution.answer_bytes_max > 0 {
+            return true;
         }
-        let first = operation.answer_bytes();
-        let is_one_key = matches!(operation, Operation::Get { keys, .. } if keys.len() == 1);
-        if is_one_key && !self.memory.try_grow_spare(&mut execution.reservation, first) {
-            execution.shared_reservation_bytes = OWN_ANSWER_BYTES;
-            return known;
+        if operation.single_key().is_none() {
+            return self.try_reserve_answer(execution, bytes);
         }
-        known.max(first)
+        // Waiting reads must not use up the memory with which other calls start: so a read of one key may begin with
+        // less, and is repeated if its value is larger.
+        let is_spare = self.memory.try_grow_spare(&mut execution.reservation, bytes);
+        execution.answer_bytes_max = if is_spare { bytes } else { OWN_ANSWER_BYTES };
+        true
     }
 
-    /// Reserves memory for an answer of this size.
-    ///
-    /// # Errors
-    /// `Overloaded` if there is not enough memory before the deadline; `TooLarge` if there never is.
-    pub async fn reserve_answer(
-        &self,
-        execution: &mut Execution,
-        bytes: u64,
-    ) -> Result<(), Failure> {
-        if bytes > SMALL_BYTES_MAX
-            && execution.answer_permit.is_none()
-            && let Some(answer_permits) = &execution.answer_permits
-        {
-            let answer_permit = Arc::clone(answer_permits).acquire_many_owned(LARGE_ANSWER_PERMITS);
-            let answer_permit = timeout_at(execution.deadline, answer_permit)
-                .await
-                .map_err(|_| Failure::Overloaded)?;
-            execution.answer_permit = answer_permit.ok();
+    /// Raises the limit of the answer. False if the memory is not available now.
+    fn try_reserve_answer(&self, execution: &mut Execution, bytes: u64) -> bool {
+        let is_reserved = self.memory.try_grow(&mut execution.reservation, bytes).is_ok();
+        if is_reserved {
+            execution.answer_bytes_max = execution.reservation.bytes();
         }
-        Ok(self.memory.grow(&mut execution.reservation, bytes, execution.deadline).await?)
+        is_reserved
     }
 
-    /// Waits until an answer of the expected size may be in flight; `None` if the deadline is reached first.
-    async fn admit_large_answer(&self, execution: &Execution) -> Option<Reservation> {
-        match execution.answer_bytes_max() {
-            0..=SMALL_BYTES_MAX => Some(Reservation::none()),
-            bytes => timeout_at(execution.deadline, self.large_answers.reserve(bytes)).await.ok(),
-        }
-    }
-
-    /// Continues an operation whose first attempt was made by the caller and must be repeated.
-    ///
-    /// # Errors
-    /// As [`Self::execute`].
-    pub async fn resume(
-        &self,
-        operation: &Operation,
-        mut execution: Execution,
-        retry: Retry,
-    ) -> Result<OperationAnswer, Failure> {
-        self.prepare_retry(operation, &mut execution, retry).await?;
-        self.execute(operation, execution).await
+    /// Raises the limit of the answer. Fails with `Overloaded` if there is not enough memory before the deadline, and
+    /// with `TooLarge` if there never is.
+    async fn reserve_answer(&self, execution: &mut Execution, bytes: u64) -> Result<(), Failure> {
+        self.memory.grow(&mut execution.reservation, bytes, execution.deadline).await?;
+        execution.answer_bytes_max = execution.reservation.bytes();
+        Ok(())
     }
 
     /// Pauses and refreshes the route, according to the retry rules.
@@ -328,82 +334,83 @@ impl Dispatcher {
         operation: &Operation,
         execution: &Execution,
     ) -> (AttemptResult, Option<Arc<Route>>) {
-        let again = |reason, range_id| (AttemptResult::Retry(Retry::new(reason, range_id)), None);
         let route = match self.routes.find(&operation.position(), execution.deadline).await {
             Ok(route) => route,
             Err(error) => {
                 tracing::debug!(%error, "no route for an operation");
-                return again(RetryReason::NoRoute, RangeId(0));
+                return (AttemptResult::Retry(Retry::new(RetryReason::NoRoute, RangeId(0))), None);
             }
         };
-        if let Some(failure) = out_of_range(operation, &route) {
-            // The range may have been split after an earlier attempt was applied.
-            let failure = if execution.maybe_applied() {
-                execution.final_failure(operation)
-            } else {
-                failure
-            };
-            return (AttemptResult::Failed(failure), Some(route));
-        }
-        let Some(node) = route.target() else {
-            return again(RetryReason::NoRoute, route.descriptor.range_id);
-        };
-        let Some(_admitted) = self.admit_large_answer(execution).await else {
-            return again(RetryReason::Overloaded, route.descriptor.range_id);
-        };
-        let mut span = attempt_span(&route, node);
-        let (waiter, answer) = oneshot_waiter();
-        let outcome = match self.nodes.get(node) {
-            Some(listed) => {
-                let mut submission = self.submission(
-                    operation,
-                    &route,
-                    execution.maybe_applied(),
-                    execution.deadline,
-                    waiter,
-                );
-                submission.request.answer_bytes_max = execution.answer_bytes_max();
-                submission.request.trace = span.encoded_context();
-                submission.caller = execution.caller;
-                submission.priority = operation.priority(execution.priority);
-                listed.link().submit([submission]);
-                // The link completes every waiter. If it was dropped because the process is ending, the request may
-                // have been sent.
-                answer.await.unwrap_or(RequestOutcome::Lost)
-            }
-            None => RequestOutcome::NotSent,
-        };
-        let result = interpret(&self.routes, &route, node, operation, outcome);
-        if let AttemptResult::Retry(retry) = &result {
-            span.set_error(retry.reason.label());
-        }
+        let result = self.attempt_on(&route, operation, execution).await;
         (result, Some(route))
     }
 
-    /// The request of one attempt, with its time limit.
+    async fn attempt_on(
+        &self,
+        route: &Arc<Route>,
+        operation: &Operation,
+        execution: &Execution,
+    ) -> AttemptResult {
+        if let Some(failure) = out_of_range(operation, route) {
+            // The range may have been split after an earlier attempt was applied.
+            let is_open = execution.maybe_applied();
+            return AttemptResult::Failed(if is_open {
+                execution.final_failure(operation)
+            } else {
+                failure
+            });
+        }
+        let Some(node) = route.target() else {
+            return AttemptResult::Retry(Retry::new(
+                RetryReason::NoRoute,
+                route.descriptor.range_id,
+            ));
+        };
+        let mut span = attempt_span(route, node);
+        // The link completes every waiter. If it was dropped because the process is ending, the request may have been
+        // sent.
+        let outcome = self.send(operation, (route.as_ref(), node), execution, &span, None).await;
+        let outcome = outcome.unwrap_or(RequestOutcome::Lost);
+        let result = interpret(&self.routes, route, node, operation, outcome);
+        if let AttemptResult::Retry(retry) = &result {
+            span.set_error(retry.reason.label());
+        }
+        result
+    }
+
+    /// Queues the request of an attempt whose task waits for the outcome.
+    fn send(
+        &self,
+        operation: &Operation,
+        (route, node): (&Route, NodeId),
+        execution: &Execution,
+        span: &TraceSpan,
+        replica: Option<ReplicaRead>,
+    ) -> oneshot::Receiver<RequestOutcome> {
+        let now = Instant::now();
+        let mut submission = self.submission(operation, route, execution, now);
+        (submission.request.trace, submission.request.replica) = (span.encoded_context(), replica);
+        let (waiter, outcome) = oneshot_waiter();
+        self.nodes.submit(node, [(submission, waiter)], now);
+        outcome
+    }
+
+    /// The request of an attempt that starts now, with its time limit.
     #[must_use]
     pub fn submission(
         &self,
         operation: &Operation,
         route: &Route,
-        repeated: bool,
-        deadline: Instant,
-        waiter: Box<dyn RequestWaiter>,
+        execution: &Execution,
+        now: Instant,
     ) -> Submission {
-        let now = Instant::now();
-        let expires = self.attempt_end(now, deadline);
-        Submission {
-            caller: CallerId::default(),
-            priority: operation.priority(Priority::Normal),
-            request: data_request(
-                route,
-                operation_in_range(operation, route, repeated),
-                expires - now,
-            ),
-            waiter,
-            expires,
-            cost_bytes: operation.cost_bytes(),
-        }
+        request::submission(
+            operation,
+            route,
+            execution,
+            now,
+            self.attempt_end(now, execution.deadline),
+        )
     }
 
     /// The end of the range at this position, according to the cached route.
@@ -421,11 +428,5 @@ impl Dispatcher {
             .await
             .map_err(|error| Failure::PlacementUnavailable { why: error.to_string() })?;
         Ok(Bytes::copy_from_slice(&route.descriptor.span.end))
-    }
-
-    /// A link to a node, if placement lists the node.
-    #[must_use]
-    pub fn link(&self, node: NodeId) -> Option<Arc<Link>> {
-        self.nodes.get(node).map(|node| Arc::clone(node.link()))
     }
 }

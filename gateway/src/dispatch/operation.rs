@@ -119,6 +119,13 @@ pub enum ReadPolicy {
     FollowerRead,
 }
 
+impl ReadPolicy {
+    #[must_use]
+    pub const fn needs_leader(self) -> bool {
+        matches!(self, Self::Leader | Self::LeaderAtSnapshot)
+    }
+}
+
 /// A step of a transaction, on keys of one range. It is idempotent.
 #[derive(Clone, Debug, PartialEq)]
 pub struct TransactionStep {
@@ -213,6 +220,16 @@ impl Operation {
                 let first = history.spans.first();
                 KeyPosition::At(first.map(|(start, _)| start.clone()).unwrap_or_default())
             }
+        }
+    }
+
+    /// The key of an operation on a single key, which finds its route without a copy.
+    #[must_use]
+    pub fn single_key(&self) -> Option<&[u8]> {
+        match self {
+            Self::Get { keys, .. } if keys.len() == 1 => Some(&keys[0][..]),
+            Self::Put { key, .. } | Self::Delete { key, .. } => Some(&key[..]),
+            _ => None,
         }
     }
 

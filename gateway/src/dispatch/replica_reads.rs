@@ -3,9 +3,9 @@
 //! Owns: the choice of replicas, and the fallback to the leader. Must not know: how replicas close timestamps.
 
 use super::operation::{Operation, ReadPolicy};
-use super::request::{attempt_span, data_request, operation_in_range, out_of_range};
+use super::request::{attempt_span, out_of_range};
 use super::{Dispatcher, Execution};
-use crate::nodes::{RequestOutcome, Submission, oneshot_waiter};
+use crate::nodes::RequestOutcome;
 use crate::routing::Route;
 use rangedb_proto::internal::v1::ReplicaRead;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
@@ -34,10 +34,10 @@ impl Dispatcher {
         execution: &mut Execution,
     ) -> Option<(Answer, Arc<Route>)> {
         let (version, policy) = operation.read_policy()?;
-        if matches!(policy, ReadPolicy::Leader | ReadPolicy::LeaderAtSnapshot) {
+        if policy.needs_leader() {
             return None;
         }
-        let answered = self.try_replicas(operation, version, policy, execution).await;
+        let answered = Box::pin(self.try_replicas(operation, version, policy, execution)).await;
         let answered_by = if answered.is_some() { "replica" } else { "leader" };
         self.metrics.replica_reads.with_label_values(&[answered_by]).inc();
         answered
@@ -65,7 +65,7 @@ impl Dispatcher {
             let mut answered = self.ask_replica(operation, &route, node, index, execution).await;
             // If the memory is not available immediately, the read goes to the leader, which can wait for it.
             if let ReplicaAnswer::TooLarge(bytes) = answered
-                && self.memory.try_grow(&mut execution.reservation, bytes).is_ok()
+                && self.try_reserve_answer(execution, bytes)
             {
                 answered = self.ask_replica(operation, &route, node, index, execution).await;
             }
@@ -86,9 +86,7 @@ impl Dispatcher {
     ) -> Option<u64> {
         let close = Operation::CloseTimestamp { position: operation.position(), version };
         let answered =
-            Box::pin(self.execute(&close, Execution::new(Instant::now(), deadline, false)))
-                .await
-                .ok()?;
+            self.execute(&close, Execution::new(Instant::now(), deadline, false)).await.ok()?;
         let (here, there) = (&route.descriptor, &answered.route.descriptor);
         let same = here.range_id == there.range_id && here.epoch.version == there.epoch.version;
         match answered.answer {
@@ -106,23 +104,11 @@ impl Dispatcher {
         index: u64,
         execution: &Execution,
     ) -> ReplicaAnswer {
-        let Some(link) = self.link(node) else { return ReplicaAnswer::Refused };
-        let Some(_admitted) = self.admit_large_answer(execution).await else {
-            return ReplicaAnswer::Refused;
-        };
-        let now = Instant::now();
-        let expires = self.attempt_end(now, execution.deadline);
-        let mut request =
-            data_request(route, operation_in_range(operation, route, false), expires - now);
         let span = attempt_span(route, node);
-        request.trace = span.encoded_context();
-        request.replica = Some(ReplicaRead { index });
-        request.answer_bytes_max = execution.answer_bytes_max();
-        let (waiter, answer) = oneshot_waiter();
-        let cost_bytes = operation.cost_bytes();
-        let Execution { caller, priority, .. } = *execution;
-        link.submit([Submission { caller, priority, request, waiter, expires, cost_bytes }]);
-        match answer.await {
+        match self
+            .send(operation, (route, node), execution, &span, Some(ReplicaRead { index }))
+            .await
+        {
             Ok(RequestOutcome::Answered(Some(
                 answer @ (Answer::Get(_) | Answer::Scan(_) | Answer::History(_)),
             ))) => ReplicaAnswer::Read(Box::new(answer)),

@@ -2,23 +2,22 @@
 //!
 //! Owns: the comparison of an operation's keys with the bounds of the range. Must not know: links.
 
+use super::execution::Execution;
 use super::operation::{KeyBound, Operation};
 use crate::errors::Failure;
+use crate::nodes::Submission;
 use crate::routing::Route;
 use bytes::Bytes;
 use rangedb_proto::internal::v1::DataRequest;
 use rangedb_proto::internal::v1::data_request::Operation as WireOperation;
+use rangedb_service::calls::SMALL_BYTES_MAX;
 use rangedb_service::traces::TraceSpan;
 use rangedb_types::{NodeId, Span};
-use std::time::Duration;
+use tokio::time::Instant;
 
 /// The operation as it is sent to a node. A scan is limited to the range of the route: after a split, a node may
 /// still have the old range, while the rest of the keys has another route by now.
-pub(super) fn operation_in_range(
-    operation: &Operation,
-    route: &Route,
-    repeated: bool,
-) -> WireOperation {
+fn operation_in_range(operation: &Operation, route: &Route, repeated: bool) -> WireOperation {
     let mut wire = operation.to_wire(repeated);
     if let WireOperation::Scan(scan) = &mut wire {
         let Span { start, end } = &route.descriptor.span;
@@ -32,22 +31,30 @@ pub(super) fn operation_in_range(
     wire
 }
 
-/// The request; the link adds its tag.
-#[must_use]
-pub(super) fn data_request(
+/// The request of an attempt that starts now, and `expires`. The link adds its tag.
+pub(super) fn submission(
+    operation: &Operation,
     route: &Route,
-    operation: WireOperation,
-    timeout: Duration,
-) -> DataRequest {
-    DataRequest {
-        tag: 0,
-        range_id: route.descriptor.range_id.get(),
-        epoch: Some(route.descriptor.epoch.into()),
-        timeout_ms: u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1),
-        operation: Some(operation),
-        replica: None,
-        answer_bytes_max: 0,
-        trace: Bytes::new(),
+    execution: &Execution,
+    now: Instant,
+    expires: Instant,
+) -> Submission {
+    let timeout = expires.saturating_duration_since(now);
+    let answer_bytes_max = execution.answer_bytes_max;
+    Submission {
+        caller: execution.caller,
+        priority: operation.priority(execution.priority),
+        request: DataRequest {
+            range_id: route.descriptor.range_id.get(),
+            epoch: Some(route.descriptor.epoch.into()),
+            timeout_ms: u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1),
+            operation: Some(operation_in_range(operation, route, execution.maybe_applied())),
+            answer_bytes_max,
+            ..DataRequest::default()
+        },
+        expires,
+        cost_bytes: operation.cost_bytes(),
+        large_answer_bytes: if answer_bytes_max > SMALL_BYTES_MAX { answer_bytes_max } else { 0 },
     }
 }
 

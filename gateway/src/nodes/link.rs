@@ -3,22 +3,22 @@
 //! Owns: the queues, the table of pending requests, reconnecting, and the circuit breaker. Must not know: routes, or
 //! the meaning of errors other than overload. Invariants: every accepted request ends with exactly one
 //! [`RequestOutcome`]; one that was never passed to the stream ends with `NotSent`, `Overloaded` or `Refused`; callers
-//! take turns, and the requests of one caller and priority are sent in order, except that abandoned ones are dropped;
+//! take turns, and the requests of one caller, priority and size are sent in order, except that abandoned ones are dropped;
 //! nothing is sent before the node has accepted the stream, so a node that refuses it has received no request. No lock
 //! is held while a waiter is completed.
 //!
 //! While the node is overloaded, requests wait here for a place in its [`Window`]. Those of Pipeline streams wait as
 //! long as they may, because their streams then read no further operations. All others are refused if they would wait
-//! too long.
+//! too long. Reads with large answers take turns in queues of their own, so that small answers wait behind few of them.
 
 #[cfg(test)]
 mod manual;
 #[cfg(test)]
 mod tests;
 
-use super::pending::{PendingRequest, PendingTable, RoundTrip};
-use super::queue::{CallerId, FairQueue};
-use super::waiter::{RequestOutcome, RequestWaiter, Wakes};
+use super::pending::{PendingRequest, PendingTable, Submission};
+use super::queue::FairQueue;
+use super::waiter::{RequestOutcome, RequestWaiter, complete_all};
 use crate::admission::{Priority, Window};
 use crate::backoff::Backoff;
 use crate::metrics::Metrics;
@@ -29,6 +29,7 @@ use rangedb_proto::destination::Destination;
 use rangedb_proto::internal::v1::node_client::NodeClient;
 use rangedb_proto::internal::v1::{DataRequest, DataRequests, DataResponses};
 use rangedb_service::grpc::Endpoint;
+use rangedb_types::limits::VALUE_BYTES_MAX;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -41,6 +42,8 @@ const MESSAGE_REQUESTS_MAX: usize = 512;
 const MESSAGE_BYTES_SOFT_MAX: usize = 512 << 10;
 /// Largest message accepted from a node. A node limits each answer to a few MiB, but a message may contain several.
 const ANSWER_BYTES_MAX: usize = 1 << 30;
+/// While large answers of this size are due, no further one is requested.
+const LARGE_ANSWERS_BYTES: u64 = VALUE_BYTES_MAX as u64;
 /// How often expired requests are removed.
 const SWEEP_PERIOD: Duration = Duration::from_millis(20);
 /// Time limit for connecting and opening the stream.
@@ -72,16 +75,6 @@ pub(super) struct LinkTarget {
     pub(super) destination: Destination,
 }
 
-/// A request to be sent over a link.
-pub struct Submission {
-    pub caller: CallerId,
-    pub priority: Priority,
-    pub request: DataRequest,
-    pub waiter: Box<dyn RequestWaiter>,
-    pub expires: Instant,
-    pub cost_bytes: usize,
-}
-
 /// Why a stream ended.
 #[derive(Debug, thiserror::Error)]
 enum LinkError {
@@ -104,19 +97,13 @@ struct State {
     /// The number of the current stream; the output of an older one ends.
     stream: u64,
     table: PendingTable,
-    /// By priority.
-    queues: [FairQueue; Priority::ALL.len()],
+    /// By priority: the requests with small answers, and those with large ones.
+    queues: [[FairQueue; 2]; Priority::ALL.len()],
     window: Window,
     /// Requests wait for a place in the window.
     is_held_back: bool,
-    /// What this link has added to the gauges of the window's limit and of the requests held back.
-    gauges: (i64, i64),
-    queued_bytes: usize,
-    /// The part of `queued_bytes` that belongs to Pipeline streams.
-    queued_pipelined_bytes: usize,
-    /// Requests that were removed from the queue because their caller is gone. Their waiters are completed after the
-    /// lock is released.
-    abandoned: Vec<PendingRequest>,
+    /// What this link has added to the gauges of [`Link::update_gauges`].
+    gauges: [usize; 4],
     last_received: Instant,
 }
 
@@ -139,10 +126,7 @@ impl Link {
             queues: Default::default(),
             window: Window::new(limits.requests_max, Instant::now()),
             is_held_back: false,
-            gauges: (0, 0),
-            queued_bytes: 0,
-            queued_pipelined_bytes: 0,
-            abandoned: Vec::new(),
+            gauges: [0; 4],
             last_received: Instant::now(),
         };
         Arc::new(Self { state: Mutex::new(state), output: AtomicWaker::new(), limits, metrics })
@@ -154,53 +138,54 @@ impl Link {
     }
 
     /// Queues requests under a single lock. A request that cannot be queued ends immediately.
-    pub fn submit(&self, batch: impl IntoIterator<Item = Submission>) {
-        let mut refused = Vec::new();
-        let (mut accepted, mut bytes) = (0_i64, 0_usize);
-        let now = Instant::now();
-        {
-            let mut state = self.state.lock();
-            for submission in batch {
-                let outcome = if !state.accepts {
-                    RequestOutcome::NotSent
-                } else if self.is_full(&state, &submission) {
-                    RequestOutcome::Overloaded
-                } else if would_wait_too_long(&mut state, &submission, now) {
-                    self.metrics.refused[submission.priority as usize].inc();
-                    RequestOutcome::Refused
-                } else {
-                    bytes += submission.cost_bytes;
-                    accepted += 1;
-                    enqueue(&mut state, submission, now);
-                    continue;
-                };
-                refused.push((submission.waiter, outcome));
-            }
+    pub fn submit(
+        &self,
+        batch: impl IntoIterator<Item = (Submission, RequestWaiter)>,
+        now: Instant,
+    ) {
+        let (mut refused, mut has_accepted) = (Vec::new(), false);
+        let mut state = self.state.lock();
+        if state.table.is_empty() {
+            // The stall timeout only counts while an answer is due.
+            state.last_received = now;
         }
-        if accepted > 0 {
-            self.metrics.in_flight.add(accepted);
-            self.metrics.queue_bytes.add(to_i64(bytes));
+        for (submission, waiter) in batch {
+            let outcome = if !state.accepts {
+                RequestOutcome::NotSent
+            } else if self.is_full(&state, &submission) {
+                RequestOutcome::Overloaded
+            } else if would_wait_too_long(&mut state, &submission, now) {
+                self.metrics.refused[submission.priority as usize].inc();
+                RequestOutcome::Refused
+            } else {
+                let Submission { caller, priority, large_answer_bytes, .. } = submission;
+                let tag = state.table.insert(submission, waiter, now);
+                state.queues[priority as usize][usize::from(large_answer_bytes > 0)]
+                    .push(caller, tag);
+                has_accepted = true;
+                continue;
+            };
+            refused.push((waiter, outcome));
+        }
+        drop(state);
+        if has_accepted {
             self.output.wake();
         }
-        let mut wakes = Wakes::default();
-        for (waiter, outcome) in refused {
-            waiter.complete(outcome, &mut wakes);
-        }
-        wakes.wake_all();
+        complete_all(refused, now);
     }
 
     /// An empty queue accepts one request of any size.
     fn is_full(&self, state: &State, submission: &Submission) -> bool {
-        let LinkLimits { requests_max, bytes_max, .. } = self.limits;
+        let (LinkLimits { requests_max, bytes_max, .. }, load) = (self.limits, state.table.load());
         let lacks =
             |queued: usize, most: usize| queued > 0 && queued + submission.cost_bytes > most;
-        if state.table.len() >= requests_max || lacks(state.queued_bytes, bytes_max) {
+        if state.table.len() >= requests_max || lacks(load.queued_bytes, bytes_max) {
             return true;
         }
         let of_streams = |most: usize| most - most / CALLS_PART;
         submission.caller.is_stream()
-            && (state.table.pipelined() >= of_streams(requests_max)
-                || lacks(state.queued_pipelined_bytes, of_streams(bytes_max)))
+            && (load.pipelined >= of_streams(requests_max)
+                || lacks(load.queued_pipelined_bytes, of_streams(bytes_max)))
     }
 
     /// Keeps the link connected until cancelled; then ends all pending requests.
@@ -280,9 +265,9 @@ impl Link {
 
     fn receive(&self, message: DataResponses) {
         let mut ended = Vec::with_capacity(message.responses.len());
+        let now = Instant::now();
         let is_held_back = {
             let mut state = self.state.lock();
-            let now = Instant::now();
             state.last_received = now;
             if let Some(percent) = message.pressure_percent {
                 state.window.record_pressure(percent);
@@ -291,7 +276,7 @@ impl Link {
                 // The request may have expired before its answer arrived.
                 if let Some(pending) = state.table.remove(response.tag) {
                     pending.record_answer(&mut state.window, response.result.as_ref(), now);
-                    ended.push((pending, RequestOutcome::Answered(response.result)));
+                    ended.push((pending.waiter, RequestOutcome::Answered(response.result)));
                 }
             }
             state.is_held_back
@@ -299,7 +284,7 @@ impl Link {
         if is_held_back {
             self.output.wake();
         }
-        self.complete_all(ended);
+        complete_all(ended, now);
     }
 
     /// Ends expired requests. Returns if the node seems to have stalled.
@@ -322,13 +307,14 @@ impl Link {
             if expired.is_empty() {
                 continue;
             }
-            let unanswered = expired.iter().any(|pending| pending.request.is_none());
+            let unanswered = expired.iter().any(PendingRequest::is_sent);
             // They have left their places in the window.
             self.output.wake();
-            self.complete_all(expired.into_iter().map(|pending| {
+            let ended = expired.into_iter().map(|pending| {
                 let outcome = pending.outcome_if_expired(is_held_back);
-                (pending, outcome)
-            }));
+                (pending.waiter, outcome)
+            });
+            complete_all(ended, now);
             if up && unanswered && now.duration_since(last_received) > self.limits.stall_timeout {
                 return LinkError::Stalled;
             }
@@ -341,11 +327,12 @@ impl Link {
             let mut state = self.state.lock();
             state.accepts = false;
             state.stream += 1;
-            state.queues.iter_mut().for_each(FairQueue::clear);
+            state.queues = Default::default();
             state.is_held_back = false;
             let was_up = std::mem::take(&mut state.up);
+            let ended = state.table.take_all();
             self.update_gauges(&mut state);
-            (state.table.take_all(), was_up)
+            (ended, was_up)
         };
         if was_up {
             self.metrics.node_streams_up.dec();
@@ -353,50 +340,35 @@ impl Link {
         }
         // Wakes the output of the old stream, so that it ends.
         self.output.wake();
-        self.complete_all(ended.into_iter().map(|pending| {
+        let ended = ended.into_iter().map(|pending| {
             let outcome = pending.outcome_if_broken();
-            (pending, outcome)
-        }));
+            (pending.waiter, outcome)
+        });
+        complete_all(ended, Instant::now());
     }
 
+    /// Gauges are updated with each sweep, so that requests do not pay for them.
     fn update_gauges(&self, state: &mut State) {
-        let queued = || state.queues.iter().map(FairQueue::len).sum::<usize>();
+        let queued = || state.queues.iter().flatten().map(FairQueue::len).sum::<usize>();
         let held_back = if state.is_held_back { queued() } else { 0 };
         let limit = if state.up { state.window.limit() } else { 0 };
-        let old = std::mem::replace(&mut state.gauges, (to_i64(limit), to_i64(held_back)));
-        self.metrics.window_requests.add(state.gauges.0 - old.0);
-        self.metrics.held_back.add(state.gauges.1 - old.1);
-    }
-
-    fn complete_all(&self, ended: impl IntoIterator<Item = (PendingRequest, RequestOutcome)>) {
-        let mut wakes = Wakes::default();
-        let (mut count, mut unsent_bytes, mut of_streams) = (0_i64, 0_usize, 0_usize);
-        for (pending, outcome) in ended {
-            count += 1;
-            if pending.request.is_some() {
-                unsent_bytes += pending.cost_bytes;
-                of_streams += if pending.is_pipelined() { pending.cost_bytes } else { 0 };
-            }
-            pending.waiter.complete(outcome, &mut wakes);
+        let values = [limit, held_back, state.table.len(), state.table.load().queued_bytes];
+        let Metrics { window_requests, held_back, in_flight, queue_bytes, .. } = &*self.metrics;
+        let gauges = [window_requests, held_back, in_flight, queue_bytes];
+        for ((gauge, old), new) in gauges.into_iter().zip(&mut state.gauges).zip(values) {
+            gauge.add(to_i64(new) - to_i64(std::mem::replace(old, new)));
         }
-        self.metrics.in_flight.sub(count);
-        if unsent_bytes > 0 {
-            self.metrics.queue_bytes.sub(to_i64(unsent_bytes));
-            let mut state = self.state.lock();
-            state.queued_bytes -= unsent_bytes;
-            state.queued_pipelined_bytes -= of_streams;
-        }
-        wakes.wake_all();
     }
 }
 
 /// True if the request would wait too long, for a place in the window or for the connection to take what is before it.
+/// Reads with large answers may wait: the memory for their answers limits their number.
 fn would_wait_too_long(state: &mut State, submission: &Submission, now: Instant) -> bool {
-    let Submission { caller, priority, expires, .. } = *submission;
-    if caller.is_stream() || priority == Priority::System {
+    let Submission { caller, priority, expires, large_answer_bytes, .. } = *submission;
+    if caller.is_stream() || priority == Priority::System || large_answer_bytes > 0 {
         return false;
     }
-    let queue = &state.queues[priority as usize];
+    let [queue, _] = &state.queues[priority as usize];
     let (callers, (waiting, first)) = (queue.callers(), queue.of_caller(caller));
     // The first one may have expired in the queue.
     let since = first.and_then(|tag| state.table.get_mut(tag).map(|pending| pending.since));
@@ -408,49 +380,30 @@ fn would_wait_too_long(state: &mut State, submission: &Submission, now: Instant)
 fn remove_ended(state: &mut State) {
     let State { queues, table, .. } = state;
     let tags_max = 2 * table.len();
-    for queue in queues.iter_mut().filter(|queue| queue.len() > tags_max) {
+    for queue in queues.iter_mut().flatten().filter(|queue| queue.len() > tags_max) {
         queue.retain(|tag| table.get_mut(tag).is_some());
     }
 }
 
-fn enqueue(state: &mut State, submission: Submission, now: Instant) {
-    if state.table.is_empty() {
-        // The stall timeout only counts while an answer is due.
-        state.last_received = now;
-    }
-    state.queued_bytes += submission.cost_bytes;
-    if submission.caller.is_stream() {
-        state.queued_pipelined_bytes += submission.cost_bytes;
-    }
-    let Submission { caller, priority, request, waiter, expires, cost_bytes } = submission;
-    let tag = state.table.insert(PendingRequest {
-        caller,
-        priority,
-        round_trip: RoundTrip::of_request(&request, priority, cost_bytes),
-        request: Some(request),
-        since: now,
-        waiter,
-        expires,
-        cost_bytes,
-    });
-    state.queues[priority as usize].push(caller, tag);
-}
-
 /// Removes the next request from the queues; `None` if there is none, or no place for it in the window.
 fn next_tag(state: &mut State) -> Option<u64> {
+    let load = state.table.load();
+    let pop = |[small, large]: &mut [FairQueue; 2]| {
+        let large = if load.large_answer_bytes < LARGE_ANSWERS_BYTES { large.pop() } else { None };
+        large.or_else(|| small.pop())
+    };
     let [system, normal, batch] = &mut state.queues;
-    if let Some(tag) = system.pop() {
+    if let Some(tag) = pop(system) {
         return Some(tag);
     }
-    let (in_flight, in_flight_batch) = state.table.in_flight();
-    if in_flight >= state.window.limit() {
+    if load.in_flight >= state.window.limit() {
         return None;
     }
-    let next = normal.pop();
-    if next.is_some() || in_flight_batch >= state.window.batch_limit() {
+    let next = pop(normal);
+    if next.is_some() || load.in_flight_batch >= state.window.batch_limit() {
         return next;
     }
-    batch.pop()
+    pop(batch)
 }
 
 fn to_i64(bytes: usize) -> i64 {
@@ -474,53 +427,44 @@ impl Stream for LinkOutput {
         }
         // Only the current stream registers its waker; an old one must not take the wake-ups of its successor.
         self.link.output.register(context.waker());
-        if !state.up {
+        if !state.up || state.queues.iter().flatten().all(FairQueue::is_empty) {
+            state.is_held_back = false;
             return Poll::Pending;
         }
-        let (requests, bytes) = drain(&mut state);
-        let abandoned = std::mem::take(&mut state.abandoned);
+        let (now, mut abandoned) = (Instant::now(), Vec::new());
+        let requests = drain(&mut state, &mut abandoned, now);
         drop(state);
-        if !abandoned.is_empty() {
-            let ended = abandoned.into_iter().map(|pending| (pending, RequestOutcome::NotSent));
-            self.link.complete_all(ended);
-        }
+        complete_all(abandoned.into_iter().map(|waiter| (waiter, RequestOutcome::NotSent)), now);
         if requests.is_empty() {
             return Poll::Pending;
         }
-        self.link.metrics.queue_bytes.sub(to_i64(bytes));
         self.link.metrics.node_messages.inc();
         Poll::Ready(Some(DataRequests { requests }))
     }
 }
 
-/// Removes the requests of the next message from the queues. From here on they count as sent.
-fn drain(state: &mut State) -> (Vec<DataRequest>, usize) {
-    let mut requests = Vec::with_capacity(state.table.len().min(MESSAGE_REQUESTS_MAX));
-    let (mut bytes, now) = (0, Instant::now());
+/// Removes the requests of the next message from the queues. From here on they count as sent. Requests whose caller is
+/// gone are dropped, and their waiters added to `abandoned`.
+fn drain(state: &mut State, abandoned: &mut Vec<RequestWaiter>, now: Instant) -> Vec<DataRequest> {
+    let queued = state.table.len() - state.table.load().in_flight;
+    let mut requests = Vec::with_capacity(queued.min(MESSAGE_REQUESTS_MAX));
+    let mut bytes = 0;
     state.is_held_back = false;
     while requests.len() < MESSAGE_REQUESTS_MAX && bytes < MESSAGE_BYTES_SOFT_MAX {
         let Some(tag) = next_tag(state) else {
-            state.is_held_back = state.queues.iter().any(|queue| !queue.is_empty());
+            state.is_held_back = state.queues.iter().flatten().any(|queue| !queue.is_empty());
             break;
         };
         // The request may have expired in the queue.
         let Some(pending) = state.table.get_mut(tag) else { continue };
         if pending.waiter.is_abandoned() {
-            let abandoned = state.table.remove(tag);
-            state.abandoned.extend(abandoned);
+            abandoned.extend(state.table.remove(tag).map(|pending| pending.waiter));
             continue;
         }
-        let (cost_bytes, is_pipelined) = (pending.cost_bytes, pending.is_pipelined());
-        let Some(mut request) = state.table.send(tag, now) else { continue };
-        bytes += cost_bytes;
-        if is_pipelined {
-            state.queued_pipelined_bytes -= cost_bytes;
-        }
-        request.tag = tag;
-        requests.push(request);
+        bytes += pending.cost_bytes;
+        requests.extend(state.table.send(tag, now).map(|request| DataRequest { tag, ..request }));
     }
-    state.queued_bytes -= bytes;
-    let (in_flight, in_flight_batch) = state.table.in_flight();
-    state.window.record_in_flight(in_flight, in_flight_batch);
-    (requests, bytes)
+    let load = state.table.load();
+    state.window.record_in_flight(load.in_flight, load.in_flight_batch);
+    requests
 }

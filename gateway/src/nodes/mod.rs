@@ -9,9 +9,10 @@ mod pending;
 mod queue;
 mod waiter;
 
-pub use link::{Link, LinkLimits, Submission};
+pub use link::{Link, LinkLimits};
+pub use pending::Submission;
 pub use queue::CallerId;
-pub use waiter::{RequestOutcome, RequestWaiter, Wake, Wakes, oneshot_waiter};
+pub use waiter::{RequestOutcome, RequestWaiter, StreamWaiter, Wake, Wakes, oneshot_waiter};
 
 use crate::metrics::Metrics;
 use crate::placement_watch::{self, Watch};
@@ -25,6 +26,7 @@ use rangedb_types::{ClusterId, NodeId};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::service::interceptor::InterceptedService;
@@ -121,6 +123,20 @@ impl Nodes {
     #[must_use]
     pub fn get(&self, node: NodeId) -> Option<Arc<Node>> {
         self.by_id.read().get(&node).cloned()
+    }
+
+    /// Queues requests for a node. They end with `NotSent` if placement does not list it.
+    pub fn submit(
+        &self,
+        node: NodeId,
+        batch: impl IntoIterator<Item = (Submission, RequestWaiter)>,
+        now: Instant,
+    ) {
+        if let Some(listed) = self.get(node) {
+            return listed.link().submit(batch, now);
+        }
+        let ended = batch.into_iter().map(|(_, waiter)| (waiter, RequestOutcome::NotSent));
+        waiter::complete_all(ended, now);
     }
 
     /// All nodes, in no particular order.

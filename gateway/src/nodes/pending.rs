@@ -43,26 +43,36 @@ impl RoundTrip {
     }
 }
 
-/// A request that is queued or in flight.
-pub struct PendingRequest {
-    /// See [`super::Submission::caller`].
+/// A request to be sent over a link.
+pub struct Submission {
     pub caller: CallerId,
     pub priority: Priority,
-    pub round_trip: RoundTrip,
-    /// Present until the request is passed to the stream.
-    pub request: Option<DataRequest>,
-    /// When the request was passed to the stream, or queued if it has not been.
-    pub since: Instant,
-    pub waiter: Box<dyn RequestWaiter>,
+    pub request: DataRequest,
     pub expires: Instant,
     pub cost_bytes: usize,
+    /// The size of the answer if it is large enough to delay others on the stream; otherwise 0.
+    pub large_answer_bytes: u64,
+}
+
+/// A request that is queued or in flight.
+pub struct PendingRequest {
+    is_pipelined: bool,
+    priority: Priority,
+    round_trip: RoundTrip,
+    /// Present until the request is passed to the stream.
+    request: Option<DataRequest>,
+    /// When the request was passed to the stream, or queued if it has not been.
+    pub since: Instant,
+    pub waiter: RequestWaiter,
+    expires: Instant,
+    pub cost_bytes: usize,
+    large_answer_bytes: u64,
 }
 
 impl PendingRequest {
-    /// True if the request belongs to a Pipeline stream.
     #[must_use]
-    pub const fn is_pipelined(&self) -> bool {
-        self.caller.is_stream()
+    pub const fn is_sent(&self) -> bool {
+        self.request.is_none()
     }
 
     /// The outcome if the stream breaks now.
@@ -111,11 +121,6 @@ impl PendingRequest {
             window.record_answer(class, Duration::MAX, now);
         }
     }
-
-    /// True if the request counts as in flight.
-    fn is_in_flight(&self) -> bool {
-        self.request.is_none() && self.round_trip != RoundTrip::Unlimited
-    }
 }
 
 /// True if the whole node is overloaded, and not only a range.
@@ -132,16 +137,55 @@ struct Slot {
     pending: Option<PendingRequest>,
 }
 
+/// The sums over all pending requests.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Load {
+    /// Requests that belong to Pipeline streams.
+    pub pipelined: usize,
+    /// Bytes of requests that were not sent yet.
+    pub queued_bytes: usize,
+    /// The part of `queued_bytes` that belongs to Pipeline streams.
+    pub queued_pipelined_bytes: usize,
+    /// Requests in flight that the window limits.
+    pub in_flight: usize,
+    /// The part of `in_flight` with [`Priority::Batch`].
+    pub in_flight_batch: usize,
+    /// See [`Submission::large_answer_bytes`]; only of requests that were sent.
+    pub large_answer_bytes: u64,
+}
+
+impl Load {
+    fn add(&mut self, pending: &PendingRequest) {
+        self.pipelined += usize::from(pending.is_pipelined);
+        if !pending.is_sent() {
+            self.queued_bytes += pending.cost_bytes;
+            self.queued_pipelined_bytes += usize::from(pending.is_pipelined) * pending.cost_bytes;
+        } else if pending.round_trip != RoundTrip::Unlimited {
+            self.in_flight += 1;
+            self.in_flight_batch += usize::from(pending.priority == Priority::Batch);
+            self.large_answer_bytes += pending.large_answer_bytes;
+        }
+    }
+
+    fn remove(&mut self, pending: &PendingRequest) {
+        self.pipelined -= usize::from(pending.is_pipelined);
+        if !pending.is_sent() {
+            self.queued_bytes -= pending.cost_bytes;
+            self.queued_pipelined_bytes -= usize::from(pending.is_pipelined) * pending.cost_bytes;
+        } else if pending.round_trip != RoundTrip::Unlimited {
+            self.in_flight -= 1;
+            self.in_flight_batch -= usize::from(pending.priority == Priority::Batch);
+            self.large_answer_bytes -= pending.large_answer_bytes;
+        }
+    }
+}
+
 /// A slab of pending requests.
 #[derive(Default)]
 pub struct PendingTable {
     slots: Vec<Slot>,
     free: Vec<u32>,
-    /// Number of requests that belong to Pipeline streams.
-    pipelined: usize,
-    in_flight: usize,
-    /// The part of `in_flight` with [`Priority::Batch`].
-    in_flight_batch: usize,
+    load: Load,
 }
 
 impl PendingTable {
@@ -155,39 +199,45 @@ impl PendingTable {
         self.len() == 0
     }
 
-    /// Number of requests that belong to Pipeline streams.
     #[must_use]
-    pub const fn pipelined(&self) -> usize {
-        self.pipelined
-    }
-
-    /// Number of requests in flight that the window limits, and how many of them are batch requests.
-    #[must_use]
-    pub const fn in_flight(&self) -> (usize, usize) {
-        (self.in_flight, self.in_flight_batch)
+    pub const fn load(&self) -> Load {
+        self.load
     }
 
     /// Takes a request out to pass it to the stream.
     pub fn send(&mut self, tag: u64, now: Instant) -> Option<DataRequest> {
-        let pending = self.get_mut(tag)?;
-        let request = pending.request.take()?;
+        let (index, generation) = split(tag);
+        let slot = self.slots.get_mut(index).filter(|slot| slot.generation == generation)?;
+        let pending = slot.pending.as_mut().filter(|pending| !pending.is_sent())?;
+        self.load.remove(pending);
+        let request = pending.request.take();
         pending.since = now;
-        let (is_counted, is_batch) = (pending.is_in_flight(), pending.priority == Priority::Batch);
-        self.in_flight += usize::from(is_counted);
-        self.in_flight_batch += usize::from(is_counted && is_batch);
-        Some(request)
+        self.load.add(pending);
+        request
     }
 
     /// Adds a request, and returns its tag.
-    pub fn insert(&mut self, pending: PendingRequest) -> u64 {
-        self.pipelined += usize::from(pending.is_pipelined());
+    pub fn insert(&mut self, submission: Submission, waiter: RequestWaiter, now: Instant) -> u64 {
+        let Submission { caller, priority, request, expires, cost_bytes, large_answer_bytes } =
+            submission;
         let index = self.free.pop().unwrap_or_else(|| {
             self.slots.push(Slot::default());
             u32::try_from(self.slots.len() - 1).expect("links hold far fewer than 2^32 requests")
         });
         let slot = &mut self.slots[index as usize];
         slot.generation = slot.generation.wrapping_add(1);
-        slot.pending = Some(pending);
+        let pending = slot.pending.insert(PendingRequest {
+            is_pipelined: caller.is_stream(),
+            priority,
+            round_trip: RoundTrip::of_request(&request, priority, cost_bytes),
+            request: Some(request),
+            since: now,
+            waiter,
+            expires,
+            cost_bytes,
+            large_answer_bytes,
+        });
+        self.load.add(pending);
         u64::from(slot.generation) << 32 | u64::from(index)
     }
 
@@ -204,7 +254,7 @@ impl PendingTable {
             return None;
         }
         let pending = slot.pending.take()?;
-        self.uncount(&pending);
+        self.load.remove(&pending);
         self.free.push(u32::try_from(index).expect("an index came out of 32 bits"));
         Some(pending)
     }
@@ -227,16 +277,8 @@ impl PendingTable {
                 self.free.push(u32::try_from(index).expect("an index came out of 32 bits"));
             }
         }
-        taken.iter().for_each(|pending| self.uncount(pending));
+        taken.iter().for_each(|pending| self.load.remove(pending));
         taken
-    }
-
-    fn uncount(&mut self, removed: &PendingRequest) {
-        self.pipelined -= usize::from(removed.is_pipelined());
-        if removed.is_in_flight() {
-            self.in_flight -= 1;
-            self.in_flight_batch -= usize::from(removed.priority == Priority::Batch);
-        }
     }
 }
 
@@ -251,57 +293,59 @@ mod tests {
     use super::super::waiter::oneshot_waiter;
     use super::*;
 
-    fn pending(expires: Instant) -> PendingRequest {
-        let (waiter, _) = oneshot_waiter();
-        PendingRequest {
+    fn insert(table: &mut PendingTable, expires: Instant) -> u64 {
+        let submission = Submission {
             caller: CallerId::Stream(1),
             priority: Priority::Batch,
-            round_trip: RoundTrip::Measured(WindowClass::Read),
-            request: Some(DataRequest::default()),
-            since: expires,
-            waiter,
+            request: DataRequest::default(),
             expires,
             cost_bytes: 1,
-        }
+            large_answer_bytes: 0,
+        };
+        table.insert(submission, oneshot_waiter().0, expires)
+    }
+
+    fn in_flight(table: &PendingTable) -> (usize, usize) {
+        (table.load().in_flight, table.load().in_flight_batch)
     }
 
     #[test]
     fn a_late_answer_matches_no_request() {
         let mut table = PendingTable::default();
         let now = Instant::now();
-        let first = table.insert(pending(now));
+        let first = insert(&mut table, now);
         assert!(table.remove(first).is_some() && table.remove(first).is_none());
-        let second = table.insert(pending(now));
+        let second = insert(&mut table, now);
         assert_ne!(first, second, "the slot is used again under another tag");
         assert!(table.remove(first).is_none() && table.get_mut(second).is_some());
-        assert_eq!((table.len(), table.pipelined()), (1, 1));
+        assert_eq!((table.len(), table.load().pipelined), (1, 1));
     }
 
     #[test]
     fn only_what_expired_is_taken() {
         let mut table = PendingTable::default();
         let now = Instant::now();
-        let old = table.insert(pending(now));
-        let new = table.insert(pending(now + Duration::from_secs(1)));
+        let old = insert(&mut table, now);
+        let new = insert(&mut table, now + Duration::from_secs(1));
         assert_eq!(table.take_expired(now).len(), 1);
         assert!(table.get_mut(old).is_none() && table.get_mut(new).is_some());
         assert_eq!(table.take_all().len(), 1);
-        assert!(table.is_empty() && table.pipelined() == 0);
+        assert!(table.is_empty() && table.load().pipelined == 0);
     }
 
     #[test]
     fn requests_are_in_flight_from_their_sending_to_their_end() {
         let mut table = PendingTable::default();
         let now = Instant::now();
-        let tags: Vec<_> = (0..3).map(|_| table.insert(pending(now))).collect();
-        assert_eq!(table.in_flight(), (0, 0));
+        let tags: Vec<_> = (0..3).map(|_| insert(&mut table, now)).collect();
+        assert_eq!(in_flight(&table), (0, 0));
         assert!(table.send(tags[0], now).is_some() && table.send(tags[0], now).is_none());
         assert!(table.send(tags[1], now).is_some());
-        assert_eq!(table.in_flight(), (2, 2));
+        assert_eq!(in_flight(&table), (2, 2));
         table.remove(tags[0]);
-        assert_eq!(table.in_flight(), (1, 1));
+        assert_eq!(in_flight(&table), (1, 1));
         assert_eq!(table.take_all().len(), 2);
-        assert_eq!(table.in_flight(), (0, 0));
+        assert_eq!(in_flight(&table), (0, 0));
     }
 
     #[test]

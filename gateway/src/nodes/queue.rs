@@ -32,17 +32,27 @@ impl CallerId {
 /// A fair queue of requests, given by their tags.
 #[derive(Default)]
 pub struct FairQueue {
-    /// Invariant: no caller's queue is empty.
-    callers: HashMap<CallerId, VecDeque<u64>>,
-    /// Every caller once; the first has its turn.
-    turns: VecDeque<CallerId>,
+    /// The caller that has its turn. Usually it is the only one, and then the queue neither hashes nor allocates.
+    current: CallerId,
+    /// Its requests. Invariant: empty only if no other caller waits.
+    requests: VecDeque<u64>,
     /// Requests sent in the current turn.
     sent_in_turn: usize,
+    /// The other callers. Invariant: none of their queues is empty.
+    callers: HashMap<CallerId, VecDeque<u64>>,
+    /// Each of them once, in the order of their turns.
+    turns: VecDeque<CallerId>,
 }
 
 impl FairQueue {
     /// Adds a request.
     pub fn push(&mut self, caller: CallerId, tag: u64) {
+        if self.requests.is_empty() {
+            self.current = caller;
+        }
+        if caller == self.current {
+            return self.requests.push_back(tag);
+        }
         let requests = self.callers.entry(caller).or_default();
         if requests.is_empty() {
             self.turns.push_back(caller);
@@ -52,58 +62,62 @@ impl FairQueue {
 
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.turns.is_empty()
+        self.requests.is_empty()
     }
 
     /// Number of requests.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.callers.values().map(VecDeque::len).sum()
+        self.requests.len() + self.callers.values().map(VecDeque::len).sum::<usize>()
     }
 
     /// Number of callers with requests in the queue.
     #[must_use]
     pub fn callers(&self) -> usize {
-        self.turns.len()
+        usize::from(!self.is_empty()) + self.turns.len()
     }
 
     /// The number of requests that a caller has in the queue, and the first of them.
     #[must_use]
     pub fn of_caller(&self, caller: CallerId) -> (usize, Option<u64>) {
-        self.callers
-            .get(&caller)
-            .map_or((0, None), |requests| (requests.len(), requests.front().copied()))
+        let requests =
+            if caller == self.current { Some(&self.requests) } else { self.callers.get(&caller) };
+        requests.map_or((0, None), |requests| (requests.len(), requests.front().copied()))
     }
 
     /// Removes the next request.
     pub fn pop(&mut self) -> Option<u64> {
-        let caller = *self.turns.front()?;
-        let requests = self.callers.get_mut(&caller)?;
-        let tag = requests.pop_front();
+        let tag = self.requests.pop_front()?;
         self.sent_in_turn += 1;
-        if requests.is_empty() {
-            self.callers.remove(&caller);
-            self.turns.pop_front();
-            self.sent_in_turn = 0;
-        } else if self.sent_in_turn == TURN_REQUESTS {
-            self.turns.rotate_left(1);
-            self.sent_in_turn = 0;
+        if self.requests.is_empty() || self.sent_in_turn == TURN_REQUESTS {
+            self.end_turn();
         }
-        tag
+        Some(tag)
+    }
+
+    fn end_turn(&mut self) {
+        self.sent_in_turn = 0;
+        let Some(next) = self.turns.pop_front() else { return };
+        let requests = self.callers.remove(&next).expect("a caller with a turn has requests");
+        let rest = std::mem::replace(&mut self.requests, requests);
+        let last = std::mem::replace(&mut self.current, next);
+        if !rest.is_empty() {
+            self.callers.insert(last, rest);
+            self.turns.push_back(last);
+        }
     }
 
     /// Removes all other requests.
     pub fn retain(&mut self, mut is_wanted: impl FnMut(u64) -> bool) {
+        self.requests.retain(|tag| is_wanted(*tag));
         self.callers.retain(|_, requests| {
             requests.retain(|tag| is_wanted(*tag));
             !requests.is_empty()
         });
         self.turns.retain(|caller| self.callers.contains_key(caller));
-        self.sent_in_turn = 0;
-    }
-
-    pub fn clear(&mut self) {
-        *self = Self::default();
+        if self.requests.is_empty() {
+            self.end_turn();
+        }
     }
 }
 

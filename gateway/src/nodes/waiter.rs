@@ -5,6 +5,7 @@
 use rangedb_proto::internal::v1::data_response;
 use std::sync::Arc;
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 /// The outcome of one request to a node.
 #[expect(clippy::large_enum_variant, reason = "nearly all are answers; a box each would cost more")]
@@ -25,12 +26,37 @@ pub enum RequestOutcome {
 }
 
 /// Receives the outcome of one request.
-pub trait RequestWaiter: Send {
-    /// Called exactly once; must not block. A stream that has to be woken is added to `wakes`, so that it is woken
-    /// once for all answers of a message.
-    fn complete(self: Box<Self>, outcome: RequestOutcome, wakes: &mut Wakes);
+pub enum RequestWaiter {
+    /// A task that waits for it.
+    Task(oneshot::Sender<RequestOutcome>),
+    Stream(Box<dyn StreamWaiter>),
+}
+
+impl RequestWaiter {
+    pub(super) fn complete(self, outcome: RequestOutcome, now: Instant, wakes: &mut Wakes) {
+        match self {
+            // The receiver may have been dropped; then the outcome is ignored.
+            Self::Task(sender) => drop(sender.send(outcome)),
+            Self::Stream(waiter) => waiter.complete(outcome, now, wakes),
+        }
+    }
 
     /// True if the caller is gone; then a request that is still queued is dropped.
+    pub(super) fn is_abandoned(&self) -> bool {
+        match self {
+            Self::Task(sender) => sender.is_closed(),
+            Self::Stream(waiter) => waiter.is_abandoned(),
+        }
+    }
+}
+
+/// Receives the outcome of a request that has no task.
+pub trait StreamWaiter: Send {
+    /// Called exactly once; must not block. A stream that has to be woken is added to `wakes`, so that it is woken
+    /// once for all answers of a message.
+    fn complete(self: Box<Self>, outcome: RequestOutcome, now: Instant, wakes: &mut Wakes);
+
+    /// True if the stream has ended.
     fn is_abandoned(&self) -> bool;
 }
 
@@ -56,30 +82,25 @@ impl Wakes {
             self.streams.push(Arc::clone(stream) as Arc<dyn Wake>);
         }
     }
-
-    pub fn wake_all(self) {
-        for stream in self.streams {
-            stream.wake();
-        }
-    }
 }
 
-struct OneshotWaiter(oneshot::Sender<RequestOutcome>);
-
-impl RequestWaiter for OneshotWaiter {
-    fn complete(self: Box<Self>, outcome: RequestOutcome, _wakes: &mut Wakes) {
-        // The receiver may have been dropped; then the outcome is ignored.
-        let _ = self.0.send(outcome);
+/// Completes waiters, and then wakes their streams.
+pub(super) fn complete_all(
+    ended: impl IntoIterator<Item = (RequestWaiter, RequestOutcome)>,
+    now: Instant,
+) {
+    let mut wakes = Wakes::default();
+    for (waiter, outcome) in ended {
+        waiter.complete(outcome, now, &mut wakes);
     }
-
-    fn is_abandoned(&self) -> bool {
-        self.0.is_closed()
+    for stream in wakes.streams {
+        stream.wake();
     }
 }
 
 /// A waiter for a single task.
 #[must_use]
-pub fn oneshot_waiter() -> (Box<dyn RequestWaiter>, oneshot::Receiver<RequestOutcome>) {
+pub fn oneshot_waiter() -> (RequestWaiter, oneshot::Receiver<RequestOutcome>) {
     let (sender, receiver) = oneshot::channel();
-    (Box::new(OneshotWaiter(sender)), receiver)
+    (RequestWaiter::Task(sender), receiver)
 }

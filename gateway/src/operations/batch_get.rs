@@ -24,7 +24,7 @@ const GROUP_KEYS_MAX: usize = 256;
 const VALUE_OVERHEAD_BYTES: usize = 16;
 
 /// Memory reserved for the answers of the first round: per key, and at least in total.
-const KEY_ANSWER_BYTES: u64 = 1 << 10;
+pub const KEY_ANSWER_BYTES: u64 = 1 << 10;
 const ROUND_BYTES_MIN: u64 = SMALL_BYTES_MAX;
 /// The next round reserves this many times more if the memory was not sufficient.
 const ROUND_GROWTH: u64 = 4;
@@ -55,6 +55,8 @@ impl Progress {
 /// The memory reserved for answers, both received and expected.
 struct AnswerMemory {
     reservation: CallReservation,
+    /// Reserved by the caller.
+    lent_bytes: u64,
     /// To reserve for the next round.
     next_bytes: u64,
     /// The last round returned nothing because its memory was not sufficient: the next one reads a single group.
@@ -62,9 +64,17 @@ struct AnswerMemory {
 }
 
 impl AnswerMemory {
-    fn new(keys: usize) -> Self {
-        let next_bytes = ROUND_BYTES_MIN.max(keys as u64 * KEY_ANSWER_BYTES);
-        Self { reservation: CallReservation::default(), next_bytes, is_too_small: false }
+    fn new(keys: usize, lent_bytes: u64) -> Self {
+        let next_bytes = match lent_bytes {
+            0 => ROUND_BYTES_MIN.max(keys as u64 * KEY_ANSWER_BYTES),
+            lent_bytes => lent_bytes,
+        };
+        Self {
+            reservation: CallReservation::default(),
+            lent_bytes,
+            next_bytes,
+            is_too_small: false,
+        }
     }
 
     /// Reserves memory for the next round, in addition to the values that were read. If it is not available
@@ -76,7 +86,9 @@ impl AnswerMemory {
         deadline: Instant,
     ) -> Result<(), Failure> {
         let needed = found.bytes as u64 + self.next_bytes;
-        if dispatcher.memory.try_grow(&mut self.reservation, needed).is_err() {
+        if needed > self.lent_bytes
+            && dispatcher.memory.try_grow(&mut self.reservation, needed).is_err()
+        {
             *found = Progress::nothing(found.values.len());
             let deadline = deadline.min(Instant::now() + RESERVATION_TIMEOUT);
             dispatcher.memory.grow(&mut self.reservation, needed, deadline).await?;
@@ -95,15 +107,31 @@ impl AnswerMemory {
 ///
 /// # Errors
 /// The failure of the first group that failed; `TooLarge` if the values do not fit in one answer.
-// tidy: long because it is one loop that handles every result of a round.
-pub async fn batch_get(
+pub fn batch_get(
     dispatcher: &Dispatcher,
     keys: &[Bytes],
     at: ReadOptions,
     deadline: Instant,
     retry_overload: bool,
+) -> impl Future<Output = Result<(Vec<NodeValue>, CallReservation), Failure>> {
+    batch_get_within(dispatcher, keys, at, deadline, retry_overload, 0)
+}
+
+/// Like [`batch_get`], for a caller that has reserved `lent_bytes` for the first round of answers.
+///
+/// # Errors
+/// As [`batch_get`].
+// tidy: long because it is one loop that handles every result of a round.
+pub async fn batch_get_within(
+    dispatcher: &Dispatcher,
+    keys: &[Bytes],
+    at: ReadOptions,
+    deadline: Instant,
+    retry_overload: bool,
+    lent_bytes: u64,
 ) -> Result<(Vec<NodeValue>, CallReservation), Failure> {
-    let (mut found, mut memory) = (Progress::nothing(keys.len()), AnswerMemory::new(keys.len()));
+    let (mut found, mut memory) =
+        (Progress::nothing(keys.len()), AnswerMemory::new(keys.len(), lent_bytes));
     let fresh = || Execution::new(Instant::now(), deadline, retry_overload);
     let mut execution = fresh();
     let mut resolver = None;
@@ -121,13 +149,14 @@ pub async fn batch_get(
         if memory.is_too_small {
             groups.truncate(1);
         }
-        let free_bytes = memory.reservation.bytes().saturating_sub(found.bytes as u64);
+        let free_bytes =
+            memory.reservation.bytes().max(lent_bytes).saturating_sub(found.bytes as u64);
         let share = free_bytes / groups.len().max(1) as u64;
         let attempts = groups.into_iter().map(|group| async {
             let keys = group.iter().map(|i| keys[*i].clone()).collect();
             let operation = Operation::Get { keys, at: at.clone() };
             let mut execution = fresh();
-            execution.shared_reservation_bytes = share;
+            execution.answer_bytes_max = share;
             let result = match dispatcher.read_from_replica(&operation, &mut execution).await {
                 Some((answer, _)) => AttemptResult::Done(answer),
                 None => dispatcher.attempt(&operation, &execution).await.0,

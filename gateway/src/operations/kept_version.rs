@@ -65,7 +65,7 @@ where
     loop {
         match read(at.clone()).await {
             Err(failure) if at.accepts_newer => {
-                at.version = versions.after(dispatcher, failure, deadline).await?;
+                at.version = Box::pin(versions.after(dispatcher, failure, deadline)).await?;
             }
             result => return Ok((result?, at.version)),
         }

@@ -3,7 +3,7 @@
 //!
 //! Owns: nothing; it gives access to the other end of a link. Must not know: what requests mean.
 
-use super::{Link, drain};
+use super::{Link, complete_all, drain};
 use crate::metrics::Metrics;
 use crate::nodes::{LinkLimits, Node, Nodes, RequestOutcome};
 use rangedb_proto::destination::Destination;
@@ -13,6 +13,7 @@ use rangedb_types::NodeId;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::service::interceptor::InterceptedService;
@@ -28,13 +29,13 @@ impl Link {
 
     /// The requests submitted since the last call. From here on they count as sent.
     pub fn take_sent(&self) -> Vec<DataRequest> {
-        drain(&mut self.state.lock()).0
+        drain(&mut self.state.lock(), &mut Vec::new(), Instant::now())
     }
 
     /// Ends a request, unless it has ended already.
     pub fn end(&self, tag: u64, outcome: RequestOutcome) {
         let pending = self.state.lock().table.remove(tag);
-        self.complete_all(pending.map(|pending| (pending, outcome)));
+        complete_all(pending.map(|pending| (pending.waiter, outcome)), Instant::now());
     }
 }
 

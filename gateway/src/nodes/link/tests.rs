@@ -1,3 +1,5 @@
+use super::super::pending::Load;
+use super::super::queue::CallerId;
 use super::super::waiter::oneshot_waiter;
 use super::*;
 use tokio::sync::oneshot::Receiver;
@@ -7,13 +9,13 @@ const STREAM: CallerId = CallerId::Stream(7);
 
 /// Submits `count` requests; returns how many were accepted, and their receivers.
 fn submit(link: &Link, caller: CallerId, count: usize) -> (usize, Vec<Receiver<RequestOutcome>>) {
-    submit_with(link, caller, Priority::Normal, count)
+    submit_with(link, caller, (Priority::Normal, 0), count)
 }
 
 fn submit_with(
     link: &Link,
     caller: CallerId,
-    priority: Priority,
+    (priority, large_answer_bytes): (Priority, u64),
     count: usize,
 ) -> (usize, Vec<Receiver<RequestOutcome>>) {
     let expires = Instant::now() + Duration::from_secs(60);
@@ -21,12 +23,18 @@ fn submit_with(
         .map(|_| {
             let (waiter, answer) = oneshot_waiter();
             let request = DataRequest::default();
-            let submission =
-                Submission { caller, priority, request, waiter, expires, cost_bytes: 1 };
-            (submission, answer)
+            let submission = Submission {
+                caller,
+                priority,
+                request,
+                expires,
+                cost_bytes: 1,
+                large_answer_bytes,
+            };
+            ((submission, waiter), answer)
         })
         .unzip();
-    link.submit(batch);
+    link.submit(batch, Instant::now());
     answers.retain_mut(|answer| answer.try_recv().is_err());
     (answers.len(), answers)
 }
@@ -47,8 +55,7 @@ fn pipeline_streams_leave_a_part_of_the_link_to_other_calls() {
         sent.into_iter().for_each(|request| link.end(request.tag, RequestOutcome::TimedOut));
     }
     let state = link.state.lock();
-    assert_eq!((state.queued_bytes, state.queued_pipelined_bytes), (0, 0));
-    assert_eq!((state.table.len(), state.table.pipelined()), (0, 0));
+    assert_eq!((state.table.len(), state.table.load()), (0, Load::default()));
 }
 
 #[test]
@@ -69,12 +76,12 @@ fn an_overloaded_node_gets_fewer_requests_and_calls_are_refused_early() {
     assert_eq!(waiting, 149, "half a window may wait");
     let (pipelined, _pipelined) = submit(&link, STREAM, 200);
     assert_eq!(pipelined, 200, "streams wait");
-    let (urgent, _urgent) = submit_with(&link, CALL, Priority::System, 3);
+    let (urgent, _urgent) = submit_with(&link, CALL, (Priority::System, 0), 3);
     assert_eq!((urgent, link.take_sent().len()), (3, 3));
     // The window has places again after it is a part emptier.
     sent.iter().take(150).for_each(|it| link.end(it.tag, RequestOutcome::TimedOut));
     assert_eq!(link.take_sent().len(), 50);
-    assert_eq!(link.state.lock().table.in_flight(), (300, 0));
+    assert_eq!(link.state.lock().table.load().in_flight, 300);
 }
 
 #[test]
@@ -96,11 +103,24 @@ fn a_flooding_caller_does_not_use_the_turns_of_others() {
 }
 
 #[test]
+fn small_reads_pass_those_that_wait_for_large_answers() {
+    let link = Link::manual();
+    let (large, _large) =
+        submit_with(&link, CALL, (Priority::Normal, LARGE_ANSWERS_BYTES / 2), 100);
+    let sent = link.take_sent();
+    assert_eq!((large, sent.len()), (100, 2));
+    let (_, _small) = submit(&link, CALL, 5);
+    assert_eq!(link.take_sent().len(), 5);
+    link.end(sent[0].tag, RequestOutcome::TimedOut);
+    assert_eq!(link.take_sent().len(), 1);
+}
+
+#[test]
 fn ended_requests_leave_the_queue() {
     let link = Link::manual();
     let (_, _answers) = submit(&link, CALL, 100);
     let mut state = link.state.lock();
     state.table.take_all();
     remove_ended(&mut state);
-    assert!(state.queues.iter().all(FairQueue::is_empty));
+    assert!(state.queues.iter().flatten().all(FairQueue::is_empty));
 }

@@ -1,122 +1,168 @@
-//! The node requests of one Pipeline message, grouped so that each link is locked and woken once.
+//! The operations of a Pipeline that start together, grouped so that the stream and each link are locked once.
 //!
-//! Owns: which reads share a request. Must not know: what the results are.
+//! Owns: which reads share a request. Must not know: what the results are. Invariant: an operation is counted by the
+//! stream before it can have a result.
 
-use super::waiters::{GetWaiter, OperationTicket, StreamContext, WriteWaiter};
+use super::results::Admitted;
+use super::ticket::OperationTicket;
+use super::waiters::{FirstAttempt, StreamContext};
 use crate::dispatch::{Operation, ReadOptions};
-use crate::nodes::{RequestOutcome, RequestWaiter, Submission};
+use crate::errors::Failure;
+use crate::nodes::{RequestWaiter, Submission};
 use crate::routing::Route;
 use bytes::Bytes;
+use rangedb_service::calls::SMALL_BYTES_MAX;
 use rangedb_types::NodeId;
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// Keys per request. Larger groups save little, and a group is answered only when its largest value has been read.
+/// Limits of one request. Larger groups save little, and a group is answered only when its last value has been read.
 const GROUP_KEYS_MAX: usize = 64;
+const GROUP_BYTES_MAX: usize = 256 << 10;
 /// Open groups that a key is compared with. A message that reads more ranges gets smaller groups.
 const OPEN_GROUPS_MAX: usize = 16;
 /// How many bytes the values of a group may exceed their expected size by. Few values differ much from the others.
-const GROUP_SPARE_BYTES: u64 = 4 << 10;
+const GROUP_SPARE_BYTES: usize = 4 << 10;
+/// A read may join a group whose time is shorter by one part in this many.
+const TIME_PART: u32 = 16;
 
 struct ReadGroup {
     route: Arc<Route>,
     node: NodeId,
-    deadline: Instant,
+    /// The deadlines of the reads that may join. The first is that of the request.
+    deadlines: (Instant, Instant),
+    answer_bytes: usize,
     keys: Vec<Bytes>,
     tickets: Vec<OperationTicket>,
 }
 
 /// Requests that are ready to be sent.
-#[derive(Default)]
-pub struct RequestBatch {
+pub struct RequestBatch<'a> {
+    context: &'a Arc<StreamContext>,
+    now: Instant,
+    /// The operations that the stream has not counted yet.
+    admitted: Admitted,
+    /// The route of the last key, which often is that of the next one.
+    last: Option<(Arc<Route>, NodeId)>,
     groups: Vec<ReadGroup>,
-    by_node: Vec<(NodeId, Vec<Submission>)>,
+    by_node: Vec<(NodeId, Vec<(Submission, RequestWaiter)>)>,
 }
 
-impl RequestBatch {
+impl<'a> RequestBatch<'a> {
+    pub fn new(context: &'a Arc<StreamContext>, now: Instant) -> Self {
+        let (groups, by_node) = (Vec::new(), Vec::new());
+        Self { context, now, admitted: Admitted::default(), last: None, groups, by_node }
+    }
+
     /// Adds a read, to a group if possible.
-    pub fn get(&mut self, route: Arc<Route>, node: NodeId, ticket: OperationTicket, key: Bytes) {
+    pub fn get(&mut self, ticket: OperationTicket, key: Bytes) {
+        let Some((route, node)) = self.target(&ticket, &key) else {
+            return self.alone(&ticket).run_operation(ticket, Operation::get(vec![key]), None);
+        };
+        self.admitted.add(&ticket);
         let fits = |group: &&mut ReadGroup| {
             Arc::ptr_eq(&group.route, &route)
                 && group.node == node
-                && group.deadline == ticket.deadline
+                && (group.deadlines.0..=group.deadlines.1).contains(&ticket.deadline)
                 && group.keys.len() < GROUP_KEYS_MAX
+                && group.answer_bytes + ticket.answer_bytes <= GROUP_BYTES_MAX
         };
         if let Some(group) = self.groups.iter_mut().rev().take(OPEN_GROUPS_MAX).find(fits) {
+            group.answer_bytes += ticket.answer_bytes;
             group.keys.push(key);
             group.tickets.push(ticket);
-            return;
+        } else {
+            let slack = ticket.deadline.saturating_duration_since(self.now) / TIME_PART;
+            self.groups.push(ReadGroup {
+                route: Arc::clone(&route),
+                node,
+                deadlines: (ticket.deadline, ticket.deadline + slack),
+                answer_bytes: ticket.answer_bytes,
+                keys: vec![key],
+                tickets: vec![ticket],
+            });
         }
-        let (keys, tickets) = (vec![key], vec![ticket]);
-        self.groups.push(ReadGroup { route, node, deadline: ticket.deadline, keys, tickets });
+        self.last = Some((route, node));
     }
 
-    /// Adds a write.
-    pub fn write(
-        &mut self,
-        context: &Arc<StreamContext>,
-        route: Arc<Route>,
-        node: NodeId,
-        ticket: OperationTicket,
-        operation: Operation,
-    ) {
-        let waiter = Box::new(WriteWaiter {
-            context: Arc::clone(context),
-            ticket,
-            operation: operation.clone(),
-            route: Arc::clone(&route),
-            node,
-        });
-        self.add(context, &route, node, ticket.deadline, (&operation, 0), waiter);
+    /// Adds a put or a delete.
+    pub fn write(&mut self, ticket: OperationTicket, operation: Operation) {
+        let target = operation.single_key().and_then(|key| self.target(&ticket, key));
+        let Some((route, node)) = target else {
+            return self.alone(&ticket).run_operation(ticket, operation, None);
+        };
+        self.admitted.add(&ticket);
+        self.last = Some((Arc::clone(&route), node));
+        let context = Arc::clone(self.context);
+        let submission = context.dispatcher.submission(
+            &operation,
+            &route,
+            &context.execution(&ticket),
+            self.now,
+        );
+        let waiter = FirstAttempt { context, tickets: ticket, operation, route, node };
+        self.add(node, submission, RequestWaiter::Stream(Box::new(waiter)));
     }
 
-    fn add(
-        &mut self,
-        context: &StreamContext,
-        route: &Route,
-        node: NodeId,
-        deadline: Instant,
-        (operation, answer_bytes_max): (&Operation, u64),
-        waiter: Box<dyn RequestWaiter>,
-    ) {
-        let mut submission =
-            context.dispatcher.submission(operation, route, false, deadline, waiter);
-        submission.request.answer_bytes_max = answer_bytes_max;
-        submission.caller = context.caller_id();
-        submission.priority = context.priority;
+    /// Adds a BatchGet.
+    pub fn batch_get(&mut self, ticket: OperationTicket, keys: Vec<Bytes>) {
+        self.alone(&ticket).run_batch_get(ticket, keys);
+    }
+
+    /// Adds an operation that is not executed.
+    pub fn fail(&mut self, ticket: OperationTicket, failure: Failure) {
+        self.alone(&ticket).finish(&ticket, Err(failure), self.now);
+    }
+
+    /// Counts an operation that does not wait for [`Self::send`].
+    fn alone(&self, ticket: &OperationTicket) -> &'a Arc<StreamContext> {
+        let mut admitted = Admitted::default();
+        admitted.add(ticket);
+        self.context.results.admit(admitted);
+        self.context
+    }
+
+    /// Where the first attempt goes; `None` if the operation needs a task, for its trace or to look up its route.
+    fn target(&mut self, ticket: &OperationTicket, key: &[u8]) -> Option<(Arc<Route>, NodeId)> {
+        if ticket.is_traced {
+            return None;
+        }
+        self.last.take().filter(|(route, _)| route.descriptor.span.contains(key)).or_else(|| {
+            let route = self.context.dispatcher.routes.cached_at(key)?;
+            let node = route.target()?;
+            Some((route, node))
+        })
+    }
+
+    fn add(&mut self, node: NodeId, submission: Submission, waiter: RequestWaiter) {
         match self.by_node.iter_mut().find(|(known, _)| *known == node) {
-            Some((_, submissions)) => submissions.push(submission),
-            None => self.by_node.push((node, vec![submission])),
+            Some((_, requests)) => requests.push((submission, waiter)),
+            None => self.by_node.push((node, vec![(submission, waiter)])),
         }
     }
 
     /// Submits all requests to their links.
-    pub fn send(mut self, context: &Arc<StreamContext>) {
+    pub fn send(mut self) {
+        let context = self.context;
+        context.results.admit(self.admitted);
         for group in std::mem::take(&mut self.groups) {
-            let ReadGroup { route, node, deadline, keys, tickets } = group;
-            let expected: u64 = tickets.iter().map(|ticket| ticket.answer_bytes).sum();
+            let ReadGroup { route, node, answer_bytes, keys, tickets, .. } = group;
             let at = ReadOptions { independent: true, ..ReadOptions::default() };
             let operation = Operation::Get { keys, at };
-            let waiter = Box::new(GetWaiter {
-                context: Arc::clone(context),
-                tickets,
-                operation: operation.clone(),
-                route: Arc::clone(&route),
-                node,
-            });
-            let answer_bytes_max = expected + GROUP_SPARE_BYTES;
-            self.add(context, &route, node, deadline, (&operation, answer_bytes_max), waiter);
+            let mut execution = context.execution(&tickets[0]);
+            execution.answer_bytes_max = (answer_bytes + GROUP_SPARE_BYTES) as u64;
+            let mut submission =
+                context.dispatcher.submission(&operation, &route, &execution, self.now);
+            if tickets.iter().all(|ticket| ticket.answer_bytes as u64 <= SMALL_BYTES_MAX) {
+                // Small reads must not wait behind large ones because they share a request.
+                submission.large_answer_bytes = 0;
+            }
+            let waiter =
+                FirstAttempt { context: Arc::clone(context), tickets, operation, route, node };
+            self.add(node, submission, RequestWaiter::Stream(Box::new(waiter)));
         }
-        for (node, submissions) in self.by_node {
-            if let Some(link) = context.dispatcher.link(node) {
-                link.submit(submissions);
-                continue;
-            }
-            let mut wakes = crate::nodes::Wakes::default();
-            for submission in submissions {
-                submission.waiter.complete(RequestOutcome::NotSent, &mut wakes);
-            }
-            wakes.wake_all();
+        for (node, requests) in self.by_node {
+            context.dispatcher.nodes.submit(node, requests, self.now);
         }
     }
 }

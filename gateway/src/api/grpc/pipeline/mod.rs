@@ -6,21 +6,20 @@
 //!
 //! Invariants: each operation has exactly one result; a full stream reads no further input (back-pressure instead of
 //! errors), and neither does one whose client reads no results; an operation starts only when memory is reserved for
-//! it and for the value it is expected to read; operations end with the stream, except for writes that were sent
+//! it and for the value it is expected to read, and a read whose value is larger starts again;
+//! operations end with the stream, except for writes that were sent
 //! already.
 
 mod batch;
 mod results;
+mod ticket;
 mod waiters;
 
-use super::deadline::OPERATION_TIMEOUT_MAX;
 use crate::admission::Priority;
 use crate::api::validation;
 use crate::auth::Caller;
-use crate::dispatch::{ANSWER_PERMITS, Dispatcher, Operation};
+use crate::dispatch::{Dispatcher, Operation};
 use crate::errors::Failure;
-use crate::metrics::Method;
-use crate::routing::Route;
 use batch::RequestBatch;
 use futures::Stream;
 use futures::future::{BoxFuture, FutureExt as _};
@@ -33,20 +32,20 @@ use rangedb_service::calls::{
     ResponseReservation, SMALL_BYTES_MAX,
 };
 use rangedb_service::traces::{self, CallerTrace};
+use rangedb_types::Timestamp;
 use rangedb_types::limits::KEY_BYTES_MAX;
-use rangedb_types::{NodeId, Timestamp};
-use results::ResultBuffer;
+use results::{DeferredReads, ResultBuffer};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
-use tokio::sync::Semaphore;
+use ticket::{OPERATION_OVERHEAD_BYTES, OperationTicket};
 use tokio::task::coop;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tokio_util::task::TaskTracker;
 use tonic::{Request, Status, Streaming};
-use waiters::{OPERATION_OVERHEAD_BYTES, OperationTicket, StreamContext};
+use waiters::StreamContext;
 
 /// A stream is limited to a share of the memory for large answers, so that at least this many full streams fit in it.
 const FULL_STREAMS_MIN: u64 = 8;
@@ -79,6 +78,8 @@ pub struct PipelineStream {
     input: InputState,
     /// Operations of the last message that have not started yet.
     backlog: std::vec::IntoIter<PipelineOperation>,
+    /// Reads that start again, before the backlog.
+    deferred: DeferredReads,
     context: Arc<StreamContext>,
     limits: PipelineLimits,
     caller: Caller,
@@ -119,14 +120,13 @@ impl PipelineStream {
             results: Arc::new(ResultBuffer::default()),
             tasks,
             ended: CancellationToken::new(),
-            answer_permits: Arc::new(Semaphore::new(ANSWER_PERMITS)),
-            result_bytes_max: limits.bytes_max,
         };
         Self {
             received: requests.extensions().get::<RequestReservation>().cloned(),
             requests: requests.into_inner(),
             input: InputState::Open,
             backlog: Vec::new().into_iter(),
+            deferred: DeferredReads::new(),
             context: Arc::new(context),
             limits,
             caller,
@@ -157,22 +157,21 @@ impl PipelineStream {
             // The credentials may have expired or been revoked since the last operations were started.
             if let Err(failure) = self.caller.renew() {
                 self.backlog = Vec::new().into_iter();
-                self.context.results.end_backlog();
                 if matches!(self.input, InputState::Open) {
                     self.input = InputState::Ended(Some(failure.into()));
                 }
-                return;
             }
-            if self.backlog.len() > 0 {
+            if self.deferred.is_empty() {
+                self.deferred = self.context.results.take_deferred();
+            }
+            let expected = self.context.results.expected_bytes();
+            if let Some(answer_bytes) = self.next_answer_bytes(expected) {
                 if !coop::has_budget_remaining() {
                     context.waker().wake_by_ref();
                     return;
                 }
-                let Poll::Ready(memory) = self.poll_memory(context) else { return };
-                let started = match memory {
-                    Ok(bytes) => self.start(free, bytes),
-                    Err(exhausted) => self.refuse(free, exhausted),
-                };
+                let Poll::Ready(memory) = self.poll_memory(answer_bytes, context) else { return };
+                let started = self.start(free, memory, expected);
                 for _ in 0..started / OPERATIONS_PER_STEP {
                     let Poll::Ready(step) = coop::poll_proceed(context) else { break };
                     step.made_progress();
@@ -186,7 +185,7 @@ impl PipelineStream {
             match Pin::new(&mut self.requests).poll_next(context) {
                 Poll::Ready(Some(Ok(message))) => {
                     let metrics = &self.context.dispatcher.metrics;
-                    metrics.pipeline_messages.with_label_values(&["in"]).inc();
+                    metrics.pipeline_messages_in.inc();
                     metrics.pipeline_operations.inc_by(message.operations.len() as u64);
                     self.backlog = message.operations.into_iter();
                     let reservation =
@@ -201,9 +200,21 @@ impl PipelineStream {
         }
     }
 
-    /// Waits for memory. Returns the bytes available to operations that start now: enough for at least one.
+    /// The memory for the answer to the operation that starts next; `None` if none waits.
+    fn next_answer_bytes(&self, expected: usize) -> Option<usize> {
+        match self.deferred.front() {
+            Some((ticket, _)) if ticket.answer_bytes > 0 => Some(ticket.answer_bytes),
+            Some(_) => Some(expected),
+            None => {
+                self.backlog.as_slice().first().map(|next| ticket::answer_bytes(next, expected))
+            }
+        }
+    }
+
+    /// Waits for memory. Returns the bytes available to operations that start now: enough for at least the next one.
     fn poll_memory(
         &mut self,
+        answer_bytes: usize,
         context: &mut Context<'_>,
     ) -> Poll<Result<usize, CallMemoryExhausted>> {
         let Self { context: stream, pending_memory, .. } = self;
@@ -215,9 +226,9 @@ impl PipelineStream {
                 Err(exhausted) => return Poll::Ready(Err(exhausted)),
             }
         }
-        let one = OPERATION_OVERHEAD_BYTES + KEY_BYTES_MAX + stream.results.expected_bytes();
+        let one = OPERATION_OVERHEAD_BYTES + KEY_BYTES_MAX + answer_bytes;
         let memory = &stream.dispatcher.memory;
-        let all = self.backlog.len().saturating_mul(one) as u64;
+        let all = (self.backlog.len() + self.deferred.len()).saturating_mul(one) as u64;
         loop {
             let (free, held) = stream.results.free_bytes();
             let step = RESERVATION_STEP_BYTES.max(one as u64);
@@ -245,52 +256,65 @@ impl PipelineStream {
         }
     }
 
-    /// Refuses up to `count_max` operations of the backlog, because memory is exhausted.
-    fn refuse(&mut self, count_max: usize, exhausted: CallMemoryExhausted) -> usize {
-        let (now, failure) = (Instant::now(), Failure::from(exhausted));
-        let mut count = 0;
-        for operation in self.backlog.by_ref().take(count_max) {
-            let ticket = ticket(&operation, now, self.limits.request_timeout, 0);
-            self.context.admit(&ticket);
-            self.context.finish(&ticket, Err(failure.clone()), now);
-            count += 1;
-        }
-        count
-    }
-
-    /// Starts up to `count_max` operations of the backlog within `bytes_max`. Returns their number.
-    fn start(&mut self, count_max: usize, bytes_max: usize) -> usize {
-        let now = Instant::now();
-        let expected = self.context.results.expected_bytes();
-        let bytes_max = bytes_max.min(self.limits.bytes_max);
-        let recent = self.context.dispatcher.timestamps.latest_seen();
-        let mut batch = RequestBatch::default();
+    /// Starts up to `count_max` waiting operations within the memory, or refuses them if there is none. Returns their
+    /// number.
+    fn start(
+        &mut self,
+        count_max: usize,
+        memory: Result<usize, CallMemoryExhausted>,
+        expected: usize,
+    ) -> usize {
+        let (context, now) = (Arc::clone(&self.context), Instant::now());
+        let bytes_max = match memory {
+            Ok(bytes) => bytes.min(self.limits.bytes_max),
+            // The memory of the gateway is too small for the first operation, but maybe not for the others.
+            Err(exhausted) if exhausted.is_final() => 0,
+            Err(_) => usize::MAX,
+        };
+        let refusal = memory.err().map(Failure::from);
+        let recent = context.dispatcher.timestamps.latest_seen();
+        let mut batch = RequestBatch::new(&context, now);
         let (mut count, mut bytes) = (0, 0);
-        while count < count_max && bytes < bytes_max {
-            let Some(operation) = self.backlog.next() else { break };
-            let mut ticket = ticket(&operation, now, self.limits.request_timeout, expected);
-            ticket.is_traced = traces::sample(self.context.caller_trace);
+        while let Some(answer_bytes) = self.next_answer_bytes(expected)
+            && (count == 0 || (count < count_max && bytes + answer_bytes < bytes_max))
+        {
             count += 1;
-            bytes += ticket.cost_bytes;
-            // The operation must be counted before its result can be pushed.
-            self.context.admit(&ticket);
-            if let Err(failure) = self.route(&mut batch, ticket, operation, recent) {
-                self.context.finish(&ticket, Err(failure), now);
+            if let Some((ticket, key)) = self.deferred.pop_front() {
+                let ticket = OperationTicket { answer_bytes, ..ticket };
+                bytes += ticket.cost_bytes();
+                match &refusal {
+                    Some(failure) => batch.fail(ticket, failure.clone()),
+                    None if ticket.deadline <= now => batch.fail(ticket, Failure::Overloaded),
+                    None => batch.get(ticket, key),
+                }
+            } else if let Some(operation) = self.backlog.next() {
+                let mut ticket =
+                    OperationTicket::new(&operation, now, self.limits.request_timeout, expected);
+                ticket.is_traced = traces::sample(context.caller_trace);
+                bytes += ticket.cost_bytes();
+                let added = match &refusal {
+                    Some(failure) => Err(failure.clone()),
+                    None => self.add(&mut batch, ticket, operation, recent),
+                };
+                if let Err(failure) = added {
+                    batch.fail(ticket, failure);
+                }
             }
         }
-        batch.send(&self.context);
+        batch.send();
         count
     }
 
-    /// Checks an operation, and adds it to the batch or starts a task for it.
-    fn route(
+    /// Checks an operation, and adds it to the batch.
+    fn add(
         &self,
-        batch: &mut RequestBatch,
+        batch: &mut RequestBatch<'_>,
         ticket: OperationTicket,
         operation: PipelineOperation,
         recent: Timestamp,
     ) -> Result<(), Failure> {
-        let (operation, key) = match operation.operation {
+        let history_start = &self.context.dispatcher.history_start;
+        match operation.operation {
             None => {
                 return Err(Failure::invalid("operation", "the operation is missing or unknown"));
             }
@@ -298,88 +322,24 @@ impl PipelineStream {
                 self.caller.authorize(&request)?;
                 validation::batch_get(&request)?;
                 validation::plain_context(request.context.as_ref())?;
-                self.context.run_batch_get(ticket, request.keys);
-                return Ok(());
+                batch.batch_get(ticket, request.keys);
             }
             Some(WireOperation::Get(request)) => {
                 self.caller.authorize(&request)?;
-                let key = checked_get(request)?;
-                match self.target(&ticket, &key).filter(|_| !self.is_large(&ticket, &key)) {
-                    Some((route, node)) => batch.get(route, node, ticket, key),
-                    // The route is not cached, or the value is probably large: a task executes the operation.
-                    None => {
-                        let operation = Operation::get(vec![key]);
-                        self.context.run_operation(ticket, operation, None);
-                    }
-                }
-                return Ok(());
+                batch.get(ticket, checked_get(request)?);
             }
             Some(WireOperation::Put(request)) => {
                 self.caller.authorize(&request)?;
-                self.context.dispatcher.history_start.check_retry(request.context.as_ref())?;
-                let key = request.key.clone();
-                (checked_put(request, recent)?, key)
+                history_start.check_retry(request.context.as_ref())?;
+                batch.write(ticket, checked_put(request, recent)?);
             }
             Some(WireOperation::Delete(request)) => {
                 self.caller.authorize(&request)?;
-                self.context.dispatcher.history_start.check_retry(request.context.as_ref())?;
-                let key = request.key.clone();
-                (checked_delete(request, recent)?, key)
+                history_start.check_retry(request.context.as_ref())?;
+                batch.write(ticket, checked_delete(request, recent)?);
             }
-        };
-        match self.target(&ticket, &key) {
-            Some((route, node)) => batch.write(&self.context, route, node, ticket, operation),
-            // The route is not cached: a task executes the operation.
-            None => self.context.run_operation(ticket, operation, None),
         }
         Ok(())
-    }
-
-    /// True if the value is probably large; then the operation needs a permit before it is sent.
-    fn is_large(&self, ticket: &OperationTicket, key: &[u8]) -> bool {
-        let known = self.context.dispatcher.large_values.bytes_at(key);
-        ticket.answer_bytes.max(known) > SMALL_BYTES_MAX
-    }
-
-    /// Where the first attempt goes in a batch. A traced operation joins none: its span needs a task.
-    fn target(&self, ticket: &OperationTicket, key: &[u8]) -> Option<(Arc<Route>, NodeId)> {
-        if ticket.is_traced {
-            return None;
-        }
-        let route = self.context.dispatcher.routes.cached_at(key)?;
-        let node = route.target()?;
-        Some((route, node))
-    }
-}
-
-/// The ticket of an operation that starts now. A read is expected to return a value of `expected` bytes.
-fn ticket(
-    operation: &PipelineOperation,
-    now: Instant,
-    request_timeout: Duration,
-    expected: usize,
-) -> OperationTicket {
-    let timeout = match operation.timeout_ms {
-        0 => request_timeout,
-        millis => Duration::from_millis(millis.into()).min(OPERATION_TIMEOUT_MAX),
-    };
-    let (method, bytes, answer) = match &operation.operation {
-        Some(WireOperation::Get(get)) => (Method::Get, get.key.len(), expected),
-        Some(WireOperation::Put(put)) => (Method::Put, put.key.len() + put.value.len(), 0),
-        Some(WireOperation::Delete(delete)) => (Method::Delete, delete.key.len(), 0),
-        Some(WireOperation::BatchGet(batch)) => {
-            (Method::BatchGet, batch.keys.iter().map(bytes::Bytes::len).sum(), 0)
-        }
-        None => (Method::Get, 0, 0),
-    };
-    OperationTicket {
-        tag: operation.tag,
-        method,
-        began: now,
-        deadline: now + timeout,
-        cost_bytes: OPERATION_OVERHEAD_BYTES + bytes + answer,
-        answer_bytes: answer as u64,
-        is_traced: false,
     }
 }
 
@@ -430,12 +390,11 @@ impl Stream for PipelineStream {
         let (results, reservation) = this.context.results.take();
         if !results.is_empty() {
             this.response_reservation.add(reservation);
-            let metrics = &this.context.dispatcher.metrics;
-            metrics.pipeline_messages.with_label_values(&["out"]).inc();
+            this.context.dispatcher.metrics.pipeline_messages_out.inc();
             return Poll::Ready(Some(Ok(PipelineResponse { results })));
         }
         let InputState::Ended(end) = &mut this.input else { return Poll::Pending };
-        if this.backlog.len() > 0 || !this.context.results.is_idle() {
+        if this.next_answer_bytes(0).is_some() || !this.context.results.is_idle() {
             return Poll::Pending;
         }
         Poll::Ready(end.take().map(Err))

@@ -1,10 +1,11 @@
 //! Buffers the results of one Pipeline stream until they are sent.
 //!
 //! Owns: the number and size of the operations that the stream holds, and the memory reserved for them. Must not
-//! know: what operations mean. Invariants: an operation counts from `admit` until its result is taken, so a client
-//! that reads no results cannot make the gateway exceed the stream's limits; memory is reserved for everything that
-//! the stream holds.
+//! know: what operations mean. Invariants: an operation counts from `admit` until its result is taken or it is deferred,
+//! so the stream of a client that reads no results starts nothing beyond its limits; memory is reserved for everything
+//! that the stream holds.
 
+use super::ticket::OperationTicket;
 use crate::nodes::Wake;
 use bytes::Bytes;
 use futures::task::AtomicWaker;
@@ -13,9 +14,9 @@ use rangedb_proto::v1::PipelineResult;
 use rangedb_proto::v1::pipeline_result::Result as WireResult;
 use rangedb_service::calls::{CALL_BYTES, CallMemory, CallReservation};
 use rangedb_types::limits::VALUE_BYTES_MAX;
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Waker;
-use tokio::sync::Notify;
 
 /// Limits of one message; a single result may exceed the bytes.
 const MESSAGE_RESULTS_MAX: usize = 2048;
@@ -32,6 +33,27 @@ const EXPECTED_BYTES_MIN: usize = 256;
 /// A busy stream keeps this much spare memory reserved, so that it needs fewer reservations.
 const SPARE_BYTES: u64 = 256 << 10;
 
+/// Reads whose values did not fit into their answer, with their keys. The `answer_bytes` of a ticket is the size of its
+/// value if that is known, and otherwise 0.
+pub type DeferredReads = VecDeque<(OperationTicket, Bytes)>;
+
+/// Operations that start.
+#[derive(Clone, Copy, Default)]
+pub struct Admitted {
+    operations: usize,
+    bytes: usize,
+    /// The part of `bytes` that was counted in the backlog.
+    message_bytes: usize,
+}
+
+impl Admitted {
+    pub const fn add(&mut self, ticket: &OperationTicket) {
+        self.operations += 1;
+        self.bytes += ticket.cost_bytes();
+        self.message_bytes += ticket.message_bytes;
+    }
+}
+
 #[derive(Default)]
 struct State {
     results: Vec<PipelineResult>,
@@ -40,7 +62,9 @@ struct State {
     admitted: usize,
     /// Bytes of operations in progress, including the expected size of their values.
     operation_bytes: usize,
-    /// Bytes of received messages whose operations have not all started.
+    /// Reads that the stream must start again.
+    deferred: DeferredReads,
+    /// Bytes of received messages whose operations have not all started, and of the keys of deferred reads.
     backlog_bytes: usize,
     /// Covers all of the above.
     reservation: CallReservation,
@@ -58,7 +82,6 @@ impl State {
 pub struct ResultBuffer {
     state: Mutex<State>,
     stream: AtomicWaker,
-    taken: Notify,
     /// The stream has been dropped.
     abandoned: AtomicBool,
 }
@@ -77,7 +100,6 @@ impl ResultBuffer {
         state.result_bytes = 0;
         drop(state);
         drop(dropped);
-        self.taken.notify_waiters();
     }
 
     pub fn is_abandoned(&self) -> bool {
@@ -91,17 +113,6 @@ impl ResultBuffer {
             return 0;
         }
         operations_max.saturating_sub(state.admitted)
-    }
-
-    /// Waits until the results hold fewer bytes than this, or the stream has been dropped.
-    pub async fn until_below(&self, bytes_max: usize) {
-        loop {
-            let taken = self.taken.notified();
-            if self.is_abandoned() || self.state.lock().result_bytes < bytes_max {
-                return;
-            }
-            taken.await;
-        }
     }
 
     /// The unused bytes of the reservation, and its total size.
@@ -126,7 +137,10 @@ impl ResultBuffer {
 
     /// All operations of the last message have started.
     pub fn end_backlog(&self) {
-        self.state.lock().backlog_bytes = 0;
+        let mut state = self.state.lock();
+        if state.deferred.is_empty() {
+            state.backlog_bytes = 0;
+        }
     }
 
     /// The expected size of the next value.
@@ -142,37 +156,57 @@ impl ResultBuffer {
         state.expected_bytes = (mean * 2).max(grown).clamp(EXPECTED_BYTES_MIN, VALUE_BYTES_MAX);
     }
 
-    /// Counts an operation that starts; `message_bytes` of it were counted in the backlog.
-    pub fn admit(&self, bytes: usize, message_bytes: usize) {
+    /// Counts operations that start.
+    pub fn admit(&self, admitted: Admitted) {
         let mut state = self.state.lock();
-        state.admitted += 1;
-        state.operation_bytes += bytes;
-        state.backlog_bytes = state.backlog_bytes.saturating_sub(message_bytes);
+        state.admitted += admitted.operations;
+        state.operation_bytes += admitted.bytes;
+        state.backlog_bytes = state.backlog_bytes.saturating_sub(admitted.message_bytes);
     }
 
-    /// Adds a result. The caller must wake the stream afterwards.
-    pub fn push(
+    /// Returns reads to the stream, which starts them again when it has the memory. The first value has
+    /// `first_bytes`, if that is known. The caller must wake the stream afterwards.
+    pub fn defer(
         &self,
-        tag: u64,
-        mut outcome: WireResult,
-        operation_bytes: usize,
+        reads: impl Iterator<Item = (OperationTicket, Bytes)>,
+        mut first_bytes: usize,
+    ) {
+        let mut state = self.state.lock();
+        for (ticket, key) in reads {
+            state.admitted -= 1;
+            state.operation_bytes -= ticket.cost_bytes();
+            state.backlog_bytes += ticket.message_bytes;
+            let answer_bytes = std::mem::take(&mut first_bytes);
+            state.deferred.push_back((OperationTicket { answer_bytes, ..ticket }, key));
+        }
+    }
+
+    pub fn take_deferred(&self) -> DeferredReads {
+        std::mem::take(&mut self.state.lock().deferred)
+    }
+
+    /// Adds results, with the memory that they have reserved by themselves. The caller must wake the stream afterwards.
+    pub fn push<'a>(
+        &self,
+        results: impl IntoIterator<Item = (&'a OperationTicket, WireResult)>,
         reservation: CallReservation,
     ) {
-        let bytes = result_bytes(&outcome);
         let mut state = self.state.lock();
-        state.operation_bytes -= operation_bytes;
         if self.is_abandoned() {
             return;
         }
         state.reservation.merge(reservation);
-        state.result_bytes += bytes;
-        if state.results.len() > FRESH_RESULTS_MAX
-            && let WireResult::Get(get) = &mut outcome
-            && get.value.len() <= COPIED_BYTES_MAX
-        {
-            get.value = Bytes::copy_from_slice(&get.value);
+        for (ticket, mut result) in results {
+            state.operation_bytes -= ticket.cost_bytes();
+            state.result_bytes += result_bytes(&result);
+            if state.results.len() > FRESH_RESULTS_MAX
+                && let WireResult::Get(get) = &mut result
+                && get.value.len() <= COPIED_BYTES_MAX
+            {
+                get.value = Bytes::copy_from_slice(&get.value);
+            }
+            state.results.push(PipelineResult { tag: ticket.tag, result: Some(result) });
         }
-        state.results.push(PipelineResult { tag, result: Some(outcome) });
     }
 
     /// Takes the results of one message, with their memory.
@@ -193,16 +227,13 @@ impl ResultBuffer {
         let spare = if state.admitted == 0 { 0 } else { SPARE_BYTES };
         let keep = state.held_bytes() as u64 + spare;
         let reservation = state.reservation.split_surplus(keep);
-        drop(state);
-        if !taken.is_empty() {
-            self.taken.notify_waiters();
-        }
         (taken, reservation)
     }
 
     /// True if no operation is in progress and no result is waiting.
     pub fn is_idle(&self) -> bool {
-        self.state.lock().admitted == 0
+        let state = self.state.lock();
+        state.admitted == 0 && state.deferred.is_empty()
     }
 }
 
@@ -241,42 +272,61 @@ fn result_bytes(outcome: &WireResult) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use rangedb_proto::v1::{GetResponse, PutResponse};
+    use rangedb_proto::v1::{GetResponse, PipelineOperation, PutResponse};
+    use std::time::Duration;
+    use tokio::time::Instant;
+
+    fn admit(results: &ResultBuffer, tag: u64, answer_bytes: usize) -> OperationTicket {
+        let operation = PipelineOperation { tag, timeout_ms: 0, operation: None };
+        let ticket = OperationTicket::new(&operation, Instant::now(), Duration::ZERO, 0);
+        let (ticket, mut admitted) =
+            (OperationTicket { answer_bytes, ..ticket }, Admitted::default());
+        admitted.add(&ticket);
+        results.admit(admitted);
+        ticket
+    }
+
+    fn push_put(results: &ResultBuffer, ticket: &OperationTicket) {
+        let result = WireResult::Put(PutResponse { version: 1 });
+        results.push([(ticket, result)], CallReservation::default());
+    }
 
     #[test]
     fn operations_count_until_their_results_are_taken() {
         let results = ResultBuffer::default();
-        results.admit(10, 0);
-        results.admit(10, 0);
-        assert_eq!(results.free_operations(2, 100), 0);
-        results.push(
-            1,
-            WireResult::Put(PutResponse { version: 1 }),
-            10,
-            CallReservation::default(),
-        );
-        assert_eq!(results.free_operations(2, 100), 0, "the result was not taken yet");
+        let [first, second] = [1, 2].map(|tag| admit(&results, tag, 0));
+        assert_eq!(results.free_operations(2, 1_000), 0);
+        push_put(&results, &first);
+        assert_eq!(results.free_operations(2, 1_000), 0, "the result was not taken yet");
         assert_eq!(results.take().0.len(), 1);
-        assert_eq!(results.free_operations(2, 100), 1);
+        assert_eq!(results.free_operations(2, 1_000), 1);
         assert!(!results.is_idle());
-        results.push(
-            2,
-            WireResult::Put(PutResponse { version: 2 }),
-            10,
-            CallReservation::default(),
-        );
+        push_put(&results, &second);
         assert_eq!(results.take().0.len(), 1);
         assert!(results.is_idle());
     }
 
     #[test]
+    fn deferred_reads_leave_their_places_and_keep_the_stream_open() {
+        let results = ResultBuffer::default();
+        let reads = [1, 2].map(|tag| (admit(&results, tag, 500), Bytes::new()));
+        assert_eq!(results.free_operations(5, 1_000), 0);
+        results.defer(reads.into_iter(), 9_000);
+        assert_eq!(results.free_operations(5, 1_000), 5);
+        assert!(!results.is_idle());
+        let deferred = results.take_deferred();
+        let sizes: Vec<_> = deferred.iter().map(|(it, _)| (it.tag, it.answer_bytes)).collect();
+        assert_eq!(sizes, [(1, 9_000), (2, 0)]);
+    }
+
+    #[test]
     fn messages_are_limited_in_size_but_hold_at_least_one_result() {
         let results = ResultBuffer::default();
-        (0..3).for_each(|_| results.admit(0, 0));
         let large = Bytes::from(vec![0; MESSAGE_BYTES_SOFT_MAX + 1]);
         for tag in 0..3 {
             let get = GetResponse { found: true, value: large.clone(), version: 1, ttl_ms: 0 };
-            results.push(tag, WireResult::Get(get), 0, CallReservation::default());
+            let ticket = admit(&results, tag, 0);
+            results.push([(&ticket, WireResult::Get(get))], CallReservation::default());
         }
         assert_eq!(
             results.free_operations(10, MESSAGE_BYTES_SOFT_MAX),
@@ -307,21 +357,10 @@ mod tests {
     #[test]
     fn no_results_are_kept_for_a_disconnected_client() {
         let results = ResultBuffer::default();
-        results.admit(10, 0);
-        results.admit(10, 0);
-        results.push(
-            1,
-            WireResult::Put(PutResponse { version: 1 }),
-            10,
-            CallReservation::default(),
-        );
+        let [first, second] = [1, 2].map(|tag| admit(&results, tag, 0));
+        push_put(&results, &first);
         results.abandon();
-        results.push(
-            2,
-            WireResult::Put(PutResponse { version: 2 }),
-            10,
-            CallReservation::default(),
-        );
+        push_put(&results, &second);
         assert!(results.take().0.is_empty());
     }
 }

@@ -1,24 +1,23 @@
-//! Handles the end of the first attempt of Pipeline operations: the result goes to the stream, and an operation that
-//! must be retried continues in a task of its own.
+//! Handles the end of the first attempt of Pipeline operations: the result goes to the stream, a read that needs more
+//! memory returns to the stream, and an operation that must be retried continues in a task of its own.
 //!
 //! Owns: the conversion of node answers into results. Must not know: how attempts are sent. Invariant: every
 //! operation pushes exactly one result.
 
 use super::results::ResultBuffer;
+use super::ticket::OperationTicket;
 use crate::admission::Priority;
 use crate::api::values::{get_response, get_responses};
 use crate::dispatch::{
-    AttemptResult, Dispatcher, Execution, Operation, OperationAnswer, ReadOptions, Retry, detached,
-    interpret,
+    AttemptResult, Dispatcher, Execution, Operation, ReadOptions, detached, interpret,
 };
 use crate::errors::Failure;
 use crate::metrics::Method;
-use crate::nodes::{CallerId, RequestOutcome, RequestWaiter, Wake as _, Wakes};
-use crate::operations::batch_get;
+use crate::nodes::{CallerId, RequestOutcome, StreamWaiter, Wake as _, Wakes};
+use crate::operations::batch_get_within;
 use crate::routing::Route;
 use bytes::Bytes;
-use futures::stream::{self, StreamExt as _};
-use rangedb_placement_client::TimestampClient;
+use rangedb_proto::internal::v1::NodeValue;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::v1::pipeline_result::Result as WireResult;
 use rangedb_proto::v1::{BatchGetResponse, DeleteResponse, PutResponse};
@@ -26,21 +25,10 @@ use rangedb_service::calls::CallReservation;
 use rangedb_service::traces::{self, CallerTrace, TraceSpan};
 use rangedb_types::NodeId;
 use std::sync::Arc;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::Code;
-
-/// Keys of a failed group that are read again concurrently.
-const GROUP_RETRIES_MAX: usize = 32;
-
-/// Memory of an operation without its keys and values.
-pub const OPERATION_OVERHEAD_BYTES: usize = 64;
-/// A BatchGet with up to this many keys takes one permit.
-const FEW_KEYS_MAX: usize = 64;
-/// Permits of a BatchGet with more keys.
-const MANY_KEYS_PERMITS: u32 = 16;
 
 /// The state shared by the operations of one stream.
 pub struct StreamContext {
@@ -53,60 +41,21 @@ pub struct StreamContext {
     pub tasks: TaskTracker,
     /// Cancelled when the stream ends, to end its operations.
     pub ended: CancellationToken,
-    /// See [`Execution::answer_permits`].
-    pub answer_permits: Arc<Semaphore>,
-    /// Large answers are held back while results of more than this size are waiting to be sent.
-    pub result_bytes_max: usize,
-}
-
-/// One operation of the stream: its tag, its times, and its expected size.
-#[derive(Clone, Copy, Debug)]
-pub struct OperationTicket {
-    pub tag: u64,
-    pub method: Method,
-    pub began: Instant,
-    pub deadline: Instant,
-    /// Includes the expected size of the value.
-    pub cost_bytes: usize,
-    /// The expected size of the value, for which memory is reserved.
-    pub answer_bytes: u64,
-    pub is_traced: bool,
 }
 
 impl StreamContext {
-    /// Identifies the stream among all open ones.
-    pub fn caller_id(&self) -> CallerId {
-        CallerId::Stream(std::ptr::from_ref(self).addr() as u64)
-    }
-
-    /// Counts an operation that starts.
-    pub fn admit(&self, ticket: &OperationTicket) {
-        let answer = usize::try_from(ticket.answer_bytes).unwrap_or(usize::MAX);
-        let message_bytes = ticket.cost_bytes - OPERATION_OVERHEAD_BYTES - answer;
-        self.results.admit(ticket.cost_bytes, message_bytes);
-    }
-
-    /// Records operations whose client has disconnected.
-    fn cancelled(&self, tickets: &[OperationTicket]) {
-        let now = Instant::now();
-        for ticket in tickets {
-            let took = now.saturating_duration_since(ticket.began);
-            self.dispatcher.metrics.record_request(ticket.method, Code::Cancelled, took);
-        }
-    }
-
     /// The execution state of an operation. It starts with the ticket, because the first attempt may have been made
     /// already.
-    fn execution(&self, ticket: &OperationTicket) -> Execution {
-        let mut execution = Execution::new(ticket.began, ticket.deadline, true);
-        execution.shared_reservation_bytes = ticket.answer_bytes;
-        execution.answer_permits = Some(Arc::clone(&self.answer_permits));
-        execution.caller = self.caller_id();
-        execution.priority = self.priority;
+    pub fn execution(&self, ticket: &OperationTicket) -> Execution {
+        // The address identifies the stream among all open ones.
+        let caller = CallerId::Stream(std::ptr::from_ref(self).addr() as u64);
+        let mut execution =
+            Execution::of_caller(caller, self.priority, ticket.began, ticket.deadline);
+        execution.answer_bytes_max = ticket.answer_bytes as u64;
         execution
     }
 
-    /// Pushes the result of an operation.
+    /// Pushes the result of an operation. The caller must wake the stream afterwards.
     pub fn finish(
         &self,
         ticket: &OperationTicket,
@@ -124,30 +73,66 @@ impl StreamContext {
         reservation: CallReservation,
         now: Instant,
     ) {
-        let (code, outcome) = match result {
-            Ok(outcome) => (Code::Ok, outcome),
+        let (code, result) = match result {
+            Ok(result) => (Code::Ok, result),
             Err(failure) => (failure.code(), WireResult::Error(failure.to_pipeline())),
         };
-        let took = now.saturating_duration_since(ticket.began);
-        self.dispatcher.metrics.record_request(ticket.method, code, took);
-        self.results.push(ticket.tag, outcome, ticket.cost_bytes, reservation);
+        self.record(ticket, code, now);
+        self.results.push([(ticket, result)], reservation);
     }
 
-    /// Completes an operation in a task, because it needs more than one request.
-    pub fn run(
+    fn record(&self, ticket: &OperationTicket, code: Code, now: Instant) {
+        let took = now.saturating_duration_since(ticket.began);
+        self.dispatcher.metrics.record_request(ticket.method, code, took);
+    }
+
+    /// Executes an operation in a task, from the beginning or after a failed first attempt.
+    pub fn run_operation(
         self: &Arc<Self>,
         ticket: OperationTicket,
-        operation: impl Future<Output = Result<FinishedOperation, Failure>> + Send + 'static,
+        operation: Operation,
+        failed: Option<AttemptResult>,
     ) {
-        let context = Arc::clone(self);
+        // The operation may take long, and must not keep the received message in memory.
+        let (context, operation) = (Arc::clone(self), operation.detached());
+        self.run(ticket, async move {
+            let execution = context.execution(&ticket);
+            let answered = context.dispatcher.resume(&operation, execution, failed).await?;
+            Ok((context.result(ticket.method, answered.answer)?, answered.reservation))
+        });
+    }
+
+    /// Executes a BatchGet in a task.
+    pub fn run_batch_get(self: &Arc<Self>, ticket: OperationTicket, keys: Vec<Bytes>) {
+        let dispatcher = Arc::clone(&self.dispatcher);
+        self.run(ticket, async move {
+            let (at, lent_bytes) = (ReadOptions::default(), ticket.answer_bytes as u64);
+            let (values, reservation) =
+                batch_get_within(&dispatcher, &keys, at, ticket.deadline, true, lent_bytes).await?;
+            let values = get_responses(values, &dispatcher.timestamps);
+            Ok((WireResult::BatchGet(BatchGetResponse { values }), reservation))
+        });
+    }
+
+    /// Runs an operation in a task. It returns its result, and the memory that it has reserved by itself.
+    fn run<F>(self: &Arc<Self>, ticket: OperationTicket, operation: F)
+    where
+        F: Future<Output = Result<(WireResult, CallReservation), Failure>> + Send + 'static,
+    {
+        let (context, operation) = (Arc::clone(self), Box::pin(operation));
         self.tasks.spawn(async move {
             let mut span = context.trace_span(&ticket);
             let operation = context.priority.scope(traces::within(span.context(), operation));
-            let finished = context.ended.run_until_cancelled(operation).await;
-            if let Some(Err(failure)) = &finished {
-                span.set_error(failure.code().description());
-            }
-            context.deliver(&ticket, finished).await;
+            let (result, reservation) = match context.ended.run_until_cancelled(operation).await {
+                None => return context.record(&ticket, Code::Cancelled, Instant::now()),
+                Some(Ok((result, reservation))) => (Ok(result), reservation),
+                Some(Err(failure)) => {
+                    span.set_error(failure.code().description());
+                    (Err(failure), CallReservation::default())
+                }
+            };
+            context.finish_with(&ticket, result, reservation, Instant::now());
+            context.results.wake();
         });
     }
 
@@ -158,147 +143,58 @@ impl StreamContext {
         TraceSpan::server(format!("Pipeline {}", ticket.method.name()), self.caller_trace.parent())
     }
 
-    /// Reads a key whose value is expected to have this size.
-    async fn read_key(
-        &self,
-        operation: &Operation,
-        ticket: &OperationTicket,
-        value_bytes: u64,
-    ) -> Result<FinishedOperation, Failure> {
-        let mut execution = self.execution(ticket);
-        if value_bytes > ticket.answer_bytes {
-            self.dispatcher.reserve_answer(&mut execution, value_bytes).await?;
+    /// Converts a node's answer into the public result.
+    fn result(&self, method: Method, answer: Answer) -> Result<WireResult, Failure> {
+        match (method, answer) {
+            (Method::Put, Answer::Write(written)) => {
+                Ok(WireResult::Put(PutResponse { version: written.version }))
+            }
+            (Method::Delete, Answer::Write(written)) => {
+                Ok(WireResult::Delete(DeleteResponse { version: written.version }))
+            }
+            (Method::Get, Answer::Get(mut page)) => {
+                let value = page.values.pop().ok_or_else(Failure::unexpected_answer)?;
+                Ok(WireResult::Get(get_response(value, &self.dispatcher.timestamps)))
+            }
+            _ => Err(Failure::unexpected_answer()),
         }
-        let answered = self.dispatcher.execute(operation, execution).await?;
-        Ok(FinishedOperation::new(ticket.method, answered, &self.dispatcher.timestamps))
     }
 
-    /// Pushes the result of an operation that ran in a task; `finished` is `None` if the client has disconnected.
-    async fn deliver(
-        &self,
-        ticket: &OperationTicket,
-        finished: Option<Result<FinishedOperation, Failure>>,
-    ) {
-        let now = Instant::now();
-        let Some(finished) = finished else { return self.cancelled(&[*ticket]) };
-        let FinishedOperation { result, reservation, answer_permit } =
-            finished.unwrap_or_else(FinishedOperation::failed);
-        if answer_permit.is_some() {
-            self.results.until_below(self.result_bytes_max).await;
-        }
-        self.finish_with(ticket, result, reservation, now);
-        self.results.wake();
-    }
-
-    /// Executes an operation in a task, from the beginning or after a failed first attempt.
-    pub fn run_operation(
-        self: &Arc<Self>,
-        ticket: OperationTicket,
-        operation: Operation,
-        failed: Option<Retry>,
-    ) {
-        let (dispatcher, execution) = (Arc::clone(&self.dispatcher), self.execution(&ticket));
-        // The operation may take long, and must not keep the received message in memory.
-        let operation = operation.detached();
-        self.run(ticket, async move {
-            let answered = match failed {
-                Some(retry) => dispatcher.resume(&operation, execution, retry).await?,
-                None => dispatcher.execute(&operation, execution).await?,
-            };
-            Ok(FinishedOperation::new(ticket.method, answered, &dispatcher.timestamps))
-        });
-    }
-
-    /// Executes a BatchGet in a task.
-    pub fn run_batch_get(self: &Arc<Self>, ticket: OperationTicket, keys: Vec<Bytes>) {
-        let (dispatcher, answer_permits) =
-            (Arc::clone(&self.dispatcher), Arc::clone(&self.answer_permits));
-        self.run(ticket, async move {
-            let wanted = if keys.len() > FEW_KEYS_MAX { MANY_KEYS_PERMITS } else { 1 };
-            let answer_permit =
-                timeout_at(ticket.deadline, answer_permits.acquire_many_owned(wanted)).await;
-            let answer_permit = answer_permit.map_err(|_| Failure::Overloaded)?.ok();
-            let read = batch_get(&dispatcher, &keys, ReadOptions::default(), ticket.deadline, true);
-            let (values, reservation) = read.await?;
-            let values = get_responses(values, &dispatcher.timestamps);
-            let result = Ok(WireResult::BatchGet(BatchGetResponse { values }));
-            Ok(FinishedOperation { result, reservation, answer_permit })
-        });
+    /// Pushes the values of the first reads of a group.
+    fn finish_reads(&self, tickets: &[OperationTicket], values: Vec<NodeValue>, now: Instant) {
+        let bytes = values.iter().map(|value| value.value.len()).sum();
+        self.results.update_expected_bytes(values.len(), bytes, values.len() < tickets.len());
+        tickets.iter().take(values.len()).for_each(|ticket| self.record(ticket, Code::Ok, now));
+        let result = |value| WireResult::Get(get_response(value, &self.dispatcher.timestamps));
+        self.results
+            .push(tickets.iter().zip(values.into_iter().map(result)), CallReservation::default());
     }
 }
 
-/// A result with its own memory reservation, and its permit if it is large.
-pub struct FinishedOperation {
-    result: Result<WireResult, Failure>,
-    reservation: CallReservation,
-    answer_permit: Option<OwnedSemaphorePermit>,
-}
-
-impl FinishedOperation {
-    fn new(method: Method, answered: OperationAnswer, timestamps: &TimestampClient) -> Self {
-        let OperationAnswer { answer, reservation, answer_permit, .. } = answered;
-        Self { result: pipeline_result(method, answer, timestamps), reservation, answer_permit }
-    }
-
-    fn failed(failure: Failure) -> Self {
-        Self { result: Err(failure), reservation: CallReservation::default(), answer_permit: None }
-    }
-}
-
-/// Converts a node's answer into the public result.
-fn pipeline_result(
-    method: Method,
-    answer: Answer,
-    timestamps: &TimestampClient,
-) -> Result<WireResult, Failure> {
-    match (method, answer) {
-        (Method::Put, Answer::Write(written)) => {
-            Ok(WireResult::Put(PutResponse { version: written.version }))
-        }
-        (Method::Delete, Answer::Write(written)) => {
-            Ok(WireResult::Delete(DeleteResponse { version: written.version }))
-        }
-        (Method::Get, Answer::Get(mut page)) => page
-            .values
-            .pop()
-            .map(|value| WireResult::Get(get_response(value, timestamps)))
-            .ok_or_else(Failure::unexpected_answer),
-        _ => Err(Failure::unexpected_answer()),
-    }
-}
-
-/// Handles the answer to one write.
-pub struct WriteWaiter {
+/// The first attempt of a write, with its ticket, or of a group of reads, with theirs in the order of the keys.
+pub struct FirstAttempt<T> {
     pub context: Arc<StreamContext>,
-    pub ticket: OperationTicket,
+    pub tickets: T,
     pub operation: Operation,
     pub route: Arc<Route>,
     pub node: NodeId,
 }
 
-impl RequestWaiter for WriteWaiter {
-    fn complete(self: Box<Self>, outcome: RequestOutcome, wakes: &mut Wakes) {
-        let Self { context, ticket, operation, route, node } = *self;
+impl StreamWaiter for FirstAttempt<OperationTicket> {
+    fn complete(self: Box<Self>, outcome: RequestOutcome, now: Instant, wakes: &mut Wakes) {
+        let Self { context, tickets: ticket, operation, route, node } = *self;
         if context.results.is_abandoned() {
-            return context.cancelled(&[ticket]);
+            return context.record(&ticket, Code::Cancelled, now);
         }
         let result = match interpret(&context.dispatcher.routes, &route, node, &operation, outcome)
         {
-            AttemptResult::Done(answer) => {
-                pipeline_result(ticket.method, answer, &context.dispatcher.timestamps)
-            }
+            AttemptResult::Done(answer) => context.result(ticket.method, answer),
             AttemptResult::Failed(failure) => {
                 Err(context.execution(&ticket).failure_after_refusal(&operation, failure))
             }
-            AttemptResult::Retry(retry) => {
-                return context.run_operation(ticket, operation, Some(retry));
-            }
-            AttemptResult::KeyLocked(_) => {
-                return context.run_operation(ticket, operation, Some(Retry::locked()));
-            }
-            AttemptResult::AnswerTooLarge(_) => Err(Failure::unexpected_answer()),
+            failed => return context.run_operation(ticket, operation, Some(failed)),
         };
-        context.finish(&ticket, result, Instant::now());
+        context.finish(&ticket, result, now);
         wakes.add(&context.results);
     }
 
@@ -307,58 +203,43 @@ impl RequestWaiter for WriteWaiter {
     }
 }
 
-/// Handles the answer to a request that reads several keys of one range.
-pub struct GetWaiter {
-    pub context: Arc<StreamContext>,
-    /// In the order of the keys.
-    pub tickets: Vec<OperationTicket>,
-    pub operation: Operation,
-    pub route: Arc<Route>,
-    pub node: NodeId,
-}
-
-impl RequestWaiter for GetWaiter {
-    fn complete(self: Box<Self>, outcome: RequestOutcome, wakes: &mut Wakes) {
+impl StreamWaiter for FirstAttempt<Vec<OperationTicket>> {
+    fn complete(self: Box<Self>, outcome: RequestOutcome, now: Instant, wakes: &mut Wakes) {
         let Self { context, tickets, operation, route, node } = *self;
         if context.results.is_abandoned() {
-            return context.cancelled(&tickets);
+            return tickets.iter().for_each(|ticket| context.record(ticket, Code::Cancelled, now));
         }
-        let now = Instant::now();
         let result = interpret(&context.dispatcher.routes, &route, node, &operation, outcome);
+        let Operation::Get { keys, .. } = operation else { unreachable!("a group reads") };
+        let reads = tickets.iter().copied().zip(keys);
+        let fail_all = |failure: Failure| {
+            tickets.iter().for_each(|ticket| context.finish(ticket, Err(failure.clone()), now));
+        };
         match result {
-            AttemptResult::Done(Answer::Get(page)) => {
+            AttemptResult::Done(Answer::Get(page)) if !page.values.is_empty() => {
                 let found = page.values.len();
-                let bytes = page.values.iter().map(|value| value.value.len()).sum();
-                context.results.update_expected_bytes(found, bytes, found < tickets.len());
-                for (ticket, value) in tickets.iter().zip(page.values) {
-                    let value = get_response(value, &context.dispatcher.timestamps);
-                    context.finish(ticket, Ok(WireResult::Get(value)), now);
-                }
+                context.finish_reads(&tickets, page.values, now);
                 if found < tickets.len() {
-                    // The node cut a large answer short; it contains at least one value.
-                    let next_bytes = context.results.expected_bytes() as u64;
-                    read_individually(&context, tickets, operation, (found, next_bytes), None);
+                    // The node has cut the answer short.
+                    let rest = reads.skip(found).map(|(ticket, key)| (ticket, detached(&key)));
+                    context.results.defer(rest, 0);
                 }
-            }
-            AttemptResult::Done(_) => {
-                fail_all(&context, &tickets, &Failure::unexpected_answer(), now)
-            }
-            AttemptResult::Failed(failure) => fail_all(&context, &tickets, &failure, now),
-            AttemptResult::Retry(retry) => {
-                return read_individually(&context, tickets, operation, (0, 0), Some(retry));
-            }
-            AttemptResult::KeyLocked(_) => {
-                return read_individually(&context, tickets, operation, (0, 0), None);
             }
             AttemptResult::AnswerTooLarge(bytes) => {
-                context.dispatcher.large_values.add(&operation, bytes);
-                context.results.update_expected_bytes(
-                    1,
-                    usize::try_from(bytes).unwrap_or(usize::MAX) / 2,
-                    false,
-                );
-                return read_individually(&context, tickets, operation, (0, bytes), None);
+                let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
+                context.results.update_expected_bytes(1, bytes / 2, false);
+                context.results.defer(reads.map(|(ticket, key)| (ticket, detached(&key))), bytes);
             }
+            AttemptResult::Done(_) => fail_all(Failure::unexpected_answer()),
+            AttemptResult::Failed(failure) => fail_all(failure),
+            // By now the keys may lie in different ranges, and each may fail alone.
+            AttemptResult::Retry(retry) => reads.for_each(|(ticket, key)| {
+                let failed = Some(AttemptResult::Retry(retry.clone()));
+                context.run_operation(ticket, Operation::get(vec![key]), failed);
+            }),
+            AttemptResult::KeyLocked(_) => reads.for_each(|(ticket, key)| {
+                context.run_operation(ticket, Operation::get(vec![key]), None);
+            }),
         }
         wakes.add(&context.results);
     }
@@ -366,49 +247,4 @@ impl RequestWaiter for GetWaiter {
     fn is_abandoned(&self) -> bool {
         self.context.results.is_abandoned()
     }
-}
-
-fn fail_all(context: &StreamContext, tickets: &[OperationTicket], failure: &Failure, now: Instant) {
-    for ticket in tickets {
-        context.finish(ticket, Err(failure.clone()), now);
-    }
-}
-
-/// Reads the keys of a group from `from` on with one request each: by now they may lie in different ranges, and each
-/// may fail alone. Memory for `next_bytes` is reserved before each request, because a node reads a value even if it
-/// then cannot send it.
-fn read_individually(
-    context: &Arc<StreamContext>,
-    tickets: Vec<OperationTicket>,
-    operation: Operation,
-    (from, next_bytes): (usize, u64),
-    failed: Option<Retry>,
-) {
-    let Operation::Get { keys, .. } = &operation else { return };
-    let rest: Vec<(OperationTicket, Bytes)> =
-        tickets.into_iter().zip(keys.iter().map(detached)).skip(from).collect();
-    let Some((first, _)) = rest.first() else { return };
-    let mut execution = context.execution(first);
-    let owner = Arc::clone(context);
-    let ended = context.ended.clone();
-    let reading = async move {
-        if let Some(retry) = failed
-            && let Err(failure) =
-                owner.dispatcher.prepare_retry(&operation, &mut execution, retry).await
-        {
-            let tickets: Vec<_> = rest.into_iter().map(|(ticket, _)| ticket).collect();
-            fail_all(&owner, &tickets, &failure, Instant::now());
-            owner.results.wake();
-            return;
-        }
-        let owner = &owner;
-        stream::iter(rest)
-            .for_each_concurrent(GROUP_RETRIES_MAX, |(ticket, key)| async move {
-                let operation = Operation::get(vec![key]);
-                let finished = owner.read_key(&operation, &ticket, next_bytes).await;
-                owner.deliver(&ticket, Some(finished)).await;
-            })
-            .await;
-    };
-    context.tasks.spawn(async move { ended.run_until_cancelled(reading).await });
 }
