@@ -13,7 +13,7 @@ use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use rangedb_client::Error;
 use std::future::Future;
 
-/// Limits of the records of one call, which are those of a run in the gateway. A single value may be larger.
+/// Limits of the records of one call. A single value may be larger.
 const RUN_RECORDS_MAX: usize = 4_096;
 const RUN_BYTES_MAX: usize = 1 << 20;
 const CONCURRENT_RUNS_MAX: usize = 4;

@@ -12,20 +12,19 @@ use crate::dispatch::ReadOptions;
 use crate::errors::Failure;
 use crate::operations::{batch_get, ttl_ms};
 use crate::routing::KeyPosition;
-use crate::transaction::{Keyed as _, RUN_KEYS_MAX, Write, WriteOp, write_runs};
+use crate::transaction::{Keyed as _, RUN_BYTES_MAX, RUN_KEYS_MAX, Write, WriteOp, write_runs};
 use bytes::Bytes;
 use futures::future::ready;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use rangedb_backup::{Entry, EntryKind};
-use rangedb_backup_jobs::JobState;
+use rangedb_backup_jobs::{JobState, Task};
 use rangedb_types::{Span, Timestamp};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// The keys of a batch for a key space that is nearly full. Up to so many are also read back one by one.
+/// Limits of a small batch. A single value may be larger.
 const SMALL_BATCH_KEYS_MAX: usize = 256;
-/// The size of a batch. A single value may be larger.
-const BATCH_BYTES_MAX: u64 = 512 << 10;
+const SMALL_BATCH_BYTES_MAX: u64 = 512 << 10;
 const CONCURRENT_BATCHES_MAX: usize = 4;
 /// The time in which gateways learn of a closed prefix, and calls that have passed their check end.
 const CLOSING_TIME: Duration = Duration::from_secs(1);
@@ -63,8 +62,16 @@ pub(super) async fn write(
     moment: Timestamp,
     when_full: WhenFull,
 ) -> Result<u64, JobError> {
-    let keys_max = if when_full == WhenFull::Wait { SMALL_BATCH_KEYS_MAX } else { RUN_KEYS_MAX };
-    let batcher = Batcher { run, entries: entries.fuse().boxed(), keys_max, next: None };
+    // Small batches keep to a bandwidth evenly, and need less free space in a quota beside the values that they replace.
+    let is_large = matches!(run.job.task, Task::Restore(_))
+        && run.job.bytes_per_second == 0
+        && when_full == WhenFull::Return;
+    let (keys_max, bytes_max) = if is_large {
+        (RUN_KEYS_MAX, RUN_BYTES_MAX as u64)
+    } else {
+        (SMALL_BATCH_KEYS_MAX, SMALL_BATCH_BYTES_MAX)
+    };
+    let batcher = Batcher { run, entries: entries.fuse().boxed(), keys_max, bytes_max, next: None };
     let batches = stream::try_unfold(batcher, Batcher::next_batch).boxed();
     let written = batches.map_ok(|batch| write_batch(run, batch, moment, when_full));
     let written = written.try_buffer_unordered(CONCURRENT_BATCHES_MAX);
@@ -82,6 +89,7 @@ struct Batcher<'a> {
     run: &'a Run,
     entries: Entries<'a>,
     keys_max: usize,
+    bytes_max: u64,
     /// The entry that did not fit into the last batch.
     next: Option<Entry>,
 }
@@ -98,7 +106,7 @@ impl Batcher<'_> {
         while let Some(entry) = self.entries.try_next().await? {
             bytes += entry.size_bytes();
             let is_outside = !end.is_empty() && entry.key >= end;
-            if is_outside || bytes > BATCH_BYTES_MAX || batch.len() == self.keys_max {
+            if is_outside || bytes > self.bytes_max || batch.len() == self.keys_max {
                 self.next = Some(entry);
                 break;
             }

@@ -38,6 +38,6 @@ pub use outcome::{decide_outcome, resolve_failed_commit, roll_back};
 pub use pessimistic::{acquire, commit_pessimistic, renew, roll_back_pessimistic};
 pub use range_batches::Keyed;
 pub use read_set::ReadSet;
-pub use runs::{RUN_KEYS_MAX, write_runs};
+pub use runs::{RUN_BYTES_MAX, RUN_KEYS_MAX, write_runs};
 pub use token::{Isolation, PessimisticState, Token, TokenSigner, sign_token_again};
 pub use write::{Write, WriteOp};

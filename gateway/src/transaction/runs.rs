@@ -15,9 +15,10 @@ use rangedb_proto::internal::v1::transaction_step::{self, Kind};
 use rangedb_types::{Random as _, SystemRandom, Timestamp, TransactionId};
 use tokio::time::Instant;
 
-/// Limits of a run; a single value may be larger. Other writes of its span wait for it.
+/// Limits of a run; a single value may be larger. Other writes of its span wait for it. The bytes are those of a whole
+/// file of a backup, and enough for storage nodes to ingest long values as a file.
 pub const RUN_KEYS_MAX: usize = 4_096;
-const RUN_BYTES_MAX: usize = 1 << 20;
+pub const RUN_BYTES_MAX: usize = 5 << 20;
 const CONCURRENT_RUNS_MAX: usize = 8;
 /// How often the runs of one call are divided again because ranges changed.
 const REGROUPINGS_MAX: usize = 64;
@@ -119,7 +120,7 @@ mod tests {
         assert_eq!(run_length(&writes(100, 1), b""), 100);
         assert_eq!(run_length(&writes(100, 1), b"00040"), 40);
         assert_eq!(run_length(&writes(5_000, 1), b""), RUN_KEYS_MAX);
-        assert_eq!(run_length(&writes(100, 300 << 10), b""), 3);
-        assert_eq!(run_length(&writes(2, 2 << 20), b""), 1);
+        assert_eq!(run_length(&writes(100, 300 << 10), b""), 17);
+        assert_eq!(run_length(&writes(2, 6 << 20), b""), 1);
     }
 }

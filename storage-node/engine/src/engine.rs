@@ -19,6 +19,7 @@ pub enum Durability {
 /// A store of ordered keys in families.
 pub trait Engine: Send + Sync {
     /// Applies a batch atomically. If the disk is full, the call waits for free space; reads are not affected.
+    /// Megabytes of new keys of the data family may be stored just before the rest, and survive a crash without it.
     ///
     /// # Errors
     /// Any. If the error [`is fatal`](crate::EngineError::is_fatal), it is unknown whether the batch was applied,

@@ -1,7 +1,7 @@
 //! Closing, checkpoints, bulk loads and sizes.
 
 use rangedb_engine::{
-    Durability, Engine, EngineError, EngineKind, EngineSettings, Family, WriteBatch, open,
+    BatchOp, Durability, Engine, EngineError, EngineKind, EngineSettings, Family, WriteBatch, open,
 };
 use std::path::Path;
 use std::sync::Arc;
@@ -228,4 +228,56 @@ fn limited_compactions_need_little_more_space_than_the_data() {
     });
     assert!((16 * MIB..=40 * MIB).contains(&expected), "{expected}");
     assert!((128 * MIB..=168 * MIB).contains(&largest), "{largest}");
+}
+
+/// A batch with 3 MiB of long values in key order, each with a record in the write family.
+fn long_run(fill: u8) -> (WriteBatch, Vec<Vec<u8>>) {
+    let keys: Vec<_> =
+        (0..48).map(|number| format!("key{number:02}-version").into_bytes()).collect();
+    let mut batch = WriteBatch::new();
+    for key in &keys {
+        batch.put(Family::Data, key, &vec![fill; 64 << 10]);
+        batch.put(Family::Write, key, &[fill]);
+    }
+    (batch, keys)
+}
+
+#[test]
+fn a_sorted_run_of_long_values_bypasses_the_log_and_can_be_repeated() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let mut engine = open_at(dir.path(), true);
+    // The second batch meets the keys of the first, like one that is repeated after a crash.
+    for (fill, is_logged) in [(1, false), (2, true)] {
+        let (batch, keys) = long_run(fill);
+        engine.write(&batch, Durability::Synced).expect("write");
+        assert_eq!(engine.disk_usage().log_bytes > 1 << 20, is_logged);
+        engine.close().expect("close");
+        drop(engine);
+        engine = open_at(dir.path(), true);
+        for key in keys {
+            let get = |family| engine.get(family, &key).expect("get").expect("it was written");
+            assert!(get(Family::Data) == vec![fill; 64 << 10] && get(Family::Write) == vec![fill]);
+        }
+    }
+}
+
+#[test]
+fn a_sorted_run_keeps_its_place_among_the_changes_of_its_batch() {
+    let (run, keys) = long_run(1);
+    for earlier in [None, Some(b"earlier")] {
+        let dir = tempfile::tempdir().expect("a folder");
+        let engine = open_at(dir.path(), true);
+        let mut batch = WriteBatch::new();
+        match earlier {
+            Some(value) => batch.put(Family::Data, &keys[7], value),
+            None => batch.delete(Family::Data, &keys[7]),
+        }
+        for op in run.iter() {
+            let BatchOp::Put { family, key, value } = op else { unreachable!("a run has puts") };
+            batch.put(family, key, value);
+        }
+        engine.write(&batch, Durability::Buffered).expect("write");
+        let stored = engine.get(Family::Data, &keys[7]).expect("get");
+        assert_eq!(stored.map(|value| value.len()), Some(64 << 10));
+    }
 }

@@ -4,11 +4,13 @@
 //! are never recycled. Recovery restores a prefix of all writes, across all families, that includes every synced
 //! write: a power failure loses the newest writes only, and any other loss is an error. A write that fails because
 //! the disk is full was not applied, and is repeated until RocksDB has recovered (`docs/disk-states.md`).
+//! The one exception to "one batch" are sorted runs of long values, which are stored just before it (`long_runs`).
 
 mod bulk;
 mod compaction_size;
 mod damaged_files;
 mod error;
+mod long_runs;
 mod manifest;
 mod open;
 mod options;
@@ -96,6 +98,8 @@ pub(crate) struct RocksEngine {
     counters: Options,
     closed: AtomicBool,
     full_disk_retries: AtomicU64,
+    /// The number of runs for which a file was begun. It names their folders.
+    long_runs: AtomicU64,
     /// The limit of all compactions together, and the present `max_compaction_bytes`.
     compactions_total_bytes: AtomicU64,
     compaction_bytes_max: AtomicU64,
@@ -108,6 +112,7 @@ impl RocksEngine {
         let tuning = Tuning::new(settings);
         let open::Opened { database, synced_sequence, options: counters } =
             open::open(path, &tuning)?;
+        long_runs::remove_unfinished(path)?;
         let mut buffered = WriteOptions::default();
         buffered.disable_wal(!settings.wal);
         let mut synced = WriteOptions::default();
@@ -126,6 +131,7 @@ impl RocksEngine {
             counters,
             closed: AtomicBool::new(false),
             full_disk_retries: AtomicU64::new(0),
+            long_runs: AtomicU64::new(0),
             compactions_total_bytes: AtomicU64::new(u64::MAX),
             compaction_bytes_max: AtomicU64::new(compaction_size::COMPACTION_BYTES_MAX),
             snapshots: Arc::new(()),
@@ -235,6 +241,8 @@ impl RocksEngine {
 impl Engine for RocksEngine {
     fn write(&self, batch: &WriteBatch, durability: Durability) -> Result<()> {
         self.check_open()?;
+        let rest = self.ingest_long_runs(batch)?;
+        let batch = rest.as_ref().unwrap_or(batch);
         let write = || self.retry_while_disk_full(|| self.write_once(batch, durability));
         self.database.versions().track(batch, write)
     }
