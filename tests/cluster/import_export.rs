@@ -2,13 +2,16 @@
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
-use futures::TryStreamExt as _;
-use rangedb_client::{Client, RangeQuery};
+use futures::{StreamExt as _, TryStreamExt as _};
+use rangedb_client::proto::{Eviction, Keyspace, SetKeyspaceRequest};
+use rangedb_client::{Client, RangeQuery, WatchQuery};
 use rangedb_tests::child::{self, Child, Output};
 use rangedb_tests::logs::PEER_LOST;
-use rangedb_tests::{InProcessCluster, ProcessCluster, Topology, wait};
+use rangedb_tests::{InProcessCluster, ProcessCluster, Topology, admin, wait};
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
+use tokio::io::AsyncWriteExt as _;
 
 const LIMIT: Duration = Duration::from_secs(120);
 
@@ -197,6 +200,97 @@ async fn an_import_resumes_only_with_its_own_cluster_and_file() -> Result<()> {
     shell.succeeds("rm a.tsv.import-state; cli import a.tsv").await?;
     ensure!(cluster.client().await?.count(RangeQuery::all()).await? == 100);
     cluster.finish(&[]).await
+}
+
+/// Lines with the keys `k/000000` to the one before `count`, in an order far from theirs. 7,919 must not divide `count`.
+fn shuffled_lines(count: usize, value: &str) -> String {
+    (0..count).map(|at| format!("k/{:06}\t{value}\n", at * 7_919 % count)).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_import_is_written_in_runs_that_a_watch_a_count_and_an_export_see() -> Result<()> {
+    const KEYS: usize = 3_000;
+    let splits = ["k/000100", "k/000101", "k/001000", "k/002000", "k/002500"];
+    let (cluster, client) = InProcessCluster::start_split_at(1, &splits).await?;
+    let shell = Shell::new(&cluster.endpoints())?;
+    let changes = client.watch(WatchQuery::prefix("k/")).await?;
+    shell.write("a.tsv", format!("k/000007\told\n{}", shuffled_lines(KEYS, "v")))?;
+    shell.succeeds("cli import a.tsv").await?;
+    let changes = changes.take(KEYS).try_collect::<Vec<_>>();
+    let changes = tokio::time::timeout(LIMIT, changes).await??;
+    let keys: BTreeSet<_> = changes.iter().filter(|it| it.value == "v").map(|it| &it.key).collect();
+    ensure!(keys.len() == KEYS, "{} keys", keys.len());
+    let versions: BTreeSet<_> = changes.iter().map(|change| change.version).collect();
+    ensure!(versions.len() < 30, "{} versions", versions.len());
+
+    ensure!(client.count(RangeQuery::prefix("k/")).await? == KEYS as u64);
+    ensure!(client.count(RangeQuery::between("k/000100", "k/002500").reverse()).await? == 2_400);
+    for (flags, keys) in [("", 0..KEYS), ("--start k/000100 --end k/002001", 100..2_001)] {
+        let exported = shell.succeeds(&format!("cli export --format tsv {flags}")).await?;
+        let expected: String = keys.map(|at| format!("k/{at:06}\tv\n")).collect();
+        ensure!(exported.stdout == expected, "{flags}: {}", exported.stderr);
+    }
+    cluster.finish(&[]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_import_keeps_to_the_rules_of_a_key_space() -> Result<()> {
+    const BYTES_MAX: usize = 2 << 20;
+    let (cluster, client) = InProcessCluster::start_split_at(1, &[]).await?;
+    let shell = Shell::new(&cluster.endpoints())?;
+    let (prefix, eviction, bytes_max) = ("k/".into(), Eviction::None.into(), BYTES_MAX as u64);
+    let keyspace = Some(Keyspace { prefix, bytes_max, eviction, ttl_default_ms: 3_600_000 });
+    client.admin().set_keyspace(SetKeyspaceRequest { keyspace }).await?;
+    shell.write("a.tsv", shuffled_lines(1_000, &"v".repeat(4 << 10)))?;
+    let output = shell.run("cli import a.tsv").await?;
+    ensure!(output.code != Some(0) && output.stderr.contains("key space"), "{output:?}");
+    let entries: Vec<_> = client.range(RangeQuery::all()).await?.try_collect().await?;
+    let bytes: usize = entries.iter().map(|entry| entry.key.len() + entry.value.len()).sum();
+    ensure!((BYTES_MAX / 4..=BYTES_MAX).contains(&bytes), "{bytes} bytes");
+    ensure!(entries.iter().all(|entry| entry.expires_in.is_some()));
+    cluster.finish(&[]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_import_loses_nothing_when_a_node_and_the_importer_are_killed() -> Result<()> {
+    const KEYS: usize = 60_000;
+    let topology = Topology { placement: 1, nodes: 3, gateways: 1, ..Topology::default() };
+    let mut cluster = ProcessCluster::start(topology).await?;
+    cluster.wait_until_replicated().await?;
+    let (client, shell) = (cluster.client().await?, Shell::new(&cluster.endpoints())?);
+    let client = client.with_timeout(LIMIT);
+    admin::split_at(&client, b"k/030000").await?;
+    let (first, last) = (shuffled_lines(KEYS, "first"), shuffled_lines(KEYS, "last"));
+    shell.write("a.tsv", [&first[..], &last[..]].concat())?;
+    // The importer reads a pipe, so that it cannot end before it is killed.
+    shell.succeeds("mkfifo pipe").await?;
+    let [pipe, state] = ["pipe", "state"].map(|name| shell.path(name).display().to_string());
+    let words = ["import", &pipe, "--format", "tsv", "--resume-file", &state, "--timeout", "60s"];
+    let words = [&words[..], &["--endpoints", &shell.endpoints]].concat();
+    let words: Vec<_> = words.into_iter().map(str::to_owned).collect();
+    let mut import = Child::spawn("rangedb-cli", &words, &shell.path("log"))?;
+    let mut pipe = tokio::fs::OpenOptions::new().write(true).open(pipe).await?;
+    pipe.write_all(first.as_bytes()).await?;
+    cluster.nodes[0].kill()?;
+    wait::until("the import saves its progress", LIMIT, async || {
+        ensure!(shell.path("state").exists());
+        Ok(())
+    })
+    .await?;
+    cluster.nodes[0].start()?;
+    pipe.write_all(&last.as_bytes()[..last.len() / 2]).await?;
+    pipe.flush().await?;
+    import.kill()?;
+    cluster.nodes[0].wait_until_ready().await?;
+    cluster.nodes[1].kill()?;
+    let resumed = shell.succeeds("cli import a.tsv --resume-file state").await?;
+    ensure!(resumed.stderr.contains("resuming after record"), "{resumed:?}");
+    cluster.nodes[1].start()?;
+    cluster.wait_until_ready().await?;
+    let entries: Vec<_> = client.range(RangeQuery::all()).await?.try_collect().await?;
+    ensure!(entries.len() == KEYS && entries.iter().all(|entry| entry.value == "last"));
+    admin::verify_replicas(&client).await?;
+    cluster.finish(PEER_LOST).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

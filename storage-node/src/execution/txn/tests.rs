@@ -143,6 +143,28 @@ async fn a_transaction_in_one_range_commits_in_one_round() {
 }
 
 #[tokio::test]
+async fn a_sorted_run_meets_intents_newer_versions_and_its_own_earlier_attempt() {
+    let node = TestNode::start();
+    let keys: Vec<_> = (0..300).map(|number| format!("c{number:03}")).collect();
+    let keys: Vec<_> = keys.iter().map(String::as_str).collect();
+    let commit = |id, keys: &[&str]| node.execute(one_phase_commit(id, keys, ReadSet::default()));
+    let (early, id) = (node.oracle.now(), node.oracle.now());
+    let Ok(StepResult::Committed(version)) = commit(id, &keys).await else { panic!("committed") };
+    assert_eq!(node.replica.proposals.load(Ordering::SeqCst), 1);
+    assert_eq!(node.get("c299", version).await.unwrap(), Some(bytes("1")));
+    assert_eq!(commit(id, &keys[100..]).await, Err(RequestError::Committed { version }));
+    assert!(matches!(commit(early, &keys).await, Err(RequestError::WriteConflict { .. })));
+
+    let before_last = node.oracle.now();
+    commit(node.oracle.now(), &["c299"]).await.unwrap();
+    assert!(matches!(commit(before_last, &keys).await, Err(RequestError::WriteConflict { .. })));
+    commit(node.oracle.now(), &keys).await.unwrap();
+    node.prewrite(node.oracle.now(), &["c299"], "2").await.unwrap();
+    assert!(matches!(commit(node.oracle.now(), &keys).await, Err(RequestError::KeyLocked { .. })));
+    commit(node.oracle.now(), &keys[..299]).await.unwrap();
+}
+
+#[tokio::test]
 async fn a_commit_timestamp_is_above_every_served_read() {
     let node = TestNode::start();
     let (id, behind, ahead) = (node.oracle.now(), node.oracle.now(), node.oracle.now());
