@@ -16,6 +16,9 @@ pub struct ReplicaOptions {
     pub lease_renewal_ticks: u32,
     /// The number of ticks without use after which a range becomes quiescent.
     pub quiesce_ticks: u32,
+    /// How long writes, appends to followers outside the quorum, and committed entries on followers may each wait in
+    /// order to be handled together. Zero: they do not wait.
+    pub batch_delay: Duration,
     pub log_budget: LogBudget,
     /// A peer is reported as down after this time without a message.
     pub peer_down_after: Duration,
@@ -29,6 +32,7 @@ impl Default for ReplicaOptions {
             election_ticks_range: (10, 20),
             lease_renewal_ticks: 2,
             quiesce_ticks: 30,
+            batch_delay: Duration::from_millis(10),
             log_budget: LogBudget { retain_bytes: 16 << 20, retain_entries: 50_000 },
             peer_down_after: Duration::from_secs(10),
         }

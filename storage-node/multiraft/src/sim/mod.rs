@@ -83,6 +83,7 @@ impl SimCluster {
             let ticks = settings.replica.election_ticks + 2 * id as usize;
             settings.replica.election_ticks_range = (ticks, ticks + 1);
             settings.replica.quiesce_ticks = 5;
+            settings.replica.batch_delay = Duration::from_millis(plan.batch_delay_ms);
             if id % 2 == 0 {
                 // Its apply thread is often behind, so that committed entries are deferred in the log.
                 settings.apply_queue_bytes = 600;

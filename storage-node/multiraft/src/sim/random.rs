@@ -228,7 +228,8 @@ fn many_ranges_survive_random_faults() {
     let mut quiescent = 0;
     for seed in seeds {
         let began = std::time::Instant::now();
-        let cluster = match run(seed, Plan::of_seed(seed)) {
+        let plan = Plan { batch_delay_ms: seed % 5 * 10, ..Plan::of_seed(seed) };
+        let cluster = match run(seed, plan) {
             Ok(cluster) => cluster,
             Err(Violation { invariant, text }) => {
                 panic!("RANGEDB_SIM_SEED={seed}: {invariant}: {text}")

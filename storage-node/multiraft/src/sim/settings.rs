@@ -27,6 +27,8 @@ pub struct Plan {
     pub moves: bool,
     /// Every second node has shorter ticks, as during a rolling change of that setting.
     pub mixed_ticks: bool,
+    /// Zero in scripted runs, which expect effects without a passage of time.
+    pub batch_delay_ms: u64,
     pub bugs: InjectedBugs,
 }
 
@@ -40,6 +42,7 @@ impl Plan {
             merges: true,
             moves: true,
             mixed_ticks: seed % 4 == 3,
+            batch_delay_ms: 0,
             bugs: InjectedBugs::default(),
         }
     }

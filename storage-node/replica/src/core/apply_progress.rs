@@ -6,7 +6,7 @@ use crate::apply_queue::{ApplyBudget, ApplyQueue};
 use raft::eraftpb::{ConfChangeV2, Entry};
 use raft::{GetEntriesContext, StateRole, Storage as _};
 use rangedb_raft_log::LogPosition;
-use rangedb_types::RangeDescriptor;
+use rangedb_types::{MonotonicTime, RangeDescriptor};
 use std::sync::Arc;
 
 /// The maximum size of deferred entries that are read from the log at once, unless a single entry is larger.
@@ -27,6 +27,8 @@ pub(super) struct ApplyProgress {
     /// the log until the queue has capacity.
     pub committed: u64,
     pub queue: ApplyQueue,
+    /// On a follower: entries are deferred until then, and applied together.
+    pub paused_until: Option<MonotonicTime>,
     /// The next entry cannot be applied here, because the state that it needs is missing. Only a snapshot helps.
     pub needs_snapshot: bool,
     /// The number of ticks since the last request for that snapshot was made.
@@ -42,6 +44,7 @@ impl ApplyProgress {
             handed_over: applied.index,
             committed: applied.index,
             queue: ApplyQueue::new(budget),
+            paused_until: None,
             needs_snapshot: false,
             snapshot_request_ticks: 0,
             halted: false,
@@ -80,7 +83,7 @@ impl Replica {
             || (self.apply.handed_over == self.apply.applied.index && !self.has_deferred_entries())
     }
 
-    /// True if committed entries stay in the log because the apply budget is exhausted.
+    /// True if committed entries stay in the log because the apply budget is exhausted, or for a pause.
     #[must_use]
     pub fn has_deferred_entries(&self) -> bool {
         self.apply.handed_over < self.apply.committed
@@ -89,18 +92,20 @@ impl Replica {
     /// Returns which of the newly committed entries go to the apply threads now. The others are deferred.
     pub(super) fn hand_over_committed(&mut self, entries: Vec<Entry>) -> Vec<CommittedEntry> {
         let Some(last) = entries.last().map(|entry| entry.index) else { return Vec::new() };
-        let has_earlier = self.has_deferred_entries();
-        self.apply.committed = last;
         // Deferred entries have to be applied first.
-        if self.is_apply_blocked() || has_earlier { Vec::new() } else { self.hand_over(entries) }
+        let must_wait = self.has_deferred_entries() || self.apply.paused_until.is_some();
+        self.apply.committed = last;
+        if self.is_apply_blocked() || must_wait { Vec::new() } else { self.hand_over(entries) }
     }
 
     /// Returns deferred entries that go to the apply threads now.
     ///
     /// # Errors
     /// The log cannot be read: the process must end.
-    pub fn take_deferred_entries(&mut self) -> Result<Vec<CommittedEntry>, String> {
-        let is_blocked = self.is_busy() || self.is_apply_blocked();
+    pub fn take_deferred_entries(&mut self, now: MonotonicTime) -> Result<Vec<CommittedEntry>, String> {
+        self.apply.paused_until = self.apply.paused_until.filter(|until| *until > now);
+        let is_blocked =
+            self.is_busy() || self.is_apply_blocked() || self.apply.paused_until.is_some();
         if is_blocked || !self.has_deferred_entries() || !self.apply.queue.has_capacity() {
             return Ok(Vec::new());
         }
@@ -129,6 +134,7 @@ impl Replica {
     /// Commits the log up to `position`, because another range's log proves that it is committed. Does nothing
     /// unless the log has exactly that entry.
     pub fn force_commit(&mut self, position: LogPosition) {
+        self.apply.paused_until = None;
         let log = &mut self.node.raft.raft_log;
         if position.index <= log.persisted
             && log.term(position.index).is_ok_and(|term| term == position.term)

@@ -1,6 +1,7 @@
 //! The leadership of a replica: its lease, and the confirmation of reads by ReadIndex rounds.
 
 use super::Replica;
+use super::bulk_appends::BulkAppends;
 use super::leader_transfer::LeaderTransfer;
 use crate::error::ReadError;
 use crate::lease::Lease;
@@ -92,6 +93,7 @@ impl Replica {
         if term == self.leadership.term {
             return;
         }
+        self.bulk_appends = BulkAppends::default();
         if self.leadership.term.is_some() {
             self.leadership.lease.revoke();
             self.leadership.pending_boundary_change = None;

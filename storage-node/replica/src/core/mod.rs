@@ -2,15 +2,17 @@
 //!
 //! The host passes events to `step`, then calls `ready` until it returns nothing: it sends `send_now` immediately,
 //! passes `apply` to the apply threads, writes the log changes of all replicas together, and then calls
-//! `persisted`, whose messages may be sent.
+//! `persisted`, whose messages may be sent. It does so again at `deadline`.
 //!
 //! [`Replica`] is implemented in several modules, one for each concern. Each module also defines the state that
 //! belongs to its concern, with the invariant of that state.
 
 mod apply_progress;
+mod bulk_appends;
 mod compaction;
 mod elections;
 mod followers;
+mod group_commit;
 mod leader_transfer;
 mod leadership;
 mod lost_entries;
@@ -35,8 +37,10 @@ use crate::options::ReplicaOptions;
 use crate::proposals::ProposalQueue;
 use crate::read_index::ReadIndexQueue;
 use apply_progress::ApplyProgress;
+use bulk_appends::BulkAppends;
 use compaction::LogRetention;
 use elections::ElectionState;
+use group_commit::GroupCommit;
 use leadership::LeadershipState;
 use quiescence::QuiescenceState;
 use raft::eraftpb::{Message, MessageType};
@@ -62,6 +66,8 @@ pub struct Replica {
     leadership: LeadershipState,
     elections: ElectionState,
     proposals: ProposalQueue,
+    group_commit: GroupCommit,
+    bulk_appends: BulkAppends,
     reads: ReadIndexQueue,
     persistence: PersistenceState,
     apply: ApplyProgress,
@@ -100,6 +106,8 @@ impl Replica {
             leadership: LeadershipState::default(),
             elections: ElectionState::new(now),
             proposals: ProposalQueue::default(),
+            group_commit: GroupCommit::default(),
+            bulk_appends: BulkAppends::default(),
             reads: ReadIndexQueue::default(),
             persistence,
             apply: ApplyProgress::new(applied, ApplyBudget::new(u64::MAX)),
@@ -172,7 +180,10 @@ impl Replica {
         match input {
             Input::Message(_) if self.sealed => {}
             Input::Message(message) => self.step_message(message, now),
-            Input::Propose(write) => self.proposals.add_write(write),
+            Input::Propose(write) => {
+                self.group_commit.add(write.command.mutations.len(), write.size_bytes);
+                self.proposals.add_write(write);
+            }
             Input::Read(reply) | Input::ConfirmLeadership(reply) => self.add_read(reply),
             Input::ConsistencyCheck { check_id, reply } => {
                 self.propose_consistency_check(check_id, reply);
@@ -227,6 +238,7 @@ impl Replica {
             return;
         }
         self.node.tick();
+        self.bulk_appends.choose_quorum_after(self.last_index());
         self.limit_leader_transfer();
         self.decline_impossible_snapshot_requests();
         if self.leadership_established() {
@@ -277,6 +289,8 @@ impl Replica {
         let is_from_leader = matches!(kind, T::MsgAppend | T::MsgHeartbeat | T::MsgSnapshot);
         let (from, term, committed) = (message.from, message.term, message.commit);
         let election_timeout = leader_election_timeout(&message);
+        self.plan_bulk_apply(&message, now);
+        let committed_before = self.node.raft.raft_log.committed;
         match self.node.step(message) {
             Ok(()) | Err(raft::Error::StepPeerNotFound | raft::Error::ProposalDropped) => {}
             Err(error) => {
@@ -285,6 +299,9 @@ impl Replica {
         }
         if kind == T::MsgAppend {
             self.check_recovery(term, committed);
+        }
+        if kind == T::MsgAppendResponse && self.node.raft.raft_log.committed > committed_before {
+            self.record_quorum();
         }
         if is_from_leader {
             self.elections.last_leader_contact = now;
@@ -307,6 +324,8 @@ impl Replica {
         for write in self.proposals.take_writes() {
             (write.reply)(Err(ProposeError::Stopping));
         }
+        self.group_commit = GroupCommit::default();
+        self.bulk_appends = BulkAppends::default();
         self.proposals.fail_entries();
         self.reads.fail_all(&ReadError::Stopping);
     }

@@ -9,7 +9,7 @@ use crate::membership::{self, MembershipError, ReplicaChangeKind};
 use crate::merge::merge;
 use crate::proposals::{ProposeReply, WriteProposal, reject};
 use crate::split::split;
-use rangedb_types::{Epoch, Replica as Member, ReplicaRole};
+use rangedb_types::{Epoch, MonotonicTime, Replica as Member, ReplicaRole};
 
 /// The maximum size of the writes in one entry, unless a single write is larger.
 const ENTRY_BYTES_MAX: usize = 1 << 20;
@@ -19,8 +19,12 @@ const ENTRY_WRITES_MAX: usize = 1024;
 const UNAPPLIED_ENTRIES_MAX: u64 = 20_000;
 
 impl Replica {
-    /// Proposes all writes that arrived since the last call, in as few entries as possible.
-    pub(super) fn propose_writes(&mut self) {
+    /// Proposes all waiting writes, in as few entries as possible, unless they wait for more.
+    pub(super) fn propose_writes(&mut self, now: MonotonicTime) {
+        let committed = self.node.raft.raft_log.committed;
+        if !self.group_commit.is_due(committed, now) && self.is_leader() {
+            return;
+        }
         let writes = self.proposals.take_writes();
         if writes.is_empty() {
             return;
@@ -49,6 +53,7 @@ impl Replica {
         if !batch.is_empty() {
             self.propose(&[], encode_writes(level, version, batch), replies);
         }
+        self.group_commit.record_proposed(self.last_index(), now, self.options.batch_delay);
     }
 
     /// True if too much of the log is not applied yet.

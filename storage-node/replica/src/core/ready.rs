@@ -64,11 +64,12 @@ impl Replica {
         if self.is_busy() {
             return None;
         }
-        self.propose_writes();
+        self.propose_writes(now);
         self.start_round(now);
         self.update_leadership();
         if !self.node.has_ready() {
-            return None;
+            let send_now = self.route_messages(Vec::new(), now);
+            return (!send_now.is_empty()).then(|| Effects { send_now, ..Effects::default() });
         }
         let mut ready = self.node.ready();
         self.confirm_rounds(&mut ready);
@@ -76,7 +77,7 @@ impl Replica {
         let has_new_vote =
             ready.hs().is_some_and(|state| state.term != stored.term || state.vote != stored.vote);
         let mut effects = Effects { must_sync: ready.must_sync(), ..Effects::default() };
-        effects.send_now = ready.take_messages();
+        effects.send_now = self.route_messages(ready.take_messages(), now);
         let mut deferred = ready.take_persisted_messages();
         if has_new_vote {
             // A new term or vote must be on disk before any message is sent. raft-rs does not ensure this in all cases.
@@ -180,7 +181,7 @@ impl Replica {
         if in_flight.snapshot.is_some() {
             self.node.advance_apply_to(self.apply.applied.index);
         }
-        send.extend(light.take_messages());
+        self.send_in_order(&mut send, light.take_messages());
         let committed = light.take_committed_entries();
         Persisted { send, apply: self.hand_over_committed(committed) }
     }

@@ -2,6 +2,7 @@
 //!
 //! Time is counted in ticks and randomness comes from a seed, so a seed reproduces its run exactly.
 
+mod batching;
 mod disk;
 mod engine_stalls;
 mod guards;
@@ -72,6 +73,8 @@ struct Cluster {
     results: WriteResults,
     /// The ticks of nodes that do not use the default.
     ticks: BTreeMap<u64, Duration>,
+    /// Zero unless a test sets it: most tests expect effects without a passage of time.
+    batch_delay: Duration,
     snapshots: NoSnapshots,
     logger: slog::Logger,
 }
@@ -107,6 +110,7 @@ impl Cluster {
             now: MonotonicTime(Duration::from_secs(100)),
             results: WriteResults::default(),
             ticks: BTreeMap::new(),
+            batch_delay: Duration::ZERO,
             snapshots: NoSnapshots::default(),
             logger: slog::Logger::root(slog::Discard, slog::o!()),
         };
@@ -135,6 +139,15 @@ impl Cluster {
         Self::new(&members)
     }
 
+    /// Restarts all nodes with this delay.
+    fn with_batch_delay(mut self, delay: Duration) -> Self {
+        self.batch_delay = delay;
+        for id in self.nodes.keys().copied().collect::<Vec<_>>() {
+            self.start(id);
+        }
+        self
+    }
+
     /// Starts a node from the contents of its disk.
     fn start(&mut self, id: u64) {
         let tick = self.ticks.get(&id).copied().unwrap_or(options().tick);
@@ -151,7 +164,7 @@ impl Cluster {
             Arc::clone(&node.applier.descriptor),
             storage.expect("the log reads"),
             node.applier.applied,
-            ReplicaOptions { tick, ..options() },
+            ReplicaOptions { tick, batch_delay: self.batch_delay, ..options() },
             &self.logger,
             self.now,
         );
@@ -205,7 +218,7 @@ impl Cluster {
         for _ in 0..1000 {
             let node = self.nodes.get_mut(&id).expect("a node of the cluster");
             let Some(replica) = node.replica.as_mut() else { return };
-            let mut apply = replica.take_deferred_entries().expect("the log reads");
+            let mut apply = replica.take_deferred_entries(now).expect("the log reads");
             let Some(effects) = replica.ready(now) else {
                 if apply.is_empty() {
                     return;

@@ -4,13 +4,14 @@
 use super::Cluster;
 use crate::Input;
 use rangedb_types::{Random, ReplicaId, SeededRandom};
+use std::time::Duration;
 
 /// The number of steps of one run.
 const STEPS: u64 = 3000;
 
 fn run(seed: u64) {
     let mut random = SeededRandom::new(seed);
-    let mut cluster = Cluster::voters(3);
+    let mut cluster = Cluster::voters(3).with_batch_delay(Duration::from_millis(seed % 3 * 75));
     let mut next_value = 1;
     for _ in 0..STEPS {
         match random.below(100) {

@@ -46,6 +46,8 @@ pub struct RaftThread {
     pub(super) replicas: IdMap<RangeId, ReplicaDriver>,
     /// Ranges whose replicas may be ready.
     pub(super) check_ready: IdSet<RangeId>,
+    /// When replicas that hold back writes, appends or committed entries must be checked.
+    deadlines: IdMap<RangeId, MonotonicTime>,
     pending_votes: PendingVotes,
     active_replicas: ActiveReplicas,
     outbound: Vec<Outbound>,
@@ -67,6 +69,7 @@ impl RaftThread {
             apply_thread,
             replicas: IdMap::default(),
             check_ready: IdSet::default(),
+            deadlines: IdMap::default(),
             pending_votes: PendingVotes::default(),
             active_replicas: ActiveReplicas::default(),
             outbound: Vec::new(),
@@ -84,7 +87,8 @@ impl RaftThread {
         loop {
             self.steps.step();
             let now = self.shared.clock.now();
-            if !self.drain(next_tick.since(now).min(IDLE_STEP))? {
+            let wake_at = self.deadlines.values().copied().fold(next_tick, MonotonicTime::min);
+            if !self.drain(wake_at.since(now).min(IDLE_STEP))? {
                 self.stop();
                 return Ok(());
             }
@@ -235,7 +239,8 @@ impl RaftThread {
 
     /// Collects and executes the effects of all replicas that may be ready, with one log write.
     pub(super) fn process_ready(&mut self, now: MonotonicTime) -> Result<(), String> {
-        let check_ready = std::mem::take(&mut self.check_ready);
+        let mut check_ready = std::mem::take(&mut self.check_ready);
+        check_ready.extend(self.deadlines.extract_if(|_, at| *at <= now).map(|(id, _)| id));
         let mut log = LogWrite::default();
         let mut sync = false;
         let mut written = Vec::with_capacity(check_ready.len());
@@ -245,8 +250,14 @@ impl RaftThread {
             if !driver.core.is_quiescent() {
                 self.active_replicas.add_active(range_id);
             }
-            Self::send_entries(&self.apply_thread, range_id, driver.core.take_deferred_entries()?);
-            let Some(effects) = driver.ready(&self.shared, now) else {
+            let deferred = driver.core.take_deferred_entries(now)?;
+            Self::send_entries(&self.apply_thread, range_id, deferred);
+            let effects = driver.ready(&self.shared, now);
+            match driver.core.deadline() {
+                Some(deadline) => self.deadlines.insert(range_id, deadline),
+                None => self.deadlines.remove(&range_id),
+            };
+            let Some(effects) = effects else {
                 driver.discard_unwanted_snapshot(&self.shared);
                 continue;
             };

@@ -1,0 +1,151 @@
+//! Followers that a commit does not wait for receive their entries in bulk, and followers apply entries in bulk.
+//!
+//! The followers whose answers committed the last entry get the next one at once. The appends to the others are
+//! combined for up to [`crate::ReplicaOptions::batch_delay`], which saves them most messages and syncs. If a follower of
+//! the quorum becomes slower by more than that, another one commits the entry and replaces it. After every tick, one
+//! entry goes to all followers at once, so that the fastest ones form the quorum again.
+//!
+//! Invariants: the messages to one follower stay in order. Appends are only delayed, combined or dropped, which a
+//! network may do as well.
+
+use super::Replica;
+use super::group_commit::FULL_BYTES;
+use raft::ProgressState;
+use raft::eraftpb::{Message, MessageType};
+use rangedb_types::MonotonicTime;
+
+/// The appends of one leadership that are not sent yet.
+#[derive(Default)]
+pub(super) struct BulkAppends {
+    /// The followers that lacked the last entry when it was committed.
+    outside_quorum: Vec<u64>,
+    /// The quorum is chosen by entries above this index.
+    chosen_after: u64,
+    /// At most one for each follower.
+    held: Vec<HeldAppend>,
+}
+
+struct HeldAppend {
+    message: Message,
+    bytes: usize,
+    due: MonotonicTime,
+}
+
+impl HeldAppend {
+    fn is_continued_by(&self, next: &Message) -> bool {
+        is_small_append(next, self.bytes)
+            && next.index == self.message.index + self.message.entries.len() as u64
+    }
+}
+
+impl BulkAppends {
+    /// Sends the entries above `last_index` to all followers at once, until one of them is committed.
+    pub fn choose_quorum_after(&mut self, last_index: u64) {
+        self.outside_quorum.clear();
+        self.chosen_after = last_index;
+    }
+
+    pub fn deadline(&self) -> Option<MonotonicTime> {
+        self.held.iter().map(|held| held.due).min()
+    }
+}
+
+impl Replica {
+    /// Call when the answer of a follower has advanced the commit index.
+    pub(super) fn record_quorum(&mut self) {
+        let (raft, appends) = (&self.node.raft, &mut self.bulk_appends);
+        let committed = raft.raft_log.committed;
+        if committed > appends.chosen_after && !self.options.batch_delay.is_zero() {
+            let behind = raft.prs().iter().filter(|(_, progress)| progress.matched < committed);
+            appends.outside_quorum.clear();
+            appends.outside_quorum.extend(behind.map(|(id, _)| *id));
+        }
+    }
+
+    /// Returns the messages to send now: those of `messages` that may not wait, and held appends that are due.
+    pub(super) fn route_messages(
+        &mut self,
+        messages: Vec<Message>,
+        now: MonotonicTime,
+    ) -> Vec<Message> {
+        if self.bulk_appends.held.is_empty() && self.bulk_appends.outside_quorum.is_empty() {
+            return messages;
+        }
+        let mut send = Vec::with_capacity(messages.len());
+        for mut message in messages {
+            let mut held = self.bulk_appends.held.iter_mut();
+            if let Some(held) = held.find(|held| held.message.to == message.to)
+                && held.is_continued_by(&message)
+            {
+                held.bytes += entry_bytes(&message);
+                for entry in message.take_entries() {
+ held.message.entries.push(entry);
+ }
+                continue;
+            }
+            self.release_appends(&mut send, |held| held.message.to == message.to);
+            if is_small_append(&message, 0) && self.may_hold_for(message.to) {
+                let (bytes, due) = (entry_bytes(&message), now + self.options.batch_delay);
+                self.bulk_appends.held.push(HeldAppend { message, bytes, due });
+            } else {
+                send.push(message);
+            }
+        }
+        let outside = std::mem::take(&mut self.bulk_appends.outside_quorum);
+        self.release_appends(&mut send, |it| it.due <= now || !outside.contains(&it.message.to));
+        self.bulk_appends.outside_quorum = outside;
+        send
+    }
+
+    /// Adds the held appends that `is_due` selects to `send`, with the present commit index.
+    fn release_appends(&mut self, send: &mut Vec<Message>, is_due: impl Fn(&HeldAppend) -> bool) {
+        let commit = self.node.raft.raft_log.committed;
+        for HeldAppend { mut message, .. } in self.bulk_appends.held.extract_if(.., |it| is_due(it))
+        {
+            message.commit = commit;
+            send.push(message);
+        }
+    }
+
+    /// Adds `messages` to `send`, each after the append that is held for its receiver.
+    pub(super) fn send_in_order(&mut self, send: &mut Vec<Message>, messages: Vec<Message>) {
+        self.release_appends(send, |held| messages.iter().any(|it| it.to == held.message.to));
+        send.extend(messages);
+    }
+
+    fn may_hold_for(&self, follower: u64) -> bool {
+        let progress = self.node.raft.prs().get(follower);
+        self.bulk_appends.outside_quorum.contains(&follower)
+            && progress.is_some_and(|progress| progress.state == ProgressState::Replicate)
+    }
+
+    /// Decides by a message whether committed entries stay in the log for a while. They do during a stream of small
+    /// appends. A leader that needs them applied, for a read or a change of the range, sends a heartbeat.
+    pub(super) fn plan_bulk_apply(&mut self, message: &Message, now: MonotonicTime) {
+        // An append that commits its own entries was combined by the leader already.
+        if !is_small_append(message, 0) || message.commit > message.index {
+            self.apply.paused_until = None;
+        } else if self.apply.paused_until.is_none() && !self.has_deferred_entries() {
+            self.apply.paused_until = Some(now + self.options.batch_delay);
+        }
+    }
+
+    /// When [`Self::take_deferred_entries`] and [`Self::ready`] must be called, even without a further input.
+    #[must_use]
+    pub fn deadline(&self) -> Option<MonotonicTime> {
+        let apply = self.apply.paused_until.filter(|_| self.has_deferred_entries());
+        let deadlines = [self.group_commit.deadline(), self.bulk_appends.deadline(), apply];
+        deadlines.into_iter().flatten().min().filter(|_| !self.is_busy())
+    }
+}
+
+/// True for an append with entries that, together with `held_bytes`, would not fill a message.
+fn is_small_append(message: &Message, held_bytes: usize) -> bool {
+    message.get_msg_type() == MessageType::MsgAppend
+        && !message.entries.is_empty()
+        && held_bytes + entry_bytes(message) < FULL_BYTES
+}
+
+fn entry_bytes(message: &Message) -> usize {
+    message.entries.iter().map(|entry| entry.data.len()).sum()
+}
