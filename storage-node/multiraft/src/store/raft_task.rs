@@ -103,6 +103,19 @@ pub enum RaftTask {
     Stop,
 }
 
+impl RaftTask {
+    /// True if the task brings entries for the log.
+    pub(super) fn has_entries(&self) -> bool {
+        match self {
+            Self::Replica { input, .. } => matches!(input, Input::Propose(_)),
+            Self::Inbound { inbound, .. } => {
+                inbound.message.as_ref().is_some_and(|message| !message.entries.is_empty())
+            }
+            _ => false,
+        }
+    }
+}
+
 /// Sends tasks to a Raft thread. The number of tasks from outside the store is limited; tasks from the store's own
 /// threads are limited by the work that caused them.
 #[derive(Clone)]

@@ -12,6 +12,7 @@ use super::consistency_checks::{ChecksumResult, ComputedChecksum};
 use super::handle::ReplicaHandle;
 use super::progress::{IDLE_STEP, StepCounter};
 use super::raft_task::{AppliedNotice, RaftTask, RaftTaskSender};
+use super::receive::receive;
 use super::shared::Shared;
 use super::{IdMap, range_state};
 use crossbeam_channel::{Receiver, RecvTimeoutError};
@@ -112,7 +113,7 @@ impl ApplyThread {
     pub fn run(mut self) -> Result<(), String> {
         loop {
             self.steps.step();
-            let task = match self.tasks.recv_timeout(IDLE_STEP) {
+            let task = match receive(&self.tasks, IDLE_STEP) {
                 Ok(task) => task,
                 Err(RecvTimeoutError::Timeout) => continue,
                 Err(RecvTimeoutError::Disconnected) => return Ok(()),

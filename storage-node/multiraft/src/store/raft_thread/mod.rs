@@ -15,6 +15,7 @@ use super::apply_task::ApplyTask;
 use super::metrics::Metrics;
 use super::progress::{IDLE_STEP, StepCounter};
 use super::raft_task::{AppliedNotice, RaftTask, RaftTaskSender};
+use super::receive::receive;
 use super::shared::Shared;
 use super::{IdMap, IdSet, retention};
 use crate::transport::Outbound;
@@ -32,7 +33,7 @@ use std::time::Duration;
 /// Maximum number of tasks handled before the ready replicas are processed.
 const DRAIN_MAX: usize = 16_384;
 
-/// If a pass has fewer tasks than this, the thread yields the processor before it writes the log …
+/// If a pass has new entries and fewer tasks than this, the thread yields the processor before it writes the log …
 const GATHER_TASKS: usize = 256;
 /// … up to this many times in a pass.
 const GATHER_YIELDS: u32 = 3;
@@ -106,22 +107,23 @@ impl RaftThread {
     /// Handles the waiting tasks. False after `Stop`.
     fn drain(&mut self, wait: Duration) -> Result<bool, String> {
         let wait = if self.check_ready.is_empty() { wait } else { Duration::ZERO };
-        let mut next = match self.inbox.recv_timeout(wait) {
+        let mut next = match receive(&self.inbox, wait) {
             Ok(task) => Some(task),
             Err(RecvTimeoutError::Timeout) => None,
             Err(RecvTimeoutError::Disconnected) => return Ok(false),
         };
-        let (mut taken, mut gathered) = (0, 0);
+        let (mut taken, mut gathered, mut has_entries) = (0, 0, false);
         while let Some(task) = next {
             self.sender.count_taken();
             if matches!(task, RaftTask::Stop) {
                 return Ok(false);
             }
+            has_entries |= task.has_entries();
             self.handle(task)?;
             self.steps.step();
             taken += 1;
             next = if taken < DRAIN_MAX { self.inbox.try_recv().ok() } else { None };
-            if next.is_none() && taken < GATHER_TASKS && gathered < GATHER_YIELDS {
+            if next.is_none() && has_entries && taken < GATHER_TASKS && gathered < GATHER_YIELDS {
                 // Threads that are about to propose run first, so that their entries share this fsync.
                 gathered += 1;
                 std::thread::yield_now();
