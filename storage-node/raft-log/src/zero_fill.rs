@@ -22,6 +22,9 @@ use std::sync::Arc;
 /// The number of zeros that are written at once.
 const ZERO_FILL_BYTES: usize = 256 << 10;
 
+/// No zeros follow a write of this size: for such writes, writing everything twice costs more than the journal.
+const LARGE_WRITE_BYTES: usize = 64 << 10;
+
 static ZEROS: [u8; ZERO_FILL_BYTES] = [0; ZERO_FILL_BYTES];
 
 /// The space that a new file needs for its name and its header.
@@ -150,7 +153,9 @@ impl<W: Write + Seek> Write for ZeroFillWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> Result<usize> {
         let count = self.write_log(bytes)?;
         self.offset += count;
-        if self.offset > self.written {
+        if count >= LARGE_WRITE_BYTES {
+            self.written = self.written.max(self.offset);
+        } else if self.offset > self.written {
             self.write_zeros()?;
         }
         Ok(count)
@@ -263,6 +268,14 @@ mod tests {
         }
         assert_eq!((beyond, written), (ALLOCATED / ZERO_FILL_BYTES, ALLOCATED));
         assert_eq!(file.inner.bytes.get_ref(), &vec![7; ALLOCATED]);
+    }
+
+    #[test]
+    fn large_writes_are_not_followed_by_zeros() {
+        let mut file = ZeroFillWriter::new(RecordingFile::default(), no_spare());
+        file.allocate(0, ALLOCATED).expect("it allocates");
+        file.write_all(&vec![7; LARGE_WRITE_BYTES]).expect("it writes");
+        assert_eq!(file.inner.writes, [(0, LARGE_WRITE_BYTES)]);
     }
 
     #[test]

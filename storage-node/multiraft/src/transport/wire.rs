@@ -10,6 +10,10 @@ use rangedb_replica::QuiescePoint;
 use rangedb_types::{NodeId, RangeDescriptor, RangeId, ReplicaId, Span};
 use tonic::Status;
 
+/// The entries of a message of this size share the memory of its frame. Smaller ones are copied, because in the cache
+/// of the log they would keep a much larger buffer alive.
+const SHARED_BYTES_MIN: usize = 48 << 10;
+
 /// The handshake that opens every stream.
 pub(crate) fn hello(identity: NodeIdentity, to: NodeId) -> wire::RaftHello {
     wire::RaftHello {
@@ -125,8 +129,12 @@ fn decode_message(outer: &wire::RaftMessage) -> Result<Option<Message>, Malforme
     if outer.message.is_empty() {
         return Ok(None);
     }
-    let message = Message::parse_from_bytes(&outer.message)
-        .map_err(|_| Malformed("a raft message that cannot be decoded"))?;
+    let message = if outer.message.len() >= SHARED_BYTES_MIN {
+        Message::parse_from_carllerche_bytes(&outer.message)
+    } else {
+        Message::parse_from_bytes(&outer.message)
+    };
+    let message = message.map_err(|_| Malformed("a raft message that cannot be decoded"))?;
     if message.from != outer.from_replica_id || message.to != outer.to_replica_id {
         return Err(Malformed(
             "a raft message whose replica ids differ from those of its envelope",

@@ -47,8 +47,8 @@ impl RaftThread {
             self.step_replica(range_id, Input::Quiesce { from: inbound.from_replica, point }, now);
             return;
         }
-        let Some(message) = inbound.message.clone() else { return };
-        self.warn_of_different_timeout(inbound.from_node, &message);
+        let Some(message) = &inbound.message else { return };
+        self.warn_of_different_timeout(inbound.from_node, message);
         if !self.replicas.contains_key(&range_id) {
             // A message of a leader creates the replica that the leader added. So does a vote request: a snapshot may
             // have moved this node past the split that would have created the replica.
@@ -73,7 +73,9 @@ impl RaftThread {
             return;
         }
         driver.record_peer_node(inbound.from_replica, inbound.from_node);
-        driver.step(Input::Message(message), now);
+        if let Some(message) = inbound.message {
+ driver.step(Input::Message(message), now);
+ }
         self.check_ready.insert(range_id);
     }
 
