@@ -11,6 +11,7 @@ mod damage;
 mod engine;
 mod faults;
 mod feature_levels;
+mod idle_ranges;
 mod injected_bugs;
 mod invariants;
 mod leader_transfer;

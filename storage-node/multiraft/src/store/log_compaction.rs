@@ -1,7 +1,8 @@
 //! Compacts the Raft logs so that they stay within their budget.
 //!
 //! A log is only truncated up to an index that is applied and durable in the data engine: the applied indexes are read
-//! first, then the data engine's write-ahead log is synced, then the logs are truncated.
+//! first, then the data engine's write-ahead log is synced, then the logs are truncated. A round visits only ranges that
+//! have applied entries since the last one, that hold old files, or that retain entries for a follower.
 
 use super::raft_task::{RaftTask, RaftTaskSender};
 use super::shared::Shared;
@@ -9,7 +10,6 @@ use super::{IdMap, IdSet, retention, thread_index};
 use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
 use rangedb_types::{DiskState, RangeId, ReplicaId};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -31,9 +31,8 @@ impl LogCompaction {
         let (stop, stopped) = bounded::<()>(1);
         let thread =
             std::thread::Builder::new().name("log-compaction".to_owned()).spawn(move || {
-                let mut last_batches = None;
                 while stopped.recv_timeout(interval(&shared)) == Err(RecvTimeoutError::Timeout) {
-                    if let Err(reason) = compact_logs(&shared, &raft_threads, &mut last_batches) {
+                    if let Err(reason) = compact_logs(&shared, &raft_threads) {
                         shared.fail(reason);
                         return;
                     }
@@ -59,21 +58,21 @@ fn interval(shared: &Shared) -> Duration {
 pub(super) fn compact_logs(
     shared: &Shared,
     raft_threads: &[RaftTaskSender],
-    last_batches: &mut Option<u64>,
 ) -> Result<(), String> {
     let force: Arc<IdSet<ReplicaId>> =
         Arc::new(shared.log.purge().map_err(|error| error.to_string())?.into_iter().collect());
     // Entries that are applied while the indexes are read are handled in the next round.
-    let batches = Some(shared.applied_batches.load(Ordering::Acquire));
-    if batches == *last_batches && force.is_empty() {
+    let changed = std::mem::take(&mut *shared.applied_ranges.lock());
+    if changed.is_empty() && force.is_empty() {
         return Ok(());
     }
-    let applied: IdMap<RangeId, u64> = shared
-        .registry
-        .read()
-        .handles()
-        .map(|handle| (handle.range_id(), handle.applied_index()))
-        .collect();
+    let applied: IdMap<RangeId, u64> = {
+        let registry = shared.registry.read();
+        let all = (!force.is_empty()).then(|| registry.handles()).into_iter().flatten();
+        let forced = all.filter(|handle| force.contains(&handle.replica_id()));
+        let handles = changed.iter().filter_map(|range_id| registry.get(*range_id)).chain(forced);
+        handles.map(|handle| (handle.range_id(), handle.applied_index())).collect()
+    };
     let disk = shared.peers.own_disk().state();
     let keep_bytes = retention::retained_bytes_max(&shared.settings, disk, shared.log.size_bytes());
     let keep_bytes = keep_bytes / raft_threads.len() as u64;
@@ -83,10 +82,9 @@ pub(super) fn compact_logs(
     for (range_id, index) in &applied {
         parts[thread_index(*range_id, raft_threads.len())].insert(*range_id, *index);
     }
-    for (raft_thread, part) in raft_threads.iter().zip(parts) {
-        let (durable, force) = (Arc::new(part), Arc::clone(&force));
+    for (raft_thread, durable) in raft_threads.iter().zip(parts) {
+        let force = Arc::clone(&force);
         raft_thread.send(RaftTask::CompactLogs { durable, force, keep_bytes });
     }
-    *last_batches = batches;
     Ok(())
 }

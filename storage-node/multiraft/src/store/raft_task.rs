@@ -93,9 +93,9 @@ pub enum RaftTask {
     MergeImpossible {
         range_id: RangeId,
     },
-    /// Truncates logs. `durable` contains the applied index of each range up to which the data engine is durable.
+    /// Truncates logs. `durable` contains the applied index of each changed range up to which the data engine is durable.
     CompactLogs {
-        durable: Arc<IdMap<RangeId, u64>>,
+        durable: IdMap<RangeId, u64>,
         force: Arc<IdSet<ReplicaId>>,
         /// Maximum bytes that the logs may retain for followers that are away.
         keep_bytes: u64,

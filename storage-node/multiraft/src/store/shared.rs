@@ -14,11 +14,11 @@ use super::registry::Registry;
 use super::removal_candidates::RemovalCandidates;
 use super::settings::StoreSettings;
 use super::span_reservations::SpanReservations;
-use super::thread_index;
+use super::{IdSet, thread_index};
 use crate::snapshot::Snapshots;
 use crate::transport::RaftSender;
 use crossbeam_channel::Sender;
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use rangedb_engine::Engine;
 use rangedb_raft_log::RaftLog;
 use rangedb_replica::ApplyBudget;
@@ -46,8 +46,8 @@ pub struct Shared {
     pub change_feeds: ChangeFeeds,
     /// Limits the committed entries of all replicas that wait for the apply threads.
     pub apply_budget: ApplyBudget,
-    /// Number of write batches of applied entries since the start.
-    pub applied_batches: AtomicU64,
+    /// The ranges that were loaded or have applied entries since the last round of log compaction.
+    pub applied_ranges: Mutex<IdSet<RangeId>>,
     pub registry: RwLock<Registry>,
     pub span_reservations: Arc<SpanReservations>,
     /// Replicas of this node that other nodes report as removed.

@@ -23,13 +23,12 @@ pub(crate) use super::range_state::{checksum, load_all as load_states};
 pub(crate) struct SimStore {
     shared: Arc<Shared>,
     pairs: Vec<(RaftThread, ApplyThread)>,
-    last_batches: Option<u64>,
 }
 
 impl SimStore {
     pub fn open(options: StoreOptions) -> Result<Self, String> {
         let StoreParts { shared, pairs } = assemble(options).map_err(|error| error.to_string())?;
-        Ok(Self { shared, pairs, last_batches: None })
+        Ok(Self { shared, pairs })
     }
 
     /// The number of pairs of a Raft thread and an apply thread.
@@ -70,9 +69,16 @@ impl SimStore {
     }
 
     /// Runs one round of log compaction.
-    pub fn compact_logs(&mut self) -> Result<(), String> {
+    pub fn compact_logs(&self) -> Result<(), String> {
         let raft_threads = self.shared.raft_threads.get().expect("made with the store");
-        log_compaction::compact_logs(&self.shared, raft_threads, &mut self.last_batches)
+        log_compaction::compact_logs(&self.shared, raft_threads)
+    }
+
+    /// The ranges that the next round of log compaction visits.
+    pub fn ranges_to_compact(&self) -> Vec<RangeId> {
+        let mut ranges = self.shared.applied_ranges.lock().clone();
+        ranges.extend(self.pairs.iter().flat_map(|(thread, _)| thread.retaining.keys()));
+        ranges.into_iter().collect()
     }
 
     pub fn input(&self, range_id: RangeId, input: Input) {

@@ -93,7 +93,7 @@ pub(super) fn assemble(options: StoreOptions) -> Result<StoreParts, StoreError> 
         changed: Arc::new(Notify::new()),
         changed_ranges: Arc::default(),
         change_feeds: ChangeFeeds::default(),
-        applied_batches: AtomicU64::new(0),
+        applied_ranges: Mutex::default(),
         registry: RwLock::default(),
         span_reservations: Arc::default(),
         removal_candidates: Arc::default(),

@@ -61,6 +61,15 @@ impl Replica {
         Some(LogChange::Truncate { replica_id: self.replica_id, position })
     }
 
+    /// True if a later [`Self::compaction`] with the same `durable` may truncate more than one now.
+    #[must_use]
+    pub fn may_truncate_later(&self, durable: u64) -> bool {
+        self.is_busy()
+            || self.apply.applied.index < durable
+            || !self.log_retention.snapshots_sending.is_empty()
+            || self.min_matched().is_some_and(|matched| matched < durable)
+    }
+
     /// Call after the change that `compaction` returned was written.
     pub fn log_compacted(&mut self, position: LogPosition) {
         self.log_retention.sizer.record_truncation(position.index);

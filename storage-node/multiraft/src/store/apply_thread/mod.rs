@@ -151,6 +151,7 @@ impl ApplyThread {
                 handle.bump_metadata_generation();
                 handle.bump_metadata_generation();
                 let range_id = applier.descriptor.range_id;
+                self.shared.applied_ranges.lock().insert(range_id);
                 self.drop_pending_merge(range_id);
                 self.shared.halted.remove(range_id);
                 let range = AppliedRange { applier, handle, removed: false, halted: false };
@@ -369,9 +370,8 @@ impl ApplyThread {
                 removed: range.removed,
             });
         }
-        // Incremented after the applied indexes are published: log compaction reads the indexes after it has seen this
-        // counter change.
-        self.shared.applied_batches.fetch_add(1, Ordering::Release);
+        // After the applied indexes are published: log compaction reads the index of a range that it finds here.
+        self.shared.applied_ranges.lock().extend(notices.iter().map(|notice| notice.range_id));
         for (replies, result) in self.answers.drain(..) {
             for reply in replies {
                 reply(result.clone());

@@ -49,6 +49,8 @@ pub struct RaftThread {
     pub(super) check_ready: IdSet<RangeId>,
     /// When replicas that hold back writes, appends or committed entries must be checked.
     deadlines: IdMap<RangeId, MonotonicTime>,
+    /// Ranges whose logs may get shorter without further entries, with an applied index that is durable.
+    pub(super) retaining: IdMap<RangeId, u64>,
     pending_votes: PendingVotes,
     active_replicas: ActiveReplicas,
     outbound: Vec<Outbound>,
@@ -71,6 +73,7 @@ impl RaftThread {
             replicas: IdMap::default(),
             check_ready: IdSet::default(),
             deadlines: IdMap::default(),
+            retaining: IdMap::default(),
             pending_votes: PendingVotes::default(),
             active_replicas: ActiveReplicas::default(),
             outbound: Vec::new(),
@@ -193,7 +196,7 @@ impl RaftThread {
             }
             RaftTask::MergeImpossible { range_id } => self.request_snapshot(range_id),
             RaftTask::CompactLogs { durable, force, keep_bytes } => {
-                self.compact_logs(&durable, &force, keep_bytes)?;
+                self.compact_logs(durable, &force, keep_bytes)?;
             }
             RaftTask::Stop => unreachable!("handled by the caller"),
         }
@@ -325,19 +328,23 @@ impl RaftThread {
     /// Truncates logs up to the applied indexes that are durable in the data engine.
     fn compact_logs(
         &mut self,
-        durable: &IdMap<RangeId, u64>,
+        changed: IdMap<RangeId, u64>,
         force: &IdSet<ReplicaId>,
         keep_bytes: u64,
     ) -> Result<(), String> {
-        let kept = self
-            .replicas
-            .iter()
-            .map(|(id, driver)| (driver.core.bytes_for_lagging_followers(), *id));
+        let mut durable = std::mem::take(&mut self.retaining);
+        durable.extend(changed);
+        let kept = durable.keys().filter_map(|id| {
+            Some((self.replicas.get(id)?.core.bytes_for_lagging_followers(), *id))
+        });
         let kept: Vec<_> = kept.filter(|(bytes, _)| *bytes > 0).collect();
         let to_cut = retention::ranges_to_truncate(kept, keep_bytes);
         let mut log = LogWrite::default();
-        for (range_id, index) in durable {
+        for (range_id, index) in &durable {
             let Some(driver) = self.replicas.get_mut(range_id) else { continue };
+            if driver.core.may_truncate_later(*index) {
+                self.retaining.insert(*range_id, *index);
+            }
             let force = force.contains(&driver.core.replica_id);
             let for_absent = keep_bytes > 0
                 && !to_cut.contains(range_id)
