@@ -13,7 +13,7 @@
 use super::Replica;
 use crate::input::{Input, QuiescePoint};
 use raft::eraftpb::MessageType;
-use rangedb_types::{MonotonicTime, NodeId, ReplicaId, ReplicaRole};
+use rangedb_types::{FeatureLevel, MonotonicTime, NodeId, ReplicaId, ReplicaRole};
 
 /// The quiescence on which a leader and its followers have agreed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,6 +22,8 @@ pub struct Quiescence {
     pub is_leader: bool,
     /// On the leader: followers that were down, and may be at another point.
     pub lagging: Vec<ReplicaId>,
+    /// How many followers are a majority together with the leader (`docs/closed-timestamps.md`).
+    pub followers_needed: usize,
 }
 
 /// Invariant: `agreed` is only set while `since` is.
@@ -67,25 +69,29 @@ impl Replica {
     ) -> Option<QuiescePoint> {
         if self.quiescence.idle_ticks < self.options.quiesce_ticks
             || !self.has_no_pending_work()
-            || !self.is_any_pair_a_majority()
+            || !self.can_close_while_quiescent()
         {
             return None;
         }
         let lagging = self.followers_to_ignore(now, is_silent)?;
         let point = QuiescePoint { term: self.term(), index: self.last_index() };
         self.quiescence.since = Some(now);
-        self.quiescence.agreed = Some(Quiescence { point, is_leader: true, lagging });
+        let followers_needed = self.voter_count() / 2;
+        self.quiescence.agreed = Some(Quiescence { point, is_leader: true, lagging, followers_needed });
         Some(point)
     }
 
-    /// True if the leader and any one follower are a majority. Then the two know during quiescence that no other
-    /// leader was elected, and the follower may serve reads (`docs/closed-timestamps.md`).
-    fn is_any_pair_a_majority(&self) -> bool {
-        let is_learner = |member: &&rangedb_types::Replica| member.role == ReplicaRole::Learner;
-        let members = &self.descriptor.replicas;
-        let learners = members.iter().filter(is_learner).count();
-        let voters = members.len() - learners;
-        voters == 1 || (voters <= 3 && learners == 0)
+    /// True if timestamps of the range can be closed during quiescence (`docs/closed-timestamps.md`). Followers of
+    /// feature level 1 assume that they and the leader are a majority.
+    fn can_close_while_quiescent(&self) -> bool {
+        let voters = self.voter_count();
+        let has_learners = voters < self.descriptor.replicas.len();
+        let is_supported = voters <= 3 || self.feature_gate.is_active(FeatureLevel::SECOND);
+        voters == 1 || (!has_learners && is_supported)
+    }
+
+    fn voter_count(&self) -> usize {
+        self.descriptor.replicas.iter().filter(|member| member.role != ReplicaRole::Learner).count()
     }
 
     /// True if this replica is an established leader without pending work.
@@ -154,8 +160,8 @@ impl Replica {
             && self.is_log_applied();
         if agrees {
             self.quiescence.since = Some(now);
-            let lagging = Vec::new();
-            self.quiescence.agreed = Some(Quiescence { point, is_leader: false, lagging });
+            let (lagging, followers_needed) = (Vec::new(), self.voter_count() / 2);
+            self.quiescence.agreed = Some(Quiescence { point, is_leader: false, lagging, followers_needed });
         }
     }
 

@@ -26,7 +26,7 @@ use rangedb_engine::WriteBatch;
 use rangedb_proto::internal::v1::{Mutation, WriteCommand};
 use rangedb_raft_log::{LogPosition, LogState, LogWrite, RaftLog};
 use rangedb_types::{
-    Epoch, FeatureLevel, MonotonicTime, NodeId, RangeDescriptor, RangeId, Replica as Member,
+    Epoch, FeatureGate, FeatureLevel, MonotonicTime, NodeId, RangeDescriptor, RangeId, Replica as Member,
     ReplicaId, ReplicaRole, Span, SupportedLevels, Timestamp,
 };
 use std::collections::BTreeMap;
@@ -75,6 +75,7 @@ struct Cluster {
     ticks: BTreeMap<u64, Duration>,
     /// Zero unless a test sets it: most tests expect effects without a passage of time.
     batch_delay: Duration,
+    levels: FeatureGate,
     snapshots: NoSnapshots,
     logger: slog::Logger,
 }
@@ -111,6 +112,7 @@ impl Cluster {
             results: WriteResults::default(),
             ticks: BTreeMap::new(),
             batch_delay: Duration::ZERO,
+            levels: FeatureGate::default(),
             snapshots: NoSnapshots::default(),
             logger: slog::Logger::root(slog::Discard, slog::o!()),
         };
@@ -168,7 +170,7 @@ impl Cluster {
             &self.logger,
             self.now,
         );
-        node.replica = Some(replica.expect("raft starts"));
+        node.replica = Some(replica.expect("raft starts").with_feature_gate(self.levels.clone()));
     }
 
     /// Ends the process of a node. Unsynced log entries may be lost. The applied state is kept, because entries are

@@ -4,7 +4,7 @@ use super::{Cluster, options};
 use crate::error::ReadError;
 use crate::{Input, QuiescePoint};
 use parking_lot::Mutex;
-use rangedb_types::ReplicaId;
+use rangedb_types::{ClusterLevels, FeatureLevel, ReplicaId};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -56,6 +56,23 @@ fn a_quiescent_range_sends_no_messages_and_accepts_writes() {
     cluster.deliver_all();
     assert!((1..=3).all(|id| !cluster.replica(id).is_quiescent()));
     assert!(cluster.nodes.values().all(|node| node.applied == [1, 2]));
+}
+
+#[test]
+fn five_voters_become_quiescent_from_feature_level_two_on() {
+    let mut cluster = Cluster::voters(5);
+    let leader = cluster.elect();
+    let others: Vec<_> = (1..=5).filter(|id| *id != leader).collect();
+    assert_eq!(quiesce(&mut cluster, leader, &others), None);
+    let second = FeatureLevel::SECOND;
+    cluster.levels.raise(ClusterLevels { target: second, active: second });
+    quiesce(&mut cluster, leader, &others).expect("the range is idle");
+    for id in 1..=5 {
+        assert_eq!(cluster.replica(id).quiescence().map(|it| it.followers_needed), Some(2));
+    }
+    cluster.propose(leader, 1);
+    cluster.deliver_all();
+    assert!(cluster.results.lock().contains(&(1, Ok(()))));
 }
 
 /// The lease expires during quiescence, and needs a quorum to be renewed.

@@ -4,16 +4,17 @@ use super::metrics;
 use super::peers::Peers;
 use crate::execution::TimestampSource;
 use crate::execution::state::ExecutionStates;
-use futures::StreamExt as _;
 use futures::future::join_all;
 use futures::stream;
+use futures::{FutureExt as _, StreamExt as _};
 use rangedb_multiraft::store::closed_timestamps::ClosedTimestamp;
 use rangedb_multiraft::store::{ReplicaHandle, Store};
 use rangedb_multiraft::transport::{AddressBook, NodeIdentity};
 use rangedb_proto::internal::v1::{ClosedRange, ClosedTimestamps};
 use rangedb_replica::Quiescence;
 use rangedb_types::{MonotonicTime, NodeId, RangeId, ReplicaRole, Timestamp};
-use std::collections::BTreeMap;
+use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
@@ -47,6 +48,16 @@ enum LeadershipConfirmation {
     Quiescent(Quiescence),
     /// Nothing yet: a quorum must confirm it.
     None,
+}
+
+/// A quiescent range whose followers were asked in this round.
+struct QuiescentRange {
+    handle: Arc<ReplicaHandle>,
+    index: u64,
+    /// The answers that a majority still lacks.
+    missing: usize,
+    /// The leader and one follower are a majority.
+    is_pair: bool,
 }
 
 impl ClosedTimestampSender {
@@ -89,7 +100,7 @@ impl ClosedTimestampSender {
     async fn round(&mut self, fetched: FetchedTimestamp) {
         let version = fetched.version;
         let mut messages = BTreeMap::new();
-        let mut unconfirmed = Vec::new();
+        let (mut unconfirmed, mut quiescent) = (Vec::new(), HashMap::new());
         for handle in self.store.replicas() {
             match self.close(&handle, fetched) {
                 Some((index, LeadershipConfirmation::Lease)) => {
@@ -97,6 +108,10 @@ impl ClosedTimestampSender {
                 }
                 Some((_, LeadershipConfirmation::Quiescent(quiescence))) => {
                     self.add_quiescent_range(&handle, version, &quiescence, &mut messages);
+                    let (index, missing) = (quiescence.point.index, quiescence.followers_needed);
+                    let range_id = handle.range_id().get();
+                    let is_pair = missing <= 1;
+                    quiescent.insert(range_id, QuiescentRange { handle, index, missing, is_pair });
                 }
                 Some((index, LeadershipConfirmation::None)) => unconfirmed.push((handle, index)),
                 None => {}
@@ -115,21 +130,47 @@ impl ClosedTimestampSender {
                 self.add_closed_range(&handle, version, index, &mut messages);
             }
         }
-        let quiescent = messages.values().flat_map(|message| &message.quiescent);
-        let indexes: BTreeMap<_, _> =
-            quiescent.map(|range| (range.range_id, range.index)).collect();
-        let mut sent = Vec::new();
-        for (node, message) in messages {
-            sent.extend(self.peers.send(node, message));
-        }
-        // Only a follower's answer shows a quiescent leader that no other one was elected.
-        for range_id in join_all(sent).await.into_iter().flatten() {
-            if let Some(&index) = indexes.get(&range_id) {
-                self.store
-                    .recovery_points()
-                    .add(RangeId(range_id), ClosedTimestamp { timestamp: version, index });
+        let answers = self.send_all(messages).await;
+        self.count_answers(version, quiescent, answers).await;
+    }
+
+    /// Returns the quiescent ranges at whose point each node agrees.
+    async fn send_all(
+        &mut self,
+        messages: BTreeMap<NodeId, ClosedTimestamps>,
+    ) -> BTreeMap<NodeId, Vec<u64>> {
+        let sent = messages.into_iter().filter_map(|(node, message)| {
+            Some(self.peers.send(node, message)?.map(move |agreed| (node, agreed)))
+        });
+        let sent: Vec<_> = sent.collect();
+        join_all(sent).await.into_iter().collect()
+    }
+
+    /// Only the answers of followers show a quiescent leader that no other one was elected. Followers that could not
+    /// know this themselves receive a second message.
+    async fn count_answers(
+        &mut self,
+        timestamp: Timestamp,
+        mut ranges: HashMap<u64, QuiescentRange>,
+        answers: BTreeMap<NodeId, Vec<u64>>,
+    ) {
+        let mut messages = BTreeMap::new();
+        for range_id in answers.values().flatten() {
+            let Entry::Occupied(mut entry) = ranges.entry(*range_id) else { continue };
+            if entry.get().missing > 1 {
+                entry.get_mut().missing -= 1;
+                continue;
+            }
+            let QuiescentRange { handle, index, is_pair, .. } = entry.remove();
+            let closed = ClosedTimestamp { timestamp, index };
+            self.store.recovery_points().add(RangeId(*range_id), closed);
+            if !is_pair {
+                self.add_closed_range(&handle, timestamp, index, &mut messages);
             }
         }
+        // A node that has not answered would delay the next round once more.
+        messages.retain(|node, _| answers.get(node).is_some_and(|agreed| !agreed.is_empty()));
+        self.send_all(messages).await;
     }
 
     /// Closes the timestamp of one range. Returns the index that a follower must have applied, and how the leadership
