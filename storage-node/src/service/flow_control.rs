@@ -1,7 +1,7 @@
 //! Flow control of a data stream.
 //!
 //! Requests count from their receipt until their outcome is settled, answers until the transport has taken them. While
-//! either limit is exceeded, no message is read from the stream, and HTTP/2 flow control slows down the gateway.
+//! both together exceed one limit, no message is read from the stream, and HTTP/2 flow control slows down the gateway.
 
 use super::admission::Admission;
 use super::metrics;
@@ -19,12 +19,10 @@ use std::task::{Context, Poll, ready};
 use tokio::sync::{Notify, mpsc};
 use tonic::Status;
 
-/// Maximum requests in flight of one stream.
-const REQUESTS_MAX: usize = 16_384;
-/// Maximum bytes of requests in flight.
-const REQUEST_BYTES_MAX: usize = 64 << 20;
-/// Maximum bytes of answers of one stream that wait for the transport.
-const ANSWER_BYTES_MAX: usize = 64 << 20;
+/// Maximum bytes of the requests in flight and the unsent answers of one stream.
+const STREAM_BYTES_MAX: usize = 64 << 20;
+/// What a request counts besides its encoded size. This also limits their number.
+const REQUEST_OVERHEAD_BYTES: usize = 4 << 10;
 /// Maximum answers in one message, and the size from which on no more are added.
 const MESSAGE_ANSWERS_MAX: usize = 1024;
 const MESSAGE_BYTES_TARGET: usize = 1 << 20;
@@ -34,17 +32,19 @@ const SMALL_ANSWER_BYTES: usize = 16 << 10;
 /// The requests and answers of a stream in flight.
 #[derive(Default)]
 struct StreamUsage {
-    requests: AtomicUsize,
-    request_bytes: AtomicUsize,
-    answer_bytes: AtomicUsize,
+    bytes: AtomicUsize,
     decreased: Notify,
 }
 
 impl StreamUsage {
     fn is_full(&self) -> bool {
-        self.requests.load(Ordering::Acquire) >= REQUESTS_MAX
-            || self.request_bytes.load(Ordering::Acquire) >= REQUEST_BYTES_MAX
-            || self.answer_bytes.load(Ordering::Acquire) >= ANSWER_BYTES_MAX
+        self.bytes.load(Ordering::Acquire) >= STREAM_BYTES_MAX
+    }
+
+    fn release(&self, bytes: usize) {
+        if self.bytes.fetch_sub(bytes, Ordering::AcqRel) >= STREAM_BYTES_MAX {
+            self.decreased.notify_one();
+        }
     }
 }
 
@@ -58,10 +58,8 @@ pub(super) struct InFlightRequests {
 
 impl Drop for InFlightRequests {
     fn drop(&mut self) {
-        self.usage.requests.fetch_sub(self.requests, Ordering::AcqRel);
-        self.usage.request_bytes.fetch_sub(self.bytes, Ordering::AcqRel);
         metrics::IN_FLIGHT.sub(i64::try_from(self.requests).unwrap_or(i64::MAX));
-        self.usage.decreased.notify_one();
+        self.usage.release(self.bytes);
     }
 }
 
@@ -85,7 +83,7 @@ impl ResponseSender {
     pub(super) fn send(&self, answers: Vec<DataResponse>) {
         let answers: Vec<_> = answers.into_iter().map(|response| self.reserve(response)).collect();
         let bytes: usize = answers.iter().map(|answer| answer.bytes).sum();
-        self.usage.answer_bytes.fetch_add(bytes, Ordering::AcqRel);
+        self.usage.bytes.fetch_add(bytes, Ordering::AcqRel);
         // The gateway may have disconnected; the send error is ignored. The queue is bounded by the stream's requests
         // in flight, so the channel needs no limit.
         let _ = self.queue.send(answers);
@@ -119,8 +117,8 @@ impl ResponseSender {
         bytes: usize,
         memory: Reservation,
     ) -> Arc<InFlightRequests> {
-        self.usage.requests.fetch_add(requests, Ordering::AcqRel);
-        self.usage.request_bytes.fetch_add(bytes, Ordering::AcqRel);
+        let bytes = bytes + requests * REQUEST_OVERHEAD_BYTES;
+        self.usage.bytes.fetch_add(bytes, Ordering::AcqRel);
         metrics::IN_FLIGHT.add(i64::try_from(requests).unwrap_or(i64::MAX));
         Arc::new(InFlightRequests {
             usage: Arc::clone(&self.usage),
@@ -179,8 +177,7 @@ impl ResponseStream {
                 responses.push(answer.response);
             }
         }
-        self.usage.answer_bytes.fetch_sub(bytes, Ordering::AcqRel);
-        self.usage.decreased.notify_one();
+        self.usage.release(bytes);
         metrics::ANSWERS_PER_MESSAGE.observe(responses.len() as f64);
         DataResponses { responses, pressure_percent: Some(self.admission.pressure_percent()) }
     }
@@ -247,7 +244,7 @@ mod tests {
             tags.push(message.responses.iter().map(|response| response.tag).collect::<Vec<_>>());
         }
         assert_eq!(tags, [vec![1, 2], vec![3], vec![4]]);
-        assert_eq!(stream.usage.answer_bytes.load(Ordering::Acquire), 0);
+        assert_eq!(stream.usage.bytes.load(Ordering::Acquire), 0);
     }
 
     #[tokio::test]
@@ -255,19 +252,20 @@ mod tests {
         let (answers, _stream) = channel();
         answers.wait_for_capacity().await;
         let begin = |requests, bytes| answers.begin_requests(requests, bytes, Reservation::none());
-        let (first, second) = (begin(REQUESTS_MAX - 1, 10), begin(1, 10));
+        let (first, second) =
+            (begin(STREAM_BYTES_MAX / REQUEST_OVERHEAD_BYTES - 1, 10), begin(1, 10));
         assert!(answers.wait_for_capacity().now_or_never().is_none());
         drop(second);
         answers.wait_for_capacity().await;
         drop(first);
-        let _large = begin(1, REQUEST_BYTES_MAX);
+        let _large = begin(1, STREAM_BYTES_MAX);
         assert!(answers.wait_for_capacity().now_or_never().is_none());
     }
 
     #[tokio::test]
     async fn answers_that_are_not_read_stop_the_stream() {
         let (answers, mut stream) = channel();
-        let value = Bytes::from(vec![0; ANSWER_BYTES_MAX]);
+        let value = Bytes::from(vec![0; STREAM_BYTES_MAX]);
         let values = vec![NodeValue { found: true, value, version: 1, expiry_version: 0 }];
         answers.send(vec![response(1, Answer::Get(NodeGetResult { values }))]);
         assert!(answers.wait_for_capacity().now_or_never().is_none());

@@ -55,10 +55,7 @@ fn interval(shared: &Shared) -> Duration {
     shared.settings.log_compaction_interval / if is_tight { ROUNDS_WHEN_TIGHT } else { 1 }
 }
 
-pub(super) fn compact_logs(
-    shared: &Shared,
-    raft_threads: &[RaftTaskSender],
-) -> Result<(), String> {
+pub(super) fn compact_logs(shared: &Shared, raft_threads: &[RaftTaskSender]) -> Result<(), String> {
     let force: Arc<IdSet<ReplicaId>> =
         Arc::new(shared.log.purge().map_err(|error| error.to_string())?.into_iter().collect());
     // Entries that are applied while the indexes are read are handled in the next round.

@@ -102,7 +102,10 @@ impl Replica {
     ///
     /// # Errors
     /// The log cannot be read: the process must end.
-    pub fn take_deferred_entries(&mut self, now: MonotonicTime) -> Result<Vec<CommittedEntry>, String> {
+    pub fn take_deferred_entries(
+        &mut self,
+        now: MonotonicTime,
+    ) -> Result<Vec<CommittedEntry>, String> {
         self.apply.paused_until = self.apply.paused_until.filter(|until| *until > now);
         let is_blocked =
             self.is_busy() || self.is_apply_blocked() || self.apply.paused_until.is_some();

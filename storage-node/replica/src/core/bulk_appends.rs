@@ -79,8 +79,8 @@ impl Replica {
             {
                 held.bytes += entry_bytes(&message);
                 for entry in message.take_entries() {
- held.message.entries.push(entry);
- }
+                    held.message.entries.push(entry);
+                }
                 continue;
             }
             self.release_appends(&mut send, |held| held.message.to == message.to);

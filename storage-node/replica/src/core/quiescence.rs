@@ -77,7 +77,8 @@ impl Replica {
         let point = QuiescePoint { term: self.term(), index: self.last_index() };
         self.quiescence.since = Some(now);
         let followers_needed = self.voter_count() / 2;
-        self.quiescence.agreed = Some(Quiescence { point, is_leader: true, lagging, followers_needed });
+        self.quiescence.agreed =
+            Some(Quiescence { point, is_leader: true, lagging, followers_needed });
         Some(point)
     }
 
@@ -161,7 +162,8 @@ impl Replica {
         if agrees {
             self.quiescence.since = Some(now);
             let (lagging, followers_needed) = (Vec::new(), self.voter_count() / 2);
-            self.quiescence.agreed = Some(Quiescence { point, is_leader: false, lagging, followers_needed });
+            self.quiescence.agreed =
+                Some(Quiescence { point, is_leader: false, lagging, followers_needed });
         }
     }
 

@@ -26,8 +26,8 @@ use rangedb_engine::WriteBatch;
 use rangedb_proto::internal::v1::{Mutation, WriteCommand};
 use rangedb_raft_log::{LogPosition, LogState, LogWrite, RaftLog};
 use rangedb_types::{
-    Epoch, FeatureGate, FeatureLevel, MonotonicTime, NodeId, RangeDescriptor, RangeId, Replica as Member,
-    ReplicaId, ReplicaRole, Span, SupportedLevels, Timestamp,
+    Epoch, FeatureGate, FeatureLevel, MonotonicTime, NodeId, RangeDescriptor, RangeId,
+    Replica as Member, ReplicaId, ReplicaRole, Span, SupportedLevels, Timestamp,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;

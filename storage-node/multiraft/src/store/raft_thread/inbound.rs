@@ -74,8 +74,8 @@ impl RaftThread {
         }
         driver.record_peer_node(inbound.from_replica, inbound.from_node);
         if let Some(message) = inbound.message {
- driver.step(Input::Message(message), now);
- }
+            driver.step(Input::Message(message), now);
+        }
         self.check_ready.insert(range_id);
     }
 
