@@ -106,12 +106,12 @@ impl Metrics {
             .expect(registered),
             proposals: prometheus::register_int_counter!(
                 "rangedb_node_proposals_total",
-                "Writes proposed to Raft by the leaders on this node"
+                "Commands proposed to Raft by the leaders on this node; plain writes that arrive together are one"
             )
             .expect(registered),
             proposals_waiting: prometheus::register_int_gauge!(
                 "rangedb_store_waiting_proposals",
-                "Writes proposed to Raft by the leaders on this node and not applied yet"
+                "Commands proposed to Raft by the leaders on this node and not applied yet"
             )
             .expect(registered),
             apply_queue_entries: prometheus::register_int_gauge!(

@@ -1,8 +1,9 @@
 //! Executes the writes of one message concurrently, in one task.
 
 use super::metrics;
+use super::proposal::{NotProposed, Proposal, admit};
 use super::request::{CommitStatusQuery, Write};
-use super::writer::{NotProposed, PendingWrite, Writer, propose};
+use super::writer::Writer;
 use crate::execution::error::RequestError;
 use crate::execution::latch::{Latch, Mode, Scope};
 use bytes::Bytes;
@@ -11,15 +12,15 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use rangedb_types::Timestamp;
 use std::collections::HashMap;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
 /// Steps before the proposal end at the deadline with an error of their own. Only what is still open this much later is
 /// answered as unknown.
 const DEADLINE_GRACE: Duration = Duration::from_millis(20);
+/// How many of the latest proposals of a batch are searched for one that a write can join.
+const OPEN_PROPOSALS_MAX: usize = 16;
 
 /// One request of a batch.
 pub enum WriteRequest {
@@ -52,7 +53,7 @@ pub struct Batch {
     writer: Arc<Writer>,
     slots: Vec<RequestSlot>,
     plain: Vec<PlainWrite>,
-    running: FuturesUnordered<Running>,
+    running: FuturesUnordered<BoxFuture<'static, Event>>,
     /// Results that have not been sent.
     answers: Vec<(usize, WriteResult)>,
 }
@@ -60,28 +61,8 @@ pub struct Batch {
 /// The result of one future of the batch.
 enum Event {
     Done { slot: usize, result: WriteResult },
+    Settled { slots: Vec<usize>, result: WriteResult },
     Timestamped { plain: Vec<PlainWrite>, versions: Result<Vec<Timestamp>, RequestError> },
-}
-
-/// One future of the batch. The most frequent one is not boxed.
-enum Running {
-    Pending { slot: usize, pending: PendingWrite },
-    Boxed(BoxFuture<'static, Event>),
-}
-
-impl Future for Running {
-    type Output = Event;
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Event> {
-        match &mut *self {
-            Self::Pending { slot, pending } => {
-                let slot = *slot;
-                let settled = Pin::new(pending).poll(context);
-                settled.map(|result| Event::Done { slot, result: result.map(Some) })
-            }
-            Self::Boxed(future) => future.as_mut().poll(context),
-        }
-    }
 }
 
 impl Batch {
@@ -138,7 +119,7 @@ impl Batch {
             .boxed(),
         };
         metrics::PATHS.with_label_values(&["checked"]).inc();
-        self.running.push(Running::Boxed(running));
+        self.running.push(running);
     }
 
     /// Executes the batch. It returns when the outcome of every write is settled at this leader, but every request is
@@ -187,7 +168,7 @@ impl Batch {
             let versions = try_join_all((0..count).map(|_| writer.timestamp(deadline))).await;
             Event::Timestamped { plain, versions }
         };
-        self.running.push(Running::Boxed(fetch.boxed()));
+        self.running.push(fetch.boxed());
     }
 
     fn handle(&mut self, event: Event) {
@@ -199,12 +180,13 @@ impl Batch {
                     self.answers.push((slot.id, result));
                 }
             }
-            Event::Timestamped { plain, versions: Ok(versions) } => {
-                for plain in plain {
-                    let version = versions[plain.timestamp_index];
-                    self.propose(plain, version);
+            Event::Settled { slots, result } => {
+                self.answers.reserve(slots.len());
+                for slot in slots {
+                    self.handle(Event::Done { slot, result: result.clone() });
                 }
             }
+            Event::Timestamped { plain, versions: Ok(versions) } => self.propose(plain, &versions),
             Event::Timestamped { plain, versions: Err(error) } => {
                 for PlainWrite { slot, .. } in plain {
                     self.handle(Event::Done { slot, result: Err(error.clone()) });
@@ -213,24 +195,40 @@ impl Batch {
         }
     }
 
-    fn propose(&mut self, plain: PlainWrite, version: Timestamp) {
-        let PlainWrite { slot, write, latch, .. } = plain;
-        match propose(&write, version) {
-            Ok(proposal) => {
-                let pending = PendingWrite::new(proposal, latch, write.target);
-                self.running.push(Running::Pending { slot, pending });
+    /// Proposes the plain writes, in as few commands as possible.
+    fn propose(&mut self, plain: Vec<PlainWrite>, versions: &[Timestamp]) {
+        let mut proposals: Vec<(Proposal, Vec<usize>)> = Vec::new();
+        for PlainWrite { slot, timestamp_index, write, latch } in plain {
+            match admit(&write, versions[timestamp_index]) {
+                Ok(admitted) => {
+                    let mut recent = proposals.iter_mut().rev().take(OPEN_PROPOSALS_MAX);
+                    match recent.find(|(it, _)| it.accepts(&admitted, &write.target)) {
+                        Some((proposal, slots)) => {
+                            proposal.add(admitted, latch, write.target);
+                            slots.push(slot);
+                        }
+                        None => {
+                            let proposal = Proposal::new(admitted, latch, write.target);
+                            proposals.push((proposal, vec![slot]));
+                        }
+                    }
+                }
+                Err(NotProposed::BelowServedRead) => {
+                    let writer = Arc::clone(&self.writer);
+                    let retry = async move {
+                        let result = writer.timestamp_and_propose(write, latch, None).await;
+                        Event::Done { slot, result: result.map(Some) }
+                    };
+                    self.running.push(retry.boxed());
+                }
+                Err(NotProposed::Refused(error)) => {
+                    self.handle(Event::Done { slot, result: Err(error) });
+                }
             }
-            Err(NotProposed::BelowServedRead) => {
-                let writer = Arc::clone(&self.writer);
-                let retry = async move {
-                    let result = writer.timestamp_and_propose(write, latch, None).await;
-                    Event::Done { slot, result: result.map(Some) }
-                };
-                self.running.push(Running::Boxed(retry.boxed()));
-            }
-            Err(NotProposed::Refused(error)) => {
-                self.handle(Event::Done { slot, result: Err(error) });
-            }
+        }
+        for (proposal, slots) in proposals {
+            let settled = proposal.send().map(|it| Event::Settled { slots, result: it.map(Some) });
+            self.running.push(settled.boxed());
         }
     }
 

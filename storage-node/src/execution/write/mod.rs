@@ -2,7 +2,7 @@
 //!
 //! Owns: the order of these operations, request ids and fences. Must not know: the wire, Raft. A plain first attempt
 //! reads nothing from the engine: it has no condition, or one that holds for the value in the version cache. All plain
-//! first attempts of one message share a timestamp.
+//! first attempts of one message share a timestamp, and those of one range a proposal.
 //!
 //! The operations of a write, and the reasons for their order:
 //!
@@ -29,6 +29,7 @@
 mod batch;
 pub(crate) mod command;
 pub mod metrics;
+mod proposal;
 mod request;
 mod writer;
 

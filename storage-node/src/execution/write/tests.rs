@@ -525,6 +525,22 @@ async fn a_write_that_exceeds_a_log_entry_is_refused_with_the_limit() {
 }
 
 #[tokio::test]
+async fn plain_writes_of_a_message_share_a_proposal_unless_they_have_the_same_key() {
+    let node = TestNode::start();
+    let seen = node.put("c", "first").await;
+    let before = node.replica.proposals.load(Ordering::SeqCst);
+    let writes = [(1, "d", "1"), (2, "e", "2"), (3, "d", "3"), (4, "f", "4")];
+    let work = writes
+        .map(|(id, key, value)| node.work(put(key, value, Condition::None), first(id, seen), SOON));
+    let results = node.run(work.into()).await;
+    assert!(results.iter().all(Result::is_ok), "{results:?}");
+    assert_eq!(node.replica.proposals.load(Ordering::SeqCst), before + 2);
+    for (key, value) in [("d", "3"), ("e", "2"), ("f", "4")] {
+        assert_eq!(node.value(key).await.as_deref(), Some(value));
+    }
+}
+
+#[tokio::test]
 async fn renewals_in_a_cache_wait_for_disk_space() {
     use crate::keyspaces::{Eviction, KeyspaceRule};
     let node = TestNode::start();

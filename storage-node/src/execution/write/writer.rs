@@ -1,28 +1,22 @@
 //! Executes single writes and commit status queries.
 
+use super::proposal::{NotProposed, Proposal, admit, is_too_old};
 use super::request::{CommitStatusQuery, Write, WriteIdentity, WriteOperation};
 use super::{command, metrics};
 use crate::execution::error::RequestError;
 use crate::execution::latch::Latch;
 use crate::execution::read::{RangeSnapshot, Reader};
-use crate::execution::state::{InFlightWrite, RangeMetadata, TimestampGateError};
-use crate::execution::target::Target;
+use crate::execution::state::RangeMetadata;
 use crate::execution::timestamps::TimestampSource;
 use bytes::Bytes;
-use futures::future::BoxFuture;
 use rangedb_engine::Snapshot;
-use rangedb_multiraft::store::ProposeError;
 use rangedb_mvcc::txn::{intents_below, load_intent};
 use rangedb_mvcc::{
     ConditionError, DeleteRangeProgress, TombstoneSet, check_condition, current_value,
     find_delete_range, find_request,
 };
-use rangedb_types::limits::REQUEST_ID_LIFETIME_MS;
 use rangedb_types::{RequestId, Span, Timestamp};
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
-use std::time::Duration;
 use tokio::time::Instant;
 
 /// Attempts to get a timestamp above all served reads. Each one is newer than the one before, so even a second attempt
@@ -187,12 +181,12 @@ impl Writer {
                 }
                 return Err(error);
             }
-            match propose(&write, version) {
-                Ok(proposal) => {
+            match admit(&write, version) {
+                Ok(admitted) => {
                     let Write { target, identity, .. } = write;
                     let gate = &target.state().timestamp_gate;
                     gate.raise_lookup_floor(target.leadership, version, identity.retry);
-                    return PendingWrite::new(proposal, latch, target).await;
+                    return Proposal::new(admitted, latch, target).send().await;
                 }
                 Err(NotProposed::BelowServedRead) => {}
                 Err(NotProposed::Refused(error)) => return Err(error),
@@ -241,85 +235,12 @@ impl Writer {
     }
 }
 
-/// Why a write was not proposed.
-pub(super) enum NotProposed {
-    /// A read was served at or above the timestamp: the write needs a newer one.
-    BelowServedRead,
-    Refused(RequestError),
-}
-
-/// A proposed write.
-pub(super) struct Proposal {
-    pub(super) outcome: BoxFuture<'static, Result<(), ProposeError>>,
-    pub(super) in_flight: InFlightWrite,
-}
-
-/// Proposes a write. The caller holds its latch, fetched `version` from the oracle under that latch, and keeps both
-/// until the outcome is settled.
-pub(super) fn propose(write: &Write, version: Timestamp) -> Result<Proposal, NotProposed> {
-    let Write { target, operation, identity, .. } = write;
-    if is_too_old(version, identity.seen_version) {
-        let error = if identity.retry {
-            RequestError::OutcomeUnknown(
-                "the retry is too late: the outcome of the write can no longer be found",
-            )
-        } else {
-            RequestError::Fenced
-        };
-        return Err(NotProposed::Refused(error));
-    }
-    let in_flight =
-        target.state().timestamp_gate.begin_write(target.term(), version).map_err(|error| {
-            if error == TimestampGateError::BelowServedRead {
-                metrics::TIMESTAMPS_DISCARDED.inc();
-                return NotProposed::BelowServedRead;
-            }
-            NotProposed::Refused(target.outdated())
-        })?;
-    if version <= identity.seen_version {
-        let message = "the seen version is in the future; use one that was returned";
-        return Err(NotProposed::Refused(RequestError::Invalid(message.to_owned())));
-    }
-    let command = command::of_write(operation, identity, version).map_err(NotProposed::Refused)?;
-    Ok(Proposal { outcome: target.replica().propose(target.leadership, command), in_flight })
-}
-
-/// A proposed write that holds its latch and its timestamp until the outcome is settled.
-pub(super) struct PendingWrite {
-    outcome: BoxFuture<'static, Result<(), ProposeError>>,
-    held: Option<(InFlightWrite, Latch)>,
-    target: Target,
-}
-
-impl PendingWrite {
-    pub(super) fn new(proposal: Proposal, latch: Latch, target: Target) -> Self {
-        Self { outcome: proposal.outcome, held: Some((proposal.in_flight, latch)), target }
-    }
-}
-
-impl Future for PendingWrite {
-    type Output = Result<Timestamp, RequestError>;
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let outcome = ready!(self.outcome.as_mut().poll(context));
-        let (in_flight, latch) = self.held.take().expect("a settled write is not polled again");
-        let version = in_flight.version();
-        drop((in_flight, latch));
-        Poll::Ready(outcome.map(|()| version).map_err(|error| self.target.propose_error(&error)))
-    }
-}
-
 async fn wait_for_latch(latch: &mut Latch, deadline: Instant) -> Result<(), RequestError> {
     if latch.is_held() {
         return Ok(());
     }
     let _timer = metrics::LATCH_WAIT.start_timer();
     Ok(latch.wait(deadline).await?)
-}
-
-/// True if an attempt with this `seen_version` is refused at `now`.
-fn is_too_old(now: Timestamp, seen_version: Timestamp) -> bool {
-    now.since(seen_version) > Duration::from_millis(REQUEST_ID_LIFETIME_MS)
 }
 
 fn is_fenced(metadata: &RangeMetadata, request_id: RequestId) -> bool {

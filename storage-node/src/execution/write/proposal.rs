@@ -1,0 +1,113 @@
+//! Proposes writes that have their latches and their timestamp.
+
+use super::request::Write;
+use super::{command, metrics};
+use crate::execution::error::RequestError;
+use crate::execution::latch::Latch;
+use crate::execution::state::{InFlightWrite, TimestampGateError};
+use crate::execution::target::Target;
+use rangedb_proto::internal::v1::WriteCommand;
+use rangedb_types::Timestamp;
+use rangedb_types::limits::REQUEST_ID_LIFETIME_MS;
+use std::time::Duration;
+
+/// Writes are combined up to this size, far below that of a Raft entry.
+const COMBINED_BYTES_MAX: usize = 256 << 10;
+
+/// Why a write was not proposed.
+pub(super) enum NotProposed {
+    /// A read was served at or above the timestamp: the write needs a newer one.
+    BelowServedRead,
+    Refused(RequestError),
+}
+
+/// A write whose timestamp is in flight.
+pub(super) struct AdmittedWrite {
+    command: WriteCommand,
+    in_flight: InFlightWrite,
+}
+
+/// Writes of one range, leadership and timestamp, which are proposed as one command.
+pub(super) struct Proposal {
+    target: Target,
+    command: WriteCommand,
+    bytes: usize,
+    /// Kept until the outcome is settled. A target holds what its write has reserved in key spaces.
+    held: Vec<(InFlightWrite, Latch, Target)>,
+}
+
+/// Admits a write with this timestamp. The caller holds its latch, and fetched `version` under that latch.
+pub(super) fn admit(write: &Write, version: Timestamp) -> Result<AdmittedWrite, NotProposed> {
+    let Write { target, operation, identity, .. } = write;
+    if is_too_old(version, identity.seen_version) {
+        let error = if identity.retry {
+            RequestError::OutcomeUnknown(
+                "the retry is too late: the outcome of the write can no longer be found",
+            )
+        } else {
+            RequestError::Fenced
+        };
+        return Err(NotProposed::Refused(error));
+    }
+    let in_flight =
+        target.state().timestamp_gate.begin_write(target.term(), version).map_err(|error| {
+            if error == TimestampGateError::BelowServedRead {
+                metrics::TIMESTAMPS_DISCARDED.inc();
+                return NotProposed::BelowServedRead;
+            }
+            NotProposed::Refused(target.outdated())
+        })?;
+    if version <= identity.seen_version {
+        let message = "the seen version is in the future; use one that was returned";
+        return Err(NotProposed::Refused(RequestError::Invalid(message.to_owned())));
+    }
+    let command = command::of_write(operation, identity, version).map_err(NotProposed::Refused)?;
+    Ok(AdmittedWrite { command, in_flight })
+}
+
+/// True if an attempt with this `seen_version` is refused at `now`.
+pub(super) fn is_too_old(now: Timestamp, seen_version: Timestamp) -> bool {
+    now.since(seen_version) > Duration::from_millis(REQUEST_ID_LIFETIME_MS)
+}
+
+impl AdmittedWrite {
+    fn bytes(&self) -> usize {
+        let mutations = self.command.mutations.iter();
+        mutations.map(|it| it.key.len() + it.value.as_ref().map_or(0, |value| value.len())).sum()
+    }
+}
+
+impl Proposal {
+    pub(super) fn new(write: AdmittedWrite, latch: Latch, target: Target) -> Self {
+        let bytes = write.bytes();
+        let held = vec![(write.in_flight, latch, target.clone())];
+        Self { target, command: write.command, bytes, held }
+    }
+
+    /// True if the write may be added.
+    pub(super) fn accepts(&self, write: &AdmittedWrite, target: &Target) -> bool {
+        self.target.range_id() == target.range_id()
+            && self.target.leadership == target.leadership
+            && self.command.commit_version == write.command.commit_version
+            && self.bytes + write.bytes() <= COMBINED_BYTES_MAX
+    }
+
+    pub(super) fn add(&mut self, write: AdmittedWrite, latch: Latch, target: Target) {
+        self.bytes += write.bytes();
+        self.command.mutations.extend(write.command.mutations);
+        self.held.push((write.in_flight, latch, target));
+    }
+
+    /// Proposes the writes at once. The future resolves with their version when the outcome is settled, and releases
+    /// their latches and their timestamp then.
+    pub(super) fn send(self) -> impl Future<Output = Result<Timestamp, RequestError>> + Send {
+        let Self { target, command, held, .. } = self;
+        let version = Timestamp(command.commit_version);
+        let outcome = target.replica().propose(target.leadership, command);
+        async move {
+            let outcome = outcome.await;
+            drop(held);
+            outcome.map(|()| version).map_err(|error| target.propose_error(&error))
+        }
+    }
+}
