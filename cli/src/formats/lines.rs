@@ -87,8 +87,12 @@ impl Lines {
 
     /// Consumes bytes that [`Self::chunk`] or [`Self::peek`] has returned.
     pub(super) fn consume(&mut self, bytes: usize) {
+        if !self.ends_with_return {
+            self.line += count_feeds(self.input.buffered(bytes)) as u64;
+            return self.input.consume(bytes);
+        }
         for &byte in self.input.buffered(bytes) {
-            let is_return = self.ends_with_return && byte == b'\r';
+            let is_return = byte == b'\r';
             self.line += u64::from(is_return || (byte == b'\n' && !self.after_return));
             self.after_return = is_return;
         }

@@ -49,7 +49,7 @@ impl Row {
     }
 }
 
-/// A row without its end and its padding, and its cells without their text.
+/// A row without its end and its padding, and its cells without their text; or only cells, with their text.
 type Delimited = (Vec<u8>, Vec<Cell>);
 
 /// The position in a cell.
@@ -92,24 +92,39 @@ impl Rows {
         loop {
             let line = self.lines.line();
             let Some((checked, mut cells)) = self.delimit(line)? else { return Ok(None) };
-            if checked.is_empty() {
-                continue;
-            }
-            self.parser.get_mut().extend(&checked);
-            self.parser.get_mut().push_back(b'\n');
-            let parsed = self.parser.read_byte_record(&mut self.record);
-            parsed.map_err(|error| ReadError::bad(line, error.to_string()))?;
-            for (cell, mut text) in cells.iter_mut().zip(&self.record) {
-                while let (true, [rest @ .., b' ']) = (self.dialect.trim && !cell.is_quoted, text) {
-                    text = rest;
-                }
-                cell.text = text.to_vec();
+            if !checked.is_empty() {
+                self.fill(&checked, &mut cells).map_err(|why| ReadError::bad(line, why))?;
             }
             let row = Row { line, next_line: self.last_line + 1, cells };
             if row.width() > 0 {
                 return Ok(Some(row));
             }
         }
+    }
+
+    /// Gives the cells of a checked row their text.
+    fn fill(&mut self, checked: &[u8], cells: &mut [Cell]) -> Result<(), String> {
+        self.parser.get_mut().extend(checked);
+        self.parser.get_mut().push_back(b'\n');
+        self.parser.read_byte_record(&mut self.record).map_err(|error| error.to_string())?;
+        for (cell, mut text) in cells.iter_mut().zip(&self.record) {
+            while let (true, [rest @ .., b' ']) = (self.dialect.trim && !cell.is_quoted, text) {
+                text = rest;
+            }
+            cell.text = text.to_vec();
+        }
+        Ok(())
+    }
+
+    /// The cells of a line in which only separators have a meaning, as in most lines.
+    fn plain_cells(&self, line: &[u8]) -> Option<Vec<Cell>> {
+        let Dialect { separator, quoting, trim } = self.dialect;
+        if trim || (quoting && line.contains(&b'"')) {
+            return None;
+        }
+        let cell = |text: &[u8]| Cell { text: text.to_vec(), ..Cell::default() };
+        let cells = line.split(|&byte| byte == separator).take(COLUMNS_MAX + 1).map(cell);
+        Some(cells.collect::<Vec<_>>()).filter(|cells| cells.len() <= COLUMNS_MAX)
     }
 
     /// Reads the lines of one row.
@@ -126,6 +141,9 @@ impl Rows {
             if state == State::Start {
                 // Files that were joined have a mark at the start of each part.
                 body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(body);
+                if let Some(cells) = self.plain_cells(body) {
+                    return Ok(Some((Vec::new(), cells)));
+                }
             }
             for &byte in body {
                 let step = self.step(state, byte, &mut checked, &mut cells);
