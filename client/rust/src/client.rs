@@ -508,7 +508,11 @@ impl Client {
 
     /// Creates the id for all attempts of a new write.
     pub(crate) async fn new_write(&self) -> WriteId {
-        self.renew_newest_version().await;
+        if !self.shared.versions.needs_renewal() {
+            return WriteId::new(self.shared.versions.newest());
+        }
+        // Boxed, because the future of every write would otherwise have room for a read.
+        Box::pin(self.renew_newest_version()).await;
         WriteId::new(self.shared.versions.before_write())
     }
 

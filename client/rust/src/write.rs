@@ -114,7 +114,7 @@ impl Client {
         match written {
             Err(Error::ConditionFailed { current: Some(current) }) if current.value.is_empty() => {
                 let timeout = self.options().timeout.saturating_sub(began.elapsed());
-                let current = self.with_timeout(timeout).get(key).await?;
+                let current = Box::pin(async { self.with_timeout(timeout).get(key).await }).await?;
                 Err(Error::ConditionFailed { current })
             }
             Err(Error::ConditionFailed { current }) => {

@@ -208,7 +208,7 @@ impl Pipeline {
                 Finished::TimedOut => AttemptError::MaybeApplied("no response in time".to_owned()),
                 Finished::Refused(status) => classify_status(status),
             };
-            attempts.failed(attempt_error, retry_budget).await?;
+            Box::pin(attempts.failed(attempt_error, retry_budget)).await?;
         }
     }
 }

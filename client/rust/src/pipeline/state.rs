@@ -14,12 +14,13 @@ use rangedb_proto::v1::pipeline_operation::Operation;
 use rangedb_proto::v1::pipeline_result::Result as OperationResult;
 use rangedb_proto::v1::{PipelineOperation, PipelineRequest, PipelineResult};
 use std::collections::{HashMap, VecDeque};
+use std::hash::{BuildHasherDefault, Hasher};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
-use tokio::time::Instant;
+use tokio::sync::{Notify, Semaphore, oneshot};
+use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
 /// Maximum number of operations in a message, and the size from which no more are added.
@@ -45,18 +46,36 @@ pub enum Finished {
 
 #[derive(Debug)]
 struct Pending {
-    /// `None` after the operation was sent.
-    operation: Option<Operation>,
     caller: oneshot::Sender<Finished>,
     deadline: Instant,
-    _permit: OwnedSemaphorePermit,
+}
+
+/// Tags are consecutive numbers of this client, so one multiplication spreads them well.
+#[derive(Default)]
+struct TagHasher(u64);
+
+impl Hasher for TagHasher {
+    fn write(&mut self, bytes: &[u8]) {
+        bytes.iter().for_each(|byte| self.write_u64(u64::from(*byte)));
+    }
+
+    fn write_u64(&mut self, tag: u64) {
+        self.0 = (self.0 ^ tag).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    }
+
+    fn finish(&self) -> u64 {
+        self.0
+    }
 }
 
 #[derive(Debug, Default)]
 struct Inner {
     next_tag: u64,
-    pending: HashMap<u64, Pending>,
-    queue: VecDeque<u64>,
+    /// Invariant: a pending operation with a smaller tag was sent, and all others are in the queue.
+    first_unsent: u64,
+    pending: HashMap<u64, Pending, BuildHasherDefault<TagHasher>>,
+    /// In the order of the tags, with the deadlines.
+    queue: VecDeque<(PipelineOperation, Instant)>,
     /// The number of the current stream. The output of earlier streams ends.
     stream: u64,
     closed: bool,
@@ -67,7 +86,8 @@ struct Inner {
 pub struct State {
     inner: Mutex<Inner>,
     output: AtomicWaker,
-    permits: Arc<Semaphore>,
+    /// Each pending operation has taken one; [`State::complete`] returns them.
+    permits: Semaphore,
     closing: Notify,
 }
 
@@ -76,32 +96,38 @@ impl State {
         Arc::new(Self {
             inner: Mutex::new(Inner::default()),
             output: AtomicWaker::new(),
-            permits: Arc::new(Semaphore::new(operations_max.max(1))),
+            permits: Semaphore::new(operations_max.max(1)),
             closing: Notify::new(),
         })
     }
 
     /// Queues an operation and waits for its result.
     pub async fn submit(&self, operation: Operation, deadline: Instant) -> Finished {
-        let permits = Arc::clone(&self.permits);
-        let permit = match Arc::clone(&permits).try_acquire_owned() {
-            Ok(permit) => permit,
-            Err(_) => match tokio::time::timeout_at(deadline, permits.acquire_owned()).await {
+        let permit = match self.permits.try_acquire().ok() {
+            Some(permit) => permit,
+            None => match Box::pin(timeout_at(deadline, self.permits.acquire())).await {
                 Ok(Ok(permit)) => permit,
                 Ok(Err(_)) | Err(_) => return Finished::NotSent,
             },
         };
+        permit.forget();
+        self.enqueue(operation, deadline).await.unwrap_or(Finished::Lost)
+    }
+
+    fn enqueue(&self, operation: Operation, deadline: Instant) -> oneshot::Receiver<Finished> {
         let (caller, response) = oneshot::channel();
-        {
-            let mut inner = self.inner.lock();
-            let tag = inner.next_tag;
-            inner.next_tag += 1;
-            let pending = Pending { operation: Some(operation), caller, deadline, _permit: permit };
-            inner.pending.insert(tag, pending);
-            inner.queue.push_back(tag);
+        let mut inner = self.inner.lock();
+        let (tag, was_empty) = (inner.next_tag, inner.queue.is_empty());
+        inner.next_tag += 1;
+        inner.pending.insert(tag, Pending { caller, deadline });
+        let operation = PipelineOperation { tag, timeout_ms: 0, operation: Some(operation) };
+        inner.queue.push_back((operation, deadline));
+        drop(inner);
+        // The output waits only while the queue is empty.
+        if was_empty {
+            self.output.wake();
         }
-        self.output.wake();
-        response.await.unwrap_or(Finished::Lost)
+        response
     }
 
     /// Creates the output of a new stream. The output of the previous one ends.
@@ -113,48 +139,52 @@ impl State {
 
     /// Completes the operations of these results.
     pub fn finish(&self, results: Vec<PipelineResult>) {
-        let mut ended = Vec::with_capacity(results.len());
-        {
-            let mut inner = self.inner.lock();
-            for result in results {
-                if let Some(pending) = inner.pending.remove(&result.tag) {
-                    ended.push((pending, Finished::Completed(result.result)));
-                }
-            }
-        }
-        complete(ended);
+        let mut inner = self.inner.lock();
+        let ended = results.into_iter().filter_map(|PipelineResult { tag, result }| {
+            Some((inner.pending.remove(&tag)?, Finished::Completed(result)))
+        });
+        let ended = ended.collect();
+        drop(inner);
+        self.complete(ended);
     }
 
     /// Handles a broken stream: operations that were sent are lost; the others wait for the next stream.
     pub fn stream_broke(&self) {
-        let mut inner = self.inner.lock();
-        inner.stream += 1;
-        let lost: Vec<_> =
-            inner.pending.extract_if(|_, pending| pending.operation.is_none()).collect();
-        drop(inner);
+        self.inner.lock().stream += 1;
         self.output.wake();
-        complete(lost.into_iter().map(|(_, pending)| (pending, Finished::Lost)));
+        self.end_where(|is_sent, _| is_sent, |_| Finished::Lost);
     }
 
     /// Completes all operations after a gateway refused to open a stream for this caller.
     pub fn refuse(&self, status: &Status) {
-        let refused: Vec<_> = self.inner.lock().pending.drain().collect();
-        complete(
-            refused.into_iter().map(|(_, pending)| (pending, Finished::Refused(status.clone()))),
-        );
+        self.end_where(|_, _| true, |_| Finished::Refused(status.clone()));
     }
 
     /// Completes the operations whose deadline has passed.
     pub fn expire(&self, now: Instant) {
-        let expired: Vec<_> = {
-            let mut inner = self.inner.lock();
-            inner.pending.extract_if(|_, pending| pending.deadline <= now).collect()
-        };
-        complete(expired.into_iter().map(|(_, pending)| {
-            let finished =
-                if pending.operation.is_some() { Finished::NotSent } else { Finished::TimedOut };
-            (pending, finished)
-        }));
+        let outcome = |is_sent| if is_sent { Finished::TimedOut } else { Finished::NotSent };
+        self.end_where(|_, deadline| deadline <= now, outcome);
+    }
+
+    /// Completes operations without a result. The first argument of both functions is true for those that were sent.
+    fn end_where(&self, ends: impl Fn(bool, Instant) -> bool, outcome: impl Fn(bool) -> Finished) {
+        let mut inner = self.inner.lock();
+        let Inner { pending, queue, first_unsent, .. } = &mut *inner;
+        let ended = pending.extract_if(|tag, it| ends(*tag < *first_unsent, it.deadline));
+        let ended: Vec<_> = ended.map(|(tag, it)| (it, outcome(tag < *first_unsent))).collect();
+        if !ended.is_empty() {
+            queue.retain(|(operation, _)| pending.contains_key(&operation.tag));
+        }
+        drop(inner);
+        self.complete(ended);
+    }
+
+    fn complete(&self, ended: Vec<(Pending, Finished)>) {
+        self.permits.add_permits(ended.len());
+        for (pending, finished) in ended {
+            // The caller may have been cancelled.
+            let _ = pending.caller.send(finished);
+        }
     }
 
     /// True if there are operations without a result.
@@ -181,13 +211,6 @@ impl State {
     }
 }
 
-fn complete(ended: impl IntoIterator<Item = (Pending, Finished)>) {
-    for (pending, finished) in ended {
-        // The caller may have been cancelled.
-        let _ = pending.caller.send(finished);
-    }
-}
-
 /// The request messages of one stream.
 pub struct Output {
     state: Arc<State>,
@@ -198,14 +221,14 @@ impl Stream for Output {
     type Item = PipelineRequest;
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<PipelineRequest>> {
-        self.state.output.register(context.waker());
         let mut inner = self.state.inner.lock();
         if inner.stream != self.stream {
             return Poll::Ready(None);
         }
-        let operations = drain(&mut inner);
-        if !operations.is_empty() {
-            return Poll::Ready(Some(PipelineRequest { operations }));
+        // Only the current stream registers its waker; an old one must not take the wake-ups of its successor.
+        self.state.output.register(context.waker());
+        if !inner.queue.is_empty() {
+            return Poll::Ready(Some(PipelineRequest { operations: drain(&mut inner) }));
         }
         if inner.closed { Poll::Ready(None) } else { Poll::Pending }
     }
@@ -217,14 +240,13 @@ fn drain(inner: &mut Inner) -> Vec<PipelineOperation> {
     let mut operations = Vec::with_capacity(inner.queue.len().min(MESSAGE_OPERATIONS_MAX));
     let mut bytes = 0;
     while operations.len() < MESSAGE_OPERATIONS_MAX && bytes < MESSAGE_BYTES_SOFT_MAX {
-        let Some(tag) = inner.queue.pop_front() else { break };
-        let Some(pending) = inner.pending.get_mut(&tag) else { continue };
-        let Some(operation) = pending.operation.take() else { continue };
-        bytes += cost_bytes(&operation);
-        let left = pending.deadline.saturating_duration_since(now);
+        let Some((mut operation, deadline)) = inner.queue.pop_front() else { break };
+        inner.first_unsent = operation.tag + 1;
+        bytes += operation.operation.as_ref().map_or(0, cost_bytes);
+        let left = deadline.saturating_duration_since(now);
         let served = left - (left / 20).min(RESPONSE_MARGIN_MAX);
-        let timeout_ms = u32::try_from(served.as_millis()).unwrap_or(u32::MAX).max(1);
-        operations.push(PipelineOperation { tag, timeout_ms, operation: Some(operation) });
+        operation.timeout_ms = u32::try_from(served.as_millis()).unwrap_or(u32::MAX).max(1);
+        operations.push(operation);
     }
     operations
 }
@@ -241,7 +263,7 @@ fn cost_bytes(operation: &Operation) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use futures::StreamExt as _;
+    use futures::{FutureExt as _, StreamExt as _};
     use rangedb_proto::v1::GetRequest;
 
     fn get() -> Operation {
@@ -292,6 +314,22 @@ mod tests {
         assert_eq!(output.next().await.unwrap().operations.len(), 1);
         state.stream_broke();
         assert!(matches!(next.await.unwrap(), Finished::Lost));
+    }
+
+    #[tokio::test]
+    async fn an_operation_that_expires_in_the_queue_is_never_sent_and_frees_its_place() {
+        let state = State::new(2);
+        let soon = Instant::now() + Duration::from_secs(1);
+        let mut early = Box::pin(state.submit(get(), soon));
+        let mut late = Box::pin(state.submit(get(), soon + Duration::from_secs(60)));
+        assert!((&mut early).now_or_never().is_none() && (&mut late).now_or_never().is_none());
+        state.expire(soon);
+        assert!(matches!(early.await, Finished::NotSent));
+        assert_eq!(state.permits.available_permits(), 1);
+        let sent = state.open().next().await.unwrap();
+        assert_eq!(sent.operations.iter().map(|it| it.tag).collect::<Vec<_>>(), [1]);
+        state.stream_broke();
+        assert!(matches!(late.await, Finished::Lost));
     }
 
     #[tokio::test]
