@@ -36,6 +36,28 @@ async fn ten_thousand_operations() {
     server.shutdown().await.unwrap();
 }
 
+/// The values are larger than the stream expects, and together larger than it may hold.
+#[tokio::test(flavor = "multi_thread")]
+async fn reads_of_unexpectedly_large_values_start_again() {
+    const LENGTHS: [usize; 5] = [10, 300 << 10, 0, 5 << 10, 70 << 10];
+    let fake = Fake::start(1).await;
+    let mut settings = fake.settings();
+    settings.pipeline_bytes_max = rangedb_service::Bytes(256 << 10);
+    let server = fake.gateway(settings).await;
+    let pipeline = client(&server).await.pipeline();
+    for length in LENGTHS {
+        pipeline.put(format!("{length}"), vec![7; length]).await.unwrap();
+    }
+    let lengths = LENGTHS.repeat(20);
+    let gets = join_all(lengths.iter().map(|length| pipeline.get(format!("{length}")))).await;
+    let found: Vec<_> = gets.into_iter().map(|get| get.unwrap().unwrap().value.len()).collect();
+    assert_eq!(found, lengths);
+    let batch = pipeline.batch_get(LENGTHS.map(|length| format!("{length}"))).await.unwrap();
+    let found: Vec<_> = batch.into_iter().map(|get| get.unwrap().value.len()).collect();
+    assert_eq!(found, LENGTHS);
+    server.shutdown().await.unwrap();
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failing_operation_fails_alone() {
     let fake = Fake::start(1).await;

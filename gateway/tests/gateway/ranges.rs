@@ -121,3 +121,30 @@ async fn a_deletion_in_one_range_needs_no_transaction() {
     assert_eq!(keys(&client, RangeQuery::between("key/00", "key/20")).await.len(), 5);
     server.shutdown().await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn answers_of_up_to_64_kib_take_one_request() {
+    let fake = Fake::start(1).await;
+    let server = fake.gateway(fake.settings()).await;
+    let client = client(&server).await;
+    let pipeline = client.pipeline();
+    let puts = (0..100).map(|number| pipeline.put(format!("key/{number:02}"), vec![7; 256]));
+    futures::future::try_join_all(puts).await.unwrap();
+    // The gateway also reads other keys, to check its readiness.
+    let requests = || {
+        let is_counted = |operation: &Operation| match operation {
+            Operation::Get(get) => get.keys[0] == "large",
+            other => matches!(other, Operation::Scan(_)),
+        };
+        let requests = fake.store.take_requests();
+        requests.iter().filter(|(_, it)| it.operation.as_ref().is_some_and(is_counted)).count()
+    };
+    assert_eq!(keys(&client, RangeQuery::prefix("key/")).await, expected(0..100));
+    assert_eq!(requests(), 1);
+    for (length, expected) in [(64 << 10, 1), ((64 << 10) + 1, 2)] {
+        client.put("large", vec![7; length]).await.unwrap();
+        assert_eq!(client.get("large").await.unwrap().unwrap().value.len(), length);
+        assert_eq!(requests(), expected, "{length} bytes");
+    }
+    server.shutdown().await.unwrap();
+}

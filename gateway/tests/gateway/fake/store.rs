@@ -216,7 +216,7 @@ impl Store {
             Operation::Get(get) => {
                 let data = self.data.lock();
                 let values = get.keys.iter().map(|key| value(data.get(key))).collect();
-                Answer::Get(wire::NodeGetResult { values })
+                within_limit(values, request.answer_bytes_max)
             }
             Operation::Put(put) => {
                 self.write(put.key, Some(put.value), put.condition, &put.identity.unwrap())
@@ -327,6 +327,22 @@ impl Store {
         };
         let count = entries.len() as u64;
         wire::NodeScanResult { entries, resume, read_version, count }
+    }
+}
+
+/// Cuts an answer short, as a node does.
+fn within_limit(mut values: Vec<wire::NodeValue>, bytes_max: u64) -> Answer {
+    let mut bytes = 0;
+    let fitting = values.iter().take_while(|value| {
+        bytes += value.value.len() as u64;
+        bytes_max == 0 || bytes <= bytes_max
+    });
+    match fitting.count() {
+        0 => refusal(Kind::AnswerTooLarge(wire::node_error::AnswerTooLarge { bytes })),
+        count => {
+            values.truncate(count);
+            Answer::Get(wire::NodeGetResult { values })
+        }
     }
 }
 
