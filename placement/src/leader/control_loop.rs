@@ -242,12 +242,14 @@ impl ControlLoop<'_> {
         let started = Instant::now();
         let dead_after = leader.consensus.read(State::node_dead_after);
         leader.view.lock().update_learners(dead_after, leader.now());
-        let (mut view, policy, seed, jobs) = leader.with_state(|state, view, now| {
+        let (policy, seed, jobs) = leader.consensus.read(|state| {
             let policy = if leader.is_dev { dev_policy(state) } else { policy(state) };
             let seed = state.cluster_id().map_or(0, planner_seed);
             let jobs: Vec<RangeJob> = state.range_jobs().cloned().collect();
-            (view.cluster_view(state, now), policy, seed, jobs)
+            (policy, seed, jobs)
         });
+        leader.retain_ranges();
+        let mut view = leader.cluster_view();
         {
             let range_jobs = leader.range_jobs.lock();
             range_jobs.prevent_merge_after_split(&jobs, &mut view, &policy);
@@ -364,9 +366,7 @@ impl ControlLoop<'_> {
         metrics::OPERATORS.set(number(operators));
         metrics::RANGES_UNDER_REPLICATED.set(number(explanation.under_replicated()));
         metrics::PENDING.set(number(explanation.pending().len()));
-        let revision = self.leader.consensus.read(|state| {
-            let mut view = self.leader.view.lock();
-            view.retain_ranges(state, self.leader.now());
+        let revision = self.leader.with_state(|state, view, _| {
             metrics::NODES_UNREACHABLE.set(number(view.unreachable_count()));
             state.revision()
         });

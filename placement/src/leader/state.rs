@@ -10,12 +10,12 @@ use crate::range_jobs::RangeJobs;
 use crate::state::{NodeRecord, NodeState, State};
 use crate::view::{KeyspaceShares, View};
 use parking_lot::Mutex;
-use rangedb_planner::{Explanation, Operator};
+use rangedb_planner::{ClusterView, Explanation, Operator};
 use rangedb_proto::convert::Malformed;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_types::{
     ClusterLevels, FeatureLevel, MonotonicClock, MonotonicTime, NodeId, RangeDescriptor, RangeId,
-    SystemClock,
+    Span, SystemClock,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,6 +25,9 @@ use tokio_util::sync::CancellationToken;
 /// Maximum number of reported descriptors that wait to be proposed. Descriptors beyond that are dropped, and arrive
 /// again with the next full report of their node.
 const UNSTORED_RANGES_MAX: usize = 100_000;
+/// Maximum number of ranges that a walk over all of them visits at a time. Heartbeats, lookups and the state machine
+/// wait meanwhile.
+const PAGE_RANGES_MAX: usize = 512;
 
 /// State that exists only while this member is placement's leader.
 pub struct LeaderState {
@@ -155,6 +158,31 @@ impl LeaderState {
     pub fn with_state<R>(&self, read: impl FnOnce(&State, &View, MonotonicTime) -> R) -> R {
         let now = self.now();
         self.consensus.read(|state| read(state, &self.view.lock(), now))
+    }
+
+    /// The whole cluster, copied page by page. Its ranges are from slightly different moments, as their reports are.
+    #[must_use]
+    pub fn cluster_view(&self) -> ClusterView {
+        let mut ranges = Vec::with_capacity(self.consensus.read(State::range_count));
+        let mut rest = Some(Span::all());
+        while let Some(span) = rest {
+            rest = self.with_state(|state, view, now| {
+                view.copy_ranges(state, &span, PAGE_RANGES_MAX, now, &mut ranges)
+            });
+        }
+        // Last, so that every node is known that a range names.
+        let nodes = self.with_state(|state, view, now| view.node_views(state, now));
+        ClusterView { nodes, ranges }
+    }
+
+    /// Removes the reports of ranges that no longer exist, page by page.
+    pub(super) fn retain_ranges(&self) {
+        let mut next = Some(RangeId(0));
+        while let Some(first) = next {
+            next = self.consensus.read(|state| {
+                self.view.lock().retain_ranges(state, first, PAGE_RANGES_MAX, self.now())
+            });
+        }
     }
 
     pub(super) fn update_reachability(&self) {

@@ -38,12 +38,12 @@ fn count(number: u64, thing: &str) -> String {
 }
 
 pub(super) fn drain(leader: &LeaderState, node_id: NodeId) -> Result<CheckedState, Status> {
-    leader.with_state(|state, view, now| {
+    let cluster = leader.cluster_view();
+    leader.with_state(|state, view, _| {
         let node = known(state, node_id)?;
         if node.state != NodeState::Active {
             return Ok(CheckedState { state: None, plan: plan(state, view, node_id, Vec::new()) });
         }
-        let cluster = view.cluster_view(state, now);
         can_drain(&cluster, &policy(state), node_id).map_err(|refusal| match refusal {
             DrainRefusal::UnknownNode(_) => Status::not_found(refusal.to_string()),
             DrainRefusal::NotEnoughNodes { .. } | DrainRefusal::NotEnoughSpace { .. } => {

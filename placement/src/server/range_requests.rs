@@ -356,8 +356,8 @@ pub(super) fn scatter_ranges(
     if !span.start.is_empty() {
         check_key(&span.start)?;
     }
-    leader.with_state(|state, view, now| {
-        let cluster = view.cluster_view(state, now);
+    let cluster = leader.cluster_view();
+    leader.consensus.read(|state| {
         let busy: BTreeSet<RangeId> = state
             .range_jobs()
             .flat_map(|job| match job.goal {

@@ -35,17 +35,40 @@ pub fn dev_policy(state: &State) -> Policy {
 }
 
 impl View {
-    /// The whole cluster, as input of one plan.
-    #[must_use]
-    pub fn cluster_view(&self, state: &State, now: MonotonicTime) -> ClusterView {
-        self.cluster_view_of(state, &Span::all(), now)
-    }
-
     /// All nodes, and the ranges that overlap a span.
     #[must_use]
     pub fn cluster_view_of(&self, state: &State, span: &Span, now: MonotonicTime) -> ClusterView {
+        let mut ranges = Vec::new();
+        self.copy_ranges(state, span, usize::MAX, now, &mut ranges);
+        ClusterView { nodes: self.node_views(state, now), ranges }
+    }
+
+    /// Appends at most `count_max` of the ranges that overlap a span. Returns the rest of the span, if it has more.
+    ///
+    /// The range map may change between two calls. If the first range has absorbed some of the earlier ones meanwhile,
+    /// it replaces them.
+    pub fn copy_ranges(
+        &self,
+        state: &State,
+        span: &Span,
+        count_max: usize,
+        now: MonotonicTime,
+        ranges: &mut Vec<RangeView>,
+    ) -> Option<Span> {
+        let mut stored = state.ranges_overlapping(span).peekable();
+        let first = *stored.peek()?;
+        while ranges.pop_if(|last| last.descriptor.span.start >= first.span.start).is_some() {}
+        let bounds = state.keyspace_bounds();
+        let page = stored.by_ref().take(count_max);
+        ranges.extend(page.map(|stored| with_bounds(self.range_view(stored, now), &bounds)));
+        stored.next().map(|next| Span { start: next.span.start.clone(), end: span.end.clone() })
+    }
+
+    /// All nodes that were not removed.
+    #[must_use]
+    pub fn node_views(&self, state: &State, now: MonotonicTime) -> Vec<NodeView> {
         let dead_after = state.node_dead_after();
-        let nodes = state
+        state
             .nodes()
             .filter(|node| node.state != NodeState::Removed)
             .map(|node| {
@@ -70,13 +93,7 @@ impl View {
                     ..NodeView::new(node.node_id)
                 }
             })
-            .collect();
-        let bounds = state.keyspace_bounds();
-        let ranges = state
-            .ranges_overlapping(span)
-            .map(|stored| with_bounds(self.range_view(stored, now), &bounds))
-            .collect();
-        ClusterView { nodes, ranges }
+            .collect()
     }
 
     /// The replicas that have caught up. Leaders report only their followers. Halted replicas are left out: they

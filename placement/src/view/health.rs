@@ -84,7 +84,8 @@ impl View {
                     .is_some_and(|node| now.since(node.last_heartbeat_at) < SUSPECT_AFTER)
             },
         };
-        self.learners.update(self.ranges.values(), &context, now);
+        let ranges = self.with_learners.iter().filter_map(|range_id| self.ranges.get(range_id));
+        self.learners.update(ranges, &context, now);
     }
 
     /// The liveness of a node by its heartbeats and by its reachability for other nodes.

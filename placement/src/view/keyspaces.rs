@@ -297,7 +297,7 @@ mod tests {
         };
         let ranges = vec![part(1, "", "c/"), part(2, "c/", "c/m"), part(3, "c/m", "")];
         state.apply(&Command::ReportRanges(ranges));
-        let cluster = View::new(at(0)).cluster_view(&state, at(0));
+        let cluster = View::new(at(0)).cluster_view_of(&state, &rangedb_types::Span::all(), at(0));
         let bounds: Vec<_> = cluster
             .ranges
             .iter()

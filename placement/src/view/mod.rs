@@ -21,7 +21,8 @@ use rangedb_planner::{Liveness, PendingMerge};
 use rangedb_proto::convert::{Malformed, disk_state};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_types::{
-    DiskState, FeatureLevel, MonotonicTime, NodeId, RangeDescriptor, RangeId, ReplicaId, Span,
+    DiskState, FeatureLevel, MonotonicTime, NodeId, RangeDescriptor, RangeId, ReplicaId,
+    ReplicaRole, Span,
 };
 use reachability::Reachability;
 use std::collections::{BTreeMap, BTreeSet};
@@ -57,6 +58,8 @@ struct ReportedNode {
     session: Option<SessionId>,
     /// True after the first heartbeat of the session, which holds every range that the node leads.
     full_report_received: bool,
+    /// True if the node had an earlier session, in which it may have reported leaderships.
+    is_reconnected: bool,
     last_heartbeat_at: MonotonicTime,
     stats: NodeStats,
     /// The target feature level that the node has persisted, as reported on this stream.
@@ -136,6 +139,8 @@ pub struct View {
     since: MonotonicTime,
     nodes: BTreeMap<NodeId, ReportedNode>,
     ranges: BTreeMap<RangeId, ReportedRange>,
+    /// Those of `ranges` that have a learner.
+    with_learners: BTreeSet<RangeId>,
     reachability: Reachability,
     learners: Learners,
     /// By prefix: the last use of each key space in which every range was counted exactly once.
@@ -150,6 +155,7 @@ impl View {
             since: now,
             nodes: BTreeMap::new(),
             ranges: BTreeMap::new(),
+            with_learners: BTreeSet::new(),
             reachability: Reachability::default(),
             learners: Learners::default(),
             complete_uses: BTreeMap::new(),
@@ -169,6 +175,7 @@ impl View {
         let node = ReportedNode {
             session: Some(session),
             full_report_received: false,
+            is_reconnected: self.nodes.contains_key(&node_id),
             last_heartbeat_at: now,
             stats,
             persisted_level: None,
@@ -233,8 +240,9 @@ impl View {
         node.keyspaces = keyspaces::reported_uses(heartbeat);
         node.keyspaces_round = heartbeat.keyspaces_round;
         let first = !std::mem::replace(&mut node.full_report_received, true);
+        let has_old_reports = first && node.is_reconnected;
         self.update_complete_uses();
-        if first {
+        if has_old_reports {
             self.clear_leaderships(node_id);
         }
         if first || halted_changed || !reports.is_empty() || !heartbeat.lost_leaderships.is_empty()
@@ -307,6 +315,11 @@ impl View {
             }
         }
         let descriptor = report.descriptor.clone();
+        if descriptor.with_role(ReplicaRole::Learner).next().is_some() {
+            self.with_learners.insert(range_id);
+        } else {
+            self.with_learners.remove(&range_id);
+        }
         self.ranges.insert(range_id, report);
         Some(descriptor)
     }
@@ -370,12 +383,27 @@ impl View {
         }
     }
 
-    /// Removes ranges that no longer exist.
-    pub fn retain_ranges(&mut self, state: &State, now: MonotonicTime) {
-        self.ranges.retain(|range_id, range| {
-            state.range(*range_id).is_some()
-                || now.since(range.reported_at) < UNSTORED_RANGE_KEPT_FOR
-        });
+    /// Removes ranges that no longer exist, among at most `count_max` from the id `first` on. Returns the next id.
+    pub fn retain_ranges(
+        &mut self,
+        state: &State,
+        first: RangeId,
+        count_max: usize,
+        now: MonotonicTime,
+    ) -> Option<RangeId> {
+        let mut ranges = self.ranges.range(first..);
+        let is_gone = |(range_id, range): &(&RangeId, &ReportedRange)| {
+            state.range(**range_id).is_none()
+                && now.since(range.reported_at) >= UNSTORED_RANGE_KEPT_FOR
+        };
+        let page = ranges.by_ref().take(count_max);
+        let gone: Vec<RangeId> = page.filter(is_gone).map(|(range_id, _)| *range_id).collect();
+        let next = ranges.next().map(|(range_id, _)| *range_id);
+        for range_id in &gone {
+            self.ranges.remove(range_id);
+            self.with_learners.remove(range_id);
+        }
+        next
     }
 }
 

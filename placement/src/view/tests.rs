@@ -105,6 +105,62 @@ fn the_first_heartbeat_of_a_stream_replaces_the_nodes_leaderships() {
     assert!(!view.is_connected(NODE));
 }
 
+fn first_range(view: &View, state: &State, second: u64) -> rangedb_planner::RangeView {
+    view.cluster_view_of(state, &Span::all(), at(second)).ranges.remove(0)
+}
+
+fn descriptor(id: u64, start: &str, end: &str, version: u64) -> RangeDescriptor {
+    RangeDescriptor {
+        range_id: RangeId(id),
+        span: Span { start: start.into(), end: end.into() },
+        epoch: Epoch { version, conf_version: 1 },
+        replicas: vec![Replica {
+            replica_id: ReplicaId(10 + id),
+            node_id: NODE,
+            role: ReplicaRole::Voter,
+        }],
+    }
+}
+
+/// Ranges 1 to 5.
+fn five_ranges() -> Vec<RangeDescriptor> {
+    let bounds = ["", "b", "c", "d", "e", ""];
+    (1..).zip(bounds.windows(2)).map(|(id, pair)| descriptor(id, pair[0], pair[1], 1)).collect()
+}
+
+#[test]
+fn pages_have_each_range_once_although_ranges_merge_between_them() {
+    let (view, mut state) = (View::new(at(0)), State::default());
+    state.apply(&crate::state::Command::ReportRanges(five_ranges()));
+    let mut ranges = Vec::new();
+    let rest = view.copy_ranges(&state, &Span::all(), 2, at(0), &mut ranges).unwrap();
+    assert_eq!((ranges.len(), &rest.start[..]), (2, &b"c"[..]));
+    state.apply(&crate::state::Command::ReportRanges(vec![descriptor(2, "b", "d", 2)]));
+    let rest = view.copy_ranges(&state, &rest, 2, at(0), &mut ranges).unwrap();
+    assert_eq!(view.copy_ranges(&state, &rest, 2, at(0), &mut ranges), None);
+    assert_eq!(ranges.len(), 4);
+    assert_eq!(ranges, view.cluster_view_of(&state, &Span::all(), at(0)).ranges);
+}
+
+#[test]
+fn reports_of_ranges_that_are_gone_are_removed_page_by_page() {
+    let (mut view, mut state) = (View::new(at(0)), State::default());
+    view.connected(NODE, SessionId(1), at(0));
+    let reported = |range: &RangeDescriptor| wire::RangeReport {
+        range: Some(range.into()),
+        ..Default::default()
+    };
+    let all = heartbeat(five_ranges().iter().map(reported).collect());
+    view.heartbeat(NODE, SessionId(1), &all, at(0)).unwrap();
+    state.apply(&crate::state::Command::ReportRanges(vec![descriptor(1, "", "", 2)]));
+    assert_eq!(view.retain_ranges(&state, RangeId(0), 9, at(9)), None);
+    assert_eq!(view.ranges.len(), 5, "they may not have been stored yet");
+    assert_eq!(view.retain_ranges(&state, RangeId(0), 3, at(10)), Some(RangeId(4)));
+    assert_eq!(view.ranges.keys().map(|id| id.get()).collect::<Vec<_>>(), [1, 4, 5]);
+    assert_eq!(view.retain_ranges(&state, RangeId(4), 3, at(10)), None);
+    assert_eq!(view.ranges.len(), 1);
+}
+
 #[test]
 fn the_leader_cooldown_follows_a_change_and_not_the_first_report() {
     let mut view = View::new(at(0));
@@ -115,7 +171,7 @@ fn the_leader_cooldown_follows_a_change_and_not_the_first_report() {
         view.connected(node, SessionId(node.get()), at(second));
         let heartbeat = heartbeat(vec![report(term, 1)]);
         view.heartbeat(node, SessionId(node.get()), &heartbeat, at(second)).unwrap();
-        let rests = |second| view.cluster_view(&state, at(second)).ranges[0].leader_cooldown;
+        let rests = |second| first_range(&view, &state, second).leader_cooldown;
         assert_eq!(rests(second), node != NODE);
         assert!(!rests(second + 10));
     }
