@@ -33,7 +33,9 @@ mod view;
 pub use checks::{DrainRefusal, MoveRefusal, TransferRefusal, can_drain, can_move, can_transfer};
 pub use explanation::{Explanation, PENDING_MAX};
 pub use operator::{Operator, SplitAt, Step};
-pub use view::{ClusterView, Liveness, NodeView, PendingMerge, Policy, RangeView};
+pub use view::{
+    BUSY_REQUESTS_MIN, ClusterView, Liveness, NodeView, PendingMerge, Policy, RangeView,
+};
 
 use plan_builder::PlanBuilder;
 

@@ -5,8 +5,8 @@
 //! voter by the replica ids: ids only grow, so a new learner has a higher id than every voter, and a demoted voter
 //! has a lower id than the voter that replaced it.
 
-use crate::RangeView;
 use crate::cluster::{Cluster, LocalityOverlap, Node};
+use crate::{BUSY_REQUESTS_MIN, RangeView};
 use rangedb_types::{NodeId, RangeDescriptor, Replica, ReplicaId, ReplicaRole};
 use std::cmp::Reverse;
 
@@ -57,6 +57,8 @@ struct RemovalScore {
     outside_merge_target: bool,
     overlap: LocalityOverlap,
     disk_low: bool,
+    /// False for the newest replica of a busy range: it may have been added for load, whatever the counts are.
+    is_counted: bool,
     replicas_on_node: usize,
     older: Reverse<ReplicaId>,
 }
@@ -91,6 +93,8 @@ fn removal_score(
     let member = &members[index];
     let node = cluster.get(member.node_id);
     let is_newest = members.iter().all(|other| other.replica_id <= member.replica_id);
+    // Half of the load that starts a move keeps it going, and a new leader has not measured its load yet.
+    let is_busy = range.requests() >= BUSY_REQUESTS_MIN / 2 || range.leader_cooldown;
     RemovalScore {
         lost: cluster.is_lost(member.node_id),
         unreachable: member.role == ReplicaRole::Voter && range.down.contains(&member.replica_id),
@@ -99,6 +103,7 @@ fn removal_score(
             .is_some_and(|left| left.replica_on(member.node_id).is_none()),
         overlap: locality_overlap(cluster, members, member.node_id, Some(index)),
         disk_low: !is_newest && node.is_some_and(Node::is_low_on_space),
+        is_counted: !(is_newest && is_busy),
         replicas_on_node: node
             .map_or(0, |node| node.replicas.saturating_sub(usize::from(is_newest))),
         older: Reverse(member.replica_id),

@@ -4,6 +4,9 @@ use rangedb_types::{DiskState, NodeId, RangeDescriptor, RangeId, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+/// A range is busy while it serves at least this many requests a second.
+pub const BUSY_REQUESTS_MIN: u64 = 100;
+
 /// Whether a node sends heartbeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Liveness {
@@ -88,6 +91,8 @@ pub struct RangeView {
     pub reads_per_second: u64,
     pub writes_per_second: u64,
     pub bytes_written_per_second: u64,
+    /// How long it has been busy without a break, under its present leader.
+    pub busy_for: Duration,
     /// The leader has found a key that splits the load in half.
     pub load_splittable: bool,
     /// Set while the range is frozen for a merge into its left neighbour.
@@ -124,6 +129,7 @@ impl RangeView {
             reads_per_second: 0,
             writes_per_second: 0,
             bytes_written_per_second: 0,
+            busy_for: Duration::ZERO,
             load_splittable: false,
             merging: None,
             frozen_for: Duration::ZERO,

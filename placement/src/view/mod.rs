@@ -17,7 +17,7 @@ pub use keyspaces::{KeyspaceShares, KeyspaceUse};
 
 use crate::state::State;
 use learners::Learners;
-use rangedb_planner::{Liveness, PendingMerge};
+use rangedb_planner::{BUSY_REQUESTS_MIN, Liveness, PendingMerge};
 use rangedb_proto::convert::{Malformed, disk_state};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_types::{
@@ -103,6 +103,8 @@ pub struct ReportedRange {
     pub reported_at: MonotonicTime,
     /// Since when the range has been frozen for that merge, as far as this placement leader knows.
     pub frozen_since: Option<MonotonicTime>,
+    /// Since when all reports of its present leader have shown it busy.
+    busy_since: Option<MonotonicTime>,
     /// The node that led last, and when leadership moved to it; `None` if no change was observed.
     last_leader: Option<NodeId>,
     leader_since: Option<MonotonicTime>,
@@ -126,6 +128,7 @@ impl ReportedRange {
             merging: None,
             reported_at: MonotonicTime::default(),
             frozen_since: None,
+            busy_since: None,
             last_leader: None,
             leader_since: None,
         }
@@ -303,9 +306,14 @@ impl View {
         let range_id = report.descriptor.range_id;
         report.frozen_since = report.merging.map(|_| now);
         report.reported_at = now;
+        let requests = report.reads_per_second.saturating_add(report.writes_per_second);
+        report.busy_since = (requests >= BUSY_REQUESTS_MIN).then_some(now);
         if let Some(known) = self.ranges.get(&range_id) {
             let same_leader = known.last_leader == report.last_leader;
             report.leader_since = if same_leader { known.leader_since } else { Some(now) };
+            if same_leader && report.busy_since.is_some() {
+                report.busy_since = known.busy_since.or(Some(now));
+            }
             if known.merging == report.merging {
                 report.frozen_since = known.frozen_since;
             }
@@ -435,6 +443,7 @@ fn reported_range(node_id: NodeId, report: &wire::RangeReport) -> Result<Reporte
         }),
         reported_at: MonotonicTime::default(),
         frozen_since: None,
+        busy_since: None,
         last_leader: Some(node_id),
         leader_since: None,
     })

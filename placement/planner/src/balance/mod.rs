@@ -1,5 +1,6 @@
 //! Balances healthy ranges: the counts of replicas and of leaders, then the load.
 
+mod busy_replicas;
 mod leaders;
 mod load;
 mod replicas;

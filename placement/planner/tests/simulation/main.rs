@@ -2,6 +2,7 @@
 //! `RANGEDB_SIM_SEED` replays it, `RANGEDB_SIM_SEEDS` sets the number of seeds, `RANGEDB_SIM_TRACE` prints every
 //! plan.
 
+mod busy_ranges;
 mod execution;
 mod faults;
 mod injected_bugs;

@@ -2,8 +2,8 @@
 
 use crate::invariants::sound_plans;
 use rangedb_planner::{
-    ClusterView, Explanation, Liveness, NodeView, Operator, PendingMerge, Policy, RangeView, Step,
-    plan,
+    BUSY_REQUESTS_MIN, ClusterView, Explanation, Liveness, NodeView, Operator, PendingMerge,
+    Policy, RangeView, Step, plan,
 };
 use rangedb_types::{
     Epoch, NodeId, Random as _, RangeDescriptor, RangeId, Replica, ReplicaId, ReplicaRole,
@@ -90,6 +90,8 @@ pub struct World {
     /// Commands are lost, delayed and made from old views.
     pub faulty: bool,
     pub bug: InjectedBug,
+    /// The round since which the present load has lasted; `None` if it counts as a short peak.
+    pub load_since: Option<u64>,
     /// The first violation found in a plan.
     pub unsound: Option<String>,
     /// Hash of all planned steps.
@@ -115,6 +117,7 @@ impl World {
             merges: 0,
             faulty: false,
             bug: InjectedBug::None,
+            load_since: None,
             unsound: None,
             history: DefaultHasher::new(),
             traced: std::env::var_os("RANGEDB_SIM_TRACE").is_some(),
@@ -260,6 +263,10 @@ impl World {
             reads_per_second: range.reads,
             writes_per_second: range.writes,
             bytes_written_per_second: range.writes * 100,
+            busy_for: self
+                .load_since
+                .filter(|_| range.reads + range.writes >= BUSY_REQUESTS_MIN)
+                .map_or(Duration::ZERO, |since| ROUND * (self.round - since) as u32),
             load_splittable: true,
             merging: range.merging,
             frozen_for: range
