@@ -104,6 +104,31 @@ async fn every_range_closes_timestamps_also_when_quiescent() -> Result<()> {
     cluster.finish(&[]).await
 }
 
+/// One follower and the leader are no majority, so the leader counts the answers.
+#[tokio::test(flavor = "multi_thread")]
+async fn five_quiescent_voters_close_timestamps() -> Result<()> {
+    let topology = Topology { placement: 1, nodes: 5, gateways: 1, ..Topology::default() };
+    let cluster = ProcessCluster::start(topology).await?;
+    let client = cluster.client().await?;
+    admin::set_config(&client, "replication_factor", "5").await?;
+    admin::wait_until_replicated(&client, 5).await?;
+    client.put(key(0), "first").await?;
+    let is_quiescent_and_closed = async || {
+        for node in &cluster.nodes {
+            let active = http::metric(&node.http, "rangedb_store_active_replicas_count").await?;
+            ensure!(active == 0.0, "{active} replicas of {} are active", node.name());
+        }
+        let age = closed_age(&cluster).await?;
+        ensure!(age < CLOSED_AGE_MAX.as_secs_f64(), "{age} s");
+        Ok(())
+    };
+    let limit = speed::limit(Duration::from_secs(30));
+    wait::until("the range is quiescent", limit, is_quiescent_and_closed).await?;
+    wait::let_run(CLOSED_AGE_MAX + ALLOWANCE).await;
+    wait::until("timestamps are still closed", limit, is_quiescent_and_closed).await?;
+    cluster.finish(&[]).await
+}
+
 /// Paused nodes do not respond; the others serve reads at closed timestamps.
 #[tokio::test(flavor = "multi_thread")]
 async fn stale_reads_need_no_leader_and_are_no_older_than_asked() -> Result<()> {
