@@ -2,7 +2,8 @@
 
 use crate::output::OutputFormat;
 use crate::{
-    admin, auth, batch, bench, cert, data, dev, export, health, import, login, migrate, txn, watch,
+    admin, auth, batch, bench, cert, data, dev, export, health, import, login, migrate, server,
+    txn, watch,
 };
 use rangedb_service::Period;
 use std::ffi::OsString;
@@ -116,6 +117,8 @@ pub(crate) fn timeout(text: &str) -> Result<Duration, String> {
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
+    /// Run a server of a cluster: placement member, storage node and gateway in this process
+    Server(Box<server::ServerArguments>),
     /// Run a complete database in this process, for development
     Dev(dev::DevArguments),
     /// Write a key
@@ -172,6 +175,9 @@ mod tests {
     #[test]
     fn every_command_is_parsed() {
         for line in [
+            "x server --cluster-init",
+            "x server --cluster-init --peer-address a:1 --client-address a:2 --peers a:1,b:1,c:1",
+            "x server --join a:1,b:1,c:1 --peer-address b:1 --client-address b:2 --certs-dir d",
             "x batch put a b c d",
             "x batch delete a b",
             "x batch apply -",

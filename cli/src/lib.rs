@@ -1,7 +1,7 @@
 //! The command-line client, for administrators and scripts.
 //!
 //! Owns: arguments, output, exit codes, certificates, and the composition of a complete database in one process
-//! (`dev`). Must not know: the internals of servers; only `dev` and `migrate` do not use a server as a client does.
+//! (`server`, `dev`). Must not know: the internals of servers; only these two and `migrate` are no clients.
 //! Invariants: stdout contains only data, all messages go to stderr; exit codes are those of [`exit::Exit`].
 
 mod admin;
@@ -25,6 +25,7 @@ mod login;
 mod migrate;
 mod output;
 mod password;
+mod server;
 mod txn;
 mod user_file;
 mod watch;
@@ -32,8 +33,7 @@ mod watch;
 pub use arguments::Arguments;
 pub use help::parse;
 
-use arguments::{Command, Options};
-use dev::DevArguments;
+use arguments::Command;
 use exit::Failure;
 
 /// Runs one command.
@@ -41,6 +41,12 @@ use exit::Failure;
 /// # Errors
 /// The error message and the exit code.
 pub fn run(arguments: Arguments) -> Result<(), Failure> {
+    // Servers have a runtime of their own.
+    match &arguments.command {
+        Command::Server(server) => return server::run(server, &arguments.options),
+        Command::Dev(dev) => return dev::run(dev, &arguments.options),
+        _ => {}
+    }
     let runtime = tokio::runtime::Builder::new_multi_thread()
         // Otherwise tasks that overflow a thread's queue starve while `bench` keeps starting new ones.
         .global_queue_interval(2)
@@ -56,7 +62,7 @@ pub fn run(arguments: Arguments) -> Result<(), Failure> {
 async fn dispatch(Arguments { options, command }: Arguments) -> Result<(), Failure> {
     let options = &options;
     match command {
-        Command::Dev(arguments) => run_dev(arguments, options).await,
+        Command::Server(_) | Command::Dev(_) => unreachable!("`run` starts servers itself"),
         Command::Put(arguments) => data::put(arguments, options).await,
         Command::Get(arguments) => data::get(arguments, options).await,
         Command::Delete(arguments) => data::delete(arguments, options).await,
@@ -75,12 +81,4 @@ async fn dispatch(Arguments { options, command }: Arguments) -> Result<(), Failu
         Command::Health(arguments) => health::run(arguments, options).await,
         Command::Migrate(arguments) => migrate::run(&arguments, options),
     }
-}
-
-async fn run_dev(arguments: DevArguments, options: &Options) -> Result<(), Failure> {
-    if options.certs_dir().is_some() {
-        let message = "`dev` has no TLS and no users; leave out --certs-dir and RANGEDB_CERTS_DIR";
-        return Err(Failure::usage(message));
-    }
-    dev::run(arguments).await
 }

@@ -1,8 +1,7 @@
 //! `rangedb-gateway`: the stateless front of RangeDB.
 
 use clap::Parser;
-use rangedb_gateway::{Settings, start};
-use rangedb_service::{CommonArgs, SecurityArgs, logging, process, settings, shutdown};
+use rangedb_service::{CommonArgs, SecurityArgs, server, settings};
 use serde::Serialize;
 use std::path::PathBuf;
 
@@ -43,46 +42,6 @@ struct Args {
 }
 
 fn main() {
-    process::exit(serve())
-}
-
-fn serve() -> u8 {
     let args = Args::parse();
-    let settings: Settings = match settings::load(args.common.config.as_deref(), &args) {
-        Ok(settings) => settings,
-        Err(error) => return process::report_failure(&error),
-    };
-    let runtime = match process::runtime(settings.async_threads) {
-        Ok(runtime) => runtime,
-        Err(error) => return process::report_failure(&error),
-    };
-    let code = runtime.block_on(run(settings));
-    // Blocking system calls that are still running must not keep the process alive.
-    runtime.shutdown_background();
-    code
-}
-
-async fn run(settings: Settings) -> u8 {
-    let log = settings.log.clone();
-    let _logging = match logging::init_from(&log) {
-        Ok(guard) => guard,
-        Err(error) => return process::report_failure(&error),
-    };
-    settings::log_unknown_variables::<Settings>();
-    let signals = shutdown::signals();
-    let server = match start(settings).await {
-        Ok(server) => server,
-        Err(error) => return process::report_failure(&error),
-    };
-    let reason = tokio::select! {
-        () = signals.cancelled() => None,
-        reason = server.failed() => Some(reason),
-    };
-    if let Err(error) = server.shutdown().await {
-        tracing::warn!(%error, "unclean shutdown");
-    }
-    match reason {
-        None => process::EXIT_CODE_DONE,
-        Some(reason) => process::fatal(&reason),
-    }
+    server::main(settings::load(args.common.config.as_deref(), &args), rangedb_gateway::start)
 }

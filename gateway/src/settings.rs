@@ -2,6 +2,7 @@
 
 use rangedb_service::MemoryLimit;
 use rangedb_service::logging::LogSettings;
+use rangedb_service::server::ProcessSettings;
 use rangedb_service::settings::{Bytes, Period, comma_list};
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
@@ -105,6 +106,16 @@ const MACHINE_PARTS: u64 = 4;
 pub struct InvalidSetting {
     pub name: &'static str,
     pub problem: String,
+}
+
+impl ProcessSettings for Settings {
+    fn log(&self) -> &LogSettings {
+        &self.log
+    }
+
+    fn async_threads(&self) -> usize {
+        self.async_threads
+    }
 }
 
 impl Settings {

@@ -25,4 +25,4 @@ pub mod tso;
 mod view;
 
 pub use process::{Server, ShutdownError, StartError, start, start_at, start_with, start_within};
-pub use settings::Settings;
+pub use settings::{Deployment, Settings};

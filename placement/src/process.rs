@@ -3,28 +3,28 @@
 use crate::consensus::{self, Consensus, Options};
 use crate::disk::Disk;
 use crate::server::Services;
-use crate::settings::{InvalidSettings, Settings};
+use crate::settings::{Deployment, InvalidSettings, Settings};
 use crate::tso::TimestampService;
 use crate::{auth, inspection, leader, old_format, readiness};
 use rangedb_placement_client::LocalOracle;
 use rangedb_service::calls::{self, CallLimits, CallMemory};
 use rangedb_service::data_dir::{DataDir, DataDirError, IDENTITY_FILE};
-use rangedb_service::grpc::{ClientKind, ProcessKind, Security};
+use rangedb_service::grpc::{ClientKind, ProcessKind};
 use rangedb_service::inspection::Inspector;
-use rangedb_service::net::{BindError, bind_for};
-use rangedb_service::security::{self, SecurityError, restrict_callers};
+use rangedb_service::server::{DirectOffer, Host, Ports, PortsError, Running, Tasks};
 use rangedb_service::traces::continue_traces;
-use rangedb_service::{Health, MemoryUsage, grpc, http};
-use rangedb_types::{FeatureGate, SupportedLevels, SystemClock, WallClock};
+use rangedb_service::{Health, MemoryUsage, http};
+use rangedb_types::{
+    ClusterId, FeatureGate, ReplicaRole, Span, SupportedLevels, SystemClock, WallClock,
+};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 use tonic::Status;
 use tonic::service::Routes;
 
@@ -40,6 +40,8 @@ pub(crate) const DATA_DIR_KIND: &str = "placement";
 pub(crate) const DATA_DIR_FORMAT: u32 = 1;
 /// How long connections and streams may take to end at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long the whole shutdown may take.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why a member could not start, in one line that says what to do.
 #[derive(Debug, thiserror::Error)]
@@ -49,13 +51,9 @@ pub enum StartError {
     #[error(transparent)]
     DataDir(#[from] DataDirError),
     #[error(transparent)]
-    Bind(#[from] BindError),
-    #[error(transparent)]
-    Security(#[from] SecurityError),
+    Ports(#[from] PortsError),
     #[error(transparent)]
     Consensus(#[from] consensus::StartError),
-    #[error("the socket has no address: {0}")]
-    Socket(#[from] std::io::Error),
     #[error("the data folder could not be opened: {0}")]
     Interrupted(#[from] tokio::task::JoinError),
 }
@@ -65,6 +63,8 @@ pub enum StartError {
 pub enum ShutdownError {
     #[error("connections were still open {} s after the stop", DRAIN_TIMEOUT.as_secs())]
     StillOpen,
+    #[error("the member did not stop in time")]
+    TimedOut,
 }
 
 /// A running member.
@@ -75,15 +75,14 @@ pub struct Server {
     health: Health,
     grpc_address: SocketAddr,
     http_address: SocketAddr,
-    /// Ends the leadership term, then the streams.
-    serving: CancellationToken,
+    /// The leadership term, the streams and the background work.
+    tasks: Tasks,
+    direct: DirectOffer,
     /// Ends the listeners.
     listening: CancellationToken,
-    streams: TaskTracker,
     leading: JoinHandle<()>,
-    watching: JoinHandle<()>,
     grpc: JoinHandle<()>,
-    http: JoinHandle<()>,
+    http: Option<JoinHandle<()>>,
 }
 
 /// Starts a member. Returns once it listens. It is ready when the quorum is formed and has a leader.
@@ -114,16 +113,15 @@ pub async fn start_at(
     wall: Arc<dyn WallClock>,
     supported: SupportedLevels,
 ) -> Result<Server, StartError> {
-    let usage = MemoryUsage::new(settings.memory_limit()?);
-    start_member(settings, wall, supported, usage).await
+    start_member(settings, wall, supported, Host::default()).await
 }
 
-/// As [`start`], in a process that also runs other servers. `usage` is the memory of all of them.
+/// As [`start`], in a process that also runs other servers.
 ///
 /// # Errors
 /// As `start`.
-pub async fn start_within(settings: Settings, usage: MemoryUsage) -> Result<Server, StartError> {
-    start_member(settings, Arc::new(SystemClock::new()), SupportedLevels::THIS_RELEASE, usage).await
+pub async fn start_within(settings: Settings, host: Host) -> Result<Server, StartError> {
+    start_member(settings, Arc::new(SystemClock::new()), SupportedLevels::THIS_RELEASE, host).await
 }
 
 // tidy: long because it is one list: every part in the order in which it is started.
@@ -131,7 +129,7 @@ async fn start_member(
     settings: Settings,
     wall: Arc<dyn WallClock>,
     supported: SupportedLevels,
-    usage: MemoryUsage,
+    host: Host,
 ) -> Result<Server, StartError> {
     crate::metrics::show_all();
     let limit = settings.memory_limit()?;
@@ -148,29 +146,33 @@ async fn start_member(
     };
     let data_dir = Arc::new(tokio::task::spawn_blocking(open).await??);
     let disk = Disk::released(data_dir.path());
-    let grpc_listener = bind_for(&settings.listen, "--listen")?;
-    let http_listener = bind_for(&settings.http_listen, "--http-listen")?;
-    let (grpc_address, http_address) = (grpc_listener.local_addr()?, http_listener.local_addr()?);
-    let (certs_dir, insecure) = (settings.certs_dir.as_deref(), settings.insecure);
-    let addresses = [grpc_address, http_address];
-    let security = security::open(certs_dir, insecure, ProcessKind::Placement, &addresses)?;
+    let listen = (settings.listen.as_str(), settings.http_listen.as_str());
+    let bind = || {
+        Ports::bind(
+            ProcessKind::Placement,
+            listen,
+            settings.certs_dir.as_deref(),
+            settings.insecure,
+        )
+    };
+    let Ports { grpc, grpc_address, http, http_address, security } =
+        host.ports.map_or_else(bind, Ok)?;
     let advertise = settings.advertised(peers.get(&id), grpc_address)?;
     if peers.is_empty() {
         peers.insert(id, advertise.clone());
     }
     let levels = data_dir.levels().clone();
     let folder = data_dir.path().to_owned();
-    let serving = CancellationToken::new();
-    let listening = CancellationToken::new();
+    let (tasks, listening) = (Tasks::default(), CancellationToken::new());
     let health = Health::new();
     let inspector = Inspector::new(advertise.clone(), &settings, health.clone());
     let tuning = settings.tuning();
     let options = Options {
         id,
         peers,
-        advertise,
+        advertise: advertise.clone(),
         listen: grpc_address.to_string(),
-        is_dev: settings.is_dev,
+        is_dev: settings.deployment == Deployment::Dev,
         security: security.clone(),
         data_dir,
         tuning,
@@ -186,25 +188,36 @@ async fn start_member(
         &CancellationToken::new(),
     );
     let (leader_state, current_leader) = watch::channel(None);
-    let (is_dev, stop) = (settings.is_dev, serving.clone());
-    let leading = tokio::spawn(leader::run(consensus.clone(), clock, is_dev, leader_state, stop));
-    let streams = TaskTracker::new();
-    streams.spawn(disk.watch(serving.clone()));
-    let services =
-        Services::new(id, consensus.clone(), timestamps.clone(), current_leader, streams.clone());
+    let (deployment, stop) = (settings.deployment, tasks.cancel.clone());
+    let leading =
+        tokio::spawn(leader::run(consensus.clone(), clock, deployment, leader_state, stop));
+    tasks.spawn(|stop| disk.watch(stop));
+    let services = Services::new(
+        id,
+        consensus.clone(),
+        timestamps.clone(),
+        current_leader,
+        tasks.tracker.clone(),
+    );
     if security.is_enabled() {
-        streams.spawn(auth::maintain(Arc::clone(&consensus), folder, serving.clone()));
+        tasks.spawn(|stop| auth::maintain(Arc::clone(&consensus), folder, stop));
     }
-    let memory = CallMemory::new(limit, usage);
-    streams.spawn(memory.clone().watch(NAME, serving.clone()));
-    let (routes, secured, stop) =
-        (grpc_services(&services, &consensus, memory), security.clone(), listening.clone());
-    let routes = routes.add_service(inspection::server(inspector, Arc::clone(&consensus)));
-    let grpc = serve_grpc(grpc_listener, routes, secured, stop);
+    let memory = CallMemory::new(limit, host.usage.unwrap_or_else(|| MemoryUsage::new(limit)));
+    tasks.spawn(|stop| memory.clone().watch(NAME, stop));
+    let oracle: Weak<dyn LocalOracle> = Arc::<TimestampService>::downgrade(&timestamps);
+    let direct = host.direct.share(&advertise, oracle);
+    let routes = grpc_services(&services, &consensus, memory)
+        .add_service(inspection::server(inspector, Arc::clone(&consensus)));
+    let serving = grpc.serve(ProcessKind::Placement, routes, security.clone(), listening.clone());
+    let grpc = tokio::spawn(async move {
+        if let Err(error) = serving.await {
+            tracing::error!(%error, "gRPC server stopped");
+        }
+    });
     let (routes, clients) = (http::router(health.clone()), ClientKind::Servers);
-    let http = http::serve_clients(http_listener, routes, clients, security, listening.clone());
-    let watching =
-        tokio::spawn(readiness::watch(consensus.clone(), health.clone(), serving.clone()));
+    let http =
+        http.map(|port| http::serve_clients(port, routes, clients, security, listening.clone()));
+    tasks.spawn(|stop| readiness::watch(consensus.clone(), health.clone(), stop));
     tracing::info!(%id, grpc = %grpc_address, http = %http_address, "placement member started");
     Ok(Server {
         consensus,
@@ -213,11 +226,10 @@ async fn start_member(
         health,
         grpc_address,
         http_address,
-        serving,
+        tasks,
+        direct,
         listening,
-        streams,
         leading,
-        watching,
         grpc,
         http,
     })
@@ -239,19 +251,14 @@ fn grpc_services(services: &Services, consensus: &Consensus, memory: CallMemory)
         .add_service(consensus.folder_check().grpc_service())
 }
 
-fn serve_grpc(
-    listener: TcpListener,
-    services: Routes,
-    security: Security,
-    stop: CancellationToken,
-) -> JoinHandle<()> {
-    let server = grpc::server_builder().add_routes(restrict_callers(services, &security));
-    tokio::spawn(async move {
-        let serving = grpc::serve_clients(server, listener, ClientKind::Servers, security, stop);
-        if let Err(error) = serving.await {
-            tracing::error!(%error, "gRPC server stopped");
-        }
-    })
+impl Running for Server {
+    async fn failure(&self) -> String {
+        self.failed().await.to_string()
+    }
+
+    async fn stop(self) -> Result<(), impl std::error::Error> {
+        timeout(SHUTDOWN_TIMEOUT, self.shutdown()).await.unwrap_or(Err(ShutdownError::TimedOut))
+    }
 }
 
 impl Server {
@@ -277,6 +284,38 @@ impl Server {
     #[must_use]
     pub fn not_ready_reason(&self) -> Option<String> {
         self.health.reason()
+    }
+
+    /// The readiness of the member.
+    #[must_use]
+    pub fn health(&self) -> Health {
+        self.health.clone()
+    }
+
+    /// `None` until the quorum is formed.
+    #[must_use]
+    pub fn cluster_id(&self) -> Option<ClusterId> {
+        self.consensus.cluster_id()
+    }
+
+    /// The addresses in the quorum's membership, by id; empty until it is formed.
+    #[must_use]
+    pub fn members(&self) -> BTreeMap<u64, String> {
+        self.consensus
+            .stored_addresses()
+            .into_iter()
+            .map(|(id, address)| (id.get(), address))
+            .collect()
+    }
+
+    /// The number of voters of the first range in placement's map.
+    #[must_use]
+    pub fn first_range_voters(&self) -> usize {
+        self.consensus.read(|state| {
+            let everything = Span::all();
+            let first = state.ranges_overlapping(&everything).next();
+            first.map_or(0, |range| range.with_role(ReplicaRole::Voter).count())
+        })
     }
 
     /// True while this member leads, as far as it knows.
@@ -309,18 +348,19 @@ impl Server {
     /// `StillOpen` if connections did not end in time and were closed.
     pub async fn shutdown(self) -> Result<(), ShutdownError> {
         self.health.stop();
-        self.serving.cancel();
+        self.tasks.cancel.cancel();
         join(self.leading, "leader").await;
-        join(self.watching, "readiness").await;
-        self.streams.close();
-        let drained = timeout(DRAIN_TIMEOUT, self.streams.wait()).await.is_ok();
+        drop(self.direct);
+        let drained = timeout(DRAIN_TIMEOUT, self.tasks.stop()).await.is_ok();
         self.timestamps.shutdown().await;
         self.consensus.shutdown().await;
         self.listening.cancel();
         let abort = self.grpc.abort_handle();
         let closed = timeout(DRAIN_TIMEOUT, join(self.grpc, "grpc")).await.is_ok();
         abort.abort();
-        join(self.http, "http").await;
+        if let Some(http) = self.http {
+            join(http, "http").await;
+        }
         if drained && closed { Ok(()) } else { Err(ShutdownError::StillOpen) }
     }
 }

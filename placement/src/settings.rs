@@ -2,6 +2,7 @@
 
 use crate::consensus::Tuning;
 use rangedb_service::logging::LogSettings;
+use rangedb_service::server::ProcessSettings;
 use rangedb_service::settings::comma_list;
 use rangedb_service::{Bytes, MemoryLimit, Period};
 use rangedb_types::PlacementId;
@@ -40,10 +41,21 @@ pub struct Settings {
     /// Threads that serve the network; 0 means half of the machine's processors.
     pub async_threads: usize,
     pub log: LogSettings,
-    /// True within `rangedb-cli dev`: while `replication_factor` has its default, ranges need no more replicas than
-    /// there are nodes. Not a setting of files or flags.
+    /// Not a setting of files or flags.
     #[serde(skip)]
-    pub is_dev: bool,
+    pub deployment: Deployment,
+}
+
+/// How a cluster was set up. Except in a `Cluster`, ranges need no more replicas than there are nodes while
+/// `replication_factor` has its default.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Deployment {
+    #[default]
+    Cluster,
+    /// `rangedb-cli server` with the only member of placement.
+    SingleServer,
+    /// `rangedb-cli dev`: the whole cluster is one process, and its data folders are only ever copied together.
+    Dev,
 }
 
 impl Default for Settings {
@@ -64,7 +76,7 @@ impl Default for Settings {
             memory_limit: None,
             async_threads: 0,
             log: LogSettings::default(),
-            is_dev: false,
+            deployment: Deployment::Cluster,
         }
     }
 }
@@ -90,6 +102,16 @@ pub enum InvalidSettings {
 
 /// Without `memory_limit`, a member uses the machine's memory divided by this number.
 const MACHINE_PARTS: u64 = 8;
+
+impl ProcessSettings for Settings {
+    fn log(&self) -> &LogSettings {
+        &self.log
+    }
+
+    fn async_threads(&self) -> usize {
+        self.async_threads
+    }
+}
 
 impl Settings {
     pub(crate) fn memory_limit(&self) -> Result<MemoryLimit, InvalidSettings> {

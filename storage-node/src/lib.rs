@@ -10,5 +10,7 @@ pub mod settings;
 #[cfg(test)]
 mod testing;
 
-pub use server::{OpenLog, Server, ShutdownError, StartError, start, start_at, start_with};
+pub use server::{
+    OpenLog, Server, ShutdownError, StartError, start, start_at, start_with, start_within,
+};
 pub use settings::Settings;

@@ -1,10 +1,8 @@
 //! `rangedb-storage-node`: stores replicas of ranges and executes requests on them.
 
 use clap::Parser;
-use rangedb_service::{CommonArgs, SecurityArgs, logging, process, settings, shutdown};
-use rangedb_storage_node::{Settings, start};
+use rangedb_service::{CommonArgs, SecurityArgs, server, settings};
 use serde::Serialize;
-use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 
 rangedb_service::use_jemalloc!();
@@ -52,61 +50,6 @@ struct Args {
 }
 
 fn main() {
-    process::exit(serve())
-}
-
-fn serve() -> u8 {
     let args = Args::parse();
-    let settings: Settings = match settings::load(args.common.config.as_deref(), &args) {
-        Ok(settings) => settings,
-        Err(error) => return process::report_failure(&error),
-    };
-    let runtime = match process::runtime(settings.async_threads) {
-        Ok(runtime) => runtime,
-        Err(error) => return process::report_failure(&error),
-    };
-    let code = runtime.block_on(run(settings));
-    // A thread that blocks in a system call must not keep the process alive.
-    runtime.shutdown_background();
-    code
-}
-
-async fn run(settings: Settings) -> u8 {
-    let logging = match logging::init_from(&settings.log) {
-        Ok(guard) => guard,
-        Err(error) => return process::report_failure(&error),
-    };
-    settings::log_unknown_variables::<Settings>();
-    let signals = shutdown::signals();
-    let server = match start(settings).await {
-        Ok(server) => server,
-        Err(error) => return process::report_failure(&error),
-    };
-    let reason = tokio::select! {
-        () = signals.cancelled() => None,
-        reason = server.failed() => Some(reason),
-    };
-    let needs_restart = server.needs_restart();
-    let stopped = server.shutdown().await;
-    if needs_restart && !signals.is_cancelled() {
-        tracing::info!("the node restarts to repair damaged data");
-        drop(logging);
-        let error = replace_process();
-        process::fatal(&format!(
-            "the node could not restart to repair damaged data ({error}): start it again"
-        ));
-    }
-    match (reason.filter(|_| !needs_restart), stopped) {
-        (Some(reason), _) => process::fatal(&reason),
-        (None, Ok(())) => process::EXIT_CODE_DONE,
-        (None, Err(error)) => process::report_failure(&error),
-    }
-}
-
-/// Starts the program again under the same process id, so that no supervisor is needed. Returns only if that fails.
-fn replace_process() -> std::io::Error {
-    match std::env::current_exe() {
-        Ok(program) => std::process::Command::new(program).args(std::env::args_os().skip(1)).exec(),
-        Err(error) => error,
-    }
+    server::main(settings::load(args.common.config.as_deref(), &args), rangedb_storage_node::start)
 }

@@ -23,16 +23,14 @@ use rangedb_placement_client::PlacementClient;
 use rangedb_raft_log::{EngineLog, LogError, RaftLog, RaftLogSettings};
 use rangedb_service::data_dir::DataDirError;
 use rangedb_service::grpc::{ClientKind, ProcessKind, Security};
-use rangedb_service::net::BindError;
-use rangedb_service::security::{self, SecurityError};
-use rangedb_service::{Health, http, net};
+use rangedb_service::server::{GrpcPort, Host, Ports, PortsError, Running};
+use rangedb_service::{Health, http};
 use rangedb_types::{FeatureGate, SupportedLevels};
 use running::{RunningNode, start_parts};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -40,9 +38,9 @@ use tokio_util::sync::CancellationToken;
 
 /// Maximum duration of a clean shutdown. What is not finished by then is aborted.
 const SHUTDOWN_LIMIT: Duration = Duration::from_secs(9);
-/// The failure of a node that [needs a restart](Server::needs_restart).
+/// The failure of a node that [needs a restart](Running::needs_restart).
 const RESTART_REASON: &str =
-    "the node has found damaged data, which it repairs when it starts: start it again";
+    "the node has found damaged data, which it repairs when it starts again";
 
 /// Opens the Raft log in a folder. Tests pass one that runs on a failing disk.
 pub type OpenLog =
@@ -54,11 +52,7 @@ pub enum StartError {
     #[error(transparent)]
     Settings(#[from] InvalidSettings),
     #[error(transparent)]
-    Bind(#[from] BindError),
-    #[error(transparent)]
-    Security(#[from] SecurityError),
-    #[error("could not read the address of a listener: {0}")]
-    Address(#[source] std::io::Error),
+    Ports(#[from] PortsError),
     #[error(transparent)]
     DataDir(#[from] DataDirError),
     #[error("could not open the data in {path}: {source}")]
@@ -89,7 +83,7 @@ pub struct Server {
     restart: CancellationToken,
     stop: CancellationToken,
     running_task: JoinHandle<()>,
-    http: JoinHandle<()>,
+    http: Option<JoinHandle<()>>,
     http_stop: CancellationToken,
 }
 
@@ -123,8 +117,17 @@ impl Context {
 /// # Errors
 /// One line that says what to change.
 pub async fn start(settings: Settings) -> Result<Server, StartError> {
-    start_with(settings, Box::new(|path, settings| Ok(Arc::new(EngineLog::open(path, settings)?))))
-        .await
+    start_within(settings, Host::default()).await
+}
+
+/// As [`start`], in a process with other servers.
+///
+/// # Errors
+/// As [`start`].
+pub async fn start_within(settings: Settings, host: Host) -> Result<Server, StartError> {
+    let open_log: OpenLog =
+        Box::new(|path, settings| Ok(Arc::new(EngineLog::open(path, settings)?)));
+    start_node(settings, SupportedLevels::THIS_RELEASE, open_log, host).await
 }
 
 /// As [`start`], with a Raft log that the caller opens.
@@ -144,23 +147,40 @@ pub async fn start_at(
     supported: SupportedLevels,
     open_log: OpenLog,
 ) -> Result<Server, StartError> {
+    start_node(settings, supported, open_log, Host::default()).await
+}
+
+async fn start_node(
+    settings: Settings,
+    supported: SupportedLevels,
+    open_log: OpenLog,
+    host: Host,
+) -> Result<Server, StartError> {
     settings.check()?;
-    let grpc_listener = net::bind_for(&settings.listen, "--listen")?;
-    let http_listener = net::bind_for(&settings.http_listen, "--http-listen")?;
-    let grpc_address = grpc_listener.local_addr().map_err(StartError::Address)?;
-    let http_address = http_listener.local_addr().map_err(StartError::Address)?;
-    let (certs_dir, insecure) = (settings.certs_dir.as_deref(), settings.insecure);
-    let addresses = [grpc_address, http_address];
-    let security = security::open(certs_dir, insecure, ProcessKind::StorageNode, &addresses)?;
+    let listen = (settings.listen.as_str(), settings.http_listen.as_str());
+    let bind = || {
+        Ports::bind(
+            ProcessKind::StorageNode,
+            listen,
+            settings.certs_dir.as_deref(),
+            settings.insecure,
+        )
+    };
+    let Ports { grpc, grpc_address, http, http_address, security } =
+        host.ports.map_or_else(bind, Ok)?;
     let (locality, address) = (settings.locality()?, settings.advertised(grpc_address)?);
     let opened = open(&settings, supported, open_log).await?;
     let folder_check =
         folder_check::open(&opened, &settings, &security, &address, grpc_address).await?;
     let (region, zone, rack) = (locality.region, locality.zone, locality.rack);
     let info = NodeInfo { address, region, zone, rack, metadata: folder_check.metadata() };
-    let cluster_id = opened.data_dir.cluster_id();
-    let placement =
-        PlacementClient::with_security(settings.placement.clone(), cluster_id, security.clone());
+    let cluster_id = opened.data_dir.cluster_id().or(host.cluster_id);
+    let placement = PlacementClient::within(
+        settings.placement.clone(),
+        cluster_id,
+        security.clone(),
+        host.direct,
+    );
     placement.set_fallback_members(&opened.addresses.placement);
     placement.raise_placement_generation(generation::load(opened.data_dir.path()));
 
@@ -183,13 +203,14 @@ pub async fn start_at(
     let running_task = match opened.data_dir.node_id() {
         // Started here, so that `start` returns every error in the data on disk.
         Some(_) => {
-            let running = start_parts(&context, opened, grpc_listener).await?;
+            let running = start_parts(&context, opened, grpc).await?;
             tokio::spawn(run_until_stopped(context, running, failed))
         }
-        None => tokio::spawn(register_and_run(context, opened, grpc_listener, failed)),
+        None => tokio::spawn(register_and_run(context, opened, grpc, failed)),
     };
     let (routes, clients) = (http::router(&health), ClientKind::Servers);
-    let http = http::serve_clients(http_listener, routes, clients, security, http_stop.clone());
+    let http =
+        http.map(|port| http::serve_clients(port, routes, clients, security, http_stop.clone()));
     tracing::info!(grpc = %grpc_address, http = %http_address, "the storage node listens");
     Ok(Server {
         grpc_address,
@@ -209,7 +230,7 @@ pub async fn start_at(
 async fn register_and_run(
     context: Context,
     opened: Opened,
-    listener: TcpListener,
+    port: GrpcPort,
     failed: watch::Sender<Option<String>>,
 ) {
     context.health.set_not_ready("waiting for placement to assign an id to this node");
@@ -223,7 +244,7 @@ async fn register_and_run(
         opened.close().await;
         return;
     }
-    match start_parts(&context, opened, listener).await {
+    match start_parts(&context, opened, port).await {
         Ok(running) => run_until_stopped(context, running, failed).await,
         Err(error) => {
             failed.send_replace(Some(error.to_string()));
@@ -261,6 +282,21 @@ async fn run_until_stopped(
     }
 }
 
+impl Running for Server {
+    async fn failure(&self) -> String {
+        self.failed().await
+    }
+
+    /// The next start handles the damage that the node has found (`docs/damage.md`).
+    fn needs_restart(&self) -> bool {
+        self.restart.is_cancelled()
+    }
+
+    async fn stop(self) -> Result<(), impl std::error::Error> {
+        self.shutdown().await
+    }
+}
+
 impl Server {
     /// The address of the gRPC server, with the actual port if 0 was configured.
     #[must_use]
@@ -286,6 +322,12 @@ impl Server {
         self.health.reason()
     }
 
+    /// The readiness of the node.
+    #[must_use]
+    pub fn health(&self) -> Health {
+        self.health.clone()
+    }
+
     /// The cluster's runtime settings, and every change.
     #[must_use]
     pub fn cluster_settings(&self) -> watch::Receiver<ClusterSettings> {
@@ -309,12 +351,6 @@ impl Server {
         }
     }
 
-    /// True if the node has [failed](Self::failed) because of damage that the next start handles (`docs/damage.md`).
-    #[must_use]
-    pub fn needs_restart(&self) -> bool {
-        self.restart.is_cancelled()
-    }
-
     /// Stops the node: transfers its leaderships, finishes the requests in flight, and closes the store.
     ///
     /// # Errors
@@ -325,7 +361,7 @@ impl Server {
         self.stop.cancel();
         let stopped = timeout(SHUTDOWN_LIMIT, &mut self.running_task).await;
         self.http_stop.cancel();
-        self.http.abort();
+        self.http.iter().for_each(JoinHandle::abort);
         if stopped.is_err() {
             self.running_task.abort();
             return Err(ShutdownError);

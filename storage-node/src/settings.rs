@@ -7,6 +7,7 @@ use rangedb_multiraft::store::StoreSettings;
 use rangedb_multiraft::transport::TransportSettings;
 use rangedb_raft_log::{RaftLogSettings, RaftLogSettingsError};
 use rangedb_service::logging::LogSettings;
+use rangedb_service::server::ProcessSettings;
 use rangedb_service::settings::{Bytes, Period, comma_list};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -164,6 +165,16 @@ pub struct Locality {
     pub region: String,
     pub zone: String,
     pub rack: String,
+}
+
+impl ProcessSettings for Settings {
+    fn log(&self) -> &LogSettings {
+        &self.log
+    }
+
+    fn async_threads(&self) -> usize {
+        self.async_threads
+    }
 }
 
 impl Settings {

@@ -4,10 +4,11 @@
 //! Invariants: no port is assigned twice; the stored ports are those of the last start.
 
 use crate::exit::Failure;
+use crate::server::lock_folder;
 use rand::Rng as _;
 use serde::{Deserialize, Serialize};
 use std::collections::HashSet;
-use std::fs::{File, TryLockError};
+use std::fs::File;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 
@@ -46,22 +47,7 @@ impl DataFolder {
     /// # Errors
     /// The folder cannot be written, or another process uses it.
     pub fn open(path: &Path) -> Result<Self, Failure> {
-        let shown = path.display();
-        let refused = |error: std::io::Error| {
-            Failure::other(format!(
-                "cannot use the data folder {shown}: {error}; choose another one with --data-dir"
-            ))
-        };
-        std::fs::create_dir_all(path).map_err(refused)?;
-        let lock = File::create(path.join(LOCK_FILE)).map_err(refused)?;
-        match lock.try_lock() {
-            Ok(()) => Ok(Self { path: path.to_owned(), _lock: lock }),
-            Err(TryLockError::WouldBlock) => Err(Failure::other(format!(
-                "the data folder {shown} is in use by another process; stop it or choose another folder \
-                 with --data-dir"
-            ))),
-            Err(TryLockError::Error(error)) => Err(refused(error)),
-        }
+        Ok(Self { path: path.to_owned(), _lock: lock_folder(path, LOCK_FILE)? })
     }
 
     /// Selects the ports for this start and stores them. The previous ports are used again if they are free.

@@ -1,23 +1,20 @@
 //! `dev`: a complete database in one process, for development.
 //!
-//! Owns: starting and stopping, and the line that reports that the database is ready. Must not know: the internals of
-//! components. Invariants: only one process at a time uses the data folder; after a restart the cluster has the same
-//! identity and addresses.
+//! Owns: the flags, and the addresses and folders of the components. Must not know: their internals. Invariants: only
+//! one process at a time uses the data folder; after a restart the cluster has the same identity and addresses.
 
-mod cluster;
 mod data_folder;
-mod memory_shares;
 mod settings;
 
-use crate::exit::{Exit, Failure};
-use cluster::Cluster;
-use data_folder::DataFolder;
-use rangedb_service::{CommonArgs, logging, shutdown};
+use crate::arguments::Options;
+use crate::exit::Failure;
+use crate::server::{Composition, MemoryShares, Parts};
+use data_folder::{Addresses, DataFolder};
+use rangedb_placement::Deployment;
+use rangedb_service::CommonArgs;
+use rangedb_service::server::{self, Running};
 use serde::Serialize;
 use settings::Settings;
-use std::fs::File;
-use std::io::Write as _;
-use std::os::fd::AsFd as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -61,38 +58,88 @@ pub struct DevArguments {
 ///
 /// # Errors
 /// Why the database could not start or had to stop.
-pub async fn run(arguments: DevArguments) -> Result<(), Failure> {
-    let settings: Settings =
-        rangedb_service::settings::load(arguments.common.config.as_deref(), &arguments)
-            .map_err(|error| Failure::usage(error.to_string()))?;
-    let _logging =
-        logging::init_from(&settings.log).map_err(|error| Failure::usage(error.to_string()))?;
-    rangedb_service::settings::log_unknown_variables::<Settings>();
-    rangedb_service::open_files::raise_limit();
-    let signals = shutdown::signals();
-    crate::migrate::check_not_needed(&settings.data_dir)?;
-    // Locked until the end. Two processes with one folder would overwrite each other's addresses.
-    let mut folder = DataFolder::open(&settings.data_dir)?;
-    let addresses = folder.addresses(settings.nodes)?;
-    let cluster = Cluster::start(&settings, &addresses).await?;
-    let result = tokio::select! {
-        () = signals.cancelled() => Ok(()),
-        reason = cluster.failed() => Err(Failure::new(Exit::Other, reason)),
-        result = serve(&cluster) => result,
-    };
-    if tokio::time::timeout(SHUTDOWN_TIMEOUT, cluster.shutdown()).await.is_err() {
-        tracing::warn!("aborting components that did not stop in time; acknowledged data is safe");
+pub fn run(arguments: &DevArguments, options: &Options) -> Result<(), Failure> {
+    if options.certs_dir().is_some() {
+        let message = "`dev` has no TLS and no users; leave out --certs-dir and RANGEDB_CERTS_DIR";
+        return Err(Failure::usage(message));
     }
-    result
+    let settings = rangedb_service::settings::load(arguments.common.config.as_deref(), arguments)
+        .map_err(|error| Failure::usage(error.to_string()))?;
+    Ok(server::run(settings, start)?)
 }
 
-/// Reports when the database is ready. Never returns after that.
-async fn serve(cluster: &Cluster) -> Result<(), Failure> {
-    cluster.wait_until_ready().await;
-    let line = format!("ready grpc={} http={}\n", cluster.grpc_address(), cluster.http_address());
-    // The write may block for ever, so it holds neither this task nor the lock of stdout, which the exit needs.
-    let mut stdout = File::from(std::io::stdout().as_fd().try_clone_to_owned()?);
-    let written = tokio::task::spawn_blocking(move || stdout.write_all(line.as_bytes())).await;
-    written.map_err(|error| Failure::other(error.to_string()))??;
-    std::future::pending().await
+struct DevProcess {
+    parts: Parts,
+    /// Locked until the end. Two processes with one folder would overwrite each other's addresses.
+    _folder: DataFolder,
+}
+
+impl Running for DevProcess {
+    async fn failure(&self) -> String {
+        self.parts.serve().await
+    }
+
+    fn needs_restart(&self) -> bool {
+        self.parts.needs_restart()
+    }
+
+    async fn stop(self) -> Result<(), impl std::error::Error> {
+        tokio::time::timeout(SHUTDOWN_TIMEOUT, self.parts.stop()).await
+    }
+}
+
+async fn start(settings: Settings) -> Result<DevProcess, Failure> {
+    crate::migrate::check_not_needed(&settings.data_dir)?;
+    let mut folder = DataFolder::open(&settings.data_dir)?;
+    let addresses = folder.addresses(settings.nodes)?;
+    let parts = Parts::start(compose(&settings, &addresses)?).await?;
+    Ok(DevProcess { parts, _folder: folder })
+}
+
+fn compose(settings: &Settings, ports: &Addresses) -> Result<Composition, Failure> {
+    let loopback = |port: u16| format!("127.0.0.1:{port}");
+    let member = loopback(ports.placement.grpc);
+    let placement = rangedb_placement::Settings {
+        id: 1,
+        data_dir: settings.data_dir.join("placement"),
+        listen: member.clone(),
+        http_listen: loopback(ports.placement.http),
+        peers: vec![format!("1={member}")],
+        advertise: None,
+        deployment: Deployment::Dev,
+        ..settings.placement.clone()
+    };
+    let nodes = (1..).zip(&ports.nodes).map(|(number, ports)| rangedb_storage_node::Settings {
+        data_dir: settings.data_dir.join(format!("node-{number}")),
+        listen: loopback(ports.grpc),
+        http_listen: loopback(ports.http),
+        placement: vec![member.clone()],
+        advertise: None,
+        is_dev: true,
+        ..settings.storage_node.clone()
+    });
+    let gateway = rangedb_gateway::Settings {
+        listen: settings.listen.clone(),
+        http_listen: settings.http_listen.clone(),
+        insecure: settings.insecure,
+        placement: vec![member.clone()],
+        advertise: None,
+        // A development database has no load balancer that must be drained.
+        drain_delay: settings.gateway.drain_delay.or(Some(Duration::ZERO.into())),
+        ..settings.gateway.clone()
+    };
+    Ok(Composition {
+        placement: Some((placement, None)),
+        nodes: nodes.map(|node| (node, None)).collect(),
+        gateway: (gateway, None),
+        addresses: ports
+            .nodes
+            .iter()
+            .chain([&ports.placement])
+            .map(|it| loopback(it.grpc))
+            .collect(),
+        memory: MemoryShares::of(settings.memory_limit, ports.nodes.len())?,
+        cluster_id: None,
+        conditions: Vec::new(),
+    })
 }

@@ -2,6 +2,7 @@
 
 use rangedb_service::Bytes;
 use rangedb_service::logging::LogSettings;
+use rangedb_service::server::ProcessSettings;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 
@@ -23,6 +24,16 @@ pub struct Settings {
     pub placement: rangedb_placement::Settings,
     pub storage_node: rangedb_storage_node::Settings,
     pub gateway: rangedb_gateway::Settings,
+}
+
+impl ProcessSettings for Settings {
+    fn log(&self) -> &LogSettings {
+        &self.log
+    }
+
+    fn async_threads(&self) -> usize {
+        std::thread::available_parallelism().map_or(1, std::num::NonZero::get)
+    }
 }
 
 impl Default for Settings {

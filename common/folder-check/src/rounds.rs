@@ -11,14 +11,16 @@ use futures::future::join_all;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::incarnations_client::IncarnationsClient;
 use rangedb_service::grpc::{self, ProcessKind, ProcessKinds};
+use rangedb_service::server::CALLEE_METADATA;
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error as _;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;
+use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
-use tonic::{Code, Status};
+use tonic::{Code, Request, Status};
 
 /// Time between two values of the counter. A copy that lacks less than this may pass for its original.
 const COUNTER_INTERVAL: Duration = Duration::from_secs(1);
@@ -36,9 +38,22 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// The processes that this one presents itself to.
 #[derive(Clone, Debug, Default)]
 pub struct Peers {
+    /// Of its own kind.
     pub addresses: BTreeSet<String>,
+    /// The placement members, if this process is a storage node. A member may have the address of a node.
+    pub members: BTreeSet<String>,
     /// True if this process cannot serve without any of them, and so waits for one to answer.
     pub are_needed: bool,
+}
+
+/// The address of a peer, and the name of its kind.
+type Callee = (String, &'static str);
+
+impl Peers {
+    fn callees(self, own: ProcessKind) -> BTreeSet<Callee> {
+        let members = self.members.into_iter().map(|at| (at, ProcessKind::Placement.name()));
+        self.addresses.into_iter().map(|at| (at, own.name())).chain(members).collect()
+    }
 }
 
 enum Answer {
@@ -79,16 +94,16 @@ impl FolderCheck {
         // Every copy that was made before a clean stop is outdated after it.
         self.advance().await;
         if self.phase() == Phase::Admitted {
-            rounds.call_all(&peers().addresses, false, SHORT_TIMEOUT).await;
+            rounds.call_all(&peers().callees(self.options.kind), false, SHORT_TIMEOUT).await;
         }
     }
 }
 
 struct Rounds {
     check: Arc<FolderCheck>,
-    channels: BTreeMap<String, Channel>,
+    channels: BTreeMap<Callee, Channel>,
     /// Peers that have let a call of the start time out. Later rounds of the start do not wait as long for them.
-    slow: BTreeSet<String>,
+    slow: BTreeSet<Callee>,
 }
 
 impl Rounds {
@@ -103,7 +118,7 @@ impl Rounds {
             if let Err(error) = check.begin_incarnation().await {
                 return check.enter(Phase::Refused(Refusal::not_stored(&error)));
             }
-            self.call_all(&peers().addresses, false, START_TIMEOUT).await;
+            self.call_all(&peers().callees(check.options.kind), false, START_TIMEOUT).await;
             check.enter(Phase::Admitted);
         }
         let mut ticks = interval(COUNTER_INTERVAL);
@@ -112,7 +127,7 @@ impl Rounds {
             ticks.tick().await;
             check.advance().await;
             self.slow.clear();
-            self.call_all(&peers().addresses, false, COUNTER_INTERVAL).await;
+            self.call_all(&peers().callees(check.options.kind), false, COUNTER_INTERVAL).await;
         }
     }
 
@@ -122,13 +137,15 @@ impl Rounds {
         let began = Instant::now();
         let (mut claims, mut has_claim, mut logged_at) = (true, false, began);
         loop {
-            let Peers { mut addresses, are_needed } = peers();
+            let (peers, kind) = (peers(), check.options.kind);
+            let (are_needed, mut addresses) = (peers.are_needed, peers.callees(kind));
             // A member never calls storage nodes, which may be the only ones to know of a newer copy.
-            let enough = match check.options.kind {
+            let enough = match kind {
                 ProcessKind::Placement => addresses.len().max(1),
                 ProcessKind::StorageNode | ProcessKind::Gateway => addresses.len().div_ceil(2),
             };
-            addresses.extend(Some(check.former_address.clone()).filter(|it| !it.is_empty()));
+            let former = (check.former_address.clone(), kind.name());
+            addresses.extend(Some(former).filter(|it| !it.0.is_empty()));
             let RoundResult { accepted, rival, failure } =
                 self.call_all(&addresses, claims, START_TIMEOUT).await;
             let is_granted = claims && rival.is_none() && (accepted > 0 || !are_needed);
@@ -158,7 +175,7 @@ impl Rounds {
 
     async fn call_all(
         &mut self,
-        addresses: &BTreeSet<String>,
+        addresses: &BTreeSet<Callee>,
         claims: bool,
         limit: Duration,
     ) -> RoundResult {
@@ -169,7 +186,7 @@ impl Rounds {
             let limit = if self.slow.contains(address) { SHORT_TIMEOUT } else { limit };
             let (check, address) = (Arc::clone(&self.check), address.clone());
             calls.push(async move {
-                let answer = timeout(limit, call(&check, channel, claims)).await;
+                let answer = timeout(limit, call(&check, channel, address.1, claims)).await;
                 (address, answer.unwrap_or(Answer::TimedOut))
             });
         }
@@ -181,9 +198,9 @@ impl Rounds {
                     result.rival = result.rival.into_iter().chain([rival]).min_by_key(|it| it.rank);
                 }
                 Answer::Own => {}
-                Answer::Failed(why) => result.failure = Some(format!("{address}: {why}")),
+                Answer::Failed(why) => result.failure = Some(format!("{}: {why}", address.0)),
                 Answer::TimedOut => {
-                    result.failure = Some(format!("{address} does not answer"));
+                    result.failure = Some(format!("{} does not answer", address.0));
                     self.slow.insert(address);
                 }
             }
@@ -192,20 +209,29 @@ impl Rounds {
     }
 
     /// `None` if the text is no address.
-    fn channel(&mut self, address: &str) -> Option<Channel> {
+    fn channel(&mut self, address: &Callee) -> Option<Channel> {
         if !self.channels.contains_key(address) {
             let options = &self.check.options;
             let servers = ProcessKinds::of(ProcessKind::Placement).and(options.kind);
-            let endpoint = grpc::endpoint(address).ok()?.with_security(&options.security, servers);
-            self.channels.insert(address.to_owned(), endpoint.connect_lazy());
+            let endpoint =
+                grpc::endpoint(&address.0).ok()?.with_security(&options.security, servers);
+            self.channels.insert(address.clone(), endpoint.connect_lazy());
         }
         self.channels.get(address).cloned()
     }
 }
 
 /// Presents this process to one peer, and tells the peer if its own folder is outdated.
-async fn call(check: &Arc<FolderCheck>, channel: Channel, claims: bool) -> Answer {
-    let mut client = IncarnationsClient::new(channel);
+async fn call(
+    check: &Arc<FolderCheck>,
+    channel: Channel,
+    kind: &'static str,
+    claims: bool,
+) -> Answer {
+    let mut client = IncarnationsClient::with_interceptor(channel, move |mut call: Request<()>| {
+        call.metadata_mut().insert(CALLEE_METADATA, MetadataValue::from_static(kind));
+        Ok(call)
+    });
     let request = |callee: Option<SeenIncarnation>| wire::ExchangeRequest {
         caller: Some(check.process().into()),
         claims,

@@ -63,7 +63,7 @@ impl Process {
 
     fn call(mut self, peers: &[&Self]) -> Self {
         let addresses = peers.iter().map(|peer| peer.address.clone()).collect();
-        let peers = Peers { addresses, are_needed: !peers.is_empty() };
+        let peers = Peers { addresses, are_needed: !peers.is_empty(), ..Peers::default() };
         let rounds = Arc::clone(&self.check).run(move || peers.clone(), self.stop.clone());
         self.rounds = Some(tokio::spawn(rounds));
         self

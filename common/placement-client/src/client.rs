@@ -8,6 +8,7 @@ use rangedb_proto::destination::{Destination, refusing_cluster};
 use rangedb_proto::internal::v1::placement_admin_client::PlacementAdminClient;
 use rangedb_proto::internal::v1::placement_client::PlacementClient as WireClient;
 use rangedb_service::grpc::{MESSAGE_BYTES_MAX, ProcessKind, Security, endpoint};
+use rangedb_service::server::DirectCalls;
 use rangedb_service::traces::Propagation;
 use rangedb_types::{Backoff, ClusterId};
 use std::collections::HashMap;
@@ -57,6 +58,7 @@ pub struct Leader {
 pub struct PlacementClient {
     given: Vec<String>,
     security: Security,
+    direct: DirectCalls,
     state: Mutex<State>,
     /// As the leader last reported them.
     members: watch::Sender<Vec<String>>,
@@ -112,13 +114,31 @@ impl PlacementClient {
         cluster_id: Option<ClusterId>,
         security: Security,
     ) -> Arc<Self> {
+        Self::within(addresses, cluster_id, security, DirectCalls::default())
+    }
+
+    /// Like [`Self::with_security`], in a process with other servers.
+    #[must_use]
+    pub fn within(
+        addresses: Vec<String>,
+        cluster_id: Option<ClusterId>,
+        security: Security,
+        direct: DirectCalls,
+    ) -> Arc<Self> {
         Arc::new(Self {
             given: addresses,
             security,
+            direct,
             state: Mutex::new(State { cluster_id, ..State::default() }),
             members: watch::Sender::default(),
             search: tokio::sync::Mutex::new(()),
         })
+    }
+
+    /// The servers of this process.
+    #[must_use]
+    pub const fn direct_calls(&self) -> &DirectCalls {
+        &self.direct
     }
 
     /// The cluster of this client; `None` before the first contact.

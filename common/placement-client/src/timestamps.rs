@@ -46,7 +46,8 @@ impl TimestampClient {
     /// Starts the background task. It stops when `cancel` is cancelled, and all waiting requests fail.
     #[must_use]
     pub fn start(client: Arc<PlacementClient>, cancel: CancellationToken) -> Arc<Self> {
-        Self::start_with(client, None, cancel)
+        let local = client.direct_calls().shared::<Weak<dyn LocalOracle>>();
+        Self::start_with(client, local, cancel)
     }
 
     /// As [`Self::start`], in a process that may have a placement member. While that holds the oracle's lease, requests

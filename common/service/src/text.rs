@@ -6,7 +6,7 @@ pub(crate) fn one_line(text: &str) -> String {
 }
 
 /// An error and its sources on one line. Leaves out a source whose text the error already contains.
-pub(crate) fn chain(error: &dyn std::error::Error) -> String {
+pub fn chain(error: &dyn std::error::Error) -> String {
     let mut line = one_line(&error.to_string());
     let mut next = error.source();
     while let Some(cause) = next {

@@ -22,13 +22,14 @@ use super::waiter::{RequestOutcome, RequestWaiter, complete_all};
 use crate::admission::{Priority, Window};
 use crate::backoff::Backoff;
 use crate::metrics::Metrics;
-use futures::Stream;
 use futures::task::AtomicWaker;
+use futures::{Stream, StreamExt as _};
 use parking_lot::Mutex;
 use rangedb_proto::destination::Destination;
 use rangedb_proto::internal::v1::node_client::NodeClient;
 use rangedb_proto::internal::v1::{DataRequest, DataRequests, DataResponses};
 use rangedb_service::grpc::Endpoint;
+use rangedb_service::server::DirectCalls;
 use rangedb_types::limits::VALUE_BYTES_MAX;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -73,6 +74,8 @@ pub(super) struct LinkTarget {
     pub(super) address: String,
     pub(super) endpoint: Endpoint,
     pub(super) destination: Destination,
+    /// Used instead of `endpoint` if the node is in this process.
+    pub(super) direct: DirectCalls,
 }
 
 /// Why a stream ended.
@@ -227,11 +230,14 @@ impl Link {
 
     async fn serve(self: &Arc<Self>, to: &LinkTarget) -> LinkError {
         let opened = tokio::time::timeout(OPEN_TIMEOUT, async {
+            if let Some(data) = to.direct.method::<DataRequests, DataResponses>(&to.address) {
+                return data.call(to.destination, self.open()).await.map_err(LinkError::Stream);
+            }
             let channel = to.endpoint.connect().await.map_err(LinkError::Connect)?;
             let mut client = NodeClient::with_interceptor(channel, to.destination)
                 .max_decoding_message_size(ANSWER_BYTES_MAX);
             let answers = client.data(self.open()).await.map_err(LinkError::Stream)?;
-            Ok(answers.into_inner())
+            Ok(answers.into_inner().boxed())
         });
         let mut answers = match opened.await {
             Ok(Ok(answers)) => answers,
@@ -248,7 +254,7 @@ impl Link {
         self.metrics.node_streams_up.inc();
         tracing::info!("stream to a storage node is up");
         loop {
-            match answers.message().await {
+            match answers.next().await.transpose() {
                 Ok(Some(message)) => self.receive(message),
                 Ok(None) => return LinkError::Ended,
                 Err(status) => return LinkError::Stream(status),

@@ -22,6 +22,7 @@ use rangedb_placement_client::{PlacementClient, PlacementRpc};
 use rangedb_proto::destination::Destination;
 use rangedb_proto::internal::v1::{NodeAddresses, WatchNodesRequest};
 use rangedb_service::grpc::{self, InvalidAddress, ProcessKind, Security};
+use rangedb_service::server::DirectCalls;
 use rangedb_types::{ClusterId, NodeId};
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -58,7 +59,7 @@ impl Watch for AddressWatch {
         // The client has verified the cluster id of the member that sent the list.
         if let Some(cluster_id) = self.placement.cluster_id() {
             self.placement.set_members(&list.placement);
-            self.nodes.apply(&list, cluster_id);
+            self.nodes.apply(&list, cluster_id, self.placement.direct_calls());
         }
     }
 }
@@ -166,7 +167,7 @@ impl Nodes {
     }
 
     /// Replaces the node list; keeps the links of nodes whose address has not changed.
-    fn apply(&self, list: &NodeAddresses, cluster_id: ClusterId) {
+    fn apply(&self, list: &NodeAddresses, cluster_id: ClusterId, direct: &DirectCalls) {
         let listed: HashMap<NodeId, &str> =
             list.nodes.iter().map(|node| (NodeId(node.node_id), node.address.as_str())).collect();
         let mut by_id = self.by_id.write();
@@ -181,7 +182,7 @@ impl Nodes {
             if by_id.contains_key(&id) {
                 continue;
             }
-            match self.start_node(address, Destination::node(cluster_id, id)) {
+            match self.start_node(address, Destination::node(cluster_id, id), direct) {
                 Ok(node) => {
                     tracing::info!(node_id = %id, address, "storage node listed");
                     by_id.insert(id, Arc::new(node));
@@ -193,7 +194,12 @@ impl Nodes {
         }
     }
 
-    fn start_node(&self, address: &str, destination: Destination) -> Result<Node, InvalidAddress> {
+    fn start_node(
+        &self,
+        address: &str,
+        destination: Destination,
+        direct: &DirectCalls,
+    ) -> Result<Node, InvalidAddress> {
         let endpoint =
             grpc::endpoint(address)?.with_security(&self.security, ProcessKind::StorageNode);
         let cancel = self.cancel.child_token();
@@ -204,6 +210,7 @@ impl Nodes {
                     address: address.to_owned(),
                     endpoint: endpoint.clone(),
                     destination,
+                    direct: direct.clone(),
                 };
                 self.tasks.spawn(Arc::clone(&link).run(to, cancel.clone()));
                 link

@@ -34,9 +34,8 @@ use rangedb_proto::v1::transactions_server::TransactionsServer;
 use rangedb_service::calls::{CallLimits, CallMemory};
 use rangedb_service::grpc::{ClientKind, ProcessKind, Security};
 use rangedb_service::inspection::Inspector;
-use rangedb_service::net::BindError;
-use rangedb_service::security::{self, SecurityError};
-use rangedb_service::{Health, MemoryUsage, grpc, http, net};
+use rangedb_service::server::{Host, Ports, PortsError, Running};
+use rangedb_service::{Health, MemoryUsage, grpc, http};
 use rangedb_types::limits::MESSAGE_BYTES_MAX;
 use rangedb_types::{ClusterLevels, FeatureGate, SupportedLevels};
 use std::net::SocketAddr;
@@ -72,11 +71,7 @@ pub enum StartError {
     #[error(transparent)]
     Setting(#[from] InvalidSetting),
     #[error(transparent)]
-    Bind(#[from] BindError),
-    #[error(transparent)]
-    Security(#[from] SecurityError),
-    #[error("the address of a listener cannot be read")]
-    Address(#[source] std::io::Error),
+    Ports(#[from] PortsError),
     #[error("cannot write the audit log {path}: {source}; correct --audit-log")]
     AuditLog { path: String, source: std::io::Error },
     #[error("the reflection service could not be built")]
@@ -109,7 +104,7 @@ pub struct Server {
     operations: TaskTracker,
     tasks: TaskTracker,
     grpc: JoinHandle<()>,
-    http: JoinHandle<()>,
+    http: Option<JoinHandle<()>>,
     /// The open calls of the HTTP server.
     http_calls: TaskTracker,
     failure: watch::Receiver<Option<String>>,
@@ -121,8 +116,7 @@ pub struct Server {
 /// # Errors
 /// One line that names the setting to change.
 pub async fn start(settings: Settings) -> Result<Server, StartError> {
-    let usage = MemoryUsage::new(settings.memory_limit()?);
-    start_server(settings, SupportedLevels::THIS_RELEASE, usage).await
+    start_within(settings, Host::default()).await
 }
 
 /// Starts a gateway as a release that supports these feature levels.
@@ -133,38 +127,41 @@ pub async fn start_at(
     settings: Settings,
     supported: SupportedLevels,
 ) -> Result<Server, StartError> {
-    let usage = MemoryUsage::new(settings.memory_limit()?);
-    start_server(settings, supported, usage).await
+    start_server(settings, supported, Host::default()).await
 }
 
-/// Starts a gateway in a process with other servers; `usage` is the memory usage of all of them.
+/// Starts a gateway in a process with other servers.
 ///
 /// # Errors
 /// As [`start`].
-pub async fn start_within(settings: Settings, usage: MemoryUsage) -> Result<Server, StartError> {
-    start_server(settings, SupportedLevels::THIS_RELEASE, usage).await
+pub async fn start_within(settings: Settings, host: Host) -> Result<Server, StartError> {
+    start_server(settings, SupportedLevels::THIS_RELEASE, host).await
 }
 
 // tidy: long because it is one list: the order in which the parts are started.
 async fn start_server(
     settings: Settings,
     supported: SupportedLevels,
-    usage: MemoryUsage,
+    host: Host,
 ) -> Result<Server, StartError> {
     settings.check()?;
-    let memory = CallMemory::new(settings.memory_limit()?, usage);
-    let grpc_listener = net::bind_for(&settings.listen, "--listen")?;
-    let http_listener = net::bind_for(&settings.http_listen, "--http-listen")?;
-    let grpc_address = grpc_listener.local_addr().map_err(StartError::Address)?;
-    let http_address = http_listener.local_addr().map_err(StartError::Address)?;
-    let (certs_dir, insecure) = (settings.certs_dir.as_deref(), settings.insecure);
-    let addresses = [grpc_address, http_address];
-    let security = security::open(certs_dir, insecure, ProcessKind::Gateway, &addresses)?;
+    let limit = settings.memory_limit()?;
+    let memory = CallMemory::new(limit, host.usage.unwrap_or_else(|| MemoryUsage::new(limit)));
+    let listen = (settings.listen.as_str(), settings.http_listen.as_str());
+    let bind = || {
+        Ports::bind(ProcessKind::Gateway, listen, settings.certs_dir.as_deref(), settings.insecure)
+    };
+    let Ports { grpc, grpc_address, http, http_address, security } =
+        host.ports.map_or_else(bind, Ok)?;
 
     let [leaving, stop, background] = std::array::from_fn(|_| CancellationToken::new());
     let (operations, tasks) = (TaskTracker::new(), TaskTracker::new());
-    let placement =
-        PlacementClient::with_security(settings.placement.clone(), None, security.clone());
+    let placement = PlacementClient::within(
+        settings.placement.clone(),
+        host.cluster_id,
+        security.clone(),
+        host.direct,
+    );
     let timestamps = TimestampClient::start(Arc::clone(&placement), background.clone());
     let (owners, ends) = ((&tasks, &operations), &background);
     let dispatcher =
@@ -242,14 +239,15 @@ async fn start_server(
     let (followed, cancel) = (failed, background.clone());
     tasks.spawn(async move { follower.run(&placement, followed, cancel).await });
     let serve = move |request| services.serve(request);
-    let grpc = grpc::serve_applications(serve, grpc_listener, security.clone(), stop.clone());
+    let grpc =
+        grpc::serve_applications(serve, grpc.into_listener(), security.clone(), stop.clone());
     let grpc = tokio::spawn(grpc);
     let open_http_calls = http_calls.open.clone();
     let rest_routes = rest::router(rest, http_calls, http_address.ip().is_loopback());
-    let http_routes = http::router(&health).merge(rest_routes);
+    let http_routes = http::router(health.with_others(host.others)).merge(rest_routes);
     let http_routes = http::with_grpc_hint(http_routes, grpc_address.port());
     let (clients, stopped) = (ClientKind::Applications, background.clone());
-    let http = http::serve_clients(http_listener, http_routes, clients, security, stopped);
+    let http = http.map(|port| http::serve_clients(port, http_routes, clients, security, stopped));
     tracing::info!(grpc = %grpc_address, http = %http_address, "gateway listens");
     Ok(Server {
         grpc_address,
@@ -356,6 +354,16 @@ fn reflection() -> Result<tonic_reflection::server::Builder<'static>, StartError
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET))
 }
 
+impl Running for Server {
+    async fn failure(&self) -> String {
+        self.failed().await
+    }
+
+    async fn stop(self) -> Result<(), impl std::error::Error> {
+        self.shutdown().await
+    }
+}
+
 impl Server {
     /// Address of the gRPC server, with the actual port if port 0 was configured.
     #[must_use]
@@ -426,7 +434,7 @@ impl Server {
             result = Err(ShutdownError::TasksRunning);
         }
         // The HTTP server is stopped last, so that readiness and metrics stay readable until here.
-        self.http.abort();
+        self.http.iter().for_each(JoinHandle::abort);
         result
     }
 }

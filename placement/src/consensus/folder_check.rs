@@ -31,5 +31,5 @@ fn peers(core: &Core) -> Peers {
     // All members that the folder knows may have been replaced while this one was down.
     let configured = core.own.peers.iter().filter(|(id, _)| are_needed && **id != own);
     let addresses = addresses.chain(configured.map(|(_, address)| address.clone())).collect();
-    Peers { addresses, are_needed }
+    Peers { addresses, are_needed, ..Peers::default() }
 }

@@ -174,6 +174,8 @@ fn form(own: &OwnState<'_>, answers: &BTreeMap<PlacementId, PeerAnswer>) -> Deci
 
 /// Runs until this member belongs to the quorum, or must not join it.
 pub(super) async fn run(core: &Core, cancel: &CancellationToken) {
+    // Once openraft answers, its metrics contain the stored membership.
+    let Some(Ok(_)) = cancel.run_until_cancelled(core.vote_and_membership()).await else { return };
     let mut probes: u32 = 0;
     let mut logged = String::new();
     loop {

@@ -43,7 +43,7 @@ pub struct Options {
     pub advertise: String,
     /// The address on which it listens, for messages.
     pub listen: String,
-    /// [`crate::Settings::is_dev`].
+    /// True in a [`crate::Deployment::Dev`].
     pub is_dev: bool,
     /// For connections to the other members.
     pub security: Security,
@@ -183,6 +183,17 @@ impl Consensus {
         ConsensusServer::new(Service::new(core, wall, self.cancel.clone()))
             .max_decoding_message_size(grpc::MESSAGE_BYTES_MAX)
             .max_encoding_message_size(grpc::MESSAGE_BYTES_MAX)
+    }
+
+    /// The members in `--peers`, this one included.
+    pub(crate) fn configured_members(&self) -> &BTreeMap<PlacementId, String> {
+        &self.core.own.peers
+    }
+
+    /// The addresses in the quorum's membership, whatever `--peers` says.
+    pub(crate) fn stored_addresses(&self) -> Vec<(PlacementId, String)> {
+        let stored = Arc::clone(&self.core.raft.server_metrics().borrow().membership_config);
+        stored.membership().nodes().map(|(id, member)| (*id, member.address.clone())).collect()
     }
 
     /// The folder check of this member. The process's gRPC server must serve its service, too.

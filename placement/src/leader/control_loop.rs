@@ -8,6 +8,7 @@ use crate::consensus::{LeadershipError, ProposeError};
 use crate::metrics;
 use crate::operator::planner_seed;
 use crate::range_jobs::FinishedJob;
+use crate::settings::Deployment;
 use crate::state::{Command, NodeState, RANGES_PER_REPORT_MAX, RangeJob, Response, State};
 use crate::view::{dev_policy, policy};
 use parking_lot::Mutex;
@@ -243,7 +244,10 @@ impl ControlLoop<'_> {
         let dead_after = leader.consensus.read(State::node_dead_after);
         leader.view.lock().update_learners(dead_after, leader.now());
         let (policy, seed, jobs) = leader.consensus.read(|state| {
-            let policy = if leader.is_dev { dev_policy(state) } else { policy(state) };
+            let policy = match leader.deployment {
+                Deployment::Cluster => policy(state),
+                Deployment::SingleServer | Deployment::Dev => dev_policy(state),
+            };
             let seed = state.cluster_id().map_or(0, planner_seed);
             let jobs: Vec<RangeJob> = state.range_jobs().cloned().collect();
             (policy, seed, jobs)

@@ -24,6 +24,7 @@ pub use upgrade::{Process, Upgrade};
 
 use crate::consensus::Consensus;
 use crate::metrics::{IS_LEADER, LEADER_TERMS};
+use crate::settings::Deployment;
 use crate::state::State;
 use rangedb_types::{MonotonicClock, SystemClock};
 use std::sync::Arc;
@@ -44,7 +45,7 @@ pub type CurrentLeaderState = watch::Receiver<Option<Arc<LeaderState>>>;
 pub(crate) async fn run(
     consensus: Arc<Consensus>,
     clock: SystemClock,
-    is_dev: bool,
+    deployment: Deployment,
     current: watch::Sender<Option<Arc<LeaderState>>>,
     cancel: CancellationToken,
 ) {
@@ -72,7 +73,8 @@ pub(crate) async fn run(
             },
         };
         let ended = cancel.child_token();
-        let leader = LeaderState::new(consensus.clone(), clock, clock.now(), is_dev, ended.clone());
+        let leader =
+            LeaderState::new(consensus.clone(), clock, clock.now(), deployment, ended.clone());
         let leader = Arc::new(leader);
         tracing::info!(term = term.0, "serving as placement's leader");
         LEADER_TERMS.inc();

@@ -7,6 +7,7 @@ use crate::consensus::Consensus;
 use crate::metrics::HEARTBEATS;
 use crate::operator::OperatorController;
 use crate::range_jobs::RangeJobs;
+use crate::settings::Deployment;
 use crate::state::{NodeRecord, NodeState, State};
 use crate::view::{KeyspaceShares, View};
 use parking_lot::Mutex;
@@ -35,8 +36,7 @@ pub struct LeaderState {
     clock: SystemClock,
     /// When the term began.
     pub(super) since: MonotonicTime,
-    /// [`crate::Settings::is_dev`].
-    pub(super) is_dev: bool,
+    pub(super) deployment: Deployment,
     /// The nodes that have registered in this term. Only kept within `dev`.
     registered: Mutex<BTreeSet<u64>>,
     pub(super) gateways: Mutex<Gateways>,
@@ -66,11 +66,11 @@ impl LeaderState {
         consensus: Arc<Consensus>,
         clock: SystemClock,
         now: MonotonicTime,
-        is_dev: bool,
+        deployment: Deployment,
         ended: CancellationToken,
     ) -> Self {
         let (config, mut addresses) = config_and_addresses(&consensus);
-        if is_dev {
+        if deployment == Deployment::Dev {
             addresses.nodes.clear();
         }
         let levels = consensus.read(|state| state.levels());
@@ -78,7 +78,7 @@ impl LeaderState {
             consensus,
             clock,
             since: now,
-            is_dev,
+            deployment,
             registered: Mutex::default(),
             gateways: Mutex::default(),
             view: Mutex::new(View::new(now)),
@@ -227,7 +227,7 @@ impl LeaderState {
 
     /// Begins the session of a node that has registered.
     pub fn open_session(&self, node_id: NodeId, commands: CommandSender) -> Session {
-        if self.is_dev {
+        if self.deployment == Deployment::Dev {
             self.registered.lock().insert(node_id.get());
         }
         // The registration may have changed the node's address.
@@ -313,7 +313,7 @@ impl LeaderState {
         self.publish_keyspaces();
         let (config, mut addresses) = config_and_addresses(&self.consensus);
         // The stored addresses of a copied `dev` folder may be those of its running original.
-        let registered = self.is_dev.then(|| self.registered.lock());
+        let registered = (self.deployment == Deployment::Dev).then(|| self.registered.lock());
         if let Some(registered) = &registered {
             addresses.nodes.retain(|node| registered.contains(&node.node_id));
         }

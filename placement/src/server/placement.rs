@@ -35,6 +35,22 @@ impl Services {
             .collect()
     }
 
+    /// The members of the quorum. Before it is formed, those that will form it: a process that joins learns its id here.
+    fn present_or_first_members(&self) -> Vec<PlacementMember> {
+        let members = self.members();
+        if !members.is_empty() {
+            return members;
+        }
+        let first = self.consensus.configured_members().iter();
+        first
+            .map(|(id, address)| PlacementMember {
+                id: id.get(),
+                address: address.clone(),
+                ..PlacementMember::default()
+            })
+            .collect()
+    }
+
     /// The leader's address; empty if it is unknown, or this member leads and does not serve yet.
     fn leader_address(&self) -> String {
         let leadership = self.consensus.leadership().borrow().clone();
@@ -72,7 +88,7 @@ impl Placement for Services {
             cluster_id: cluster_id.map(|id| id.to_string()).unwrap_or_default(),
             member_id: self.id.get(),
             leader_address: self.leader_address(),
-            members: self.members(),
+            members: self.present_or_first_members(),
         }))
     }
 

@@ -79,7 +79,7 @@ fn peers(
         let are_needed = !nodes.is_empty();
         let former_members = stored.placement.iter().filter(|_| !is_current).cloned();
         let members = placement.known_members().into_iter().chain(former_members);
-        let members = members.chain(configured.iter().cloned());
-        Peers { addresses: nodes.into_values().chain(members).collect(), are_needed }
+        let members = members.chain(configured.iter().cloned()).collect();
+        Peers { addresses: nodes.into_values().collect(), members, are_needed }
     }
 }

@@ -35,15 +35,15 @@ use rangedb_multiraft::transport::{AddressBook, NodeIdentity, Outbox, Reachabili
 use rangedb_placement_client::TimestampClient;
 use rangedb_proto::internal::v1::node_server::NodeServer;
 use rangedb_proto::internal::v1::raft_transport_server::RaftTransportServer;
-use rangedb_service::grpc::{self, ClientKind};
+use rangedb_proto::internal::v1::{DataRequests, DataResponses};
+use rangedb_service::grpc::{self, ProcessKind};
 use rangedb_service::inspection::Inspector;
-use rangedb_service::security::restrict_callers;
+use rangedb_service::server::{DirectOffer, GrpcPort, Messages};
 use rangedb_types::SystemClock;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 use std::time::Duration;
-use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::{JoinError, JoinHandle};
@@ -79,6 +79,7 @@ pub(super) struct RunningNode {
     heartbeat_stop: CancellationToken,
     grpc: Option<JoinHandle<Result<(), tonic::transport::Error>>>,
     grpc_stop: CancellationToken,
+    direct: DirectOffer,
 }
 
 /// The connections to other nodes.
@@ -95,7 +96,7 @@ struct PeerConnections {
 pub(super) async fn start_parts(
     context: &Context,
     opened: Opened,
-    listener: TcpListener,
+    port: GrpcPort,
 ) -> Result<RunningNode, StartError> {
     heartbeat::metrics::register();
     read::metrics::register();
@@ -217,6 +218,7 @@ pub(super) async fn start_parts(
         engine: Arc::clone(&opened.engine),
         states: Arc::clone(&states),
     });
+    let direct = offer_data(context, connections.identity, &dispatcher);
     let service = NodeService::new(
         dispatcher,
         store.clone(),
@@ -236,9 +238,8 @@ pub(super) async fn start_parts(
     let (address, own) = (context.info.address.clone(), connections.identity.destination());
     let inspector = Inspector::new(address, &context.settings, context.health.clone());
     let services = services.add_service(inspection::server(inspector, own));
-    let server = grpc::server_builder().add_routes(restrict_callers(services, &security));
-    let (clients, stop) = (ClientKind::Servers, grpc_stop.clone());
-    let grpc = tokio::spawn(grpc::serve_clients(server, listener, clients, security, stop));
+    let grpc =
+        tokio::spawn(port.serve(ProcessKind::StorageNode, services, security, grpc_stop.clone()));
 
     let heartbeat_stop = CancellationToken::new();
     let (registered, registered_receiver) = watch::channel(false);
@@ -300,6 +301,7 @@ pub(super) async fn start_parts(
         heartbeat_stop,
         grpc: Some(grpc),
         grpc_stop,
+        direct,
     })
 }
 
@@ -327,6 +329,26 @@ fn admission(
     identity: NodeIdentity,
 ) -> impl FnMut(Request<()>) -> Result<Request<()>, Status> + Clone + Send + Sync + 'static {
     move |call| identity.destination().admit(call.metadata()).map(|()| call)
+}
+
+/// Offers the data stream to a gateway in this process, behind the checks that a call over the network passes.
+fn offer_data(
+    context: &Context,
+    identity: NodeIdentity,
+    dispatcher: &Arc<RequestDispatcher>,
+) -> DirectOffer {
+    let (folder_check, dispatcher) = (Arc::clone(&context.folder_check), Arc::clone(dispatcher));
+    let direct = context.placement.direct_calls();
+    direct.offer(&context.info.address, move |call, requests: Messages<DataRequests>| {
+        let (folder_check, dispatcher) = (Arc::clone(&folder_check), Arc::clone(&dispatcher));
+        async move {
+            folder_check.check_call(&call).await?;
+            identity.destination().admit(&call)?;
+            let answers: Messages<DataResponses> =
+                Box::pin(RequestDispatcher::serve(&dispatcher, requests));
+            Ok(answers)
+        }
+    })
 }
 
 /// Reports wait-for edges to the deadlock detector.
@@ -508,6 +530,7 @@ impl RunningNode {
         self.heartbeat_stop.cancel();
         finish("the connection to placement", self.heartbeat.take()).await;
         self.store.stop().await;
+        drop(self.direct);
         self.grpc_stop.cancel();
         finish("the gRPC server", self.grpc.take()).await;
         let connections = async {

@@ -6,8 +6,8 @@
 use anyhow::Result;
 use rangedb_raft_log::fault::{FaultFileSystem, SyncBehaviour};
 use rangedb_raft_log::{EngineLog, FatalHook};
-use rangedb_service::{logging, process, shutdown};
-use rangedb_storage_node::{OpenLog, Settings, start_with};
+use rangedb_service::{process, server};
+use rangedb_storage_node::{OpenLog, Server, Settings, StartError, start_with};
 use rangedb_tests::flags;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,45 +16,21 @@ use tokio::signal::unix::{SignalKind, signal};
 /// The delay of each sync while the disk is slow.
 const DELAY: Duration = Duration::from_millis(200);
 
-fn main() {
-    let code = serve().unwrap_or_else(|error| {
-        eprintln!("{}: {error:#}", process::program_name());
-        process::EXIT_CODE_FAILED
-    });
-    process::exit(code)
-}
-
-fn serve() -> Result<u8> {
+fn main() -> Result<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let settings: Settings = flags::settings(&arguments)?;
-    let runtime = process::runtime(settings.async_threads)?;
-    let code = runtime.block_on(run(settings))?;
-    runtime.shutdown_background();
-    Ok(code)
+    server::main(Ok(flags::settings(&arguments)?), start)
 }
 
-async fn run(settings: Settings) -> Result<u8> {
-    let _logging = logging::init_from(&settings.log)?;
-    let signals = shutdown::signals();
+async fn start(settings: Settings) -> Result<Server, StartError> {
     let disk = FaultFileSystem::new();
-    let slow = signal(SignalKind::user_defined1())?;
-    let normal = signal(SignalKind::user_defined2())?;
+    let slow = signal(SignalKind::user_defined1()).expect("SIGUSR1 may be handled");
+    let normal = signal(SignalKind::user_defined2()).expect("SIGUSR2 may be handled");
     let _handler = tokio::spawn(handle_signals(disk.clone(), slow, normal));
     let open: OpenLog = Box::new(move |path, settings| {
         let fatal: FatalHook = Arc::new(|reason| process::fatal(reason));
         Ok(Arc::new(EngineLog::open_with(path, settings, Arc::new(disk), fatal)?))
     });
-    let server = start_with(settings, open).await?;
-    let reason = tokio::select! {
-        () = signals.cancelled() => None,
-        reason = server.failed() => Some(reason),
-    };
-    let stopped = server.shutdown().await;
-    if let Some(reason) = reason {
-        process::fatal(&reason);
-    }
-    stopped?;
-    Ok(process::EXIT_CODE_DONE)
+    start_with(settings, open).await
 }
 
 async fn handle_signals(

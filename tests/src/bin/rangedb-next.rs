@@ -7,11 +7,11 @@
 
 use anyhow::{Context as _, Result, bail};
 use rangedb_raft_log::EngineLog;
-use rangedb_service::{logging, process, shutdown};
+use rangedb_service::server;
 use rangedb_tests::flags;
 use rangedb_types::{ClusterLevels, FeatureGate, FeatureLevel, SupportedLevels, SystemClock};
 use std::sync::Arc;
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::signal::unix::{SignalKind, signal};
 
 /// The next release reads the formats of this one, and can write formats that this one cannot read.
 const NEXT: SupportedLevels = SupportedLevels {
@@ -19,90 +19,45 @@ const NEXT: SupportedLevels = SupportedLevels {
     max: FeatureLevel(SupportedLevels::THIS_RELEASE.max.get() + 1),
 };
 
-fn main() {
-    let code = serve().unwrap_or_else(|error| {
-        eprintln!("{}: {error:#}", process::program_name());
-        process::EXIT_CODE_FAILED
-    });
-    process::exit(code)
-}
-
-fn serve() -> Result<u8> {
+fn main() -> Result<()> {
     let mut arguments = std::env::args().skip(1);
     let program = arguments.next().context("the first argument names the program")?;
     let arguments: Vec<String> = arguments.collect();
     match program.as_str() {
-        "rangedb-placement" => {
-            let settings: rangedb_placement::Settings = flags::settings(&arguments)?;
-            block_on(settings.async_threads, placement(settings))
-        }
-        "rangedb-storage-node" => {
-            let settings: rangedb_storage_node::Settings = flags::settings(&arguments)?;
-            block_on(settings.async_threads, storage_node(settings))
-        }
-        "rangedb-gateway" => {
-            let settings: rangedb_gateway::Settings = flags::settings(&arguments)?;
-            block_on(settings.async_threads, gateway(settings))
-        }
+        "rangedb-placement" => server::main(Ok(flags::settings(&arguments)?), placement),
+        "rangedb-storage-node" => server::main(Ok(flags::settings(&arguments)?), storage_node),
+        "rangedb-gateway" => server::main(Ok(flags::settings(&arguments)?), gateway),
         other => bail!("unknown program {other}"),
     }
 }
 
-fn block_on(threads: usize, run: impl Future<Output = Result<u8>>) -> Result<u8> {
-    let runtime = process::runtime(threads)?;
-    let code = runtime.block_on(run)?;
-    runtime.shutdown_background();
-    Ok(code)
+fn write_too_early_on_signal(levels: FeatureGate) {
+    let mut signals = signal(SignalKind::user_defined1()).expect("SIGUSR1 may be handled");
+    tokio::spawn(async move {
+        while signals.recv().await.is_some() {
+            levels.raise(ClusterLevels { target: NEXT.max, active: NEXT.max });
+        }
+    });
 }
 
-async fn write_too_early(mut signals: Signal, levels: FeatureGate) {
-    while signals.recv().await.is_some() {
-        levels.raise(ClusterLevels { target: NEXT.max, active: NEXT.max });
-    }
+async fn placement(
+    settings: rangedb_placement::Settings,
+) -> Result<rangedb_placement::Server, rangedb_placement::StartError> {
+    let started = rangedb_placement::start_at(settings, Arc::new(SystemClock::new()), NEXT).await;
+    started.inspect(|server| write_too_early_on_signal(server.levels()))
 }
 
-fn exit_code(reason: Option<String>) -> u8 {
-    let Some(reason) = reason else { return process::EXIT_CODE_DONE };
-    eprintln!("{}: {reason}", process::program_name());
-    process::EXIT_CODE_FAILED
-}
-
-async fn placement(settings: rangedb_placement::Settings) -> Result<u8> {
-    let _logging = logging::init_from(&settings.log)?;
-    let (stop, fault) = (shutdown::signals(), signal(SignalKind::user_defined1())?);
-    let server = rangedb_placement::start_at(settings, Arc::new(SystemClock::new()), NEXT).await?;
-    let _handler = tokio::spawn(write_too_early(fault, server.levels()));
-    let reason = tokio::select! {
-        () = stop.cancelled() => None,
-        reason = server.failed() => Some(reason.to_string()),
-    };
-    server.shutdown().await?;
-    Ok(exit_code(reason))
-}
-
-async fn storage_node(settings: rangedb_storage_node::Settings) -> Result<u8> {
-    let _logging = logging::init_from(&settings.log)?;
-    let (stop, fault) = (shutdown::signals(), signal(SignalKind::user_defined1())?);
+async fn storage_node(
+    settings: rangedb_storage_node::Settings,
+) -> Result<rangedb_storage_node::Server, rangedb_storage_node::StartError> {
     let open_log: rangedb_storage_node::OpenLog =
         Box::new(|path, settings| Ok(Arc::new(EngineLog::open(path, settings)?)));
-    let server = rangedb_storage_node::start_at(settings, NEXT, open_log).await?;
-    let _handler = tokio::spawn(write_too_early(fault, server.levels()));
-    let reason = tokio::select! {
-        () = stop.cancelled() => None,
-        reason = server.failed() => Some(reason),
-    };
-    server.shutdown().await?;
-    Ok(exit_code(reason))
+    let started = rangedb_storage_node::start_at(settings, NEXT, open_log).await;
+    started.inspect(|server| write_too_early_on_signal(server.levels()))
 }
 
-async fn gateway(settings: rangedb_gateway::Settings) -> Result<u8> {
-    let _logging = logging::init_from(&settings.log)?;
-    let stop = shutdown::signals();
-    let server = rangedb_gateway::start_at(settings, NEXT).await?;
-    let reason = tokio::select! {
-        () = stop.cancelled() => None,
-        reason = server.failed() => Some(reason),
-    };
-    server.shutdown().await?;
-    Ok(exit_code(reason))
+async fn gateway(
+    settings: rangedb_gateway::Settings,
+) -> Result<rangedb_gateway::Server, rangedb_gateway::StartError> {
+    rangedb_gateway::start_at(settings, NEXT).await
 }

@@ -8,6 +8,8 @@ use std::sync::Arc;
 #[derive(Clone, Debug)]
 pub struct Health {
     state: Arc<Mutex<State>>,
+    /// Other servers of the process, which must be ready too.
+    others: Vec<Self>,
 }
 
 #[derive(Debug)]
@@ -23,7 +25,13 @@ impl Health {
     #[must_use]
     pub fn new() -> Self {
         let state = State { reason: Some("starting".to_owned()), stopping: false };
-        Self { state: Arc::new(Mutex::new(state)) }
+        Self { state: Arc::new(Mutex::new(state)), others: Vec::new() }
+    }
+
+    /// A view that is ready while this state and all the others are.
+    #[must_use]
+    pub fn with_others(&self, others: Vec<Self>) -> Self {
+        Self { state: Arc::clone(&self.state), others }
     }
 
     /// Sets the state without a specific reason.
@@ -53,13 +61,13 @@ impl Health {
     /// True if the process can serve requests.
     #[must_use]
     pub fn is_ready(&self) -> bool {
-        self.state.lock().reason.is_none()
+        self.state.lock().reason.is_none() && self.others.iter().all(Self::is_ready)
     }
 
     /// Why the process is not ready; `None` if it is.
     #[must_use]
     pub fn reason(&self) -> Option<String> {
-        self.state.lock().reason.clone()
+        self.others.iter().find_map(Self::reason).or_else(|| self.state.lock().reason.clone())
     }
 }
 
@@ -94,6 +102,18 @@ mod tests {
         health.set_not_ready("no placement leader");
         assert!(!health.is_ready());
         assert_eq!(health.reason().as_deref(), Some("no placement leader"));
+    }
+
+    #[test]
+    fn a_process_is_ready_when_all_its_servers_are() {
+        let (own, other) = (Health::new(), Health::new());
+        let process = own.with_others(vec![other.clone()]);
+        own.set_ready(true);
+        other.set_not_ready("catching up");
+        assert!(own.is_ready() && !process.is_ready());
+        assert_eq!(process.reason().as_deref(), Some("catching up"));
+        other.set_ready(true);
+        assert!(process.is_ready());
     }
 
     #[test]

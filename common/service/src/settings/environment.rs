@@ -43,16 +43,13 @@ pub(super) fn read(
     variables.sort();
     for (name, value) in variables {
         let Some(key) = name.strip_prefix(ENVIRONMENT_PREFIX) else { continue };
-        if key.is_empty() || is_foreign(&name) {
-            continue;
-        }
         let key = key.to_lowercase();
         let path: Vec<&str> = key.split(LEVEL).collect();
         if is_setting(known, &path) {
             // Parsing cannot fail: what is not a number, boolean or list is a string.
             let value = value.parse::<Value>().unwrap_or_else(|never| match never {});
             insert(&mut environment.settings, &path, value);
-        } else if !is_service_discovery(&name, &value) {
+        } else if !key.is_empty() && !is_foreign(&name) && !is_service_discovery(&name, &value) {
             let nearest = nearest(&name, known);
             environment.unknown.push(UnknownVariable { name, nearest });
         }

@@ -1,4 +1,4 @@
-//! Divides the memory limit of `dev` among its components.
+//! Divides the memory limit of a process among its components.
 //!
 //! Owns: the shares. Must not know: how components use their memory. Invariant: an explicit limit of a component takes
 //! precedence.

@@ -1,0 +1,100 @@
+//! Asks the other servers for placement's members, until the role of this one is known. Must not know: the rules.
+
+use super::role::{Applicant, MemberReply, NoRole, Role};
+use crate::exit::Failure;
+use futures::future::join_all;
+use rangedb_proto::internal::v1::HelloRequest;
+use rangedb_proto::internal::v1::placement_client::PlacementClient;
+use rangedb_service::grpc::{self, ProcessKind, Security};
+use rangedb_service::{Health, error_chain};
+use std::collections::BTreeSet;
+use std::error::Error as _;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
+use tonic::Code;
+
+const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
+const ROUND_PAUSE: Duration = Duration::from_millis(100);
+/// The reason to wait is logged when it changes, and at this interval.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Why an address has given no reply.
+struct NoReply {
+    reason: String,
+    /// Another kind of server has answered.
+    is_wrong_server: bool,
+}
+
+/// Waits without a limit: the other servers may be started at any time. `health` says what is missing.
+///
+/// # Errors
+/// One line that says what to change.
+pub async fn find_role(
+    own: &Applicant<'_>,
+    security: &Security,
+    health: &Health,
+) -> Result<Role, Failure> {
+    let known = own.stored.iter().flat_map(|stored| stored.members.values());
+    let addresses: BTreeSet<_> = known.chain(own.others).filter(|it| *it != own.address).collect();
+    let mut logged = (String::new(), Instant::now());
+    loop {
+        let (mut replies, mut silent) = (Vec::new(), Vec::new());
+        for answer in join_all(addresses.iter().map(|address| ask(address, security))).await {
+            match answer {
+                Ok(reply) => replies.push(reply),
+                Err(no_reply) => silent.push(no_reply),
+            }
+        }
+        // A founder needs every address. A server that joins may also have been given servers that are no members.
+        let wrong: Vec<_> = silent.iter().filter(|it| it.is_wrong_server).collect();
+        let is_hopeless = own.stored.is_none() && (own.founds || wrong.len() == addresses.len());
+        if let Some(wrong) = wrong.first().filter(|_| is_hopeless) {
+            let flag = if own.founds { "--peers" } else { "--join" };
+            let advice = "the --peer-address of the founding servers, not their --client-address";
+            return Err(Failure::usage(format!("{}; {flag} takes {advice}", wrong.reason)));
+        }
+        let what = match own.role(&replies) {
+            Ok(role) => return Ok(role),
+            Err(NoRole::Refuse(line)) => return Err(Failure::other(line)),
+            Err(NoRole::Wait(what)) => format!("waiting for {what}"),
+        };
+        if what != logged.0 || logged.1.elapsed() >= LOG_INTERVAL {
+            let silent = silent.into_iter().map(|it| it.reason).collect::<Vec<_>>().join("; ");
+            tracing::info!(silent, "{what}");
+            health.set_not_ready(what.clone());
+            logged = (what, Instant::now());
+        }
+        sleep(ROUND_PAUSE).await;
+    }
+}
+
+async fn ask(address: &str, security: &Security) -> Result<MemberReply, NoReply> {
+    let silent =
+        |why: &str| NoReply { reason: format!("{address}: {why}"), is_wrong_server: false };
+    let endpoint = grpc::endpoint(address).map_err(|error| silent(&error.to_string()))?;
+    let channel = endpoint.with_security(security, ProcessKind::Placement).connect_lazy();
+    let mut client = PlacementClient::new(channel);
+    let answer = timeout(REPLY_TIMEOUT, client.hello(HelloRequest::default())).await;
+    let hello = answer.map_err(|_| silent("no answer in time"))?.map_err(|status| {
+        match (status.source(), status.code()) {
+            (Some(source), _) => silent(&error_chain(source)),
+            (
+                None,
+                Code::Unavailable | Code::ResourceExhausted | Code::Cancelled | Code::Unknown,
+            ) => silent(status.message()),
+            (None, _) => NoReply {
+                reason: format!("the server at {address} is no placement member"),
+                is_wrong_server: true,
+            },
+        }
+    })?;
+    let hello = hello.into_inner();
+    let own = hello.members.iter().find(|member| member.id == hello.member_id);
+    Ok(MemberReply {
+        address: address.to_owned(),
+        cluster_id: hello.cluster_id.parse().ok(),
+        member_id: hello.member_id,
+        is_leader: own.is_some_and(|own| own.address == hello.leader_address),
+        members: hello.members.into_iter().map(|member| (member.id, member.address)).collect(),
+    })
+}

@@ -1,0 +1,322 @@
+//! Decides what a `server` is in its cluster, from its flags, its data folder and the answers of the others. Pure.
+//!
+//! The founder is placement member 1, and numbers the other addresses of `--peers`. A server that joins asks for that
+//! list: it is the member with its address, and otherwise only a storage node and a gateway.
+//!
+//! Invariants: without a founder no cluster is formed, because only the member with the lowest id forms a quorum; a
+//! folder that belongs to a cluster never founds or joins another one; an empty folder never takes a member's place.
+
+use rangedb_types::ClusterId;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// The addresses of placement's members, by id.
+pub type Members = BTreeMap<u64, String>;
+
+const FOUNDER_ID: u64 = 1;
+
+/// The place of a server in a cluster that exists. It is stored in the data folder.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Membership {
+    pub cluster_id: ClusterId,
+    /// `None` if the server is no placement member.
+    pub member_id: Option<u64>,
+    /// As last known.
+    pub members: Members,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Role {
+    Settled(Membership),
+    /// A member that waits for its quorum to be formed, or to be added to it. `members` includes it.
+    Candidate {
+        member_id: u64,
+        members: Members,
+        cluster_id: Option<ClusterId>,
+    },
+}
+
+/// Why a server does not start now.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum NoRole {
+    /// What it waits for.
+    Wait(String),
+    /// One line that says what to do.
+    Refuse(String),
+}
+
+/// What a placement member has answered.
+#[derive(Clone, Debug)]
+pub struct MemberReply {
+    /// The address that was called.
+    pub address: String,
+    /// `None` until its quorum is formed; `members` are then those that will form it.
+    pub cluster_id: Option<ClusterId>,
+    pub member_id: u64,
+    pub is_leader: bool,
+    pub members: Members,
+}
+
+/// The flags and the data folder of this server.
+pub struct Applicant<'a> {
+    pub address: &'a str,
+    pub founds: bool,
+    /// The other addresses in its flags.
+    pub others: &'a [String],
+    /// `--member-id`.
+    pub wanted_id: Option<u64>,
+    pub folder: &'a str,
+    pub stored: Option<&'a Membership>,
+    pub has_member_data: bool,
+}
+
+impl Applicant<'_> {
+    /// # Errors
+    /// The server must ask again later, or end.
+    pub fn role(&self, replies: &[MemberReply]) -> Result<Role, NoRole> {
+        match self.stored {
+            Some(stored) => self.resume(stored, replies),
+            None if self.founds => self.found(replies),
+            None => self.join(replies),
+        }
+    }
+
+    fn found(&self, replies: &[MemberReply]) -> Result<Role, NoRole> {
+        let (folder, first) = (self.folder, replies.iter().find(|it| it.member_id == FOUNDER_ID));
+        let formed = replies.iter().find_map(|reply| Some((reply, reply.cluster_id?)));
+        if let Some((reply, cluster_id)) = formed.filter(|_| !self.has_member_data) {
+            return Err(self.own_id(reply).map_or_else(
+                || NoRole::Refuse(format!(
+                    "{} belongs to cluster {cluster_id} already, and the data folder {folder} is empty; replace --cluster-init --peers by --join to join it",
+                    reply.address
+                )),
+                |id| self.lost_folder(id, cluster_id),
+            ));
+        }
+        if let Some(other) = first {
+            return Err(NoRole::Refuse(format!(
+                "{} was started with --cluster-init too; start only one server with it, and the others with --join",
+                other.address
+            )));
+        }
+        let addresses = std::iter::once(self.address.to_owned()).chain(self.others.iter().cloned());
+        let members = (FOUNDER_ID..).zip(addresses).collect();
+        Ok(Role::Candidate { member_id: FOUNDER_ID, members, cluster_id: None })
+    }
+
+    fn join(&self, replies: &[MemberReply]) -> Result<Role, NoRole> {
+        let formed = replies.iter().filter_map(|reply| Some((reply, reply.cluster_id?)));
+        let Some((best, cluster_id)) = formed.clone().max_by_key(|(it, _)| it.is_leader) else {
+            return self.join_founder(replies);
+        };
+        if let Some((other, other_id)) = formed.clone().find(|(_, id)| *id != cluster_id) {
+            return Err(NoRole::Refuse(format!(
+                "{} belongs to cluster {cluster_id} and {} to cluster {other_id}; give --join the addresses of one cluster",
+                best.address, other.address
+            )));
+        }
+        let members = best.members.clone();
+        if let Some(member_id) = self.own_id(best) {
+            // The quorum has accepted a folder at this address.
+            if !self.has_member_data {
+                return Err(self.lost_folder(member_id, cluster_id));
+            }
+            return Ok(Role::Candidate { member_id, members, cluster_id: Some(cluster_id) });
+        }
+        // A single address may have been reassigned to another cluster.
+        let belongs = |address: &&String| {
+            members.values().any(|it| it == *address)
+                || formed.clone().any(|it| it.0.address == **address)
+        };
+        if 2 * self.others.iter().filter(belongs).count() <= self.others.len() {
+            return Err(NoRole::Wait(format!(
+                "most addresses in --join to confirm cluster {cluster_id}, whose placement members are {}",
+                list(&members)
+            )));
+        }
+        self.without_seat(Membership { cluster_id, member_id: None, members })
+    }
+
+    /// Only the founder's list counts: it may have been corrected since another member learned it.
+    fn join_founder(&self, replies: &[MemberReply]) -> Result<Role, NoRole> {
+        let founds = |reply: &&MemberReply| reply.members.keys().next() == Some(&reply.member_id);
+        let Some(founder) = replies.iter().find(founds) else {
+            let what = "a cluster, or the server with --cluster-init, at an address in --join";
+            return Err(NoRole::Wait(what.to_owned()));
+        };
+        let members = founder.members.clone();
+        match self.own_id(founder) {
+            Some(member_id) => Ok(Role::Candidate { member_id, members, cluster_id: None }),
+            None => Err(NoRole::Wait(format!(
+                "{} to found the cluster; {} is not among them, and will join as storage node and gateway",
+                list(&members),
+                self.address
+            ))),
+        }
+    }
+
+    fn resume(&self, stored: &Membership, replies: &[MemberReply]) -> Result<Role, NoRole> {
+        let (folder, cluster_id) = (self.folder, stored.cluster_id);
+        let is_foreign = |address: &String| {
+            let reply = replies.iter().find(|reply| reply.address == *address);
+            reply.and_then(|reply| reply.cluster_id).is_some_and(|id| id != cluster_id)
+        };
+        if !self.others.is_empty() && self.others.iter().all(is_foreign) {
+            return Err(NoRole::Refuse(format!(
+                "the data folder {folder} belongs to cluster {cluster_id}, but {} to another one; correct the addresses or --data-dir",
+                self.others.join(", ")
+            )));
+        }
+        // Another member may not know the latest change.
+        let leader = replies.iter().find(|it| it.is_leader && it.cluster_id == Some(cluster_id));
+        let mut members = leader.map_or(&stored.members, |leader| &leader.members).clone();
+        let Some(member_id) = stored.member_id else {
+            return self.without_seat(Membership { cluster_id, member_id: None, members });
+        };
+        let is_only_member = members.len() == 1;
+        let Some(address) = members.get_mut(&member_id) else {
+            // An administrator has removed the member.
+            return Ok(Role::Settled(Membership { cluster_id, member_id: None, members }));
+        };
+        if !self.has_member_data {
+            return Err(self.lost_folder(member_id, cluster_id));
+        }
+        if address.as_str() != self.address && !is_only_member {
+            return Err(NoRole::Refuse(format!(
+                "the data folder {folder} belongs to placement member {member_id} at {address}; start it with --peer-address {address}, or choose another folder with --data-dir"
+            )));
+        }
+        self.address.clone_into(address);
+        Ok(Role::Settled(Membership { cluster_id, member_id: Some(member_id), members }))
+    }
+
+    /// The role of a server that the quorum does not know.
+    fn without_seat(&self, membership: Membership) -> Result<Role, NoRole> {
+        let Some(member_id) = self.wanted_id else { return Ok(Role::Settled(membership)) };
+        let Membership { cluster_id, mut members, .. } = membership;
+        match members.insert(member_id, self.address.to_owned()) {
+            Some(other) if other != self.address => Err(NoRole::Refuse(format!(
+                "placement member {member_id} is at {other}; give --member-id a number that no member has had"
+            ))),
+            _ => Ok(Role::Candidate { member_id, members, cluster_id: Some(cluster_id) }),
+        }
+    }
+
+    fn own_id(&self, reply: &MemberReply) -> Option<u64> {
+        reply
+            .members
+            .iter()
+            .find(|(_, address)| address.as_str() == self.address)
+            .map(|(id, _)| *id)
+    }
+
+    fn lost_folder(&self, member_id: u64, cluster_id: ClusterId) -> NoRole {
+        let Self { address, folder, .. } = self;
+        NoRole::Refuse(format!(
+            "{address} is placement member {member_id} of cluster {cluster_id}, but the data folder {folder} does not have its data; correct --data-dir, or if the data is lost, run `rangedb-cli admin placement remove {member_id}`, start this server with --join and --member-id NEW_ID, and run `rangedb-cli admin placement add NEW_ID {address}`"
+        ))
+    }
+}
+
+fn list(members: &Members) -> String {
+    members.values().map(String::as_str).collect::<Vec<_>>().join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OURS: ClusterId = ClusterId(7);
+
+    fn members(addresses: &str) -> Members {
+        (1..).zip(addresses.split(',').map(str::to_owned)).collect()
+    }
+
+    /// Of the quorum a, b, c, which b leads once it is formed.
+    fn reply(member_id: u64, cluster_id: Option<ClusterId>) -> MemberReply {
+        let (members, is_leader) = (members("a,b,c"), cluster_id.is_some() && member_id == 2);
+        let address = members[&member_id].clone();
+        MemberReply { address, cluster_id, member_id, is_leader, members }
+    }
+
+    fn empty<'a>(address: &'a str, founds: bool, others: &'a [String]) -> Applicant<'a> {
+        let (wanted_id, stored, has_member_data) = (None, None, false);
+        Applicant { address, founds, others, wanted_id, folder: "d", stored, has_member_data }
+    }
+
+    fn addresses(list: &str) -> Vec<String> {
+        members(list).into_values().collect()
+    }
+
+    fn membership(member_id: Option<u64>) -> Membership {
+        Membership { cluster_id: OURS, member_id, members: members("a,b,c") }
+    }
+
+    #[track_caller]
+    fn assert_refused(role: Result<Role, NoRole>, advice: &str) {
+        assert!(matches!(&role, Err(NoRole::Refuse(line)) if line.contains(advice)), "{role:?}");
+    }
+
+    #[test]
+    fn the_founder_numbers_the_members_and_the_others_ask_it() {
+        let candidate = |member_id| {
+            Ok(Role::Candidate { member_id, members: members("a,b,c"), cluster_id: None })
+        };
+        assert_eq!(empty("a", true, &addresses("b,c")).role(&[]), candidate(1));
+        let others = addresses("b,a");
+        assert_eq!(empty("c", false, &others).role(&[reply(1, None)]), candidate(3));
+        for (address, replies) in
+            [("c", vec![]), ("c", vec![reply(2, None)]), ("d", vec![reply(1, None)])]
+        {
+            assert!(matches!(empty(address, false, &others).role(&replies), Err(NoRole::Wait(_))));
+        }
+        assert_refused(empty("c", true, &others).role(&[reply(1, None)]), "only one server");
+    }
+
+    #[test]
+    fn an_empty_folder_neither_founds_a_second_cluster_nor_replaces_a_member() {
+        let (others, replies) = (addresses("b,c"), [reply(2, Some(OURS))]);
+        for founds in [true, false] {
+            assert_refused(empty("a", founds, &others).role(&replies), "placement remove 1");
+        }
+        assert_refused(empty("d", true, &others).role(&replies), "by --join");
+    }
+
+    #[test]
+    fn a_further_server_is_a_member_only_if_it_is_told_so() {
+        let (others, replies) = (addresses("a,b"), [reply(1, Some(OURS))]);
+        let fourth =
+            |wanted_id| Applicant { wanted_id, ..empty("d", false, &others) }.role(&replies);
+        assert_eq!(fourth(None), Ok(Role::Settled(membership(None))));
+        let (members, cluster_id) = (members("a,b,c,d"), Some(OURS));
+        assert_eq!(fourth(Some(4)), Ok(Role::Candidate { member_id: 4, members, cluster_id }));
+        assert_refused(fourth(Some(2)), "is at b");
+        let mixed = [reply(1, Some(OURS)), reply(2, Some(ClusterId(8)))];
+        assert_refused(empty("d", false, &others).role(&mixed), "one cluster");
+        let unconfirmed = empty("d", false, &addresses("a,x,y")).role(&replies);
+        assert!(matches!(unconfirmed, Err(NoRole::Wait(_))));
+    }
+
+    #[test]
+    fn a_folder_keeps_its_role_until_the_leader_no_longer_lists_it() {
+        let (others, stored) = (addresses("b,c"), membership(Some(1)));
+        let restarted = |address| Applicant {
+            stored: Some(&stored),
+            has_member_data: true,
+            ..empty(address, true, &others)
+        };
+        assert_eq!(restarted("a").role(&[]), Ok(Role::Settled(stored.clone())));
+        assert_refused(restarted("x").role(&[]), "--peer-address a");
+        let foreign = [2, 3].map(|id| reply(id, Some(ClusterId(8))));
+        assert_refused(restarted("a").role(&foreign), "another one");
+        assert_eq!(restarted("a").role(&foreign[..1]), Ok(Role::Settled(stored.clone())));
+        for (answering, expected) in [(3, Some(1)), (2, None)] {
+            let mut without = reply(answering, Some(OURS));
+            without.members.remove(&1);
+            let Ok(Role::Settled(role)) = restarted("a").role(&[without]) else {
+                panic!("it starts")
+            };
+            assert_eq!(role.member_id, expected);
+        }
+    }
+}

@@ -1,0 +1,107 @@
+//! The life of a server's process: runtime, logs, signals, start, stop, and the exit code.
+//!
+//! Invariants: a signal also ends a start that waits; a failure is reported after the server has stopped; a stop that
+//! was asked for is no failure, even if it had to abort something, because acknowledged data is on disk.
+
+use crate::logging::{self, LogSettings, LoggingError};
+use crate::settings::{self, SettingsError};
+use crate::{process, shutdown};
+use serde::Serialize;
+use std::error::Error;
+use std::os::unix::process::CommandExt as _;
+
+/// The settings that every process has.
+pub trait ProcessSettings: Default + Serialize {
+    fn log(&self) -> &LogSettings;
+    /// As for [`process::runtime`].
+    fn async_threads(&self) -> usize;
+}
+
+/// A server that has started.
+pub trait Running {
+    /// Resolves with the reason when the server must stop.
+    fn failure(&self) -> impl Future<Output = String>;
+
+    /// True if starting the program again removes the failure.
+    fn needs_restart(&self) -> bool {
+        false
+    }
+
+    /// Stops the server in bounded time. The error says what had to be aborted.
+    fn stop(self) -> impl Future<Output = Result<(), impl Error>>;
+}
+
+/// Why a process ends with an error.
+#[derive(Debug, thiserror::Error)]
+pub enum RunError<E> {
+    #[error(transparent)]
+    Logging(LoggingError),
+    #[error("cannot start threads: {0}")]
+    Runtime(std::io::Error),
+    #[error(transparent)]
+    Start(E),
+    #[error("{0}")]
+    Failed(String),
+}
+
+/// The `main` of a program that is one server.
+pub fn main<S: ProcessSettings, R: Running, E: Error>(
+    settings: Result<S, SettingsError>,
+    start: impl AsyncFnOnce(S) -> Result<R, E>,
+) -> ! {
+    process::exit(match settings.map(|settings| run(settings, start)) {
+        Ok(Ok(())) => process::EXIT_CODE_DONE,
+        Ok(Err(error)) => process::report_failure(&error),
+        Err(error) => process::report_failure(&error),
+    })
+}
+
+/// Starts a server, and stops it after a signal or a failure. Call it once, outside any runtime.
+///
+/// # Errors
+/// Why the server did not start, or had to stop.
+pub fn run<S: ProcessSettings, R: Running, E>(
+    settings: S,
+    start: impl AsyncFnOnce(S) -> Result<R, E>,
+) -> Result<(), RunError<E>> {
+    let runtime = process::runtime(settings.async_threads()).map_err(RunError::Runtime)?;
+    let result = runtime.block_on(serve(settings, start));
+    // A thread that blocks in a system call must not keep the process alive.
+    runtime.shutdown_background();
+    result
+}
+
+async fn serve<S: ProcessSettings, R: Running, E>(
+    settings: S,
+    start: impl AsyncFnOnce(S) -> Result<R, E>,
+) -> Result<(), RunError<E>> {
+    let logging = logging::init_from(settings.log()).map_err(RunError::Logging)?;
+    settings::log_unknown_variables::<S>();
+    let signals = shutdown::signals();
+    let Some(started) = signals.run_until_cancelled(start(settings)).await else { return Ok(()) };
+    let server = started.map_err(RunError::Start)?;
+    let failure = signals.run_until_cancelled(server.failure()).await;
+    let needs_restart = server.needs_restart();
+    if let Err(error) = server.stop().await {
+        tracing::warn!(%error, "unclean shutdown");
+    }
+    let Some(mut reason) = failure else { return Ok(()) };
+    if needs_restart {
+        if signals.is_cancelled() {
+            return Ok(());
+        }
+        tracing::info!(reason, "the process restarts");
+        drop(logging);
+        reason = format!("{reason} (the restart failed: {})", replace_process());
+    }
+    tracing::error!(reason, "fatal error, exiting");
+    Err(RunError::Failed(reason))
+}
+
+/// Starts the program again under the same process id, so that no supervisor is needed. Returns only if that fails.
+fn replace_process() -> std::io::Error {
+    match std::env::current_exe() {
+        Ok(program) => std::process::Command::new(program).args(std::env::args_os().skip(1)).exec(),
+        Err(error) => error,
+    }
+}
