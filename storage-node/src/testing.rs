@@ -320,6 +320,7 @@ pub struct TestNode {
     pub oracle: Arc<FakeOracle>,
     pub replicas: Arc<dyn LocalReplicas>,
     pub states: Arc<ExecutionStates>,
+    pub pool: Arc<ReadPool>,
     pub reader: Arc<Reader>,
     pub writer: Arc<Writer>,
     pub executor: Arc<TransactionExecutor>,
@@ -347,7 +348,12 @@ impl TestNode {
         let pool = Arc::new(ReadPool::start(2).expect("threads"));
         let timestamps = Arc::clone(&oracle) as Arc<dyn TimestampSource>;
         let tasks = TaskTracker::new();
-        let reader = Reader::new(Arc::clone(&engine), pool, Arc::clone(&timestamps), tasks.clone());
+        let reader = Reader::new(
+            Arc::clone(&engine),
+            Arc::clone(&pool),
+            Arc::clone(&timestamps),
+            tasks.clone(),
+        );
         let writer = Writer::new(Arc::clone(&reader), Arc::clone(&timestamps));
         let executor = TransactionExecutor::new(
             Arc::clone(&reader),
@@ -369,6 +375,7 @@ impl TestNode {
             oracle,
             replicas,
             states,
+            pool,
             reader,
             writer,
             executor,

@@ -6,11 +6,12 @@
 //! in explicit-state checkers.
 
 use super::checker::Checker;
-use super::client::{Event, key};
+use super::client::{Event, Keys, key, puts};
 use super::scenario::Scenario;
 use super::world::{Step, World};
 use crate::dispatch::{Dispatcher, Execution, Operation};
-use crate::transaction::{Write, WriteOp, write_all};
+use crate::transaction::write_all;
+use rangedb_mvcc::record::WriteKind;
 use rangedb_types::{Random as _, SeededRandom};
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -250,13 +251,14 @@ impl Run<'_> {
 async fn finish(world: &mut World, scenario: &Scenario) -> Result<(), String> {
     let undisturbed = world.had_no_faults(&scenario.bounds);
     world.no_more_faults();
-    let client = world.add_gateway(false);
+    check_intent_spans(world)?;
+    let (client, names) = (world.add_gateway(false), scenario.keys());
     loop {
         world.advance_past_lifetimes().await;
         let (reader, dispatcher) = (client.clone(), Arc::clone(&client.dispatcher));
         let work = async move {
             let deadline = Instant::now() + CHECK_TIMEOUT;
-            for name in ["a", "b"] {
+            for name in names {
                 let operation = Operation::get(vec![key(name)]);
                 let done = dispatcher
                     .execute(&operation, Execution::new(Instant::now(), deadline, true))
@@ -264,7 +266,7 @@ async fn finish(world: &mut World, scenario: &Scenario) -> Result<(), String> {
                 done.expect("a read after the end of the run");
             }
             let at = dispatcher.timestamp(deadline).await.expect("a timestamp");
-            reader.read(&["a", "b"], Some(at), deadline).await.expect("a read");
+            reader.read(names, Some(at), deadline).await.expect("a read");
         };
         run_in_order(world, client.number, work).await?;
         check(world, scenario)?;
@@ -284,16 +286,31 @@ async fn finish(world: &mut World, scenario: &Scenario) -> Result<(), String> {
     }
     world.advance_past_lifetimes().await;
     let number = client.number;
-    run_in_order(world, number, overwrite(Arc::clone(&client.dispatcher))).await?;
+    run_in_order(world, number, overwrite(Arc::clone(&client.dispatcher), names)).await?;
     let locks = world.store.locks();
     if locks.is_empty() { Ok(()) } else { Err(format!("intents are left: {locks:?}")) }
 }
 
+/// The intents of a committed transaction lie in the spans that its primary names, which is unresolved until then.
+fn check_intent_spans(world: &World) -> Result<(), String> {
+    let locks = world.store.locks();
+    let versions = world.store.versions().into_iter();
+    for primary in versions.filter(|version| version.kind == WriteKind::Put) {
+        let is_named = |key: &[u8]| primary.intent_spans.iter().any(|span| span.contains(key));
+        let mut own = locks.iter().filter(|(_, lock)| {
+            lock.start_ts == primary.id && lock.primary == primary.key && !lock.pessimistic
+        });
+        if let Some(missed) = own.find(|(key, _)| !is_named(key)) {
+            return Err(format!("{primary:?} does not name {missed:?}"));
+        }
+    }
+    Ok(())
+}
+
 /// Writes all keys, which encounters every remaining intent.
-async fn overwrite(dispatcher: Arc<Dispatcher>) {
+async fn overwrite(dispatcher: Arc<Dispatcher>, names: Keys) {
     let deadline = Instant::now() + CHECK_TIMEOUT;
-    let put = |name: &str| Write { key: key(name), write_op: WriteOp::Put(key("last")), ttl_ms: 0 };
-    write_all(&dispatcher, None, vec![put("a"), put("b")], deadline).await.expect("a last write");
+    write_all(&dispatcher, None, puts(names, "last"), deadline).await.expect("a last write");
 }
 
 /// Runs work to completion, while messages are delivered in their order.

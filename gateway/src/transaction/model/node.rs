@@ -52,6 +52,10 @@ pub(super) enum InjectedBug {
     /// Answers without a proposal come from a state that was not confirmed as the latest, except that an intent is
     /// gone, or that there is nothing to commit.
     UnconfirmedAnswers,
+    /// The commit of a primary leaves the intents of the other keys of its range, and reports them as committed.
+    CommitIgnoresSecondaries,
+    /// The version of a primary lacks the last span of its intents.
+    IntentSpanLost,
 }
 
 /// An answer, and the changes that it requires.
@@ -137,6 +141,12 @@ impl Node<'_> {
             (InjectedBug::IgnoresMinCommitTs, Some(Kind::Commit(_))) => {
                 store = store
                     .with_locks(|lock| Some(LockRecord { min_commit_ts: Timestamp(1), ..lock }));
+            }
+            (InjectedBug::CommitIgnoresSecondaries, Some(Kind::Commit(commit))) => {
+                commit.secondaries.clear();
+            }
+            (InjectedBug::IntentSpanLost, Some(Kind::Commit(commit))) => {
+                commit.intent_spans.pop();
             }
             (InjectedBug::PushNotStored, Some(Kind::CheckStatus(status))) => {
                 let above = std::mem::take(&mut status.push_above);

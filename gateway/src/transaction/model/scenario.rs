@@ -2,7 +2,7 @@
 //!
 //! Owns: the bounds of a search. Must not know: how a scenario is executed.
 
-use super::client::Script;
+use super::client::{Keys, Script};
 use super::node::InjectedBug;
 use std::time::Duration;
 
@@ -40,6 +40,14 @@ pub(super) struct Scenario {
     /// States are also distinguished by the order of a gateway's answers. This results in more states, and suits
     /// small scenarios.
     pub(super) exact: bool,
+}
+
+impl Scenario {
+    /// The keys that are read and written at the end of a run. `aa` lies in the range of `a`.
+    pub(super) fn keys(&self) -> Keys {
+        let has_three = self.clients.iter().any(|script| script.writes().contains(&"aa"));
+        if has_three { &["a", "aa", "b"] } else { &["a", "b"] }
+    }
 }
 
 /// Limits for the number of faults and pauses in a run.

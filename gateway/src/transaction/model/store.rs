@@ -26,6 +26,7 @@ pub(super) struct Version {
     pub(super) id: Timestamp,
     pub(super) kind: WriteKind,
     pub(super) unresolved: bool,
+    pub(super) intent_spans: Vec<Span>,
     pub(super) value: Vec<u8>,
 }
 
@@ -60,6 +61,7 @@ impl Store {
                 id: record.start_ts,
                 kind: record.kind,
                 unresolved: record.unresolved,
+                intent_spans: record.decode_spans().unwrap(),
                 value: record.short_value.unwrap_or_default().to_vec(),
             }
         });

@@ -34,6 +34,8 @@ const UNCHECKED: Script = update(&[], AB, CommitMode::ReadCommitted);
 const SKEW_A: Script = update(AB, A, CommitMode::Serializable);
 const SKEW_B: Script = update(AB, B, CommitMode::Serializable);
 const BATCH: Script = Script::WriteAll(AB);
+/// Its second key is committed together with the primary.
+const BATCH_OF_THREE: Script = Script::WriteAll(&["a", "aa", "b"]);
 const WRITE_B: Script = Script::WriteAll(B);
 const READ: Script = Script::Read(AB);
 const SHARED: Script = Script::CommitShared { writes: AB, how: CommitMode::Snapshot };
@@ -79,7 +81,7 @@ const PESSIMISTIC_SKEW_B: Script = pessimistic(
 );
 
 /// The clients that run together.
-const PAIRS: [(&str, &[Script]); 30] = [
+const PAIRS: [(&str, &[Script]); 31] = [
     ("two async commits", &[ASYNC, ASYNC]),
     ("an async and a two-phase commit", &[TWO_PHASE, ASYNC]),
     ("two two-phase commits", &[TWO_PHASE, TWO_PHASE]),
@@ -91,6 +93,7 @@ const PAIRS: [(&str, &[Script]); 30] = [
     ("a reader and an async commit", &[READ, ASYNC]),
     ("a reader and a two-phase commit", &[READ, TWO_PHASE]),
     ("a reader and a batch", &[READ, BATCH]),
+    ("a reader and a batch of three keys", &[Script::Read(&["aa", "b"]), BATCH_OF_THREE]),
     ("a transaction committed twice", &[SHARED, SHARED]),
     ("a transaction committed twice in two phases", &[SHARED_TWO_PHASE, SHARED_TWO_PHASE]),
     ("a transaction committed and rolled back", &[SHARED, ROLL_BACK]),
@@ -228,7 +231,7 @@ fn guarantees_hold_in_an_exact_search() {
 }
 
 /// Each with clients that expose it.
-const INJECTED_BUGS: [(InjectedBug, Ranges, Bounds, &[Script]); 15] = [
+const INJECTED_BUGS: [(InjectedBug, Ranges, Bounds, &[Script]); 17] = [
     (InjectedBug::NoRollbackRecords, Ranges::One, NO_FAULTS, &[SHARED, ROLL_BACK]),
     (InjectedBug::OnePhaseIgnoresRollback, Ranges::One, NO_FAULTS, &[SHARED, OUTCOME]),
     (InjectedBug::NoWriteConflicts, Ranges::Two, NO_FAULTS, &[ASYNC, ASYNC]),
@@ -244,6 +247,8 @@ const INJECTED_BUGS: [(InjectedBug, Ranges, Bounds, &[Script]); 15] = [
     (InjectedBug::PrewriteIgnoresOwnCommit, Ranges::Two, NO_FAULTS, &[SHARED, SHARED]),
     (InjectedBug::OnePhaseIgnoresOwnIntents, Ranges::Merging, NO_FAULTS, &[SHARED, SHARED]),
     (InjectedBug::UnconfirmedAnswers, Ranges::Two, CHANGE, &[PESSIMISTIC]),
+    (InjectedBug::CommitIgnoresSecondaries, Ranges::Two, NO_FAULTS, &[BATCH_OF_THREE]),
+    (InjectedBug::IntentSpanLost, Ranges::Two, CRASH, &[BATCH]),
 ];
 
 #[test]

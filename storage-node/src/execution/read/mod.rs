@@ -28,4 +28,4 @@ pub use history::{HistoryOptions, HistoryResult, LogCursor};
 pub use pool::ReadPool;
 pub use reader::{Get, LocalRead, ReadAt, Reader, Scan, ScanResult};
 pub use values::GetResult;
-pub use view::RangeSnapshot;
+pub use view::{LeadershipCheck, RangeSnapshot};

@@ -1,3 +1,5 @@
+mod from_memory;
+
 use super::*;
 use crate::execution::read::{Get, ReadAt};
 use crate::execution::{LocalReplica as _, RequestError, resolve_target};

@@ -1,3 +1,4 @@
+mod cached_conditions;
 mod latest_reads;
 
 use super::*;
