@@ -15,6 +15,7 @@ mod isolated_leader;
 mod kills;
 mod memory;
 mod one_key;
+mod oracle_lease;
 mod overload;
 mod placement;
 mod power;

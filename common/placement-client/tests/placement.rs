@@ -5,12 +5,12 @@
 mod fake;
 
 use fake::{CLUSTER, Fake};
-use rangedb_placement_client::{PlacementClient, PlacementError, TimestampClient};
+use rangedb_placement_client::{LocalOracle, PlacementClient, PlacementError, TimestampClient};
 use rangedb_proto::internal::v1::AllocateIdsRequest;
 use rangedb_types::{ClusterId, Timestamp};
 use std::future::Future;
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::time::Instant;
@@ -314,6 +314,41 @@ async fn shutdown_ends_every_request() {
     timestamps.client.stopped().await;
     assert!(matches!(waiting.await.unwrap(), Err(PlacementError::Stopped)));
     assert!(matches!(timestamps.get(soon()).await, Err(PlacementError::Stopped)));
+}
+
+/// A member in the client's process, with the counter of the quorum.
+struct LocalMember {
+    quorum: Arc<fake::Quorum>,
+    generation: u64,
+    has_lease: AtomicBool,
+}
+
+impl LocalOracle for LocalMember {
+    fn belongs_to(&self, cluster_id: ClusterId, generation: u64) -> bool {
+        (cluster_id, generation) == (CLUSTER, self.generation)
+    }
+
+    fn allocate(&self) -> Option<Timestamp> {
+        let next = || Timestamp(self.quorum.next_timestamp.fetch_add(1, Ordering::SeqCst));
+        self.has_lease.load(Ordering::SeqCst).then(next)
+    }
+}
+
+#[tokio::test]
+async fn a_local_member_is_called_directly_while_it_has_the_lease_of_the_same_placement() {
+    for (generation, has_lease, fetches) in [(0, true, 0), (0, false, 1), (7, true, 1)] {
+        let fake = Fake::start(1).await;
+        let (quorum, has_lease) = (fake.quorum.clone(), AtomicBool::new(has_lease));
+        let member = Arc::new(LocalMember { quorum, generation, has_lease });
+        let local: Weak<dyn LocalOracle> = Arc::<LocalMember>::downgrade(&member);
+        let placement = PlacementClient::new(fake.addresses());
+        let client = TimestampClient::start_with(placement, Some(local), CancellationToken::new());
+        let first = client.get(soon()).await.unwrap();
+        let before = fake.quorum.fetches.load(Ordering::SeqCst);
+        let second = client.get(soon()).await.unwrap();
+        assert!(second > first && client.latest_seen() == second);
+        assert_eq!(fake.quorum.fetches.load(Ordering::SeqCst) - before, fetches);
+    }
 }
 
 #[tokio::test]

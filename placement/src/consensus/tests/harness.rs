@@ -75,6 +75,21 @@ impl Quorum {
         quorum
     }
 
+    /// As [`Self::formed`], at feature level 2.
+    pub(crate) async fn upgraded(ids: impl IntoIterator<Item = u64> + Clone) -> Self {
+        let mut quorum = Self::prepare(ids.clone()).await;
+        quorum.upgraded = ids.clone().into_iter().collect();
+        for id in ids {
+            quorum.start(id).await;
+        }
+        until("level 2 is active", || {
+            let mut levels = quorum.running.values().map(|one| one.consensus.core.own.levels());
+            levels.all(|levels| levels.is_active(FeatureLevel::SECOND)).then_some(())
+        })
+        .await;
+        quorum
+    }
+
     pub(crate) fn path(&self, id: u64) -> PathBuf {
         self.folder.path().join(id.to_string())
     }

@@ -1,9 +1,9 @@
 //! The timestamp service on whole quorums.
 
 use super::{TimestampError, TimestampService};
-use crate::consensus::tests::harness::{Quorum, soon};
+use crate::consensus::tests::harness::{Quorum, soon, until};
 use crate::state::State;
-use rangedb_types::{SystemClock, Timestamp};
+use rangedb_types::{PlacementId, SystemClock, Timestamp};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,7 +28,11 @@ async fn request_batches(
         let running = services.borrow().clone();
         for service in running {
             let deadline = Instant::now() + Duration::from_millis(500);
-            if let Ok((first, count)) = service.batch(10, deadline).await {
+            let batch = match service.batch_under_lease(10) {
+                Some(first) => Ok((first, 10)),
+                None => service.batch(10, deadline).await,
+            };
+            if let Ok((first, count)) = batch {
                 assert!(first >= end, "{first} after {end}");
                 end = Timestamp(first.0 + u64::from(count));
                 batches += 1;
@@ -41,7 +45,7 @@ async fn request_batches(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn timestamps_never_go_back_over_elections() {
-    let mut quorum = Quorum::formed(1..=3).await;
+    let mut quorum = Quorum::upgraded(1..=3).await;
     let mut running: BTreeMap<u64, _> = (1..=3).map(|id| (id, start(&quorum, id))).collect();
     let all = |running: &BTreeMap<u64, Arc<TimestampService>>| -> Vec<_> {
         running.values().cloned().collect()
@@ -71,6 +75,57 @@ async fn timestamps_never_go_back_over_elections() {
     quorum.shutdown().await;
 }
 
+/// Requests timestamps until one comes under the lease.
+async fn get_lease(service: &TimestampService) -> Timestamp {
+    let deadline = soon();
+    loop {
+        let (confirmed, _) = service.batch(1, deadline).await.unwrap();
+        if let Some(leased) = service.batch_under_lease(1) {
+            assert!(leased > confirmed);
+            return leased;
+        }
+    }
+}
+
+/// A sole voter campaigns at once, so only its own wait keeps it from overtaking the lease.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_successor_that_is_elected_at_once_waits_for_the_lease() {
+    let quorum = Quorum::upgraded(1..=2).await;
+    let leader = quorum.leader().await;
+    let (old, new) = (start(&quorum, leader), start(&quorum, 3 - leader));
+    let mut compared = new.compared.subscribe();
+    compared.wait_for(|compared| *compared).await.unwrap();
+    let last = get_lease(&old).await;
+    quorum.consensus(leader).remove_member(PlacementId(leader), soon()).await.unwrap();
+    let deadline = soon();
+    let first = loop {
+        assert!(Instant::now() < deadline, "the remaining member leads");
+        if let Ok((first, _)) = new.batch(1, deadline).await {
+            break first;
+        }
+    };
+    assert!(first > last);
+    assert_eq!(old.batch_under_lease(1), None);
+    for service in [old, new] {
+        service.shutdown().await;
+    }
+    quorum.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lease_ends_without_a_quorum() {
+    let mut quorum = Quorum::upgraded(1..=2).await;
+    let leader = quorum.leader().await;
+    let service = start(&quorum, leader);
+    get_lease(&service).await;
+    quorum.stop(3 - leader).await;
+    let consensus = quorum.consensus(leader);
+    until("the lease ends", || consensus.leased_term().is_none().then_some(())).await;
+    service.shutdown().await;
+    drop(service);
+    quorum.shutdown().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn without_a_quorum_no_timestamps_are_handed_out_and_nothing_hangs() {
     let mut quorum = Quorum::formed(1..=3).await;
@@ -80,7 +135,10 @@ async fn without_a_quorum_no_timestamps_are_handed_out_and_nothing_hangs() {
     compared.wait_for(|compared| *compared).await.unwrap();
     let window = quorum.consensus(leader).read(State::timestamps_until);
     assert_eq!(window, Timestamp::ZERO, "without requests no window is committed");
-    service.batch(1, soon()).await.unwrap();
+    for _ in 0..2 {
+        service.batch(1, soon()).await.unwrap();
+        assert_eq!(service.batch_under_lease(1), None, "there is no lease at feature level 1");
+    }
     for id in (1..=3).filter(|id| *id != leader) {
         quorum.stop(id).await;
     }
