@@ -94,11 +94,13 @@ pub fn next_step(survey: &Survey, goal: &RollingGoal) -> Result<RollingStep, Str
     let others = survey.processes.iter().filter(|it| !(is_exempt && std::ptr::eq(*it, next)));
     let mut blockers: Vec<_> = others.filter_map(|it| process_blocker(cluster, it)).collect();
     blockers.extend(leaderless_blocker(cluster));
-    blockers.extend(match next.kind {
-        ServerKind::Placement => member_blocker(cluster, next),
-        ServerKind::Node => node_blocker(cluster, next).or_else(|| damage_blocker(cluster, next)),
-        ServerKind::Gateway => gateway_blocker(survey, next, goal),
-    });
+    // The member and the node of `rangedb-cli server` have one address, and stop together.
+    let siblings = survey.processes.iter().filter(|it| it.address == next.address && it.kind != next.kind);
+    blockers.extend(siblings.chain([next]).filter_map(|part| match part.kind {
+        ServerKind::Placement => member_blocker(cluster, part),
+        ServerKind::Node => node_blocker(cluster, part).or_else(|| damage_blocker(cluster, part)),
+        ServerKind::Gateway => gateway_blocker(survey, part, goal),
+    }));
     let action = RollingAction::Restart {
         process: ProcessName::of(next),
         address: next.address.clone(),

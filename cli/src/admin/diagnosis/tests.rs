@@ -101,6 +101,15 @@ impl Survey {
 }
 
 #[test]
+fn a_member_does_not_stop_while_the_node_in_its_process_is_needed() {
+    let mut survey = healthy();
+    survey.facts().ranges[0].lagging_node_ids.push(3);
+    assert_eq!(survey.blockers("placement/2"), "");
+    survey.processes[index("p2")].address = "n2".into();
+    assert!(survey.blockers("placement/2").contains("no majority of replicas"));
+}
+
+#[test]
 fn each_fault_is_found_by_its_rule_only() {
     assert!(healthy().rules().is_empty());
     let cases: [(&str, Fault); _] = [
