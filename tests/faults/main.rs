@@ -23,6 +23,7 @@ mod raw;
 mod recover;
 mod recover_placement;
 mod replica_reads;
+mod server;
 mod slow_disk;
 mod stalls;
 mod unreachable;

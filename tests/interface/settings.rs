@@ -19,7 +19,10 @@ async fn no_setting_disappears() -> Result<()> {
     let refusal = "?".parse::<EngineKind>().err().context("? is an engine")?.to_string();
     let engines = refusal.split([' ', ',']).filter(|word| word.parse::<EngineKind>().is_ok());
     items.extend(engines.map(|engine| format!("rangedb-storage-node .engine = {engine}")));
-    items.extend(keys_of_dev().await?.iter().map(|key| format!("rangedb-cli dev .{key}")));
+    for command in ["dev", "server"] {
+        let keys = keys_of(command).await?;
+        items.extend(keys.iter().map(|key| format!("rangedb-cli {command} .{key}")));
+    }
     record::check("settings", &items)
 }
 
@@ -49,13 +52,13 @@ fn choices<T: DeserializeOwned>(key: &str) -> Vec<String> {
     listed.unwrap_or_default().split('`').skip(1).step_by(2).map(str::to_owned).collect()
 }
 
-/// The top level of the settings of `dev`, as its refusal of an unknown key lists it. The settings of the servers are
+/// The top level of the settings of a command, as its refusal of an unknown key lists it. The settings of the servers are
 /// nested in it.
-async fn keys_of_dev() -> Result<Vec<String>> {
+async fn keys_of(command: &str) -> Result<Vec<String>> {
     let folder = tempfile::tempdir()?;
     let file = folder.path().join("settings.toml");
     std::fs::write(&file, "no_such_key = 1\n")?;
-    let arguments = ["dev".to_owned(), format!("--config={}", file.display())];
+    let arguments = [command.to_owned(), format!("--config={}", file.display())];
     let refusal = child::expect_refusal("rangedb-cli", &arguments).await?;
     let (_, known) = refusal.split_once("known here: ").with_context(|| refusal.clone())?;
     Ok(known.split(", ").map(str::to_owned).collect())
