@@ -99,7 +99,8 @@ async fn three_servers_survive_a_kill_and_a_pause_and_grow_to_five() -> Result<(
     // The founder leads placement, and the cluster has only just become ready.
     survive(&mut servers[0], Fault::Kill, &workload).await?;
     let leader = admin::placement_leader(&Client::connect(endpoints(&servers)).await?).await?;
-    let leader = servers.iter_mut().find(|server| server.peer == leader).context("it is a server")?;
+    let leader =
+        servers.iter_mut().find(|server| server.peer == leader).context("it is a server")?;
     survive(leader, Fault::Pause, &workload).await?;
     grow_to_five(&mut servers, workload).await
 }
@@ -184,7 +185,8 @@ async fn a_founder_with_a_mistyped_peer_is_corrected_by_its_restart() -> Result<
     // The second server must reach the third, whose address it had learned wrongly.
     servers[0].child()?.kill()?;
     let client = Client::connect([&servers[1].client]).await?;
-    wait::until("a write succeeds", READY_LIMIT, async || Ok(client.put("key", "new").await?)).await?;
+    wait::until("a write succeeds", READY_LIMIT, async || Ok(client.put("key", "new").await?))
+        .await?;
     Ok(())
 }
 
@@ -232,8 +234,10 @@ async fn a_single_server_restarts_refuses_mistakes_and_accepts_separate_processe
 async fn servers_with_tls_need_a_login_and_refuse_an_outdated_folder() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let secured = Secured::prepare(folder.path())?;
-    let (certificates, certs_dir) = (&secured.certificates, secured.certificates.folder_of("gateway"));
-    let mut servers = Server::three(folder.path(), &format!("--certs-dir {}", certs_dir.display()))?;
+    let (certificates, certs_dir) =
+        (&secured.certificates, secured.certificates.folder_of("gateway"));
+    let mut servers =
+        Server::three(folder.path(), &format!("--certs-dir {}", certs_dir.display()))?;
     servers[0].expect_refusal("without --kind").await?;
     let names = Certificates::KINDS.map(|kind| certificates.process_uri(kind));
     let issued = certificates.processes.issue(&names.each_ref().map(String::as_str))?;
@@ -244,12 +248,16 @@ async fn servers_with_tls_need_a_login_and_refuse_an_outdated_folder() -> Result
     let refused = anonymous.attempt("/rangedb.v1.KeyValue/Get", bytes::Bytes::new()).await;
     ensure!(refused.is_err_and(|status| status.code() == tonic::Code::Unauthenticated));
     let credentials = secured.credentials()?;
-    let client = Client::connect_as(endpoints(&servers[..2]), &credentials, Options::default()).await?;
-    wait::until("a write succeeds", READY_LIMIT, async || Ok(client.put("key", "kept").await?)).await?;
+    let client =
+        Client::connect_as(endpoints(&servers[..2]), &credentials, Options::default()).await?;
+    wait::until("a write succeeds", READY_LIMIT, async || Ok(client.put("key", "kept").await?))
+        .await?;
 
     let (data_dir, copy) = (servers[2].data_dir(), folder.path().join("copy"));
     servers[2].stop().await?;
-    ensure!(std::process::Command::new("cp").arg("-a").args([&data_dir, &copy]).status()?.success());
+    ensure!(
+        std::process::Command::new("cp").arg("-a").args([&data_dir, &copy]).status()?.success()
+    );
     start_all(&mut servers[2..]).await?;
     servers[2].stop().await?;
     std::fs::remove_dir_all(&data_dir)?;

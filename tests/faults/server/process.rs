@@ -67,14 +67,16 @@ impl Server {
 
     pub fn start(&mut self) -> Result<()> {
         self.old_log_bytes = std::fs::read(self.log_file()).map_or(0, |log| log.len());
-        let http = self.http_listen.as_ref().map_or(String::new(), |it| format!("--http-listen {it}"));
+        let http =
+            self.http_listen.as_ref().map_or(String::new(), |it| format!("--http-listen {it}"));
         let Self { peer, client, flags, .. } = &*self;
         let line = format!("server {flags} --peer-address {peer} --client-address {client} {http}");
         let program = child::program("rangedb-cli")?.display().to_string();
         let mut words = vec![format!("--chdir={}", self.folder.display()), program];
         words.extend(line.split_whitespace().map(str::to_owned));
         let environment = ENVIRONMENT.map(|(name, value)| (name.to_owned(), value.to_owned()));
-        self.child = Some(Child::spawn_in("/usr/bin/env", &words, &environment, None, &self.log_file())?);
+        self.child =
+            Some(Child::spawn_in("/usr/bin/env", &words, &environment, None, &self.log_file())?);
         Ok(())
     }
 
@@ -109,7 +111,10 @@ impl Server {
         let log = self.log()?;
         ensure!(status.with_context(|| log.clone())?.code().is_some_and(|code| code != 0), "{log}");
         let line = log.lines().last().unwrap_or_default();
-        ensure!(line.starts_with("rangedb-cli: ") && line.contains(advice), "no `{advice}` in {log}");
+        ensure!(
+            line.starts_with("rangedb-cli: ") && line.contains(advice),
+            "no `{advice}` in {log}"
+        );
         Ok(())
     }
 
@@ -120,7 +125,8 @@ impl Server {
 
     /// Fails if it has logged a warning or an error without one of these texts.
     pub fn check_log(&self, allowed: &[&str]) -> Result<()> {
-        let lines = unexpected_lines(&self.log_file(), Threshold::Warn, &[allowed, &[READY]].concat())?;
+        let lines =
+            unexpected_lines(&self.log_file(), Threshold::Warn, &[allowed, &[READY]].concat())?;
         ensure!(lines.is_empty(), "{}: {}", self.peer, lines.join("\n"));
         Ok(())
     }

@@ -95,7 +95,8 @@ pub fn next_step(survey: &Survey, goal: &RollingGoal) -> Result<RollingStep, Str
     let mut blockers: Vec<_> = others.filter_map(|it| process_blocker(cluster, it)).collect();
     blockers.extend(leaderless_blocker(cluster));
     // The member and the node of `rangedb-cli server` have one address, and stop together.
-    let siblings = survey.processes.iter().filter(|it| it.address == next.address && it.kind != next.kind);
+    let siblings =
+        survey.processes.iter().filter(|it| it.address == next.address && it.kind != next.kind);
     blockers.extend(siblings.chain([next]).filter_map(|part| match part.kind {
         ServerKind::Placement => member_blocker(cluster, part),
         ServerKind::Node => node_blocker(cluster, part).or_else(|| damage_blocker(cluster, part)),
