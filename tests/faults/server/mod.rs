@@ -245,7 +245,7 @@ async fn servers_with_tls_need_a_login_and_refuse_an_outdated_folder() -> Result
     start_all(&mut servers).await?;
     secured.create_admin(&servers[1].data_dir().join("placement"), &servers[1].client).await?;
     let anonymous = secured.connect(&servers[2].client, None).await?;
-    let refused = anonymous.attempt("/rangedb.v1.KeyValue/Get", bytes::Bytes::new()).await;
+    let refused = anonymous.attempt("rangedb.v1.KeyValue/Get", bytes::Bytes::new()).await;
     ensure!(refused.is_err_and(|status| status.code() == tonic::Code::Unauthenticated));
     let credentials = secured.credentials()?;
     let client =
@@ -262,6 +262,6 @@ async fn servers_with_tls_need_a_login_and_refuse_an_outdated_folder() -> Result
     servers[2].stop().await?;
     std::fs::remove_dir_all(&data_dir)?;
     std::fs::rename(&copy, &data_dir)?;
-    servers[2].expect_refusal("copy").await?;
+    servers[2].expect_refusal("is an outdated copy").await?;
     expect_value(&client, "kept").await
 }
