@@ -324,12 +324,6 @@ impl Server {
         self.consensus.leadership().borrow().is_leader
     }
 
-    /// The oracle of this member, for `TimestampClient::start_with` in the same process.
-    #[must_use]
-    pub fn local_oracle(&self) -> Weak<dyn LocalOracle> {
-        Arc::<TimestampService>::downgrade(&self.timestamps)
-    }
-
     /// The cluster's feature levels as this member knows them.
     #[must_use]
     pub fn levels(&self) -> FeatureGate {

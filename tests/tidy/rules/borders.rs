@@ -170,7 +170,11 @@ const MODULES: [ModuleBorder; 6] = [
         why: "placement's state has types of its own; the server converts wire messages",
     },
     ModuleBorder {
-        places: &["storage-node/multiraft/src/store", "common/types/src"],
+        places: &[
+            "storage-node/multiraft/src/store",
+            "common/types/src",
+            "placement/src/consensus/lease",
+        ],
         // Deadlines of calls.
         except: &[
             "storage-node/multiraft/src/store/mod",
