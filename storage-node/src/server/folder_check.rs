@@ -11,10 +11,9 @@ use rangedb_folder_check::{FolderCheck, FolderCheckOptions, Peers};
 use rangedb_multiraft::transport::{AddressBook, known_addresses};
 use rangedb_service::data_dir::DataDirError;
 use rangedb_service::grpc::{ProcessKind, Security};
+use rangedb_service::server::Tasks;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 pub(super) async fn open(
     opened: &Opened,
@@ -39,25 +38,22 @@ pub(super) fn start(
     opened: &Opened,
     book: &Arc<AddressBook>,
     heartbeat: Heartbeat,
-    (background, stop): (&TaskTracker, &CancellationToken),
+    background: &Tasks,
 ) -> impl Future<Output = Result<(), PlacementLinkError>> + Send + use<> {
     background
-        .spawn(Arc::clone(&context.folder_check).run(peers(context, opened, book), stop.clone()));
+        .spawn(|stop| Arc::clone(&context.folder_check).run(peers(context, opened, book), stop));
     let (folder_check, placement) =
         (Arc::clone(&context.folder_check), Arc::clone(&context.placement));
-    let (book, background, stop) = (Arc::clone(book), background.clone(), stop.clone());
+    let (book, background) = (Arc::clone(book), background.clone());
     let (stored, folder) = (opened.addresses.nodes.clone(), opened.data_dir.path().to_owned());
     async move {
         if heartbeat.cancel().run_until_cancelled(folder_check.admitted()).await.is_none() {
             return Ok(());
         }
         book.set(stored);
-        background.spawn(known_addresses::persist_changes(
-            &book,
-            placement.members(),
-            folder,
-            stop,
-        ));
+        background.spawn(|stop| {
+            known_addresses::persist_changes(&book, placement.members(), folder, stop)
+        });
         heartbeat.run().await
     }
 }

@@ -16,7 +16,7 @@ use crate::background::heartbeat::{
 };
 use crate::background::recovery::{RecoveryExecutor, points};
 use crate::background::split::Splitter;
-use crate::background::watchdog::Watchdog;
+use crate::background::watchdog::{Stall, Watchdog};
 use crate::execution::read;
 use crate::execution::read::{ReadPool, Reader};
 use crate::execution::state::ExecutionStates;
@@ -26,19 +26,19 @@ use crate::execution::write::Writer;
 use crate::execution::{LocalReplicas, TimestampSource};
 use crate::keyspaces::{CacheCollector, KeyspaceManager, KnownRules};
 use crate::service::{self, Admission, NodeService, RequestDispatcher};
+use rangedb_engine::Engine;
 use rangedb_multiraft::merge::Merger;
 use rangedb_multiraft::removals;
-use rangedb_multiraft::service::{RaftTransportService, raft_transport_service};
+use rangedb_multiraft::service::raft_transport_service;
 use rangedb_multiraft::snapshot::{self, SnapshotInbox, SnapshotOptions, SnapshotWorker};
 use rangedb_multiraft::store::{Store, StoreOptions};
 use rangedb_multiraft::transport::{AddressBook, NodeIdentity, Outbox, ReachabilityChecker};
 use rangedb_placement_client::TimestampClient;
 use rangedb_proto::internal::v1::node_server::NodeServer;
-use rangedb_proto::internal::v1::raft_transport_server::RaftTransportServer;
 use rangedb_proto::internal::v1::{DataRequests, DataResponses};
 use rangedb_service::grpc::{self, ProcessKind};
 use rangedb_service::inspection::Inspector;
-use rangedb_service::server::{DirectOffer, GrpcPort, Messages};
+use rangedb_service::server::{DirectOffer, GrpcPort, Messages, Tasks};
 use rangedb_types::SystemClock;
 use std::path::Path;
 use std::sync::Arc;
@@ -49,7 +49,6 @@ use tokio::sync::watch;
 use tokio::task::{JoinError, JoinHandle};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
 use tonic::{Request, Status};
@@ -63,23 +62,26 @@ const STATE_CLEANUP_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A running node.
 pub(super) struct RunningNode {
-    opened: Opened,
-    store: Store,
-    pool: Arc<ReadPool>,
-    outbox: Arc<Outbox>,
-    snapshots: Arc<SnapshotWorker>,
-    timestamps: Arc<TimestampClient>,
-    /// Data requests, and the tasks they have started.
-    requests: TaskTracker,
-    requests_stop: CancellationToken,
-    /// Background tasks.
-    background: TaskTracker,
-    background_stop: CancellationToken,
+    parts: SharedParts,
     heartbeat: Option<JoinHandle<Result<(), PlacementLinkError>>>,
     heartbeat_stop: CancellationToken,
     grpc: Option<JoinHandle<Result<(), tonic::transport::Error>>>,
     grpc_stop: CancellationToken,
     direct: DirectOffer,
+}
+
+/// What services and background tasks are built from.
+struct SharedParts {
+    opened: Opened,
+    connections: PeerConnections,
+    store: Store,
+    pool: Arc<ReadPool>,
+    timestamps: Arc<TimestampClient>,
+    states: Arc<ExecutionStates>,
+    abandoned: Arc<Abandoned>,
+    /// Data requests, and the tasks they have started.
+    requests: Tasks,
+    background: Tasks,
 }
 
 /// The connections to other nodes.
@@ -92,7 +94,6 @@ struct PeerConnections {
 }
 
 /// Starts all parts. The data folder contains the node's id.
-// tidy: long because it is one list: which part is started after which.
 pub(super) async fn start_parts(
     context: &Context,
     opened: Opened,
@@ -104,223 +105,274 @@ pub(super) async fn start_parts(
     write::metrics::register();
     let connections = connections(context, &opened)?;
     heartbeat::metrics::NODE_ID.set(connections.identity.node_id.get().cast_signed());
-    let store = start_store(context, &opened, &connections).await?;
-    let pool = ReadPool::start(context.settings.read_threads()).map_err(StartError::Thread)?;
-    let pool = Arc::new(pool);
-    let (background, background_stop) = (TaskTracker::new(), CancellationToken::new());
-    let timestamps =
-        TimestampClient::start(Arc::clone(&context.placement), background_stop.clone());
-
-    let (requests, requests_stop) = (TaskTracker::new(), CancellationToken::new());
-    let states = Arc::new(ExecutionStates::default());
-    let oracle = Arc::clone(&timestamps) as Arc<dyn TimestampSource>;
-    let reader = Reader::new(
-        Arc::clone(&opened.engine),
-        Arc::clone(&pool),
-        Arc::clone(&oracle),
-        requests.clone(),
-    );
-    let reporter = Arc::new(WaitForReporter::default());
-    let replicas = Arc::new(store.clone()) as Arc<dyn LocalReplicas>;
-    let detector =
-        Detector::new(Arc::clone(&replicas), background.clone(), background_stop.clone());
-    background.spawn(report_wait_for_edges(
-        context,
-        &connections,
-        &replicas,
-        &states,
-        &reporter,
-        &background_stop,
-    ));
-    let edges = Arc::clone(&reporter) as Arc<dyn WaitForEdges>;
-    let executor = TransactionExecutor::new(Arc::clone(&reader), Arc::clone(&oracle), edges);
-    let sweeper = ExpirySweeper {
-        store: store.clone(),
-        engine: Arc::clone(&opened.engine),
-        replicas: Arc::clone(&replicas),
-        states: Arc::clone(&states),
-        executor: Arc::clone(&executor),
-        timestamps: Arc::clone(&oracle),
+    let background = Tasks::default();
+    let parts = SharedParts {
+        store: start_store(context, &opened, &connections).await?,
+        pool: Arc::new(
+            ReadPool::start(context.settings.read_threads()).map_err(StartError::Thread)?,
+        ),
+        timestamps: TimestampClient::start(
+            Arc::clone(&context.placement),
+            background.cancel.clone(),
+        ),
+        states: Arc::default(),
+        abandoned: Arc::default(),
+        requests: Tasks::default(),
+        background,
+        opened,
+        connections,
     };
-    background.spawn(sweeper.run(background_stop.clone()));
-    let keyspaces = KeyspaceManager {
-        store: store.clone(),
-        engine: Arc::clone(&opened.engine),
-        replicas: Arc::clone(&replicas),
-        states: Arc::clone(&states),
-        executor: Arc::clone(&executor),
-        timestamps: Arc::clone(&oracle),
-        known_rules: KnownRules::load(opened.data_dir.path(), &states.keyspaces),
-    };
-    background.spawn(keyspaces.run(background_stop.clone()));
-    let dispatcher = RequestDispatcher::new(
-        replicas,
-        Arc::clone(&states),
-        Arc::clone(&reader),
-        Writer::new(reader, oracle),
-        executor,
-        (requests.clone(), requests_stop.clone()),
-        Admission::new(&context.settings.memory()?),
-    );
-    background.spawn(Arc::clone(&connections.reachability).run(
-        connections.identity,
-        Arc::clone(&connections.addresses),
-        background_stop.clone(),
-    ));
-    background.spawn(drop_removed_states(
-        Arc::clone(&states),
-        store.clone(),
-        background_stop.clone(),
-    ));
-    let engine = Arc::clone(&opened.engine);
-    background.spawn(metrics::sample(store.clone(), engine, background_stop.clone()));
-    background
-        .spawn(disk_monitor(context, &opened, &connections, &store).run(background_stop.clone()));
-    let (stall, stalled) = watch::channel(None);
-    let watchdog = Watchdog {
-        store: store.clone(),
-        engine: Arc::clone(&opened.engine),
-        log: Arc::clone(&opened.log),
-        pool: Arc::clone(&pool),
-        outbox: Arc::clone(&connections.outbox),
-        stall,
-    };
-    background.spawn(watchdog.run(background_stop.clone()));
-    let sender = ClosedTimestampSender::new(
-        store.clone(),
-        Arc::clone(&states),
-        Arc::clone(&timestamps) as Arc<dyn TimestampSource>,
-        connections.identity,
-        Arc::clone(&connections.addresses),
-    );
-    background.spawn(sender.run(background_stop.clone()));
-    let damage = DamageTasks {
-        store: store.clone(),
-        engine: Arc::clone(&opened.engine),
-        log: Arc::clone(&opened.log),
-        data_dir: opened.data_dir.path().to_owned(),
-        identity: connections.identity,
-        addresses: Arc::clone(&connections.addresses),
-        comparison_interval: context.settings.comparison_interval.0,
-        restart: context.restart.clone(),
-    };
-    let damage = damage.spawn(&background, &background_stop);
-    let placement = Arc::clone(&context.placement);
-    background.spawn(removals::confirm(store.clone(), placement, background_stop.clone()));
+    let dispatcher = parts.start_execution(context)?;
+    let stalled = parts.start_monitors(context);
+    parts.start_upkeep(context);
+    let manager = parts.start_replica_manager(context);
 
     let (reporter, health_service) = tonic_health::server::health_reporter();
     readiness::report(&reporter, tonic_health::ServingStatus::NotServing).await;
-    let grpc_stop = CancellationToken::new();
-    let raft = raft_service(context, &opened, &connections, &store, &grpc_stop);
-    let abandoned = Arc::new(Abandoned::default());
-    let reclaimer = Arc::new(Reclaimer {
-        store: store.clone(),
-        engine: Arc::clone(&opened.engine),
-        states: Arc::clone(&states),
-    });
-    let direct = offer_data(context, connections.identity, &dispatcher);
-    let service = NodeService::new(
-        dispatcher,
-        store.clone(),
-        detector,
-        Arc::clone(&abandoned),
-        reclaimer,
-        connections.identity,
-    );
-    let node = NodeServer::new(service)
-        .max_decoding_message_size(grpc::MESSAGE_BYTES_MAX)
-        .max_encoding_message_size(grpc::MESSAGE_BYTES_MAX);
-    let node = InterceptedService::new(node, admission(connections.identity));
-    let services = context.folder_check.guard(Routes::new(node).add_service(raft));
-    let services =
-        services.add_service(context.folder_check.grpc_service()).add_service(health_service);
-    let security = context.security.clone();
-    let (address, own) = (context.info.address.clone(), connections.identity.destination());
-    let inspector = Inspector::new(address, &context.settings, context.health.clone());
-    let services = services.add_service(inspection::server(inspector, own));
-    let grpc =
-        tokio::spawn(port.serve(ProcessKind::StorageNode, services, security, grpc_stop.clone()));
+    let [grpc_stop, heartbeat_stop] = std::array::from_fn(|_| CancellationToken::new());
+    let direct = offer_data(context, parts.connections.identity, &dispatcher);
+    let services = parts.services(context, dispatcher, &grpc_stop).add_service(health_service);
+    let (security, stop) = (context.security.clone(), grpc_stop.clone());
+    let grpc = Some(tokio::spawn(port.serve(ProcessKind::StorageNode, services, security, stop)));
 
-    let heartbeat_stop = CancellationToken::new();
-    let (registered, registered_receiver) = watch::channel(false);
-    let engine = Arc::clone(&opened.engine);
-    let splitter = Splitter::new(store.clone(), engine, Arc::clone(&states), background.clone());
-    let merger = Merger::new(store.clone(), background.clone());
-    background.spawn(merger.clone().thaw_abandoned(background_stop.clone()));
-    let collector = GarbageCollector {
-        store: store.clone(),
-        engine: Arc::clone(&opened.engine),
-        states: Arc::clone(&states),
-        placement: Arc::clone(&context.placement),
-        settings: context.cluster_settings.subscribe(),
-        timestamps: Arc::clone(&timestamps) as Arc<dyn TimestampSource>,
-        abandoned,
-    };
-    let caches = CacheCollector::new(collector.clone(), &context.settings.raft_log);
-    background.spawn(caches.run(background_stop.clone()));
-    background.spawn(collector.run(background_stop.clone()));
-    background.spawn(points::keep(store.clone(), opened.data_dir.path(), background_stop.clone()));
-    let recovery = RecoveryExecutor::new(&store, &opened.engine, &states, &timestamps);
-    let manager = ReplicaManager { store: store.clone(), splitter, recovery, merger, damage };
-    let heartbeat = new_heartbeat(
-        context,
-        &opened,
-        manager,
-        states,
-        &connections,
-        registered,
-        heartbeat_stop.clone(),
-    );
-    let heartbeat = heartbeat.with_stall(stalled.clone());
-    let (book, tasks) = (&connections.addresses, (&background, &background_stop));
-    let heartbeat = tokio::spawn(folder_check::start(context, &opened, book, heartbeat, tasks));
+    let (registered, is_registered) = watch::channel(false);
+    let heartbeat = parts.heartbeat(context, manager, registered, heartbeat_stop.clone());
+    let (heartbeat, book) = (heartbeat.with_stall(stalled.clone()), &parts.connections.addresses);
+    let heartbeat = folder_check::start(context, &parts.opened, book, heartbeat, &parts.background);
+    let heartbeat = Some(tokio::spawn(heartbeat));
     context.health.set_not_ready("waiting for placement");
-    let progress =
-        LocalReplicaProgress { store: store.clone(), timestamps: Arc::clone(&timestamps) };
+    let progress = LocalReplicaProgress {
+        store: parts.store.clone(),
+        timestamps: Arc::clone(&parts.timestamps),
+    };
     let (health, stop) = (context.health.clone(), context.stop.clone());
-    background.spawn(readiness::watch(
-        progress,
-        registered_receiver,
-        stalled,
-        health,
-        reporter,
-        stop,
-    ));
-    Ok(RunningNode {
-        opened,
-        store,
-        pool,
-        outbox: connections.outbox,
-        snapshots: connections.snapshots,
-        timestamps,
-        requests,
-        requests_stop,
-        background,
-        background_stop,
-        heartbeat: Some(heartbeat),
-        heartbeat_stop,
-        grpc: Some(grpc),
-        grpc_stop,
-        direct,
-    })
+    parts
+        .background
+        .spawn(|_| readiness::watch(progress, is_registered, stalled, health, reporter, stop));
+    Ok(RunningNode { parts, heartbeat, heartbeat_stop, grpc, grpc_stop, direct })
 }
 
-fn disk_monitor(
-    context: &Context,
-    opened: &Opened,
-    connections: &PeerConnections,
-    store: &Store,
-) -> DiskMonitor {
-    DiskMonitor {
-        guard: Arc::clone(&opened.disk),
-        engine: Arc::clone(&opened.engine),
-        log: Arc::clone(&opened.log),
-        store: store.clone(),
-        outbox: Arc::clone(&connections.outbox),
-        folders: [ENGINE_DIR, LOG_DIR].map(|folder| opened.data_dir.join(folder)),
-        capacity_bytes: context.settings.disk_capacity.0,
-        write_buffer_bytes: opened.write_buffer_bytes,
-        full_checks: AtomicU32::new(0),
+impl SharedParts {
+    fn engine(&self) -> Arc<dyn Engine> {
+        Arc::clone(&self.opened.engine)
+    }
+
+    fn oracle(&self) -> Arc<dyn TimestampSource> {
+        Arc::<TimestampClient>::clone(&self.timestamps)
+    }
+
+    fn replicas(&self) -> Arc<dyn LocalReplicas> {
+        Arc::new(self.store.clone())
+    }
+
+    /// What executes requests, and the tasks that write through it.
+    fn start_execution(&self, context: &Context) -> Result<Arc<RequestDispatcher>, StartError> {
+        let Self { store, states, requests, background, connections, .. } = self;
+        let reader = Reader::new(
+            self.engine(),
+            Arc::clone(&self.pool),
+            self.oracle(),
+            requests.tracker.clone(),
+        );
+        let reporter = Arc::new(WaitForReporter::default());
+        let edges = Arc::clone(&reporter) as Arc<dyn WaitForEdges>;
+        let executor = TransactionExecutor::new(Arc::clone(&reader), self.oracle(), edges);
+        let detector = DetectorClient {
+            identity: connections.identity,
+            replicas: self.replicas(),
+            placement: Arc::clone(&context.placement),
+            addresses: Arc::clone(&connections.addresses),
+            states: Arc::clone(states),
+        };
+        background.spawn(|stop| async move { reporter.run(detector, stop).await });
+        let sweeper = ExpirySweeper {
+            store: store.clone(),
+            engine: self.engine(),
+            replicas: self.replicas(),
+            states: Arc::clone(states),
+            executor: Arc::clone(&executor),
+            timestamps: self.oracle(),
+        };
+        background.spawn(|stop| sweeper.run(stop));
+        let keyspaces = KeyspaceManager {
+            store: store.clone(),
+            engine: self.engine(),
+            replicas: self.replicas(),
+            states: Arc::clone(states),
+            executor: Arc::clone(&executor),
+            timestamps: self.oracle(),
+            known_rules: KnownRules::load(self.opened.data_dir.path(), &states.keyspaces),
+        };
+        background.spawn(|stop| keyspaces.run(stop));
+        Ok(RequestDispatcher::new(
+            self.replicas(),
+            Arc::clone(states),
+            Arc::clone(&reader),
+            Writer::new(reader, self.oracle()),
+            executor,
+            (requests.tracker.clone(), requests.cancel.clone()),
+            Admission::new(&context.settings.memory()?),
+        ))
+    }
+
+    /// The tasks that observe peers, disk and threads. Returns what the watchdog finds.
+    fn start_monitors(&self, context: &Context) -> watch::Receiver<Option<Stall>> {
+        let Self { opened, store, background, .. } = self;
+        let PeerConnections { identity, addresses, outbox, reachability, .. } = &self.connections;
+        background
+            .spawn(|stop| Arc::clone(reachability).run(*identity, Arc::clone(addresses), stop));
+        background.spawn(|stop| metrics::sample(store.clone(), self.engine(), stop));
+        let disk = DiskMonitor {
+            guard: Arc::clone(&opened.disk),
+            engine: self.engine(),
+            log: Arc::clone(&opened.log),
+            store: store.clone(),
+            outbox: Arc::clone(outbox),
+            folders: [ENGINE_DIR, LOG_DIR].map(|folder| opened.data_dir.join(folder)),
+            capacity_bytes: context.settings.disk_capacity.0,
+            write_buffer_bytes: opened.write_buffer_bytes,
+            full_checks: AtomicU32::new(0),
+        };
+        background.spawn(|stop| disk.run(stop));
+        let (stall, stalled) = watch::channel(None);
+        let watchdog = Watchdog {
+            store: store.clone(),
+            engine: self.engine(),
+            log: Arc::clone(&opened.log),
+            pool: Arc::clone(&self.pool),
+            outbox: Arc::clone(outbox),
+            stall,
+        };
+        background.spawn(|stop| watchdog.run(stop));
+        stalled
+    }
+
+    /// The tasks that close timestamps and remove what is no longer needed.
+    fn start_upkeep(&self, context: &Context) {
+        let Self { store, states, background, connections, .. } = self;
+        let (identity, addresses) = (connections.identity, Arc::clone(&connections.addresses));
+        let sender = ClosedTimestampSender::new(
+            store.clone(),
+            Arc::clone(states),
+            self.oracle(),
+            identity,
+            addresses,
+        );
+        background.spawn(|stop| sender.run(stop));
+        background.spawn(|stop| drop_removed_states(Arc::clone(states), store.clone(), stop));
+        background
+            .spawn(|stop| removals::confirm(store.clone(), Arc::clone(&context.placement), stop));
+        let collector = GarbageCollector {
+            store: store.clone(),
+            engine: self.engine(),
+            states: Arc::clone(states),
+            placement: Arc::clone(&context.placement),
+            settings: context.cluster_settings.subscribe(),
+            timestamps: self.oracle(),
+            abandoned: Arc::clone(&self.abandoned),
+        };
+        let caches = CacheCollector::new(collector.clone(), &context.settings.raft_log);
+        background.spawn(|stop| caches.run(stop));
+        background.spawn(|stop| collector.run(stop));
+        background.spawn(|stop| points::keep(store.clone(), self.opened.data_dir.path(), stop));
+    }
+
+    /// What executes the commands of placement.
+    fn start_replica_manager(&self, context: &Context) -> ReplicaManager {
+        let Self { opened, store, states, background, .. } = self;
+        let damage = DamageTasks {
+            store: store.clone(),
+            engine: self.engine(),
+            log: Arc::clone(&opened.log),
+            data_dir: opened.data_dir.path().to_owned(),
+            identity: self.connections.identity,
+            addresses: Arc::clone(&self.connections.addresses),
+            comparison_interval: context.settings.comparison_interval.0,
+            restart: context.restart.clone(),
+        };
+        let merger = Merger::new(store.clone(), background.tracker.clone());
+        background.spawn(|stop| merger.clone().thaw_abandoned(stop));
+        ReplicaManager {
+            store: store.clone(),
+            splitter: Splitter::new(
+                store.clone(),
+                self.engine(),
+                Arc::clone(states),
+                background.tracker.clone(),
+            ),
+            recovery: RecoveryExecutor::new(store, &opened.engine, states, &self.timestamps),
+            merger,
+            damage: damage.spawn(&background.tracker, &background.cancel),
+        }
+    }
+
+    /// The services for gateways and other nodes. `stop` ends the streams of Raft.
+    fn services(
+        &self,
+        context: &Context,
+        dispatcher: Arc<RequestDispatcher>,
+        stop: &CancellationToken,
+    ) -> Routes {
+        let Self { opened, store, background, .. } = self;
+        let identity = self.connections.identity;
+        let detector =
+            Detector::new(self.replicas(), background.tracker.clone(), background.cancel.clone());
+        let (states, abandoned) = (Arc::clone(&self.states), Arc::clone(&self.abandoned));
+        let reclaimer = Arc::new(Reclaimer { store: store.clone(), engine: self.engine(), states });
+        let node =
+            NodeService::new(dispatcher, store.clone(), detector, abandoned, reclaimer, identity);
+        let node = NodeServer::new(node)
+            .max_decoding_message_size(grpc::MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(grpc::MESSAGE_BYTES_MAX);
+        let node = InterceptedService::new(node, admission(identity));
+        let (staged, settings) =
+            (opened.data_dir.join(SNAPSHOT_DIR), context.settings.snapshots.clone());
+        let inbox = SnapshotInbox::new(identity, staged, settings, Arc::new(store.clone()))
+            .supporting(opened.data_dir.levels().supported())
+            .with_disk(Arc::clone(store.own_disk()));
+        let raft = raft_transport_service(
+            identity,
+            Arc::new(store.clone()),
+            Arc::new(inbox),
+            stop.clone(),
+        );
+        let inspector =
+            Inspector::new(context.info.address.clone(), &context.settings, context.health.clone());
+        let guarded = context.folder_check.guard(Routes::new(node).add_service(raft));
+        guarded
+            .add_service(context.folder_check.grpc_service())
+            .add_service(inspection::server(inspector, identity.destination()))
+    }
+
+    fn heartbeat(
+        &self,
+        context: &Context,
+        manager: ReplicaManager,
+        registered: watch::Sender<bool>,
+        stop: CancellationToken,
+    ) -> Heartbeat {
+        let Self { opened, states, connections, .. } = self;
+        let outbox = Arc::clone(&connections.outbox);
+        let commands = CommandHandler {
+            replicas: Arc::new(manager) as Arc<dyn ManagedReplicas>,
+            settings: context.cluster_settings.clone(),
+            keyspaces: Arc::clone(&states.keyspaces),
+            addresses: Box::new(move |addresses| outbox.set_addresses(addresses)),
+        };
+        let (folder, capacity) =
+            (opened.data_dir.path().to_owned(), context.settings.disk_capacity.0);
+        let meter = Meter::new(
+            self.engine(),
+            Arc::clone(&opened.log),
+            Arc::clone(states),
+            folder,
+            capacity,
+        );
+        let peers = PeerStatus {
+            reachability: Arc::clone(&connections.reachability),
+            snapshots: connections.snapshots.attempts(),
+        };
+        Heartbeat::new(context.link(opened), commands, meter, peers, registered, stop)
     }
 }
 
@@ -349,45 +401,6 @@ fn offer_data(
             Ok(answers)
         }
     })
-}
-
-/// Reports wait-for edges to the deadlock detector.
-fn report_wait_for_edges(
-    context: &Context,
-    connections: &PeerConnections,
-    replicas: &Arc<dyn LocalReplicas>,
-    states: &Arc<ExecutionStates>,
-    reporter: &Arc<WaitForReporter>,
-    stop: &CancellationToken,
-) -> impl Future<Output = ()> + Send + 'static {
-    let client = DetectorClient {
-        identity: connections.identity,
-        replicas: Arc::clone(replicas),
-        placement: Arc::clone(&context.placement),
-        addresses: Arc::clone(&connections.addresses),
-        states: Arc::clone(states),
-    };
-    let (reporter, stop) = (Arc::clone(reporter), stop.clone());
-    async move { reporter.run(client, stop).await }
-}
-
-/// The service for Raft messages and snapshots of other nodes.
-fn raft_service(
-    context: &Context,
-    opened: &Opened,
-    connections: &PeerConnections,
-    store: &Store,
-    stop: &CancellationToken,
-) -> RaftTransportServer<RaftTransportService> {
-    let inbox = SnapshotInbox::new(
-        connections.identity,
-        opened.data_dir.join(SNAPSHOT_DIR),
-        context.settings.snapshots.clone(),
-        Arc::new(store.clone()),
-    );
-    let inbox = inbox.supporting(opened.data_dir.levels().supported());
-    let inbox = Arc::new(inbox.with_disk(Arc::clone(store.own_disk())));
-    raft_transport_service(connections.identity, Arc::new(store.clone()), inbox, stop.clone())
 }
 
 fn connections(context: &Context, opened: &Opened) -> Result<PeerConnections, StartError> {
@@ -449,36 +462,6 @@ async fn start_store(
     }
 }
 
-fn new_heartbeat(
-    context: &Context,
-    opened: &Opened,
-    manager: ReplicaManager,
-    states: Arc<ExecutionStates>,
-    connections: &PeerConnections,
-    registered: watch::Sender<bool>,
-    stop: CancellationToken,
-) -> Heartbeat {
-    let outbox = Arc::clone(&connections.outbox);
-    let commands = CommandHandler {
-        replicas: Arc::new(manager) as Arc<dyn ManagedReplicas>,
-        settings: context.cluster_settings.clone(),
-        keyspaces: Arc::clone(&states.keyspaces),
-        addresses: Box::new(move |addresses| outbox.set_addresses(addresses)),
-    };
-    let meter = Meter::new(
-        Arc::clone(&opened.engine),
-        Arc::clone(&opened.log),
-        states,
-        opened.data_dir.path().to_owned(),
-        context.settings.disk_capacity.0,
-    );
-    let peers = PeerStatus {
-        reachability: Arc::clone(&connections.reachability),
-        snapshots: connections.snapshots.attempts(),
-    };
-    Heartbeat::new(context.link(opened), commands, meter, peers, registered, stop)
-}
-
 /// Drops the execution states of removed ranges.
 async fn drop_removed_states(states: Arc<ExecutionStates>, store: Store, stop: CancellationToken) {
     let mut ticks = tokio::time::interval(STATE_CLEANUP_INTERVAL);
@@ -492,14 +475,15 @@ async fn drop_removed_states(states: Arc<ExecutionStates>, store: Store, stop: C
 
 impl RunningNode {
     pub(super) fn has_new_damaged_file(&self) -> bool {
-        self.opened.engine.damage().has_new_file
+        self.parts.opened.engine.damage().has_new_file
     }
 
     /// Resolves with the reason of a failure that must end the process.
     pub(super) async fn failed(&mut self) -> String {
+        let SharedParts { store, opened, .. } = &self.parts;
         let reason = tokio::select! {
-            reason = self.store.failed() => {
-                return failure_message(&reason, self.store.has_panicked(), self.opened.data_dir.path());
+            reason = store.failed() => {
+                return failure_message(&reason, store.has_panicked(), opened.data_dir.path());
             }
             ended = ended(&mut self.heartbeat) => match ended {
                 Ok(Err(error)) => error.to_string(),
@@ -518,39 +502,37 @@ impl RunningNode {
 
     /// Stops the parts in an order in which none misses another: leaderships are transferred, requests end, then the
     /// store and its connections, and last the engine.
-    pub(super) async fn stop(mut self, is_store_working: bool) {
+    pub(super) async fn stop(self, is_store_working: bool) {
+        let SharedParts {
+            opened, connections, store, pool, timestamps, requests, background, ..
+        } = self.parts;
         if is_store_working {
-            self.store.drain_leaders(TRANSFER_LIMIT).await;
+            store.drain_leaders(TRANSFER_LIMIT).await;
         }
-        self.requests_stop.cancel();
-        self.requests.close();
-        if timeout(REQUESTS_LIMIT, self.requests.wait()).await.is_err() {
+        if timeout(REQUESTS_LIMIT, requests.stop()).await.is_err() {
             tracing::info!("requests were still running at shutdown");
         }
         self.heartbeat_stop.cancel();
-        finish("the connection to placement", self.heartbeat.take()).await;
-        self.store.stop().await;
+        finish("the connection to placement", self.heartbeat).await;
+        store.stop().await;
         drop(self.direct);
         self.grpc_stop.cancel();
-        finish("the gRPC server", self.grpc.take()).await;
-        let connections = async {
-            self.outbox.stop().await;
-            self.snapshots.stop().await;
+        finish("the gRPC server", self.grpc).await;
+        let closing = async {
+            connections.outbox.stop().await;
+            connections.snapshots.stop().await;
             // The store has answered all remaining proposals.
-            self.requests.wait().await;
+            requests.stop().await;
         };
-        if timeout(CONNECTIONS_LIMIT, connections).await.is_err() {
+        if timeout(CONNECTIONS_LIMIT, closing).await.is_err() {
             tracing::info!("connections to other nodes were aborted at shutdown");
         }
-        self.background_stop.cancel();
-        self.background.close();
-        self.background.wait().await;
-        self.timestamps.stopped().await;
-        let pool = Arc::clone(&self.pool);
+        background.stop().await;
+        timestamps.stopped().await;
         if let Err(error) = tokio::task::spawn_blocking(move || pool.stop()).await {
             tracing::error!(%error, "stopping the read pool panicked");
         }
-        self.opened.close().await;
+        opened.close().await;
     }
 }
 
