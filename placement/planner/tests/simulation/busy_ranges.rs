@@ -44,7 +44,7 @@ fn run_with_noise(world: &mut World, rounds: u128) {
             world.ranges[index].reads = BUSY_READS * (90 + world.random.below(21)) / 100;
         }
         world.step();
-        invariants::always(world).unwrap();
+        invariants::always(world).expect("the invariants hold");
     }
 }
 
@@ -54,7 +54,7 @@ fn hottest_percent(world: &World) -> u64 {
     for range in &world.ranges {
         *load.entry(range.leader).or_default() += range.reads + range.writes;
     }
-    load.values().max().unwrap() * 100 * NODES as u64 / load.values().sum::<u64>()
+    load.values().max().expect("there are ranges") * 100 * NODES as u64 / load.values().sum::<u64>()
 }
 
 #[test]
