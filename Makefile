@@ -56,6 +56,7 @@ demo: setup ## Import a real data set into a cluster while a node is killed, and
 	@exec $(WITH_CACHE) deploy/demo.sh
 
 bench: setup-test ## Measure speed beside etcd, then run the tests that have bounds on speed; PART=etcd or PART=bounds
+	@[ "$(PART)" = bounds ] || deploy/setup.sh bench
 	@[ "$(PART)" = bounds ] || $(WITH_CACHE) deploy/bench.sh
 	@[ "$(PART)" = etcd ] || $(RUN_TESTS) speed
 

@@ -93,18 +93,6 @@ replicated() { # GATEWAY
     [ "$count" -gt 0 ] && [ "$(grep -o '"role":"voter"' <<<"$ranges" | wc -l)" -eq $((3 * count)) ]
 }
 
-# The total CPU seconds used by the processes so far.
-cpu_seconds() { # PID…
-    local pid ticks=0 fields
-    for pid in "$@"; do
-        fields=$(sed 's/.*) //' "/proc/$pid/stat" 2>/dev/null) || continue
-        # shellcheck disable=SC2086
-        set -- $fields
-        ticks=$((ticks + ${12} + ${13}))
-    done
-    awk -v ticks="$ticks" -v per_second="$(getconf CLK_TCK)" 'BEGIN { printf "%.2f", ticks / per_second }'
-}
-
 # Prints the first field of this name in a JSON document on stdin: a number, a string or a boolean.
 json_field() { sed -n "s/.*\"$1\":\"\{0,1\}\([^\",}]*\).*/\1/p" | head -n 1; }
 

@@ -8,7 +8,7 @@ cd "$repository"
 
 # Scripts that are older than this check. The Python files are listed in ruff.toml.
 unchecked=(
-    .ci/run deploy/bench.sh deploy/build.sh deploy/cluster.sh deploy/compose/cluster.sh deploy/compose/test.sh
+    .ci/run deploy/build.sh deploy/cluster.sh deploy/compose/cluster.sh deploy/compose/test.sh
     deploy/cxx.sh deploy/demo.sh deploy/image.sh deploy/lib.sh deploy/setup.sh deploy/systemd/test.sh
     tests/python/run.sh
 )

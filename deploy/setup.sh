@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs missing packages for a build (with "test" or "python" for a test run, with "package" for packages, with
-# "compose" for container images, with "model" for the model checker). Prints nothing and takes a moment if nothing is
-# missing. Supports apt (Debian, Ubuntu); on other systems it names the packages to install.
+# "compose" for container images, with "model" for the model checker, with "bench" for benchmarks). Prints nothing and
+# takes a moment if nothing is missing. Supports apt (Debian, Ubuntu); on other systems it names the packages to install.
 set -euo pipefail
 purpose=${1:-build}
 
@@ -27,7 +27,7 @@ have_clang_headers() {
 missing=()
 command -v g++ >/dev/null 2>&1 || missing+=(g++)
 command -v git >/dev/null 2>&1 || missing+=(git)
-case $purpose in test | python | package)
+case $purpose in test | python | package | bench)
     python3 -c 'import ensurepip, venv' 2>/dev/null || missing+=(python3-venv) ;;
 esac
 if [ "$purpose" = test ]; then
@@ -36,6 +36,9 @@ if [ "$purpose" = test ]; then
 fi
 if [ "$purpose" = model ]; then
     command -v spin >/dev/null 2>&1 || missing+=(spin)
+fi
+if [ "$purpose" = bench ]; then
+    command -v valgrind >/dev/null 2>&1 || missing+=(valgrind)
 fi
 if [ "$purpose" = package ]; then
     command -v xz >/dev/null 2>&1 || missing+=(xz-utils)

@@ -1,0 +1,121 @@
+"""Restore, import, count and export, and the service under overload. Each round has a new cluster with the default
+settings. A figure counts only if the cluster has all records afterwards."""
+
+from __future__ import annotations
+
+import base64
+import random
+import time
+from pathlib import Path
+
+from rates import KEYS, wait_until_quiet
+from results import Record, Results
+from settings import BenchError, Settings, say
+from systems import System, started
+
+RECORD_VALUE_BYTES = 100
+RESTORED_VALUE_BYTES = 64 << 10
+# With smaller values the load generator and the gateway are the limit, not the nodes.
+OVERLOAD_VALUE_BYTES = 8 << 10
+CAPACITY_SECONDS = 3
+# A call that is too slow for the usual timeout is measured too.
+PATIENT = ("--timeout", "10m")
+
+
+def run(settings: Settings, results: Results) -> None:
+    for name in settings.rangedb_systems * settings.bulk_rounds:
+        with results.attempt(f"the start of {name}"), started(name, settings) as system:
+            # First, because a backup contains all keys.
+            with results.attempt(f"the restore of {name}"):
+                restore(system, results)
+            for records in settings.records:
+                with results.attempt(f"{records} records of {name}"):
+                    import_count_export(system, results, records)
+
+
+def run_overload(settings: Settings, results: Results) -> None:
+    for name in settings.rangedb_systems * settings.bulk_rounds:
+        with results.attempt(f"the overload of {name}"), started(name, settings) as system:
+            overload(system, results)
+
+
+def add(results: Results, system: System, title: str, figure: float, unit: str) -> None:
+    results.add("other", title, system.name, figure=figure, unit=unit)
+    say(f"{title}, {system.name}: {figure:,.2f} {unit}")
+
+
+def timed(system: System, *arguments: object) -> tuple[Record, float]:
+    wait_until_quiet([system])
+    began = time.monotonic()
+    return system.cli(*arguments), time.monotonic() - began
+
+
+def check_count(what: str, found: object, expected: int) -> None:
+    if str(found) != str(expected):
+        raise BenchError(f"{what} has {found} records instead of {expected}")
+
+
+def write_records(path: Path, prefix: str, count: int, value_bytes: int) -> None:
+    """Writes keys in random order, with random text as values."""
+    generator = random.Random(count)
+    numbers = list(range(count))
+    generator.shuffle(numbers)
+    with path.open("wb") as file:
+        for number in numbers:
+            value = base64.b64encode(generator.randbytes(value_bytes * 3 // 4))
+            file.write(b"%b%010d\t%b\n" % (prefix.encode(), number, value))
+
+
+def import_records(system: System, prefix: str, count: int, value_bytes: int) -> float:
+    path = system.processes.data / "records.tsv"
+    write_records(path, prefix, count, value_bytes)
+    _, seconds = timed(system, "import", path, "--format", "tsv")
+    path.unlink()
+    return seconds
+
+
+def restore(system: System, results: Results) -> None:
+    count = system.settings.restore_bytes // RESTORED_VALUE_BYTES
+    if count == 0:
+        return
+    url = f"file://{system.processes.data / 'backup'}"
+    import_records(system, "/saved/", count, RESTORED_VALUE_BYTES)
+    system.cli("admin", "backup", "create", url, "--bandwidth", "0B", "--wait", *PATIENT)
+    _, seconds = timed(system, "admin", "backup", "restore", url, "--prefix", "/saved/", "--into", "/back/", *PATIENT)
+    check_count("the restore", system.cli("range", "--prefix", "/back/", "--count", *PATIENT)["count"], count)
+    title = f"restore of {system.settings.restore_bytes >> 20:,} MiB"
+    add(results, system, title, system.settings.restore_bytes / 1e6 / seconds, "MB/s")
+
+
+def import_count_export(system: System, results: Results, count: int) -> None:
+    prefix = f"/records-{count}/"
+    import_seconds = import_records(system, prefix, count, RECORD_VALUE_BYTES)
+    counted, count_seconds = timed(system, "range", "--prefix", prefix, "--count", *PATIENT)
+    check_count("the import", counted["count"], count)
+    add(results, system, f"import of {count:,} records in random order", count / import_seconds, "a second")
+    if count != max(system.settings.records):
+        return
+    add(results, system, f"count of {count:,} keys", count_seconds, "s")
+    path = system.processes.data / "exported.jsonl"
+    exported, seconds = timed(system, "export", path, "--prefix", prefix, *PATIENT)
+    path.unlink()
+    check_count("the export", exported["records"], count)
+    add(results, system, f"export of {count:,} keys", seconds, "s")
+
+
+def overload(system: System, results: Results) -> None:
+    def put(seconds: float, *load: object) -> Record:
+        wait_until_quiet([system])
+        return system.bench("put", "--keys", KEYS, "--value-size", OVERLOAD_VALUE_BYTES, "--seconds", seconds, *load)
+
+    seconds = system.settings.overload_seconds
+    short = min(CAPACITY_SECONDS, seconds)
+    capacity = put(short, "--clients", 256)["ops_per_second"]
+    # Clients that wait for answers may not reach the limit.
+    capacity = max(capacity, put(short, "--rate", round(2 * capacity))["ops_per_second"])
+    report = put(seconds, "--rate", round(2 * capacity))
+    counts, title = report["open_loop"], f"twice the capacity for {seconds:g} s"
+    add(results, system, f"{title}: served, of the capacity", 100 * report["ops_per_second"] / capacity, "%")
+    add(results, system, f"{title}: 99th percentile of served calls", report["latency_us"]["p99"] / 1e6, "s")
+    lost = 100 * (counts["failed"] + counts["unsent"]) / max(1, counts["offered"])
+    add(results, system, f"{title}: calls neither served nor refused", lost, "%")

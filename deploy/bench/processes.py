@@ -1,0 +1,112 @@
+"""Starts, measures and stops processes. Only processes that were started here are signalled."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from results import Record
+from settings import BenchError, Settings
+
+READY_SECONDS_MAX = 120
+COMMAND_SECONDS_MAX = 1800
+# These would change what the programs do, or are unknown to them.
+HIDDEN_VARIABLES = ("RANGEDB_BIN_DIR", "RANGEDB_ENDPOINTS", "RANGEDB_OUTPUT", "RANGEDB_CERTS_DIR")
+
+
+def environment(threads: int | None = None) -> dict[str, str]:
+    variables = {name: value for name, value in os.environ.items() if name not in HIDDEN_VARIABLES}
+    return variables if threads is None else {**variables, "TOKIO_WORKER_THREADS": str(threads)}
+
+
+def processors() -> int:
+    return len(os.sched_getaffinity(0))
+
+
+def cli(settings: Settings, endpoints: Sequence[str], *arguments: object) -> Record:
+    """Runs `rangedb-cli`, and returns the last JSON document that it prints. A list is the field `items`."""
+    words = [str(argument) for argument in arguments]
+    command = [str(settings.programs / "rangedb-cli"), "--output", "json", "--endpoints", ",".join(endpoints), *words]
+    # The load generator shares the processors with the servers. With fewer threads, it spends less on waking them.
+    threads = max(1, processors() // 2) if words[0] == "bench" else None
+    try:
+        done = subprocess.run(
+            command,
+            env=environment(threads),
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            timeout=COMMAND_SECONDS_MAX,
+        )
+    except subprocess.TimeoutExpired:
+        raise BenchError(f"`{' '.join(words)}` has not ended after {COMMAND_SECONDS_MAX} s") from None
+    if done.returncode != 0:
+        raise BenchError(f"`{' '.join(words)}` failed: {done.stderr.strip()[-500:]}")
+    lines = done.stdout.splitlines()
+    document = json.loads(lines[-1]) if lines else {}
+    return document if isinstance(document, dict) else {"items": document}
+
+
+class Processes:
+    """The processes of one system, with a folder for their data and logs. The end of a `with` block kills them, and
+    deletes their data."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.data = folder / "data"
+        self.running: dict[str, subprocess.Popen[bytes]] = {}
+
+    def __enter__(self) -> Processes:
+        shutil.rmtree(self.data, ignore_errors=True)
+        self.data.mkdir(parents=True)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        for process in self.running.values():
+            process.kill()
+        for process in self.running.values():
+            process.wait()
+        shutil.rmtree(self.data, ignore_errors=True)
+
+    def start(self, name: str, *command: object, threads: int | None = None) -> subprocess.Popen[bytes]:
+        """`name` is the kind of the process, a hyphen and a number."""
+        with (self.folder / f"{name}.log").open("wb") as log:
+            words = [str(word) for word in command]
+            process = subprocess.Popen(
+                words, env=environment(threads), stdin=subprocess.DEVNULL, stdout=log, stderr=log
+            )
+        self.running[name] = process
+        return process
+
+    def check_running(self) -> None:
+        for name, process in self.running.items():
+            if process.poll() is not None:
+                raise BenchError(f"{name} has ended with {process.returncode}; see {self.folder / name}.log")
+
+    def wait_until(self, what: str, condition: Callable[[], bool]) -> None:
+        """A condition that raises an error does not hold yet."""
+        deadline, why = time.monotonic() + READY_SECONDS_MAX, ""
+        while time.monotonic() < deadline:
+            self.check_running()
+            try:
+                if condition():
+                    return
+            except (BenchError, OSError) as error:
+                why = f": {error}"
+            time.sleep(0.2)
+        raise BenchError(f"waited {READY_SECONDS_MAX} s in vain until {what}{why}; see the logs in {self.folder}")
+
+    def cpu_seconds(self) -> dict[str, float]:
+        """The processor time so far, for each kind of process."""
+        kinds: dict[str, float] = {}
+        for name, process in self.running.items():
+            if process.poll() is None:
+                fields = Path(f"/proc/{process.pid}/stat").read_text().rpartition(")")[2].split()
+                kind = name.rpartition("-")[0]
+                kinds[kind] = kinds.get(kind, 0) + (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+        return kinds

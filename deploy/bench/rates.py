@@ -1,0 +1,166 @@
+"""The rates beside etcd, in alternating rounds. All systems run all the time, and one is measured at a time."""
+
+from __future__ import annotations
+
+import time
+from contextlib import ExitStack
+from dataclasses import dataclass
+
+from processes import processors
+from results import Record, Results
+from settings import Settings, check_known, say
+from systems import System, etcd_version, is_replicated, started
+
+KEYS = 20_000
+# The keys of most rows are in one range, as etcd has one Raft group. Those below /spread/ are in three.
+SPLIT_KEYS = ("/large/", "/spread/", f"/spread/{KEYS // 3:010}", f"/spread/{2 * KEYS // 3:010}")
+# A measurement begins when the servers use less than this part of a processor, or after this time. Otherwise the
+# compactions of one system would slow the next one down.
+QUIET_SHARE = 0.25
+QUIET_SECONDS_MAX = 5
+QUIET_INTERVAL = 0.12
+
+
+@dataclass(frozen=True)
+class Row:
+    name: str
+    title: str
+    clients: int
+    arguments: str
+    # For a stream: the row with the unary calls of etcd that it is compared with.
+    etcd_row: str | None = None
+
+
+def puts_or_gets(work: str, clients: int) -> list[Row]:
+    unary = Row(f"{work}-{clients}", work, clients, work)
+    return [unary, Row(f"{work}-stream-{clients}", f"{work}, stream", clients, f"{work} --api stream", unary.name)]
+
+
+# Reads follow the puts, so that keys have old versions.
+ROWS = [
+    Row("put-1", "put", 1, "put"),
+    *puts_or_gets("put", 256),
+    *puts_or_gets("get", 256),
+    Row("update-64", "read, then write if unchanged", 64, "update"),
+    Row("batch-1", "batch of 10 puts", 1, "batch"),
+    Row("batch-64", "batch of 10 puts", 64, "batch"),
+    Row("spread-64", "batch of 10 puts, three ranges", 64, "batch --prefix /spread/"),
+    Row("scan-64", "scan of 100 keys", 64, "scan"),
+    Row("watch", "from a write's answer to its event", 1, "watch"),
+    Row("large-16", "put of 64 KiB", 16, "put --prefix /large/ --value-size 64KiB"),
+]
+CEILINGS = [
+    Row("echo", "empty unary call", 256, "echo"),
+    Row("echo-stream", "empty message of one stream", 256, "echo --api stream --streams 1"),
+    Row("fsync", "append and fsync", 1, "fsync"),
+]
+# Measured only if they are chosen.
+YCSB = [Row(f"ycsb-{letter}", f"YCSB {letter.upper()}", 64, f"ycsb {letter}") for letter in "abcdef"]
+
+
+def chosen_rows(settings: Settings) -> list[Row]:
+    usual = [row for clients in settings.clients for work in ("put", "get") for row in puts_or_gets(work, clients)]
+    usual = (usual or ROWS) + CEILINGS
+    check_known("ROWS", settings.rows, [row.name for row in usual + YCSB])
+    return [row for row in usual + YCSB if row.name in settings.rows] or usual
+
+
+def start_all(names: list[str], settings: Settings, results: Results, stack: ExitStack) -> list[System]:
+    """Returns the systems that serve, with their ranges and keys."""
+    systems = []
+    for name in names:
+        say(f"starting {name}")
+        with results.attempt(f"the start of {name}"), ExitStack() as one:
+            system = one.enter_context(started(name, settings))
+            prepare(system)
+            systems.append(system)
+            stack.push(one.pop_all())
+    return systems
+
+
+def prepare(system: System) -> None:
+    settings = system.settings
+    if system.name in settings.rangedb_systems:
+        system.cli("admin", "config", "set", "range_merge_size", "0B")
+        if not settings.split_by_load:
+            system.cli("admin", "config", "set", "range_split_requests_per_second", 0)
+            system.cli("admin", "config", "set", "range_split_bytes_per_second", "0B")
+        for key in SPLIT_KEYS:
+            system.cli("admin", "ranges", "split", "--at", key, "--wait", "--timeout", "60s")
+        system.processes.wait_until("all ranges have three replicas", lambda: is_replicated(system))
+    if system.name != "echo":
+        system.bench("get", "--keys", KEYS, "--value-size", settings.value_bytes, "--seconds", 0.2, "--warmup", 0.1)
+
+
+def run(settings: Settings, results: Results) -> None:
+    rows = chosen_rows(settings)
+    has_ceilings = any(row in CEILINGS for row in rows)
+    with ExitStack() as stack:
+        systems = start_all(settings.systems + ["echo"] * has_ceilings, settings, results, stack)
+        version = etcd_version(settings) if any(system.name == "etcd" for system in systems) else None
+        conditions = {"processors": processors(), "etcd_version": version, "split_by_load": settings.split_by_load}
+        for number in range(settings.rounds):
+            for row in rows:
+                for system in in_turn(row, systems, number):
+                    with results.attempt(f"{row.name} of {system.name}"):
+                        wait_until_quiet(systems)
+                        figures = measure(row, system)
+                        results.add("rates", row.name, system.name, round=number + 1, **conditions, **figures)
+                        say(f"round {number + 1}, {row.name}, {system.name}: {summary(figures)}")
+
+
+def in_turn(row: Row, systems: list[System], round_number: int) -> list[System]:
+    """The systems that have the row. Another one begins in each round."""
+    able = [system for system in systems if (system.name == "echo") == (row in CEILINGS)]
+    able = [system for system in able if not (system.name == "etcd" and row.etcd_row)]
+    first = round_number % max(1, len(able))
+    return able[first:] + able[:first]
+
+
+def wait_until_quiet(systems: list[System]) -> None:
+    def used() -> float:
+        return sum(sum(system.processes.cpu_seconds().values()) for system in systems)
+
+    deadline = time.monotonic() + QUIET_SECONDS_MAX
+    while time.monotonic() < deadline:
+        before = used()
+        time.sleep(QUIET_INTERVAL)
+        if used() - before <= QUIET_SHARE * QUIET_INTERVAL:
+            return
+
+
+def measure(row: Row, system: System) -> Record:
+    settings, arguments = system.settings, row.arguments.split()
+    arguments += ["--seconds", str(settings.seconds)]
+    if "--value-size" not in arguments:
+        arguments += ["--value-size", str(settings.value_bytes)]
+    if row.name == "fsync":
+        arguments += ["--dir", str(system.processes.data)]
+    else:
+        warmup = min(1, settings.seconds / 5)
+        arguments += f"--clients {row.clients} --keys {KEYS} --no-fill --warmup {warmup}".split()
+    before = system.processes.cpu_seconds()
+    report = system.bench(*arguments)
+    system.processes.check_running()
+    # The processor time of servers includes the warm-up, that of the load generator does not.
+    operations = max(1, report["operations"] + report.get("unmeasured_operations", 0))
+    cpu_us = {kind: (used - before[kind]) * 1e6 / operations for kind, used in system.processes.cpu_seconds().items()}
+    cpu_us["client"] = (report.get("client_cpu_seconds") or 0) * 1e6 / max(1, report["operations"])
+    return {
+        "title": row.title,
+        "clients": row.clients,
+        "etcd_row": row.etcd_row or row.name,
+        "seconds": settings.seconds,
+        "value_bytes": settings.value_bytes,
+        "ops_per_second": report["ops_per_second"],
+        "p50_ms": report["latency_us"]["p50"] / 1000,
+        "p99_ms": report["latency_us"]["p99"] / 1000,
+        "errors": report["errors"],
+        "cpu_us": {kind: round(used, 2) for kind, used in cpu_us.items()},
+    }
+
+
+def summary(figures: Record) -> str:
+    cpu = ", ".join(f"{kind} {used:.0f}" for kind, used in figures["cpu_us"].items())
+    errors = f"; {figures['errors']} ERRORS" if figures["errors"] else ""
+    return f"{figures['ops_per_second']:,.0f}/s, p50 {figures['p50_ms']:.2f} ms; µs each: {cpu}{errors}"

@@ -1,0 +1,91 @@
+"""The settings of a run, from the RANGEDB_BENCH_ variables."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+REPOSITORY = Path(__file__).resolve().parents[2]
+SYSTEMS = ("separate", "server", "etcd")
+PARTS = ("rates", "bulk", "overload", "instructions")
+
+
+class BenchError(Exception):
+    """A setting is wrong, or a step has failed. The text says which."""
+
+
+def say(text: str) -> None:
+    print(f"bench: {text}", file=sys.stderr, flush=True)
+
+
+@dataclass(frozen=True)
+class Settings:
+    programs: Path
+    folder: Path
+    port_offset: int
+    systems: list[str]
+    parts: list[str]
+    # Empty: all.
+    rows: list[str]
+    # If there are any, puts and gets with these numbers of clients replace the usual rows.
+    clients: list[int]
+    rounds: int
+    seconds: float
+    value_bytes: int
+    split_by_load: bool
+    bulk_rounds: int
+    records: list[int]
+    restore_bytes: int
+    overload_seconds: float
+    etcd: str
+
+    @staticmethod
+    def from_environment() -> Settings:
+        try:
+            return Settings(
+                programs=Path(os.environ["RANGEDB_BIN_DIR"]).resolve(),
+                folder=Path(text("DIR", str(REPOSITORY / "data/bench"))).resolve(),
+                port_offset=int(os.environ.get("RANGEDB_CLUSTER_PORT_OFFSET") or 12000),
+                systems=chosen("SYSTEMS", SYSTEMS),
+                parts=chosen("PARTS", PARTS),
+                rows=words("ROWS", ""),
+                clients=[int(word) for word in words("CLIENTS", "")],
+                rounds=int(text("ROUNDS", "5")),
+                seconds=float(text("SECONDS", "3")),
+                value_bytes=int(text("VALUE", "256")),
+                split_by_load=text("SPLIT_BY_LOAD", "no") != "no",
+                bulk_rounds=int(text("BULK_ROUNDS", "1")),
+                records=[int(word) for word in words("RECORDS", "300000 3000000")],
+                restore_bytes=int(text("RESTORE_MIB", "512")) << 20,
+                overload_seconds=float(text("OVERLOAD_SECONDS", "60")),
+                etcd=text("ETCD", ""),
+            )
+        except ValueError as error:
+            raise BenchError(f"a RANGEDB_BENCH_ variable is not a number: {error}") from None
+
+    @property
+    def rangedb_systems(self) -> list[str]:
+        return [name for name in self.systems if name != "etcd"]
+
+
+def text(name: str, default: str) -> str:
+    return os.environ.get(f"RANGEDB_BENCH_{name}") or default
+
+
+def words(name: str, default: str) -> list[str]:
+    return text(name, default).replace(",", " ").split()
+
+
+def chosen(name: str, known: Sequence[str]) -> list[str]:
+    given = words(name, " ".join(known))
+    check_known(name, given, known)
+    return [word for word in known if word in given]
+
+
+def check_known(name: str, given: Sequence[str], known: Sequence[str]) -> None:
+    for word in given:
+        if word not in known:
+            raise BenchError(f"RANGEDB_BENCH_{name} has `{word}`; choose from: {' '.join(known)}")

@@ -1,0 +1,140 @@
+"""Markdown tables of the medians of stored results."""
+
+from __future__ import annotations
+
+import statistics
+from dataclasses import dataclass
+
+from rates import CEILINGS, ROWS
+from results import Record, Results, median
+
+COLUMNS = {"separate": "separate processes", "server": "three `server`"}
+# The columns of the processor time: the system, and the kind of process.
+KINDS = {
+    "placement": ("separate", "placement"),
+    "nodes": ("separate", "node"),
+    "gateway": ("separate", "gateway"),
+    "client": ("separate", "client"),
+    "three `server`": ("server", "server"),
+    "etcd": ("etcd", "etcd"),
+    "client of etcd": ("etcd", "client"),
+}
+NOTHING = "-"
+
+
+@dataclass(frozen=True)
+class Comparison:
+    """One row of the rates. Only systems that were measured are keys."""
+
+    title: str
+    clients: int
+    rounds: dict[str, list[Record]]
+    # Relative to etcd in the same run.
+    ratios: dict[str, float]
+
+
+def comparisons(results: Results) -> list[Comparison]:
+    usual, others = [row.name for row in ROWS], {"watch", *(row.name for row in CEILINGS)}
+    stored = [name for name in results.rows("rates") if name not in others]
+    found = []
+    for name in sorted(stored, key=lambda name: usual.index(name) if name in usual else len(usual)):
+        rounds = {system: results.rounds(name, system) for system in (*COLUMNS, "etcd")}
+        rounds = {system: records for system, records in rounds.items() if records}
+        ratios = {}
+        for system in COLUMNS.keys() & rounds.keys():
+            last = rounds[system][-1]
+            etcd = results.rounds(last["etcd_row"], "etcd", last["run"])
+            if etcd and median(etcd, "ops_per_second") > 0:
+                ratios[system] = median(rounds[system], "ops_per_second") / median(etcd, "ops_per_second")
+        last = next(iter(rounds.values()))[-1]
+        found.append(Comparison(last["title"], last["clients"], rounds, ratios))
+    return found
+
+
+def table(head: list[str], rows: list[list[str]]) -> str:
+    """Leaves out empty columns, and aligns the others, so that a terminal shows them well."""
+    if not rows:
+        return ""
+    columns = [column for column in zip(head, *rows) if any(cell != NOTHING for cell in column[1:])]
+    columns = [(column[0], "---", *column[1:]) for column in columns]
+    padded = [[cell.ljust(max(map(len, column))) for cell in column] for column in columns]
+    return "\n".join(f"| {' | '.join(line)} |" for line in zip(*padded))
+
+
+def number(value: float) -> str:
+    return f"{value:,.0f}" if value >= 100 else f"{value:.1f}" if value >= 10 else f"{value:.2f}"
+
+
+def ratio_text(ratio: float) -> str:
+    """A loss is never rounded up to 1."""
+    return number(min(ratio, 0.99) if ratio < 1 else ratio)
+
+
+def rate(row: Comparison, system: str) -> str:
+    rounds = row.rounds.get(system)
+    if not rounds:
+        return NOTHING
+    text = f"{median(rounds, 'ops_per_second'):,.0f}"
+    if system in row.ratios:
+        ratio = row.ratios[system]
+        text += f" (**{ratio_text(ratio)}**)" if ratio < 1 else f" ({ratio_text(ratio)})"
+    errors = sum(record["errors"] for record in rounds)
+    return f"{text}, {errors:,} errors" if errors else text
+
+
+def latency(rounds: list[Record] | None) -> str:
+    return f"{number(median(rounds, 'p50_ms'))} and {number(median(rounds, 'p99_ms'))}" if rounds else NOTHING
+
+
+def processor_time(row: Comparison, system: str, kind: str) -> str:
+    rounds = row.rounds.get(system)
+    return number(statistics.median(record["cpu_us"][kind] for record in rounds)) if rounds else NOTHING
+
+
+def method(rows: list[Comparison]) -> str:
+    def distinct(values: list[object]) -> str:
+        return " or ".join(str(value) for value in dict.fromkeys(values) if value is not None)
+
+    groups = [rounds for row in rows for rounds in row.rounds.values()]
+    figures = {
+        name: distinct([rounds[-1][name] for rounds in groups])
+        for name in ("seconds", "value_bytes", "processors", "etcd_version")
+    }
+    text = (
+        f"Medians of {distinct([len(rounds) for rounds in groups])} rounds of {figures['seconds']} s on "
+        f"{figures['processors']} processors, with values of {figures['value_bytes']} bytes"
+    )
+    text += ", and with splits by load" if any(rounds[-1]["split_by_load"] for rounds in groups) else ""
+    return f"{text}, beside etcd {figures['etcd_version']}." if figures["etcd_version"] else f"{text}."
+
+
+def other_work(results: Results) -> str:
+    rows = []
+    watches = [latency(results.rounds("watch", system)) for system in (*COLUMNS, "etcd")]
+    if any(cell != NOTHING for cell in watches):
+        rows.append(["from a write's answer to its event, median and 99th percentile, ms", *watches])
+    for title in results.rows("other"):
+        groups = [results.rounds(title, system) for system in COLUMNS]
+        cells = [f"{number(median(it, 'figure'))} {it[-1]['unit']}" if it else NOTHING for it in groups]
+        rows.append([title, *cells, NOTHING])
+    return table(["work", *COLUMNS.values(), "etcd"], rows)
+
+
+def markdown(results: Results) -> str:
+    rows, systems = comparisons(results), ("etcd", *COLUMNS)
+    head = ["work", "clients", "etcd", *COLUMNS.values()]
+    rates = [[row.title, str(row.clients), *(rate(row, system) for system in systems)] for row in rows]
+    latencies = [[row.title, str(row.clients), *(latency(row.rounds.get(it)) for it in systems)] for row in rows]
+    times = [[row.title, str(row.clients), *(processor_time(row, *it) for it in KINDS.values())] for row in rows]
+    ceilings = [(row.title, results.rounds(row.name, "echo")) for row in CEILINGS]
+    ceilings_rows = [[title, number(median(rounds, "ops_per_second"))] for title, rounds in ceilings if rounds]
+    counts = [[it, number(median(results.rounds(it, "dev"), "figure"))] for it in results.rows("instructions")]
+    sections = {
+        f"{method(rows)}\nOperations a second, and in brackets relative to etcd; losses are bold:": table(head, rates),
+        "The ceilings of the machine:": table(["what", "a second"], ceilings_rows),
+        "Median and 99th percentile of the latency, in ms:": table(head, latencies),
+        "Processor time for each operation, in µs:": table(["work", "clients", *KINDS], times),
+        "Other work:": other_work(results),
+        "Instructions for each operation, with one replica:": table(["work", "instructions"], counts),
+    }
+    return "\n\n".join(f"{caption}\n\n{body}" for caption, body in sections.items() if body)
