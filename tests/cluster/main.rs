@@ -1,5 +1,6 @@
 //! Clusters without faults: they form, serve, grow, restart, and refuse wrong input and settings.
 
+mod allocations;
 mod cli_live_data;
 mod description;
 mod forged_messages;
