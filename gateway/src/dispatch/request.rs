@@ -10,7 +10,6 @@ use crate::routing::Route;
 use bytes::Bytes;
 use rangedb_proto::internal::v1::DataRequest;
 use rangedb_proto::internal::v1::data_request::Operation as WireOperation;
-use rangedb_service::calls::SMALL_BYTES_MAX;
 use rangedb_service::traces::TraceSpan;
 use rangedb_types::{NodeId, Span};
 use tokio::time::Instant;
@@ -40,7 +39,6 @@ pub(super) fn submission(
     expires: Instant,
 ) -> Submission {
     let timeout = expires.saturating_duration_since(now);
-    let answer_bytes_max = execution.answer_bytes_max;
     Submission {
         caller: execution.caller,
         priority: operation.priority(execution.priority),
@@ -49,12 +47,11 @@ pub(super) fn submission(
             epoch: Some(route.descriptor.epoch.into()),
             timeout_ms: u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1),
             operation: Some(operation_in_range(operation, route, execution.maybe_applied())),
-            answer_bytes_max,
+            answer_bytes_max: execution.answer_bytes_max,
             ..DataRequest::default()
         },
         expires,
         cost_bytes: operation.cost_bytes(),
-        large_answer_bytes: if answer_bytes_max > SMALL_BYTES_MAX { answer_bytes_max } else { 0 },
     }
 }
 

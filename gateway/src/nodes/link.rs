@@ -161,10 +161,10 @@ impl Link {
                 self.metrics.refused[submission.priority as usize].inc();
                 RequestOutcome::Refused
             } else {
-                let Submission { caller, priority, large_answer_bytes, .. } = submission;
+                let Submission { caller, priority, .. } = submission;
+                let is_large = submission.large_answer_bytes() > 0;
                 let tag = state.table.insert(submission, waiter, now);
-                state.queues[priority as usize][usize::from(large_answer_bytes > 0)]
-                    .push(caller, tag);
+                state.queues[priority as usize][usize::from(is_large)].push(caller, tag);
                 has_accepted = true;
                 continue;
             };
@@ -370,8 +370,8 @@ impl Link {
 /// True if the request would wait too long, for a place in the window or for the connection to take what is before it.
 /// Reads with large answers may wait: the memory for their answers limits their number.
 fn would_wait_too_long(state: &mut State, submission: &Submission, now: Instant) -> bool {
-    let Submission { caller, priority, expires, large_answer_bytes, .. } = *submission;
-    if caller.is_stream() || priority == Priority::System || large_answer_bytes > 0 {
+    let Submission { caller, priority, expires, .. } = *submission;
+    if caller.is_stream() || priority == Priority::System || submission.large_answer_bytes() > 0 {
         return false;
     }
     let [queue, _] = &state.queues[priority as usize];

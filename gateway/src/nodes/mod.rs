@@ -10,7 +10,7 @@ mod queue;
 mod waiter;
 
 pub use link::{Link, LinkLimits};
-pub use pending::Submission;
+pub use pending::{SMALL_ANSWER_BYTES_MAX, Submission};
 pub use queue::CallerId;
 pub use waiter::{RequestOutcome, RequestWaiter, StreamWaiter, Wake, Wakes, oneshot_waiter};
 

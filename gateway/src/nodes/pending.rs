@@ -14,6 +14,9 @@ use rangedb_service::calls::SMALL_BYTES_MAX;
 use std::time::Duration;
 use tokio::time::Instant;
 
+/// Reads whose answers may be larger take turns in a link.
+pub const SMALL_ANSWER_BYTES_MAX: u64 = 256 << 10;
+
 /// What the round trip of a request says about its node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RoundTrip {
@@ -50,8 +53,15 @@ pub struct Submission {
     pub request: DataRequest,
     pub expires: Instant,
     pub cost_bytes: usize,
-    /// The size of the answer if it is large enough to delay others on the stream; otherwise 0.
-    pub large_answer_bytes: u64,
+}
+
+impl Submission {
+    /// The limit of the answer if it is large enough to delay others on the stream; otherwise 0.
+    #[must_use]
+    pub const fn large_answer_bytes(&self) -> u64 {
+        let bytes = self.request.answer_bytes_max;
+        if bytes > SMALL_ANSWER_BYTES_MAX { bytes } else { 0 }
+    }
 }
 
 /// A request that is queued or in flight.
@@ -218,8 +228,8 @@ impl PendingTable {
 
     /// Adds a request, and returns its tag.
     pub fn insert(&mut self, submission: Submission, waiter: RequestWaiter, now: Instant) -> u64 {
-        let Submission { caller, priority, request, expires, cost_bytes, large_answer_bytes } =
-            submission;
+        let large_answer_bytes = submission.large_answer_bytes();
+        let Submission { caller, priority, request, expires, cost_bytes } = submission;
         let index = self.free.pop().unwrap_or_else(|| {
             self.slots.push(Slot::default());
             u32::try_from(self.slots.len() - 1).expect("links hold far fewer than 2^32 requests")
@@ -300,7 +310,6 @@ mod tests {
             request: DataRequest::default(),
             expires,
             cost_bytes: 1,
-            large_answer_bytes: 0,
         };
         table.insert(submission, oneshot_waiter().0, expires)
     }

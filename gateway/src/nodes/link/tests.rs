@@ -15,22 +15,15 @@ fn submit(link: &Link, caller: CallerId, count: usize) -> (usize, Vec<Receiver<R
 fn submit_with(
     link: &Link,
     caller: CallerId,
-    (priority, large_answer_bytes): (Priority, u64),
+    (priority, answer_bytes_max): (Priority, u64),
     count: usize,
 ) -> (usize, Vec<Receiver<RequestOutcome>>) {
     let expires = Instant::now() + Duration::from_secs(60);
     let (batch, mut answers): (Vec<_>, Vec<_>) = (0..count)
         .map(|_| {
             let (waiter, answer) = oneshot_waiter();
-            let request = DataRequest::default();
-            let submission = Submission {
-                caller,
-                priority,
-                request,
-                expires,
-                cost_bytes: 1,
-                large_answer_bytes,
-            };
+            let request = DataRequest { answer_bytes_max, ..DataRequest::default() };
+            let submission = Submission { caller, priority, request, expires, cost_bytes: 1 };
             ((submission, waiter), answer)
         })
         .unzip();

@@ -8,17 +8,17 @@ use super::ticket::OperationTicket;
 use super::waiters::{FirstAttempt, StreamContext};
 use crate::dispatch::{Operation, ReadOptions};
 use crate::errors::Failure;
-use crate::nodes::{RequestWaiter, Submission};
+use crate::nodes::{RequestWaiter, SMALL_ANSWER_BYTES_MAX, Submission};
 use crate::routing::Route;
 use bytes::Bytes;
-use rangedb_service::calls::SMALL_BYTES_MAX;
 use rangedb_types::NodeId;
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// Limits of one request. Larger groups save little, and a group is answered only when its last value has been read.
+/// Keys per request. Larger groups save little, and a group is answered only when its last value has been read.
 const GROUP_KEYS_MAX: usize = 64;
-const GROUP_BYTES_MAX: usize = 256 << 10;
+/// Small reads must not wait behind large ones because they share a request.
+const GROUP_BYTES_MAX: usize = SMALL_ANSWER_BYTES_MAX as usize - GROUP_SPARE_BYTES;
 /// Open groups that a key is compared with. A message that reads more ranges gets smaller groups.
 const OPEN_GROUPS_MAX: usize = 16;
 /// How many bytes the values of a group may exceed their expected size by. Few values differ much from the others.
@@ -151,12 +151,8 @@ impl<'a> RequestBatch<'a> {
             let operation = Operation::Get { keys, at };
             let mut execution = context.execution(&tickets[0]);
             execution.answer_bytes_max = (answer_bytes + GROUP_SPARE_BYTES) as u64;
-            let mut submission =
+            let submission =
                 context.dispatcher.submission(&operation, &route, &execution, self.now);
-            if tickets.iter().all(|ticket| ticket.answer_bytes as u64 <= SMALL_BYTES_MAX) {
-                // Small reads must not wait behind large ones because they share a request.
-                submission.large_answer_bytes = 0;
-            }
             let waiter =
                 FirstAttempt { context: Arc::clone(context), tickets, operation, route, node };
             self.add(node, submission, RequestWaiter::Stream(Box::new(waiter)));
