@@ -393,10 +393,10 @@ impl Stream for PipelineStream {
             this.context.dispatcher.metrics.pipeline_messages_out.inc();
             return Poll::Ready(Some(Ok(PipelineResponse { results })));
         }
-        let InputState::Ended(end) = &mut this.input else { return Poll::Pending };
         if this.next_answer_bytes(0).is_some() || !this.context.results.is_idle() {
             return Poll::Pending;
         }
+        let InputState::Ended(end) = &mut this.input else { return Poll::Pending };
         Poll::Ready(end.take().map(Err))
     }
 }
