@@ -3,7 +3,7 @@
 
 use super::measure::{Measurements, RangeToMeasure};
 use super::metrics;
-use crate::execution::state::KeyspaceTable;
+use crate::keyspaces::KeyspaceTable;
 use rangedb_multiraft::store::{HaltedReplica, ReplicaStatus};
 use rangedb_proto::internal::v1::{self as wire, Heartbeat, PendingMerge, RangeReport};
 use rangedb_types::{DiskState, RangeId, ReplicaId};
