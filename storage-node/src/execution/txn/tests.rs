@@ -32,11 +32,6 @@ fn transaction(start_ts: Timestamp, primary: &str) -> Transaction {
     }
 }
 
-fn states(id: Timestamp, key: &str) -> TransactionStep {
-    let (id, keys) = (TransactionId::new(id), vec![bytes(key)]);
-    TransactionStep::CheckSecondaries { id, keys, rollback_if_absent: false, push_above: None }
-}
-
 fn one_phase_commit(id: Timestamp, keys: &[&str], reads: ReadSet) -> TransactionStep {
     TransactionStep::OnePhaseCommit {
         transaction: transaction(id, keys[0]),

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::execution::Target;
+use crate::execution::latch::Scope;
 use crate::execution::read::{LeadershipCheck, RangeSnapshot};
 use crate::execution::txn::evaluate::StepDecision;
 use rangedb_types::{Random, SeededRandom};
@@ -62,6 +63,21 @@ async fn the_steps_of_batches_need_no_read_thread() {
     node.execute(batch(node.oracle.now(), &["c", "e"], "afterwards")).await.unwrap();
     let repeated = node.execute(prewrite(blind(id, "c"), &["c"], true)).await;
     assert!(matches!(repeated, Err(RequestError::NotReady(_))), "a repetition reads: {repeated:?}");
+}
+
+#[tokio::test]
+async fn plain_writes_check_for_an_intent_only_while_their_key_may_have_one() {
+    let node = warm_node().await;
+    let is_free = |key| target(&node).metadata_without_intents(&Scope::Key(bytes(key))).is_some();
+    let id = node.oracle.now();
+    node.execute(prewrite(blind(id, "c"), &["c"], false)).await.unwrap();
+    assert_eq!((is_free("c"), is_free("d")), (false, true));
+    node.replica.next_term();
+    assert_eq!((is_free("c"), is_free("d")), (false, false));
+    node.reader.load_intents(&target(&node), Instant::now() + SOON).await;
+    assert_eq!((is_free("c"), is_free("d")), (false, true));
+    node.execute(resolve(id, &["c"], None)).await.unwrap();
+    assert!(is_free("c"));
 }
 
 #[tokio::test]
