@@ -3,15 +3,17 @@
 use super::{Answer, OperationError};
 use crate::connect::request;
 use crate::exit::Failure;
-use futures::StreamExt as _;
 use futures::channel::{mpsc, oneshot};
 use futures::stream::BoxStream;
+use futures::{FutureExt as _, StreamExt as _};
 use rangedb_client::AuthenticatedChannel;
-use rangedb_service::grpc::{self, ClientKind, Security};
+use rangedb_service::grpc::{self, Security};
+use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
+use tonic::codegen::{Service as _, http};
 use tonic::{Request, Response, Status, Streaming};
 use wire::Nothing;
 use wire::echo_client::EchoClient;
@@ -30,10 +32,15 @@ pub async fn serve(address: SocketAddr) -> Result<(), Failure> {
     let listener = TcpListener::bind(address)
         .await
         .map_err(|error| Failure::other(format!("cannot listen on {address}: {error}")))?;
-    let router = grpc::application_server_builder().add_service(EchoServer::new(EchoService));
-    let (clients, security) = (ClientKind::Applications, Security::default());
-    let served = grpc::serve_clients(router, listener, clients, security, Default::default()).await;
-    served.map_err(|error| Failure::other(format!("the echo server failed: {error}")))
+    let server = EchoServer::new(EchoService);
+    let answer = move |request: http::Request<_>| server.clone().call(request).map(infallible);
+    grpc::serve_applications(answer, listener, Security::default(), Default::default()).await;
+    Ok(())
+}
+
+fn infallible<T>(result: Result<T, Infallible>) -> T {
+    let Ok(value) = result;
+    value
 }
 
 struct EchoService;
