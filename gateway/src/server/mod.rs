@@ -34,7 +34,7 @@ use rangedb_proto::v1::transactions_server::TransactionsServer;
 use rangedb_service::calls::{CallLimits, CallMemory};
 use rangedb_service::grpc::{ClientKind, ProcessKind, Security};
 use rangedb_service::inspection::Inspector;
-use rangedb_service::server::{Host, Ports, PortsError, Running};
+use rangedb_service::server::{Host, Ports, PortsError, Running, Tasks};
 use rangedb_service::{Health, MemoryUsage, grpc, http};
 use rangedb_types::limits::MESSAGE_BYTES_MAX;
 use rangedb_types::{ClusterLevels, FeatureGate, SupportedLevels};
@@ -97,12 +97,11 @@ pub struct Server {
     drain_delay: Duration,
     /// Stops the gRPC server and ends open streams.
     stop: CancellationToken,
-    /// Stops what calls depend on; cancelled after all calls have ended.
-    background: CancellationToken,
+    /// What calls depend on; stopped after all calls have ended.
+    background: Tasks,
     timestamps: Arc<TimestampClient>,
     /// Background work of calls, such as Pipeline operations that need more than one attempt.
     operations: TaskTracker,
-    tasks: TaskTracker,
     grpc: JoinHandle<()>,
     http: Option<JoinHandle<()>>,
     /// The open calls of the HTTP server.
@@ -154,18 +153,24 @@ async fn start_server(
     let Ports { grpc, grpc_address, http, http_address, security } =
         host.ports.map_or_else(bind, Ok)?;
 
-    let [leaving, stop, background] = std::array::from_fn(|_| CancellationToken::new());
-    let (operations, tasks) = (TaskTracker::new(), TaskTracker::new());
+    let [leaving, stop] = std::array::from_fn(|_| CancellationToken::new());
+    let (operations, background) = (TaskTracker::new(), Tasks::default());
     let placement = PlacementClient::within(
         settings.placement.clone(),
         host.cluster_id,
         security.clone(),
         host.direct,
     );
-    let timestamps = TimestampClient::start(Arc::clone(&placement), background.clone());
-    let (owners, ends) = ((&tasks, &operations), &background);
-    let dispatcher =
-        dispatcher(&settings, &security, &placement, &timestamps, owners, ends, &memory);
+    let timestamps = TimestampClient::start(Arc::clone(&placement), background.cancel.clone());
+    let dispatcher = dispatcher(
+        &settings,
+        &security,
+        &placement,
+        &timestamps,
+        &operations,
+        &background,
+        &memory,
+    );
 
     let health = Health::new();
     let address = settings.advertise.clone().unwrap_or_else(|| grpc_address.to_string());
@@ -174,14 +179,15 @@ async fn start_server(
     let diagnostics = DiagnosticsService::server(inspector, Arc::clone(&placement), nodes);
     let (reporter, health_service) = tonic_health::server::health_reporter();
     readiness::report(&reporter, tonic_health::ServingStatus::NotServing).await;
-    tasks.spawn(Arc::clone(&dispatcher.nodes).watch(Arc::clone(&placement)));
-    tasks.spawn(Arc::clone(&dispatcher.routes).watch(background.clone()));
-    tasks.spawn(readiness::keep_timestamp_recent(Arc::clone(&dispatcher), background.clone()));
-    tasks.spawn(resolve_abandoned(Arc::clone(&dispatcher), background.clone()));
-    tasks.spawn(memory.clone().watch(NAME, background.clone()));
+    background.spawn(|_| Arc::clone(&dispatcher.nodes).watch(Arc::clone(&placement)));
+    background.spawn(|stop| Arc::clone(&dispatcher.routes).watch(stop));
+    background.spawn(|stop| readiness::keep_timestamp_recent(Arc::clone(&dispatcher), stop));
+    background.spawn(|stop| resolve_abandoned(Arc::clone(&dispatcher), stop));
+    background.spawn(|stop| memory.clone().watch(NAME, stop));
     let (serving, left) = (Arc::clone(&dispatcher), leaving.clone());
-    let auth = open_auth(&settings, &placement, &timestamps, &tasks, &background)?;
-    tasks.spawn(readiness::watch(serving, Arc::clone(&auth), health.clone(), reporter, left));
+    let auth = open_auth(&settings, &placement, &timestamps, &background)?;
+    background
+        .spawn(|_| readiness::watch(serving, Arc::clone(&auth), health.clone(), reporter, left));
     let jobs = Jobs { placement: Arc::clone(&placement), dispatcher: Arc::clone(&dispatcher) };
 
     let request_timeout = settings.request_timeout.get();
@@ -190,8 +196,12 @@ async fn start_server(
         TransactionsService::new(Arc::clone(&dispatcher), Arc::clone(&tokens), request_timeout);
     let transactions = Arc::new(transactions);
     let queue_bytes_max = settings.memory_limit()?.percent(WATCH_QUEUES_SHARE);
-    let watches =
-        Hub::start(Arc::clone(&dispatcher), queue_bytes_max, tasks.clone(), background.clone());
+    let watches = Hub::start(
+        Arc::clone(&dispatcher),
+        queue_bytes_max,
+        background.tracker.clone(),
+        background.cancel.clone(),
+    );
     let key_value = Arc::new(KeyValueService::new(
         Arc::clone(&dispatcher),
         tokens,
@@ -228,16 +238,15 @@ async fn start_server(
     let http_calls = HttpCalls { entrance, open: TaskTracker::new(), stop: stop.clone() };
     let (failed, failure) = watch::channel(None);
     let levels = FeatureGate::new(supported, ClusterLevels::default());
-    tasks.spawn(execute_jobs(
+    background.tracker.spawn(execute_jobs(
         jobs,
         Arc::clone(&auth),
         address.clone(),
-        tasks.clone(),
+        background.tracker.clone(),
         stop.clone(),
     ));
     let follower = FeatureLevelSync { levels, address };
-    let (followed, cancel) = (failed, background.clone());
-    tasks.spawn(async move { follower.run(&placement, followed, cancel).await });
+    background.spawn(|stop| async move { follower.run(&placement, failed, stop).await });
     let serve = move |request| services.serve(request);
     let grpc =
         grpc::serve_applications(serve, grpc.into_listener(), security.clone(), stop.clone());
@@ -246,7 +255,7 @@ async fn start_server(
     let rest_routes = rest::router(rest, http_calls, http_address.ip().is_loopback());
     let http_routes = http::router(health.with_others(host.others)).merge(rest_routes);
     let http_routes = http::with_grpc_hint(http_routes, grpc_address.port());
-    let (clients, stopped) = (ClientKind::Applications, background.clone());
+    let (clients, stopped) = (ClientKind::Applications, background.cancel.clone());
     let http = http.map(|port| http::serve_clients(port, http_routes, clients, security, stopped));
     tracing::info!(grpc = %grpc_address, http = %http_address, "gateway listens");
     Ok(Server {
@@ -259,7 +268,6 @@ async fn start_server(
         background,
         timestamps,
         operations,
-        tasks,
         grpc,
         http,
         http_calls: open_http_calls,
@@ -272,8 +280,7 @@ fn open_auth(
     settings: &Settings,
     placement: &Arc<PlacementClient>,
     timestamps: &Arc<TimestampClient>,
-    tasks: &TaskTracker,
-    background: &CancellationToken,
+    background: &Tasks,
 ) -> Result<Arc<Auth>, StartError> {
     let audit = match &settings.audit_log {
         None => AuditLog::in_process_log(),
@@ -288,8 +295,8 @@ fn open_auth(
         let placement = Arc::clone(placement);
         let watch =
             RecordWatch { records: Arc::clone(&records), placement: Arc::clone(&placement) };
-        let cancel = background.clone();
-        tasks.spawn(async move { placement_watch::watch(watch, &placement, &cancel).await });
+        background
+            .spawn(|stop| async move { placement_watch::watch(watch, &placement, &stop).await });
         records
     });
     Ok(Auth::new(records, audit))
@@ -300,8 +307,8 @@ fn dispatcher(
     security: &Security,
     placement: &Arc<PlacementClient>,
     timestamps: &Arc<TimestampClient>,
-    (tasks, operations): (&TaskTracker, &TaskTracker),
-    background: &CancellationToken,
+    operations: &TaskTracker,
+    background: &Tasks,
     memory: &CallMemory,
 ) -> Arc<Dispatcher> {
     let metrics = Metrics::shared();
@@ -315,12 +322,12 @@ fn dispatcher(
         settings.links_per_node,
         security.clone(),
         Arc::clone(&metrics),
-        tasks.clone(),
-        background.clone(),
+        background.tracker.clone(),
+        background.cancel.clone(),
     );
     let routes = Routes::new(Arc::clone(placement), settings.routes_max, Arc::clone(&metrics));
     let timestamps = Arc::clone(timestamps);
-    let tasks = BackgroundTasks { tasks: operations.clone(), cancel: background.clone() };
+    let tasks = BackgroundTasks { tasks: operations.clone(), cancel: background.cancel.clone() };
     let limits =
         OperationLimits { memory: memory.clone(), attempt_timeout: settings.attempt_timeout.get() };
     Dispatcher::new(routes, nodes, timestamps, metrics, tasks, limits, intent_resolver)
@@ -423,11 +430,9 @@ impl Server {
         // Background work of finished calls may complete while the storage nodes are still connected.
         self.operations.close();
         let _late = timeout(OPERATIONS_DRAIN_TIMEOUT, self.operations.wait()).await;
-        self.background.cancel();
-        self.tasks.close();
         let ended = timeout(TASKS_DRAIN_TIMEOUT, async {
+            self.background.stop().await;
             self.operations.wait().await;
-            self.tasks.wait().await;
             self.timestamps.stopped().await;
         });
         if ended.await.is_err() {
