@@ -51,8 +51,6 @@ def start(settings: Settings, processes: Processes) -> tuple[str, int]:
         *["--read-inline-info=no", "--fair-sched=yes", f"--callgrind-out-file={processes.data / 'window'}"],
         *[settings.programs / "rangedb-cli", "dev", "--data-dir", processes.data / "dev"],
         *["--listen", endpoint, "--http-listen", http],
-        # An idle thread that looks for work would be counted.
-        threads=1,
     )
     wait_until_ready(processes, [http])
     return endpoint, server.pid

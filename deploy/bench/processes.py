@@ -73,13 +73,11 @@ class Processes:
             process.wait()
         shutil.rmtree(self.data, ignore_errors=True)
 
-    def start(self, name: str, *command: object, threads: int | None = None) -> subprocess.Popen[bytes]:
+    def start(self, name: str, *command: object) -> subprocess.Popen[bytes]:
         """`name` is the kind of the process, a hyphen and a number."""
         with (self.folder / f"{name}.log").open("wb") as log:
             words = [str(word) for word in command]
-            process = subprocess.Popen(
-                words, env=environment(threads), stdin=subprocess.DEVNULL, stdout=log, stderr=log
-            )
+            process = subprocess.Popen(words, env=environment(), stdin=subprocess.DEVNULL, stdout=log, stderr=log)
         self.running[name] = process
         return process
 

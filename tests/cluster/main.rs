@@ -1,6 +1,7 @@
 //! Clusters without faults: they form, serve, grow, restart, and refuse wrong input and settings.
 
 mod allocations;
+mod bench;
 mod cli_live_data;
 mod description;
 mod forged_messages;

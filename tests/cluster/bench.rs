@@ -1,0 +1,47 @@
+//! `rangedb-cli bench` runs every workload without errors, and does not count wrong answers.
+
+use anyhow::{Context as _, Result, bail, ensure};
+use rangedb_tests::{InProcessCluster, child};
+use serde_json::Value;
+use std::time::Duration;
+
+const COMMAND_LIMIT: Duration = Duration::from_secs(60);
+/// A run that is too short for an operation to end is repeated with the next of these lengths.
+const SECONDS: [&str; 4] = ["0.1", "0.5", "3", "20"];
+
+/// Returns the number of operations and of errors, and stderr.
+async fn bench(cluster: &InProcessCluster, workload: &str) -> Result<(u64, u64, String)> {
+    for seconds in SECONDS {
+        let line = format!(
+            "--endpoints {} --output json bench {workload} --seconds {seconds} --warmup 0.01 --keys 10 --scan-keys 4 \
+             --batch-keys 4 --clients 2 --channels 2",
+            cluster.endpoints().join(",")
+        );
+        let words: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
+        let output = child::run("rangedb-cli", &words, COMMAND_LIMIT).await?;
+        let report: Value =
+            serde_json::from_str(&output.stdout).with_context(|| format!("{output:?}"))?;
+        let count = |field: &str| report[field].as_u64().with_context(|| report.to_string());
+        let (operations, errors) = (count("operations")?, count("errors")?);
+        if operations + errors > 0 {
+            ensure!((output.code == Some(0)) == (operations > 0), "{workload}: {output:?}");
+            return Ok((operations, errors, output.stderr));
+        }
+    }
+    bail!("no operation of `{workload}` has ended")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_benchmark_counts_right_answers_and_only_those() -> Result<()> {
+    let (cluster, _client) = InProcessCluster::start_split_at(1, &["/bench/0000000005"]).await?;
+    for (workload, why) in [("get --no-fill", "is missing"), ("scan --no-fill", "4 keys found 0")] {
+        let (operations, _, stderr) = bench(&cluster, workload).await?;
+        ensure!(operations == 0 && stderr.contains(why), "{workload}: {operations}, {stderr}");
+    }
+    let reads = ["scan", "update", "ycsb d", "ycsb e", "ycsb f --api stream"];
+    for workload in reads.into_iter().chain(["batch --distribution zipfian", "watch"]) {
+        let (_, errors, stderr) = bench(&cluster, workload).await?;
+        ensure!(errors == 0, "{workload}: {stderr}");
+    }
+    cluster.finish(&[]).await
+}
