@@ -3,6 +3,7 @@
 //! Owns: their transaction ids, and beginning again after a conflict. Must not know: how a transaction is committed.
 
 use super::commit::commit_batch;
+use super::resolved_primaries::ResolvedPrimaries;
 use super::write::Write;
 use crate::backoff::Backoff;
 use crate::dispatch::{AttemptFailures, Dispatcher};
@@ -23,11 +24,18 @@ const IDS_MAX: usize = 256;
 /// Older ids are not used: the lifetime of intents counts from the id, and safe points must stay below it.
 const ID_AGE_MAX: Duration = Duration::from_millis(100);
 
+/// What the batches of one gateway share.
+#[derive(Default)]
+pub struct Batches {
+    ids: BatchIds,
+    pub(super) resolved: ResolvedPrimaries,
+}
+
 /// Transaction ids that are fetched ahead, so that most batches do not wait for the oracle before they begin.
 ///
 /// A batch reads nothing, so its id only has to be unique. Its version is fetched by the leaders, under their latches.
 #[derive(Default)]
-pub struct BatchIds {
+struct BatchIds {
     /// Held during a fetch, so that calls get their ids in the order of their arrival: a batch waits only for older ones.
     stock: Mutex<Stock>,
 }
@@ -61,13 +69,13 @@ impl BatchIds {
 }
 
 /// Writes all keys at one version, regardless of their current values. `writes` must be sorted by key, without
-/// duplicates, and not empty. The first attempt takes its id from `ids`, if they are given.
+/// duplicates, and not empty.
 ///
 /// # Errors
 /// `TransactionOutcomeUnknown` if the writes may have been committed; after any other failure they were not.
 pub async fn write_all(
     dispatcher: &Arc<Dispatcher>,
-    ids: Option<&BatchIds>,
+    batches: &Arc<Batches>,
     writes: Vec<Write>,
     deadline: Instant,
 ) -> Result<Timestamp, Failure> {
@@ -75,7 +83,7 @@ pub async fn write_all(
     let mut backoff = Backoff::new(RETRY_PAUSE_FIRST, RETRY_PAUSE_MAX);
     let mut failures = AttemptFailures::until(deadline);
     // A trace would show the fetches of other calls' ids.
-    let mut ids = ids.filter(|_| TraceContext::current().is_none());
+    let mut ids = TraceContext::current().is_none().then_some(&batches.ids);
     loop {
         let (began, is_id_early) = (Instant::now(), ids.is_some());
         let id = match ids.take() {
@@ -83,7 +91,7 @@ pub async fn write_all(
             None => dispatcher.timestamp(deadline).await,
         };
         let id = id.map_err(|failure| failures.add(began, failure))?;
-        match commit_batch(dispatcher, id, Arc::clone(&writes), deadline).await {
+        match commit_batch(dispatcher, batches, id, Arc::clone(&writes), deadline).await {
             // A safe point was raised to the present after the id was fetched.
             Err(Failure::TransactionTooOld) if is_id_early => {}
             // The transaction yielded to another one to avoid a deadlock, or was rolled back as abandoned. A new one

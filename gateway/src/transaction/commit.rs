@@ -3,11 +3,13 @@
 //! Owns: the choice between them, and resolving intents after the client has its answer. Must not know: how steps are
 //! executed.
 
+use super::batch::Batches;
 use super::commit_window::CommitWindow;
 use super::condensed_spans::CondensedSpans;
 use super::outcome::resolve_failed_commit;
 use super::range_batches::{Keyed, first_batch, for_each_batch, for_each_range, is_large};
 use super::read_set::{ReadCheck, ReadSet};
+use super::resolved_primaries::ResolvedPrimary;
 use super::status_check::{RollbackPolicy, StatusCheck, TransactionOutcome};
 use super::steps::{
     commit_primary, commit_primary_with, execute_step, mark_resolved, resolve, resolve_span,
@@ -32,7 +34,7 @@ pub(super) const INTENT_LIFETIME: Duration = Duration::from_secs(3);
 /// Time limit for resolving intents in the background. Transactions that encounter the remaining ones resolve them.
 pub(super) const CLEAN_UP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Up to about this size, a value is written again when its intent is resolved.
-const INLINE_BYTES_MAX: usize = 1 << 10;
+pub(super) const INLINE_BYTES_MAX: usize = 1 << 10;
 
 /// A write whose intent is to be resolved. A long value is not written again, so only its key counts.
 struct ResolvedWrite<'a>(&'a Write);
@@ -55,6 +57,7 @@ impl Keyed for ResolvedWrite<'_> {
 /// `TransactionOutcomeUnknown` if the writes may have been committed; after any other failure they were not.
 pub(super) async fn commit_batch(
     dispatcher: &Arc<Dispatcher>,
+    batches: &Arc<Batches>,
     id: Timestamp,
     writes: Arc<Vec<Write>>,
     deadline: Instant,
@@ -67,7 +70,7 @@ pub(super) async fn commit_batch(
         reads: None,
         writes,
         deletion: None,
-        is_batch: true,
+        batches: Some(Arc::clone(batches)),
         deadline,
     };
     committer.run().await
@@ -92,7 +95,7 @@ pub async fn commit_at_snapshot(
         reads: None,
         writes: Arc::new(writes),
         deletion: None,
-        is_batch: false,
+        batches: None,
         deadline,
     };
     committer.run().await
@@ -119,7 +122,7 @@ pub async fn delete_span(
         reads: None,
         writes: Arc::new(vec![Write { key, write_op: WriteOp::Check, ttl_ms: 0 }]),
         deletion: Some(Arc::new(SpanDeletion { span: (start, end), identity: identity.clone() })),
-        is_batch: false,
+        batches: None,
         deadline,
     };
     committer.two_phase().await.map_err(|failure| match failure {
@@ -194,8 +197,8 @@ struct Committer {
     reads: Option<Arc<ReadSet>>,
     writes: Arc<Vec<Write>>,
     deletion: Option<Arc<SpanDeletion>>,
-    /// After a conflict, the caller replaces the transaction by a new one.
-    is_batch: bool,
+    /// Present for a batch. After a conflict, its caller replaces the transaction by a new one.
+    batches: Option<Arc<Batches>>,
     deadline: Instant,
 }
 
@@ -219,7 +222,7 @@ impl Committer {
             reads: reads.map(Arc::new),
             writes: Arc::new(writes),
             deletion: None,
-            is_batch: false,
+            batches: None,
             deadline,
         }
     }
@@ -362,7 +365,7 @@ impl Committer {
                     writes: self.writes_to_wire(part),
                     secondaries: secondaries.filter(|_| part[0] == 0).cloned(),
                     commit_before,
-                    waits_for_older: self.is_batch && secondaries.is_some(),
+                    waits_for_older: self.batches.is_some() && secondaries.is_some(),
                 })
             };
             let wanted = std::mem::take(&mut indexes);
@@ -531,7 +534,16 @@ impl Committer {
     /// keeps its version. The writes before the index `from` are resolved already.
     async fn resolve_committed(&self, from: usize, version: Timestamp) -> Result<(), Failure> {
         self.resolve_secondaries(from, Some(version)).await?;
-        mark_resolved(&self.dispatcher, self.id, self.primary(), version, self.deadline).await
+        let Self { dispatcher, id, deadline, .. } = self;
+        let Some(batches) = &self.batches else {
+            return mark_resolved(dispatcher, *id, self.primary(), version, *deadline).await;
+        };
+        // A copy does not keep the whole request in memory.
+        let key = Bytes::copy_from_slice(self.primary());
+        batches
+            .resolved
+            .mark(dispatcher, ResolvedPrimary { key, id: *id, version }, *deadline)
+            .await
     }
 
     async fn resolve_secondaries(

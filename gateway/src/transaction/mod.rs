@@ -3,7 +3,7 @@
 //! Owns: the order of steps, and how intent conflicts are resolved. Must not know: how routes are maintained, links,
 //! what a step does on its node. Invariants: the primary of a transaction is resolved before its other keys; a
 //! transaction that may be committed is never reported as failed; no state is kept between calls, except for
-//! background tasks that resolve intents, and unused ids for batches.
+//! background tasks that resolve intents, and what batches share (`batch`).
 
 mod abandoned;
 mod batch;
@@ -21,6 +21,7 @@ mod outcome;
 mod pessimistic;
 mod range_batches;
 mod read_set;
+mod resolved_primaries;
 mod runs;
 mod status_check;
 mod steps;
@@ -28,7 +29,7 @@ mod token;
 mod write;
 
 pub use abandoned::resolve_abandoned;
-pub use batch::{BatchIds, write_all};
+pub use batch::{Batches, write_all};
 pub use commit::{CommitInput, commit, commit_at_snapshot};
 pub use conditional::{Branch, Conditional, ConditionalResult, Predicate};
 pub use delete_range::delete_range;

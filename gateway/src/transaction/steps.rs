@@ -190,6 +190,7 @@ pub(super) async fn mark_resolved(
         id: Some(id.into()),
         commit_version,
         primary: primary.clone(),
+        more: Vec::new(),
     });
     execute_step(dispatcher, single_key_step(primary, kind), deadline).await.map(|_| ())
 }

@@ -61,11 +61,14 @@ pub(super) fn decode(step: wire::TransactionStep) -> Result<TransactionStep, Req
                 identity,
             }
         }
-        Kind::MarkResolved(finish) => TransactionStep::MarkResolved {
-            id: id(finish.id)?,
-            commit_ts: version(finish.commit_version)?,
-            primary: key(finish.primary)?,
-        },
+        Kind::MarkResolved(mut first) => {
+            let marks = std::mem::take(&mut first.more).into_iter().chain([first]);
+            let primaries =
+                marks.map(|it| Ok((key(it.primary)?, id(it.id)?, version(it.commit_version)?)));
+            TransactionStep::MarkResolved {
+                primaries: primaries.collect::<Result<_, RequestError>>()?,
+            }
+        }
         Kind::Rollback(roll_back) => {
             TransactionStep::Rollback { id: id(roll_back.id)?, keys: keys(roll_back.keys)? }
         }
@@ -224,6 +227,7 @@ pub(super) fn encode_result(step: StepResult) -> Answer {
             result.values = values.into_iter().map(super::encode::value).collect();
         }
         StepResult::Resolved(resume) | StepResult::Checked(resume) => result.resume = resume,
+        StepResult::Marked => result.more_marked = true,
         StepResult::Removed(_) | StepResult::Done => {}
     }
     Answer::TransactionStep(result)

@@ -22,7 +22,7 @@ use crate::dispatch::{
 use crate::errors::Failure;
 use crate::metrics::Method;
 use crate::operations::{PageDeadline, RangeQuery, RangeReader, batch_get, read_at_kept_version};
-use crate::transaction::{BatchIds, TokenSigner, decide_outcome, delete_range, write_all};
+use crate::transaction::{Batches, TokenSigner, decide_outcome, delete_range, write_all};
 use crate::watch::{Hub, WatchOptions, Watcher};
 use futures::Stream;
 use futures::stream::{self, BoxStream, StreamExt as _};
@@ -68,7 +68,7 @@ pub struct KeyValueService {
     /// Cancelled when the gateway stops; ends open streams.
     stop: CancellationToken,
     watches: Arc<Hub>,
-    batch_ids: Arc<BatchIds>,
+    batches: Arc<Batches>,
 }
 
 impl KeyValueService {
@@ -81,7 +81,7 @@ impl KeyValueService {
         stop: CancellationToken,
         watches: Arc<Hub>,
     ) -> Self {
-        Self { dispatcher, tokens, limits, tasks, stop, watches, batch_ids: Arc::default() }
+        Self { dispatcher, tokens, limits, tasks, stop, watches, batches: Arc::default() }
     }
 
     fn deadline(&self, metadata: &MetadataMap) -> Result<Instant, Failure> {
@@ -243,10 +243,10 @@ impl KeyValueService {
         if writes.is_empty() {
             return Err(Failure::invalid("writes", "the batch contains no writes"));
         }
-        let (dispatcher, ids) = (Arc::clone(&self.dispatcher), Arc::clone(&self.batch_ids));
+        let (dispatcher, batches) = (Arc::clone(&self.dispatcher), Arc::clone(&self.batches));
         let writing = async move {
             let _until_written = memory;
-            write_all(&dispatcher, Some(&*ids), writes, deadline).await
+            write_all(&dispatcher, &batches, writes, deadline).await
         };
         let version = self.dispatcher.run_to_completion(writing).await?;
         Ok(BatchResponse { version: version.0 })

@@ -212,7 +212,8 @@ impl Client {
                 return self.run_pessimistic(calls, &own, (how, end), deadline).await;
             }
             Script::WriteAll(names) => {
-                let done = write_all(&self.dispatcher, None, puts(names, &own), deadline).await;
+                let done =
+                    write_all(&self.dispatcher, &Arc::default(), puts(names, &own), deadline).await;
                 Event::Committed(done)
             }
             Script::Read(names) => match self.read(names, None, deadline).await {

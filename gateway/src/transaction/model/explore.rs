@@ -310,7 +310,9 @@ fn check_intent_spans(world: &World) -> Result<(), String> {
 /// Writes all keys, which encounters every remaining intent.
 async fn overwrite(dispatcher: Arc<Dispatcher>, names: Keys) {
     let deadline = Instant::now() + CHECK_TIMEOUT;
-    write_all(&dispatcher, None, puts(names, "last"), deadline).await.expect("a last write");
+    write_all(&dispatcher, &Arc::default(), puts(names, "last"), deadline)
+        .await
+        .expect("a last write");
 }
 
 /// Runs work to completion, while messages are delivered in their order.

@@ -206,9 +206,12 @@ impl TransactionStep {
                 Ok(Evaluation::Deletion(deletion))
             }
             Self::RemoveValues { values } => removable(view, values).map(Evaluation::Removals),
-            Self::MarkResolved { id, commit_ts, primary } => {
-                let mutations = mark_resolved(snapshot, *id, primary, *commit_ts)?;
-                ready(mutations, Timestamp::ZERO, StepResult::Done)
+            Self::MarkResolved { primaries } => {
+                let mut mutations = Vec::new();
+                for (primary, id, commit_ts) in primaries {
+                    mutations.extend(mark_resolved(snapshot, *id, primary, *commit_ts)?);
+                }
+                ready(mutations, Timestamp::ZERO, StepResult::Marked)
             }
             Self::Commit { id, commit_ts, keys, unresolved } => {
                 let mut mutations = Vec::new();

@@ -130,7 +130,7 @@ fn commit_intents(
 /// recorded when they are applied.
 pub(super) fn record_proposal(target: &Target, mutations: &[Mutation]) -> Vec<IntentChange> {
     let of = |family| mutations.iter().filter(move |mutation| mutation.family == family);
-    // All write records of a step have one start timestamp.
+    // The write records of a step have one start timestamp, unless they replace records, whose ids are known.
     if let Some(record) = of(Family::Write).find_map(|mutation| mutation.value.as_ref()) {
         let record = WriteRecord::decode(record).expect("the step has encoded it");
         target.state().recent_transactions.add(target.leadership, record.start_ts);

@@ -60,9 +60,8 @@ pub enum TransactionStep {
         unresolved: Option<Vec<Span>>,
     },
     MarkResolved {
-        id: TransactionId,
-        commit_ts: Timestamp,
-        primary: Bytes,
+        /// Each with its transaction and its version.
+        primaries: Vec<(Bytes, TransactionId, Timestamp)>,
     },
     Rollback {
         id: TransactionId,
@@ -160,6 +159,8 @@ pub enum StepResult {
     Checked(Option<Bytes>),
     /// The number of removed values.
     Removed(usize),
+    /// All primaries are marked as resolved.
+    Marked,
     Done,
 }
 
@@ -231,8 +232,9 @@ impl TransactionStep {
             | Self::ResolveKeys { keys, .. }
             | Self::CheckSecondaries { keys, .. } => Scope::keys(keys.clone()),
             Self::CheckStatus { query, .. } => Scope::Key(Bytes::copy_from_slice(&query.primary)),
-            Self::Renew { primary, .. } | Self::MarkResolved { primary, .. } => {
-                Scope::Key(primary.clone())
+            Self::Renew { primary, .. } => Scope::Key(primary.clone()),
+            Self::MarkResolved { primaries } => {
+                Scope::keys(primaries.iter().map(|(key, ..)| key.clone()).collect())
             }
             Self::Resolve { span, .. } | Self::DeleteSpan { span, .. } => Scope::Span(span.clone()),
             Self::RemoveValues { values } => {
@@ -252,9 +254,8 @@ impl TransactionStep {
             | Self::DeleteSpan { span, .. } => span.clone(),
             Self::RemoveValues { values } => span_of_keys(values.iter().map(|(key, _)| key)),
             Self::CheckStatus { query, .. } => Span::of_key(&query.primary),
-            Self::Renew { primary, .. } | Self::MarkResolved { primary, .. } => {
-                Span::of_key(primary)
-            }
+            Self::Renew { primary, .. } => Span::of_key(primary),
+            Self::MarkResolved { primaries } => span_of_keys(primaries.iter().map(|(key, ..)| key)),
             Self::Prewrite { writes, .. }
             | Self::OnePhaseCommit { writes, .. }
             | Self::Acquire { writes, .. } => span_of_keys(writes.iter().map(|(key, _)| key)),

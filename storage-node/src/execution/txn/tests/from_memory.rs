@@ -81,6 +81,28 @@ async fn plain_writes_check_for_an_intent_only_while_their_key_may_have_one() {
 }
 
 #[tokio::test]
+async fn one_step_marks_the_primaries_of_several_transactions() {
+    let node = warm_node().await;
+    let mut primaries = Vec::new();
+    for key in ["c", "c", "d"] {
+        let id = node.oracle.now();
+        node.execute(prewrite(blind(id, key), &[key], true)).await.unwrap();
+        let commit_ts = node.oracle.now();
+        node.execute(commit(id, &[key], commit_ts)).await.unwrap();
+        primaries.push((bytes(key), TransactionId::new(id), commit_ts));
+    }
+    let is_unresolved = |(key, _, version): &(Bytes, TransactionId, Timestamp)| {
+        let key = rangedb_mvcc::key::versioned_key(key, *version);
+        let record = node.engine.get(Family::Write, &key).unwrap().unwrap();
+        rangedb_mvcc::record::WriteRecord::decode(&record).unwrap().unresolved
+    };
+    assert!(primaries.iter().all(is_unresolved));
+    let step = TransactionStep::MarkResolved { primaries: primaries.clone() };
+    assert_eq!(node.execute(step).await, Ok(StepResult::Marked));
+    assert!(!primaries.iter().any(is_unresolved));
+}
+
+#[tokio::test]
 async fn batches_share_their_keys_but_neither_a_version_nor_an_id() {
     let node = warm_node().await;
     let (first, second) = (node.oracle.now(), node.oracle.now());
