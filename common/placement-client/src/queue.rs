@@ -104,6 +104,19 @@ impl Queue {
         Poll::Ready(Some(TimestampRequest { tag, count, traces }))
     }
 
+    /// The number of timestamps for all waiters and one further request, if they fit into one batch.
+    pub(crate) fn count_with_one_more(&self) -> Option<u32> {
+        let in_flight = self.fetch.as_ref().map_or(0, |fetch| fetch.waiters.len());
+        let count = in_flight + self.waiters.len() + 1;
+        u32::try_from(count).ok().filter(|_| count <= BATCH_MAX)
+    }
+
+    /// Takes all waiters, oldest first. The response to the fetch in flight then serves none.
+    pub(crate) fn drain(&mut self) -> impl Iterator<Item = Waiter> {
+        let in_flight = self.fetch.iter_mut().flat_map(|fetch| fetch.waiters.drain(..));
+        in_flight.chain(self.waiters.drain(..))
+    }
+
     /// When the fetch in flight was sent.
     pub(crate) fn fetch_sent(&self) -> Option<MonotonicTime> {
         self.fetch.as_ref().map(|fetch| fetch.sent)

@@ -23,8 +23,9 @@ pub trait LocalOracle: Send + Sync {
     /// True if the member belongs to this cluster, and to this generation of its placement.
     fn belongs_to(&self, cluster_id: ClusterId, generation: u64) -> bool;
 
-    /// A timestamp above all that any caller received before this call, if the member can allocate one without waiting.
-    fn allocate(&self) -> Option<Timestamp>;
+    /// The first of `count` consecutive timestamps above all that any caller received before this call, if the member
+    /// can allocate them without waiting.
+    fn allocate(&self, count: u32) -> Option<Timestamp>;
 }
 
 /// Provides timestamps of the oracle. A request joins the next fetch, never one that is already in flight, because the
@@ -88,7 +89,8 @@ impl TimestampClient {
         self.queue.lock().waiters.drain(..).map(|waiter| waiter.sender).collect()
     }
 
-    /// Returns a timestamp that the oracle allocated after this call began.
+    /// Returns a timestamp that the oracle allocated after this call began. Concurrent calls get ascending timestamps in
+    /// the order in which they are first polled.
     ///
     /// # Errors
     /// `NoLeader` at the deadline, `Overloaded` if too many requests are waiting, `Stopped` after shutdown.
@@ -96,7 +98,7 @@ impl TimestampClient {
         let span = TraceSpan::client("timestamp");
         let answer = {
             let mut queue = self.queue.lock();
-            if let Some(timestamp) = self.allocate_locally(&queue) {
+            if let Some(timestamp) = self.allocate_locally(&mut queue) {
                 return Ok(timestamp);
             }
             if queue.is_stopped {
@@ -119,13 +121,19 @@ impl TimestampClient {
         }
     }
 
-    /// The queue is locked, so that the stream does not close before the timestamp counts in [`Self::latest_seen`].
-    fn allocate_locally(&self, queue: &Queue) -> Option<Timestamp> {
+    /// Serves the earlier requests, too, so that none is overtaken. The queue is locked, so that the stream does not
+    /// close before the timestamps count in [`Self::latest_seen`].
+    fn allocate_locally(&self, queue: &mut Queue) -> Option<Timestamp> {
         let local = queue.local.as_ref()?.upgrade()?;
-        let sent = self.clock.now();
-        let timestamp = local.allocate()?;
-        self.fetched(timestamp, sent);
-        Some(timestamp)
+        let (count, sent) = (queue.count_with_one_more()?, self.clock.now());
+        let first = local.allocate(count)?.0;
+        let last = Timestamp(first + u64::from(count) - 1);
+        self.fetched(last, sent);
+        for (timestamp, waiter) in (first..).zip(queue.drain()) {
+            // The timestamp of a cancelled request is lost.
+            let _ = waiter.sender.send(Timestamp(timestamp));
+        }
+        Some(last)
     }
 
     /// Releases the queue, and wakes the writer of the stream if it has a fetch to send.

@@ -5,6 +5,7 @@
 mod fake;
 
 use fake::{CLUSTER, Fake};
+use futures::FutureExt as _;
 use rangedb_placement_client::{LocalOracle, PlacementClient, PlacementError, TimestampClient};
 use rangedb_proto::internal::v1::AllocateIdsRequest;
 use rangedb_types::{ClusterId, Timestamp};
@@ -328,21 +329,49 @@ impl LocalOracle for LocalMember {
         (cluster_id, generation) == (CLUSTER, self.generation)
     }
 
-    fn allocate(&self) -> Option<Timestamp> {
-        let next = || Timestamp(self.quorum.next_timestamp.fetch_add(1, Ordering::SeqCst));
+    fn allocate(&self, count: u32) -> Option<Timestamp> {
+        let counter = &self.quorum.next_timestamp;
+        let next = || Timestamp(counter.fetch_add(count.into(), Ordering::SeqCst));
         self.has_lease.load(Ordering::SeqCst).then(next)
     }
+}
+
+fn with_local_member(
+    fake: &Fake,
+    generation: u64,
+    has_lease: bool,
+) -> (Arc<TimestampClient>, Arc<LocalMember>) {
+    let (quorum, has_lease) = (fake.quorum.clone(), AtomicBool::new(has_lease));
+    let member = Arc::new(LocalMember { quorum, generation, has_lease });
+    let local: Weak<dyn LocalOracle> = Arc::<LocalMember>::downgrade(&member);
+    let placement = PlacementClient::new(fake.addresses());
+    (TimestampClient::start_with(placement, Some(local), CancellationToken::new()), member)
+}
+
+/// Regression: of two writes of one key in one message, the second got the smaller version.
+#[tokio::test]
+async fn a_direct_call_does_not_overtake_requests_that_wait_for_a_fetch() {
+    let fake = Fake::start(1).await;
+    let (client, member) = with_local_member(&fake, 0, false);
+    client.get(soon()).await.unwrap();
+    fake.quorum.hold.send_replace(true);
+    let fetches = fake.quorum.fetches.load(Ordering::SeqCst);
+    let (mut sent, mut queued) = (Box::pin(client.get(soon())), Box::pin(client.get(soon())));
+    assert!((&mut sent).now_or_never().is_none());
+    eventually("a fetch", || fake.quorum.fetches.load(Ordering::SeqCst) > fetches).await;
+    assert!((&mut queued).now_or_never().is_none());
+    member.has_lease.store(true, Ordering::SeqCst);
+    let direct = client.get(soon()).await.unwrap();
+    fake.quorum.hold.send_replace(false);
+    let (sent, queued) = (sent.await.unwrap(), queued.await.unwrap());
+    assert!(sent < queued && queued < direct, "{sent}, {queued}, {direct}");
 }
 
 #[tokio::test]
 async fn a_local_member_is_called_directly_while_it_has_the_lease_of_the_same_placement() {
     for (generation, has_lease, fetches) in [(0, true, 0), (0, false, 1), (7, true, 1)] {
         let fake = Fake::start(1).await;
-        let (quorum, has_lease) = (fake.quorum.clone(), AtomicBool::new(has_lease));
-        let member = Arc::new(LocalMember { quorum, generation, has_lease });
-        let local: Weak<dyn LocalOracle> = Arc::<LocalMember>::downgrade(&member);
-        let placement = PlacementClient::new(fake.addresses());
-        let client = TimestampClient::start_with(placement, Some(local), CancellationToken::new());
+        let (client, _member) = with_local_member(&fake, generation, has_lease);
         let first = client.get(soon()).await.unwrap();
         let before = fake.quorum.fetches.load(Ordering::SeqCst);
         let second = client.get(soon()).await.unwrap();

@@ -289,8 +289,8 @@ impl LocalOracle for TimestampService {
             && self.consensus.read(|state| state.generation().number) == generation
     }
 
-    fn allocate(&self) -> Option<Timestamp> {
-        self.batch_under_lease(1).inspect(|_| TIMESTAMPS.inc())
+    fn allocate(&self, count: u32) -> Option<Timestamp> {
+        self.batch_under_lease(count).inspect(|_| TIMESTAMPS.inc_by(count.into()))
     }
 }
 
