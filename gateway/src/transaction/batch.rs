@@ -12,6 +12,7 @@ use futures::future::try_join_all;
 use rangedb_service::traces::TraceContext;
 use rangedb_types::Timestamp;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout_at};
@@ -21,7 +22,7 @@ const RETRY_PAUSE_FIRST: Duration = Duration::from_millis(4);
 const RETRY_PAUSE_MAX: Duration = Duration::from_millis(200);
 /// Maximum number of ids that are fetched together.
 const IDS_MAX: usize = 256;
-/// Older ids are not used: the lifetime of intents counts from the id, and safe points must stay below it.
+/// Ids are used this long after they arrive: the lifetime of intents counts from the id, and safe points must stay below it.
 const ID_AGE_MAX: Duration = Duration::from_millis(100);
 
 /// What the batches of one gateway share.
@@ -38,6 +39,8 @@ pub struct Batches {
 struct BatchIds {
     /// Held during a fetch, so that calls get their ids in the order of their arrival: a batch waits only for older ones.
     stock: Mutex<Stock>,
+    /// The number of calls so far.
+    arrivals: AtomicUsize,
 }
 
 #[derive(Default)]
@@ -52,14 +55,16 @@ impl BatchIds {
     where
         F: Future<Output = Result<Timestamp, Failure>>,
     {
+        let earlier = self.arrivals.fetch_add(1, Ordering::Relaxed);
         let mut stock = timeout_at(deadline, self.stock.lock()).await.map_err(|_| {
             let why = "no timestamp arrived before the deadline".to_owned();
             Failure::PlacementUnavailable { why }
         })?;
         let is_stale = stock.fetched_at.is_none_or(|at| at.elapsed() >= ID_AGE_MAX);
         if is_stale || stock.used == stock.ids.len() {
-            // The number follows the demand.
-            let count = (2 * stock.used).clamp(1, IDS_MAX);
+            // Enough for the calls that wait, and for twice the recent demand.
+            let waiting = self.arrivals.load(Ordering::Relaxed).wrapping_sub(earlier);
+            let count = waiting.max(2 * stock.used).min(IDS_MAX);
             let ids = try_join_all((0..count).map(|_| fetch())).await?;
             *stock = Stock { ids, used: 0, fetched_at: Some(Instant::now()) };
         }
