@@ -71,7 +71,8 @@ pub async fn write_runs(
 fn run_length(writes: &[Write], end: &[u8]) -> usize {
     let mut bytes = 0;
     let fits = |write: &&Write| {
-        bytes += write.byte_size();
+        // A long value stores its key twice, and escapes may double a key. The run must still fit into a Raft entry.
+        bytes += write.byte_size() + write.key.len();
         bytes <= RUN_BYTES_MAX && (end.is_empty() || write.key[..] < *end)
     };
     writes.iter().take(RUN_KEYS_MAX).take_while(fits).count().max(1)
@@ -107,6 +108,7 @@ async fn commit_run<'a>(
 mod tests {
     use super::super::write::WriteOp;
     use super::*;
+    use rangedb_types::limits::{KEY_BYTES_MAX, RAFT_ENTRY_BYTES_MAX};
 
     fn writes(count: usize, value_bytes: usize) -> Vec<Write> {
         let write_op = WriteOp::Put(vec![0; value_bytes].into());
@@ -122,5 +124,13 @@ mod tests {
         assert_eq!(run_length(&writes(5_000, 1), b""), RUN_KEYS_MAX);
         assert_eq!(run_length(&writes(100, 300 << 10), b""), 17);
         assert_eq!(run_length(&writes(2, 6 << 20), b""), 1);
+    }
+
+    #[test]
+    fn a_run_of_long_escaped_keys_fits_into_a_raft_entry() {
+        let (key, value_bytes) = (vec![0; KEY_BYTES_MAX], 1_025);
+        let write = Write { key: key.into(), ..writes(1, value_bytes).remove(0) };
+        let length = run_length(&vec![write; 1_000], b"");
+        assert!(length * (4 * KEY_BYTES_MAX + value_bytes + 100) < RAFT_ENTRY_BYTES_MAX);
     }
 }

@@ -3,7 +3,8 @@
 //! Only the data family is ingested. No read finds a value there without its write record or intent, and those stay in
 //! the batch, with the applied index. So a value may exist before its batch, also after a crash; the Raft log then
 //! repeats the batch. Invariants: all earlier writes are durable before a file is, so a recovery never has a value without
-//! the writes before its batch; an ingested file replaces no key.
+//! the writes before its batch; an ingested file replaces no key. If the loss of a majority also loses the entry, its
+//! values stay unreachable and take space.
 
 use super::RocksEngine;
 use super::open::from_io;
