@@ -197,6 +197,10 @@ impl RangeReader {
     /// Counts the remaining span, several ranges at a time. After a failure, the ranges before it stay counted.
     async fn count_ranges(&mut self) -> Result<(), Failure> {
         self.remaining.reverse = false;
+        if self.reader.is_zero() {
+            // The answers have no entries, so they need no place among the large ones.
+            self.remaining.page_bytes = self.next_page_bytes;
+        }
         let deadline = self.page_deadline.deadline();
         if self.version.is_zero() && !self.is_in_one_range(deadline).await {
             self.version = self.dispatcher.timestamp(deadline).await?;
