@@ -11,7 +11,7 @@ use crate::execution::latch::ReadKeys;
 use crate::execution::target::Target;
 use rangedb_engine::Engine;
 use rangedb_mvcc::{Page, ScanOptions, Value, bounds};
-use rangedb_types::Span;
+use rangedb_types::{Span, Timestamp};
 use tokio::time::Instant;
 
 impl Reader {
@@ -25,8 +25,7 @@ impl Reader {
             false
         });
         if !answers.is_empty() {
-            metrics::CACHED_GETS.inc_by(answers.len() as u64);
-            metrics::CONFIRMED.with_label_values(&["lease"]).inc_by(answers.len() as u64);
+            count_cached(answers.len() as u64);
         }
         answers
     }
@@ -40,6 +39,23 @@ impl Reader {
         let value = rangedb_mvcc::get_cached(&*self.engine, &metadata.tombstones, key)?;
         let expires = value.as_ref().is_some_and(|value| value.expiry.is_some());
         (!expires && target.replica().metadata_generation() == generation).then_some(value)
+    }
+
+    /// The values at a version at which the range is closed, if they are also the latest ones.
+    pub(crate) fn get_cached_at(
+        &self,
+        get: &Get,
+        version: Timestamp,
+    ) -> Option<Vec<Option<Value>>> {
+        let values = self.get_cached(get)?;
+        // A key without a value may have been deleted above the version.
+        let is_old = |value: &Option<Value>| value.as_ref().is_some_and(|it| it.version <= version);
+        let oldest = get.target.cached_metadata()?.safe_points.of_keys(&get.keys);
+        if version < oldest || !values.iter().all(is_old) {
+            return None;
+        }
+        count_cached(1);
+        Some(values)
     }
 
     /// The latest values; `None` if a read thread is needed.
@@ -71,6 +87,11 @@ impl Reader {
             && target.is_current();
         (is_ordered && is_confirmed).then_some(values)
     }
+}
+
+fn count_cached(gets: u64) {
+    metrics::CACHED_GETS.inc_by(gets);
+    metrics::CONFIRMED.with_label_values(&["lease"]).inc_by(gets);
 }
 
 /// Reports a read of so many keys from `start` on. Blocks on the engine.

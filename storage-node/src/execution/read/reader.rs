@@ -1,7 +1,7 @@
 //! Executes scans and reads at a timestamp, and confirms the leadership for all reads.
 
 use super::ReadPool;
-use super::cached::report_page;
+use super::cached::{report_page, report_read};
 use super::metrics;
 use super::values::{GetResult, page, values};
 use super::view::{LeadershipCheck, RangeSnapshot};
@@ -116,6 +116,9 @@ impl Reader {
     /// Any error of a read.
     pub async fn get_at(&self, get: Get, at: ReadAt) -> GetResult {
         self.await_writes(&get.target, at.version, get.deadline).await?;
+        if let Some(values) = self.get_cached_at(&get, at.version) {
+            return Ok(values);
+        }
         self.get_at_closed(&get.target, get.keys, get.bytes_max, at, get.deadline).await
     }
 
@@ -128,8 +131,12 @@ impl Reader {
         at: ReadAt,
         deadline: Instant,
     ) -> GetResult {
+        let (engine, range) = (Arc::clone(&self.engine), target.clone());
         self.read_confirmed(target, deadline, move |view| {
             view.check_version(at.version, &keys, &[])?;
+            if let Some(first) = keys.first() {
+                report_read(&*engine, &range, first, keys.len());
+            }
             values(view, &keys, at.context(), bytes_max)
         })
         .await

@@ -140,3 +140,17 @@ async fn a_cached_get_passes_the_checks_of_other_reads() {
     node.replica.change_bounds();
     assert_eq!(at_once(before, usize::MAX), None, "the bounds have changed");
 }
+
+#[tokio::test]
+async fn a_cached_get_at_a_version_returns_no_newer_value() {
+    let node = TestNode::start();
+    let (old, new) = (node.put("a", "old").await, node.put("a", "new").await);
+    for _ in 0..16 {
+        assert_eq!(node.read("a", old).await, Some(("old".into(), old)));
+        assert_eq!(node.read("a", new).await, Some(("new".into(), new)));
+    }
+    let (target, keys, deadline) = (node.target(), vec!["a".into()], Instant::now() + SOON);
+    let get = Get { tag: 0, target, keys, independent: false, bytes_max: usize::MAX, deadline };
+    until("the key is cached", || node.reader.get_cached_at(&get, new).is_some()).await;
+    assert_eq!(node.reader.get_cached_at(&get, old), None);
+}
