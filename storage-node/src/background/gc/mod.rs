@@ -145,7 +145,7 @@ impl GarbageCollector {
             let done = if work == Work::Pass {
                 pass.run().await.map(Some)
             } else {
-                pass.find_expired_intents(status.descriptor.span.clone()).await.map(|_| None)
+                pass.run_if_hidden().await
             };
             match done {
                 Ok(result) => {

@@ -123,6 +123,17 @@ impl Pass<'_> {
         Ok(result)
     }
 
+    /// Runs a pass if the range has tombstones, which may hide any number of records. Otherwise only reports intents.
+    pub(super) async fn run_if_hidden(&self) -> Result<Option<PassResult>, PassError> {
+        let whole = self.handle.descriptor().span.clone();
+        let (obsolete, has_newer) = self.find_obsolete_tombstones(whole.clone()).await?;
+        if has_newer || !obsolete.is_empty() {
+            return self.run().await.map(Some);
+        }
+        self.find_expired_intents(whole).await?;
+        Ok(None)
+    }
+
     /// Removes garbage from a part of the range, without the other tasks of a complete pass.
     pub(super) async fn remove_span(&self, part: &Span) -> Result<Removed, PassError> {
         if !self.state.timestamp_gate.close(self.leadership.term, self.safe_point) {
@@ -151,7 +162,7 @@ impl Pass<'_> {
 
     /// Reports intents of transactions that have ended. True if the range has any intents, which a later pass may have
     /// to report.
-    pub(super) async fn find_expired_intents(&self, whole: Span) -> Result<bool, PassError> {
+    async fn find_expired_intents(&self, whole: Span) -> Result<bool, PassError> {
         let (engine, ended_until, now) = (Arc::clone(self.engine), self.ended_until, self.now);
         // A prewritten intent does not wait for the safe point: it limits the version up to which a recovery is complete.
         let is_over = move |lock: &LockRecord| {

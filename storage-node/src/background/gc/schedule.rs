@@ -18,8 +18,6 @@ const DELAY_MAX: Duration = Duration::from_secs(3600);
 pub(super) struct RangeProgress {
     applied_index: u64,
     size_bytes: Option<u64>,
-    /// Changes with range tombstones, which may hide any number of records.
-    metadata_generation: u64,
     bounds_version: u64,
 }
 
@@ -28,7 +26,6 @@ impl RangeProgress {
         Self {
             applied_index: handle.applied_index(),
             size_bytes: handle.size_bytes(),
-            metadata_generation: handle.metadata_generation(),
             bounds_version: handle.descriptor().epoch.version,
         }
     }
@@ -38,7 +35,7 @@ impl RangeProgress {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Work {
     Nothing,
-    /// Only looks for abandoned intents, which reads no versions.
+    /// Looks for abandoned intents, which reads no versions. A pass follows only if there are range tombstones.
     Intents,
     Pass,
 }
@@ -63,7 +60,6 @@ pub(super) fn work(
     let is_due = records <= SMALL_RANGE_RECORDS
         || garbage >= records / RECORDS_PER_GARBAGE
         || last.has_uncounted
-        || now.metadata_generation != before.metadata_generation
         || now.bounds_version != before.bounds_version
         || age >= DELAY_MAX;
     if is_due { Work::Pass } else { Work::Intents }
@@ -87,7 +83,6 @@ mod tests {
             RangeProgress { applied_index: 10_000, ..one },
             RangeProgress { size_bytes: Some(91_000_000), ..one },
             RangeProgress { size_bytes: None, ..one },
-            RangeProgress { metadata_generation: 2, ..one },
             RangeProgress { bounds_version: 2, ..one },
         ];
         for now in changes {
