@@ -158,14 +158,8 @@ async fn start_node(
 ) -> Result<Server, StartError> {
     settings.check()?;
     let listen = (settings.listen.as_str(), settings.http_listen.as_str());
-    let bind = || {
-        Ports::bind(
-            ProcessKind::StorageNode,
-            listen,
-            settings.certs_dir.as_deref(),
-            settings.insecure,
-        )
-    };
+    let (certs_dir, insecure) = (settings.certs_dir.as_deref(), settings.insecure);
+    let bind = || Ports::bind(ProcessKind::StorageNode, listen, certs_dir, insecure);
     let Ports { grpc, grpc_address, http, http_address, security } =
         host.ports.map_or_else(bind, Ok)?;
     let (locality, address) = (settings.locality()?, settings.advertised(grpc_address)?);
@@ -175,12 +169,8 @@ async fn start_node(
     let (region, zone, rack) = (locality.region, locality.zone, locality.rack);
     let info = NodeInfo { address, region, zone, rack, metadata: folder_check.metadata() };
     let cluster_id = opened.data_dir.cluster_id().or(host.cluster_id);
-    let placement = PlacementClient::within(
-        settings.placement.clone(),
-        cluster_id,
-        security.clone(),
-        host.direct,
-    );
+    let (members, direct) = (settings.placement.clone(), host.direct);
+    let placement = PlacementClient::within(members, cluster_id, security.clone(), direct);
     placement.set_fallback_members(&opened.addresses.placement);
     placement.raise_placement_generation(generation::load(opened.data_dir.path()));
 
