@@ -278,10 +278,9 @@ impl PipelineStream {
         while let Some(answer_bytes) = self.next_answer_bytes(expected)
             && (count == 0 || (count < count_max && bytes + answer_bytes < bytes_max))
         {
-            count += 1;
             if let Some((ticket, key)) = self.deferred.pop_front() {
                 let ticket = OperationTicket { answer_bytes, ..ticket };
-                bytes += ticket.cost_bytes();
+                (count, bytes) = (count + ticket.places(), bytes + ticket.cost_bytes());
                 match &refusal {
                     Some(failure) => batch.fail(ticket, failure.clone()),
                     None if ticket.deadline <= now => batch.fail(ticket, Failure::Overloaded),
@@ -291,7 +290,7 @@ impl PipelineStream {
                 let mut ticket =
                     OperationTicket::new(&operation, now, self.limits.request_timeout, expected);
                 ticket.is_traced = traces::sample(context.caller_trace);
-                bytes += ticket.cost_bytes();
+                (count, bytes) = (count + ticket.places(), bytes + ticket.cost_bytes());
                 let added = match &refusal {
                     Some(failure) => Err(failure.clone()),
                     None => self.add(&mut batch, ticket, operation, recent),

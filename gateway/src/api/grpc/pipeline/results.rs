@@ -48,7 +48,7 @@ pub struct Admitted {
 
 impl Admitted {
     pub const fn add(&mut self, ticket: &OperationTicket) {
-        self.operations += 1;
+        self.operations += ticket.places();
         self.bytes += ticket.cost_bytes();
         self.message_bytes += ticket.message_bytes;
     }
@@ -197,6 +197,7 @@ impl ResultBuffer {
         }
         state.reservation.merge(reservation);
         for (ticket, mut result) in results {
+            state.admitted -= ticket.places() - 1;
             state.operation_bytes -= ticket.cost_bytes();
             state.result_bytes += result_bytes(&result);
             if state.results.len() > FRESH_RESULTS_MAX
@@ -272,6 +273,7 @@ fn result_bytes(outcome: &WireResult) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use rangedb_proto::v1::pipeline_operation::Operation;
     use rangedb_proto::v1::{GetResponse, PipelineOperation, PutResponse};
     use std::time::Duration;
     use tokio::time::Instant;
@@ -304,6 +306,21 @@ mod tests {
         push_put(&results, &second);
         assert_eq!(results.take().0.len(), 1);
         assert!(results.is_idle());
+    }
+
+    #[test]
+    fn a_batch_get_takes_many_places_until_it_has_its_result() {
+        let results = ResultBuffer::default();
+        let operation = Some(Operation::BatchGet(Default::default()));
+        let operation = PipelineOperation { tag: 1, timeout_ms: 0, operation };
+        let ticket = OperationTicket::new(&operation, Instant::now(), Duration::ZERO, 0);
+        let mut admitted = Admitted::default();
+        admitted.add(&ticket);
+        results.admit(admitted);
+        assert_eq!(results.free_operations(100, usize::MAX), 36);
+        push_put(&results, &ticket);
+        assert_eq!(results.free_operations(100, usize::MAX), 99);
+        assert!(results.take().0.len() == 1 && results.is_idle());
     }
 
     #[test]

@@ -17,6 +17,9 @@ pub const OPERATION_OVERHEAD_BYTES: usize = 64;
 /// Memory for the first answers of a BatchGet with few keys.
 const BATCH_GET_BYTES_MIN: usize = 32 << 10;
 
+/// A BatchGet reserves further memory by itself, so a stream runs fewer of them than of other operations.
+const BATCH_GET_PLACES: usize = 64;
+
 /// One operation of the stream.
 #[derive(Clone, Copy, Debug)]
 pub struct OperationTicket {
@@ -61,6 +64,11 @@ impl OperationTicket {
             answer_bytes: answer_bytes(operation, expected),
             is_traced: false,
         }
+    }
+
+    /// How many operations it counts as until it has its result.
+    pub const fn places(&self) -> usize {
+        if matches!(self.method, Method::BatchGet) { BATCH_GET_PLACES } else { 1 }
     }
 
     pub const fn cost_bytes(&self) -> usize {
