@@ -22,7 +22,7 @@ use super::{INITIAL_POSITION, Input, Replica, ReplicaOptions};
 use crate::error::ProposeError;
 use parking_lot::Mutex;
 use raft::eraftpb::{HardState, Message, MessageType};
-use rangedb_engine::WriteBatch;
+use rangedb_engine::{BatchOp, Family, WriteBatch};
 use rangedb_proto::internal::v1::{Mutation, WriteCommand};
 use rangedb_raft_log::{LogPosition, LogState, LogWrite, RaftLog};
 use rangedb_types::{
@@ -270,7 +270,7 @@ impl Cluster {
                 changes.push(change);
             }
             for operation in batch.iter() {
-                if let rangedb_engine::BatchOp::Put { value, .. } = operation {
+                if let BatchOp::Put { family: Family::Write, value, .. } = operation {
                     node.applied.push(u64::from_be_bytes(value.try_into().expect("eight bytes")));
                 }
             }
