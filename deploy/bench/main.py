@@ -16,7 +16,7 @@ from results import Results
 from settings import REPOSITORY, BenchError, Settings, say
 
 PAGE = REPOSITORY / "docs/benchmarks.md"
-CHART = REPOSITORY / "docs/benchmarks.svg"
+CHART = PAGE.with_suffix(".svg")
 CHART_TEXT = "The rates of RangeDB relative to those of etcd, with gains and losses"
 BEGIN, END = "<!-- `deploy/bench.sh docs` writes from here -->", "<!-- to here -->"
 PARTS = {"rates": rates.run, "bulk": bulk.run, "overload": bulk.run_overload, "instructions": instructions.run}

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import time
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from typing import TypeVar
 
 from processes import processors
 from results import Record, Results
 from settings import Settings, check_known, say
 from systems import System, etcd_version, is_replicated, started
+
+T = TypeVar("T")
 
 KEYS = 20_000
 # The keys of most rows are in one range, as etcd has one Raft group. Those below /spread/ are in three.
@@ -99,22 +102,28 @@ def run(settings: Settings, results: Results) -> None:
         systems = start_all(settings.systems + ["echo"] * has_ceilings, settings, results, stack)
         version = etcd_version(settings) if any(system.name == "etcd" for system in systems) else None
         conditions = {"processors": processors(), "etcd_version": version, "split_by_load": settings.split_by_load}
-        for number in range(settings.rounds):
-            for row in rows:
-                for system in in_turn(row, systems, number):
-                    with results.attempt(f"{row.name} of {system.name}"):
-                        wait_until_quiet(systems)
-                        figures = measure(row, system)
-                        results.add("rates", row.name, system.name, round=number + 1, **conditions, **figures)
-                        say(f"round {number + 1}, {row.name}, {system.name}: {summary(figures)}")
+        measurements = [(number, row) for number in range(settings.rounds) for row in rows]
+        # Large values come last. They would make the files of every system much larger for all other rows.
+        for number, row in sorted(measurements, key=lambda it: it[1].name == "large-16"):
+            for system in in_turn(row, systems, number):
+                with results.attempt(f"{row.name} of {system.name}"):
+                    wait_until_quiet(systems)
+                    figures = measure(row, system)
+                    results.add("rates", row.name, system.name, round=number + 1, **conditions, **figures)
+                    say(f"round {number + 1}, {row.name}, {system.name}: {summary(figures)}")
 
 
 def in_turn(row: Row, systems: list[System], round_number: int) -> list[System]:
-    """The systems that have the row. Another one begins in each round."""
+    """The systems that have the row. Another one begins in each round. So does another address, because a single
+    client uses only the first, and would otherwise call the leader in all rounds or in none."""
     able = [system for system in systems if (system.name == "echo") == (row in CEILINGS)]
     able = [system for system in able if not (system.name == "etcd" and row.etcd_row)]
-    first = round_number % max(1, len(able))
-    return able[first:] + able[:first]
+    return [replace(it, endpoints=rotated(it.endpoints, round_number)) for it in rotated(able, round_number)]
+
+
+def rotated(items: list[T], steps: int) -> list[T]:
+    first = steps % max(1, len(items))
+    return items[first:] + items[:first]
 
 
 def wait_until_quiet(systems: list[System]) -> None:
