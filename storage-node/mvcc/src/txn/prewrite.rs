@@ -147,12 +147,6 @@ pub(super) fn check_writable(
 }
 
 impl PreparedWrite {
-    /// The write of a key that [`untouched_keys`](super::untouched_keys) has cleared.
-    #[must_use]
-    pub const fn of_untouched(key: Bytes, write_op: WriteOp) -> Self {
-        Self { key, content: Content::New(write_op), own: None, snapshot_expiry: None }
-    }
-
     /// True if the key has no intent of the transaction yet.
     #[must_use]
     pub const fn is_new(&self) -> bool {

@@ -29,9 +29,14 @@ pub fn untouched_keys(
     let has_any = |family| -> Result<bool> {
         Ok(snapshot.iterator(family, &lower, &upper)?.seek_to_first()?)
     };
+    // An iterator would step over every intent that was removed since the last compaction.
+    let may_have_intents = match snapshot.lock_candidates(&lower, &upper) {
+        Some(candidates) => !candidates.is_empty(),
+        None => has_any(Family::Lock)?,
+    };
     if tombstones.any_after(txn.id.start_ts)
         || tombstones.intents_over(&span).next().is_some()
-        || has_any(Family::Lock)?
+        || may_have_intents
     {
         return Ok(vec![false; keys.len()]);
     }

@@ -12,7 +12,7 @@ use rangedb_mvcc::expiry::ExpiredVersion;
 use rangedb_mvcc::txn::{
     AcquiredLock, ActionError, CheckedReads, PreparedWrite, PrimaryStatus, PrimaryStatusQuery,
     SpanDeletion, Transaction, WriteOp, acquire, check_primary, check_reads, check_secondaries,
-    commit, load_intent, mark_resolved, prepare_deletion, prepare_write, prewrite_lock, renew,
+    commit, load_intent, mark_resolved, prepare_checked_write, prepare_deletion, prepare_write, prewrite_lock, renew,
     resolve, resolve_keys, roll_back, transaction_intents, untouched_keys,
 };
 use rangedb_mvcc::{Mutation, Value, expire};
@@ -436,7 +436,7 @@ fn prepare_writes(
     }
     for (at, (key, write_op)) in writes.iter().enumerate() {
         if untouched.get(at) == Some(&true) {
-            prepared.push(PreparedWrite::of_untouched(key.clone(), write_op.clone()));
+            prepared.push(prepare_checked_write(key.clone(), write_op.clone()));
             continue;
         }
         match prepare_write(&*view.snapshot, tombstones, transaction, key.clone(), write_op.clone())
