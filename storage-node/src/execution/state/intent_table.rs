@@ -19,12 +19,16 @@ use rangedb_mvcc::key::encode_key;
 use rangedb_mvcc::record::LockRecord;
 use rangedb_types::Timestamp;
 use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 /// Maximum size of the table of one range. Beyond it the table is dropped, and requests read the engine.
 const BYTES_MAX: usize = 4 << 20;
+/// The same for all tables of a node. The table that exceeds it is dropped.
+const NODE_BYTES_MAX: usize = 16 << 20;
 /// The size of an entry without its key and record.
 const ENTRY_BYTES: usize = 128;
 /// The pause after a load that did not lead to a lasting table.
@@ -38,9 +42,11 @@ pub const AWAITED_AGE_MAX: Duration = Duration::from_millis(100);
 pub type IntentChange = (Bytes, Option<Bytes>);
 
 /// The table of one replica.
-#[derive(Default)]
 pub struct IntentTable {
     table: Mutex<Table>,
+    /// The size of all tables of the node, and the part of it that was last counted for this one.
+    node_bytes: Arc<AtomicUsize>,
+    counted_bytes: AtomicUsize,
 }
 
 #[derive(Default)]
@@ -103,6 +109,11 @@ pub struct IntentLoad {
 }
 
 impl IntentTable {
+    #[must_use]
+    pub fn new(node_bytes: Arc<AtomicUsize>) -> Self {
+        Self { table: Mutex::default(), node_bytes, counted_bytes: AtomicUsize::new(0) }
+    }
+
     /// True if no key of the scope has an intent. Intents of spans are not in the table.
     #[must_use]
     pub fn is_free(&self, leadership: Leadership, scope: &Scope) -> bool {
@@ -167,7 +178,7 @@ impl IntentTable {
         for (key, record) in changes {
             table.set(key, record, Some(now));
         }
-        table.enforce_limit();
+        self.enforce_limits(&mut table);
     }
 
     /// Drops the table, because it is not known whether some changes were applied.
@@ -214,7 +225,7 @@ impl IntentTable {
         table.entries.retain(|_, entry| entry.record.is_some());
         table.bytes = table.entries.iter().map(|(key, entry)| entry.byte_size(key)).sum();
         table.phase = Phase::Complete;
-        table.enforce_limit();
+        self.enforce_limits(&mut table);
     }
 
     /// Frees the memory of a table that has not changed since the last call, such as that of a former leader.
@@ -228,6 +239,26 @@ impl IntentTable {
         } else {
             table.clear();
         }
+        self.count(table.bytes);
+    }
+
+    fn enforce_limits(&self, table: &mut Table) {
+        if self.count(table.bytes) > NODE_BYTES_MAX || table.bytes > BYTES_MAX {
+            table.clear();
+            self.count(0);
+        }
+    }
+
+    /// Records the size of this table, and returns that of all tables.
+    fn count(&self, bytes: usize) -> usize {
+        let change = bytes.wrapping_sub(self.counted_bytes.swap(bytes, Ordering::Relaxed));
+        self.node_bytes.fetch_add(change, Ordering::Relaxed).wrapping_add(change)
+    }
+}
+
+impl Drop for IntentTable {
+    fn drop(&mut self) {
+        self.count(0);
     }
 }
 
@@ -251,12 +282,6 @@ impl Table {
 
     fn clear(&mut self) {
         (self.phase, self.entries, self.bytes) = (Phase::Unknown, HashMap::new(), 0);
-    }
-
-    fn enforce_limit(&mut self) {
-        if self.bytes > BYTES_MAX {
-            self.clear();
-        }
     }
 
     /// An intent that replaces another one is of the same transaction, and keeps its age and its waiters.
@@ -317,14 +342,18 @@ mod tests {
     }
 
     fn loaded() -> IntentTable {
-        let table = IntentTable::default();
+        loaded_on(Arc::default())
+    }
+
+    fn loaded_on(node_bytes: Arc<AtomicUsize>) -> IntentTable {
+        let table = IntentTable::new(node_bytes);
         table.finish_load(table.begin_load(LEADER).unwrap(), Some(Vec::new()));
         table
     }
 
     #[test]
     fn changes_during_a_load_replace_what_the_snapshot_shows() {
-        let table = IntentTable::default();
+        let table = IntentTable::new(Arc::default());
         let load = table.begin_load(LEADER).unwrap();
         table.apply(LEADER, change("removed", None));
         table.apply(LEADER, change("replaced", Some(9)));
@@ -356,6 +385,20 @@ mod tests {
         }
         assert!(!is_free(&table, LEADER, "other"));
         assert_eq!(table.table.lock().bytes, 0);
+    }
+
+    #[test]
+    fn the_tables_of_a_node_share_a_limit() {
+        let node_bytes = Arc::new(AtomicUsize::new(0));
+        let tables = [(); 6].map(|()| loaded_on(Arc::clone(&node_bytes)));
+        let record = Bytes::from(vec![0; 3 << 20]);
+        for table in &tables {
+            table.apply(LEADER, vec![("a".into(), Some(record.clone()))]);
+        }
+        let kept = tables.each_ref().map(|table| is_free(table, LEADER, "other"));
+        assert_eq!(kept, [true, true, true, true, true, false]);
+        drop(tables);
+        assert_eq!(node_bytes.load(Ordering::Relaxed), 0);
     }
 
     #[tokio::test(start_paused = true)]

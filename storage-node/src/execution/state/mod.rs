@@ -26,6 +26,7 @@ use rangedb_mvcc::state::GcState;
 use rangedb_types::{RangeId, ReplicaId};
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 
 /// The state of one replica.
 pub struct ExecutionState {
@@ -42,13 +43,13 @@ pub struct ExecutionState {
 }
 
 impl ExecutionState {
-    fn new(replica_id: ReplicaId) -> Self {
+    fn new(replica_id: ReplicaId, intent_bytes: &Arc<AtomicUsize>) -> Self {
         Self {
             replica_id,
             latches: Latches::default(),
             timestamp_gate: Arc::default(),
             metadata: RangeMetadataCache::default(),
-            intents: IntentTable::default(),
+            intents: IntentTable::new(Arc::clone(intent_bytes)),
             recent_transactions: RecentTransactions::default(),
             lock_waits: LockWaitQueues::default(),
             traffic: Traffic::default(),
@@ -61,6 +62,8 @@ impl ExecutionState {
 #[derive(Default)]
 pub struct ExecutionStates {
     states: RwLock<HashMap<RangeId, Arc<ExecutionState>>>,
+    /// The size of all intent tables.
+    intent_bytes: Arc<AtomicUsize>,
     /// The rules of key spaces.
     pub keyspaces: Arc<KeyspaceTable>,
 }
@@ -77,13 +80,13 @@ impl ExecutionStates {
         }
         let mut states = self.states.write();
         let state =
-            states.entry(range_id).or_insert_with(|| Arc::new(ExecutionState::new(replica_id)));
+            states.entry(range_id).or_insert_with(|| Arc::new(ExecutionState::new(replica_id, &self.intent_bytes)));
         // Replica ids only grow: a caller that still holds the handle of an older replica must not replace the state
         // of the newer one.
         if state.replica_id < replica_id {
-            *state = Arc::new(ExecutionState::new(replica_id));
+            *state = Arc::new(ExecutionState::new(replica_id, &self.intent_bytes));
         } else if state.replica_id > replica_id {
-            return Arc::new(ExecutionState::new(replica_id));
+            return Arc::new(ExecutionState::new(replica_id, &self.intent_bytes));
         }
         Arc::clone(state)
     }
