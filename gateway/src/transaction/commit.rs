@@ -3,7 +3,7 @@
 //! Owns: the choice between them, and resolving intents after the client has its answer. Must not know: how steps are
 //! executed.
 
-use super::batch::Batches;
+use super::batch::BatchAttempt;
 use super::commit_window::CommitWindow;
 use super::condensed_spans::CondensedSpans;
 use super::outcome::resolve_failed_commit;
@@ -57,7 +57,7 @@ impl Keyed for ResolvedWrite<'_> {
 /// `TransactionOutcomeUnknown` if the writes may have been committed; after any other failure they were not.
 pub(super) async fn commit_batch(
     dispatcher: &Arc<Dispatcher>,
-    batches: &Arc<Batches>,
+    attempt: BatchAttempt,
     id: Timestamp,
     writes: Arc<Vec<Write>>,
     deadline: Instant,
@@ -70,7 +70,7 @@ pub(super) async fn commit_batch(
         reads: None,
         writes,
         deletion: None,
-        batches: Some(Arc::clone(batches)),
+        batch: Some(attempt),
         deadline,
     };
     committer.run().await
@@ -95,7 +95,7 @@ pub async fn commit_at_snapshot(
         reads: None,
         writes: Arc::new(writes),
         deletion: None,
-        batches: None,
+        batch: None,
         deadline,
     };
     committer.run().await
@@ -122,7 +122,7 @@ pub async fn delete_span(
         reads: None,
         writes: Arc::new(vec![Write { key, write_op: WriteOp::Check, ttl_ms: 0 }]),
         deletion: Some(Arc::new(SpanDeletion { span: (start, end), identity: identity.clone() })),
-        batches: None,
+        batch: None,
         deadline,
     };
     committer.two_phase().await.map_err(|failure| match failure {
@@ -197,8 +197,7 @@ struct Committer {
     reads: Option<Arc<ReadSet>>,
     writes: Arc<Vec<Write>>,
     deletion: Option<Arc<SpanDeletion>>,
-    /// Present for a batch. After a conflict, its caller replaces the transaction by a new one.
-    batches: Option<Arc<Batches>>,
+    batch: Option<BatchAttempt>,
     deadline: Instant,
 }
 
@@ -222,7 +221,7 @@ impl Committer {
             reads: reads.map(Arc::new),
             writes: Arc::new(writes),
             deletion: None,
-            batches: None,
+            batch: None,
             deadline,
         }
     }
@@ -356,6 +355,7 @@ impl Committer {
         secondaries: Option<&transaction_step::Keys>,
         window: &mut CommitWindow,
     ) -> Result<(), Failure> {
+        let may_yield = self.batch.as_ref().is_some_and(|batch| batch.yields_to_younger);
         // A further round follows only if the end of the window has moved down.
         while !indexes.is_empty() {
             let commit_before = window.end().map_or(0, |end| end.0);
@@ -365,7 +365,7 @@ impl Committer {
                     writes: self.writes_to_wire(part),
                     secondaries: secondaries.filter(|_| part[0] == 0).cloned(),
                     commit_before,
-                    waits_for_older: self.batches.is_some() && secondaries.is_some(),
+                    waits_for_older: may_yield && secondaries.is_some(),
                 })
             };
             let wanted = std::mem::take(&mut indexes);
@@ -535,7 +535,7 @@ impl Committer {
     async fn resolve_committed(&self, from: usize, version: Timestamp) -> Result<(), Failure> {
         self.resolve_secondaries(from, Some(version)).await?;
         let Self { dispatcher, id, deadline, .. } = self;
-        let Some(batches) = &self.batches else {
+        let Some(BatchAttempt { batches, .. }) = &self.batch else {
             return mark_resolved(dispatcher, *id, self.primary(), version, *deadline).await;
         };
         // A copy does not keep the whole request in memory.

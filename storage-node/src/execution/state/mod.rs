@@ -79,8 +79,9 @@ impl ExecutionStates {
             return Arc::clone(state);
         }
         let mut states = self.states.write();
-        let state =
-            states.entry(range_id).or_insert_with(|| Arc::new(ExecutionState::new(replica_id, &self.intent_bytes)));
+        let state = states
+            .entry(range_id)
+            .or_insert_with(|| Arc::new(ExecutionState::new(replica_id, &self.intent_bytes)));
         // Replica ids only grow: a caller that still holds the handle of an older replica must not replace the state
         // of the newer one.
         if state.replica_id < replica_id {

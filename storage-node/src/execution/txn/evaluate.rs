@@ -12,8 +12,8 @@ use rangedb_mvcc::expiry::ExpiredVersion;
 use rangedb_mvcc::txn::{
     AcquiredLock, ActionError, CheckedReads, PreparedWrite, PrimaryStatus, PrimaryStatusQuery,
     SpanDeletion, Transaction, WriteOp, acquire, check_primary, check_reads, check_secondaries,
-    commit, load_intent, mark_resolved, prepare_checked_write, prepare_deletion, prepare_write, prewrite_lock, renew,
-    resolve, resolve_keys, roll_back, transaction_intents, untouched_keys,
+    commit, load_intent, mark_resolved, prepare_checked_write, prepare_deletion, prepare_write,
+    prewrite_lock, renew, resolve, resolve_keys, roll_back, transaction_intents, untouched_keys,
 };
 use rangedb_mvcc::{Mutation, Value, expire};
 use rangedb_types::{Span, Timestamp, TransactionId};
