@@ -33,7 +33,7 @@ pub(super) async fn serve(
     let node = match registered {
         Ok(Some(node)) => node,
         Ok(None) => return Ok(()),
-        Err(status) if is_leader_change(&status) => {
+        Err(status) if is_leader_change(&status) || status.code() == Code::Unavailable => {
             tracing::info!(reason = status.message(), "a storage node must register again");
             return Err(status);
         }
@@ -223,9 +223,13 @@ fn check_address(leader: &LeaderState, command: &Command) -> Result<(), Status> 
                 && node.state != NodeState::Removed
         });
         let uses_address = |node: &&NodeRecord| view.may_use_its_address(node.node_id, now);
-        others.find(uses_address).map(|node| node.node_id)
+        others.find(uses_address).map(|node| (node.node_id, view.has_seen(node.node_id)))
     });
-    other.map_or(Ok(()), |other| {
+    other.map_or(Ok(()), |(other, has_connected)| {
+        // A new leader learns within seconds whether the other node runs. The caller tries again until then.
+        if !has_connected {
+            return Err(Status::unavailable(format!("node {other} may still be at {address}")));
+        }
         Err(Status::already_exists(format!(
             "node {other} is at {address} already; give this node an address of its own with --advertise, or stop node {other} first if this one replaces it"
         )))

@@ -117,6 +117,12 @@ impl View {
         self.reachability.unreachable(node_id).is_some()
     }
 
+    /// True if the node has connected to this leader.
+    #[must_use]
+    pub fn has_seen(&self, node_id: NodeId) -> bool {
+        self.nodes.contains_key(&node_id)
+    }
+
     /// False if the node has left its address: its stream has ended, or its heartbeats have stopped.
     #[must_use]
     pub fn may_use_its_address(&self, node_id: NodeId, now: MonotonicTime) -> bool {
