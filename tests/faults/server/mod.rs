@@ -227,7 +227,7 @@ async fn a_single_server_restarts_refuses_mistakes_and_accepts_separate_processe
     let client = wait::until("the gateway listens", READY_LIMIT, connect).await?;
     wait_for_nodes(&client, 2).await?;
     expect_value(&client, "kept").await?;
-    single.check_log(&[])
+    single.check_log(&["found one with --cluster-init"])
 }
 
 #[tokio::test(flavor = "multi_thread")]
