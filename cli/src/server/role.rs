@@ -171,6 +171,12 @@ impl Applicant<'_> {
         let leader = replies.iter().find(|it| it.is_leader && it.cluster_id == Some(cluster_id));
         let mut members = leader.map_or(&stored.members, |leader| &leader.members).clone();
         let Some(member_id) = stored.member_id else {
+            // At the last start, a deposed leader may have denied a seat that the server has.
+            if let Some(member_id) =
+                leader.and_then(|it| self.own_id(it)).filter(|_| self.has_member_data)
+            {
+                return Ok(Role::Candidate { member_id, members, cluster_id: Some(cluster_id) });
+            }
             return self.without_seat(Membership { cluster_id, member_id: None, members });
         };
         let is_only_member = members.len() == 1;
@@ -295,6 +301,16 @@ mod tests {
         assert_refused(empty("d", false, &others).role(&mixed), "one cluster");
         let unconfirmed = empty("d", false, &addresses("a,x,y")).role(&replies);
         assert!(matches!(unconfirmed, Err(NoRole::Wait(_))));
+    }
+
+    #[test]
+    fn a_member_that_was_taken_for_removed_returns_to_its_seat() {
+        let stored = membership(None);
+        let own =
+            Applicant { stored: Some(&stored), has_member_data: true, ..empty("c", false, &[]) };
+        let (members, cluster_id) = (members("a,b,c"), Some(OURS));
+        let seated = Role::Candidate { member_id: 3, members, cluster_id };
+        assert_eq!(own.role(&[reply(2, Some(OURS))]), Ok(seated));
     }
 
     #[test]
