@@ -154,18 +154,7 @@ pub(super) fn decode(request: wire::DataRequest) -> Result<DecodedRequest, Reque
     let epoch = request.epoch.ok_or_else(|| invalid("the request has no epoch"))?;
     let operation = request.operation.ok_or_else(|| invalid("the request has no operation"))?;
     let operation = match operation {
-        Operation::Get(get) => {
-            if get.keys.is_empty() {
-                return Err(invalid("the request has no keys"));
-            }
-            DataOperation::Get {
-                keys: get.keys,
-                at: ReadAt {
-                    independent: get.independent,
-                    ..read_at(get.read_version, get.bypass, get.reader)
-                },
-            }
-        }
+        Operation::Get(get) => decode_get(get)?,
         Operation::Put(put) => DataOperation::Write {
             identity: identity(put.identity)?,
             operation: {
@@ -222,6 +211,14 @@ pub(super) fn decode(request: wire::DataRequest) -> Result<DecodedRequest, Reque
             bytes => usize::try_from(bytes).unwrap_or(usize::MAX),
         },
     })
+}
+
+fn decode_get(get: wire::NodeGet) -> Result<DataOperation, RequestError> {
+    if get.keys.is_empty() {
+        return Err(invalid("the request has no keys"));
+    }
+    let at = read_at(get.read_version, get.bypass, get.reader);
+    Ok(DataOperation::Get { keys: get.keys, at: ReadAt { independent: get.independent, ..at } })
 }
 
 fn decode_history(history: wire::NodeHistory) -> Result<DataOperation, RequestError> {
