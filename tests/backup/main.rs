@@ -2,6 +2,7 @@
 
 mod broken;
 mod commands;
+mod long_values;
 mod metadata;
 mod moments;
 mod recovery;

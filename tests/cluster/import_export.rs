@@ -236,8 +236,8 @@ async fn an_import_is_written_in_runs_that_a_watch_a_count_and_an_export_see() -
 #[tokio::test(flavor = "multi_thread")]
 async fn an_import_keeps_to_the_rules_of_a_key_space() -> Result<()> {
     const BYTES_MAX: usize = 2 << 20;
-    let (cluster, client) = InProcessCluster::start_split_at(1, &[]).await?;
-    let shell = Shell::new(&cluster.endpoints())?;
+    let cluster = InProcessCluster::start(1, 1, 1).await?;
+    let (client, shell) = (cluster.client().await?, Shell::new(&cluster.endpoints())?);
     let (prefix, eviction, bytes_max) = ("k/".into(), Eviction::None.into(), BYTES_MAX as u64);
     let keyspace = Some(Keyspace { prefix, bytes_max, eviction, ttl_default_ms: 3_600_000 });
     client.admin().set_keyspace(SetKeyspaceRequest { keyspace }).await?;
