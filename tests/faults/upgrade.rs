@@ -19,6 +19,7 @@ const NEXT: u32 = THIS + 1;
 const HALTED: &[&str] = &[
     "a replica stopped applying its log",
     "this placement member must stop",
+    "log cannot be applied",
     "storage node stays unreachable",
     "no longer ready to serve",
     "cannot send raft messages",
