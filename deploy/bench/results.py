@@ -37,8 +37,8 @@ class Results:
         """Notes a failure of the block, so that the run goes on."""
         try:
             yield
-        except (BenchError, OSError) as error:
-            self.failures.append(f"{what}: {error}")
+        except Exception as error:
+            self.failures.append(f"{what}: {error if isinstance(error, BenchError) else repr(error)}")
             say(self.failures[-1])
 
     def rows(self, part: str) -> list[str]:
