@@ -47,6 +47,8 @@ pub(super) struct Chunk {
     pub(super) end: Vec<u8>,
     /// The first record of every prefix, in key order.
     pub(super) records: Vec<Record>,
+    /// Of the prefixes, by the indexes of `records`. A binary search would miss the processor's cache at each step.
+    hashes: Vec<u32>,
     /// The memory of the records.
     content_bytes: usize,
 }
@@ -69,7 +71,8 @@ impl Chunk {
 
     fn new(end: Vec<u8>, records: Vec<Record>) -> Self {
         let content_bytes = records.iter().map(Record::size).sum();
-        Self { end, records, content_bytes }
+        let hashes = records.iter().map(|record| hash(record.prefix())).collect();
+        Self { end, records, hashes, content_bytes }
     }
 
     /// The estimated memory. The start counts as much as the end.
@@ -83,13 +86,15 @@ impl Chunk {
     }
 
     pub(super) fn newest(&self, prefix: &[u8]) -> Option<VersionEntry> {
-        let record = &self.records[self.find(prefix).ok()?];
+        let record = &self.records[self.find(prefix)?];
         let version = *record.key().last_chunk::<VERSION_BYTES>()?;
         Some(VersionEntry { version, value: record.bytes.slice(record.key_len..) })
     }
 
-    fn find(&self, prefix: &[u8]) -> Result<usize, usize> {
-        self.records.binary_search_by(|record| record.prefix().cmp(prefix))
+    fn find(&self, prefix: &[u8]) -> Option<usize> {
+        let wanted = hash(prefix);
+        let mut pairs = self.hashes.iter().zip(&self.records);
+        pairs.position(|(hash, record)| *hash == wanted && record.prefix() == prefix)
     }
 
     /// Applies a change, which the chunk may contain already. False if the chunk must be dropped.
@@ -111,12 +116,14 @@ impl Chunk {
         let record = Record::new(key, value);
         match self.find(record.prefix()) {
             // Versions are not always written in their order.
-            Ok(at) if self.records[at].key() < key => {}
-            Ok(at) => {
+            Some(at) if self.records[at].key() < key => {}
+            Some(at) => {
                 self.content_bytes = self.content_bytes + record.size() - self.records[at].size();
                 self.records[at] = record;
             }
-            Err(at) => {
+            None => {
+                let at = self.position(key);
+                self.hashes.insert(at, hash(record.prefix()));
                 self.content_bytes += record.size();
                 self.records.insert(at, record);
             }
@@ -130,9 +137,17 @@ impl Chunk {
         }
         let records = self.records.split_off(self.records.len() / 2);
         self.records.shrink_to_fit();
+        self.hashes.truncate(self.records.len());
         let end = std::mem::replace(&mut self.end, records[0].prefix().to_vec());
         let upper = Self::new(end, records);
         self.content_bytes -= upper.content_bytes;
         Some(upper)
     }
+}
+
+/// FNV-1a. A collision costs one comparison.
+fn hash(prefix: &[u8]) -> u32 {
+    prefix
+        .iter()
+        .fold(0x811c_9dc5, |hash: u32, byte| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193))
 }
