@@ -36,6 +36,10 @@ const INFO_LOGS_KEPT: usize = 3;
 const DELETIONS_WINDOW: usize = 10_000;
 const DELETIONS_TRIGGER: usize = 5_000;
 const DELETIONS_RATIO: f64 = 0.5;
+/// A small database compacts every flushed file into the bottommost level, so the speed of this level counts for writes.
+const ZSTD_LEVEL: i32 = 1;
+/// RocksDB's default, which only zlib uses.
+const WINDOW_BITS: i32 = -14;
 /// The format version of RocksDB's table files, readable by RocksDB 8.6 and later.
 const TABLE_FORMAT: i32 = 6;
 
@@ -122,6 +126,7 @@ impl Tuning {
         options.set_level_compaction_dynamic_level_bytes(true);
         options.set_compression_type(DBCompressionType::Lz4);
         options.set_bottommost_compression_type(DBCompressionType::Zstd);
+        options.set_bottommost_compression_options(WINDOW_BITS, ZSTD_LEVEL, 0, 0, true);
         let write_buffer = match family {
             Family::Data | Family::Write => self.settings.write_buffer_bytes,
             Family::Lock | Family::RangeTombstone | Family::Meta | Family::Expiry => {
