@@ -12,10 +12,10 @@ use rangedb_tests::InProcessCluster;
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Bounds for one operation, about a fifth above what the test prints. Lower them when the path becomes lighter.
-const GET_MAX: u64 = 400;
-const SCAN_MAX: u64 = 2_000;
-const PUT_MAX: u64 = 1_500;
+/// Bounds for one operation, about a quarter above what the test prints. Lower them when the path becomes lighter.
+const GET_MAX: u64 = 110;
+const SCAN_MAX: u64 = 215;
+const PUT_MAX: u64 = 270;
 
 const SCANNED_KEYS: usize = 100;
 const VALUE: &[u8] = &[7; 256];
