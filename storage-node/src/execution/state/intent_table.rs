@@ -36,7 +36,7 @@ const LOAD_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of requests that wait for one intent.
 const WAITERS_MAX: usize = 1024;
 /// Requests wait for an intent until it has this age. An older one may belong to a long or abandoned transaction.
-pub const AWAITED_AGE_MAX: Duration = Duration::from_millis(100);
+pub const AWAITED_AGE_MAX: Duration = Duration::from_millis(300);
 
 /// A key of the lock family and its new record; `None` if the intent is removed.
 pub type IntentChange = (Bytes, Option<Bytes>);
