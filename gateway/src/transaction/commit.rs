@@ -276,9 +276,10 @@ impl Committer {
         let is_small =
             self.writes.len() <= ASYNC_KEYS_MAX && !is_large(&self.writes, &self.all_writes());
         if is_small && self.reads.is_none() {
-            self.async_commit().await
+            // Boxed, so that the future of a one-phase commit stays small.
+            Box::pin(self.async_commit()).await
         } else {
-            self.two_phase().await
+            Box::pin(self.two_phase()).await
         }
     }
 
@@ -519,7 +520,7 @@ impl Committer {
                     without_intent: false,
                     deadline: *deadline,
                 };
-                match check.run().await? {
+                match Box::pin(check.run()).await? {
                     TransactionOutcome::Committed(version) => {
                         self.resolve_committed(1, version).await
                     }
@@ -560,7 +561,7 @@ impl Committer {
         let done = for_each_batch(&self.dispatcher, &others, all, self.deadline, &step).await;
         if let Some(deletion) = &self.deletion {
             let span = deletion.span.clone();
-            resolve_span(&self.dispatcher, self.id, span, version, self.deadline).await?;
+            Box::pin(resolve_span(&self.dispatcher, self.id, span, version, self.deadline)).await?;
         }
         done.failure.map_or(Ok(()), Err)
     }

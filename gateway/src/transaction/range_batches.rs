@@ -150,7 +150,7 @@ pub(super) async fn for_each_batch<T: Keyed>(
     let steps = BatchRunner { dispatcher, items, deadline, step };
     let mut results = Vec::new();
     let done = if is_large(items, &wanted) {
-        steps.run_sequentially(&wanted, &mut results).await
+        Box::pin(steps.run_sequentially(&wanted, &mut results)).await
     } else {
         steps.run_concurrently(wanted, &mut results).await
     };

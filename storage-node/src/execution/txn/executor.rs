@@ -99,11 +99,12 @@ impl TransactionExecutor {
         {
             spans.clear();
         }
+        // Rare paths are boxed: the task of every step is moved with the size of its largest one.
         if let TransactionStep::Acquire { .. } = step {
-            return self.acquire(target, step, deadline).await;
+            return Box::pin(self.acquire(target, step, deadline)).await;
         }
         if let TransactionStep::CheckStatus { query, without_intent } = step {
-            return self.check_status(target, &query, without_intent, deadline).await;
+            return Box::pin(self.check_status(target, &query, without_intent, deadline)).await;
         }
         let (scope, state) = (step.scope(), Arc::clone(target.state()));
         let prewriting = step.prewriting_transaction();
@@ -246,7 +247,7 @@ impl TransactionExecutor {
             // needed.
             let evaluation =
                 self.evaluate_confirmed(&target, step.clone(), Timestamp::ZERO, deadline);
-            if let Evaluation::Ready { mutations, result, .. } = evaluation.await?
+            if let Evaluation::Ready { mutations, result, .. } = Box::pin(evaluation).await?
                 && mutations.is_empty()
             {
                 return Ok(result);
@@ -254,8 +255,8 @@ impl TransactionExecutor {
         }
         if let TransactionStep::CheckReads { commit_ts, .. } = step {
             // Later writes get timestamps above `commit_ts`. Earlier ones are applied, or visible as intents.
-            self.reader.await_writes(&target, commit_ts, deadline).await?;
-            return self.check_reads(&target, step, deadline).await;
+            Box::pin(self.reader.await_writes(&target, commit_ts, deadline)).await?;
+            return Box::pin(self.check_reads(&target, step, deadline)).await;
         }
         let scope = step.scope().expect("a step that writes has a scope");
         if step.is_blind_commit() {
