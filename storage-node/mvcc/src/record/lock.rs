@@ -57,7 +57,9 @@ pub struct LockRecord {
 impl LockRecord {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let mut record = Vec::with_capacity(64 + self.primary.len());
+        let listed: usize = self.secondaries.iter().flatten().map(|key| 4 + key.len()).sum();
+        let value = self.short_value.as_ref().map_or(0, Vec::len);
+        let mut record = Vec::with_capacity(64 + self.primary.len() + value + listed);
         record.push(FORMAT);
         record.push(match self.kind {
             LockKind::Put => 1,
