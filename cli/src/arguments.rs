@@ -1,19 +1,9 @@
-//! The command line. Owns: the global options and the list of commands. The arguments of a command are beside its code.
+//! The command line. Owns: the commands that exist only outside the shell, and the text around the help.
 
-use crate::output::OutputFormat;
-use crate::{
-    admin, auth, batch, bench, cert, data, dev, export, health, import, login, migrate, server,
-    txn, watch,
-};
-use rangedb_service::Period;
+use crate::options::Options;
+use crate::{command, dev, help, server};
+use clap::{CommandFactory as _, FromArgMatches as _};
 use std::ffi::OsString;
-use std::path::Path;
-use std::time::Duration;
-
-/// The default gateway.
-pub const DEFAULT_ENDPOINT: &str = "127.0.0.1:8081";
-/// The default timeout of a call.
-pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
 const HELP: &str = "\
 Exit codes:
@@ -39,128 +29,34 @@ pub struct Arguments {
     #[command(flatten)]
     pub options: Options,
     #[command(subcommand)]
-    pub command: Command,
-}
-
-/// Options of all commands that use a gateway.
-#[derive(Clone, Debug, clap::Args)]
-pub struct Options {
-    /// Gateway addresses, tried in order [default: 127.0.0.1:8081]
-    #[arg(
-        long,
-        global = true,
-        env = "RANGEDB_ENDPOINTS",
-        value_name = "HOST:PORT,…",
-        value_delimiter = ','
-    )]
-    pub endpoints: Vec<String>,
-
-    /// Output format
-    #[arg(
-        long,
-        global = true,
-        env = "RANGEDB_OUTPUT",
-        value_enum,
-        value_name = "FORMAT",
-        default_value_t
-    )]
-    pub output: OutputFormat,
-
-    /// Timeout of a call, for example 500ms or 10s [default: 10s]
-    #[arg(long, global = true, value_name = "TIME", value_parser = timeout)]
-    pub timeout: Option<Duration>,
-
-    /// Use TLS with the certificates in this folder: ca.crt, and client.crt and client.key if they exist
-    #[arg(long, global = true, env = "RANGEDB_CERTS_DIR", value_name = "FOLDER")]
-    pub certs_dir: Option<OsString>,
-}
-
-impl Options {
-    /// The addresses of the gateways.
-    #[must_use]
-    pub fn gateways(&self) -> Vec<String> {
-        self.endpoints_or(DEFAULT_ENDPOINT)
-    }
-
-    /// The addresses of the servers, with a default for other kinds of servers.
-    #[must_use]
-    pub fn endpoints_or(&self, default: &str) -> Vec<String> {
-        let given: Vec<String> = self
-            .endpoints
-            .iter()
-            .map(|endpoint| endpoint.trim().to_owned())
-            .filter(|endpoint| !endpoint.is_empty())
-            .collect();
-        if given.is_empty() { vec![default.to_owned()] } else { given }
-    }
-
-    /// The folder with certificates. An empty variable means that there is none.
-    #[must_use]
-    pub fn certs_dir(&self) -> Option<&Path> {
-        self.certs_dir.as_deref().filter(|dir| !dir.is_empty()).map(Path::new)
-    }
-
-    /// The timeout of a call.
-    #[must_use]
-    pub fn timeout(&self) -> Duration {
-        self.timeout.unwrap_or(DEFAULT_TIMEOUT)
-    }
-}
-
-pub(crate) fn timeout(text: &str) -> Result<Duration, String> {
-    let period: Period = text.parse().map_err(|error| format!("{error}"))?;
-    if period.get().is_zero() {
-        return Err("the timeout must be positive, for example 500ms".to_owned());
-    }
-    Ok(period.get())
+    pub command: TopCommand,
 }
 
 #[derive(Debug, clap::Subcommand)]
-pub enum Command {
+pub enum TopCommand {
     /// Run a server of a cluster: placement member, storage node and gateway in this process
     Server(Box<server::ServerArguments>),
     /// Run a complete database in this process, for development
     Dev(dev::DevArguments),
-    /// Write a key
-    Put(data::PutArguments),
-    /// Read a key
-    Get(data::GetArguments),
-    /// Delete a key, or all keys of a range
-    Delete(data::DeleteArguments),
-    /// Read the keys of a range in order
-    Range(data::RangeArguments),
-    /// Print the changes of keys as they are committed
-    Watch(watch::WatchArguments),
-    /// Write or delete several keys atomically
-    Batch(batch::BatchArguments),
-    /// Run a transaction step by step
-    Txn(txn::TxnArguments),
-    /// Import the records of a file, or verify that they are stored
-    Import(import::ImportArguments),
-    /// Write the keys of one version to a file
-    Export(export::ExportArguments),
-    /// Measure throughput and latency
-    Bench(bench::BenchArguments),
-    /// Inspect and administer the cluster
-    Admin(admin::AdminArguments),
-    /// Log in with a password, for 12 hours
-    Login(login::LoginArguments),
-    /// Forget the last login
-    Logout(login::LogoutArguments),
-    /// Administer users, roles and API keys
-    Auth(auth::AuthArguments),
-    /// Create certificates for TLS
-    Cert(cert::CertArguments),
-    /// Check whether a server is ready, for example in a container
-    Health(health::HealthArguments),
-    /// Convert a data folder of the release before feature levels
-    Migrate(migrate::MigrateArguments),
+    #[command(flatten)]
+    Client(Box<command::Command>),
+}
+
+/// Parses the command line, whose first word is the program.
+///
+/// # Errors
+/// What clap prints, with its exit code.
+pub fn parse(words: &[OsString]) -> Result<Arguments, clap::Error> {
+    Arguments::from_arg_matches(&help::matches(&Arguments::command(), words)?)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use clap::{CommandFactory as _, Parser as _};
+    use crate::options::{DEFAULT_ENDPOINT, DEFAULT_TIMEOUT};
+    use clap::Parser as _;
+    use std::path::Path;
+    use std::time::Duration;
 
     fn parse(line: &str) -> Result<Arguments, clap::Error> {
         Arguments::try_parse_from(line.split(' ').map(|word| if word == "''" { "" } else { word }))
@@ -394,12 +290,10 @@ mod tests {
             "x cert create-client",
             "x cert create-client a/b",
             "x cert create-client alice --days 0",
-            // Not implemented.
             "x txn begin --isolation strict",
             "x txn put k",
             "x batch put a",
             "x batch apply",
-            "x shell",
             "x admin reclaim",
             "x admin keyspaces set",
             "x admin keyspaces set cache/ --evict fifo",
@@ -422,12 +316,7 @@ mod tests {
     fn endpoints_have_a_default_and_are_trimmed() {
         let of = |line| parse(line).unwrap().options;
         assert_eq!(of("x get k --endpoints a:1,,b:2").gateways(), ["a:1", "b:2"]);
-        let none = Options {
-            endpoints: Vec::new(),
-            output: OutputFormat::Table,
-            timeout: None,
-            certs_dir: None,
-        };
+        let none = Options::default();
         assert_eq!(none.gateways(), [DEFAULT_ENDPOINT]);
         assert_eq!(none.timeout(), DEFAULT_TIMEOUT);
         assert_eq!(none.certs_dir(), None);

@@ -2,10 +2,11 @@
 //!
 //! Owns: the arguments, and the file format of `batch apply`. Must not know: how writes are committed.
 
-use crate::arguments::Options;
-use crate::data::{Encoding, client, print_version, ttl};
+use crate::connect::client;
+use crate::data::{Encoding, print_version};
 use crate::exit::Failure;
 use crate::formats::{Lines, Object, Objects, excerpt};
+use crate::options::{Options, ttl};
 use crate::user_file;
 use bytes::Bytes;
 use rangedb_client::{Client, Conditional, Error, Operations, Version};

@@ -3,10 +3,10 @@
 //! Owns: the choice of the gateway for calls that the SDK does not wrap, and the order in which credentials are looked
 //! up. Must not know: what is called.
 
-use crate::arguments::Options;
 use crate::exit::{ENDPOINTS_HINT, Effect, Exit, Failure};
-use crate::login;
-use rangedb_client::{AuthenticatedChannel, Credentials};
+use crate::login_file;
+use crate::options::Options;
+use rangedb_client::{AuthenticatedChannel, Client, Credentials};
 use rangedb_service::grpc::{self, Endpoint, ProcessKind};
 use rangedb_types::limits::MESSAGE_BYTES_MAX;
 use std::time::Duration;
@@ -46,12 +46,25 @@ pub fn credentials(options: &Options) -> Result<Credentials, Failure> {
     }
     let key = match Credentials::api_key_from_environment()? {
         Some(key) => Some(key),
-        None => login::token(&options.gateways())?,
+        None => login_file::token(&options.gateways())?,
     };
     match key {
         Some(key) => Ok(credentials.with_api_key(&key)?),
         None => Ok(credentials),
     }
+}
+
+/// The connection of the session, or else a new one.
+///
+/// # Errors
+/// `Unavailable` if no gateway responds; nothing was sent. Those of [`credentials`].
+pub async fn client(options: &Options) -> Result<Client, Failure> {
+    if let Some(client) = options.session.as_ref().and_then(|session| session.client.as_ref()) {
+        return Ok(client.with_timeout(options.timeout()));
+    }
+    let client_options =
+        rangedb_client::Options { timeout: options.timeout(), ..Default::default() };
+    Ok(Client::connect_as(options.gateways(), &credentials(options)?, client_options).await?)
 }
 
 /// Connects to the first gateway that responds.
@@ -123,14 +136,12 @@ pub fn cause(error: &dyn std::error::Error) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::output::OutputFormat;
 
     fn options(endpoints: &[&str]) -> Options {
         Options {
             endpoints: endpoints.iter().map(|&address| address.to_owned()).collect(),
-            output: OutputFormat::Table,
             timeout: Some(Duration::from_secs(5)),
-            certs_dir: None,
+            ..Options::default()
         }
     }
 

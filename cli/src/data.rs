@@ -1,10 +1,10 @@
-//! `put`, `get`, `delete`, `range`, and the client that they share with other commands.
+//! `put`, `get`, `delete` and `range`.
 //!
 //! Owns: their arguments and output. Must not know: retries and failover, which belong to the SDK.
 
-use crate::arguments::{Options, timeout};
-use crate::connect;
+use crate::connect::{self, client};
 use crate::exit::Failure;
+use crate::options::{Options, timeout, ttl};
 use crate::output::{self, CountJson, EntryJson, Output, OutputFormat, VersionJson, escape};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -12,7 +12,6 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use rangedb_client::{Client, Condition, Consistency, Entry, Error, Pipeline, RangeQuery, Version};
 use rangedb_proto::v1::ClusterStatusRequest;
-use rangedb_service::Period;
 use std::ffi::OsString;
 use std::io::Read as _;
 use std::os::unix::ffi::OsStringExt as _;
@@ -257,23 +256,6 @@ impl Database {
         let values = self.client.batch_get(keys).await?;
         Ok(values.into_iter().map(|value| value.map(|value| value.value)).collect())
     }
-}
-
-/// Connects a client with the given options.
-pub(crate) async fn client(options: &Options) -> Result<Client, Failure> {
-    let client_options =
-        rangedb_client::Options { timeout: options.timeout(), ..Default::default() };
-    let credentials = connect::credentials(options)?;
-    Ok(Client::connect_as(options.gateways(), &credentials, client_options).await?)
-}
-
-/// Parses a time to live.
-pub(crate) fn ttl(text: &str) -> Result<Duration, String> {
-    let period: Period = text.parse().map_err(|error| format!("{error}"))?;
-    if period.get().is_zero() {
-        return Err("the time to live must be positive, for example 30s".to_owned());
-    }
-    Ok(period.get())
 }
 
 pub async fn put(arguments: PutArguments, options: &Options) -> Result<(), Failure> {

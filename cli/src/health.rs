@@ -1,9 +1,9 @@
 //! `health`: whether a server is ready, for health checks where no HTTP client is installed. Must not know: what makes
 //! a server ready.
 
-use crate::arguments::Options;
 use crate::connect;
 use crate::exit::{Exit, Failure};
+use crate::options::Options;
 use rangedb_service::grpc::ProcessKinds;
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -71,7 +71,6 @@ async fn check(mut channel: Channel) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::output::OutputFormat;
     use rangedb_service::{Health, http as server, net};
     use tokio_util::sync::CancellationToken;
 
@@ -81,12 +80,7 @@ mod tests {
         let address = listener.local_addr().unwrap().to_string();
         let (health, stop) = (Health::new(), CancellationToken::new());
         let task = server::serve(listener, server::router(&health), stop.clone());
-        let options = Options {
-            endpoints: Vec::new(),
-            output: OutputFormat::Table,
-            timeout: None,
-            certs_dir: None,
-        };
+        let options = Options::default();
         let check = || run(HealthArguments { address: address.clone() }, &options);
         health.set_not_ready("no placement leader");
         let failure = check().await.unwrap_err();

@@ -2,33 +2,31 @@
 //!
 //! Invariant: a command that was given data and did nothing does not exit with 0.
 
-use crate::Arguments;
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
-use clap::{CommandFactory as _, Parser as _};
+use clap::{ArgMatches, Command};
 use std::ffi::OsString;
 
 const HINT: &str =
     "nothing was done; put `--` before keys and values that begin with `-`, and options before it";
 
-/// Parses the command line, whose first word is the program.
+/// Matches a command line, whose first word is the program.
 ///
 /// # Errors
 /// What clap prints, with its exit code.
-pub fn parse(words: &[OsString]) -> Result<Arguments, clap::Error> {
-    let error = match Arguments::try_parse_from(words) {
+pub fn matches(root: &Command, words: &[OsString]) -> Result<ArgMatches, clap::Error> {
+    let parse = |words: &[OsString]| root.clone().try_get_matches_from(words);
+    let error = match parse(words) {
         Err(error) if is_information(&error) => error,
         parsed => return parsed,
     };
     // clap stops at the word that asks, and takes `-host` for `-h` with more letters.
-    let asks = |end: &usize| {
-        Arguments::try_parse_from(&words[..*end]).is_err_and(|it| is_information(&it))
-    };
+    let asks = |end: &usize| parse(&words[..*end]).is_err_and(|it| is_information(&it));
     let Some(end) = (2..=words.len()).find(asks) else { return Err(error) };
     let (word, before) = (words[end - 1].to_string_lossy(), &words[..end - 1]);
     let message = if word.starts_with('-') && !word.starts_with("--") && word.len() > 2 {
         format!("unexpected argument '{}': {HINT}\n", rangedb_types::text::excerpt(word.as_bytes()))
-    } else if has_data(before) {
+    } else if has_data(root, before) {
         format!("{HINT}\n\n{}", error.render())
     } else {
         return Err(error);
@@ -41,8 +39,8 @@ fn is_information(error: &clap::Error) -> bool {
 }
 
 /// True if the words give their command a positional argument.
-fn has_data(words: &[OsString]) -> bool {
-    let root = Arguments::command().ignore_errors(true);
+fn has_data(root: &Command, words: &[OsString]) -> bool {
+    let root = root.clone().ignore_errors(true);
     let Ok(matches) = root.clone().try_get_matches_from(words) else { return false };
     let (mut command, mut matches) = (&root, &matches);
     while let Some((name, inner)) = matches.subcommand() {
@@ -56,6 +54,7 @@ fn has_data(words: &[OsString]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::arguments::parse;
 
     fn exit_code(line: &str) -> Option<i32> {
         let words = ["rangedb-cli"].into_iter().chain(line.split(' '));

@@ -11,6 +11,7 @@ mod batch;
 mod bench;
 mod cert;
 mod clock;
+mod command;
 mod connect;
 mod data;
 mod dev;
@@ -22,7 +23,9 @@ mod health;
 mod help;
 mod import;
 mod login;
+mod login_file;
 mod migrate;
+mod options;
 mod output;
 mod password;
 mod server;
@@ -30,55 +33,33 @@ mod txn;
 mod user_file;
 mod watch;
 
-pub use arguments::Arguments;
-pub use help::parse;
+pub use arguments::{Arguments, parse};
 
-use arguments::Command;
+use arguments::TopCommand;
 use exit::Failure;
 
 /// Runs one command.
 ///
 /// # Errors
 /// The error message and the exit code.
-pub fn run(arguments: Arguments) -> Result<(), Failure> {
-    // Servers have a runtime of their own.
-    match &arguments.command {
-        Command::Server(server) => return server::run(server, &arguments.options),
-        Command::Dev(dev) => return dev::run(dev, &arguments.options),
-        _ => {}
+pub fn run(Arguments { options, command }: Arguments) -> Result<(), Failure> {
+    match command {
+        // Servers have a runtime of their own.
+        TopCommand::Server(server) => server::run(&server, &options),
+        TopCommand::Dev(dev) => dev::run(&dev, &options),
+        TopCommand::Client(command) => block_on(command::run(*command, &options)),
     }
+}
+
+fn block_on(work: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         // Otherwise tasks that overflow a thread's queue starve while `bench` keeps starting new ones.
         .global_queue_interval(2)
         .enable_all()
         .build()
         .map_err(|error| Failure::other(format!("cannot start threads: {error}")))?;
-    let result = runtime.block_on(dispatch(arguments));
+    let result = runtime.block_on(work);
     // A blocked read from stdin must not keep the process running.
     runtime.shutdown_background();
     result
-}
-
-async fn dispatch(Arguments { options, command }: Arguments) -> Result<(), Failure> {
-    let options = &options;
-    match command {
-        Command::Server(_) | Command::Dev(_) => unreachable!("`run` starts servers itself"),
-        Command::Put(arguments) => data::put(arguments, options).await,
-        Command::Get(arguments) => data::get(arguments, options).await,
-        Command::Delete(arguments) => data::delete(arguments, options).await,
-        Command::Range(arguments) => data::range(arguments, options).await,
-        Command::Watch(arguments) => watch::run(arguments, options).await,
-        Command::Batch(arguments) => batch::run(arguments, options).await,
-        Command::Txn(arguments) => txn::run(arguments, options).await,
-        Command::Import(arguments) => import::run(arguments, options).await,
-        Command::Export(arguments) => export::run(arguments, options).await,
-        Command::Bench(arguments) => bench::run(arguments, options).await,
-        Command::Admin(arguments) => admin::run(arguments, options).await,
-        Command::Login(arguments) => login::login(arguments, options).await,
-        Command::Logout(arguments) => login::logout(arguments, options).await,
-        Command::Auth(arguments) => auth::run(arguments, options).await,
-        Command::Cert(arguments) => cert::run(arguments, options),
-        Command::Health(arguments) => health::run(arguments, options).await,
-        Command::Migrate(arguments) => migrate::run(&arguments, options),
-    }
 }

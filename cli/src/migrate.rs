@@ -1,8 +1,8 @@
 //! `migrate`: converts a data folder of the release before feature levels. Owns: the arguments and the output. Must
 //! not know: the formats.
 
-use crate::arguments::Options;
 use crate::exit::Failure;
+use crate::options::Options;
 use crate::output;
 use rangedb_migrate::MigrateError;
 use rangedb_service::data_dir::DataDirError;

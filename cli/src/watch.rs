@@ -2,9 +2,10 @@
 //!
 //! Owns: its arguments and output. Must not know: how a watch continues after a failure, which belongs to the SDK.
 
-use crate::arguments::Options;
-use crate::data::{Encoding, client};
+use crate::connect::client;
+use crate::data::Encoding;
 use crate::exit::Failure;
+use crate::options::Options;
 use crate::output::{self, Output, OutputFormat, escape};
 use bytes::Bytes;
 use futures::StreamExt as _;

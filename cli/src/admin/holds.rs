@@ -1,8 +1,8 @@
 //! `admin holds`. Owns: listing and changing version holds.
 
 use super::{Admin, read, written};
-use crate::arguments::timeout;
 use crate::exit::Failure;
+use crate::options::timeout;
 use crate::output;
 use rangedb_proto::v1::{HoldVersionRequest, ListHoldsRequest, ReleaseVersionRequest, VersionHold};
 use serde::Serialize;

@@ -1,8 +1,8 @@
 //! `admin keyspaces`. Owns: listing and changing the rules of key spaces.
 
 use super::{Admin, read, written};
-use crate::arguments::timeout;
 use crate::exit::Failure;
+use crate::options::timeout;
 use crate::output::{self, escape, text_or_base64};
 use rangedb_proto::v1::{
     Eviction, Keyspace, KeyspaceStatus, ListKeyspacesRequest, RemoveKeyspaceRequest,

@@ -19,9 +19,9 @@ mod recover_placement;
 mod upgrade;
 mod wait;
 
-use crate::arguments::Options;
 use crate::connect::{self, read, written};
 use crate::exit::Failure;
+use crate::options::Options;
 use crate::output::OutputFormat;
 use rangedb_client::AuthenticatedChannel;
 use rangedb_proto::v1::admin_client::AdminClient;

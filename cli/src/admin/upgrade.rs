@@ -3,8 +3,8 @@
 use super::diagnosis::rolling::{self, ProcessName, RollingAction, RollingGoal, RollingStep};
 use super::diagnosis::{Collector, Scope};
 use super::{Admin, read, written};
-use crate::arguments::Options;
 use crate::exit::{Exit, Failure};
+use crate::options::Options;
 use crate::output;
 use rangedb_proto::v1::{FinaliseUpgradeRequest, GetUpgradeRequest, ProcessStatus, UpgradeStatus};
 use serde::Serialize;

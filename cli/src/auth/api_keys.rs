@@ -3,9 +3,9 @@
 
 use super::users::limit_text;
 use super::{Auth, read, written};
-use crate::arguments::timeout;
 use crate::clock::date;
 use crate::exit::Failure;
+use crate::options::timeout;
 use crate::output::{self, OutputFormat};
 use rangedb_proto::v1::{
     ApiKey, CreateApiKeyRequest, CreateApiKeyResponse, DeleteApiKeyRequest, ListApiKeysRequest,

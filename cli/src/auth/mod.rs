@@ -6,11 +6,11 @@ mod grants;
 mod roles;
 mod users;
 
-use crate::arguments::Options;
 use crate::clock::date;
 use crate::connect::{self, read, written};
 use crate::data::Encoding;
 use crate::exit::Failure;
+use crate::options::Options;
 use crate::output::{self, OutputFormat};
 use grants::{GrantJson, joined};
 use rangedb_auth::Action;

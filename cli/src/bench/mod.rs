@@ -13,9 +13,9 @@ mod report;
 mod target;
 mod workload;
 
-use crate::arguments::Options;
 use crate::connect;
 use crate::exit::{Exit, Failure};
+use crate::options::Options;
 use keys::{Distribution, Keys, Values};
 use rangedb_service::{Bytes as Size, Period};
 use rangedb_types::limits::VALUE_BYTES_MAX;

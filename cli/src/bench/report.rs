@@ -202,16 +202,16 @@ impl Report {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::arguments::{Arguments, Command};
     use crate::bench::workload::Done;
     use crate::bench::{BenchArguments, BenchCommand};
-    use clap::Parser as _;
+    use crate::command::{Command, parse_line};
+    use crate::options::Options;
 
     #[test]
     fn the_json_fields_of_the_report_are_stable() {
-        let line = ["x", "bench", "get", "--seconds", "2", "--clients", "3", "--api", "stream"];
+        let line = ["bench", "get", "--seconds", "2", "--clients", "3", "--api", "stream"];
         let Command::Bench(BenchArguments { command: BenchCommand::Get(arguments) }) =
-            Arguments::parse_from(line).command
+            parse_line(&line.map(Into::into), &Options::default()).unwrap().0
         else {
             panic!("it is a get");
         };

@@ -8,9 +8,9 @@ mod authority;
 mod pem;
 mod show;
 
-use crate::arguments::Options;
 use crate::exit::Failure;
 use crate::files::{self, Access};
+use crate::options::Options;
 use authority::{Authority, Subject, cluster_name};
 use rangedb_service::grpc::text_file;
 use std::path::{Path, PathBuf};

@@ -6,8 +6,8 @@
 mod data_folder;
 mod settings;
 
-use crate::arguments::Options;
 use crate::exit::Failure;
+use crate::options::Options;
 use crate::server::{Composition, MemoryShares, Parts};
 use data_folder::{Addresses, DataFolder};
 use rangedb_placement::Deployment;

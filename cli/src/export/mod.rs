@@ -7,10 +7,11 @@
 mod read;
 mod target;
 
-use crate::arguments::Options;
-use crate::data::{Encoding, client};
+use crate::connect::client;
+use crate::data::Encoding;
 use crate::exit::Failure;
 use crate::formats::{Compression, Format};
+use crate::options::Options;
 use crate::output::{Output, OutputFormat};
 use crate::user_file::{self, blocking};
 use futures::FutureExt as _;
@@ -93,7 +94,7 @@ pub async fn run(arguments: ExportArguments, options: &Options) -> Result<(), Fa
     let compression = arguments.compression.or_else(|| Compression::of_path(&path));
     let mut scan = scan_of(arguments)?;
     let client = client(options).await?;
-    let stopped = stop_signal()?;
+    let stopped = stop_request(options)?;
     let hold = hold(&client, scan.version).await?;
     scan.version = hold.as_ref().map_or(scan.version, HeldVersion::version);
     let style = ProgressStyle::with_template(
@@ -134,17 +135,22 @@ async fn hold(client: &Client, version: Version) -> Result<Option<HeldVersion>, 
     }
 }
 
-/// Catches the signals that end a command, so that the partial file and the hold are removed.
-fn stop_signal() -> Result<impl Future<Output = Failure>, Failure> {
-    let mut interrupt = signal(SignalKind::interrupt())?;
-    let mut terminate = signal(SignalKind::terminate())?;
-    Ok(async move {
-        tokio::select! {
-            _ = interrupt.recv() => {}
-            _ = terminate.recv() => {}
-        }
-        Failure::other("the export was interrupted")
-    })
+/// Catches what ends a command, a signal or its session, so that the partial file and the hold are removed.
+fn stop_request(options: &Options) -> Result<impl Future<Output = Failure>, Failure> {
+    let stopped = if let Some(session) = &options.session {
+        session.cancel.cancelled().left_future()
+    } else {
+        let mut interrupt = signal(SignalKind::interrupt())?;
+        let mut terminate = signal(SignalKind::terminate())?;
+        let received = async move {
+            tokio::select! {
+                _ = interrupt.recv() => {}
+                _ = terminate.recv() => {}
+            }
+        };
+        received.right_future()
+    };
+    Ok(stopped.map(|()| Failure::other("the export was interrupted")))
 }
 
 /// Reads all records while a thread writes them.

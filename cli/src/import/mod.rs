@@ -10,10 +10,10 @@ mod verify;
 mod window;
 mod write;
 
-use crate::arguments::Options;
 use crate::data::Database;
 use crate::exit::Failure;
 use crate::formats::{ReadOptions, excerpt};
+use crate::options::Options;
 use crate::output::{Output, OutputFormat};
 use crate::user_file::{self, blocking, shown};
 use indicatif::{ProgressBar, ProgressStyle};

@@ -16,8 +16,8 @@ pub use folder::lock as lock_folder;
 pub use memory_shares::MemoryShares;
 pub use parts::{Composition, Parts};
 
-use crate::arguments::Options;
 use crate::exit::Failure;
+use crate::options::Options;
 use process::ServerProcess;
 use rangedb_service::CommonArgs;
 use rangedb_service::server::{self, RunError};

@@ -51,7 +51,7 @@ impl Default for Settings {
             member_id: None,
             peer_address: None,
             peer_listen: None,
-            client_address: crate::arguments::DEFAULT_ENDPOINT.to_owned(),
+            client_address: crate::options::DEFAULT_ENDPOINT.to_owned(),
             http_listen: None,
             data_dir: None,
             locality: None,

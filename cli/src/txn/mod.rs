@@ -6,9 +6,10 @@
 mod shell;
 mod store;
 
-use crate::arguments::Options;
-use crate::data::{Encoding, Span, client, print_version, ttl, write_entry};
+use crate::connect::client;
+use crate::data::{Encoding, Span, print_version, write_entry};
 use crate::exit::{Effect, Exit, Failure};
+use crate::options::{Options, ttl};
 use crate::output::{self, EntryJson, Output, OutputFormat};
 use bytes::Bytes;
 use rangedb_client::proto::ClusterStatusRequest;

@@ -1,7 +1,7 @@
 //! The arguments of `admin backup` and `admin rewind`. Owns: the text of moments, locations and keys.
 
-use crate::arguments::timeout;
 use crate::exit::Failure;
+use crate::options::timeout;
 use rangedb_proto::v1::BackupLocation;
 use rangedb_service::Bytes;
 use rangedb_service::grpc::text_file;

@@ -7,10 +7,10 @@ mod report;
 pub use arguments::{Command, RewindArguments};
 
 use super::wait::Progress;
-use crate::arguments::Options;
 use crate::connect::{self, read, written};
 use crate::exit::{Exit, Failure};
 use crate::files::{self, Access};
+use crate::options::Options;
 use crate::output::{self, milliseconds};
 use arguments::RestoreArguments;
 use rangedb_backup::{Archive, Catalog, EncryptionKey, MetadataFile, Store, read_metadata};

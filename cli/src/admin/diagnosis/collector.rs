@@ -4,9 +4,9 @@
 //! not respond is part of the result, not an error.
 
 use super::survey::{ClusterFacts, ServerKind, Survey, SurveyedProcess};
-use crate::arguments::Options;
 use crate::connect::{self, RESPONSE_BYTES_MAX, read};
 use crate::exit::{Exit, Failure};
+use crate::options::Options;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use rangedb_client::{AuthenticatedChannel, Credentials};

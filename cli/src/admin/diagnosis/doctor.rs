@@ -3,8 +3,8 @@
 use super::collector::{Collector, Scope};
 use super::rules::{Diagnosis, Severity, diagnose};
 use super::survey::Survey;
-use crate::arguments::Options;
 use crate::exit::Failure;
+use crate::options::Options;
 use crate::output;
 use serde::Serialize;
 

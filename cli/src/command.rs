@@ -1,0 +1,159 @@
+//! The commands that run on the command line and in the shell alike. Owns: their list, and their cancellation. The
+//! arguments of a command are beside its code.
+
+use crate::exit::{Exit, Failure};
+use crate::options::Options;
+use crate::{
+    admin, auth, batch, bench, cert, data, export, health, help, import, login, migrate, txn, watch,
+};
+use clap::parser::ValueSource;
+use clap::{CommandFactory as _, FromArgMatches as _};
+use std::ffi::OsString;
+
+/// A command in the shell
+#[derive(Debug, clap::Parser)]
+#[command(name = "rangedb-cli")]
+pub struct Line {
+    #[command(flatten)]
+    options: Options,
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, clap::Subcommand)]
+pub enum Command {
+    /// Write a key
+    Put(data::PutArguments),
+    /// Read a key
+    Get(data::GetArguments),
+    /// Delete a key, or all keys of a range
+    Delete(data::DeleteArguments),
+    /// Read the keys of a range in order
+    Range(data::RangeArguments),
+    /// Print the changes of keys as they are committed
+    Watch(watch::WatchArguments),
+    /// Write or delete several keys atomically
+    Batch(batch::BatchArguments),
+    /// Run a transaction step by step
+    Txn(txn::TxnArguments),
+    /// Import the records of a file, or verify that they are stored
+    Import(import::ImportArguments),
+    /// Write the keys of one version to a file
+    Export(export::ExportArguments),
+    /// Measure throughput and latency
+    Bench(bench::BenchArguments),
+    /// Inspect and administer the cluster
+    Admin(admin::AdminArguments),
+    /// Log in with a password, for 12 hours
+    Login(login::LoginArguments),
+    /// Forget the last login
+    Logout(login::LogoutArguments),
+    /// Administer users, roles and API keys
+    Auth(auth::AuthArguments),
+    /// Create certificates for TLS
+    Cert(cert::CertArguments),
+    /// Check whether a server is ready, for example in a container
+    Health(health::HealthArguments),
+    /// Convert a data folder of the release before feature levels
+    Migrate(migrate::MigrateArguments),
+}
+
+impl Command {
+    /// False if the command surely changes nothing in the cluster.
+    const fn may_write(&self) -> bool {
+        !matches!(self, Self::Get(_) | Self::Range(_) | Self::Watch(_) | Self::Health(_))
+    }
+}
+
+/// Parses a command without the name of the program. The options that it does not give are those of `base`.
+///
+/// # Errors
+/// What clap prints, with its exit code.
+pub fn parse_line(words: &[OsString], base: &Options) -> Result<(Command, Options), clap::Error> {
+    let words: Vec<OsString> = ["rangedb-cli".into()].into_iter().chain(words.to_vec()).collect();
+    let matches = help::matches(&Line::command(), &words)?;
+    let Line { options: given, command } = Line::from_arg_matches(&matches)?;
+    let is_given = |id: &str| matches.value_source(id) == Some(ValueSource::CommandLine);
+    let mut options = Options { timeout: given.timeout.or(base.timeout), ..base.clone() };
+    if is_given("output") {
+        options.output = given.output;
+    }
+    if is_given("endpoints") {
+        options.endpoints = given.endpoints;
+    }
+    if is_given("certs_dir") {
+        options.certs_dir = given.certs_dir;
+    }
+    if let Some(session) = &mut options.session
+        && (is_given("endpoints") || is_given("certs_dir"))
+    {
+        session.client = None;
+    }
+    Ok((command, options))
+}
+
+/// Runs a command until it ends, or until its session cancels it.
+///
+/// # Errors
+/// The error message and the exit code.
+pub async fn run(command: Command, options: &Options) -> Result<(), Failure> {
+    // An export watches the token itself, because it has a partial file and a hold to remove.
+    let session = options.session.as_ref().filter(|_| !matches!(command, Command::Export(_)));
+    let may_write = command.may_write();
+    let work = Box::pin(dispatch(command, options));
+    let Some(session) = session else { return work.await };
+    session.cancel.run_until_cancelled(work).await.unwrap_or_else(|| {
+        Err(if may_write {
+            Failure::new(Exit::OutcomeUnknown, "interrupted; what was sent may still take effect")
+        } else {
+            Failure::other("interrupted")
+        })
+    })
+}
+
+async fn dispatch(command: Command, options: &Options) -> Result<(), Failure> {
+    match command {
+        Command::Put(arguments) => data::put(arguments, options).await,
+        Command::Get(arguments) => data::get(arguments, options).await,
+        Command::Delete(arguments) => data::delete(arguments, options).await,
+        Command::Range(arguments) => data::range(arguments, options).await,
+        Command::Watch(arguments) => watch::run(arguments, options).await,
+        Command::Batch(arguments) => batch::run(arguments, options).await,
+        Command::Txn(arguments) => txn::run(arguments, options).await,
+        Command::Import(arguments) => import::run(arguments, options).await,
+        Command::Export(arguments) => export::run(arguments, options).await,
+        Command::Bench(arguments) => bench::run(arguments, options).await,
+        Command::Admin(arguments) => admin::run(arguments, options).await,
+        Command::Login(arguments) => login::login(arguments, options).await,
+        Command::Logout(arguments) => login::logout(arguments, options).await,
+        Command::Auth(arguments) => auth::run(arguments, options).await,
+        Command::Cert(arguments) => cert::run(arguments, options),
+        Command::Health(arguments) => health::run(arguments, options).await,
+        Command::Migrate(arguments) => migrate::run(&arguments, options),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::output::OutputFormat;
+    use std::time::Duration;
+
+    #[test]
+    fn options_on_a_line_override_those_of_the_shell() {
+        let base = Options {
+            endpoints: vec!["a:1".to_owned()],
+            output: OutputFormat::Json,
+            timeout: Some(Duration::from_secs(3)),
+            ..Options::default()
+        };
+        let of = |line: &str| {
+            let words: Vec<OsString> = line.split(' ').map(OsString::from).collect();
+            let (_, options) = parse_line(&words, &base).unwrap();
+            (options.gateways().join(","), options.output, options.timeout().as_secs())
+        };
+        assert_eq!(of("get k"), ("a:1".to_owned(), OutputFormat::Json, 3));
+        let all = of("--timeout 7s admin nodes list --output table --endpoints b:2");
+        assert_eq!(all, ("b:2".to_owned(), OutputFormat::Table, 7));
+    }
+}
