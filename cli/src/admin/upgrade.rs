@@ -1,11 +1,11 @@
 //! `admin upgrade`. Owns: the upgrade status of all processes, and finalising an upgrade. See docs/upgrades.md.
 
-use super::diagnosis::rolling::{self, ProcessName, RollingAction, RollingGoal, RollingStep};
-use super::diagnosis::{Collector, Scope};
+use super::diagnosis::{Collector, Scope, require_gateway};
 use super::{Admin, read, written};
 use crate::exit::{Exit, Failure};
 use crate::options::Options;
 use crate::output;
+use rangedb_diagnosis::rolling::{self, ProcessName, RollingAction, RollingGoal, RollingStep};
 use rangedb_proto::v1::{FinaliseUpgradeRequest, GetUpgradeRequest, ProcessStatus, UpgradeStatus};
 use serde::Serialize;
 use std::time::{Duration, SystemTime};
@@ -186,7 +186,7 @@ pub async fn check(arguments: &CheckArguments, options: &Options) -> Result<(), 
         // A large or slow cluster is asked less often.
         sleep(PAUSE.max(began.elapsed())).await;
     };
-    survey.require_gateway()?;
+    require_gateway(&survey)?;
     let status = survey.cluster.as_ref().ok().map(|cluster| UpgradeJson::new(&cluster.upgrade));
     let json = CheckJson { status, next };
     output::print(options.output, &json, |json| step_text(&json.next))?;

@@ -4,16 +4,19 @@
 //! report has no keys, values or secrets; making one needs neither the disk nor another process; only one is made at a
 //! time.
 
+pub use crate::request_counts::RequestCounts;
+
 use crate::http::Health;
 use crate::recent_log;
 use crate::redaction::{redact_json, redact_text};
+use crate::request_counts::request_counts;
 use prometheus::TextEncoder;
 use prometheus::proto::{MetricFamily, MetricType};
 use rangedb_types::{Random as _, SystemClock, SystemRandom, WallClock as _};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
 use tonic::Status;
@@ -24,12 +27,17 @@ pub const ERROR_AGE_MAX: Duration = Duration::from_secs(600);
 const METRICS_CHARS_MAX: usize = 1 << 20;
 const THREADS_MAX: usize = 1024;
 
+/// Identifies the process to which the metrics belong.
+static PROCESS: LazyLock<String> = LazyLock::new(|| format!("{:032x}", SystemRandom.next_id()));
+
 /// The state of a process. It is sent as JSON; missing fields have their defaults, and unknown ones are ignored.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ProcessReport {
     /// Random, chosen at the start. Identifies a process that has several addresses.
     pub instance: String,
+    /// Random. Servers that share a process have the same one, and report the same gauges, counters and requests.
+    pub process: String,
     /// The advertised gRPC address.
     pub address: String,
     pub software_version: String,
@@ -42,6 +50,9 @@ pub struct ProcessReport {
     pub last_error: Option<String>,
     /// For each gauge, the greatest value of its series.
     pub gauges: BTreeMap<String, f64>,
+    /// For each counter, the sum of its series.
+    pub counters: BTreeMap<String, f64>,
+    pub requests: Vec<RequestCounts>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub details: Option<ProcessDetails>,
 }
@@ -100,6 +111,7 @@ impl Inspector {
         let metrics = prometheus::gather();
         ProcessReport {
             instance: self.instance.clone(),
+            process: PROCESS.clone(),
             address: self.address.clone(),
             software_version: env!("CARGO_PKG_VERSION").to_owned(),
             uptime_ms: u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX),
@@ -107,6 +119,8 @@ impl Inspector {
             not_ready: self.health.reason().as_deref().map(redact_text),
             last_error: recent_log::last_error(ERROR_AGE_MAX),
             gauges: metrics.iter().filter_map(greatest_value).collect(),
+            counters: metrics.iter().filter_map(total).collect(),
+            requests: request_counts(&metrics),
             details: details.then(|| {
                 let text = TextEncoder::new().encode_to_string(&metrics);
                 let text = text.unwrap_or_else(|error| format!("# {error}\n"));
@@ -129,6 +143,13 @@ fn greatest_value(metric: &MetricFamily) -> Option<(String, f64)> {
     let values = metric.get_metric().iter().map(|series| series.get_gauge().get_value());
     let greatest = values.filter(|value| value.is_finite()).reduce(f64::max)?;
     Some((metric.get_name().to_owned(), greatest))
+}
+
+/// `None` unless the metric is a counter.
+fn total(metric: &MetricFamily) -> Option<(String, f64)> {
+    let values = metric.get_metric().iter().map(|series| series.get_counter().get_value());
+    (metric.get_field_type() == MetricType::COUNTER)
+        .then(|| (metric.get_name().to_owned(), values.sum()))
 }
 
 /// What the kernel knows about each thread. Fields that cannot be read stay empty.

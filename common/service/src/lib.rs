@@ -22,6 +22,7 @@ pub mod process;
 pub mod process_metrics;
 pub mod recent_log;
 pub mod redaction;
+mod request_counts;
 pub mod security;
 pub mod server;
 pub mod settings;

@@ -35,7 +35,12 @@ struct ImportBorder {
     why: &'static str,
 }
 
-const CRATES: [CrateBorder; 11] = [
+const CRATES: [CrateBorder; 12] = [
+    CrateBorder {
+        folder: "common/diagnosis",
+        forbidden: &["tokio", "tonic", "rangedb-client", "rangedb-placement-client", "rand"],
+        why: "a diagnosis is a function of a survey, which the CLI and the gateway collect",
+    },
     CrateBorder {
         folder: "common/types",
         forbidden: &["tokio", "tonic", "rocksdb", "raft", "openraft", "rangedb-proto", "prost"],

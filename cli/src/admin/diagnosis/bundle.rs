@@ -4,10 +4,9 @@
 //! of placement are copied field by field, so a new field that holds a key does not get in; whatever is left out is
 //! named in `summary.json`.
 
-use super::collector::{Collector, Scope};
+use super::collector::{Collector, Scope, require_gateway};
 use super::data_folder;
 use super::doctor::DoctorJson;
-use super::survey::{ClusterFacts, Survey, SurveyedProcess};
 use crate::admin::nodes::NodeJson;
 use crate::admin::placement::MemberJson;
 use crate::exit::Failure;
@@ -17,6 +16,7 @@ use crate::{clock, output};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use futures::future::{join, join_all};
+use rangedb_diagnosis::{ClusterFacts, Survey, SurveyedProcess};
 use rangedb_proto::v1::RangeStatus;
 use rangedb_service::redaction::{redact_json, redact_text};
 use serde::Serialize;
@@ -66,7 +66,7 @@ pub async fn run(command: &Command, options: &Options) -> Result<(), Failure> {
             Err(why) => bundle.missing.push(why),
         }
     }
-    if let (false, Err(failure)) = (has_folder, survey.require_gateway()) {
+    if let (false, Err(failure)) = (has_folder, require_gateway(&survey)) {
         bundle.missing.push(failure.message);
         let why = bundle.missing.join("; ");
         return Err(Failure::new(

@@ -3,13 +3,13 @@
 //! Owns: the limits of time, size and concurrency. Must not know: what the answers mean. Invariant: a process that does
 //! not respond is part of the result, not an error.
 
-use super::survey::{ClusterFacts, ServerKind, Survey, SurveyedProcess};
 use crate::connect::{self, RESPONSE_BYTES_MAX, read};
-use crate::exit::{Exit, Failure};
+use crate::exit::{ENDPOINTS_HINT, Exit, Failure};
 use crate::options::Options;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use rangedb_client::{AuthenticatedChannel, Credentials};
+use rangedb_diagnosis::{ClusterFacts, ServerKind, Survey, SurveyedProcess};
 use rangedb_proto::v1::admin_client::AdminClient;
 use rangedb_proto::v1::diagnostics_client::DiagnosticsClient;
 use rangedb_proto::v1::inspect_process_request::Process;
@@ -203,6 +203,17 @@ impl Collector {
         serde_json::from_str(&json)
             .map_err(|error| Failure::other(format!("invalid report: {error}")))
     }
+}
+
+/// # Errors
+/// `Unavailable` if no gateway returned a report; then nothing is known about the cluster.
+pub fn require_gateway(survey: &Survey) -> Result<(), Failure> {
+    if survey.has_gateway() {
+        return Ok(());
+    }
+    let gateways = survey.of_kind(ServerKind::Gateway);
+    let why: Vec<_> = gateways.filter_map(SurveyedProcess::unavailability).collect();
+    Err(Failure::new(Exit::Unavailable, format!("{} ({ENDPOINTS_HINT})", why.join("; "))))
 }
 
 fn timed_out() -> Failure {

@@ -1,11 +1,10 @@
 //! `admin doctor`. Owns: its output and exit code. Must not know: the rules.
 
-use super::collector::{Collector, Scope};
-use super::rules::{Diagnosis, Severity, diagnose};
-use super::survey::Survey;
+use super::collector::{Collector, Scope, require_gateway};
 use crate::exit::Failure;
 use crate::options::Options;
 use crate::output;
+use rangedb_diagnosis::{Diagnosis, Severity, Survey, diagnose};
 use serde::Serialize;
 
 #[derive(Debug, Serialize)]
@@ -46,6 +45,6 @@ pub async fn run(options: &Options) -> Result<(), Failure> {
     let survey = Collector::new(options, Scope::Summary)?.survey().await?;
     let json = DoctorJson::new(&survey);
     output::print(options.output, &json, DoctorJson::text)?;
-    survey.require_gateway()?;
+    require_gateway(&survey)?;
     if json.healthy { Ok(()) } else { Err(Failure::not_met("")) }
 }

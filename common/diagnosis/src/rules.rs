@@ -16,6 +16,8 @@ use std::net::SocketAddr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 const DAY_SECONDS: u64 = 24 * 3600;
+/// The end of the year 9999. Later times cannot be written as dates.
+const DATE_SECONDS_MAX: u64 = 253_402_300_799;
 /// Certificates that expire earlier are reported.
 const CERTIFICATE_DAYS_MIN: u64 = 14;
 /// Placement members reject a clock that differs more from theirs.
@@ -90,7 +92,7 @@ impl Diagnoses {
     }
 
     fn explain_missing_leader(&mut self, survey: &Survey, why: &str) {
-        if survey.require_gateway().is_err() {
+        if !survey.has_gateway() {
             let problem = "no gateway reports its state, so nothing is known about the cluster";
             let remedy = "check --endpoints and --certs-dir, and start the gateways. A gateway that cannot check \
                 callers needs placement: ask its members with `rangedb-cli health HOST:8280`";
@@ -120,12 +122,7 @@ impl Diagnoses {
     }
 
     fn check_ranges(&mut self, survey: &Survey, cluster: &ClusterFacts) {
-        // A node counts as lost only if neither placement nor the gateway has contact with it.
-        let has_heartbeats =
-            |id| cluster.node(id).is_some_and(|it| is_live(it) || it.state == "unreachable");
-        let nodes = survey.of_kind(ServerKind::Node).filter(|node| node.report.is_err());
-        let lost: BTreeSet<_> =
-            nodes.map(|node| node.id).filter(|id| !has_heartbeats(*id)).collect();
+        let lost = survey.lost_nodes();
         let (working, stopped): (Vec<_>, Vec<_>) =
             cluster.ranges.iter().partition(|range| has_majority(range, |id| !lost.contains(&id)));
         if let Some(ranges) = range_list(stopped) {
@@ -341,7 +338,9 @@ impl Diagnoses {
         if let Some(expires) = report.gauges.get("rangedb_certificate_expires_seconds") {
             let days = (*expires as u64).saturating_sub(report.clock_ms / 1000) / DAY_SECONDS;
             if days < CERTIFICATE_DAYS_MIN {
-                let when = crate::clock::date(*expires as u64);
+                let when = humantime::format_rfc3339_seconds(
+                    UNIX_EPOCH + Duration::from_secs((*expires as u64).min(DATE_SECONDS_MAX)),
+                );
                 let problem = format!("a certificate of {process} is valid only until {when}");
                 let remedy =
                     "replace it in its --certs-dir; no restart is needed (docs/security.md)";

@@ -1,12 +1,12 @@
 //! What placement and the processes reported at one time. Owns: the data, and the majority of a range. Must not know:
 //! how it is collected.
 
-use crate::exit::{ENDPOINTS_HINT, Exit, Failure};
 use rangedb_proto::v1::{
     ClusterStatusResponse, ConfigEntry, NodeStatus, PlacementMember, ProcessStatus, RangeStatus,
     UpgradeStatus, VersionHold,
 };
 use rangedb_service::inspection::ProcessReport;
+use std::collections::BTreeSet;
 use std::fmt;
 use std::time::{Duration, SystemTime};
 
@@ -28,7 +28,7 @@ pub struct Survey {
 pub struct ClusterFacts {
     pub status: ClusterStatusResponse,
     pub upgrade: UpgradeStatus,
-    /// In key order, without their bounds.
+    /// In key order. The rules do not need their bounds, so a collector may shorten them or leave them out.
     pub ranges: Vec<RangeStatus>,
     pub settings: Vec<ConfigEntry>,
     pub holds: Vec<VersionHold>,
@@ -102,15 +102,18 @@ impl Survey {
         self.processes.iter().filter(move |process| process.kind == kind)
     }
 
-    /// # Errors
-    /// `Unavailable` if no gateway returned a report; then nothing is known about the cluster.
-    pub fn require_gateway(&self) -> Result<(), Failure> {
-        let gateways = || self.of_kind(ServerKind::Gateway);
-        if gateways().any(|gateway| gateway.report.is_ok()) {
-            return Ok(());
-        }
-        let why: Vec<_> = gateways().filter_map(SurveyedProcess::unavailability).collect();
-        Err(Failure::new(Exit::Unavailable, format!("{} ({ENDPOINTS_HINT})", why.join("; "))))
+    /// False if no gateway returned a report; then nothing is known about the cluster.
+    pub fn has_gateway(&self) -> bool {
+        self.of_kind(ServerKind::Gateway).any(|gateway| gateway.report.is_ok())
+    }
+
+    /// The nodes with which neither placement nor the gateway has contact. None without placement's leader.
+    pub fn lost_nodes(&self) -> BTreeSet<u64> {
+        let Ok(cluster) = &self.cluster else { return BTreeSet::new() };
+        let has_heartbeats =
+            |id| cluster.node(id).is_some_and(|it| is_live(it) || it.state == "unreachable");
+        let nodes = self.of_kind(ServerKind::Node).filter(|node| node.report.is_err());
+        nodes.map(|node| node.id).filter(|id| !has_heartbeats(*id)).collect()
     }
 }
 

@@ -1,0 +1,14 @@
+//! What is wrong with a cluster, and which process may be stopped (docs/diagnosis.md). Pure.
+//!
+//! Owns: the [`Survey`] of a cluster, and the functions of it: the `rules` of `admin doctor` and of the console, and
+//! the steps of a `rolling` restart. Must not know: how a survey is collected, or how the results are shown.
+
+pub mod rolling;
+mod rules;
+mod survey;
+
+pub use rules::{Diagnosis, Severity, diagnose};
+pub use survey::{ClusterFacts, ServerKind, Survey, SurveyedProcess, has_majority};
+
+#[cfg(test)]
+mod tests;
