@@ -7,13 +7,11 @@
 mod call_places;
 mod priority;
 mod rate_limit;
-mod shedding;
 mod window;
 
 pub use call_places::{CallPlace, CallPlaces};
 pub use priority::{Origin, Priority};
 pub use rate_limit::{RateLimiter, request_units};
-pub use shedding::LoadShedder;
 pub use window::{Window, WindowClass};
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 //! Owns: that order, which calls need no identity, and how many calls a caller may have open. Must not know:
 //! permissions, and what is called.
 
-use crate::admission::{CallPlace, CallPlaces, LoadShedder, Origin, Priority};
+use crate::admission::{CallPlace, CallPlaces, Origin, Priority};
 use crate::auth::{AuditEvent, Auth, Caller, Outcome};
 use crate::errors::Failure;
 use axum::body::{Body, to_bytes};
@@ -30,7 +30,6 @@ const ANONYMOUS_DIVISOR: usize = 8;
 pub struct Entrance {
     auth: Arc<Auth>,
     limits: CallLimits,
-    shedder: Arc<LoadShedder>,
     /// Shared out by identity. Only a gateway that requires an identity uses places.
     identified: CallPlaces,
     /// Shared out by address.
@@ -47,15 +46,13 @@ pub struct Interface {
 }
 
 impl Entrance {
-    /// `shed` counts the calls that are refused before they are decoded.
     #[must_use]
-    pub fn new(auth: Arc<Auth>, limits: CallLimits, shed: prometheus::IntCounter) -> Self {
+    pub fn new(auth: Arc<Auth>, limits: CallLimits) -> Self {
         let all = limits.memory.calls_max();
         let anonymous = all / ANONYMOUS_DIVISOR;
         Self {
             auth,
             limits,
-            shedder: Arc::new(LoadShedder::new(shed)),
             identified: CallPlaces::new(all - anonymous),
             anonymous: CallPlaces::new(anonymous),
         }
@@ -80,19 +77,12 @@ impl Entrance {
             Ok(admitted) => admitted,
             Err(failure) => return (interface.refuse)(failure.into()),
         };
-        let backlog = tokio::runtime::Handle::current().metrics().global_queue_depth();
-        if interface.protocol != Protocol::Http
-            && self.shedder.sheds(origin.caller, request.uri().path(), backlog)
-        {
-            return Box::pin(self.shedder.refuse(request)).await;
-        }
         let call = match self.limits.begin(&mut request, interface.protocol) {
             Ok(call) => call,
             Err(refusal) => return (interface.refuse)(refusal),
         };
         // Only known callers can have their calls traced.
         let mut response = origin.scope(traces::serve_call(request, !is_open, service)).await;
-        self.shedder.record_response(origin.caller, &response);
         call.finish(&mut response, (place, held));
         response
     }

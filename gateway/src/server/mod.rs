@@ -5,7 +5,6 @@
 mod feature_levels;
 mod readiness;
 
-use crate::admission::Priority;
 use crate::api::Entrance;
 use crate::api::grpc::{
     AdminService, AuthService, BackupsService, DiagnosticsService, GrpcRouter, KeyValueService,
@@ -218,7 +217,6 @@ async fn start_server(
         auth: Arc::clone(&users),
         memory: memory.clone(),
     };
-    let refused = dispatcher.metrics.refused[Priority::Normal as usize].clone();
     let admin =
         AdminService::new(Arc::clone(&placement), dispatcher, request_timeout, stop.clone());
     let services = TonicRoutes::default()
@@ -233,7 +231,7 @@ async fn start_server(
         .add_service(reflection()?.build_v1().map_err(StartError::Reflection)?)
         .add_service(reflection()?.build_v1alpha().map_err(StartError::Reflection)?);
 
-    let entrance = Entrance::new(Arc::clone(&auth), call_limits(memory), refused);
+    let entrance = Entrance::new(Arc::clone(&auth), call_limits(memory));
     let services = GrpcRouter::new(entrance.clone(), key_value, services);
     let http_calls = HttpCalls { entrance, open: TaskTracker::new(), stop: stop.clone() };
     let (failed, failure) = watch::channel(None);
