@@ -41,9 +41,9 @@ pub struct Settings {
     pub stall_timeout: Period,
     /// Number of streams to each storage node.
     pub links_per_node: usize,
-    /// Requests queued or in flight on one stream to a node; further ones are refused as overload.
+    /// Retired: accepted, and without effect.
     pub link_requests_max: usize,
-    /// Bytes queued on one stream to a node; further requests are refused as overload.
+    /// Retired: accepted, and without effect.
     pub link_bytes_max: Bytes,
     /// Operations in progress on one Pipeline stream; further ones wait in the client's stream.
     pub pipeline_operations_max: usize,
@@ -156,8 +156,6 @@ impl Settings {
         }
         for (name, count) in [
             ("links_per_node", self.links_per_node),
-            ("link_requests_max", self.link_requests_max),
-            ("link_bytes_max", self.link_bytes_max.as_usize()),
             ("pipeline_operations_max", self.pipeline_operations_max),
             ("pipeline_bytes_max", self.pipeline_bytes_max.as_usize()),
             ("routes_max", self.routes_max),
@@ -174,6 +172,19 @@ impl Settings {
             return refuse("page_bytes", "at most 4MiB");
         }
         self.memory_limit().map(|_| ())
+    }
+
+    /// Logs the retired settings that differ from their defaults.
+    pub(crate) fn warn_about_retired(&self) {
+        let default = Self::default();
+        for (setting, is_set) in [
+            ("link_requests_max", self.link_requests_max != default.link_requests_max),
+            ("link_bytes_max", self.link_bytes_max != default.link_bytes_max),
+        ] {
+            if is_set {
+                tracing::warn!(setting, "the setting has no effect; memory_limit bounds the queues");
+            }
+        }
     }
 
     /// `drain_delay` of a gateway that listens on this address.

@@ -53,7 +53,7 @@ impl Model {
         let now = Instant::now();
         Self {
             now,
-            window: Window::new(REQUESTS_MAX, now),
+            window: Window::new(now),
             waiting: VecDeque::new(),
             waiting_batch: VecDeque::new(),
             queued: VecDeque::new(),
@@ -188,12 +188,12 @@ fn refusals_and_unanswered_requests_shrink_the_window() {
     };
     let records: [fn(&mut Window, Instant); 2] = [Window::record_refusal, unanswered];
     for record in records {
-        let mut window = Window::new(REQUESTS_MAX, began);
+        let mut window = Window::new(began);
         window.record_in_flight(4_096, 0);
         (0..100).for_each(|_| record(&mut window, later));
         assert_eq!(window.limit(), 3_072);
     }
-    let mut window = Window::new(REQUESTS_MAX, began);
+    let mut window = Window::new(began);
     window.record_in_flight(100, 0);
     (0..100).for_each(|_| window.record_refusal(later));
     assert_eq!(window.limit(), REQUESTS_MAX, "too few requests to cause an overload");
@@ -202,7 +202,7 @@ fn refusals_and_unanswered_requests_shrink_the_window() {
 /// A window after an overload, and the present time.
 fn reduced_window() -> (Window, Instant) {
     let mut now = Instant::now();
-    let mut window = Window::new(REQUESTS_MAX, now);
+    let mut window = Window::new(now);
     while window.limit() > 300 {
         now += Duration::from_millis(150);
         window.record_in_flight(4_096, 0);
@@ -241,7 +241,7 @@ fn light_load_after_an_overload_opens_the_window() {
 #[test]
 fn slow_writes_beside_fast_reads_are_no_overload() {
     let mut now = Instant::now();
-    let mut window = Window::new(REQUESTS_MAX, now);
+    let mut window = Window::new(now);
     for _ in 0..20 * SECOND {
         now += TICK;
         window.record_in_flight(3_000, 0);
@@ -257,7 +257,7 @@ fn slow_writes_beside_fast_reads_are_no_overload() {
 fn fast_reads_do_not_hide_a_queue_of_writes() {
     let (writers, capacity) = (20_000, 2);
     let mut now = Instant::now();
-    let mut window = Window::new(REQUESTS_MAX, now);
+    let mut window = Window::new(now);
     let mut queue = VecDeque::new();
     for _ in 0..60 * SECOND {
         now += TICK;

@@ -27,6 +27,8 @@ const BATCH_TARGET: Duration = Duration::from_millis(25);
 /// The limit never falls below this, so up to this number of concurrent requests are never held back.
 const LIMIT_MIN: usize = 256;
 const BATCH_LIMIT_MIN: usize = 16;
+/// The limits without a delay. A node stops reading from a stream long before.
+const LIMIT_MAX: usize = 65_536;
 /// The limits grow by one part in this many while the delay is short, and otherwise by one part of their minimum.
 const GROWTH_PART: usize = 4;
 const SLOW_GROWTH_PART: usize = 8;
@@ -48,15 +50,14 @@ const WAITING_MIN: usize = 32;
 struct Limit {
     value: usize,
     min: usize,
-    max: usize,
     target: Duration,
     /// The most requests in flight in the present interval.
     used: usize,
 }
 
 impl Limit {
-    fn new(min: usize, max: usize, target: Duration) -> Self {
-        Self { value: max, min: min.min(max), max, target, used: 0 }
+    const fn new(min: usize, target: Duration) -> Self {
+        Self { value: LIMIT_MAX, min, target, used: 0 }
     }
 
     fn adjust(&mut self, delay: Duration) {
@@ -69,10 +70,10 @@ impl Limit {
         } else if delay <= self.target / 2 {
             // A limit that holds nothing back is not needed.
             let is_unused = used < self.value / 2;
-            let value = if is_unused { self.max } else { self.value + self.value / GROWTH_PART };
-            self.value = value.min(self.max);
+            let value = if is_unused { LIMIT_MAX } else { self.value + self.value / GROWTH_PART };
+            self.value = value.min(LIMIT_MAX);
         } else if used >= self.value {
-            self.value = (self.value + (self.min / SLOW_GROWTH_PART).max(1)).min(self.max);
+            self.value = (self.value + (self.min / SLOW_GROWTH_PART).max(1)).min(LIMIT_MAX);
         }
     }
 }
@@ -130,10 +131,10 @@ pub struct Window {
 
 impl Window {
     #[must_use]
-    pub fn new(requests_max: usize, now: Instant) -> Self {
+    pub fn new(now: Instant) -> Self {
         Self {
-            all: Limit::new(LIMIT_MIN, requests_max, TARGET),
-            batch: Limit::new(BATCH_LIMIT_MIN, requests_max, BATCH_TARGET),
+            all: Limit::new(LIMIT_MIN, TARGET),
+            batch: Limit::new(BATCH_LIMIT_MIN, BATCH_TARGET),
             reads: RoundTrips::new(UNLOADED_READ_MAX),
             writes: RoundTrips::new(UNLOADED_WRITE_MAX),
             pressure: 0,

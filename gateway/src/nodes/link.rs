@@ -10,6 +10,7 @@
 //! While the node is overloaded, requests wait here for a place in its [`Window`]. Those of Pipeline streams wait as
 //! long as they may, because their streams then read no further operations. All others are refused if they would wait
 //! too long. Reads with large answers take turns in queues of their own, so that small answers wait behind few of them.
+//! The queues have no limit of their own: the memory of a request is reserved before it gets here.
 
 #[cfg(test)]
 mod manual;
@@ -56,19 +57,6 @@ const OUTAGE_WARNED_AFTER: Duration = Duration::from_secs(10);
 /// A stream that lived this long counts as healthy: the backoff starts again.
 const HEALTHY_AFTER: Duration = Duration::from_secs(5);
 
-/// One part in this many of a link's capacity is reserved for requests that belong to no Pipeline stream: these fail
-/// when the link is full, while streams wait.
-const CALLS_PART: usize = 4;
-
-/// Limits of one link.
-#[derive(Clone, Copy, Debug)]
-pub struct LinkLimits {
-    pub requests_max: usize,
-    pub bytes_max: usize,
-    /// If a node owes answers and sends nothing for this time, the stream is closed.
-    pub stall_timeout: Duration,
-}
-
 /// The storage node that a link connects to.
 pub(super) struct LinkTarget {
     pub(super) address: String,
@@ -114,25 +102,27 @@ struct State {
 pub struct Link {
     state: Mutex<State>,
     output: AtomicWaker,
-    limits: LinkLimits,
+    /// If the node owes answers and sends nothing for this time, the stream is closed.
+    stall_timeout: Duration,
     metrics: Arc<Metrics>,
 }
 
 impl Link {
     #[must_use]
-    pub fn new(limits: LinkLimits, metrics: Arc<Metrics>) -> Arc<Self> {
+    pub fn new(stall_timeout: Duration, metrics: Arc<Metrics>) -> Arc<Self> {
         let state = State {
             accepts: true,
             up: false,
             stream: 0,
             table: PendingTable::default(),
             queues: Default::default(),
-            window: Window::new(limits.requests_max, Instant::now()),
+            window: Window::new(Instant::now()),
             is_held_back: false,
             gauges: [0; 4],
             last_received: Instant::now(),
         };
-        Arc::new(Self { state: Mutex::new(state), output: AtomicWaker::new(), limits, metrics })
+        let (state, output) = (Mutex::new(state), AtomicWaker::new());
+        Arc::new(Self { state, output, stall_timeout, metrics })
     }
 
     #[must_use]
@@ -155,8 +145,6 @@ impl Link {
         for (submission, waiter) in batch {
             let outcome = if !state.accepts {
                 RequestOutcome::NotSent
-            } else if self.is_full(&state, &submission) {
-                RequestOutcome::Overloaded
             } else if would_wait_too_long(&mut state, &submission, now) {
                 self.metrics.refused[submission.priority as usize].inc();
                 RequestOutcome::Refused
@@ -175,20 +163,6 @@ impl Link {
             self.output.wake();
         }
         complete_all(refused, now);
-    }
-
-    /// An empty queue accepts one request of any size.
-    fn is_full(&self, state: &State, submission: &Submission) -> bool {
-        let (LinkLimits { requests_max, bytes_max, .. }, load) = (self.limits, state.table.load());
-        let lacks =
-            |queued: usize, most: usize| queued > 0 && queued + submission.cost_bytes > most;
-        if state.table.len() >= requests_max || lacks(load.queued_bytes, bytes_max) {
-            return true;
-        }
-        let of_streams = |most: usize| most - most / CALLS_PART;
-        submission.caller.is_stream()
-            && (load.pipelined >= of_streams(requests_max)
-                || lacks(load.queued_pipelined_bytes, of_streams(bytes_max)))
     }
 
     /// Keeps the link connected until cancelled; then ends all pending requests.
@@ -321,7 +295,7 @@ impl Link {
                 (pending.waiter, outcome)
             });
             complete_all(ended, now);
-            if up && unanswered && now.duration_since(last_received) > self.limits.stall_timeout {
+            if up && unanswered && now.duration_since(last_received) > self.stall_timeout {
                 return LinkError::Stalled;
             }
         }

@@ -9,7 +9,7 @@ mod pending;
 mod queue;
 mod waiter;
 
-pub use link::{Link, LinkLimits};
+pub use link::Link;
 pub use pending::{SMALL_ANSWER_BYTES_MAX, Submission};
 pub use queue::CallerId;
 pub use waiter::{RequestOutcome, RequestWaiter, StreamWaiter, Wake, Wakes, oneshot_waiter};
@@ -27,6 +27,7 @@ use rangedb_types::{ClusterId, NodeId};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -98,7 +99,7 @@ impl Node {
 /// All storage nodes listed by placement.
 pub struct Nodes {
     by_id: RwLock<HashMap<NodeId, Arc<Node>>>,
-    limits: LinkLimits,
+    stall_timeout: Duration,
     links_per_node: usize,
     security: Security,
     metrics: Arc<Metrics>,
@@ -109,7 +110,7 @@ pub struct Nodes {
 impl Nodes {
     #[must_use]
     pub fn new(
-        limits: LinkLimits,
+        stall_timeout: Duration,
         links_per_node: usize,
         security: Security,
         metrics: Arc<Metrics>,
@@ -117,7 +118,7 @@ impl Nodes {
         cancel: CancellationToken,
     ) -> Arc<Self> {
         let by_id = RwLock::new(HashMap::new());
-        Arc::new(Self { by_id, limits, links_per_node, security, metrics, tasks, cancel })
+        Arc::new(Self { by_id, stall_timeout, links_per_node, security, metrics, tasks, cancel })
     }
 
     /// The node, if placement lists it.
@@ -205,7 +206,7 @@ impl Nodes {
         let cancel = self.cancel.child_token();
         let links = (0..self.links_per_node)
             .map(|_| {
-                let link = Link::new(self.limits, Arc::clone(&self.metrics));
+                let link = Link::new(self.stall_timeout, Arc::clone(&self.metrics));
                 let to = LinkTarget {
                     address: address.to_owned(),
                     endpoint: endpoint.clone(),

@@ -66,7 +66,6 @@ impl Submission {
 
 /// A request that is queued or in flight.
 pub struct PendingRequest {
-    is_pipelined: bool,
     priority: Priority,
     round_trip: RoundTrip,
     /// Present until the request is passed to the stream.
@@ -150,12 +149,8 @@ struct Slot {
 /// The sums over all pending requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Load {
-    /// Requests that belong to Pipeline streams.
-    pub pipelined: usize,
     /// Bytes of requests that were not sent yet.
     pub queued_bytes: usize,
-    /// The part of `queued_bytes` that belongs to Pipeline streams.
-    pub queued_pipelined_bytes: usize,
     /// Requests in flight that the window limits.
     pub in_flight: usize,
     /// The part of `in_flight` with [`Priority::Batch`].
@@ -166,10 +161,8 @@ pub struct Load {
 
 impl Load {
     fn add(&mut self, pending: &PendingRequest) {
-        self.pipelined += usize::from(pending.is_pipelined);
         if !pending.is_sent() {
             self.queued_bytes += pending.cost_bytes;
-            self.queued_pipelined_bytes += usize::from(pending.is_pipelined) * pending.cost_bytes;
         } else if pending.round_trip != RoundTrip::Unlimited {
             self.in_flight += 1;
             self.in_flight_batch += usize::from(pending.priority == Priority::Batch);
@@ -178,10 +171,8 @@ impl Load {
     }
 
     fn remove(&mut self, pending: &PendingRequest) {
-        self.pipelined -= usize::from(pending.is_pipelined);
         if !pending.is_sent() {
             self.queued_bytes -= pending.cost_bytes;
-            self.queued_pipelined_bytes -= usize::from(pending.is_pipelined) * pending.cost_bytes;
         } else if pending.round_trip != RoundTrip::Unlimited {
             self.in_flight -= 1;
             self.in_flight_batch -= usize::from(pending.priority == Priority::Batch);
@@ -229,7 +220,7 @@ impl PendingTable {
     /// Adds a request, and returns its tag.
     pub fn insert(&mut self, submission: Submission, waiter: RequestWaiter, now: Instant) -> u64 {
         let large_answer_bytes = submission.large_answer_bytes();
-        let Submission { caller, priority, request, expires, cost_bytes } = submission;
+        let Submission { priority, request, expires, cost_bytes, .. } = submission;
         let index = self.free.pop().unwrap_or_else(|| {
             self.slots.push(Slot::default());
             u32::try_from(self.slots.len() - 1).expect("links hold far fewer than 2^32 requests")
@@ -237,7 +228,6 @@ impl PendingTable {
         let slot = &mut self.slots[index as usize];
         slot.generation = slot.generation.wrapping_add(1);
         let pending = slot.pending.insert(PendingRequest {
-            is_pipelined: caller.is_stream(),
             priority,
             round_trip: RoundTrip::of_request(&request, priority, cost_bytes),
             request: Some(request),
@@ -327,7 +317,7 @@ mod tests {
         let second = insert(&mut table, now);
         assert_ne!(first, second, "the slot is used again under another tag");
         assert!(table.remove(first).is_none() && table.get_mut(second).is_some());
-        assert_eq!((table.len(), table.load().pipelined), (1, 1));
+        assert_eq!((table.len(), table.load().queued_bytes), (1, 1));
     }
 
     #[test]
@@ -339,7 +329,7 @@ mod tests {
         assert_eq!(table.take_expired(now).len(), 1);
         assert!(table.get_mut(old).is_none() && table.get_mut(new).is_some());
         assert_eq!(table.take_all().len(), 1);
-        assert!(table.is_empty() && table.load().pipelined == 0);
+        assert!(table.is_empty() && table.load() == Load::default());
     }
 
     #[test]

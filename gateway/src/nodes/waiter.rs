@@ -15,7 +15,7 @@ pub enum RequestOutcome {
     Answered(Option<data_response::Result>),
     /// The request was never passed to the stream.
     NotSent,
-    /// The link's queue is full, or the request waited in it for too long; nothing was sent.
+    /// The request waited in the link's queue for too long; nothing was sent.
     Overloaded,
     /// The node is overloaded, and the request would have to wait for too long; nothing was sent.
     Refused,

@@ -16,7 +16,7 @@ use crate::backup::{Jobs, execute_jobs};
 use crate::dispatch::{BackgroundTasks, Dispatcher, OperationLimits};
 use crate::errors::Failure;
 use crate::metrics::Metrics;
-use crate::nodes::{LinkLimits, Nodes};
+use crate::nodes::Nodes;
 use crate::placement_watch;
 use crate::routing::Routes;
 use crate::settings::{InvalidSetting, Settings};
@@ -143,6 +143,7 @@ async fn start_server(
     host: Host,
 ) -> Result<Server, StartError> {
     settings.check()?;
+    settings.warn_about_retired();
     let limit = settings.memory_limit()?;
     let memory = CallMemory::new(limit, host.usage.unwrap_or_else(|| MemoryUsage::new(limit)));
     let listen = (settings.listen.as_str(), settings.http_listen.as_str());
@@ -310,13 +311,8 @@ fn dispatcher(
     memory: &CallMemory,
 ) -> Arc<Dispatcher> {
     let metrics = Metrics::shared();
-    let limits = LinkLimits {
-        requests_max: settings.link_requests_max,
-        bytes_max: settings.link_bytes_max.as_usize(),
-        stall_timeout: settings.stall_timeout.get(),
-    };
     let nodes = Nodes::new(
-        limits,
+        settings.stall_timeout.get(),
         settings.links_per_node,
         security.clone(),
         Arc::clone(&metrics),

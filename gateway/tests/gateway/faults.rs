@@ -153,31 +153,20 @@ async fn overload_is_shed_with_a_retryable_error() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_queue_refuses_unary_calls_and_holds_streams_back() {
+async fn the_retired_limits_of_a_link_are_accepted_and_refuse_nothing() {
     let fake = Fake::start(1).await;
     let mut settings = fake.settings();
-    settings.link_requests_max = 8;
-    settings.link_bytes_max = Bytes(4096);
-    settings.attempt_timeout = Period(Duration::from_millis(300));
-    settings.stall_timeout = Period(Duration::from_secs(60));
+    settings.link_requests_max = 1;
+    settings.link_bytes_max = Bytes(1);
     let server = fake.gateway(settings).await;
-    let client = client(&server).await;
-    let raw = client.key_value();
-    // Eight requests without an answer fill the link.
-    fake.store.inject(1, vec![Fault::Hang; 8]);
+    let raw = client(&server).await.key_value();
     let calls = (0..32).map(|_| {
         let mut raw = raw.clone();
         let request = rangedb_client::proto::GetRequest { key: "k".into(), context: None };
         async move { raw.get(request).await }
     });
-    let refused: Vec<_> = join_all(calls).await.into_iter().filter_map(Result::err).collect();
-    assert!(!refused.is_empty());
-    assert!(refused.iter().all(|status| status.code() == tonic::Code::ResourceExhausted));
-    // The operations of a stream wait for capacity.
-    fake.store.inject(1, vec![Fault::Hang; 8]);
-    let pipeline = client.pipeline();
-    for written in join_all((0..32).map(|i| pipeline.put(format!("{i}"), "v"))).await {
-        written.unwrap();
+    for answer in join_all(calls).await {
+        assert!(!answer.unwrap().into_inner().found);
     }
     server.shutdown().await.unwrap();
 }

@@ -5,7 +5,7 @@
 
 use super::{Link, complete_all, drain};
 use crate::metrics::Metrics;
-use crate::nodes::{LinkLimits, Node, Nodes, RequestOutcome};
+use crate::nodes::{Node, Nodes, RequestOutcome};
 use rangedb_proto::destination::Destination;
 use rangedb_proto::internal::v1::DataRequest;
 use rangedb_service::grpc::Security;
@@ -19,12 +19,11 @@ use tokio_util::task::TaskTracker;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 
-const LIMITS: LinkLimits =
-    LinkLimits { requests_max: 1_000, bytes_max: 1 << 20, stall_timeout: Duration::from_secs(60) };
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Link {
     pub fn manual() -> Arc<Self> {
-        Self::new(LIMITS, Metrics::shared())
+        Self::new(STALL_TIMEOUT, Metrics::shared())
     }
 
     /// The requests submitted since the last call. From here on they count as sent.
@@ -47,7 +46,7 @@ impl Nodes {
     ) -> Arc<Self> {
         let cancel = CancellationToken::new();
         let nodes = Self::new(
-            LIMITS,
+            STALL_TIMEOUT,
             1,
             Security::default(),
             Metrics::shared(),

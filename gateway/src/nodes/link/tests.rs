@@ -33,13 +33,11 @@ fn submit_with(
 }
 
 #[test]
-fn pipeline_streams_leave_a_part_of_the_link_to_other_calls() {
+fn a_flood_of_a_pipeline_does_not_get_calls_refused() {
     let link = Link::manual();
-    let most = link.limits.requests_max;
-    let (pipelined, _of_stream) = submit(&link, STREAM, most);
-    assert_eq!(pipelined, most - most / CALLS_PART);
-    let (single, _answers) = submit(&link, CALL, most);
-    assert_eq!(single, most / CALLS_PART);
+    let (pipelined, _of_stream) = submit(&link, STREAM, 100_000);
+    let (single, _answers) = submit(&link, CALL, 100);
+    assert_eq!((pipelined, single), (100_000, 100));
     loop {
         let sent = link.take_sent();
         if sent.is_empty() {

@@ -12,8 +12,8 @@ use rangedb_types::limits::BATCH_GET_KEYS_MAX;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Memory of an operation without its keys and values.
-pub const OPERATION_OVERHEAD_BYTES: usize = 64;
+/// Memory of an operation without its keys and values, mostly for its request in the queue of a link.
+pub const OPERATION_OVERHEAD_BYTES: usize = 768;
 /// Memory for the first answers of a BatchGet with few keys.
 const BATCH_GET_BYTES_MIN: usize = 32 << 10;
 
