@@ -265,6 +265,7 @@ impl Dispatcher {
                 }
                 AttemptResult::KeyLocked(intent) => {
                     execution.record_intent(&intent);
+                    self.metrics.retries.with_label_values(&["locked"]).inc();
                     let began = Instant::now();
                     let resolver =
                         resolver.get_or_insert_with(|| self.intent_resolver(execution.deadline));
