@@ -182,7 +182,10 @@ impl Settings {
             ("link_bytes_max", self.link_bytes_max != default.link_bytes_max),
         ] {
             if is_set {
-                tracing::warn!(setting, "the setting has no effect; memory_limit bounds the queues");
+                tracing::warn!(
+                    setting,
+                    "the setting has no effect; memory_limit bounds the queues"
+                );
             }
         }
     }

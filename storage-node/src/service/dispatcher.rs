@@ -7,7 +7,7 @@ use super::flow_control::{InFlightRequests, ResponseSender, ResponseStream, chan
 use super::metrics::Kind;
 use super::traced::{self, RequestSpan};
 use super::{encode, metrics, steps};
-use crate::execution::read::{FollowerRead, Get, GetResult, HistoryOptions, ReadAt, Reader, Scan};
+use crate::execution::read::{FollowerRead, Get, GetResult, ReadAt, Reader, Scan};
 use crate::execution::state::ExecutionStates;
 use crate::execution::txn::{TransactionExecutor, TransactionStep};
 use crate::execution::write::{
@@ -16,13 +16,13 @@ use crate::execution::write::{
 use crate::execution::{LocalReplicas, RequestError, Target, resolve_target};
 use crate::keyspaces::CacheReads;
 use bytes::Bytes;
-use futures::{Stream, StreamExt as _};
+use futures::{FutureExt as _, Stream, StreamExt as _};
 use prost::Message as _;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::{DataRequests, DataResponse};
 use rangedb_service::memory::Reservation;
 use rangedb_service::traces;
-use rangedb_types::{Epoch, RangeId, Timestamp};
+use rangedb_types::{Epoch, RangeId};
 use std::sync::Arc;
 use std::time::Instant as StdInstant;
 use tokio::time::Instant;
@@ -242,7 +242,7 @@ impl RequestDispatcher {
     ) {
         let (tag, kind) = (request.tag, request.decoded.operation.kind());
         if let Some(index) = request.decoded.replica {
-            self.read_any_replica(request, index, message.clone());
+            self.read_any_replica(request, index, message);
             return;
         }
         let range = (request.decoded.range_id, request.decoded.epoch.version);
@@ -300,7 +300,10 @@ impl RequestDispatcher {
                 let span = inside.ok_or_else(|| target.epoch_mismatch(&span))?;
                 target.state().traffic.record_read(&Bytes::copy_from_slice(&span.start));
                 let scan = Scan { target, span, options, at, deadline };
-                self.scan(tag, scan, bytes_max, message.clone());
+                self.read(tag, kind, message, move |reader| async move {
+                    let (page, version) = reader.scan(scan).await?;
+                    encode::page(page, version, bytes_max)
+                });
             }
             DataOperation::Write { operation, identity } => {
                 target.check_scope(&operation.scope())?;
@@ -316,10 +319,15 @@ impl RequestDispatcher {
                 routed.add_write(tag, kind, WriteRequest::CommitStatus(query));
             }
             DataOperation::History { options, at } => {
-                self.history(tag, target, options, at, deadline, message.clone());
+                self.read(tag, kind, message, move |reader| async move {
+                    reader.history(&target, options, at, deadline).await.map(encode::history)
+                });
             }
             DataOperation::CloseTimestamp { version } => {
-                self.close_timestamp(tag, target, version, deadline, message.clone())
+                self.read(tag, kind, message, move |reader| async move {
+                    let closed = reader.close_timestamp(&target, version, deadline).await;
+                    closed.map(encode::closed_timestamp)
+                });
             }
             DataOperation::TransactionStep(step) => {
                 let step = steps::restrict_to_range(step, target.span())
@@ -379,84 +387,38 @@ impl RequestDispatcher {
     }
 
     /// Executes a read that any replica may answer.
-    fn read_any_replica(&self, request: DeferredRequest, index: u64, message: Message) {
+    fn read_any_replica(&self, request: DeferredRequest, index: u64, message: &Message) {
         let DeferredRequest { tag, decoded, deadline } = request;
         let DecodedRequest { range_id, epoch, operation, answer_bytes_max: bytes_max, .. } =
             decoded;
-        let kind = operation.kind();
-        let Some(replica) = self.replicas.replica(range_id) else {
-            let error = Err(RequestError::RangeNotFound(range_id));
-            message.answers.send(vec![message.answer(tag, kind, error)]);
-            return;
-        };
-        let reader = Arc::clone(&self.reader);
-        self.spawn(async move {
-            let read = |at| FollowerRead {
-                replica,
-                epoch_version: epoch.version,
-                index,
-                at,
-                bytes_max,
-                deadline,
-            };
-            let answer = match operation {
+        let (replica, epoch_version) = (self.replicas.replica(range_id), epoch.version);
+        self.read(tag, operation.kind(), message, move |reader| async move {
+            let replica = replica.ok_or(RequestError::RangeNotFound(range_id))?;
+            let read = |at| FollowerRead { replica, epoch_version, index, at, bytes_max, deadline };
+            match operation {
                 DataOperation::Get { keys, at } => {
                     reader.get_from_follower(read(at), keys).await.map(encode::values)
                 }
                 DataOperation::Scan { span, options, at } => {
                     let version = at.version;
-                    let page = reader.scan_from_follower(read(at), span, options).await;
-                    page.and_then(|page| encode::page(page, version, bytes_max))
+                    let page = reader.scan_from_follower(read(at), span, options).await?;
+                    encode::page(page, version, bytes_max)
                 }
                 DataOperation::History { options, at } => {
                     reader.history_from_follower(read(at), options).await.map(encode::history)
                 }
                 _ => Err(super::fields::invalid("only reads may be sent to any replica")),
-            };
-            message.answers.send(vec![message.answer(tag, kind, answer)]);
+            }
         });
     }
 
-    fn history(
-        &self,
-        tag: u64,
-        target: Target,
-        options: HistoryOptions,
-        at: ReadAt,
-        deadline: Instant,
-        message: Message,
-    ) {
-        let reader = Arc::clone(&self.reader);
-        self.spawn(async move {
-            let history = reader.history(&target, options, at, deadline).await;
-            let answer = history.map(encode::history);
-            message.answers.send(vec![message.answer(tag, Kind::History, answer)]);
-        });
-    }
-
-    fn close_timestamp(
-        &self,
-        tag: u64,
-        target: Target,
-        version: Timestamp,
-        deadline: Instant,
-        message: Message,
-    ) {
-        let reader = Arc::clone(&self.reader);
-        self.spawn(async move {
-            let closed = reader.close_timestamp(&target, version, deadline).await;
-            let answer = closed.map(encode::closed_timestamp);
-            message.answers.send(vec![message.answer(tag, Kind::CloseTimestamp, answer)]);
-        });
-    }
-
-    fn scan(&self, tag: u64, scan: Scan, bytes_max: usize, message: Message) {
-        let reader = Arc::clone(&self.reader);
-        self.spawn(async move {
-            let result = reader.scan(scan).await;
-            let answer = result.and_then(|(page, version)| encode::page(page, version, bytes_max));
-            message.answers.send(vec![message.answer(tag, Kind::Scan, answer)]);
-        });
+    /// Executes a read in a task of its own, and sends its answer.
+    fn read<F>(&self, tag: u64, kind: Kind, message: &Message, read: impl FnOnce(Arc<Reader>) -> F)
+    where
+        F: Future<Output = Result<Answer, RequestError>> + Send + 'static,
+    {
+        let (message, answer) = (message.clone(), read(Arc::clone(&self.reader)));
+        self.spawn(answer.map(move |it| message.answers.send(vec![message.answer(tag, kind, it)])));
     }
 }
 
