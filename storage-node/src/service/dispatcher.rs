@@ -267,6 +267,7 @@ impl RequestDispatcher {
     }
 
     /// Checks a request and routes it to the module that executes it.
+    // tidy: long because it is one table: the module of each operation.
     fn check_and_route(
         &self,
         request: DeferredRequest,
@@ -286,8 +287,8 @@ impl RequestDispatcher {
             DataOperation::Get { keys, at } => {
                 keys.iter().try_for_each(|key| target.check_key(key))?;
                 keys.iter().for_each(|key| target.state().traffic.record_read(key));
-                let get =
-                    Get { tag, target, keys, independent: at.independent, bytes_max, deadline };
+                let independent = at.independent;
+                let get = Get { tag, target, keys, independent, bytes_max, deadline };
                 if at.version.is_zero() {
                     routed.cache_reads.add(&self.states.keyspaces, &get);
                     routed.gets.push(get);

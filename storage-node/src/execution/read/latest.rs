@@ -25,13 +25,15 @@ pub(super) const KEYS_PER_JOB_MAX: usize = 256;
 /// The view of a range in the snapshot of a job; `None` without a lease.
 type LeasedView = Option<Result<RangeSnapshot, RequestError>>;
 
+/// Receives the results of gets, with their tags.
+pub trait AnswerGets: Fn(Vec<(u64, GetResult)>) + Clone + Send + 'static {}
+
+impl<A: Fn(Vec<(u64, GetResult)>) + Clone + Send + 'static> AnswerGets for A {}
+
 impl Reader {
     /// Executes many gets with as few jobs and snapshots as possible. `answer` receives the result of every tag once,
     /// in one or more calls.
-    pub fn get_batch<A>(self: &Arc<Self>, mut gets: Vec<Get>, answer: A)
-    where
-        A: Fn(Vec<(u64, GetResult)>) + Clone + Send + 'static,
-    {
+    pub fn get_batch(self: &Arc<Self>, mut gets: Vec<Get>, answer: impl AnswerGets) {
         let cached = self.take_cached(&mut gets);
         if !cached.is_empty() {
             answer(cached);
@@ -53,10 +55,7 @@ impl Reader {
     }
 
     /// One job of `get_batch`. All of its gets read the same snapshot.
-    fn get_under_lease<A>(self: &Arc<Self>, gets: Vec<Get>, answer: A)
-    where
-        A: Fn(Vec<(u64, GetResult)>) + Clone + Send + 'static,
-    {
+    fn get_under_lease(self: &Arc<Self>, gets: Vec<Get>, answer: impl AnswerGets) {
         let now = Instant::now();
         // One key stands for all: each is the first as often as it is read.
         let sample =
@@ -119,51 +118,31 @@ impl Reader {
     /// Takes one snapshot. Returns its views of the ranges, and for each get the index of its view.
     fn leased_views(&self, gets: &[Get]) -> (Vec<LeasedView>, Vec<usize>) {
         let mut ranges: Vec<(&Target, SnapshotGenerations, bool)> = Vec::new();
-        for get in gets {
-            let known = ranges.iter().any(|(target, ..)| is_same_target(target, &get.target));
-            if !known {
-                let before = get.target.replica().metadata_generation();
-                let leased = get.target.replica().lease_holds(get.target.term());
-                ranges.push((&get.target, SnapshotGenerations { before, after: before }, leased));
+        let mut at = Vec::with_capacity(gets.len());
+        for Get { target, .. } in gets {
+            let known = ranges.iter().position(|(known, ..)| is_same_target(known, target));
+            at.push(known.unwrap_or(ranges.len()));
+            if known.is_none() {
+                let before = target.replica().metadata_generation();
+                let leased = target.replica().lease_holds(target.term());
+                ranges.push((target, SnapshotGenerations { before, after: before }, leased));
             }
         }
         let cursors: Vec<_> =
             ranges.iter().map(|(target, ..)| target.replica().index_cursor()).collect();
         let snapshot = self.engine.snapshot();
-        for (target, generations, leased) in &mut ranges {
-            generations.after = target.replica().metadata_generation();
-            *leased = *leased && target.replica().lease_holds(target.term());
-        }
-        let views: Vec<LeasedView> = ranges
-            .iter()
-            .zip(&cursors)
-            .map(|((target, generations, leased), cursor)| {
-                leased.then(|| {
-                    RangeSnapshot::from_snapshot(
-                        Arc::clone(&snapshot),
-                        target,
-                        *generations,
-                        cursor,
-                    )
+        let views =
+            ranges.into_iter().zip(&cursors).map(|((target, mut generations, leased), cursor)| {
+                generations.after = target.replica().metadata_generation();
+                (leased && target.replica().lease_holds(target.term())).then(|| {
+                    RangeSnapshot::from_snapshot(Arc::clone(&snapshot), target, generations, cursor)
                 })
-            })
-            .collect();
-        let at: Vec<usize> = gets
-            .iter()
-            .map(|get| {
-                let found =
-                    ranges.iter().position(|(target, ..)| is_same_target(target, &get.target));
-                found.expect("every target was added above")
-            })
-            .collect();
-        (views, at)
+            });
+        (views.collect(), at)
     }
 
     /// Answers a get in a task of its own, when the writes that it must show have ended.
-    fn get_after_writers<A>(self: &Arc<Self>, get: Get, writers: Writers, answer: &A)
-    where
-        A: Fn(Vec<(u64, GetResult)>) + Clone + Send + 'static,
-    {
+    fn get_after_writers(self: &Arc<Self>, get: Get, writers: Writers, answer: &impl AnswerGets) {
         let (reader, answer) = (Arc::clone(self), answer.clone());
         let read = async move {
             match reader.read_after_writers(&get, writers).await {
@@ -205,10 +184,7 @@ impl Reader {
 
     /// Reads values that may have expired. Only the oracle knows the time: a local clock that is late could show a
     /// value again that is gone already.
-    fn get_at_present<A>(self: &Arc<Self>, gets: Vec<Get>, answer: &A)
-    where
-        A: Fn(Vec<(u64, GetResult)>) + Clone + Send + 'static,
-    {
+    fn get_at_present(self: &Arc<Self>, gets: Vec<Get>, answer: &impl AnswerGets) {
         for get in gets {
             let (reader, answer, tag) = (Arc::clone(self), answer.clone(), get.tag);
             let read = async move {
@@ -225,10 +201,7 @@ impl Reader {
     }
 
     /// Confirms the leadership of each range by one ReadIndex round for all of its gets.
-    fn get_after_read_index<A>(self: &Arc<Self>, mut gets: Vec<Get>, answer: &A)
-    where
-        A: Fn(Vec<(u64, GetResult)>) + Clone + Send + 'static,
-    {
+    fn get_after_read_index(self: &Arc<Self>, mut gets: Vec<Get>, answer: &impl AnswerGets) {
         while let Some(first) = gets.first() {
             let target = first.target.clone();
             let (same, others) =
