@@ -77,6 +77,15 @@ impl Child {
         Ok(Self { process, name: program_name.to_owned() })
     }
 
+    /// Starts a prepared command.
+    ///
+    /// # Errors
+    /// It cannot be started.
+    pub fn start(command: &mut Command, name: &str) -> Result<Self> {
+        let process = command.spawn().with_context(|| name.to_owned())?;
+        Ok(Self { process, name: name.to_owned() })
+    }
+
     /// Its process id.
     #[must_use]
     pub fn id(&self) -> u32 {
@@ -154,13 +163,17 @@ impl Drop for Child {
     }
 }
 
-fn command(program_name: &str, arguments: &[String]) -> Result<Command> {
+/// A command for a program of this workspace, without the RangeDB environment variables of the test.
+///
+/// # Errors
+/// The program was not built.
+pub fn command(program_name: &str, arguments: &[String]) -> Result<Command> {
     let mut command = clean_command(program(program_name)?);
     command.args(arguments);
     Ok(command)
 }
 
-fn clean_command(program: impl AsRef<std::ffi::OsStr>) -> Command {
+pub(crate) fn clean_command(program: impl AsRef<std::ffi::OsStr>) -> Command {
     let mut command = Command::new(program);
     command.stdin(Stdio::null());
     // The environment of the caller must not change the settings of a test.
@@ -205,6 +218,25 @@ pub async fn run_with_state(
     run_command(command, program_name, limit).await
 }
 
+/// As [`run`], with these bytes in a pipe as stdin.
+///
+/// # Errors
+/// As [`run`].
+pub async fn run_with_input(
+    program_name: &str,
+    arguments: &[String],
+    input: &[u8],
+    limit: Duration,
+) -> Result<Output> {
+    let (reader, mut writer) = std::io::pipe()?;
+    let mut command = command(program_name, arguments)?;
+    command.stdin(reader);
+    let input = input.to_vec();
+    // The program may exit before it has read everything. The write then fails, and the thread ends.
+    std::thread::spawn(move || std::io::Write::write_all(&mut writer, &input));
+    run_command(command, program_name, limit).await
+}
+
 /// As [`run_with_state`], in a shell session of its own.
 ///
 /// # Errors
@@ -243,8 +275,7 @@ async fn run_command(mut command: Command, name: &str, limit: Duration) -> Resul
     let folder = tempfile::tempdir()?;
     let (out, err) = (folder.path().join("out"), folder.path().join("err"));
     command.stdout(File::create(&out)?).stderr(File::create(&err)?);
-    let process = command.spawn().with_context(|| name.to_owned())?;
-    let mut child = Child { process, name: name.to_owned() };
+    let mut child = Child::start(&mut command, name)?;
     let status = child.wait_for_exit(limit).await;
     let stderr = std::fs::read_to_string(err)?;
     let code = status.with_context(|| format!("{command:?} printed: {stderr}"))?.code();

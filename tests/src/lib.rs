@@ -19,6 +19,7 @@ pub mod logs;
 pub mod network;
 pub mod ports;
 pub mod processes;
+pub mod pty;
 pub mod secured;
 pub mod small_disk;
 pub mod speed;
