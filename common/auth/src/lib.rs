@@ -24,10 +24,10 @@ pub use password::{
     InvalidPassword, PASSWORD_BYTES_MAX, PASSWORD_BYTES_MIN, hash_password, verify_password,
 };
 pub use permissions::{End, Permissions};
-pub use principals::{CredentialError, Principals, Session};
+pub use principals::{Principals, Session};
 pub use records::{
     ADMIN_ROLE, AUTH_PREFIX, ApiKeyRecord, BUILT_IN_ROLES, DESCRIPTION_BYTES_MAX, GRANTS_MAX,
     Grant, InvalidGrant, NAME_BYTES_MAX, ROLES_OF_ONE_MAX, RoleRecord, Secret, SigningKeyRecord,
     UserRecord, is_valid_name,
 };
-pub use token::{TOKEN_LIFETIME, TOKEN_LIFETIME_MAX};
+pub use token::{CredentialError, TOKEN_LIFETIME, TOKEN_LIFETIME_MAX};

@@ -3,24 +3,12 @@
 //! Owns: the check of every credential. Must not know: where the credential came from. Invariant: the answer depends only
 //! on the present records, so a revoked user or key is unknown as soon as the records are.
 
-use crate::token::Tokens;
+use crate::token::{CredentialError, Tokens};
 use crate::{API_KEY_PREFIX, Action, ApiKey, Directory, Grant, Identity, Permissions};
 use std::collections::HashMap;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
-
-/// Why a credential was refused. The error does not say whether a user exists.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum CredentialError {
-    #[error("the credentials are not valid: they are unknown, revoked, or of another cluster")]
-    Invalid,
-    #[error("the credentials have expired; log in again")]
-    Expired,
-    /// The records are older than the credentials.
-    #[error("this gateway does not know these new credentials yet; try again")]
-    TooNew,
-}
 
 #[derive(Debug)]
 struct Principal {

@@ -3,7 +3,7 @@
 //! Owns: their claims and lifetimes. Invariants: only tokens of this cluster with this one algorithm are accepted. A token
 //! names the generation of its user, so that revoking it needs no list.
 
-use crate::{CredentialError, SigningKeyRecord};
+use crate::SigningKeyRecord;
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
@@ -15,6 +15,18 @@ pub const TOKEN_LIFETIME_MAX: Duration = Duration::from_secs(12 * 3600);
 /// A new signing key is used after this time. Gateways that have not received it by then refuse all
 /// tokens that it has signed.
 pub const KEY_DELAY: Duration = Duration::from_secs(15 * 60);
+
+/// Why a credential was refused. The error does not say whether a user exists.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum CredentialError {
+    #[error("the credentials are not valid: they are unknown, revoked, or of another cluster")]
+    Invalid,
+    #[error("the credentials have expired; log in again")]
+    Expired,
+    /// The records are older than the credentials.
+    #[error("this gateway does not know these new credentials yet; try again")]
+    TooNew,
+}
 
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Claims {

@@ -3,12 +3,11 @@
 //! Owns: the behaviour when a limit is reached or the process has no free file descriptor, and the handshakes in
 //! progress. Must not know: the services. Invariant: no client delays the connections of others.
 
-use crate::connection::{Connection, PREFACE_BYTES};
+use crate::connection::Connection;
 use crate::connections::{ConnectionLimiter, ConnectionSlot, Evictable};
 use crate::corked::Corked;
-use crate::security::{Port, Security};
-use crate::stream::Stream;
-use crate::{ClientKind, TCP_KEEPALIVE};
+use crate::security::{Port, Security, Stream};
+use crate::{PREFACE_BYTES, TCP_KEEPALIVE};
 use futures::StreamExt as _;
 use std::io;
 use std::time::Duration;
@@ -24,6 +23,26 @@ pub const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of TLS handshakes in progress. One more aborts a random one, so that a client which begins
 /// many without completing them mostly loses its own.
 const HANDSHAKES_MAX: usize = 1024;
+
+/// The kind of clients that a server has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClientKind {
+    /// Any number of clients in any language, which may misbehave.
+    Applications,
+    /// The other processes of the cluster, and administration tools.
+    Servers,
+}
+
+impl ClientKind {
+    /// The percentage of the process's open files that connections may use. Storage engines need many files, and the
+    /// HTTP server always needs some.
+    pub(crate) const fn percent_of_open_files(self) -> usize {
+        match self {
+            Self::Applications => 70,
+            Self::Servers => 25,
+        }
+    }
+}
 
 /// A connection that is ready for calls.
 pub type AcceptedConnection = Corked<Connection<Stream>>;

@@ -9,7 +9,7 @@
 //! Owns: the parts of the frames that this requires. Must not know: services and messages. Invariant: all other bytes
 //! are passed on unchanged and in order; at most one HEADERS frame is held back.
 
-use crate::connection::PREFACE_BYTES;
+use crate::PREFACE_BYTES;
 use std::io;
 use std::ops::Range;
 use std::pin::Pin;

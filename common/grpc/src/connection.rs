@@ -8,6 +8,7 @@
 //!
 //! Owns: when a connection is closed by the server. Must not know: the data after the preface.
 
+use crate::PREFACE_BYTES;
 use crate::authority::AuthorityRewriter;
 use crate::connections::{COUNTS, ConnectionSlot};
 use std::io;
@@ -19,8 +20,6 @@ use tokio::time::{Instant, Sleep, sleep};
 use tokio_util::sync::WaitForCancellationFutureOwned;
 use tonic::transport::server::Connected;
 
-/// The size of the preface (RFC 9113, section 3.4).
-pub const PREFACE_BYTES: usize = 24;
 /// A client must send the preface within this time after connecting.
 pub const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A client must receive some of the sent bytes within this time.

@@ -4,8 +4,7 @@
 
 use crate::TCP_KEEPALIVE;
 use crate::corked::Corked;
-use crate::security::{ProcessKinds, Security};
-use crate::stream::Stream;
+use crate::security::{ProcessKinds, Security, Stream};
 use futures::future::BoxFuture;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;

@@ -25,22 +25,20 @@ mod corked;
 mod security;
 #[cfg(feature = "server")]
 mod server;
-mod stream;
 pub mod text_file;
 
 #[cfg(feature = "server")]
-pub use accept::{ACCEPT_RETRY_INTERVAL, is_connection_error};
+pub use accept::{ACCEPT_RETRY_INTERVAL, ClientKind, is_connection_error};
 #[cfg(feature = "server")]
 pub use applications::serve_applications;
 #[cfg(feature = "server")]
 pub use connection::Connection;
 pub use security::{
     CertificateError, ConnectionInfo, PeerIdentity, ProcessKind, ProcessKinds, SUPPORTED_KEYS,
-    Security, unsupported_key_kind,
+    Security, Stream, unsupported_key_kind,
 };
 #[cfg(feature = "server")]
-pub use server::{ClientKind, serve, serve_clients, server_builder};
-pub use stream::Stream;
+pub use server::{serve, serve_clients, server_builder};
 
 use connector::Connector;
 use std::time::Duration;
@@ -55,6 +53,8 @@ pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 pub const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// TCP keepalive, for connections without an HTTP/2 session.
 const TCP_KEEPALIVE: Duration = Duration::from_secs(30);
+/// The size of the preface with which a client begins (RFC 9113, section 3.4).
+const PREFACE_BYTES: usize = 24;
 /// Flow-control window of one stream. Streams carry many requests in each message, and the window must not limit their
 /// throughput.
 pub const STREAM_WINDOW_BYTES: u32 = 8 << 20;

@@ -1,6 +1,6 @@
 //! Servers with the transport settings, and the loop that hands them connections. Must not know: their services.
 
-use crate::accept::Acceptor;
+use crate::accept::{Acceptor, ClientKind};
 use crate::{
     CONCURRENT_STREAMS_MAX, CONNECTION_WINDOW_BYTES, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT,
     STREAM_WINDOW_BYTES, Security,
@@ -12,26 +12,6 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::server::Router;
 use tonic::transport::{Error, Server};
-
-/// The kind of clients that a server has.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ClientKind {
-    /// Any number of clients in any language, which may misbehave.
-    Applications,
-    /// The other processes of the cluster, and administration tools.
-    Servers,
-}
-
-impl ClientKind {
-    /// The percentage of the process's open files that connections may use. Storage engines need many files, and the
-    /// HTTP server always needs some.
-    pub(crate) const fn percent_of_open_files(self) -> usize {
-        match self {
-            Self::Applications => 70,
-            Self::Servers => 25,
-        }
-    }
-}
 
 /// A server for the processes of the cluster, with the transport settings and without services.
 #[must_use]

@@ -3,8 +3,8 @@
 use crate::binary::{InvalidMember, one_of, required_key};
 use crate::entry::{EntryJson, VersionNumber};
 use crate::operation::{Operation, OperationJson, Write, WriteJson};
-use crate::schema::Member::Set;
-use crate::schema::{Forms, KEY};
+use crate::forms::Member::Set;
+use crate::forms::{Forms, KEY};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

@@ -8,6 +8,7 @@ mod batch;
 mod binary;
 mod change;
 mod entry;
+mod forms;
 mod operation;
 pub mod schema;
 mod strict;

@@ -1,8 +1,8 @@
 //! The operations of batches and commits. Owns: which members each has. Must not know: how they are executed.
 
 use crate::binary::{InvalidMember, one_of, required_key};
-use crate::schema::Member::{Is, May, Set};
-use crate::schema::{Forms, KEY};
+use crate::forms::Member::{Is, May, Set};
+use crate::forms::{Forms, KEY};
 use bytes::Bytes;
 use serde::Deserialize;
 use std::time::Duration;

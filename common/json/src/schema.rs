@@ -8,37 +8,14 @@ use crate::operation::{OPERATION_FORMS, WRITE_FORMS};
 use rangedb_types::limits::{KEY_BYTES_MAX, VALUE_BYTES_MAX};
 use serde_json::{Map, Value, json};
 
+pub use crate::forms::{Choice, Forms, KEY, Member};
+
 /// Standard base64 with padding, whose unused bits are zero.
 pub const BASE64_PATTERN: &str =
     "^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/][AQgw]==|[A-Za-z0-9+/]{2}[AEIMQUYcgkosw048]=)?$";
 
 /// A bound may lie just after the longest key.
 pub const BOUND_BYTES_MAX: usize = KEY_BYTES_MAX + 1;
-
-/// A member in one form of an object.
-#[derive(Clone, Copy, Debug)]
-pub enum Member {
-    /// It is not null.
-    Set(&'static str),
-    May(&'static str),
-    /// It has one of these values.
-    Is(&'static str, &'static [&'static str]),
-}
-
-/// Alternatives that exclude each other. With one of them, the members that only the others have are missing or null.
-pub type Choice = &'static [&'static [Member]];
-/// The forms of an object: one alternative of each choice.
-pub type Forms = &'static [Choice];
-
-pub const KEY: Choice = &[&[Member::Set("key")], &[Member::Set("key_base64")]];
-
-impl Member {
-    const fn name(self) -> &'static str {
-        match self {
-            Self::Set(name) | Self::May(name) | Self::Is(name, _) => name,
-        }
-    }
-}
 
 /// Completes derived schemas, given by their names. They must include that of [`BatchJson`](crate::BatchJson).
 pub fn refine(schemas: &mut Value) {

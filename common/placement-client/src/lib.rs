@@ -9,9 +9,7 @@ mod client;
 mod cluster_selection;
 mod discovery;
 mod error;
-mod fetcher;
 mod outage_log;
-mod queue;
 mod timestamps;
 
 pub use client::{

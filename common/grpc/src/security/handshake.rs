@@ -5,8 +5,8 @@
 use super::files;
 use super::identity::{ConnectionInfo, ProcessKinds};
 use super::loaded::Loaded;
+use super::stream::{EndSignal, Stream};
 use super::{Security, Shared};
-use crate::stream::{EndSignal, Stream};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;

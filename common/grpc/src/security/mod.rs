@@ -25,6 +25,7 @@ mod handshake;
 mod identity;
 mod key_kind;
 mod loaded;
+mod stream;
 #[cfg(test)]
 mod tests;
 mod verifier;
@@ -34,6 +35,7 @@ pub use files::CertificateError;
 pub(crate) use handshake::Port;
 pub use identity::{ConnectionInfo, PeerIdentity, ProcessKind, ProcessKinds};
 pub use key_kind::{SUPPORTED_KEYS, unsupported_key_kind};
+pub use stream::Stream;
 
 use files::Files;
 use loaded::{Loaded, Role};

@@ -2,9 +2,9 @@
 //!
 //! The task of HTTP/2 that writes the stream takes each fetch from the queue itself.
 
+use super::TimestampClient;
+use super::queue::{LocalOracle, Waiter};
 use crate::client::{Leader, PlacementClient, placement_client};
-use crate::queue::Waiter;
-use crate::timestamps::{LocalOracle, TimestampClient};
 use rangedb_proto::internal::v1::TimestampBatch;
 use rangedb_types::{Backoff, Timestamp};
 use std::sync::{Arc, Weak};

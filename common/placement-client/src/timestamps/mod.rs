@@ -1,12 +1,17 @@
 //! Timestamps of the oracle, fetched in batches over one stream.
 
+mod fetcher;
+mod queue;
+
+pub use queue::LocalOracle;
+
 use crate::client::PlacementClient;
 use crate::error::PlacementError;
-use crate::fetcher::Fetcher;
-use crate::queue::{Queue, Waiter};
+use fetcher::Fetcher;
+use queue::{Queue, Waiter};
 use parking_lot::{Mutex, MutexGuard};
 use rangedb_service::traces::TraceSpan;
-use rangedb_types::{ClusterId, MonotonicClock, MonotonicTime, SystemClock, Timestamp};
+use rangedb_types::{MonotonicClock, MonotonicTime, SystemClock, Timestamp};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -17,16 +22,6 @@ use tokio_util::sync::CancellationToken;
 
 /// Maximum number of requests that wait for the next fetch.
 const WAITERS_MAX: usize = 200_000;
-
-/// The oracle of a placement member that runs in the same process as its client.
-pub trait LocalOracle: Send + Sync {
-    /// True if the member belongs to this cluster, and to this generation of its placement.
-    fn belongs_to(&self, cluster_id: ClusterId, generation: u64) -> bool;
-
-    /// The first of `count` consecutive timestamps above all that any caller received before this call, if the member
-    /// can allocate them without waiting.
-    fn allocate(&self, count: u32) -> Option<Timestamp>;
-}
 
 /// Provides timestamps of the oracle. A request joins the next fetch, never one that is already in flight, because the
 /// oracle may have allocated those timestamps before the request arrived. One client serves the whole process.

@@ -2,7 +2,7 @@
 //!
 //! Owns: reading and writing. Must not know: how the connection was made.
 
-use crate::security::ConnectionInfo;
+use super::identity::ConnectionInfo;
 use std::fmt;
 use std::io::{self, IoSlice};
 use std::pin::Pin;

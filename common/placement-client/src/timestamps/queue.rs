@@ -3,10 +3,9 @@
 //! Invariants: the waiters of a fetch were in the queue before the fetch was sent. There is a fetch only while a stream
 //! is open.
 
-use crate::timestamps::LocalOracle;
 use rangedb_proto::internal::v1::TimestampRequest;
 use rangedb_service::traces::TraceContext;
-use rangedb_types::{MonotonicTime, Timestamp};
+use rangedb_types::{ClusterId, MonotonicTime, Timestamp};
 use std::sync::Weak;
 use std::task::{Poll, Waker};
 use tokio::sync::oneshot;
@@ -15,6 +14,16 @@ use tokio::sync::oneshot;
 const BATCH_MAX: usize = 10_000;
 /// Maximum number of traces that continue in placement with one fetch.
 const TRACES_MAX: usize = 64;
+
+/// The oracle of a placement member that runs in the same process as its client.
+pub trait LocalOracle: Send + Sync {
+    /// True if the member belongs to this cluster, and to this generation of its placement.
+    fn belongs_to(&self, cluster_id: ClusterId, generation: u64) -> bool;
+
+    /// The first of `count` consecutive timestamps above all that any caller received before this call, if the member
+    /// can allocate them without waiting.
+    fn allocate(&self, count: u32) -> Option<Timestamp>;
+}
 
 /// Receives the timestamp of one request.
 pub(crate) struct Waiter {
