@@ -1,34 +1,25 @@
-//! The client: single calls with failover and retries.
+//! The client: its connections, and the loops that retry a call at any gateway.
+//!
+//! Must not know: the calls themselves, which the modules above add to [`Client`].
 
 use crate::attempts::Attempts;
 use crate::credentials::{AuthenticatedChannel, Credentials};
 use crate::endpoints::{Endpoints, Gateway};
 use crate::error::{AttemptError, Error, classify_status};
-use crate::limits;
-use crate::pipeline::Pipeline;
 use crate::retry_budget::RetryBudget;
-use crate::ttl::expires_in;
 use crate::version_tracker::VersionTracker;
-use crate::write::{Condition, WriteId};
-use crate::{Value, Version};
-use bytes::Bytes;
+use crate::{Version, WriteId};
+use rangedb_proto::v1::BatchGetRequest;
 use rangedb_proto::v1::admin_client::AdminClient;
 use rangedb_proto::v1::key_value_client::KeyValueClient;
-use rangedb_proto::v1::{
-    BatchGetRequest, DeleteRangeRequest, DeleteRequest, GetRequest, GetResponse, PutRequest,
-    RequestContext,
-};
 use rangedb_types::SystemRandom;
 use rangedb_types::limits::MESSAGE_BYTES_MAX;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 /// Metadata of a BatchGet response: a version below that of any write that starts later.
-const SEEN_VERSION_METADATA: &str = "rangedb-seen-version";
-/// Metadata of a read response: the version that was read, if it is not the latest.
-const READ_VERSION_METADATA: &str = "rangedb-read-version";
+pub(crate) const SEEN_VERSION_METADATA: &str = "rangedb-seen-version";
 /// Maximum delay of a write by fetching a recent version first.
 const RENEW_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum size of a response. A page may contain an entry of the maximum size beside 4 MiB of others.
@@ -41,7 +32,7 @@ pub(crate) type KeyValueRpc = KeyValueClient<AuthenticatedChannel>;
 pub struct Options {
     /// Timeout of one call, including retries. For range reads, timeout of each page.
     pub timeout: Duration,
-    /// Maximum number of concurrent operations of one [`Pipeline`]; further ones wait.
+    /// Maximum number of concurrent operations of one [`Pipeline`](crate::Pipeline); further ones wait.
     pub pipeline_operations_max: usize,
     /// Start with the first gateway of the list, for example the nearest one, instead of a random one.
     pub prefer_first: bool,
@@ -118,15 +109,34 @@ impl Client {
         E: IntoIterator,
         E::Item: Into<String>,
     {
+        let client = Self::connect_lazy(endpoints, credentials, options)?;
+        let reached = client.fetch_version().await;
+        reached.map_err(|error| error.with_tls_hint(credentials.security().is_enabled()))?;
+        Ok(client)
+    }
+
+    /// Like [`Self::connect_as`], but the first call connects. So it also succeeds while no gateway runs, and without a
+    /// login.
+    ///
+    /// # Errors
+    /// `InvalidEndpoint`.
+    ///
+    /// # Panics
+    /// Outside a Tokio runtime.
+    pub fn connect_lazy<E>(
+        endpoints: E,
+        credentials: &Credentials,
+        options: Options,
+    ) -> Result<Self, Error>
+    where
+        E: IntoIterator,
+        E::Item: Into<String>,
+    {
         let addresses: Vec<String> = endpoints.into_iter().map(Into::into).collect();
         let prefer_first = options.prefer_first;
         let endpoints = Endpoints::new(addresses, prefer_first, credentials, &mut SystemRandom)?;
         let (versions, retry_budget) = (VersionTracker::default(), RetryBudget::default());
-        let client =
-            Self { shared: Arc::new(Shared { endpoints, versions, retry_budget }), options };
-        let reached = client.batch_get(Vec::<Bytes>::new()).await;
-        reached.map_err(|error| error.with_tls_hint(credentials.security().is_enabled()))?;
-        Ok(client)
+        Ok(Self { shared: Arc::new(Shared { endpoints, versions, retry_budget }), options })
     }
 
     /// A client with a different timeout that shares the connections of this one.
@@ -154,200 +164,8 @@ impl Client {
         self.shared.versions.newest()
     }
 
-    /// Reads a key. The read is linearizable: it returns every write that was acknowledged before the call started.
-    ///
-    /// # Errors
-    /// See [`Error`]. A missing key is not an error.
-    pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Value>, Error> {
-        self.get_in(key.into(), None).await
-    }
-
-    /// Reads a key at an earlier version. Versions are readable for the time set by `gc_retention`.
-    ///
-    /// # Errors
-    /// `Invalid` if the version is too old or in the future. See [`Error`].
-    pub async fn get_at(
-        &self,
-        key: impl Into<Bytes>,
-        version: Version,
-    ) -> Result<Option<Value>, Error> {
-        let context = RequestContext { at_version: version.0, ..RequestContext::default() };
-        self.get_in(key.into(), Some(context)).await
-    }
-
-    pub(crate) async fn get_in(
-        &self,
-        key: Bytes,
-        context: Option<RequestContext>,
-    ) -> Result<Option<Value>, Error> {
-        limits::key(&key)?;
-        let request = GetRequest { key, context };
-        let response =
-            self.read_unary(|mut rpc, call| async move { rpc.get(call).await }, &request).await?;
-        let read = self.record_read_version(&response);
-        Ok(self.record_value(read, response.into_inner()))
-    }
-
-    /// Records the version of a read, if the gateway returned it.
-    fn record_read_version<T>(&self, response: &tonic::Response<T>) -> Option<Version> {
-        version_in(response, READ_VERSION_METADATA).inspect(|it| self.record_session_version(*it))
-    }
-
-    /// Reads several keys at the same version. Values are in the order of the keys.
-    ///
-    /// ```no_run
-    /// # async fn run(client: rangedb_client::Client) -> Result<(), rangedb_client::Error> {
-    /// let values = client.batch_get(["a", "b"]).await?;
-    /// assert_eq!(values.len(), 2);
-    /// # Ok(()) }
-    /// ```
-    ///
-    /// See [`Error`]. Missing keys are not errors. If one key cannot be read, the call fails.
-    pub async fn batch_get<K>(&self, keys: K) -> Result<Vec<Option<Value>>, Error>
-    where
-        K: IntoIterator,
-        K::Item: Into<Bytes>,
-    {
-        self.batch_get_in(keys.into_iter().map(Into::into).collect(), None).await
-    }
-
-    pub(crate) async fn batch_get_in(
-        &self,
-        keys: Vec<Bytes>,
-        context: Option<RequestContext>,
-    ) -> Result<Vec<Option<Value>>, Error> {
-        limits::keys(&keys)?;
-        let count = keys.len();
-        let request = BatchGetRequest { keys, context };
-        let response = self
-            .read_unary(|mut rpc, call| async move { rpc.batch_get(call).await }, &request)
-            .await?;
-        if let Some(seen) = version_in(&response, SEEN_VERSION_METADATA) {
-            self.record_version(seen);
-        }
-        let read = self.record_read_version(&response);
-        let values = response.into_inner().values;
-        if values.len() != count {
-            return Err(Error::Protocol("the number of values differs from the number of keys"));
-        }
-        Ok(values.into_iter().map(|value| self.record_value(read, value)).collect())
-    }
-
-    /// Writes a key. Returns the version of the write. An earlier time to live of the key ends; see
-    /// [`Self::put_with_ttl`].
-    ///
-    /// # Errors
-    /// See [`Error`], especially [`Error::OutcomeUnknown`].
-    pub async fn put(
-        &self,
-        key: impl Into<Bytes>,
-        value: impl Into<Bytes>,
-    ) -> Result<Version, Error> {
-        let (key, value) = (key.into(), value.into());
-        self.send_put(PutRequest { key, value, ..PutRequest::default() }).await
-    }
-
-    /// Writes a key if a condition holds.
-    ///
-    /// ```no_run
-    /// # async fn run(client: rangedb_client::Client) -> Result<(), rangedb_client::Error> {
-    /// use rangedb_client::{Condition, Error};
-    ///
-    /// match client.put_if("lock", "mine", Condition::Absent).await {
-    ///     Ok(version) => println!("taken at {version}"),
-    ///     Err(Error::ConditionFailed { current }) => println!("held: {current:?}"),
-    ///     Err(error) => return Err(error),
-    /// }
-    /// # Ok(()) }
-    /// ```
-    ///
-    /// `ConditionFailed` with the current value of the key. See [`Error`].
-    pub async fn put_if(
-        &self,
-        key: impl Into<Bytes>,
-        value: impl Into<Bytes>,
-        condition: Condition,
-    ) -> Result<Version, Error> {
-        let (key, value, condition) = (key.into(), value.into(), Some(condition.into()));
-        self.send_put(PutRequest { key, value, condition, ..PutRequest::default() }).await
-    }
-
-    /// Sends a put. Its context is added here.
-    pub(crate) async fn send_put(&self, request: PutRequest) -> Result<Version, Error> {
-        limits::entry(&request.key, &request.value)?;
-        let began = Instant::now();
-        let written = self.write(|mut rpc, write, repeated, time| {
-            let context = Some(write.context(repeated));
-            let call = timed(PutRequest { context, ..request.clone() }, time);
-            async move { rpc.put(call).await.map(|response| response.into_inner().version) }
-        });
-        self.with_current_value(request.key.clone(), began, written.await).await
-    }
-
-    /// Deletes a key. Succeeds if the key does not exist.
-    ///
-    /// # Errors
-    /// See [`Error`], especially [`Error::OutcomeUnknown`].
-    pub async fn delete(&self, key: impl Into<Bytes>) -> Result<Version, Error> {
-        self.delete_with(key.into(), None).await
-    }
-
-    /// Deletes a key if a condition holds.
-    ///
-    /// # Errors
-    /// `ConditionFailed` with the current value of the key. See [`Error`].
-    pub async fn delete_if(
-        &self,
-        key: impl Into<Bytes>,
-        condition: Condition,
-    ) -> Result<Version, Error> {
-        self.delete_with(key.into(), Some(condition)).await
-    }
-
-    async fn delete_with(
-        &self,
-        key: Bytes,
-        condition: Option<Condition>,
-    ) -> Result<Version, Error> {
-        limits::key(&key)?;
-        let began = Instant::now();
-        let request = DeleteRequest { key, condition: condition.map(Into::into), context: None };
-        let written = self.write(|mut rpc, write, repeated, time| {
-            let context = Some(write.context(repeated));
-            let call = timed(DeleteRequest { context, ..request.clone() }, time);
-            async move { rpc.delete(call).await.map(|response| response.into_inner().version) }
-        });
-        self.with_current_value(request.key.clone(), began, written.await).await
-    }
-
-    /// Deletes all keys from `start` (inclusive) to `end` (exclusive; unbounded if empty), atomically and at one
-    /// version.
-    ///
-    /// # Errors
-    /// See [`Error`], especially [`Error::OutcomeUnknown`].
-    pub async fn delete_range(
-        &self,
-        start: impl Into<Bytes>,
-        end: impl Into<Bytes>,
-    ) -> Result<Version, Error> {
-        let (start, end) = (start.into(), end.into());
-        limits::bounds(&start, &end)?;
-        let request = DeleteRangeRequest { start, end, context: None };
-        self.write(|mut rpc, write, repeated, time| {
-            let context = Some(write.context(repeated));
-            let call = timed(DeleteRangeRequest { context, ..request.clone() }, time);
-            async move { rpc.delete_range(call).await.map(|response| response.into_inner().version) }
-        })
-        .await
-    }
-
-    /// Opens a stream for many concurrent operations.
-    #[must_use]
-    pub fn pipeline(&self) -> Pipeline {
-        Pipeline::open(self.clone())
-    }
-
-    /// The generated client for the administration interface of the gateway in use.
+    /// The generated client for the administration interface of the gateway in use. For calls with failover, see
+    /// [`Self::channel`].
     ///
     /// ```no_run
     /// # async fn run(client: rangedb_client::Client) -> Result<(), tonic::Status> {
@@ -380,9 +198,14 @@ impl Client {
         self.shared.versions.update_newest(version);
     }
 
+    /// Later stale reads of this client return at least this version.
+    pub(crate) fn record_session_version(&self, version: Version) {
+        self.shared().versions.update_session(version);
+    }
+
     // `attempt` is a closure that returns a future and not an async closure. The futures of async closures cannot be
     // required to be `Send`, which callers need to spawn calls on tasks.
-    async fn read_unary<M, T, F, A>(&self, attempt: F, message: &M) -> Result<Response<T>, Error>
+    pub(crate) async fn read_unary<M, T, F, A>(&self, attempt: F, message: &M) -> Result<Response<T>, Error>
     where
         M: Clone,
         F: Fn(KeyValueRpc, Request<M>) -> A,
@@ -452,7 +275,7 @@ impl Client {
     }
 
     /// Runs a write with retries. All attempts have the same request id.
-    async fn write<F, A>(&self, attempt: F) -> Result<Version, Error>
+    pub(crate) async fn write<F, A>(&self, attempt: F) -> Result<Version, Error>
     where
         F: Fn(KeyValueRpc, WriteId, bool, Duration) -> A,
         A: Future<Output = Result<u64, Status>>,
@@ -516,12 +339,24 @@ impl Client {
         WriteId::new(self.shared.versions.before_write())
     }
 
+    /// Asks a gateway for a recent version, with a read of no keys.
+    async fn fetch_version(&self) -> Result<(), Error> {
+        let request = BatchGetRequest::default();
+        let response = self
+            .read_unary(|mut rpc, call| async move { rpc.batch_get(call).await }, &request)
+            .await?;
+        if let Some(seen) = version_in(&response, SEEN_VERSION_METADATA) {
+            self.record_version(seen);
+        }
+        Ok(())
+    }
+
     /// Fetches a recent version if the client was idle. With it, a write can be retried after a lost response. If it
     /// cannot be fetched, the write starts anyway.
     async fn renew_newest_version(&self) {
         if self.shared.versions.needs_renewal() {
             let timeout = RENEW_TIMEOUT.min(self.options.timeout / 2);
-            let renewed = self.with_timeout(timeout).batch_get(Vec::<Bytes>::new()).await;
+            let renewed = self.with_timeout(timeout).fetch_version().await;
             if let Err(error) = renewed {
                 tracing::debug!(%error, "could not fetch a recent version");
             }
@@ -542,17 +377,9 @@ pub(crate) fn key_value(gateway: &Gateway) -> KeyValueRpc {
         .max_encoding_message_size(MESSAGE_BYTES_MAX)
 }
 
-fn version_in<T>(response: &tonic::Response<T>, name: &str) -> Option<Version> {
+pub(crate) fn version_in<T>(response: &tonic::Response<T>, name: &str) -> Option<Version> {
     let text = response.metadata().get(name)?.to_str().ok()?;
     text.parse().ok().map(Version)
-}
-
-pub(crate) fn value_of(response: GetResponse) -> Option<Value> {
-    response.found.then(|| Value {
-        value: response.value,
-        version: Version(response.version),
-        expires_in: expires_in(response.ttl_ms),
-    })
 }
 
 #[cfg(test)]

@@ -89,6 +89,12 @@ impl Endpoints {
         self.gateways[*self.current.lock()].clone()
     }
 
+    /// Every gateway once, beginning with the one in use.
+    pub fn in_turn(&self) -> Vec<Gateway> {
+        let (before, rest) = self.gateways.split_at(*self.current.lock());
+        [rest, before].concat()
+    }
+
     /// Records that the connection to a gateway failed because of `cause`, and returns the error to report. It is
     /// `refused` if all addresses refuse connections and no gateway has ever responded.
     pub fn connect_error(&self, gateway: &Gateway, refused: bool, cause: &str) -> Error {

@@ -323,7 +323,7 @@ fn error_of_code(status: Status) -> Error {
 }
 
 /// Returns the connection error if the connection was never established. The request was then not sent.
-fn connect_error(status: &Status) -> Option<&(dyn std::error::Error + 'static)> {
+pub(crate) fn connect_error(status: &Status) -> Option<&(dyn std::error::Error + 'static)> {
     causes(status.source()).find(|error| error.is::<tonic::ConnectError>())
 }
 
@@ -334,14 +334,14 @@ fn is_connection_broken(status: &Status) -> bool {
 }
 
 /// True if the connection was refused, which means that no process listens at the port.
-fn is_refused(error: &(dyn std::error::Error + 'static)) -> bool {
+pub(crate) fn is_refused(error: &(dyn std::error::Error + 'static)) -> bool {
     causes(Some(error))
         .filter_map(|error| error.downcast_ref::<std::io::Error>())
         .any(|error| error.kind() == std::io::ErrorKind::ConnectionRefused)
 }
 
 /// An error and its sources.
-fn causes<'a>(
+pub(crate) fn causes<'a>(
     first: Option<&'a (dyn std::error::Error + 'static)>,
 ) -> impl Iterator<Item = &'a (dyn std::error::Error + 'static)> {
     std::iter::successors(first, |error| (**error).source())

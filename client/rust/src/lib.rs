@@ -26,7 +26,6 @@
 
 mod attempts;
 mod client;
-mod commit;
 mod conditional;
 mod consistency;
 mod credentials;
@@ -35,20 +34,19 @@ mod endpoints;
 mod error;
 mod hold;
 mod limits;
-mod overlay;
-mod pessimistic;
 mod pipeline;
-mod put_many;
 mod range;
 mod retry_budget;
-mod scope;
 mod trace;
-mod transact;
 mod transaction;
 mod ttl;
 mod version_tracker;
 mod watch;
 mod write;
+mod write_id;
+mod value;
+mod read;
+mod channel;
 
 pub use client::{Client, Options};
 pub use conditional::{Conditional, ConditionalOutcome, Operations};
@@ -57,32 +55,22 @@ pub use credentials::{AuthenticatedChannel, Authorization, Credentials};
 pub use deprecated::*;
 pub use error::{Error, RetryAdvice};
 pub use hold::HeldVersion;
-pub use pessimistic::PessimisticTransaction;
 pub use pipeline::Pipeline;
 pub use range::{Entries, Entry, RangeQuery};
-pub use scope::TransactionScope;
+pub use read::GetOptions;
+pub use value::Value;
+pub use channel::FailoverChannel;
 pub use trace::with_traceparent;
-pub use transaction::{Isolation, SavedLocks, SavedTransaction, Transaction, TransactionOptions};
+pub use transaction::{Isolation, PessimisticTransaction, SavedLocks, SavedTransaction, Transaction, TransactionOptions, TransactionScope};
 pub use watch::{Change, ChangeKind, Changes, CommittedVersion, CommittedVersions, WatchQuery};
-pub use write::{Condition, WriteId};
+pub use write::{Condition, PutOptions};
+pub use write_id::WriteId;
 
 /// The commit timestamp of a value. It increases with every write of a key.
 pub use rangedb_types::Timestamp as Version;
 
-/// The generated messages and clients, for calls that this crate does not wrap.
+/// The generated messages and clients, for calls that this crate does not wrap. See [`Client::channel`].
 pub use rangedb_proto::v1 as proto;
-
-use bytes::Bytes;
-use std::time::Duration;
-
-/// A value and the version of its write.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Value {
-    pub value: Bytes,
-    pub version: Version,
-    /// The time that was left when it was read; then the database removes the key. `None`: it does not expire.
-    pub expires_in: Option<Duration>,
-}
 
 /// Compiles the example of the README.
 #[cfg(doctest)]

@@ -3,7 +3,7 @@
 use crate::attempts::TimeShare;
 use crate::client::{key_value, timed};
 use crate::error::{AttemptError, Error, classify_status};
-use crate::ttl::expires_in;
+use crate::value::expires_in;
 use crate::{Client, Consistency, Version, limits};
 use bytes::Bytes;
 use futures::stream::{self, Stream, StreamExt as _};
@@ -106,10 +106,7 @@ impl RangeQuery {
     }
 
     pub(crate) fn into_request(self, client: &Client) -> RangeRequest {
-        let mut context = self.consistency.context(client);
-        if !self.at.is_zero() {
-            context.get_or_insert_default().at_version = self.at.0;
-        }
+        let context = self.consistency.context_at(client, self.at);
         RangeRequest {
             start: self.start,
             end: self.end,

@@ -1,49 +1,13 @@
-//! Ids, conditions and outcomes of writes.
+//! Writes of single keys: their options, conditions and outcomes.
 
 use crate::client::timed;
 use crate::error::classify_status;
-use crate::{Client, Error, Version};
+use crate::value::ttl_ms;
+use crate::{Client, Error, Version, WriteId, limits};
 use bytes::Bytes;
-use rangedb_proto::v1;
-use rangedb_types::{Random as _, RequestId, SystemRandom};
-use std::fmt;
+use rangedb_proto::v1::{self, DeleteRangeRequest, DeleteRequest, PutRequest};
+use std::time::Duration;
 use tokio::time::Instant;
-
-/// Identifies a write over all its attempts. [`crate::Client::commit_status`] needs it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct WriteId {
-    /// 128 random bits.
-    pub request_id: RequestId,
-    /// A version from before the first attempt; zero if none was known.
-    pub seen: Version,
-}
-
-impl WriteId {
-    /// Creates the id of a new write.
-    #[must_use]
-    pub fn new(seen: Version) -> Self {
-        Self { request_id: RequestId(SystemRandom.next_id()), seen }
-    }
-
-    /// Without a seen version the write cannot be retried, and the gateway chooses its request id.
-    pub(crate) fn context(&self, repeated: bool) -> v1::RequestContext {
-        if self.seen.is_zero() {
-            return v1::RequestContext::default();
-        }
-        v1::RequestContext {
-            request_id: Bytes::copy_from_slice(&self.request_id.to_bytes()),
-            seen_version: self.seen.0,
-            retry: repeated,
-            ..Default::default()
-        }
-    }
-}
-
-impl fmt::Display for WriteId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.request_id.fmt(f)
-    }
-}
 
 /// The condition of a conditional write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,7 +29,187 @@ impl From<Condition> for v1::Condition {
     }
 }
 
+/// How [`Client::put_with`] writes. By default without a condition, and the key does not expire.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct PutOptions {
+    pub(crate) ttl: Option<Duration>,
+    pub(crate) condition: Option<Condition>,
+}
+
+impl PutOptions {
+    /// The defaults.
+    #[must_use]
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// The database removes the key this long after the write, at most ten years.
+    #[must_use]
+    pub const fn ttl(mut self, ttl: Duration) -> Self {
+        self.ttl = Some(ttl);
+        self
+    }
+
+    /// Writes only if the condition holds. A write has one condition, so it replaces an earlier one.
+    #[must_use]
+    pub const fn condition(mut self, condition: Condition) -> Self {
+        self.condition = Some(condition);
+        self
+    }
+
+    /// Writes only if the key does not exist.
+    #[must_use]
+    pub const fn if_absent(self) -> Self {
+        self.condition(Condition::Absent)
+    }
+
+    /// Writes only if the key has this version.
+    #[must_use]
+    pub const fn if_version(self, version: Version) -> Self {
+        self.condition(Condition::VersionIs(version))
+    }
+
+    pub(crate) fn request(self, key: Bytes, value: Bytes) -> PutRequest {
+        let (ttl_ms, condition) = (self.ttl.map_or(0, ttl_ms), self.condition.map(Into::into));
+        PutRequest { key, value, ttl_ms, condition, ..PutRequest::default() }
+    }
+
+    /// A put that only changes the time to live of a key.
+    pub(crate) fn keep_value(self, key: Bytes) -> PutRequest {
+        PutRequest { keep_value: true, ..self.request(key, Bytes::new()) }
+    }
+}
+
 impl Client {
+    /// Writes a key. Returns the version of the write. An earlier time to live of the key ends; see
+    /// [`PutOptions::ttl`].
+    ///
+    /// # Errors
+    /// See [`Error`], especially [`Error::OutcomeUnknown`].
+    pub async fn put(
+        &self,
+        key: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+    ) -> Result<Version, Error> {
+        self.put_with(key, value, PutOptions::new()).await
+    }
+
+    /// Writes a key with a time to live, a condition, or both.
+    ///
+    /// ```no_run
+    /// # async fn run(client: rangedb_client::Client) -> Result<(), rangedb_client::Error> {
+    /// use rangedb_client::PutOptions;
+    /// use std::time::Duration;
+    ///
+    /// let once = PutOptions::new().ttl(Duration::from_secs(300)).if_absent();
+    /// client.put_with("codes/ann", "492817", once).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// `ConditionFailed` with the current value of the key. See [`Error`], especially [`Error::OutcomeUnknown`].
+    pub async fn put_with(
+        &self,
+        key: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+        options: PutOptions,
+    ) -> Result<Version, Error> {
+        self.send_put(options.request(key.into(), value.into())).await
+    }
+
+    /// Writes a key if a condition holds.
+    ///
+    /// ```no_run
+    /// # async fn run(client: rangedb_client::Client) -> Result<(), rangedb_client::Error> {
+    /// use rangedb_client::{Condition, Error};
+    ///
+    /// match client.put_if("names/ann", "user 7", Condition::Absent).await {
+    ///     Ok(version) => println!("taken at {version}"),
+    ///     Err(Error::ConditionFailed { current }) => println!("in use: {current:?}"),
+    ///     Err(error) => return Err(error),
+    /// }
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// `ConditionFailed` with the current value of the key. See [`Error`].
+    pub async fn put_if(
+        &self,
+        key: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+        condition: Condition,
+    ) -> Result<Version, Error> {
+        self.put_with(key, value, PutOptions::new().condition(condition)).await
+    }
+
+    /// Sends a put. Its context is added here.
+    pub(crate) async fn send_put(&self, request: PutRequest) -> Result<Version, Error> {
+        limits::entry(&request.key, &request.value)?;
+        let began = Instant::now();
+        let written = self.write(|mut rpc, write, repeated, time| {
+            let context = Some(write.context(repeated));
+            let call = timed(PutRequest { context, ..request.clone() }, time);
+            async move { rpc.put(call).await.map(|response| response.into_inner().version) }
+        });
+        self.with_current_value(request.key.clone(), began, written.await).await
+    }
+
+    /// Deletes a key. Succeeds if the key does not exist.
+    ///
+    /// # Errors
+    /// See [`Error`], especially [`Error::OutcomeUnknown`].
+    pub async fn delete(&self, key: impl Into<Bytes>) -> Result<Version, Error> {
+        self.delete_with(key.into(), None).await
+    }
+
+    /// Deletes a key if a condition holds.
+    ///
+    /// # Errors
+    /// `ConditionFailed` with the current value of the key. See [`Error`].
+    pub async fn delete_if(
+        &self,
+        key: impl Into<Bytes>,
+        condition: Condition,
+    ) -> Result<Version, Error> {
+        self.delete_with(key.into(), Some(condition)).await
+    }
+
+    async fn delete_with(
+        &self,
+        key: Bytes,
+        condition: Option<Condition>,
+    ) -> Result<Version, Error> {
+        limits::key(&key)?;
+        let began = Instant::now();
+        let request = DeleteRequest { key, condition: condition.map(Into::into), context: None };
+        let written = self.write(|mut rpc, write, repeated, time| {
+            let context = Some(write.context(repeated));
+            let call = timed(DeleteRequest { context, ..request.clone() }, time);
+            async move { rpc.delete(call).await.map(|response| response.into_inner().version) }
+        });
+        self.with_current_value(request.key.clone(), began, written.await).await
+    }
+
+    /// Deletes all keys from `start` (inclusive) to `end` (exclusive; unbounded if empty), atomically and at one
+    /// version.
+    ///
+    /// # Errors
+    /// See [`Error`], especially [`Error::OutcomeUnknown`].
+    pub async fn delete_range(
+        &self,
+        start: impl Into<Bytes>,
+        end: impl Into<Bytes>,
+    ) -> Result<Version, Error> {
+        let (start, end) = (start.into(), end.into());
+        limits::bounds(&start, &end)?;
+        let request = DeleteRangeRequest { start, end, context: None };
+        self.write(|mut rpc, write, repeated, time| {
+            let context = Some(write.context(repeated));
+            let call = timed(DeleteRangeRequest { context, ..request.clone() }, time);
+            async move { rpc.delete_range(call).await.map(|response| response.into_inner().version) }
+        })
+        .await
+    }
+
     /// Returns the final outcome of a write: its version, or `None` if it was not applied and never will be.
     ///
     /// ```no_run

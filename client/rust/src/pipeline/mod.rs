@@ -5,9 +5,7 @@ mod state;
 
 use crate::attempts::Attempts;
 use crate::error::{AttemptError, Error, classify_operation_error, classify_status};
-use crate::ttl::{keep_value, ttl_ms};
-use crate::write::{Condition, WriteId};
-use crate::{Client, Value, Version};
+use crate::{Client, Condition, PutOptions, Value, Version, WriteId};
 use bytes::Bytes;
 use rangedb_proto::v1::pipeline_operation::Operation;
 use rangedb_proto::v1::pipeline_result::Result as OperationResult;
@@ -51,8 +49,16 @@ impl Drop for Handle {
     }
 }
 
+impl Client {
+    /// Opens a stream for many concurrent operations.
+    #[must_use]
+    pub fn pipeline(&self) -> Pipeline {
+        Pipeline::open(self.clone())
+    }
+}
+
 impl Pipeline {
-    pub(crate) fn open(client: Client) -> Self {
+    fn open(client: Client) -> Self {
         let options = client.options();
         let state = State::new(options.pipeline_operations_max);
         // `close` wakes the task, which then ends.
@@ -101,8 +107,20 @@ impl Pipeline {
         key: impl Into<Bytes>,
         value: impl Into<Bytes>,
     ) -> Result<Version, Error> {
-        let (key, value) = (key.into(), value.into());
-        self.send_put(PutRequest { key, value, ..PutRequest::default() }).await
+        self.put_with(key, value, PutOptions::new()).await
+    }
+
+    /// Writes a key with a time to live, a condition, or both.
+    ///
+    /// # Errors
+    /// `ConditionFailed` with the current value of the key. See [`Error`], especially [`Error::OutcomeUnknown`].
+    pub async fn put_with(
+        &self,
+        key: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+        options: PutOptions,
+    ) -> Result<Version, Error> {
+        self.send_put(options.request(key.into(), value.into())).await
     }
 
     /// Writes a key if a condition holds.
@@ -115,8 +133,7 @@ impl Pipeline {
         value: impl Into<Bytes>,
         condition: Condition,
     ) -> Result<Version, Error> {
-        let (key, value, condition) = (key.into(), value.into(), Some(condition.into()));
-        self.send_put(PutRequest { key, value, condition, ..PutRequest::default() }).await
+        self.put_with(key, value, PutOptions::new().condition(condition)).await
     }
 
     /// Writes a key that expires after `ttl`.
@@ -129,8 +146,7 @@ impl Pipeline {
         value: impl Into<Bytes>,
         ttl: Duration,
     ) -> Result<Version, Error> {
-        let (key, value, ttl_ms) = (key.into(), value.into(), ttl_ms(ttl));
-        self.send_put(PutRequest { key, value, ttl_ms, ..PutRequest::default() }).await
+        self.put_with(key, value, PutOptions::new().ttl(ttl)).await
     }
 
     /// Sets the time to live of a key. The value stays and is not transferred.
@@ -138,7 +154,7 @@ impl Pipeline {
     /// # Errors
     /// `ConditionFailed` if the key does not exist. See [`Error`].
     pub async fn set_ttl(&self, key: impl Into<Bytes>, ttl: Duration) -> Result<Version, Error> {
-        self.send_put(keep_value(key.into(), ttl_ms(ttl), None)).await
+        self.send_put(PutOptions::new().ttl(ttl).keep_value(key.into())).await
     }
 
     async fn send_put(&self, request: PutRequest) -> Result<Version, Error> {

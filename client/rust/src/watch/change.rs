@@ -2,7 +2,7 @@
 //!
 //! Owns: their form, and the translation from messages. Must not know: streams.
 
-use crate::ttl::expires_in;
+use crate::value::expires_in;
 use crate::{Error, Value, Version};
 use bytes::Bytes;
 use rangedb_proto::v1;

@@ -1,7 +1,9 @@
 //! Runs transactions and retries them after conflicts.
 
-use crate::transaction::{Isolation, Transaction, TransactionOptions};
-use crate::{Client, Error, TransactionScope, Version};
+use super::begin::{Isolation, TransactionOptions};
+use super::optimistic::Transaction;
+use super::scope::TransactionScope;
+use crate::{Client, Error, Version};
 use bytes::Bytes;
 use rangedb_types::Backoff;
 use std::time::Duration;

@@ -1,13 +1,14 @@
 //! Pessimistic transactions: they lock keys when they access them, and wait for locks instead of failing at commit.
 
 use crate::client::timed;
-use crate::commit::CommitMessages;
+use super::commit::CommitMessages;
 use crate::error::{AttemptError, Error, classify_status};
-use crate::overlay::{OwnWrites, overlay, read_span, widen_limit};
+use super::overlay::{OwnWrites, overlay, read_span, widen_limit};
 use crate::range::{Entry, RangeQuery};
-use crate::transaction::{SavedLocks, SavedTransaction, TransactionOptions, transactions};
-use crate::ttl::ttl_ms;
-use crate::{Client, Isolation, Version, limits};
+use super::begin::{Isolation, TransactionOptions, transactions};
+use super::saved::{SavedLocks, SavedTransaction};
+use crate::value::ttl_ms;
+use crate::{Client, Version, limits};
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use parking_lot::Mutex;

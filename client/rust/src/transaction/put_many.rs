@@ -5,10 +5,10 @@
 
 use crate::attempts::TimeShare;
 use crate::client::timed;
-use crate::commit::CommitMessages;
+use super::commit::CommitMessages;
 use crate::error::classify_status;
-use crate::transaction::transactions;
-use crate::ttl::ttl_ms;
+use super::begin::transactions;
+use crate::value::ttl_ms;
 use crate::{Client, Error, Version, limits};
 use bytes::Bytes;
 use futures::stream;

@@ -5,13 +5,13 @@
 
 use crate::attempts::TimeShare;
 use crate::client::{CallFailure, timed};
-use crate::error::{AttemptError, Error};
-use crate::transaction::transactions;
+use crate::error::{AttemptError, Error, classify_status};
+use super::begin::transactions;
 use crate::{Client, Version};
 use bytes::Bytes;
 use futures::stream;
 use rangedb_proto::v1::transaction_write::WriteOp;
-use rangedb_proto::v1::{CommitRequest, ReadSpan, TransactionWrite};
+use rangedb_proto::v1::{CommitRequest, CommitStatusRequest, ReadSpan, TransactionWrite};
 use std::sync::atomic::{AtomicBool, Ordering};
 use tonic::Status;
 
@@ -124,6 +124,30 @@ impl Client {
                 Err(_) => Err(Error::TransactionUnknown { id, key }),
             },
         }
+    }
+
+    /// Returns the final outcome of a transaction: the version of its commit, or `None` if it was not committed and
+    /// never will be.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn transaction_status(
+        &self,
+        id: Version,
+        key: impl Into<Bytes>,
+    ) -> Result<Option<Version>, Error> {
+        let request = CommitStatusRequest {
+            key: key.into(),
+            transaction_id: id.0,
+            ..CommitStatusRequest::default()
+        };
+        let status = self.read(|mut rpc, time| {
+            let request = timed(request.clone(), time);
+            async move { rpc.commit_status(request).await.map_err(classify_status) }
+        });
+        let status = status.await?.into_inner();
+        let version = status.committed.then_some(Version(status.version));
+        Ok(version.inspect(|version| self.record_session_version(*version)))
     }
 }
 

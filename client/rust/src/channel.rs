@@ -1,0 +1,97 @@
+//! Failover for the calls that this crate does not wrap, such as those of administration.
+//!
+//! Owns: the gateway that receives such a call. Must not know: services and messages. Invariant: a request that may have
+//! reached a gateway is not sent again, so the channel need not know which calls can be repeated.
+
+use crate::client::Shared;
+use crate::endpoints::Gateway;
+use crate::error::{causes, connect_error, is_refused};
+use crate::{Client, Error};
+use futures::future::{BoxFuture, poll_fn};
+use http_body_util::{BodyExt as _, Full};
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::Service;
+use tonic::codegen::http::{Request, Response};
+
+/// A connection for generated clients, with the gateways and credentials of a [`Client`]. See [`Client::channel`].
+#[derive(Clone, Debug)]
+pub struct FailoverChannel {
+    shared: Arc<Shared>,
+}
+
+impl Client {
+    /// A connection for any generated client of [`crate::proto`], with the credentials of this client.
+    ///
+    /// ```no_run
+    /// # async fn run(client: rangedb_client::Client) -> Result<(), tonic::Status> {
+    /// use rangedb_client::proto::ListNodesRequest;
+    /// use rangedb_client::proto::admin_client::AdminClient;
+    ///
+    /// let mut admin = AdminClient::new(client.channel());
+    /// let nodes = admin.list_nodes(ListNodesRequest {}).await?.into_inner().nodes;
+    /// # let _ = nodes; Ok(()) }
+    /// ```
+    ///
+    /// A call goes to the first gateway that accepts a connection within two seconds, beginning with the one in use. If
+    /// none does, its status is `Unavailable`, with [`Error::NoGateway`] as the source. If the connection breaks or the
+    /// gateway does not respond in time, the call fails, and the next one begins with another gateway.
+    ///
+    /// Calls have the timeout of their request, not that of the client. A request is sent when it is complete, so the
+    /// channel does not suit calls with a stream of requests.
+    #[must_use]
+    pub fn channel(&self) -> FailoverChannel {
+        FailoverChannel { shared: self.shared() }
+    }
+}
+
+impl Service<Request<Body>> for FailoverChannel {
+    type Response = Response<Body>;
+    type Error = Status;
+    type Future = BoxFuture<'static, Result<Response<Body>, Status>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Status>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        Box::pin(send_to_any(Arc::clone(&self.shared), request))
+    }
+}
+
+async fn send_to_any(shared: Arc<Shared>, request: Request<Body>) -> Result<Response<Body>, Status> {
+    let (head, body) = request.into_parts();
+    let body = body.collect().await?.to_bytes();
+    let (mut reasons, mut refused) = (Vec::new(), true);
+    for gateway in shared.endpoints.in_turn() {
+        let request = Request::from_parts(head.clone(), Body::new(Full::new(body.clone())));
+        let status = match send(&gateway, request).await {
+            Ok(response) => {
+                gateway.mark_reached();
+                return Ok(response);
+            }
+            Err(error) => Status::from_error(Box::new(error)),
+        };
+        shared.endpoints.switch_from(&gateway);
+        let Some(error) = connect_error(&status) else { return Err(status) };
+        refused &= is_refused(error);
+        // The errors above the innermost one only say that the connection failed.
+        let cause = causes(Some(error)).last().unwrap_or(error);
+        reasons.push(format!("{}: {cause}", gateway.address));
+    }
+    let message = format!("no gateway responds: {}", reasons.join(", "));
+    let mut status = Status::unavailable(message.clone());
+    status.set_source(Arc::new(Error::NoGateway { message, refused }));
+    Err(status)
+}
+
+async fn send(
+    gateway: &Gateway,
+    request: Request<Body>,
+) -> Result<Response<Body>, tonic::transport::Error> {
+    let mut channel = gateway.channel.clone();
+    poll_fn(|context| Service::<Request<Body>>::poll_ready(&mut channel, context)).await?;
+    Ok(channel.call(request).await?.map(Body::new))
+}

@@ -1,0 +1,209 @@
+//! Reads of single keys, and the session that keeps stale reads from going back.
+
+use crate::client::{SEEN_VERSION_METADATA, version_in};
+use crate::value::value_of;
+use crate::{Client, Consistency, Error, Value, Version, limits};
+use bytes::Bytes;
+use rangedb_proto::v1::{BatchGetRequest, GetRequest, GetResponse, RequestContext};
+use std::time::{Duration, Instant};
+
+/// Metadata of a read response: the version that was read, if it is not the latest.
+const READ_VERSION_METADATA: &str = "rangedb-read-version";
+/// How long a stale read waits for a version that completes its session.
+const SESSION_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// How [`Client::get_with`] reads. By default the latest value, linearizably. A [`Consistency`] converts into it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct GetOptions {
+    at: Version,
+    consistency: Consistency,
+}
+
+impl GetOptions {
+    /// The defaults.
+    #[must_use]
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Reads at an earlier version. Versions are readable for the time set by `gc_retention`.
+    #[must_use]
+    pub const fn at(mut self, version: Version) -> Self {
+        self.at = version;
+        self
+    }
+
+    /// The consistency of the read. A stale read cannot have a version.
+    #[must_use]
+    pub const fn consistency(mut self, consistency: Consistency) -> Self {
+        self.consistency = consistency;
+        self
+    }
+}
+
+impl From<Consistency> for GetOptions {
+    fn from(consistency: Consistency) -> Self {
+        Self::new().consistency(consistency)
+    }
+}
+
+impl Client {
+    /// Reads a key. The read is linearizable: it returns every write that was acknowledged before the call started.
+    ///
+    /// # Errors
+    /// See [`Error`]. A missing key is not an error.
+    pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Value>, Error> {
+        self.get_with(key, GetOptions::new()).await
+    }
+
+    /// Reads a key at an earlier version. Versions are readable for the time set by `gc_retention`.
+    ///
+    /// # Errors
+    /// `Invalid` if the version is too old or in the future. See [`Error`].
+    pub async fn get_at(
+        &self,
+        key: impl Into<Bytes>,
+        version: Version,
+    ) -> Result<Option<Value>, Error> {
+        self.get_with(key, GetOptions::new().at(version)).await
+    }
+
+    /// Reads a key with options, or with a [`Consistency`].
+    ///
+    /// ```no_run
+    /// # async fn run(client: rangedb_client::Client) -> Result<(), rangedb_client::Error> {
+    /// use rangedb_client::{Consistency, GetOptions};
+    /// use std::time::Duration;
+    ///
+    /// let written = client.put("page/1", "text").await?;
+    /// let then = client.get_with("page/1", GetOptions::new().at(written)).await?;
+    /// let recent = client.get_with("page/1", Consistency::Stale(Duration::from_secs(10))).await?;
+    /// # let _ = (then, recent); Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// `Invalid` if the version is too old or in the future, or the read is also stale. See [`Error`]. A missing key is
+    /// not an error.
+    pub async fn get_with(
+        &self,
+        key: impl Into<Bytes>,
+        options: impl Into<GetOptions>,
+    ) -> Result<Option<Value>, Error> {
+        let (key, GetOptions { at, consistency }) = (key.into(), options.into());
+        let consistency = match consistency {
+            // Boxed, because the future of every get would otherwise have room for a second read.
+            Consistency::Stale(_) => Box::pin(self.complete_session(consistency)).await,
+            consistency => consistency,
+        };
+        self.get_in(key, consistency.context_at(self, at)).await
+    }
+
+    pub(crate) async fn get_in(
+        &self,
+        key: Bytes,
+        context: Option<RequestContext>,
+    ) -> Result<Option<Value>, Error> {
+        limits::key(&key)?;
+        let request = GetRequest { key, context };
+        let response =
+            self.read_unary(|mut rpc, call| async move { rpc.get(call).await }, &request).await?;
+        let read = self.record_read_version(&response);
+        Ok(self.record_value(read, response.into_inner()))
+    }
+
+    /// Records the version of a read, if the gateway returned it.
+    fn record_read_version<T>(&self, response: &tonic::Response<T>) -> Option<Version> {
+        version_in(response, READ_VERSION_METADATA).inspect(|it| self.record_session_version(*it))
+    }
+
+    /// Reads several keys at the same version. Values are in the order of the keys.
+    ///
+    /// ```no_run
+    /// # async fn run(client: rangedb_client::Client) -> Result<(), rangedb_client::Error> {
+    /// let values = client.batch_get(["a", "b"]).await?;
+    /// assert_eq!(values.len(), 2);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// See [`Error`]. Missing keys are not errors. If one key cannot be read, the call fails.
+    pub async fn batch_get<K>(&self, keys: K) -> Result<Vec<Option<Value>>, Error>
+    where
+        K: IntoIterator,
+        K::Item: Into<Bytes>,
+    {
+        self.batch_get_in(keys.into_iter().map(Into::into).collect(), None).await
+    }
+
+    pub(crate) async fn batch_get_in(
+        &self,
+        keys: Vec<Bytes>,
+        context: Option<RequestContext>,
+    ) -> Result<Vec<Option<Value>>, Error> {
+        limits::keys(&keys)?;
+        let count = keys.len();
+        let request = BatchGetRequest { keys, context };
+        let response = self
+            .read_unary(|mut rpc, call| async move { rpc.batch_get(call).await }, &request)
+            .await?;
+        if let Some(seen) = version_in(&response, SEEN_VERSION_METADATA) {
+            self.record_version(seen);
+        }
+        let read = self.record_read_version(&response);
+        let values = response.into_inner().values;
+        if values.len() != count {
+            return Err(Error::Protocol("the number of values differs from the number of keys"));
+        }
+        Ok(values.into_iter().map(|value| self.record_value(read, value)).collect())
+    }
+
+    /// Reads several keys at the same version, with the given consistency.
+    ///
+    /// # Errors
+    /// As for [`Self::batch_get`].
+    pub async fn batch_get_with<K>(
+        &self,
+        keys: K,
+        consistency: Consistency,
+    ) -> Result<Vec<Option<Value>>, Error>
+    where
+        K: IntoIterator,
+        K::Item: Into<Bytes>,
+    {
+        let keys = keys.into_iter().map(Into::into).collect();
+        let consistency = self.complete_session(consistency).await;
+        self.batch_get_in(keys, consistency.context(self)).await
+    }
+
+    /// Before a stale read, makes the session include the reads that returned no version. Only clients that use stale
+    /// reads pay for it, with one call after any number of such reads. Returns the consistency to read with: if that
+    /// call fails, as it does without placement, only a linearizable read is sure not to go back.
+    pub(crate) async fn complete_session(&self, consistency: Consistency) -> Consistency {
+        let (shared, began) = (self.shared(), Instant::now());
+        if matches!(consistency, Consistency::Stale(age) if shared.versions.is_session_behind(age))
+        {
+            // A follower read has a new timestamp as its version, and without keys it needs no range.
+            let brief = self.with_timeout(self.options().timeout.min(SESSION_TIMEOUT));
+            if brief.batch_get_in(Vec::new(), Consistency::Follower.context(self)).await.is_err() {
+                return Consistency::Linearizable;
+            }
+            shared.versions.session_caught_up(began);
+        }
+        consistency
+    }
+
+    /// Later stale reads of this client are at least as new as a read of the latest state, which found a value of this
+    /// version, or none. A key that is absent has no version, but it may have been deleted a moment ago.
+    pub(crate) fn record_latest(&self, found: Option<Version>) {
+        match found {
+            Some(version) => self.record_session_version(version),
+            None => self.shared().versions.record_unversioned(),
+        }
+    }
+
+    /// Converts the result for one key of a read at a version; `None`: of the latest state.
+    pub(crate) fn record_value(&self, read: Option<Version>, found: GetResponse) -> Option<Value> {
+        let value = value_of(found);
+        self.record_latest(read.max(value.as_ref().map(|value| value.version)));
+        value
+    }
+}

@@ -1,0 +1,63 @@
+//! The options of a transaction, and the call that begins one.
+
+use crate::client::{RESPONSE_BYTES_MAX, timed};
+use crate::credentials::AuthenticatedChannel;
+use crate::endpoints::Gateway;
+use crate::error::{Error, classify_status};
+use crate::{Client, Version};
+use bytes::Bytes;
+use rangedb_proto::v1::transactions_client::TransactionsClient;
+use rangedb_proto::v1::{self, BeginRequest};
+use std::time::Duration;
+
+/// Isolation levels of transactions, described in `docs/consistency.md`. Weaker levels are faster but permit anomalies:
+/// two transactions may both count the free seats and both book the last one.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Isolation {
+    /// Every read returns the latest committed data. Reads are not checked at commit.
+    ReadCommitted,
+    /// All reads use one snapshot. If two transactions write the same key, the second commit fails.
+    Snapshot,
+    /// Equivalent to a serial execution: the commit fails if data that was read has changed.
+    #[default]
+    Serializable,
+}
+
+/// Options of a transaction.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct TransactionOptions {
+    pub isolation: Isolation,
+    /// Maximum time until the commit, including all runs of [`Client::transact`]. Zero means one minute.
+    pub timeout: Duration,
+}
+
+impl Client {
+    pub(crate) async fn begin_token(
+        &self,
+        options: TransactionOptions,
+        pessimistic: bool,
+    ) -> Result<(Bytes, Version), Error> {
+        let request = BeginRequest {
+            isolation: match options.isolation {
+                Isolation::ReadCommitted => v1::Isolation::ReadCommitted,
+                Isolation::Snapshot => v1::Isolation::Snapshot,
+                Isolation::Serializable => v1::Isolation::Serializable,
+            }
+            .into(),
+            pessimistic,
+            timeout_ms: u64::try_from(options.timeout.as_millis()).unwrap_or(u64::MAX),
+        };
+        let begun = self.repeat(|gateway, time| {
+            let (mut rpc, request) = (transactions(gateway), timed(request, time));
+            async move { rpc.begin(request).await.map_err(classify_status) }
+        });
+        let begun = begun.await.map_err(|end| end.error)?.into_inner();
+        let id = Version(begun.id);
+        self.record_version(id);
+        Ok((begun.token, id))
+    }
+}
+
+pub(crate) fn transactions(gateway: &Gateway) -> TransactionsClient<AuthenticatedChannel> {
+    TransactionsClient::new(gateway.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX)
+}

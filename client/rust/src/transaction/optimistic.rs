@@ -1,0 +1,90 @@
+//! Optimistic transactions: consistent reads, and writes that are applied atomically.
+
+use super::begin::TransactionOptions;
+use super::saved::SavedTransaction;
+use super::scope::TransactionScope;
+use crate::error::{Error, classify_status};
+use crate::{Client, Version};
+use std::ops::Deref;
+
+/// A transaction that the caller commits. [`Client::transact`] commits automatically and retries after conflicts. Reads
+/// and writes are methods of [`TransactionScope`]. A dropped transaction needs no cleanup.
+#[derive(Debug)]
+pub struct Transaction {
+    scope: TransactionScope,
+}
+
+impl Deref for Transaction {
+    type Target = TransactionScope;
+
+    fn deref(&self) -> &TransactionScope {
+        &self.scope
+    }
+}
+
+impl Client {
+    /// Continues a saved transaction.
+    #[must_use]
+    pub fn resume(&self, saved: SavedTransaction) -> Transaction {
+        Transaction { scope: TransactionScope::resume(self.clone(), saved) }
+    }
+
+    /// Begins a transaction.
+    ///
+    /// ```no_run
+    /// # async fn run(client: rangedb_client::Client) -> Result<(), rangedb_client::Error> {
+    /// use rangedb_client::TransactionOptions;
+    ///
+    /// let txn = client.begin(TransactionOptions::default()).await?;
+    /// if txn.get("greeting").await?.is_none() {
+    ///     txn.put("greeting", "hello");
+    /// }
+    /// txn.commit().await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// A committed transaction accepts no more writes:
+    ///
+    /// ```compile_fail,E0382
+    /// # async fn run(txn: rangedb_client::Transaction) -> Result<(), rangedb_client::Error> {
+    /// txn.commit().await?;
+    /// txn.put("greeting", "too late");
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn begin(&self, options: TransactionOptions) -> Result<Transaction, Error> {
+        let (token, id) = self.begin_token(options, false).await?;
+        let scope = TransactionScope::new(self.clone(), token, id, options.isolation);
+        Ok(Transaction { scope })
+    }
+}
+
+impl Transaction {
+    /// Returns the state of the transaction, with which another process can continue it.
+    #[must_use]
+    pub fn save(&self) -> SavedTransaction {
+        self.scope.save()
+    }
+
+    /// Commits. Returns the version of all writes. If the response is lost, the client determines the outcome.
+    ///
+    /// # Errors
+    /// [`Error::Conflict`]: nothing was applied. [`Error::TransactionUnknown`]: the outcome could not be determined.
+    /// See [`Error`].
+    pub async fn commit(self) -> Result<Version, Error> {
+        let ended = self.scope.close()?;
+        let Some(primary_key) = ended.primary_key() else { return Ok(ended.id) };
+        let messages = ended.messages()?;
+        ended.client.send_commit(messages, classify_status, (ended.id, primary_key)).await
+    }
+
+    /// Rolls the transaction back. No request is needed, because the servers do not know it before its commit.
+    ///
+    /// # Errors
+    /// None, unlike [`crate::PessimisticTransaction::rollback`].
+    pub async fn rollback(self) -> Result<(), Error> {
+        Ok(())
+    }
+}
