@@ -6,7 +6,7 @@ use crate::modules::{Crate, Import};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The folders whose crates are checked.
-pub const FOLDERS: [&str; 3] = ["storage-node", "gateway", "placement"];
+pub const FOLDERS: [&str; 6] = ["storage-node", "gateway", "placement", "cli", "client", "common"];
 const RULE: &str = "tests/tidy/rules/module_cycles.rs";
 const REASON_WORDS_MIN: usize = 3;
 
