@@ -61,7 +61,10 @@ impl Service<Request<Body>> for FailoverChannel {
     }
 }
 
-async fn send_to_any(shared: Arc<Shared>, request: Request<Body>) -> Result<Response<Body>, Status> {
+async fn send_to_any(
+    shared: Arc<Shared>,
+    request: Request<Body>,
+) -> Result<Response<Body>, Status> {
     let (head, body) = request.into_parts();
     let body = body.collect().await?.to_bytes();
     let (mut reasons, mut refused) = (Vec::new(), true);

@@ -205,7 +205,11 @@ impl Client {
 
     // `attempt` is a closure that returns a future and not an async closure. The futures of async closures cannot be
     // required to be `Send`, which callers need to spawn calls on tasks.
-    pub(crate) async fn read_unary<M, T, F, A>(&self, attempt: F, message: &M) -> Result<Response<T>, Error>
+    pub(crate) async fn read_unary<M, T, F, A>(
+        &self,
+        attempt: F,
+        message: &M,
+    ) -> Result<Response<T>, Error>
     where
         M: Clone,
         F: Fn(KeyValueRpc, Request<M>) -> A,

@@ -25,6 +25,7 @@
 //! have the same request id, and are marked as retries once an earlier attempt may have been applied.
 
 mod attempts;
+mod channel;
 mod client;
 mod conditional;
 mod consistency;
@@ -36,18 +37,18 @@ mod hold;
 mod limits;
 mod pipeline;
 mod range;
+mod read;
 mod retry_budget;
 mod trace;
 mod transaction;
 mod ttl;
+mod value;
 mod version_tracker;
 mod watch;
 mod write;
 mod write_id;
-mod value;
-mod read;
-mod channel;
 
+pub use channel::FailoverChannel;
 pub use client::{Client, Options};
 pub use conditional::{Conditional, ConditionalOutcome, Operations};
 pub use consistency::Consistency;
@@ -58,10 +59,12 @@ pub use hold::HeldVersion;
 pub use pipeline::Pipeline;
 pub use range::{Entries, Entry, RangeQuery};
 pub use read::GetOptions;
-pub use value::Value;
-pub use channel::FailoverChannel;
 pub use trace::with_traceparent;
-pub use transaction::{Isolation, PessimisticTransaction, SavedLocks, SavedTransaction, Transaction, TransactionOptions, TransactionScope};
+pub use transaction::{
+    Isolation, PessimisticTransaction, SavedLocks, SavedTransaction, Transaction,
+    TransactionOptions, TransactionScope,
+};
+pub use value::Value;
 pub use watch::{Change, ChangeKind, Changes, CommittedVersion, CommittedVersions, WatchQuery};
 pub use write::{Condition, PutOptions};
 pub use write_id::WriteId;

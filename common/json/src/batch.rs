@@ -2,9 +2,9 @@
 
 use crate::binary::{InvalidMember, one_of, required_key};
 use crate::entry::{EntryJson, VersionNumber};
-use crate::operation::{Operation, OperationJson, Write, WriteJson};
 use crate::forms::Member::Set;
 use crate::forms::{Forms, KEY};
+use crate::operation::{Operation, OperationJson, Write, WriteJson};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

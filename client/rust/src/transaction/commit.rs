@@ -3,10 +3,10 @@
 //! Owns: splitting a commit into messages of bounded size, and its timeout. Must not know: how transactions collect
 //! reads and writes.
 
+use super::begin::transactions;
 use crate::attempts::TimeShare;
 use crate::client::{CallFailure, timed};
 use crate::error::{AttemptError, Error, classify_status};
-use super::begin::transactions;
 use crate::{Client, Version};
 use bytes::Bytes;
 use futures::stream;

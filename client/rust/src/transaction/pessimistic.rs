@@ -1,12 +1,12 @@
 //! Pessimistic transactions: they lock keys when they access them, and wait for locks instead of failing at commit.
 
-use crate::client::timed;
-use super::commit::CommitMessages;
-use crate::error::{AttemptError, Error, classify_status};
-use super::overlay::{OwnWrites, overlay, read_span, widen_limit};
-use crate::range::{Entry, RangeQuery};
 use super::begin::{Isolation, TransactionOptions, transactions};
+use super::commit::CommitMessages;
+use super::overlay::{OwnWrites, overlay, read_span, widen_limit};
 use super::saved::{SavedLocks, SavedTransaction};
+use crate::client::timed;
+use crate::error::{AttemptError, Error, classify_status};
+use crate::range::{Entry, RangeQuery};
 use crate::value::ttl_ms;
 use crate::{Client, Version, limits};
 use bytes::Bytes;

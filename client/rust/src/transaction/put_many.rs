@@ -3,11 +3,11 @@
 //! Invariant: every attempt is a transaction of its own, whose snapshot lies before the writes of all later attempts.
 //! An attempt that arrives late therefore conflicts with them, and replaces nothing.
 
+use super::begin::transactions;
+use super::commit::CommitMessages;
 use crate::attempts::TimeShare;
 use crate::client::timed;
-use super::commit::CommitMessages;
 use crate::error::classify_status;
-use super::begin::transactions;
 use crate::value::ttl_ms;
 use crate::{Client, Error, Version, limits};
 use bytes::Bytes;

@@ -3,12 +3,12 @@
 //! Owns: buffered writes, and the keys and spans that were read. Must not know: how a transaction is committed.
 //! Invariant: the commit consumes the last scope of its transaction, so that no write can follow it.
 
-use super::commit::{CommitMessages, write_size};
-use crate::error::Error;
-use super::overlay::{OwnWrites, overlay, read_span, widen_limit};
-use crate::range::{Entry, RangeQuery};
 use super::begin::Isolation;
+use super::commit::{CommitMessages, write_size};
+use super::overlay::{OwnWrites, overlay, read_span, widen_limit};
 use super::saved::SavedTransaction;
+use crate::error::Error;
+use crate::range::{Entry, RangeQuery};
 use crate::value::ttl_ms;
 use crate::{Client, Value, Version, limits};
 use bytes::Bytes;
