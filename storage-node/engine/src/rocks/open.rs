@@ -23,7 +23,6 @@ pub(super) struct Opened {
 }
 
 pub(super) fn open(path: &Path, tuning: &Tuning) -> Result<Opened> {
-    std::fs::create_dir_all(path).map_err(|error| from_io(path, &error))?;
     let contents = inspect_folder(path)?;
     if contents != FolderContents::Nothing {
         check_families(path, &tuning.database())?;

@@ -6,6 +6,7 @@ use rocksdb::{
     BlockBasedOptions, Cache, DBCompressionType, DBRecoveryMode, LogLevel, Options, SliceTransform,
     WriteBufferManager,
 };
+use std::path::Path;
 
 /// The maximum write buffer of families with little data.
 const SMALL_WRITE_BUFFER_BYTES: u64 = 8 << 20;
@@ -27,6 +28,9 @@ const COMPACTION_READAHEAD_BYTES: usize = 2 << 20;
 const MORE_OPTIONS: &str = "allow_fallocate=false;track_and_verify_wals=true";
 /// For a database whose creation was interrupted before it had a log: verification would report the log as lost.
 const WITHOUT_LOG: &str = "allow_fallocate=false;track_and_verify_wals=false";
+/// Flushes and compactions bypass the page cache, where they would displace the files that are read.
+const DIRECT_IO: &str =
+    ";use_direct_io_for_flush_and_compaction=true;use_direct_io_for_compaction_reads=true";
 /// The manifest grows with every flush and compaction. It is rewritten at this size, or later if it lists many files.
 const MANIFEST_BYTES: usize = 1 << 20;
 const INFO_LOG_BYTES_MAX: usize = 8 << 20;
@@ -53,11 +57,14 @@ pub(super) struct Tuning {
     settings: EngineSettings,
     cache: Cache,
     write_buffers: WriteBufferManager,
+    has_direct_io: bool,
 }
 
 impl Tuning {
-    pub(super) fn new(settings: &EngineSettings) -> Self {
+    /// `folder` is that of the database, and must exist.
+    pub(super) fn new(settings: &EngineSettings, folder: &Path) -> Self {
         Self {
+            has_direct_io: has_direct_io(folder),
             settings: settings.clone(),
             // Hits take no lock. An estimated entry size of 0 lets the cache adapt to the actual sizes.
             cache: Cache::new_hyper_clock_cache(
@@ -91,8 +98,9 @@ impl Tuning {
 
     fn database_with(&self, more: &str) -> Options {
         let settings = &self.settings;
+        let direct_io = if self.has_direct_io { DIRECT_IO } else { "" };
         let mut options = Options::default()
-            .get_options_from_string(more)
+            .get_options_from_string(format!("{more}{direct_io}"))
             .expect("RocksDB knows its own options");
         options.create_if_missing(true);
         options.create_missing_column_families(true);
@@ -164,6 +172,19 @@ impl Tuning {
         table.set_pin_l0_filter_and_index_blocks_in_cache(true);
         table
     }
+}
+
+/// True if the folder's file system accepts direct I/O. The probe is a file without a name, so a crash leaves nothing.
+#[cfg(target_os = "linux")]
+fn has_direct_io(folder: &Path) -> bool {
+    use rustix::fs::{Mode, OFlags};
+    let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::DIRECT | OFlags::CLOEXEC;
+    rustix::fs::open(folder, flags, Mode::RUSR | Mode::WUSR).is_ok()
+}
+
+#[cfg(not(target_os = "linux"))]
+const fn has_direct_io(_folder: &Path) -> bool {
+    false
 }
 
 fn has_version(key: &[u8]) -> bool {
