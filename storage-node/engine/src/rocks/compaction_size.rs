@@ -14,11 +14,16 @@ const LARGE_FAMILIES: [Family; 2] = [Family::Data, Family::Write];
 const FILE_BYTES_MAX: u64 = 64 << 20;
 const BASE_LEVEL_BYTES_MAX: u64 = 256 << 20;
 pub(super) const COMPACTION_BYTES_MAX: u64 = 25 * FILE_BYTES_MAX;
-const LEVEL0_FILES_MAX: u64 = 4;
 /// With smaller compactions, their fixed costs would dominate.
 const COMPACTION_BYTES_MIN: u64 = 8 << 20;
 /// With fewer files, much of a compaction would be the parts of its first and last file that need no change.
 const FILES_PER_COMPACTION: u64 = 8;
+
+/// The number of files at which level 0 is compacted, without a limit. Long values are read only by their whole keys,
+/// for which the filters skip most files. So their family collects more, and its base level is rewritten half as often.
+pub(super) const fn level0_files_max(family: Family) -> u8 {
+    if matches!(family, Family::Data) { 8 } else { 4 }
+}
 
 impl RocksEngine {
     /// RocksDB keeps a quarter of the background jobs for flushes, and at least one.
@@ -37,17 +42,17 @@ impl RocksEngine {
         if bytes == present || is_close {
             return Ok(());
         }
-        let level0_files =
-            (bytes / self.tuning.settings().write_buffer_bytes).clamp(2, LEVEL0_FILES_MAX);
-        let values = [
-            ("max_compaction_bytes", bytes),
-            ("target_file_size_base", (bytes / FILES_PER_COMPACTION).min(FILE_BYTES_MAX)),
-            ("max_bytes_for_level_base", bytes.min(BASE_LEVEL_BYTES_MAX)),
-            ("level0_file_num_compaction_trigger", level0_files),
-        ];
-        let values = values.map(|(name, value)| (name, value.to_string()));
-        let values = values.each_ref().map(|(name, value)| (*name, value.as_str()));
+        let level0_files = bytes / self.tuning.settings().write_buffer_bytes;
         for family in LARGE_FAMILIES {
+            let level0_files = level0_files.clamp(2, level0_files_max(family).into());
+            let values = [
+                ("max_compaction_bytes", bytes),
+                ("target_file_size_base", (bytes / FILES_PER_COMPACTION).min(FILE_BYTES_MAX)),
+                ("max_bytes_for_level_base", bytes.min(BASE_LEVEL_BYTES_MAX)),
+                ("level0_file_num_compaction_trigger", level0_files),
+            ];
+            let values = values.map(|(name, value)| (name, value.to_string()));
+            let values = values.each_ref().map(|(name, value)| (*name, value.as_str()));
             let changed = self.database.db().set_options_cf(self.database.handle(family), &values);
             changed.map_err(self.database.errors())?;
         }

@@ -1,5 +1,6 @@
 //! The options of RocksDB. All families share the block cache and the memory for write buffers.
 
+use super::compaction_size::level0_files_max;
 use crate::newest::VersionCache;
 use crate::{EngineSettings, Family, VERSION_BYTES, without_version};
 use rocksdb::{
@@ -132,6 +133,7 @@ impl Tuning {
         let mut options = self.database();
         options.set_block_based_table_factory(&self.table(family));
         options.set_level_compaction_dynamic_level_bytes(true);
+        options.set_level_zero_file_num_compaction_trigger(level0_files_max(family).into());
         options.set_compression_type(DBCompressionType::Lz4);
         options.set_bottommost_compression_type(DBCompressionType::Zstd);
         options.set_bottommost_compression_options(WINDOW_BITS, ZSTD_LEVEL, 0, 0, true);
