@@ -13,6 +13,9 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::server::Router;
 use tonic::transport::{Error, Server};
 
+/// The largest HTTP/2 frame that a server of the cluster accepts. Each frame takes a system call of its sender.
+const FRAME_BYTES_MAX: u32 = 256 << 10;
+
 /// A server for the processes of the cluster, with the transport settings and without services.
 #[must_use]
 pub fn server_builder() -> Server {
@@ -22,6 +25,7 @@ pub fn server_builder() -> Server {
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_concurrent_streams(CONCURRENT_STREAMS_MAX)
+        .max_frame_size(FRAME_BYTES_MAX)
 }
 
 /// Serves the processes of the cluster over plain TCP until `stop` is cancelled, then waits for open calls. The caller
