@@ -12,8 +12,8 @@ use std::time::Duration;
 /// With this many proposals in and behind an entry, more are expected. A single client makes two at a time: the end of
 /// one transaction overlaps the beginning of the next.
 const CONCURRENT_PROPOSALS_MIN: usize = 3;
-/// Beyond either size, a larger entry saves little.
-const FULL_MUTATIONS: usize = 128;
+/// Beyond either size, a larger entry saves little. Removals are not counted: most accompany the commit of an intent.
+const FULL_PUTS: usize = 128;
 pub(super) const FULL_BYTES: usize = 256 << 10;
 
 /// The entry that was proposed last, until it is committed.
@@ -31,14 +31,14 @@ pub(super) struct GroupCommit {
     /// Writes wait until then.
     closed_until: MonotonicTime,
     proposals: usize,
-    mutations: usize,
+    puts: usize,
     bytes: usize,
 }
 
 impl GroupCommit {
-    pub fn add(&mut self, mutations: usize, bytes: usize) {
+    pub fn add(&mut self, puts: usize, bytes: usize) {
         self.proposals += 1;
-        self.mutations += mutations;
+        self.puts += puts;
         self.bytes += bytes;
     }
 
@@ -49,7 +49,7 @@ impl GroupCommit {
             let pause = if is_concurrent { now.since(entry.proposed_at) } else { Duration::ZERO };
             self.closed_until = self.closed_until.min(now + pause);
         }
-        now >= self.closed_until || self.mutations >= FULL_MUTATIONS || self.bytes >= FULL_BYTES
+        now >= self.closed_until || self.puts >= FULL_PUTS || self.bytes >= FULL_BYTES
     }
 
     /// Records that the waiting writes were taken, and that the log now ends at `index`.

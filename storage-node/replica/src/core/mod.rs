@@ -181,7 +181,8 @@ impl Replica {
             Input::Message(_) if self.sealed => {}
             Input::Message(message) => self.step_message(message, now),
             Input::Propose(write) => {
-                self.group_commit.add(write.command.mutations.len(), write.size_bytes);
+                let puts = write.command.mutations.iter().filter(|it| it.value.is_some());
+                self.group_commit.add(puts.count(), write.size_bytes);
                 self.proposals.add_write(write);
             }
             Input::Read(reply) | Input::ConfirmLeadership(reply) => self.add_read(reply),
