@@ -62,7 +62,14 @@ struct Stock {
 }
 
 impl BatchIds {
-    async fn take<F>(&self, fetch: impl Fn() -> F, deadline: Instant) -> Result<Timestamp, Failure>
+    /// With `must_fetch`, the id is newer than the call. The older ids are dropped, because their batches would yield to
+    /// this one instead of waiting for it.
+    async fn take<F>(
+        &self,
+        must_fetch: bool,
+        fetch: impl Fn() -> F,
+        deadline: Instant,
+    ) -> Result<Timestamp, Failure>
     where
         F: Future<Output = Result<Timestamp, Failure>>,
     {
@@ -72,7 +79,7 @@ impl BatchIds {
             Failure::PlacementUnavailable { why }
         })?;
         let is_stale = stock.fetched_at.is_none_or(|at| at.elapsed() >= ID_AGE_MAX);
-        if is_stale || stock.used == stock.ids.len() {
+        if must_fetch || is_stale || stock.used == stock.ids.len() {
             // Enough for the calls that wait, and for twice the recent demand.
             let waiting = self.arrivals.load(Ordering::Relaxed).wrapping_sub(earlier);
             let count = waiting.max(2 * stock.used).min(IDS_MAX);
@@ -99,13 +106,15 @@ pub async fn write_all(
     let mut backoff = Backoff::new(RETRY_PAUSE_FIRST, RETRY_PAUSE_MAX);
     let mut failures = AttemptFailures::until(deadline);
     // A trace would show the fetches of other calls' ids.
-    let mut ids = TraceContext::current().is_none().then_some(&batches.ids);
+    let is_traced = TraceContext::current().is_some();
     let mut attempts = 0;
     loop {
-        let (began, is_id_early) = (Instant::now(), ids.is_some());
-        let id = match ids.take() {
-            Some(ids) => ids.take(|| dispatcher.timestamp(deadline), deadline).await,
-            None => dispatcher.timestamp(deadline).await,
+        let began = Instant::now();
+        let fetch = || dispatcher.timestamp(deadline);
+        let id = if is_traced {
+            fetch().await
+        } else {
+            batches.ids.take(attempts > 0, fetch, deadline).await
         };
         let id = id.map_err(|failure| failures.add(began, failure))?;
         attempts += 1;
@@ -113,7 +122,7 @@ pub async fn write_all(
         let attempt = BatchAttempt { batches: Arc::clone(batches), yields_to_younger };
         match commit_batch(dispatcher, attempt, id, Arc::clone(&writes), deadline).await {
             // A safe point was raised to the present after the id was fetched.
-            Err(Failure::TransactionTooOld) if is_id_early => {}
+            Err(Failure::TransactionTooOld) if attempts == 1 => {}
             // The transaction yielded to another one to avoid a deadlock, or was rolled back as abandoned. A new one
             // can replace it, because nothing depends on its id.
             Err(failure @ (Failure::KeyLocked { .. } | Failure::Aborted)) => {
@@ -140,11 +149,14 @@ mod tests {
         let fetch = || std::future::ready(Ok(Timestamp(last.replace(last.get() + 1) + 1)));
         let deadline = Instant::now() + Duration::from_secs(60);
         for expected in 1..=1_000 {
-            assert_eq!(ids.take(fetch, deadline).await, Ok(Timestamp(expected)));
+            assert_eq!(ids.take(false, fetch, deadline).await, Ok(Timestamp(expected)));
         }
         let fetched = last.get();
         assert!(fetched > 1_000 && fetched < 1_000 + IDS_MAX as u64);
         tokio::time::advance(ID_AGE_MAX).await;
-        assert_eq!(ids.take(fetch, deadline).await, Ok(Timestamp(fetched + 1)));
+        assert_eq!(ids.take(false, fetch, deadline).await, Ok(Timestamp(fetched + 1)));
+        let fetched = last.get();
+        assert_eq!(ids.take(true, fetch, deadline).await, Ok(Timestamp(fetched + 1)));
+        assert_eq!(ids.take(false, fetch, deadline).await, Ok(Timestamp(fetched + 2)));
     }
 }
