@@ -33,7 +33,8 @@ impl Scope {
     }
 
     /// The keys it names; empty for a span.
-    pub(super) fn listed(&self) -> &[Bytes] {
+    #[must_use]
+    pub fn listed(&self) -> &[Bytes] {
         match self {
             Self::Key(key) => std::slice::from_ref(key),
             Self::Keys(keys) => keys,

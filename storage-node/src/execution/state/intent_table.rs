@@ -1,7 +1,6 @@
 //! The intents of a range, in the memory of its leader.
 //!
-//! Owns: the copy of the range's lock family, when that copy is complete, and the requests that wait for an intent.
-//! Must not know: steps, the engine.
+//! Owns: the copy of the range's lock family, and when that copy is complete. Must not know: steps, the engine.
 //!
 //! Only steps of transactions change intents, and each reports its changes after they are applied and before it
 //! releases its latch. So a complete table is exact for every key whose latch the caller holds. It belongs to one
@@ -22,7 +21,6 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
-use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 /// Maximum size of the table of one range. Beyond it the table is dropped, and requests read the engine.
@@ -33,8 +31,6 @@ const NODE_BYTES_MAX: usize = 16 << 20;
 const ENTRY_BYTES: usize = 128;
 /// The pause after a load that did not lead to a lasting table.
 const LOAD_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of requests that wait for one intent.
-const WAITERS_MAX: usize = 1024;
 /// Requests wait for an intent until it has this age. An older one may belong to a long or abandoned transaction.
 pub const AWAITED_AGE_MAX: Duration = Duration::from_millis(300);
 
@@ -76,29 +72,6 @@ struct Entry {
     record: Option<Bytes>,
     /// `None` for an intent that was loaded.
     placed_at: Option<Instant>,
-    waiters: IntentWaiters,
-}
-
-/// Requests that wait for one intent, the oldest transaction last. Dropping the list wakes that one and hands it the
-/// rest, so that the requests can queue for their latches in the order of their ids.
-#[derive(Default)]
-pub struct IntentWaiters(Vec<(Timestamp, oneshot::Sender<IntentWaiters>)>);
-
-impl Drop for IntentWaiters {
-    fn drop(&mut self) {
-        while let Some((_, oldest)) = self.0.pop() {
-            if let Err(mut rest) = oldest.send(Self(std::mem::take(&mut self.0))) {
-                self.0 = std::mem::take(&mut rest.0);
-            }
-        }
-    }
-}
-
-/// The wait of a request for the removal of an intent.
-pub struct IntentWait {
-    pub removed: oneshot::Receiver<IntentWaiters>,
-    /// When the intent reaches [`AWAITED_AGE_MAX`].
-    pub until: Instant,
 }
 
 /// Identifies a load.
@@ -138,29 +111,22 @@ impl IntentTable {
         keys.iter().map(|key| table.entries.get(&encode_key(key)[..])?.intent()).collect()
     }
 
-    /// Begins to wait for a recent, prewritten intent on one of the keys, if its transaction is older than `id`.
+    /// Until when `id` may wait for a recent, prewritten intent of an older transaction on one of the keys.
     #[must_use]
-    pub fn wait_for_older<'a>(
+    pub fn awaited_until(
         &self,
         leadership: Leadership,
         id: Timestamp,
-        mut keys: impl Iterator<Item = &'a Bytes>,
-    ) -> Option<IntentWait> {
-        let mut table = self.table.lock();
+        keys: &[Bytes],
+    ) -> Option<Instant> {
+        let table = self.table.lock();
         if !table.is_complete(leadership) {
             return None;
         }
-        keys.find_map(|key| {
-            let entry = table.entries.get_mut(&encode_key(key)[..])?;
-            let until = entry.placed_at? + AWAITED_AGE_MAX;
-            let holder = entry.intent()?;
-            let waiters = &mut entry.waiters.0;
-            let may_wait = holder.start_ts < id && !holder.pessimistic && Instant::now() < until;
-            (may_wait && waiters.len() < WAITERS_MAX).then(|| {
-                let (wake, removed) = oneshot::channel();
-                waiters.insert(waiters.partition_point(|(other, _)| *other > id), (id, wake));
-                IntentWait { removed, until }
-            })
+        keys.iter().find_map(|key| {
+            let entry = table.entries.get(&encode_key(key)[..])?;
+            let (until, holder) = (entry.placed_at? + AWAITED_AGE_MAX, entry.intent()?);
+            (holder.start_ts < id && !holder.pessimistic && Instant::now() < until).then_some(until)
         })
     }
 
@@ -284,7 +250,7 @@ impl Table {
         (self.phase, self.entries, self.bytes) = (Phase::Unknown, HashMap::new(), 0);
     }
 
-    /// An intent that replaces another one is of the same transaction, and keeps its age and its waiters.
+    /// An intent that replaces another one is of the same transaction, and keeps its age.
     fn set(&mut self, key: Bytes, record: Option<Bytes>, now: Option<Instant>) {
         let before = self.entries.remove(&key);
         self.bytes -= before.as_ref().map_or(0, |entry| entry.byte_size(&key));
@@ -402,21 +368,12 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_younger_transactions_wait_and_the_oldest_is_woken_first() {
+    async fn only_younger_transactions_wait_and_only_for_a_recent_intent() {
         let table = loaded();
         table.apply(LEADER, change("a", Some(5)));
-        let key = Bytes::from("a");
-        let wait = |id| table.wait_for_older(LEADER, Timestamp(id), std::iter::once(&key));
-        assert!(wait(4).is_none() && wait(5).is_none());
-        let [mut eight, six, mut seven] = [8, 6, 7].map(|id| wait(id).unwrap().removed);
-        drop(six);
-        table.apply(LEADER, change("a", None));
-        let rest = seven.try_recv().ok();
-        assert!(rest.is_some() && eight.try_recv().is_err());
-        drop(rest);
-        assert!(eight.try_recv().is_ok());
-        table.apply(LEADER, change("a", Some(7)));
+        let until = |id| table.awaited_until(LEADER, Timestamp(id), &["b".into(), "a".into()]);
+        assert_eq!([4, 5, 6].map(until), [None, None, Some(Instant::now() + AWAITED_AGE_MAX)]);
         tokio::time::advance(AWAITED_AGE_MAX).await;
-        assert!(wait(8).is_none(), "the intent is too old");
+        assert_eq!(until(6), None, "the intent is too old");
     }
 }

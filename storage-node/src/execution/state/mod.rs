@@ -9,17 +9,17 @@ mod range_metadata;
 mod recent_transactions;
 mod timestamp_gate;
 mod traffic;
+mod waiting_prewrites;
 
-pub use intent_table::{
-    AWAITED_AGE_MAX, IntentChange, IntentLoad, IntentTable, IntentWait, IntentWaiters,
-};
+pub use intent_table::{AWAITED_AGE_MAX, IntentChange, IntentLoad, IntentTable};
 pub use lock_waits::{LockWaitGuard, LockWaitQueues};
 pub use range_metadata::{RangeMetadata, RangeMetadataCache, SnapshotGenerations};
 pub use recent_transactions::RecentTransactions;
 pub use timestamp_gate::{InFlightWrite, ReadStart, TimestampGate, TimestampGateError};
 pub use traffic::{Traffic, TrafficTotals};
+pub use waiting_prewrites::{WaitingPrewrite, WaitingPrewrites};
 
-use crate::execution::latch::Latches;
+use crate::execution::latch::{Latches, Scope};
 use crate::keyspaces::KeyspaceTable;
 use parking_lot::{Mutex, RwLock};
 use rangedb_mvcc::state::GcState;
@@ -37,6 +37,7 @@ pub struct ExecutionState {
     pub intents: IntentTable,
     pub recent_transactions: RecentTransactions,
     pub lock_waits: LockWaitQueues,
+    pub waiting_prewrites: WaitingPrewrites,
     pub traffic: Traffic,
     /// The safe points that were proposed here, whatever the bounds were. Later proposals never carry smaller ones.
     pub proposed_safe_points: Mutex<GcState>,
@@ -52,9 +53,16 @@ impl ExecutionState {
             intents: IntentTable::new(Arc::clone(intent_bytes)),
             recent_transactions: RecentTransactions::default(),
             lock_waits: LockWaitQueues::default(),
+            waiting_prewrites: WaitingPrewrites::default(),
             traffic: Traffic::default(),
             proposed_safe_points: Mutex::default(),
         }
+    }
+
+    /// Wakes the steps that wait for intents in this scope, which a step may have removed.
+    pub fn notify_released(&self, scope: &Scope) {
+        self.lock_waits.notify_released(scope);
+        self.waiting_prewrites.notify_released(scope);
     }
 }
 

@@ -11,7 +11,7 @@ use crate::execution::error::RequestError;
 use crate::execution::latch::{Latch, Mode, Scope};
 use crate::execution::read::{LocalRead, RangeSnapshot, Reader};
 use crate::execution::state::{
-    AWAITED_AGE_MAX, InFlightWrite, IntentWait, LockWaitGuard, TimestampGateError,
+    AWAITED_AGE_MAX, InFlightWrite, LockWaitGuard, TimestampGateError, WaitingPrewrite,
 };
 use crate::execution::target::Target;
 use crate::execution::timestamps::TimestampSource;
@@ -119,7 +119,7 @@ impl TransactionExecutor {
         })?;
         if let Some(scope) = scope {
             // The step may have removed intents.
-            state.lock_waits.notify_released(&scope);
+            state.notify_released(&scope);
         }
         Ok(result)
     }
@@ -142,7 +142,7 @@ impl TransactionExecutor {
             let scope = step.scope();
             let result = self.execute_once(target, step, deadline).await?;
             // The check may have removed the intent.
-            scope.iter().for_each(|scope| state.lock_waits.notify_released(scope));
+            scope.iter().for_each(|scope| state.notify_released(scope));
             Ok(result)
         };
         self.status_checks.join(query, without_intent, deadline, check).await
@@ -411,38 +411,46 @@ async fn acquire_latch(
     scope: &Scope,
     deadline: Instant,
 ) -> Result<Latch, RequestError> {
-    let mut younger_waiters = None;
+    let mut waiting: Option<WaitingPrewrite> = None;
     loop {
         let latches = &target.state().latches;
         let latch = match step.latch_parts() {
             Some(parts) => latches.enqueue_all(parts),
             None => latches.enqueue(scope.clone(), Mode::Exclusive),
         };
-        // They queue behind this latch.
-        drop(younger_waiters);
         let latch = await_latch(target, latch?, deadline).await?;
-        let Some(wait) = wait_for_older(target, step, deadline) else { return Ok(latch) };
+        let Some((id, until)) = wait_for_older(target, step, scope.listed(), deadline) else {
+            // The next prewrites of these keys are woken, and queue behind this latch.
+            return Ok(latch);
+        };
+        waiting = waiting.or_else(|| target.state().waiting_prewrites.enqueue(id, scope.listed()));
+        let Some(waiting) = &waiting else { return Ok(latch) };
         // The intent is resolved under the same latch.
         drop(latch);
-        younger_waiters = timeout_at(wait.until, wait.removed).await.ok().and_then(Result::ok);
+        let _elapsed = timeout_at(until, waiting.woken()).await;
     }
 }
 
-/// Begins to wait for an intent. A transaction waits only for older ones, so these waits form no cycle. Near the
-/// deadline the step does not wait, so that its refusal names the intent.
+/// The id of a prewrite that has to wait for an intent or for a waiting prewrite, and when it checks again at the latest.
+/// A transaction waits only for older ones, so these waits form no cycle. Near the deadline the step does not wait, so
+/// that its refusal names the intent.
 fn wait_for_older(
     target: &Target,
     step: &TransactionStep,
+    keys: &[Bytes],
     deadline: Instant,
-) -> Option<IntentWait> {
-    let TransactionStep::Prewrite { transaction, writes, waits_for_older: true, .. } = step else {
+) -> Option<(Timestamp, Instant)> {
+    let TransactionStep::Prewrite { transaction, waits_for_older: true, .. } = step else {
         return None;
     };
-    if Instant::now() + 2 * AWAITED_AGE_MAX > deadline {
+    let (state, id, now) = (target.state(), transaction.id.start_ts, Instant::now());
+    if now + 2 * AWAITED_AGE_MAX > deadline {
         return None;
     }
-    let keys = writes.iter().map(|(key, _)| key);
-    target.state().intents.wait_for_older(target.leadership, transaction.id.start_ts, keys)
+    let for_prewrite =
+        || state.waiting_prewrites.has_older(id, keys).then(|| now + AWAITED_AGE_MAX);
+    let until = state.intents.awaited_until(target.leadership, id, keys).or_else(for_prewrite)?;
+    Some((id, until))
 }
 
 async fn await_latch(

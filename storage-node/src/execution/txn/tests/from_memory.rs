@@ -147,6 +147,25 @@ async fn a_batch_waits_for_an_older_transaction_and_is_refused_by_a_younger_one(
 }
 
 #[tokio::test]
+async fn a_waiting_batch_is_not_passed_on_its_free_keys() {
+    let node = warm_node().await;
+    let [holder, older, younger] = [(); 3].map(|()| node.oracle.now());
+    tokio::time::pause();
+    // A refusal would need a read thread.
+    node.pool.stop();
+    node.execute(prewrite(blind(holder, "c"), &["c"], true)).await.unwrap();
+    let mut first = Box::pin(node.execute(prewrite(blind(older, "c"), &["c", "d"], true)));
+    assert!(futures::poll!(&mut first).is_pending());
+    let mut second = Box::pin(node.execute(prewrite(blind(younger, "d"), &["d"], true)));
+    assert!(futures::poll!(&mut second).is_pending());
+    node.execute(commit(holder, &["c"], node.oracle.now())).await.unwrap();
+    assert!(matches!(first.await, Ok(StepResult::Prewritten(_))));
+    assert!(futures::poll!(&mut second).is_pending());
+    node.execute(commit(older, &["c", "d"], node.oracle.now())).await.unwrap();
+    assert!(matches!(second.await, Ok(StepResult::Prewritten(_))));
+}
+
+#[tokio::test]
 async fn a_batch_stops_waiting_for_an_intent_that_stays() {
     let node = warm_node().await;
     let (holder, younger) = (node.oracle.now(), node.oracle.now());
