@@ -16,6 +16,7 @@ use crate::execution::write::{
 use crate::execution::{LocalReplicas, RequestError, Target, resolve_target};
 use crate::keyspaces::CacheReads;
 use bytes::Bytes;
+use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, Stream, StreamExt as _};
 use prost::Message as _;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
@@ -55,6 +56,9 @@ struct Message {
     _in_flight: Arc<InFlightRequests>,
 }
 
+/// A step of a transaction, with its tag and its deadline.
+type RoutedStep = (u64, Target, TransactionStep, Instant);
+
 /// The requests of one message, by the module that executes them.
 #[derive(Default)]
 struct RoutedRequests {
@@ -64,6 +68,7 @@ struct RoutedRequests {
     writes: Vec<(usize, WriteRequest)>,
     /// Tag and kind of each element of `writes`.
     kinds: Vec<(u64, Kind)>,
+    steps: Vec<RoutedStep>,
     answers: Vec<DataResponse>,
     deferred: Vec<DeferredRequest>,
     /// Ranges, with the version of their bounds, of which a part was not found on this node. Each search visits all
@@ -219,6 +224,9 @@ impl RequestDispatcher {
         if !errors.is_empty() {
             message.answers.send(errors);
         }
+        if !routed.steps.is_empty() {
+            self.execute_steps(routed.steps, message.clone());
+        }
         if !gets.is_empty() {
             let (message, cache_reads) = (message.clone(), Arc::new(cache_reads));
             self.reader.get_batch(gets, move |results| {
@@ -335,7 +343,7 @@ impl RequestDispatcher {
                     .map_err(|outside| target.epoch_mismatch(&outside))?;
                 let (key, bytes) = step.first_key_and_size();
                 target.state().traffic.record_write(&key, bytes);
-                self.execute_step(tag, target, step, deadline, message.clone());
+                routed.steps.push((tag, target, step, deadline));
             }
         }
         Ok(())
@@ -360,18 +368,22 @@ impl RequestDispatcher {
         Ok(target)
     }
 
-    fn execute_step(
-        &self,
-        tag: u64,
-        target: Target,
-        step: TransactionStep,
-        deadline: Instant,
-        message: Message,
-    ) {
+    /// Executes the steps of one message concurrently, in one task. Those of one Raft entry are answered together.
+    fn execute_steps(&self, routed: Vec<RoutedStep>, message: Message) {
         let executor = Arc::clone(&self.executor);
         self.spawn(async move {
-            let answer = executor.execute(target, step, deadline).await.map(steps::encode_result);
-            message.answers.send(vec![message.answer(tag, Kind::TransactionStep, answer)]);
+            let (count, running) = (routed.len(), FuturesUnordered::new());
+            for (tag, target, step, deadline) in routed {
+                let (executor, message) = (&executor, &message);
+                running.push(async move {
+                    let result = executor.execute(target, step, deadline).await;
+                    message.answer(tag, Kind::TransactionStep, result.map(steps::encode_result))
+                });
+            }
+            let mut ready = running.ready_chunks(count);
+            while let Some(answers) = ready.next().await {
+                message.answers.send(answers);
+            }
         });
     }
 

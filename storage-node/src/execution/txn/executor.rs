@@ -99,7 +99,7 @@ impl TransactionExecutor {
         {
             spans.clear();
         }
-        // Rare paths are boxed: the task of every step is moved with the size of its largest one.
+        // Rare paths are boxed: the future of every step is moved with the size of its largest one.
         if let TransactionStep::Acquire { .. } = step {
             return Box::pin(self.acquire(target, step, deadline)).await;
         }
