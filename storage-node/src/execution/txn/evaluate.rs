@@ -305,15 +305,14 @@ impl TransactionStep {
         version: Timestamp,
     ) -> (Vec<Mutation>, StepResult) {
         match self {
-            Self::Prewrite { transaction, secondaries, .. } => {
+            Self::Prewrite { transaction, mut secondaries, .. } => {
                 let min_commit_ts = writes
                     .iter()
                     .map(|write| write.min_commit_ts_at(version))
                     .max()
                     .unwrap_or(version);
                 let mutations = writes.into_iter().flat_map(|write| {
-                    let primary = write.key() == transaction.primary;
-                    let others = secondaries.clone().filter(|_| primary);
+                    let others = secondaries.take_if(|_| write.key() == transaction.primary);
                     write.into_intent(&transaction, version, others)
                 });
                 (mutations.collect(), StepResult::Prewritten(min_commit_ts))
