@@ -1,6 +1,7 @@
 //! A list of changes that an engine applies atomically.
 
 use crate::{Family, VERSION_BYTES};
+use std::collections::HashMap;
 
 /// Changes in the order in which they were added; a later change of the same key overrides an earlier one.
 ///
@@ -47,6 +48,17 @@ pub enum BatchOp<'a> {
         start: &'a [u8],
         end: &'a [u8],
     },
+}
+
+impl<'a> BatchOp<'a> {
+    /// The key, if this changes one key of the lock family.
+    const fn lock_key(self) -> Option<&'a [u8]> {
+        match self {
+            Self::Put { family: Family::Lock, key, .. }
+            | Self::Delete { family: Family::Lock, key } => Some(key),
+            _ => None,
+        }
+    }
 }
 
 impl WriteBatch {
@@ -134,6 +146,16 @@ impl WriteBatch {
         self.iter_from(0)
     }
 
+    /// [`Self::iter`] without the changes of locks that a later change replaces. Locks are short-lived, so a large batch
+    /// removes most of those that it puts.
+    pub(crate) fn iter_without_replaced_locks(&self) -> impl Iterator<Item = BatchOp<'_>> {
+        let keys = self.iter().enumerate().filter_map(|(at, op)| Some((op.lock_key()?, at)));
+        let last: HashMap<_, _> = keys.collect();
+        self.iter().enumerate().filter_map(move |(at, op)| {
+            op.lock_key().is_none_or(|key| last[key] == at).then_some(op)
+        })
+    }
+
     /// The changes that were added since the batch had the length `first`, in order.
     pub fn iter_from(&self, first: usize) -> impl Iterator<Item = BatchOp<'_>> {
         self.ops[first..].iter().map(|op| {
@@ -174,5 +196,17 @@ mod tests {
         assert_eq!(batch.data_bytes(), 8, "only the growth of the data counts");
         batch.clear();
         assert!(batch.is_empty() && batch.byte_size() == 0 && batch.data_bytes() == 0);
+    }
+
+    #[test]
+    fn only_the_last_change_of_a_lock_remains() {
+        let mut batch = WriteBatch::new();
+        batch.put(Family::Lock, b"a", b"1");
+        batch.delete(Family::Lock, b"b");
+        batch.put(Family::Meta, b"a", b"2");
+        batch.delete(Family::Lock, b"a");
+        batch.put(Family::Lock, b"b", b"3");
+        batch.delete_span(Family::Lock, b"a", b"c");
+        assert!(batch.iter_without_replaced_locks().eq(batch.iter_from(2)));
     }
 }

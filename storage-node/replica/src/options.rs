@@ -16,8 +16,8 @@ pub struct ReplicaOptions {
     pub lease_renewal_ticks: u32,
     /// The number of ticks without use after which a range becomes quiescent.
     pub quiesce_ticks: u32,
-    /// How long writes, appends to followers outside the quorum, and committed entries on followers may each wait in
-    /// order to be handled together. Zero: they do not wait.
+    /// How long writes, and appends to followers outside the quorum, may wait in order to be handled together. Zero:
+    /// they do not wait, and neither do committed entries on followers.
     pub batch_delay: Duration,
     pub log_budget: LogBudget,
     /// A peer is reported as down after this time without a message.

@@ -170,12 +170,10 @@ impl RocksEngine {
             Durability::Buffered => &self.buffered,
             Durability::Synced => &self.synced,
         };
-        let before = self.database.db().latest_sequence_number();
+        let native = self.native_batch(batch);
+        let last = self.database.db().latest_sequence_number() + native.len() as u64;
         if !batch.is_empty() {
-            self.database
-                .db()
-                .write_opt(self.native_batch(batch), options)
-                .map_err(self.database.errors())?;
+            self.database.db().write_opt(native, options).map_err(self.database.errors())?;
         }
         if durability == Durability::Buffered {
             return Ok(());
@@ -186,7 +184,7 @@ impl RocksEngine {
         }
         // Every change takes one sequence number. Concurrent writes may have taken higher ones already, but are not
         // necessarily synced.
-        self.synced_sequence.raise(before + batch.len() as u64)
+        self.synced_sequence.raise(last)
     }
 
     fn property(&self, family: Family, name: &str) -> u64 {
@@ -200,7 +198,7 @@ impl RocksEngine {
         let mut native = rocksdb::WriteBatch::with_capacity_bytes(
             batch.byte_size() + batch.len() * OVERHEAD_BYTES + OVERHEAD_BYTES,
         );
-        for op in batch.iter() {
+        for op in batch.iter_without_replaced_locks() {
             match op {
                 BatchOp::Put { family, key, value } => {
                     native.put_cf(self.database.handle(family), key, value);

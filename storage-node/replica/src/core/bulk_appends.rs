@@ -119,14 +119,14 @@ impl Replica {
             && progress.is_some_and(|progress| progress.state == ProgressState::Replicate)
     }
 
-    /// Decides by a message whether committed entries stay in the log for a while. They do during a stream of small
-    /// appends. A leader that needs them applied, for a read or a change of the range, sends a heartbeat.
+    /// Decides by a message whether committed entries stay in the log for a tick. They do during a stream of small
+    /// appends: most intents are resolved within that time, and the engine then does not store them. A leader that needs
+    /// them applied, for a read or a change of the range, sends a heartbeat.
     pub(super) fn plan_bulk_apply(&mut self, message: &Message, now: MonotonicTime) {
-        // An append that commits its own entries was combined by the leader already.
-        if !is_small_append(message, 0) || message.commit > message.index {
+        if !is_small_append(message, 0) || self.options.batch_delay.is_zero() {
             self.apply.paused_until = None;
         } else if self.apply.paused_until.is_none() && !self.has_deferred_entries() {
-            self.apply.paused_until = Some(now + self.options.batch_delay);
+            self.apply.paused_until = Some(now + self.options.tick);
         }
     }
 

@@ -37,12 +37,16 @@ fn a_single_writer_never_waits_and_followers_catch_up_in_bulk() {
     }
     assert_eq!(acknowledged(&cluster), 20, "no time has passed");
     assert!(cluster.nodes[&fast].applied.is_empty() && cluster.nodes[&slow].applied.is_empty());
-    let due = Some(cluster.now + DELAY);
-    assert_eq!([leader, fast].map(|id| cluster.replica(id).deadline()), [due, due]);
+    let tick = super::options().tick;
+    let due = [DELAY, tick].map(|delay| Some(cluster.now + delay));
+    assert_eq!([leader, fast].map(|id| cluster.replica(id).deadline()), due);
     advance(&mut cluster, DELAY);
     cluster.process(leader);
     let [append] = &cluster.network[..] else { panic!("{:?}", cluster.network) };
     assert_eq!((append.to, append.entries.len()), (slow, 20));
+    cluster.deliver_all();
+    assert!(cluster.nodes[&fast].applied.is_empty() && cluster.nodes[&slow].applied.is_empty());
+    advance(&mut cluster, tick);
     cluster.deliver_all();
     assert_eq!([fast, slow].map(|id| cluster.nodes[&id].applied.len()), [19, 20]);
     assert!((1..=3).all(|id| cluster.replica(id).deadline().is_none()));
