@@ -29,7 +29,7 @@ pub enum Failure {
     PermissionDenied { action: Action, key: Bytes },
     #[error("your rate limit is used up; nothing was done, try again after a pause")]
     QuotaExceeded { retry_after: Duration },
-    /// The gateway was started without this feature.
+    /// The gateway was started without this feature, or the feature level of the cluster lacks it.
     #[error("{message}")]
     NotAvailable { feature: &'static str, message: String },
     /// An administrative change was refused by its own rules.
@@ -38,6 +38,12 @@ pub enum Failure {
     /// `current` is the key's value and version, if it exists. The value is empty if it is too large for an error.
     #[error("the condition does not hold")]
     ConditionFailed { current: Option<(Bytes, Timestamp)> },
+    /// The value of the key cannot be incremented. Nothing was written.
+    #[error("{message}")]
+    NotANumber { message: String },
+    /// The sum of an increment does not fit. Nothing was written.
+    #[error("{message}")]
+    Overflow { message: String },
     #[error("range {range_id} could not be reached before the deadline: {why}")]
     RangeUnavailable { range_id: RangeId, why: String },
     #[error("placement could not be reached before the deadline: {why}")]

@@ -17,6 +17,7 @@ pub enum Method {
     BatchGet,
     Put,
     Delete,
+    Increment,
     DeleteRange,
     Range,
     CommitStatus,
@@ -32,11 +33,12 @@ pub enum Method {
 }
 
 impl Method {
-    const ALL: [Self; 16] = [
+    const ALL: [Self; 17] = [
         Self::Get,
         Self::BatchGet,
         Self::Put,
         Self::Delete,
+        Self::Increment,
         Self::DeleteRange,
         Self::Range,
         Self::CommitStatus,
@@ -59,6 +61,7 @@ impl Method {
             Self::BatchGet => "batch_get",
             Self::Put => "put",
             Self::Delete => "delete",
+            Self::Increment => "increment",
             Self::DeleteRange => "delete_range",
             Self::Range => "range",
             Self::CommitStatus => "commit_status",

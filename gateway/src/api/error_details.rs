@@ -7,6 +7,7 @@
 use crate::errors::Failure;
 use rangedb_proto::error::MESSAGE_BYTES_MAX;
 use rangedb_proto::v1::error_detail::Kind;
+use rangedb_proto::v1::increment_refused::Reason;
 use rangedb_proto::v1::{self, ErrorDetail, PipelineError, RetryAdvice};
 use rangedb_types::text::shortened;
 use tonic::Code;
@@ -26,7 +27,7 @@ impl Failure {
             Self::NotAuthenticated { .. } => Code::Unauthenticated,
             Self::NotAvailable { .. } => Code::Unimplemented,
             Self::ChangeRefused { code, .. } => *code,
-            Self::ConditionFailed { .. } => Code::FailedPrecondition,
+            Self::ConditionFailed { .. } | Self::NotANumber { .. } | Self::Overflow { .. } => Code::FailedPrecondition,
             Self::RangeUnavailable { .. }
             | Self::PlacementUnavailable { .. }
             | Self::PrefixClosed { .. }
@@ -105,6 +106,8 @@ impl Failure {
                     version: version.0,
                 })
             }
+            Self::NotANumber { .. } => increment_refused(Reason::NotANumber),
+            Self::Overflow { .. } => increment_refused(Reason::Overflow),
             Self::PrefixClosed { .. } => Kind::RangeUnavailable(v1::RangeUnavailable::default()),
             Self::RangeUnavailable { range_id, .. } => {
                 Kind::RangeUnavailable(v1::RangeUnavailable { range_id: range_id.get() })
@@ -173,4 +176,8 @@ impl Failure {
             detail: Some(self.detail()),
         }
     }
+}
+
+fn increment_refused(reason: Reason) -> Kind {
+    Kind::IncrementRefused(v1::IncrementRefused { reason: reason.into() })
 }

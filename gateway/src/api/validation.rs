@@ -166,6 +166,18 @@ pub fn put(
     Ok((request.key.clone(), PutContent { value, ttl_ms }, condition))
 }
 
+/// The key, the delta and the time to live of an increment; `key_field` names its key in the error.
+///
+/// # Errors
+/// `SystemKey`, or `Invalid` with the field.
+pub fn increment(
+    key_field: &'static str,
+    request: &v1::IncrementRequest,
+) -> Result<(Bytes, i64, u64), Failure> {
+    key(key_field, &request.key)?;
+    Ok((request.key.clone(), request.delta.unwrap_or(1), ttl_ms("ttl_ms", request.ttl_ms)?))
+}
+
 /// # Errors
 /// `Invalid` for a condition without a predicate.
 pub fn condition(condition: Option<v1::Condition>) -> Result<Option<Condition>, Failure> {

@@ -65,6 +65,18 @@ needs_key! {
     DeleteRequest: Write, |delete| units_of_write(delete.key.len());
 }
 
+impl Protected for IncrementRequest {
+    fn check(&self, caller: &Caller) -> Result<(), Failure> {
+        caller.may(Action::Write, &self.key)?;
+        // The answer tells the value.
+        caller.may(Action::Read, &self.key)
+    }
+
+    fn units(&self) -> u32 {
+        units_of_write(self.key.len())
+    }
+}
+
 /// Requests for a span.
 macro_rules! needs_span {
     ($($message:ident: $action:ident, $units:expr;)*) => {$(

@@ -9,6 +9,7 @@ use crate::nodes::RequestOutcome;
 use crate::routing::{Route, Routes};
 use bytes::Bytes;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
+use rangedb_proto::internal::v1::node_error::increment_refused::Reason;
 use rangedb_proto::internal::v1::node_error::{Invalid, Kind};
 use rangedb_proto::internal::v1::{EpochMismatch, Intent, NodeError, NodeValue, NotLeader};
 use rangedb_types::{NodeId, RangeDescriptor, Timestamp};
@@ -16,6 +17,9 @@ use std::sync::Arc;
 
 /// Larger values are omitted from errors: gRPC sends errors in headers, which clients limit to 8 to 16 KiB in total.
 const ERROR_VALUE_BYTES_MAX: usize = rangedb_proto::error::DETAIL_BYTES_MAX;
+
+/// How nodes of feature level 1 refuse an operation that they do not know.
+const UNKNOWN_OPERATION: &str = "the request has no operation";
 
 /// The result of one attempt.
 #[derive(Debug)]
@@ -143,6 +147,12 @@ fn interpret_error(
             Failure::VersionTooOld { oldest: Timestamp(oldest_version) }
         }
         Some(Kind::KeyspaceFull(_)) => Failure::KeyspaceFull { message },
+        Some(Kind::IncrementRefused(refused)) => increment_refused(refused.reason(), message),
+        Some(Kind::Invalid(_))
+            if matches!(operation, Operation::Increment { .. }) && message == UNKNOWN_OPERATION =>
+        {
+            increment_refused(Reason::LevelInactive, message)
+        }
         Some(Kind::Invalid(_)) => Failure::Invalid { field: "request", message },
         Some(Kind::Fenced(_)) => Failure::Fenced { message },
         Some(Kind::StorageFull(_)) => Failure::StorageFull { message },
@@ -166,6 +176,18 @@ fn condition_failed(current: Option<NodeValue>) -> Failure {
             (if fits { detached(&value) } else { Bytes::new() }, Timestamp(version))
         });
     Failure::ConditionFailed { current }
+}
+
+fn increment_refused(reason: Reason, message: String) -> Failure {
+    match reason {
+        Reason::NotANumber => Failure::NotANumber { message },
+        Reason::Overflow => Failure::Overflow { message },
+        Reason::LevelInactive => {
+            let message = "increments need feature level 2: upgrade all processes, then run \
+                           `rangedb-cli admin upgrade finalise`";
+            Failure::NotAvailable { feature: "increment", message: message.to_owned() }
+        }
+    }
 }
 
 /// Updates the leader of a route. Returns true if the node named another one.

@@ -54,6 +54,13 @@ pub enum Operation {
         condition: Option<Condition>,
         identity: WriteIdentity,
     },
+    Increment {
+        key: Bytes,
+        delta: i64,
+        /// The time to live of the key if the increment creates it. Zero: none.
+        ttl_ms: u64,
+        identity: WriteIdentity,
+    },
     DeleteRange {
         start: Bytes,
         end: Bytes,
@@ -210,7 +217,7 @@ impl Operation {
             Self::Get { keys, .. } => KeyPosition::At(keys.first().cloned().unwrap_or_default()),
             Self::TransactionStep(step) => KeyPosition::At(step.first.clone()),
             Self::CloseTimestamp { position, .. } => position.clone(),
-            Self::Put { key, .. } | Self::Delete { key, .. } | Self::CommitStatus { key, .. } => {
+            Self::Put { key, .. } | Self::Delete { key, .. } | Self::Increment { key, .. } | Self::CommitStatus { key, .. } => {
                 KeyPosition::At(key.clone())
             }
             Self::DeleteRange { start, .. } => KeyPosition::At(start.clone()),
@@ -228,7 +235,7 @@ impl Operation {
     pub fn single_key(&self) -> Option<&[u8]> {
         match self {
             Self::Get { keys, .. } if keys.len() == 1 => Some(&keys[0][..]),
-            Self::Put { key, .. } | Self::Delete { key, .. } => Some(&key[..]),
+            Self::Put { key, .. } | Self::Delete { key, .. } | Self::Increment { key, .. } => Some(&key[..]),
             _ => None,
         }
     }
@@ -239,6 +246,7 @@ impl Operation {
         match self {
             Self::Put { identity, .. }
             | Self::Delete { identity, .. }
+            | Self::Increment { identity, .. }
             | Self::DeleteRange { identity, .. } => Some(identity),
             Self::Get { .. }
             | Self::Scan(_)
@@ -271,7 +279,7 @@ impl Operation {
                 Self::Get { keys, .. } => keys.iter().map(Bytes::len).sum(),
                 Self::TransactionStep(step) => step.kind.encoded_len(),
                 Self::Put { key, content, .. } => key.len() + content.byte_size(),
-                Self::Delete { key, .. } | Self::CommitStatus { key, .. } => key.len(),
+                Self::Delete { key, .. } | Self::Increment { key, .. } | Self::CommitStatus { key, .. } => key.len(),
                 Self::DeleteRange { start, end, .. } => start.len() + end.len(),
                 Self::Scan(scan) => scan.start.len() + scan.end.len(),
                 Self::History(history) => {
@@ -321,6 +329,10 @@ impl Operation {
                 condition: condition.map(Into::into),
                 identity: Some(identity.into_wire(repeated)),
             }),
+            Self::Increment { key, delta, ttl_ms, identity } => {
+                let identity = Some(identity.into_wire(repeated));
+                WireOperation::Increment(wire::NodeIncrement { key, delta, identity, ttl_ms })
+            }
             Self::DeleteRange { start, end, identity } => {
                 WireOperation::DeleteRange(wire::NodeDeleteRange {
                     start,
@@ -394,6 +406,10 @@ impl Operation {
             }
             Self::Delete { key, condition, identity } => {
                 Self::Delete { key: detached(&key), condition, identity: identity.detached() }
+            }
+            Self::Increment { key, delta, ttl_ms, identity } => {
+                let (key, identity) = (detached(&key), identity.detached());
+                Self::Increment { key, delta, ttl_ms, identity }
             }
             other => other,
         }

@@ -95,6 +95,21 @@ pub fn find_request(
     request_id: RequestId,
     above: Timestamp,
 ) -> Result<Option<Timestamp>> {
+    let mut found = None;
+    visit_records(snapshot, key, above, |version, record| {
+        found = record.is_of_request(request_id).then_some(version);
+        found.is_none()
+    })?;
+    Ok(found)
+}
+
+/// Visits the records of `key` above the timestamp `above`, the newest first, as long as `visit` returns true.
+pub(crate) fn visit_records(
+    snapshot: &dyn Snapshot,
+    key: &[u8],
+    above: Timestamp,
+    mut visit: impl FnMut(Timestamp, &WriteRecord<'_>) -> bool,
+) -> Result<()> {
     let mut lower = encode_key(key);
     let mut upper = lower.clone();
     lower.extend_from_slice(&encode_version(Timestamp::MAX));
@@ -103,12 +118,10 @@ pub fn find_request(
     let mut iter = snapshot.iterator(Family::Write, &lower, &upper)?;
     let mut valid = iter.seek_to_first()?;
     while valid {
-        if WriteRecord::decode(iter.value())?.request_id == request_id {
-            return split_version(Family::Write, iter.key()).map(|(_, version)| Some(version));
-        }
-        valid = iter.next()?;
+        let (_, version) = split_version(Family::Write, iter.key())?;
+        valid = visit(version, &WriteRecord::decode(iter.value())?) && iter.next()?;
     }
-    Ok(None)
+    Ok(())
 }
 
 /// How much of a span a range deletion has deleted.

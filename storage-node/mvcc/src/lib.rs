@@ -10,6 +10,7 @@
 pub mod checksum;
 mod codec;
 mod condition;
+pub mod counter;
 mod error;
 pub mod expiry;
 pub mod fence;
@@ -37,7 +38,7 @@ pub use key::{FamilySpan, SpanBounds, bounds, replicated_spans};
 pub use read::{ReadContext, Value, get, get_cached, multi_get};
 pub use scan::{COUNT_PER_PAGE, Entry, Page, ScanOptions, check_no_intents, scan};
 pub use tombstone::{TombstoneSet, tombstone_span, tombstones_for_split};
-pub use write::{Mutation, SHORT_VALUE_BYTES_MAX, delete, delete_range, expire, put};
+pub use write::{Mutation, SHORT_VALUE_BYTES_MAX, delete, delete_range, expire, expiry, put};
 
 /// The result of every fallible call of this crate.
 pub type Result<T, E = MvccError> = std::result::Result<T, E>;

@@ -65,6 +65,7 @@ pub fn put(
         encryption_key_id: None,
         unresolved: false,
         intent_spans: &[],
+        receipts: &[],
         short_value: short.then_some(value),
     };
     let key = Bytes::from(versioned_key(key, commit_ts));
@@ -106,6 +107,7 @@ fn removal(kind: WriteKind, key: &[u8], commit_ts: Timestamp, request_id: Reques
         encryption_key_id: None,
         unresolved: false,
         intent_spans: &[],
+        receipts: &[],
         short_value: None,
     };
     Mutation::put(Family::Write, versioned_key(key, commit_ts), record.encode())

@@ -88,6 +88,7 @@ fn all_fields(out: &mut String, at: Timestamp) {
         encryption_key_id: Some(9),
         unresolved: true,
         intent_spans: &[],
+        receipts: &[],
         short_value: Some(b"v"),
     };
     line(out, "write record: all fields", &record.encode());
@@ -102,6 +103,10 @@ fn all_fields(out: &mut String, at: Timestamp) {
         ..record
     };
     line(out, "write record: unresolved, with intents from a to b", &record.encode());
+    let sums = [(REQUEST, 8), (RequestId(0xbb), 9)];
+    let sums = sums.map(|(request_id, value)| rangedb_mvcc::record::Receipt { request_id, value });
+    let combined = rangedb_mvcc::counter::put(b"k", &sums, None, at);
+    mutations(out, "increments of k to 8 by aa and to 9 by bb", combined.as_slice());
     let record = WriteRecord {
         kind: WriteKind::Rollback,
         start_ts: at,
@@ -111,6 +116,7 @@ fn all_fields(out: &mut String, at: Timestamp) {
         encryption_key_id: None,
         unresolved: false,
         intent_spans: &[],
+        receipts: &[],
         short_value: None,
     };
     line(out, "write record: rollback", &record.encode());

@@ -292,6 +292,7 @@ impl History {
             encryption_key_id: None,
             unresolved: false,
             intent_spans: &[],
+            receipts: &[],
             short_value: None,
         };
         let key = versioned_key(words.key(1), words.ts());

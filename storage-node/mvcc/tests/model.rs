@@ -134,6 +134,7 @@ fn rollback(key: &[u8], at: Timestamp) -> Mutation {
         encryption_key_id: None,
         unresolved: false,
         intent_spans: &[],
+        receipts: &[],
         short_value: None,
     };
     Mutation::put(Family::Write, versioned_key(key, at), record.encode())

@@ -9,6 +9,19 @@ use rangedb_mvcc::txn::ActionError;
 use rangedb_types::{RangeDescriptor, RangeId, Replica, Timestamp};
 use std::sync::Arc;
 
+/// Why an increment was not applied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum IncrementRefusal {
+    #[error(
+        "the value of the key is not a 64-bit integer in decimal, such as `42` or `-7`, without spaces, line breaks or leading zeros; nothing was written"
+    )]
+    NotANumber,
+    #[error("{value} + {delta} does not fit into a signed 64-bit integer; nothing was written")]
+    Overflow { value: i64, delta: i64 },
+    #[error("increments need feature level 2")]
+    LevelInactive,
+}
+
 /// Why a request was not executed, or that its outcome is unknown. The service converts it to the wire's `NodeError`,
 /// from which the gateway chooses how to continue.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -50,6 +63,8 @@ pub enum RequestError {
     Fenced,
     #[error("the condition does not hold")]
     ConditionFailed { current: Option<(Bytes, Timestamp)> },
+    #[error(transparent)]
+    IncrementRefused(IncrementRefusal),
     #[error("the write was proposed and its outcome is unknown: {0}")]
     OutcomeUnknown(&'static str),
     #[error("stored data is damaged: {0}")]
@@ -102,6 +117,7 @@ impl RequestError {
             Self::KeyspaceFull => "keyspace_full",
             Self::Fenced => "fenced",
             Self::ConditionFailed { .. } => "condition_failed",
+            Self::IncrementRefused(_) => "increment_refused",
             Self::OutcomeUnknown(_) => "outcome_unknown",
             Self::Corrupt(_) | Self::DamagedFile(_) => "corrupt",
             Self::KeyLocked { .. } => "key_locked",

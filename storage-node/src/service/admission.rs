@@ -130,7 +130,7 @@ fn reserve(budget: &ByteBudget, bytes: usize) -> Option<Reservation> {
 /// True for requests that add data.
 fn adds_data(request: &DataRequest) -> bool {
     match &request.operation {
-        Some(Operation::Put(_)) => true,
+        Some(Operation::Put(_) | Operation::Increment(_)) => true,
         Some(Operation::TransactionStep(action)) => matches!(
             action.kind,
             Some(Kind::Prewrite(_) | Kind::OnePhaseCommit(_) | Kind::Acquire(_))

@@ -8,6 +8,7 @@ use crate::execution::txn::TransactionStep;
 use crate::execution::write::{WriteIdentity, WriteOperation};
 use crate::keyspaces::{KeyspaceAdmission, KeyspaceTable, LedRange};
 use bytes::Bytes;
+use rangedb_mvcc::counter::NUMBER_BYTES_MAX;
 use rangedb_mvcc::history::Position;
 use rangedb_mvcc::txn::WriteOp;
 use rangedb_mvcc::{Condition, ScanOptions};
@@ -45,6 +46,7 @@ pub(super) enum DataOperation {
     Get { keys: Vec<Bytes>, at: ReadAt },
     Scan { span: Span, options: ScanOptions, at: ReadAt },
     Write { operation: WriteOperation, identity: WriteIdentity },
+    Increment { key: Bytes, delta: i64, ttl_ms: u64, identity: WriteIdentity },
     CommitStatus { key: Bytes, request_id: RequestId, seen_version: Timestamp },
     TransactionStep(TransactionStep),
     CloseTimestamp { version: Timestamp },
@@ -62,6 +64,7 @@ impl DataOperation {
             } => Kind::Put,
             Self::Write { operation: WriteOperation::Delete { .. }, .. } => Kind::Delete,
             Self::Write { operation: WriteOperation::DeleteRange { .. }, .. } => Kind::DeleteRange,
+            Self::Increment { .. } => Kind::Increment,
             Self::CommitStatus { .. } => Kind::CommitStatus,
             Self::TransactionStep(_) => Kind::TransactionStep,
             Self::CloseTimestamp { .. } => Kind::CloseTimestamp,
@@ -75,6 +78,7 @@ impl DataOperation {
             Self::Write { operation, .. } => {
                 matches!(operation, WriteOperation::Put { .. } | WriteOperation::Renew { .. })
             }
+            Self::Increment { .. } => true,
             Self::TransactionStep(step) => step.adds_data(),
             _ => false,
         }
@@ -89,7 +93,10 @@ impl DataOperation {
         keyspaces: &KeyspaceTable,
         range: LedRange,
     ) -> Result<Option<Arc<KeyspaceAdmission>>, RequestError> {
-        let is_retry = matches!(self, Self::Write { identity, .. } if identity.retry);
+        let is_retry = matches!(
+            self,
+            Self::Write { identity, .. } | Self::Increment { identity, .. } if identity.retry
+        );
         keyspaces.admit(range, is_retry, |data| match self {
             Self::Write { operation: WriteOperation::Put { key, value, ttl_ms, .. }, .. } => {
                 data.put(key, value, ttl_ms);
@@ -97,6 +104,7 @@ impl DataOperation {
             Self::Write { operation: WriteOperation::Renew { key, ttl_ms, .. }, .. } => {
                 data.renew(key, ttl_ms);
             }
+            Self::Increment { key, ttl_ms, .. } => data.put(key, &[0; NUMBER_BYTES_MAX], ttl_ms),
             Self::TransactionStep(
                 TransactionStep::Prewrite { writes, .. }
                 | TransactionStep::OnePhaseCommit { writes, .. }
@@ -136,6 +144,7 @@ impl DataOperation {
                     | WriteOperation::Delete { key, .. },
                 ..
             }
+            | Self::Increment { key, .. }
             | Self::CommitStatus { key, .. } => Span::of_key(key),
             Self::TransactionStep(step) => step.span(),
             Self::CloseTimestamp { .. } => Span::all(),
@@ -174,6 +183,7 @@ pub(super) fn decode(request: wire::DataRequest) -> Result<DecodedRequest, Reque
             },
             identity: identity(delete.identity)?,
         },
+        Operation::Increment(increment) => decode_increment(increment)?,
         Operation::DeleteRange(delete) => DataOperation::Write {
             operation: WriteOperation::DeleteRange { span: span(&delete.start, &delete.end)? },
             identity: identity(delete.identity)?,
@@ -219,6 +229,15 @@ fn decode_get(get: wire::NodeGet) -> Result<DataOperation, RequestError> {
     }
     let at = read_at(get.read_version, get.bypass, get.reader);
     Ok(DataOperation::Get { keys: get.keys, at: ReadAt { independent: get.independent, ..at } })
+}
+
+fn decode_increment(increment: wire::NodeIncrement) -> Result<DataOperation, RequestError> {
+    Ok(DataOperation::Increment {
+        key: key(increment.key)?,
+        delta: increment.delta,
+        ttl_ms: increment.ttl_ms,
+        identity: identity(increment.identity)?,
+    })
 }
 
 fn decode_history(history: wire::NodeHistory) -> Result<DataOperation, RequestError> {

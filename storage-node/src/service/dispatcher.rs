@@ -11,7 +11,7 @@ use crate::execution::read::{FollowerRead, Get, GetResult, ReadAt, Reader, Scan}
 use crate::execution::state::ExecutionStates;
 use crate::execution::txn::{TransactionExecutor, TransactionStep};
 use crate::execution::write::{
-    Batch, CommitStatusQuery, Write, WriteIdentity, WriteRequest, WriteResult, Writer,
+    Batch, CommitStatusQuery, Increment, IncrementResult, Incrementer, Write, WriteIdentity, WriteRequest, WriteResult, Writer,
 };
 use crate::execution::{LocalReplicas, RequestError, Target, resolve_target};
 use crate::keyspaces::CacheReads;
@@ -37,6 +37,7 @@ pub struct RequestDispatcher {
     states: Arc<ExecutionStates>,
     reader: Arc<Reader>,
     writer: Arc<Writer>,
+    incrementer: Arc<Incrementer>,
     executor: Arc<TransactionExecutor>,
     /// Owns the streams and the tasks they have started.
     tasks: TaskTracker,
@@ -69,6 +70,8 @@ struct RoutedRequests {
     /// Tag and kind of each element of `writes`.
     kinds: Vec<(u64, Kind)>,
     steps: Vec<RoutedStep>,
+    /// With their tags.
+    increments: Vec<(u64, Increment)>,
     answers: Vec<DataResponse>,
     deferred: Vec<DeferredRequest>,
     /// Ranges, with the version of their bounds, of which a part was not found on this node. Each search visits all
@@ -96,7 +99,8 @@ impl RequestDispatcher {
         (tasks, stop): (TaskTracker, CancellationToken),
         admission: Admission,
     ) -> Arc<Self> {
-        Arc::new(Self { replicas, states, reader, writer, executor, tasks, stop, admission })
+        let incrementer = Incrementer::new(Arc::clone(&writer), tasks.clone());
+        Arc::new(Self { replicas, states, reader, writer, incrementer, executor, tasks, stop, admission })
     }
 
     /// Cancelled when streams have to end.
@@ -220,7 +224,7 @@ impl RequestDispatcher {
 
     /// Starts the routed requests.
     fn start(&self, routed: RoutedRequests, message: &Message) {
-        let RoutedRequests { gets, cache_reads, writes, kinds, answers: errors, .. } = routed;
+        let RoutedRequests { gets, cache_reads, writes, kinds, increments, answers: errors, .. } = routed;
         if !errors.is_empty() {
             message.answers.send(errors);
         }
@@ -238,6 +242,25 @@ impl RequestDispatcher {
             let (batch, message) = (Batch::new(&self.writer, writes), message.clone());
             self.spawn(batch.run(move |results| message.answer_writes(results, &kinds)));
         }
+        if !increments.is_empty() {
+            self.increment(increments, message.clone());
+        }
+    }
+
+    /// Executes the increments of a message. Those of one round end together, so they are answered together.
+    fn increment(&self, increments: Vec<(u64, Increment)>, message: Message) {
+        let count = increments.len();
+        let submit = |(tag, increment): (u64, Increment)| {
+            increment.target.state().traffic.record_write(&increment.key, increment.key.len());
+            self.incrementer.submit(increment).map(move |result| (tag, result))
+        };
+        let running: FuturesUnordered<_> = increments.into_iter().map(submit).collect();
+        self.spawn(async move {
+            let mut ended = running.ready_chunks(count);
+            while let Some(results) = ended.next().await {
+                message.answer_increments(results);
+            }
+        });
     }
 
     /// Finds the target of a request after this many retries, and routes it.
@@ -320,6 +343,11 @@ impl RequestDispatcher {
                 target.state().traffic.record_write(&key, bytes);
                 let write = Write { target, operation, identity, deadline };
                 routed.add_write(tag, kind, WriteRequest::Write(write));
+            }
+            DataOperation::Increment { key, delta, ttl_ms, identity } => {
+                target.check_key(&key)?;
+                let increment = Increment { target, key, delta, ttl_ms, identity, deadline };
+                routed.increments.push((tag, increment));
             }
             DataOperation::CommitStatus { key, request_id, seen_version } => {
                 target.check_key(&key)?;
@@ -451,6 +479,13 @@ impl Message {
                 _ => result.map(encode::written),
             };
             self.answer(tag, kind, answer)
+        });
+        self.answers.send(answers.collect());
+    }
+
+    fn answer_increments(&self, results: Vec<(u64, IncrementResult)>) {
+        let answers = results.into_iter().map(|(tag, result)| {
+            self.answer(tag, Kind::Increment, result.map(encode::incremented))
         });
         self.answers.send(answers.collect());
     }

@@ -1,6 +1,7 @@
 //! Encodes the answers to requests.
 
-use crate::execution::RequestError;
+use crate::execution::write::Incremented;
+use crate::execution::{IncrementRefusal, RequestError};
 use bytes::Bytes;
 use rangedb_mvcc::history::{Change, ChangeKind, HistoryPage};
 use rangedb_mvcc::record::LockRecord;
@@ -8,6 +9,7 @@ use rangedb_mvcc::{Page, Value};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::node_change::Kind as ChangeKindWire;
+use rangedb_proto::internal::v1::node_error::increment_refused::Reason;
 use rangedb_proto::internal::v1::node_error::{self, Kind};
 use rangedb_types::Timestamp;
 
@@ -86,6 +88,19 @@ pub(super) fn written(version: Option<Timestamp>) -> Answer {
     Answer::Write(wire::NodeWriteResult { version: version.0 })
 }
 
+pub(super) fn incremented(Incremented { value, version }: Incremented) -> Answer {
+    Answer::Increment(wire::NodeIncrementResult { value, version: version.0 })
+}
+
+fn increment_refused(refusal: IncrementRefusal) -> Kind {
+    let reason = match refusal {
+        IncrementRefusal::NotANumber => Reason::NotANumber,
+        IncrementRefusal::Overflow { .. } => Reason::Overflow,
+        IncrementRefusal::LevelInactive => Reason::LevelInactive,
+    };
+    Kind::IncrementRefused(node_error::IncrementRefused { reason: reason.into() })
+}
+
 pub(super) fn status(version: Option<Timestamp>) -> Answer {
     Answer::CommitStatus(wire::NodeCommitStatusResult {
         committed: version.is_some(),
@@ -161,6 +176,7 @@ pub(super) fn node_error(error: RequestError) -> wire::NodeError {
                 })),
             })
         }
+        RequestError::IncrementRefused(refusal) => increment_refused(refusal),
         RequestError::OutcomeUnknown(_) => Kind::OutcomeUnknown(node_error::OutcomeUnknown {}),
         RequestError::Corrupt(_) => Kind::Corrupt(node_error::Corrupt { is_local: false }),
         RequestError::DamagedFile(_) => Kind::Corrupt(node_error::Corrupt { is_local: true }),

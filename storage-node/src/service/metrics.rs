@@ -14,6 +14,7 @@ pub enum Kind {
     Get,
     Put,
     Delete,
+    Increment,
     DeleteRange,
     Scan,
     CommitStatus,
@@ -25,10 +26,11 @@ pub enum Kind {
 }
 
 impl Kind {
-    const ALL: [Self; 10] = [
+    const ALL: [Self; 11] = [
         Self::Get,
         Self::Put,
         Self::Delete,
+        Self::Increment,
         Self::DeleteRange,
         Self::Scan,
         Self::CommitStatus,
@@ -43,6 +45,7 @@ impl Kind {
             Self::Get => "get",
             Self::Put => "put",
             Self::Delete => "delete",
+            Self::Increment => "increment",
             Self::DeleteRange => "delete_range",
             Self::Scan => "scan",
             Self::CommitStatus => "commit_status",

@@ -31,7 +31,7 @@ use rangedb_proto::v1::key_value_server::KeyValue;
 use rangedb_proto::v1::{
     BatchGetRequest, BatchGetResponse, BatchRequest, BatchResponse, CommitStatusRequest,
     CommitStatusResponse, ConditionalRequest, ConditionalResponse, DeleteRangeRequest,
-    DeleteRangeResponse, DeleteRequest, DeleteResponse, GetRequest, GetResponse, PipelineRequest,
+    DeleteRangeResponse, DeleteRequest, DeleteResponse, GetRequest, GetResponse, IncrementRequest, IncrementResponse, PipelineRequest,
     PipelineResponse, PutRequest, PutResponse, RangeRequest, RangeResponse, RequestContext,
     WatchRequest, WatchResponse,
 };
@@ -187,6 +187,23 @@ impl KeyValueService {
         let identity = self.identity(request.context.as_ref(), deadline).await?;
         let operation = Operation::Delete { key: request.key, condition, identity };
         Ok(DeleteResponse { version: self.write(&operation, deadline).await? })
+    }
+
+    async fn handle_increment(
+        &self,
+        request: Authorized<IncrementRequest>,
+    ) -> Result<IncrementResponse, Failure> {
+        let deadline = self.deadline(request.metadata())?;
+        let request = request.into_inner();
+        let (key, delta, ttl_ms) = validation::increment("key", &request)?;
+        let identity = self.identity(request.context.as_ref(), deadline).await?;
+        let operation = Operation::Increment { key, delta, ttl_ms, identity };
+        match self.execute(&operation, deadline).await?.answer {
+            Answer::Increment(sum) => {
+                Ok(IncrementResponse { value: sum.value, version: sum.version })
+            }
+            _ => Err(Failure::unexpected_answer()),
+        }
     }
 
     async fn handle_delete_range(
@@ -438,6 +455,15 @@ impl KeyValue for KeyValueService {
     ) -> Result<Response<DeleteResponse>, Status> {
         let call = CallTimer::start(&self.dispatcher.metrics, Method::Delete);
         let result = authorized(request, |request| self.handle_delete(request)).await;
+        call.finish(result)
+    }
+
+    async fn increment(
+        &self,
+        request: Request<IncrementRequest>,
+    ) -> Result<Response<IncrementResponse>, Status> {
+        let call = CallTimer::start(&self.dispatcher.metrics, Method::Increment);
+        let result = authorized(request, |request| self.handle_increment(request)).await;
         call.finish(result)
     }
 

@@ -55,7 +55,8 @@ impl Call {
     /// # Errors
     /// `Invalid` for an invalid encoding.
     pub fn key(&self) -> Result<Bytes, Failure> {
-        self.query.path_key(self.uri.path().strip_prefix(KEY_PATH).unwrap_or_default())
+        // The first segment names the route.
+        self.query.path_key(self.uri.path().splitn(3, '/').nth(2).unwrap_or_default())
     }
 
     /// The name of a user, role or API key, with which the path ends.
@@ -108,7 +109,7 @@ fn refuse_conditions(method: &Method, headers: &HeaderMap) -> Result<(), Failure
     } else {
         return Ok(());
     };
-    let message = "only a single key can have this condition; POST /batch has conditions on others";
+    let message = "only /keys/KEY can have this condition; POST /batch has conditions on others";
     Err(Failure::invalid(field, message))
 }
 

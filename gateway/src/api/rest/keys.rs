@@ -151,7 +151,10 @@ pub async fn patch(State(rest): State<Arc<Rest>>, request: Request) -> Result<Re
 }
 
 /// The time to live in the query; 0: the key does not expire.
-fn ttl_ms(query: &Query) -> Result<Option<u64>, Failure> {
+///
+/// # Errors
+/// `Invalid` for a time without a unit, and for one that is too short or too long.
+pub fn ttl_ms(query: &Query) -> Result<Option<u64>, Failure> {
     let Some(text) = query.parse_value::<String>("ttl")? else { return Ok(None) };
     if text == "none" {
         return Ok(Some(0));

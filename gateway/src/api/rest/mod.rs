@@ -16,6 +16,7 @@ mod entries;
 mod etag;
 mod events;
 mod idempotency;
+mod increment;
 mod json;
 mod keys;
 mod list;
@@ -103,7 +104,7 @@ pub fn router(rest: Rest, calls: HttpCalls, is_loopback: bool) -> Router {
         router = router.route(path, methods);
     }
     // The route of a key does not match an empty one, whose error is more helpful than 404.
-    let router = router.route("/keys/", key_methods());
+    let router = router.route("/keys/", key_methods()).route("/increment/", post(increment::increment));
     let router = router.method_not_allowed_fallback(refuse_method).with_state(Arc::new(rest));
     let receivers = unread::Receivers { tasks: calls.open.clone(), stop: calls.stop.clone() };
     router
@@ -113,10 +114,11 @@ pub fn router(rest: Rest, calls: HttpCalls, is_loopback: bool) -> Router {
         .layer(from_fn_with_state(receivers, unread::receive_rest))
 }
 
-fn routes() -> [(&'static str, MethodRouter<Arc<Rest>>); 16] {
+fn routes() -> [(&'static str, MethodRouter<Arc<Rest>>); 17] {
     [
         ("/keys", get(list::list).delete(list::delete)),
         ("/keys/{*key}", key_methods()),
+        ("/increment/{*key}", post(increment::increment)),
         ("/batch", post(batch::apply)),
         ("/transactions", post(transactions::begin)),
         ("/transactions/commit", post(transactions::commit)),

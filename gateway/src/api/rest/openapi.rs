@@ -3,7 +3,7 @@
 //! Owns: what all operations have in common. Must not know: what any of them does.
 
 use super::parameters::{TimeoutHeader, TimeoutMs};
-use super::{HTTP, auth, batch, events, keys, list, transactions, watch};
+use super::{HTTP, auth, batch, events, increment, keys, list, transactions, watch};
 use axum::http::header;
 use axum::response::{IntoResponse as _, Response};
 use rangedb_json::schema::{self, reference};
@@ -20,6 +20,7 @@ static TEXT: LazyLock<String> = LazyLock::new(|| format!("{:#}\n", document()));
     keys::put,
     keys::patch,
     keys::delete,
+    increment::increment,
     list::list,
     list::delete,
     batch::apply,

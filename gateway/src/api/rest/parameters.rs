@@ -49,6 +49,9 @@ parameters! {
         "The key expires after this time, such as `30s` or `1h`. Without it, an earlier time to live is removed";
     NewTtl: RequiredQuery "ttl", matching(TTL_PATTERN),
         "The time from now on, such as `30s` or `1h`; `none`: the key does not expire";
+    By: Query "by", signed(), "The number to add, which may be negative; 1 by default";
+    FirstTtl: Query "ttl", matching(TTL_PATTERN),
+        "If the increment creates the key, it expires after this time, such as `30s`. A key that exists keeps its expiry";
     IfMatch: Header "If-Match", matching("^\"[1-9][0-9]{0,18}\"$").min_length(Some(3)),
         "Only if the key has this ETag";
     IfAbsent: Header "If-None-Match", text().enum_values(Some(["*"])),
@@ -117,6 +120,10 @@ fn version() -> ObjectBuilder {
 
 fn positive() -> ObjectBuilder {
     ObjectBuilder::new().schema_type(Type::Integer).minimum(Some(1)).maximum(Some(u64::MAX))
+}
+
+fn signed() -> ObjectBuilder {
+    ObjectBuilder::new().schema_type(Type::Integer).minimum(Some(i64::MIN)).maximum(Some(i64::MAX))
 }
 
 fn flag() -> ObjectBuilder {

@@ -11,6 +11,7 @@ use axum::response::{IntoResponse, Response};
 use rangedb_json::VersionNumber;
 use rangedb_proto::error::{detail_of, retry_advice};
 use rangedb_proto::v1::error_detail::Kind;
+use rangedb_proto::v1::increment_refused::Reason;
 use rangedb_proto::v1::{OutcomeUnknown, RetryAdvice};
 use rangedb_types::RequestId;
 use rangedb_types::text::shortened;
@@ -200,7 +201,7 @@ const fn retry_of(advice: RetryAdvice) -> Retry {
 }
 
 /// The HTTP status and the code of a typed error.
-const fn of_kind(kind: &Kind) -> (StatusCode, &'static str) {
+fn of_kind(kind: &Kind) -> (StatusCode, &'static str) {
     match kind {
         Kind::InvalidRequest(_) => (StatusCode::BAD_REQUEST, "invalid_request"),
         Kind::SystemKeyRefused(_) => (StatusCode::FORBIDDEN, "system_key_refused"),
@@ -208,6 +209,10 @@ const fn of_kind(kind: &Kind) -> (StatusCode, &'static str) {
         Kind::PermissionDenied(_) => (StatusCode::FORBIDDEN, "permission_denied"),
         Kind::QuotaExceeded(_) => (StatusCode::TOO_MANY_REQUESTS, "quota_exceeded"),
         Kind::ConditionFailed(_) => (StatusCode::PRECONDITION_FAILED, "condition_failed"),
+        Kind::IncrementRefused(refused) => match refused.reason() {
+            Reason::Overflow => (StatusCode::CONFLICT, "overflow"),
+            Reason::NotANumber | Reason::Unspecified => (StatusCode::CONFLICT, "not_a_number"),
+        },
         Kind::WriteConflict(_) => (StatusCode::CONFLICT, "write_conflict"),
         Kind::KeyLocked(_) => (StatusCode::CONFLICT, "key_locked"),
         Kind::Deadlock(_) => (StatusCode::CONFLICT, "deadlock"),

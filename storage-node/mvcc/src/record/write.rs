@@ -8,6 +8,10 @@ use rangedb_types::{RequestId, Span, Timestamp, TransactionId};
 const FORMAT: u8 = 1;
 /// The format of a record with intent spans, from feature level 2 on.
 const FORMAT_WITH_SPANS: u8 = 2;
+/// The format of a record with receipts, from feature level 2 on.
+const FORMAT_WITH_RECEIPTS: u8 = 3;
+/// A request id and a number.
+const RECEIPT_BYTES: usize = 16 + 8;
 
 const HAS_REQUEST_ID: u8 = 1;
 const HAS_EXPIRY: u8 = 1 << 1;
@@ -49,6 +53,14 @@ impl WriteKind {
     }
 }
 
+/// The result of one increment, which is stored so that a retry can return it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Receipt {
+    pub request_id: RequestId,
+    /// The value of the key directly after the increment.
+    pub value: i64,
+}
+
 /// A write record. For a `Put`, `short_value` is present exactly if the value is not in the data family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WriteRecord<'a> {
@@ -68,6 +80,8 @@ pub struct WriteRecord<'a> {
     pub unresolved: bool,
     /// Of an unresolved record: the spans that contain those intents, from [`encode_spans`]. Empty if they are unknown.
     pub intent_spans: &'a [u8],
+    /// Of a version that combines increments: all but the last one, from [`encode_receipts`].
+    pub receipts: &'a [u8],
     pub short_value: Option<&'a [u8]>,
 }
 
@@ -75,10 +89,15 @@ impl<'a> WriteRecord<'a> {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let short = self.short_value.unwrap_or_default();
-        let mut record =
-            Vec::with_capacity(3 + 8 + 16 + 8 + 8 + 4 + self.intent_spans.len() + short.len());
+        let variable = self.intent_spans.len() + self.receipts.len() + short.len();
+        let mut record = Vec::with_capacity(3 + 8 + 16 + 8 + 8 + 4 + variable);
         let flag = |set: bool, flag: u8| if set { flag } else { 0 };
-        record.push(if self.intent_spans.is_empty() { FORMAT } else { FORMAT_WITH_SPANS });
+        let format = match (self.intent_spans, self.receipts) {
+            ([], []) => FORMAT,
+            (_, []) => FORMAT_WITH_SPANS,
+            _ => FORMAT_WITH_RECEIPTS,
+        };
+        record.push(format);
         record.push(match self.kind {
             WriteKind::Put => 1,
             WriteKind::Delete => 2,
@@ -107,8 +126,11 @@ impl<'a> WriteRecord<'a> {
         if let Some(key_id) = self.encryption_key_id {
             record.extend_from_slice(&key_id.to_be_bytes());
         }
-        if !self.intent_spans.is_empty() {
+        if format >= FORMAT_WITH_SPANS {
             put_bytes(&mut record, self.intent_spans);
+        }
+        if format >= FORMAT_WITH_RECEIPTS {
+            put_bytes(&mut record, self.receipts);
         }
         record.extend_from_slice(short);
         record
@@ -117,7 +139,7 @@ impl<'a> WriteRecord<'a> {
     /// # Errors
     /// `Damaged` or `NewerFormat`.
     pub fn decode(record: &'a [u8]) -> Result<Self> {
-        let mut reader = Reader::with_format(Family::Write, record, FORMAT_WITH_SPANS)?;
+        let mut reader = Reader::with_format(Family::Write, record, FORMAT_WITH_RECEIPTS)?;
         let kind = match reader.u8()? {
             1 => WriteKind::Put,
             2 => WriteKind::Delete,
@@ -136,7 +158,11 @@ impl<'a> WriteRecord<'a> {
         let writes_digest = if has(HAS_WRITES_DIGEST) { reader.u64()? } else { 0 };
         let expiry = has(HAS_EXPIRY).then(|| reader.u64()).transpose()?.map(Timestamp);
         let encryption_key_id = has(HAS_KEY_ID).then(|| reader.u32()).transpose()?;
-        let intent_spans = if record[0] == FORMAT_WITH_SPANS { reader.bytes()? } else { &[] };
+        let intent_spans = if record[0] >= FORMAT_WITH_SPANS { reader.bytes()? } else { &[] };
+        let receipts = if record[0] >= FORMAT_WITH_RECEIPTS { reader.bytes()? } else { &[] };
+        if !receipts.len().is_multiple_of(RECEIPT_BYTES) {
+            return Err(reader.damaged("a receipt is cut short"));
+        }
         let short_value = has(HAS_SHORT_VALUE).then(|| reader.rest());
         reader.end()?;
         let unresolved = has(UNRESOLVED);
@@ -149,6 +175,7 @@ impl<'a> WriteRecord<'a> {
             encryption_key_id,
             unresolved,
             intent_spans,
+            receipts,
             short_value,
         })
     }
@@ -163,6 +190,21 @@ impl<'a> WriteRecord<'a> {
             spans.push(Span { start: reader.bytes()?.to_vec(), end: reader.bytes()?.to_vec() });
         }
         Ok(spans)
+    }
+
+    /// Decodes `receipts`.
+    pub fn decode_receipts(&self) -> impl Iterator<Item = Receipt> + use<'a> {
+        self.receipts.chunks_exact(RECEIPT_BYTES).filter_map(|receipt| {
+            let request_id = RequestId(u128::from_be_bytes(*receipt.first_chunk()?));
+            Some(Receipt { request_id, value: i64::from_be_bytes(*receipt.last_chunk()?) })
+        })
+    }
+
+    /// True if the request made this version, alone or with others.
+    #[must_use]
+    pub fn is_of_request(&self, request_id: RequestId) -> bool {
+        self.request_id == request_id
+            || self.decode_receipts().any(|receipt| receipt.request_id == request_id)
     }
 
     /// True if reads at `read_ts` do not see the value because its time to live is over. A read of the latest version
@@ -205,6 +247,17 @@ pub fn encode_spans(spans: &[Span]) -> Vec<u8> {
     encoded
 }
 
+/// Encodes the `receipts` of a write record.
+#[must_use]
+pub fn encode_receipts(receipts: &[Receipt]) -> Vec<u8> {
+    let mut encoded = Vec::with_capacity(receipts.len() * RECEIPT_BYTES);
+    for receipt in receipts {
+        encoded.extend_from_slice(&receipt.request_id.0.to_be_bytes());
+        encoded.extend_from_slice(&receipt.value.to_be_bytes());
+    }
+    encoded
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -219,7 +272,11 @@ mod tests {
             ]),
             start_ts: u64, request_id: u128, writes_digest: u64, expiry: Option<u64>, encryption_key_id: Option<u32>,
             short: Option<Vec<u8>>, unresolved: bool, bounds: Vec<(Vec<u8>, Vec<u8>)>,
+            sums in prop::collection::vec(any::<(u128, i64)>(), 0..3),
         ) {
+            let receipt = |(id, value)| Receipt { request_id: RequestId(id), value };
+            let receipts: Vec<_> = sums.into_iter().map(receipt).collect();
+            let encoded_receipts = encode_receipts(&receipts);
             let spans: Vec<_> = bounds.into_iter().map(|(start, end)| Span { start, end }).collect();
             let intent_spans = &encode_spans(&spans);
             let record = WriteRecord {
@@ -231,11 +288,13 @@ mod tests {
                 encryption_key_id,
                 unresolved,
                 intent_spans,
+                receipts: &encoded_receipts,
                 short_value: short.as_deref(),
             };
             let bytes = record.encode();
             prop_assert_eq!(WriteRecord::decode(&bytes), Ok(record));
             prop_assert_eq!(record.decode_spans(), Ok(spans));
+            prop_assert_eq!(record.decode_receipts().collect::<Vec<_>>(), receipts);
         }
 
         #[test]
@@ -250,7 +309,9 @@ mod tests {
     #[test]
     fn newer_formats_and_damaged_records_are_refused() {
         let refused = |bytes: &[u8]| WriteRecord::decode(bytes).expect_err("refused");
-        assert_eq!(refused(&[3]), MvccError::NewerFormat { family: Family::Write, found: 3 });
+        assert_eq!(refused(&[4]), MvccError::NewerFormat { family: Family::Write, found: 4 });
+        let cut_receipt = [3, 1, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 1, 7];
+        assert!(refused(&cut_receipt).is_corruption());
         assert!(refused(&[1, 9, 0, 0, 0, 0, 0, 0, 0, 0, 1]).is_corruption());
         assert!(refused(&[1, 1, 0x80, 0, 0, 0, 0, 0, 0, 0, 1]).is_corruption());
         assert!(refused(&[1, 1, 0, 0, 0]).is_corruption());

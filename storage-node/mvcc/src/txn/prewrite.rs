@@ -358,6 +358,7 @@ pub(super) fn write_record(
         encryption_key_id: None,
         unresolved: false,
         intent_spans: &[],
+        receipts: &[],
         short_value,
     }
 }

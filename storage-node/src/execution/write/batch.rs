@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep_until};
 
 /// Steps before the proposal end at the deadline with an error of their own. Only what is still open this much later is
 /// answered as unknown.
-const DEADLINE_GRACE: Duration = Duration::from_millis(20);
+pub(super) const DEADLINE_GRACE: Duration = Duration::from_millis(20);
 /// How many of the latest proposals of a batch are searched for one that a write can join.
 const OPEN_PROPOSALS_MAX: usize = 16;
 

@@ -67,6 +67,14 @@ pub static FENCES: LazyLock<IntCounter> = LazyLock::new(|| {
         .expect(ONCE)
 });
 
+pub static INCREMENT_ROUNDS: LazyLock<IntCounter> = LazyLock::new(|| {
+    register_int_counter!(
+        "rangedb_node_write_increment_rounds_total",
+        "Proposals of increments; each combines those that waited for one key"
+    )
+    .expect(ONCE)
+});
+
 /// Registers every metric at zero.
 pub fn register() {
     for label in ["plain", "checked"] {
@@ -78,4 +86,5 @@ pub fn register() {
     LazyLock::force(&UNSETTLED);
     LazyLock::force(&ALREADY_APPLIED);
     LazyLock::force(&FENCES);
+    LazyLock::force(&INCREMENT_ROUNDS);
 }

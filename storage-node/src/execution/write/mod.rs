@@ -28,12 +28,14 @@
 
 mod batch;
 pub(crate) mod command;
+mod increment;
 pub mod metrics;
 mod proposal;
 mod request;
 mod writer;
 
 pub use batch::{Batch, WriteRequest, WriteResult};
+pub use increment::{Increment, IncrementResult, Incremented, Incrementer};
 pub use request::{CommitStatusQuery, Write, WriteIdentity, WriteOperation};
 pub use writer::Writer;
 

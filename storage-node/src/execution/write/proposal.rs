@@ -1,6 +1,6 @@
 //! Proposes writes that have their latches and their timestamp.
 
-use super::request::Write;
+use super::request::{Write, WriteIdentity};
 use super::{command, metrics};
 use crate::execution::error::RequestError;
 use crate::execution::latch::Latch;
@@ -39,30 +39,48 @@ pub(super) struct Proposal {
 /// Admits a write with this timestamp. The caller holds its latch, and fetched `version` under that latch.
 pub(super) fn admit(write: &Write, version: Timestamp) -> Result<AdmittedWrite, NotProposed> {
     let Write { target, operation, identity, .. } = write;
-    if is_too_old(version, identity.seen_version) {
-        let error = if identity.retry {
-            RequestError::OutcomeUnknown(
-                "the retry is too late: the outcome of the write can no longer be found",
-            )
-        } else {
-            RequestError::Fenced
-        };
-        return Err(NotProposed::Refused(error));
-    }
-    let in_flight =
-        target.state().timestamp_gate.begin_write(target.term(), version).map_err(|error| {
-            if error == TimestampGateError::BelowServedRead {
-                metrics::TIMESTAMPS_DISCARDED.inc();
-                return NotProposed::BelowServedRead;
-            }
-            NotProposed::Refused(target.outdated())
-        })?;
-    if version <= identity.seen_version {
-        let message = "the seen version is in the future; use one that was returned";
-        return Err(NotProposed::Refused(RequestError::Invalid(message.to_owned())));
-    }
+    check_age(identity, version).map_err(NotProposed::Refused)?;
+    let in_flight = begin_write(target, version)?;
+    check_seen_before(identity, version).map_err(NotProposed::Refused)?;
     let command = command::of_write(operation, identity, version).map_err(NotProposed::Refused)?;
     Ok(AdmittedWrite { command, in_flight })
+}
+
+/// Passes the timestamp gate.
+pub(super) fn begin_write(
+    target: &Target,
+    version: Timestamp,
+) -> Result<InFlightWrite, NotProposed> {
+    target.state().timestamp_gate.begin_write(target.term(), version).map_err(|error| {
+        if error == TimestampGateError::BelowServedRead {
+            metrics::TIMESTAMPS_DISCARDED.inc();
+            return NotProposed::BelowServedRead;
+        }
+        NotProposed::Refused(target.outdated())
+    })
+}
+
+/// Refuses an attempt whose fence may have expired by `version`.
+pub(super) fn check_age(identity: &WriteIdentity, version: Timestamp) -> Result<(), RequestError> {
+    match (is_too_old(version, identity.seen_version), identity.retry) {
+        (false, _) => Ok(()),
+        (true, false) => Err(RequestError::Fenced),
+        (true, true) => Err(RequestError::OutcomeUnknown(
+            "the retry is too late: the outcome of the write can no longer be found",
+        )),
+    }
+}
+
+/// Refuses an attempt that its retries would not find at `version`.
+pub(super) fn check_seen_before(
+    identity: &WriteIdentity,
+    version: Timestamp,
+) -> Result<(), RequestError> {
+    if version <= identity.seen_version {
+        let message = "the seen version is in the future; use one that was returned";
+        return Err(RequestError::Invalid(message.to_owned()));
+    }
+    Ok(())
 }
 
 /// True if an attempt with this `seen_version` is refused at `now`.

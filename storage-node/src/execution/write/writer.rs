@@ -21,7 +21,9 @@ use tokio::time::Instant;
 
 /// Attempts to get a timestamp above all served reads. Each one is newer than the one before, so even a second attempt
 /// is rare.
-const TIMESTAMP_ATTEMPTS_MAX: usize = 16;
+pub(super) const TIMESTAMP_ATTEMPTS_MAX: usize = 16;
+pub(super) const NO_TIMESTAMP_ABOVE_READS: RequestError =
+    RequestError::NotReady("newer reads were served before every timestamp of the write");
 /// Maximum number of fences of one range. Each expires after ten minutes.
 const FENCES_MAX: usize = 100_000;
 /// Expired fences that are removed with each new fence.
@@ -29,7 +31,7 @@ const FENCES_REMOVED_MAX: usize = 64;
 
 /// Executes writes. The module documentation explains the order of its operations.
 pub struct Writer {
-    reader: Arc<Reader>,
+    pub(super) reader: Arc<Reader>,
     timestamps: Arc<dyn TimestampSource>,
 }
 
@@ -192,7 +194,7 @@ impl Writer {
                 Err(NotProposed::Refused(error)) => return Err(error),
             }
         }
-        Err(RequestError::NotReady("newer reads were served before every timestamp of the write"))
+        Err(NO_TIMESTAMP_ABOVE_READS)
     }
 
     /// Whether a request was committed. If it was not, it never will be.
@@ -235,7 +237,7 @@ impl Writer {
     }
 }
 
-async fn wait_for_latch(latch: &mut Latch, deadline: Instant) -> Result<(), RequestError> {
+pub(super) async fn wait_for_latch(latch: &mut Latch, deadline: Instant) -> Result<(), RequestError> {
     if latch.is_held() {
         return Ok(());
     }
@@ -243,7 +245,7 @@ async fn wait_for_latch(latch: &mut Latch, deadline: Instant) -> Result<(), Requ
     Ok(latch.wait(deadline).await?)
 }
 
-fn is_fenced(metadata: &RangeMetadata, request_id: RequestId) -> bool {
+pub(super) fn is_fenced(metadata: &RangeMetadata, request_id: RequestId) -> bool {
     metadata.fences.get(request_id).is_some()
 }
 
@@ -365,11 +367,7 @@ fn check_intents(
     let found = match operation {
         WriteOperation::Put { key, .. }
         | WriteOperation::Renew { key, .. }
-        | WriteOperation::Delete { key, .. } => {
-            let lock = load_intent(snapshot, key)?;
-            let lock = lock.or_else(|| tombstones.intent_over(key).cloned());
-            lock.map(|lock| (key.clone(), lock))
-        }
+        | WriteOperation::Delete { key, .. } => return check_intent(snapshot, tombstones, key),
         WriteOperation::DeleteRange { span } => {
             let found = intents_below(snapshot, span, Timestamp::MAX, 1)?.intents.pop();
             let found = found.map(|(key, lock)| (Bytes::from(key), lock));
@@ -381,6 +379,18 @@ fn check_intents(
     };
     match found {
         Some((key, lock)) => Err(RequestError::KeyLocked { key, lock: Box::new(lock) }),
+        None => Ok(()),
+    }
+}
+
+/// As [`check_intents`], for one key.
+pub(super) fn check_intent(
+    snapshot: &dyn Snapshot,
+    tombstones: &TombstoneSet,
+    key: &Bytes,
+) -> Result<(), RequestError> {
+    match load_intent(snapshot, key)?.or_else(|| tombstones.intent_over(key).cloned()) {
+        Some(lock) => Err(RequestError::KeyLocked { key: key.clone(), lock: Box::new(lock) }),
         None => Ok(()),
     }
 }

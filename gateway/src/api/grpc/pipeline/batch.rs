@@ -85,7 +85,7 @@ impl<'a> RequestBatch<'a> {
         self.last = Some((route, node));
     }
 
-    /// Adds a put or a delete.
+    /// Adds a write of one key.
     pub fn write(&mut self, ticket: OperationTicket, operation: Operation) {
         let target = operation.single_key().and_then(|key| self.target(&ticket, key));
         let Some((route, node)) = target else {

@@ -25,7 +25,7 @@ use futures::Stream;
 use futures::future::{BoxFuture, FutureExt as _};
 use rangedb_proto::v1::pipeline_operation::Operation as WireOperation;
 use rangedb_proto::v1::{
-    DeleteRequest, GetRequest, PipelineOperation, PipelineRequest, PipelineResponse, PutRequest,
+    DeleteRequest, GetRequest, IncrementRequest, PipelineOperation, PipelineRequest, PipelineResponse, PutRequest,
 };
 use rangedb_service::calls::{
     CallMemoryExhausted, CallReservation, RESERVATION_TIMEOUT, RequestReservation,
@@ -337,6 +337,11 @@ impl PipelineStream {
                 history_start.check_retry(request.context.as_ref())?;
                 batch.write(ticket, checked_delete(request, recent)?);
             }
+            Some(WireOperation::Increment(request)) => {
+                self.caller.authorize(&request)?;
+                history_start.check_retry(request.context.as_ref())?;
+                batch.write(ticket, checked_increment(&request, recent)?);
+            }
         }
         Ok(())
     }
@@ -361,6 +366,13 @@ fn checked_delete(request: DeleteRequest, recent: Timestamp) -> Result<Operation
     let identity =
         validation::write_identity(request.context.as_ref(), require_timestamp(recent)?)?;
     Ok(Operation::Delete { key: request.key, condition, identity })
+}
+
+fn checked_increment(request: &IncrementRequest, recent: Timestamp) -> Result<Operation, Failure> {
+    let (key, delta, ttl_ms) = validation::increment("increment.key", request)?;
+    let identity =
+        validation::write_identity(request.context.as_ref(), require_timestamp(recent)?)?;
+    Ok(Operation::Increment { key, delta, ttl_ms, identity })
 }
 
 /// A gateway that has not received a timestamp yet is not ready and cannot write.

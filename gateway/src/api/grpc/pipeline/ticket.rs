@@ -50,6 +50,7 @@ impl OperationTicket {
             Some(WireOperation::Get(get)) => (Method::Get, get.key.len()),
             Some(WireOperation::Put(put)) => (Method::Put, put.key.len() + put.value.len()),
             Some(WireOperation::Delete(delete)) => (Method::Delete, delete.key.len()),
+            Some(WireOperation::Increment(increment)) => (Method::Increment, increment.key.len()),
             Some(WireOperation::BatchGet(batch)) => {
                 (Method::BatchGet, batch.keys.iter().map(Bytes::len).sum())
             }

@@ -20,7 +20,7 @@ use bytes::Bytes;
 use rangedb_proto::internal::v1::NodeValue;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::v1::pipeline_result::Result as WireResult;
-use rangedb_proto::v1::{BatchGetResponse, DeleteResponse, PutResponse};
+use rangedb_proto::v1::{BatchGetResponse, DeleteResponse, IncrementResponse, PutResponse};
 use rangedb_service::calls::CallReservation;
 use rangedb_service::traces::{self, CallerTrace, TraceSpan};
 use rangedb_types::NodeId;
@@ -151,6 +151,10 @@ impl StreamContext {
             }
             (Method::Delete, Answer::Write(written)) => {
                 Ok(WireResult::Delete(DeleteResponse { version: written.version }))
+            }
+            (Method::Increment, Answer::Increment(sum)) => {
+                let (value, version) = (sum.value, sum.version);
+                Ok(WireResult::Increment(IncrementResponse { value, version }))
             }
             (Method::Get, Answer::Get(mut page)) => {
                 let value = page.values.pop().ok_or_else(Failure::unexpected_answer)?;

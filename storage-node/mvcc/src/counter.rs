@@ -1,0 +1,114 @@
+//! Counters: keys whose values are decimal numbers, and the versions that increments write.
+//!
+//! Increments that are combined write one version. It is the put of the last of them, with a receipt for each of the
+//! others. If `a`, `b` and `c` each add 1 to `7`, the record has the value `10`, the request id of `c`, and the receipts
+//! `(a, 8)` and `(b, 9)`. So a receipt needs no key of its own, and is collected with its version.
+
+use crate::condition::visit_records;
+use crate::key::versioned_key;
+use crate::record::{Receipt, WriteKind, WriteRecord, encode_receipts};
+use crate::{Mutation, Result};
+use rangedb_engine::{Family, Snapshot};
+use rangedb_types::{RequestId, Timestamp};
+
+/// The length of the longest number, `-9223372036854775808`.
+pub const NUMBER_BYTES_MAX: usize = 20;
+
+/// The number in a value. Only the form that increments write is one: no spaces, no `+`, no leading zeros.
+#[must_use]
+pub fn parse(value: &[u8]) -> Option<i64> {
+    if value.len() > NUMBER_BYTES_MAX {
+        return None;
+    }
+    let number: i64 = std::str::from_utf8(value).ok()?.parse().ok()?;
+    (number.to_string().as_bytes() == value).then_some(number)
+}
+
+/// The version that these increments write, in their order. `None` if there are none.
+#[must_use]
+pub fn put(
+    key: &[u8],
+    increments: &[Receipt],
+    expiry: Option<Timestamp>,
+    commit_ts: Timestamp,
+) -> Option<Mutation> {
+    let (last, earlier) = increments.split_last()?;
+    let (value, receipts) = (last.value.to_string(), encode_receipts(earlier));
+    let record = WriteRecord {
+        kind: WriteKind::Put,
+        start_ts: commit_ts,
+        request_id: last.request_id,
+        writes_digest: 0,
+        expiry,
+        encryption_key_id: None,
+        unresolved: false,
+        intent_spans: &[],
+        receipts: &receipts,
+        short_value: Some(value.as_bytes()),
+    };
+    Some(Mutation::put(Family::Write, versioned_key(key, commit_ts), record.encode()))
+}
+
+/// What an earlier attempt of a request has written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct EarlierAttempt {
+    pub version: Timestamp,
+    /// `None` if the write left no number, so it was no increment.
+    pub value: Option<i64>,
+}
+
+/// Searches the versions of `key` for several requests in one pass, each above its own timestamp. The results are in
+/// the order of the requests.
+///
+/// # Errors
+/// Engine errors and damage.
+pub fn find_requests(
+    snapshot: &dyn Snapshot,
+    key: &[u8],
+    requests: &[(RequestId, Timestamp)],
+) -> Result<Vec<Option<EarlierAttempt>>> {
+    let mut found = vec![None; requests.len()];
+    let Some(oldest) = requests.iter().map(|(_, above)| *above).min() else { return Ok(found) };
+    let mut sorted: Vec<(u128, usize)> = requests.iter().map(|(id, _)| id.0).zip(0..).collect();
+    sorted.sort_unstable();
+    let mut missing = requests.len();
+    visit_records(snapshot, key, oldest, |version, record| {
+        let earlier = record.decode_receipts().map(|it| (it.request_id, Some(it.value)));
+        for (request_id, value) in earlier.chain([(record.request_id, None)]) {
+            let first = sorted.partition_point(|(id, _)| *id < request_id.0);
+            for &(_, at) in sorted[first..].iter().take_while(|(id, _)| *id == request_id.0) {
+                if found[at].is_none() && version > requests[at].1 {
+                    let value = value.or_else(|| parse(record.short_value?));
+                    found[at] = Some(EarlierAttempt { version, value });
+                    missing -= 1;
+                }
+            }
+        }
+        missing > 0
+    })?;
+    Ok(found)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_plain_decimal_form_is_a_number() {
+        for number in [0, 7, -42, i64::MAX, i64::MIN] {
+            assert_eq!(parse(number.to_string().as_bytes()), Some(number));
+        }
+        let too_large = "9223372036854775808";
+        for text in ["", " 1", "1\n", "+1", "01", "-0", "1.0", "1e3", "\"1\"", "٣", too_large] {
+            assert_eq!(parse(text.as_bytes()), None, "{text:?}");
+        }
+    }
+
+    #[test]
+    fn a_single_increment_writes_the_record_of_a_put() {
+        let (request_id, at) = (RequestId(3), Timestamp(5));
+        let written = put(b"k", &[Receipt { request_id, value: -1 }], None, at);
+        assert_eq!(written, crate::put(b"k", b"-1", 0, at, request_id).pop());
+        assert_eq!(put(b"k", &[], None, at), None);
+    }
+}

@@ -1,0 +1,220 @@
+//! Executes the increments of one round under their latch.
+
+use super::request::{Increment, IncrementResult, Incremented};
+use super::sums::Sums;
+use crate::execution::error::{IncrementRefusal, RequestError};
+use crate::execution::latch::{Latch, Scope};
+use crate::execution::read::RangeSnapshot;
+use crate::execution::state::{InFlightWrite, RangeMetadata};
+use crate::execution::target::Target;
+use crate::execution::write::proposal::{NotProposed, begin_write, check_age, check_seen_before};
+use crate::execution::write::request::WriteIdentity;
+use crate::execution::write::writer::{
+    NO_TIMESTAMP_ABOVE_READS, TIMESTAMP_ATTEMPTS_MAX, Writer, check_intent, is_fenced,
+};
+use crate::execution::write::{command, metrics};
+use bytes::Bytes;
+use rangedb_mvcc::counter::{EarlierAttempt, find_requests};
+use rangedb_mvcc::record::Receipt;
+use rangedb_mvcc::{ReadContext, Value};
+use rangedb_types::{FeatureLevel, RequestId, Timestamp};
+use std::sync::Arc;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+/// An increment that waits for its result.
+pub(super) struct Member {
+    pub increment: Increment,
+    pub reply: oneshot::Sender<IncrementResult>,
+}
+
+impl Member {
+    pub(super) fn answer(self, result: IncrementResult) {
+        // The caller may have timed out; the send error is ignored.
+        let _ = self.reply.send(result);
+    }
+}
+
+/// Increments of one key whose latch is held.
+pub(super) struct Round<'a> {
+    writer: &'a Writer,
+    target: Target,
+    key: Bytes,
+    /// Those without an answer, in the order of their arrival.
+    members: Vec<Member>,
+}
+
+/// What a round reads.
+struct Stored {
+    /// The results of the requests that were looked up.
+    earlier: Vec<Option<EarlierAttempt>>,
+    /// The latest value, also if it has expired.
+    value: Result<Option<Value>, RequestError>,
+    metadata: Arc<RangeMetadata>,
+}
+
+/// All that is needed to compute and propose the sums.
+struct Prepared {
+    value: Option<Value>,
+    metadata: Arc<RangeMetadata>,
+    in_flight: InFlightWrite,
+}
+
+impl<'a> Round<'a> {
+    /// Answers every member. It returns when the outcome is settled at this leader.
+    pub(super) async fn run(writer: &'a Writer, members: Vec<Member>, latch: Latch) {
+        let Some(Member { increment: Increment { target, key, .. }, .. }) = members.first() else {
+            return;
+        };
+        let (target, key) = (target.clone(), key.clone());
+        let mut round = Self { writer, target, key, members };
+        while let Some(deadline) = round.members.iter().map(|it| it.increment.deadline).min() {
+            match round.prepare(deadline).await {
+                Ok(Some(prepared)) => return round.propose(prepared, latch).await,
+                Ok(None) => {}
+                Err(error) => {
+                    // A member that has run out of time does not fail those with more.
+                    let now = Instant::now();
+                    let fails = |it: &Increment| now < deadline || it.deadline <= now;
+                    round.answer_some(|it| fails(it).then(|| Err(error.clone())));
+                }
+            }
+        }
+    }
+
+    /// Answers and removes the members for which `result` returns one.
+    fn answer_some(&mut self, mut result: impl FnMut(&Increment) -> Option<IncrementResult>) {
+        for member in std::mem::take(&mut self.members) {
+            match result(&member.increment) {
+                Some(result) => member.answer(result),
+                None => self.members.push(member),
+            }
+        }
+    }
+
+    /// Reads the key, answers repeated attempts, and fetches the timestamp. `None` if no member is left.
+    async fn prepare(&mut self, deadline: Instant) -> Result<Option<Prepared>, RequestError> {
+        self.target.refresh()?;
+        let (gate, leadership) = (&self.target.state().timestamp_gate, self.target.leadership);
+        let needs_lookup = |it: WriteIdentity| {
+            let is_needed = it.retry || gate.needs_lookup(leadership, it.seen_version);
+            is_needed.then_some((it.request_id, it.seen_version))
+        };
+        let lookups: Vec<_> =
+            self.members.iter().map(|it| needs_lookup(it.increment.identity)).collect();
+        let requests: Vec<_> = lookups.iter().flatten().copied().collect();
+        let key = self.key.clone();
+        let read = move |view: &RangeSnapshot| read_stored(view, &key, &requests);
+        let Stored { earlier, value, metadata } =
+            self.writer.reader.read_confirmed(&self.target, deadline, read).await?;
+        if !earlier.is_empty() {
+            let safe_point = Scope::Key(self.key.clone()).safe_point(&metadata.safe_points);
+            let (mut lookups, mut earlier) = (lookups.into_iter(), earlier.into_iter());
+            self.answer_some(|increment| {
+                match lookups.next().flatten().and_then(|_| earlier.next())? {
+                    Some(found) => Some(repeated(found)),
+                    None => increment.identity.check_searched(safe_point).err().map(Err),
+                }
+            });
+        }
+        if self.members.is_empty() {
+            return Ok(None);
+        }
+        let value = value?;
+        for _ in 0..TIMESTAMP_ATTEMPTS_MAX {
+            let version = self.writer.timestamp(deadline).await?;
+            match begin_write(&self.target, version) {
+                Ok(in_flight) => return Ok(Some(Prepared { value, metadata, in_flight })),
+                Err(NotProposed::BelowServedRead) => {}
+                Err(NotProposed::Refused(error)) => return Err(error),
+            }
+        }
+        Err(NO_TIMESTAMP_ABOVE_READS)
+    }
+
+    async fn propose(self, prepared: Prepared, latch: Latch) {
+        let Self { target, key, members, .. } = self;
+        let Prepared { value, metadata, in_flight } = prepared;
+        let (version, is_active) =
+            (in_flight.version(), target.is_level_active(FeatureLevel::SECOND));
+        let mut sums = Sums::new(value.as_ref(), version);
+        let results: Vec<_> = members
+            .iter()
+            .map(|it| add(&mut sums, &it.increment, &metadata, version, is_active))
+            .collect();
+        let mut outcome = Ok(());
+        if let Some(mutation) = sums.mutation(&key) {
+            let has_retry = members.iter().any(|it| it.increment.identity.retry);
+            target.state().timestamp_gate.raise_lookup_floor(target.leadership, version, has_retry);
+            let command = command::of_mutations(vec![mutation], version)
+                .expect("a key and the receipts of a round are far smaller than an entry");
+            metrics::INCREMENT_ROUNDS.inc();
+            let proposed = target.replica().propose(target.leadership, command).await;
+            outcome = proposed.map_err(|error| target.propose_error(&error));
+        }
+        drop((in_flight, latch));
+        for (member, result) in members.into_iter().zip(results) {
+            member.answer(match (result, &outcome) {
+                (Ok(value), Ok(())) => Ok(Incremented { value, version }),
+                (Ok(_), Err(error)) => Err(error.clone()),
+                // The sum that overflowed may contain increments that were never applied.
+                (Err(RequestError::IncrementRefused(_)), Err(_)) => {
+                    Err(RequestError::NotReady("the increments before this one have failed"))
+                }
+                (Err(error), _) => Err(error),
+            });
+        }
+    }
+}
+
+/// Blocks on the engine.
+fn read_stored(
+    view: &RangeSnapshot,
+    key: &Bytes,
+    requests: &[(RequestId, Timestamp)],
+) -> Result<Stored, RequestError> {
+    let (snapshot, tombstones) = (&*view.snapshot, &view.metadata.tombstones);
+    let value = check_intent(snapshot, tombstones, key).and_then(|()| {
+        rangedb_mvcc::get(snapshot, tombstones, key, ReadContext::LATEST).map_err(Into::into)
+    });
+    let earlier = find_requests(snapshot, key, requests)?;
+    Ok(Stored { earlier, value, metadata: Arc::clone(&view.metadata) })
+}
+
+/// The answer to an attempt whose request was applied before.
+fn repeated(EarlierAttempt { version, value }: EarlierAttempt) -> IncrementResult {
+    let Some(value) = value else {
+        let message = "the request id or idempotency key belongs to another write; use a new one";
+        return Err(RequestError::Invalid(message.to_owned()));
+    };
+    metrics::ALREADY_APPLIED.inc();
+    Ok(Incremented { value, version })
+}
+
+/// Checks an increment, and applies it to the sums. `is_active`: the cluster's feature level has increments.
+fn add(
+    sums: &mut Sums,
+    increment: &Increment,
+    metadata: &RangeMetadata,
+    version: Timestamp,
+    is_active: bool,
+) -> Result<i64, RequestError> {
+    let Increment { target, delta, ttl_ms, identity, .. } = increment;
+    let request_id = identity.request_id;
+    if let Some(value) = sums.of_request(request_id) {
+        return Ok(value);
+    }
+    check_age(identity, version)?;
+    check_seen_before(identity, version)?;
+    // Before the fence, which may be there because of this refusal if its first answer was lost.
+    let sum = if is_active { sums.with(*delta) } else { Err(IncrementRefusal::LevelInactive) };
+    let value = sum.map_err(RequestError::IncrementRefused)?;
+    if is_fenced(metadata, request_id) {
+        return Err(RequestError::Fenced);
+    }
+    if let Some(admission) = &target.keyspaces {
+        admission.confirm(0)?;
+    }
+    sums.push(Receipt { request_id, value }, *ttl_ms);
+    Ok(value)
+}
