@@ -4,7 +4,8 @@
 use crate::exit::{Exit, Failure};
 use crate::options::Options;
 use crate::{
-    admin, auth, batch, bench, cert, data, export, health, help, import, login, migrate, txn, watch,
+    admin, auth, batch, bench, cert, data, export, health, help, import, increment, login, migrate,
+    txn, watch,
 };
 use clap::parser::ValueSource;
 use clap::{CommandFactory as _, FromArgMatches as _};
@@ -28,6 +29,9 @@ pub enum Command {
     Get(data::GetArguments),
     /// Delete a key, or all keys of a range
     Delete(data::DeleteArguments),
+    /// Add to the number in a key, and print the sum
+    #[command(name = "incr", alias = "increment")]
+    Increment(increment::IncrementArguments),
     /// Read the keys of a range in order
     Range(data::RangeArguments),
     /// Print the changes of keys as they are committed
@@ -116,6 +120,7 @@ async fn dispatch(command: Command, options: &Options) -> Result<(), Failure> {
         Command::Put(arguments) => data::put(arguments, options).await,
         Command::Get(arguments) => data::get(arguments, options).await,
         Command::Delete(arguments) => data::delete(arguments, options).await,
+        Command::Increment(arguments) => increment::run(arguments, options).await,
         Command::Range(arguments) => data::range(arguments, options).await,
         Command::Watch(arguments) => watch::run(arguments, options).await,
         Command::Batch(arguments) => batch::run(arguments, options).await,

@@ -105,6 +105,7 @@ impl From<rangedb_client::Error> for Failure {
     fn from(error: rangedb_client::Error) -> Self {
         use rangedb_client::Error;
         let exit = match &error {
+            _ if error.increment_refusal().is_some() => Exit::NotMet,
             Error::Invalid { .. } | Error::InvalidEndpoint(_) => Exit::Usage,
             Error::Refused { .. } | Error::PermissionDenied { .. } => Exit::Refused,
             Error::NotAuthenticated { message, .. } => {
@@ -140,6 +141,7 @@ pub fn exit_of(status: &Status, effect: Effect) -> Exit {
             Kind::OutcomeUnknown(_) => Exit::OutcomeUnknown,
             Kind::InvalidRequest(_) | Kind::VersionTooOld(_) => Exit::Usage,
             Kind::ConditionFailed(_)
+            | Kind::IncrementRefused(_)
             | Kind::WriteConflict(_)
             | Kind::KeyLocked(_)
             | Kind::TransactionAborted(_)

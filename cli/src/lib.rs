@@ -22,6 +22,7 @@ pub mod formats;
 mod health;
 mod help;
 mod import;
+mod increment;
 mod login;
 mod login_file;
 mod migrate;

@@ -28,6 +28,10 @@ struct Args {
     #[arg(long, value_name = "HOST:PORT")]
     http_listen: Option<String>,
 
+    /// Let pages from these origins use REST, for example https://app.example [default: none]
+    #[arg(long, value_name = "ORIGIN,…", value_delimiter = ',')]
+    cors_origins: Vec<String>,
+
     /// File for the audit log [default: the log of the process]
     #[arg(long, value_name = "FILE")]
     audit_log: Option<PathBuf>,

@@ -5,7 +5,7 @@ use rangedb_service::logging::LogSettings;
 use rangedb_service::server::ProcessSettings;
 use rangedb_service::settings::{Bytes, Period, comma_list};
 use serde::{Deserialize, Serialize};
-use std::net::SocketAddr;
+use std::net::{Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -29,6 +29,9 @@ pub struct Settings {
     pub certs_dir: Option<PathBuf>,
     /// Permits addresses that other machines can reach without certificates.
     pub insecure: bool,
+    /// Origins whose pages may use REST from a browser, such as `https://app.example`. Those of all others are refused.
+    #[serde(deserialize_with = "comma_list")]
+    pub cors_origins: Vec<String>,
     /// Addresses of placement members, `HOST:PORT`.
     #[serde(deserialize_with = "comma_list")]
     pub placement: Vec<String>,
@@ -76,6 +79,7 @@ impl Default for Settings {
             advertise: None,
             certs_dir: None,
             insecure: false,
+            cors_origins: Vec::new(),
             placement: vec!["127.0.0.1:8281".to_owned()],
             request_timeout: Period(Duration::from_secs(5)),
             attempt_timeout: Period(Duration::from_secs(2)),
@@ -122,6 +126,21 @@ impl Settings {
     pub(crate) fn memory_limit(&self) -> Result<MemoryLimit, InvalidSetting> {
         MemoryLimit::resolve(self.memory_limit, MACHINE_PARTS)
             .map_err(|error| InvalidSetting { name: "memory_limit", problem: error.to_string() })
+    }
+
+    /// `cors_origins` as browsers write them in the header `Origin`.
+    pub(crate) fn cors_origins(&self) -> Result<Vec<String>, InvalidSetting> {
+        let parse = |text: &String| {
+            parse_origin(text).ok_or_else(|| InvalidSetting {
+                name: "cors_origins",
+                problem: format!(
+                    "`{}` is not an origin; list each as SCHEME://HOST[:PORT], without a path or `*`, for example \
+                     https://app.example",
+                    rangedb_types::text::excerpt(text.as_bytes())
+                ),
+            })
+        };
+        self.cors_origins.iter().map(parse).collect()
     }
 
     /// Checks what the types cannot express.
@@ -171,6 +190,7 @@ impl Settings {
         if self.page_bytes.as_usize() > rangedb_types::limits::PAGE_BYTES_MAX {
             return refuse("page_bytes", "at most 4MiB");
         }
+        self.cors_origins()?;
         self.memory_limit().map(|_| ())
     }
 
@@ -198,6 +218,26 @@ impl Settings {
     }
 }
 
+/// An origin in lower case, without a final slash and without the default port of its scheme.
+fn parse_origin(text: &str) -> Option<String> {
+    let text = text.strip_suffix('/').unwrap_or(text).to_ascii_lowercase();
+    let (scheme, authority) = text.split_once("://")?;
+    let (host, port) = match authority.rsplit_once(':').filter(|_| !authority.ends_with(']')) {
+        Some((host, port)) => (host, Some(port.parse::<u16>().ok()?)),
+        None => (authority, None),
+    };
+    let is_name = |name: &str| {
+        !name.is_empty()
+            && name.bytes().all(|it| it.is_ascii_alphanumeric() || b"-._".contains(&it))
+    };
+    let address = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
+    let is_host = address.map_or_else(|| is_name(host), |it| it.parse::<Ipv6Addr>().is_ok());
+    (is_name(scheme) && is_host).then(|| match (scheme, port) {
+        (_, None) | ("http", Some(80)) | ("https", Some(443)) => format!("{scheme}://{host}"),
+        (_, Some(port)) => format!("{scheme}://{host}:{port}"),
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -215,6 +255,26 @@ mod tests {
         assert_eq!(page.check().unwrap_err().name, "page_bytes");
         let small = Settings { memory_limit: Some(Bytes(1 << 20)), ..Settings::default() };
         assert_eq!(small.check().unwrap_err().name, "memory_limit");
+    }
+
+    #[test]
+    fn origins_are_written_as_browsers_send_them() {
+        for (text, origin) in [
+            ("https://App.Example/", "https://app.example"),
+            ("https://app.example:443", "https://app.example"),
+            ("http://localhost:5173", "http://localhost:5173"),
+            ("http://[::1]", "http://[::1]"),
+            ("http://[::1]:443", "http://[::1]:443"),
+            ("tauri://localhost", "tauri://localhost"),
+        ] {
+            assert_eq!(parse_origin(text).as_deref(), Some(origin));
+        }
+        for text in
+            ["*", "null", "a.example", "https://*.example", "https://a/b", "http://", "http://a:x"]
+        {
+            let settings = Settings { cors_origins: vec![text.to_owned()], ..Settings::default() };
+            assert_eq!(settings.check().unwrap_err().name, "cors_origins", "{text}");
+        }
     }
 
     #[test]

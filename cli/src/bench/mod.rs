@@ -44,6 +44,18 @@ enum BenchCommand {
     Get(LoadArguments),
     /// Read a key, then write it if it is unchanged, and repeat that until it is
     Update(LoadArguments),
+    /// Add 1 to a counter, by default all clients to the same one
+    #[command(
+        mut_arg("keys", |keys| keys.default_value("1")),
+        mut_arg("prefix", |prefix| prefix.default_value("/bench-counters/"))
+    )]
+    Increment {
+        /// Read and write the counter in a transaction instead, which is repeated after a conflict
+        #[arg(long)]
+        by_transactions: bool,
+        #[command(flatten)]
+        load: LoadArguments,
+    },
     /// Write --batch-keys random keys atomically
     Batch(LoadArguments),
     /// Read --scan-keys consecutive keys, after writing all keys
@@ -179,7 +191,7 @@ impl LoadArguments {
 
     /// The protocol for an operation, or why the arguments do not suit it.
     fn protocol(&self, operation: Operation) -> Result<Protocol, &'static str> {
-        use Operation::{Batch, Echo, Scan, ShortScan, Watch};
+        use Operation::{Batch, Echo, Increment, IncrementByTransaction, Scan, ShortScan, Watch};
         match (operation, self.target, self.api) {
             (Batch, ..) if u64::from(self.batch_keys) > self.keys => {
                 Err("--batch-keys must be at most --keys")
@@ -190,6 +202,14 @@ impl LoadArguments {
             (Watch, ..) if self.rate.is_some() => Err("watch has no open loop; leave out --rate"),
             (Echo, _, Api::Unary) => Ok(Protocol::Echo),
             (Echo, _, Api::Stream) => Ok(Protocol::EchoStream),
+            (Increment | IncrementByTransaction, TargetSystem::Etcd, _) => {
+                Err("etcd has no increments; use `bench update --keys 1`")
+            }
+            // This target has the Rust client, which runs transactions with unary calls.
+            (IncrementByTransaction, _, Api::Unary) => Ok(Protocol::Stream),
+            (IncrementByTransaction, _, Api::Stream) => {
+                Err("a stream carries no transactions; use --api unary")
+            }
             (_, TargetSystem::Etcd, Api::Unary) => Ok(Protocol::Etcd),
             (_, TargetSystem::Etcd, Api::Stream) => {
                 Err("etcd does not support streams; use --api unary")
@@ -230,6 +250,12 @@ pub async fn run(arguments: BenchArguments, options: &Options) -> Result<(), Fai
         BenchCommand::Put(load) => (Mixture::only("put", Operation::Put), load),
         BenchCommand::Get(load) => (Mixture::only("get", Operation::Get), load),
         BenchCommand::Update(load) => (Mixture::only("update", Operation::Update), load),
+        BenchCommand::Increment { by_transactions: false, load } => {
+            (Mixture::only("increment", Operation::Increment), load)
+        }
+        BenchCommand::Increment { by_transactions: true, load } => {
+            (Mixture::only("increment-by-transactions", Operation::IncrementByTransaction), load)
+        }
         BenchCommand::Batch(load) => (Mixture::only("batch", Operation::Batch), load),
         BenchCommand::Scan(load) => (Mixture::only("scan", Operation::Scan), load),
         BenchCommand::Watch(load) => (Mixture::only("watch", Operation::Watch), load),

@@ -19,6 +19,9 @@ pub enum Operation {
     Insert,
     /// A get, then a put if the key is unchanged; repeated until it is.
     Update,
+    Increment,
+    /// A transaction that reads a counter and writes the next number; repeated after a conflict.
+    IncrementByTransaction,
     Batch,
     Scan,
     /// A scan of a random number of keys, as in YCSB.
@@ -36,6 +39,7 @@ impl Operation {
             Self::Put => "put",
             Self::Insert => "insert",
             Self::Update => "update",
+            Self::Increment | Self::IncrementByTransaction => "increment",
             Self::Batch => "batch",
             Self::Scan | Self::ShortScan => "scan",
             Self::Watch => "watch",
@@ -160,6 +164,15 @@ impl Workload {
                 written?;
             }
             Operation::Update => return self.update(target, random).await,
+            Operation::Increment => {
+                let key = self.keys.name(self.keys.choose(random));
+                check_version(target.increment(key).await?)?;
+            }
+            Operation::IncrementByTransaction => {
+                let key = self.keys.name(self.keys.choose(random));
+                let conflicts = Box::pin(target.increment_by_transaction(key)).await?;
+                return Ok(Done { conflicts, measured_from: None });
+            }
             Operation::Batch => self.batch(target, random).await?,
             Operation::Scan => self.scan(target, self.scan_keys, random).await?,
             Operation::ShortScan => {

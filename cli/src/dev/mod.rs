@@ -8,7 +8,7 @@ mod settings;
 
 use crate::exit::Failure;
 use crate::options::Options;
-use crate::server::{Composition, MemoryShares, Parts};
+use crate::server::{Composition, GatewayArguments, MemoryShares, Parts};
 use data_folder::{Addresses, DataFolder};
 use rangedb_placement::Deployment;
 use rangedb_service::CommonArgs;
@@ -52,6 +52,9 @@ pub struct DevArguments {
     #[arg(long)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     insecure: bool,
+
+    #[command(flatten)]
+    gateway: GatewayArguments,
 }
 
 /// Serves until a signal arrives.

@@ -90,8 +90,19 @@ pub struct ServerArguments {
     insecure: bool,
 
     #[command(flatten)]
+    gateway: GatewayArguments,
+
+    #[command(flatten)]
     #[serde(flatten)]
     common: CommonArgs,
+}
+
+// The flags that are settings under `gateway`.
+#[derive(Debug, clap::Args, Serialize)]
+pub struct GatewayArguments {
+    /// Let pages from these origins use REST, for example http://localhost:5173 [default: none]
+    #[arg(long, value_name = "ORIGIN,…", value_delimiter = ',')]
+    cors_origins: Vec<String>,
 }
 
 /// Serves until a signal arrives.

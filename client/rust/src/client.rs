@@ -284,6 +284,19 @@ impl Client {
         F: Fn(KeyValueRpc, WriteId, bool, Duration) -> A,
         A: Future<Output = Result<u64, Status>>,
     {
+        self.write_returning(attempt, |version| *version).await.map(Version)
+    }
+
+    /// As [`Self::write`], for a response with more than the version.
+    pub(crate) async fn write_returning<T, F, A>(
+        &self,
+        attempt: F,
+        version_of: fn(&T) -> u64,
+    ) -> Result<T, Error>
+    where
+        F: Fn(KeyValueRpc, WriteId, bool, Duration) -> A,
+        A: Future<Output = Result<T, Status>>,
+    {
         let endpoints = &self.shared.endpoints;
         let write = self.new_write().await;
         let mut attempts = Attempts::new(self.options.timeout, Some(write));
@@ -292,12 +305,13 @@ impl Client {
             let gateway = endpoints.current();
             let time = attempts.attempt_time(endpoints.len());
             match attempt(key_value(&gateway), write, attempts.maybe_applied(), time).await {
-                Ok(version) => {
+                Ok(response) => {
+                    let version = version_of(&response);
                     gateway.mark_reached();
                     attempts.accepted(&self.shared.retry_budget);
                     self.record_version(Version(version));
                     self.record_session_version(Version(version));
-                    return Ok(Version(version));
+                    return Ok(response);
                 }
                 Err(status) => {
                     self.handle_failure(&gateway, &mut attempts, classify_status(status)).await?;

@@ -4,6 +4,7 @@ use crate::{Value, Version, WriteId};
 use bytes::Bytes;
 use rangedb_proto::error::detail_of;
 use rangedb_proto::v1::error_detail::Kind;
+use rangedb_proto::v1::increment_refused::Reason;
 use rangedb_proto::v1::{ErrorDetail, PipelineError, RetryAdvice as WireAdvice, not_authenticated};
 use std::error::Error as _;
 use std::time::Duration;
@@ -11,6 +12,20 @@ use tonic::{Code, Status};
 
 /// Start of the message if the connection failed during a call.
 const CONNECTION_BROKE: &str = "the connection broke";
+
+/// The `field` of [`Error::Invalid`] for each [`IncrementRefusal`].
+const NOT_A_NUMBER_FIELD: &str = "increment.value";
+const OVERFLOW_FIELD: &str = "increment.delta";
+
+/// Why a key cannot be incremented. See [`Error::increment_refusal`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum IncrementRefusal {
+    /// The value is not a signed 64-bit integer in decimal.
+    NotANumber,
+    /// The sum does not fit into an `i64`.
+    Overflow,
+}
 
 /// How to handle an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -146,6 +161,18 @@ impl Error {
         }
     }
 
+    /// The reason, if this is the [`Error::Invalid`] of an increment that the value of its key does not permit. Nothing
+    /// was applied.
+    #[must_use]
+    pub fn increment_refusal(&self) -> Option<IncrementRefusal> {
+        let Self::Invalid { field, .. } = self else { return None };
+        match field.as_str() {
+            NOT_A_NUMBER_FIELD => Some(IncrementRefusal::NotANumber),
+            OVERFLOW_FIELD => Some(IncrementRefusal::Overflow),
+            _ => None,
+        }
+    }
+
     /// The equivalent gRPC status code.
     #[must_use]
     pub fn code(&self) -> Code {
@@ -255,6 +282,7 @@ fn classify_detail(code: Code, message: &str, detail: &ErrorDetail) -> Option<At
             });
             AttemptError::Final(Error::ConditionFailed { current })
         }
+        Some(Kind::IncrementRefused(it)) => increment_refused(it.reason(), message),
         Some(Kind::RangeUnavailable(_) | Kind::PlacementUnavailable(_)) => {
             AttemptError::NotApplied(Error::Unavailable { message })
         }
@@ -306,6 +334,11 @@ fn classify_detail(code: Code, message: &str, detail: &ErrorDetail) -> Option<At
         },
     };
     Some(attempt_error)
+}
+
+fn increment_refused(reason: Reason, message: String) -> AttemptError {
+    let field = if reason == Reason::Overflow { OVERFLOW_FIELD } else { NOT_A_NUMBER_FIELD };
+    AttemptError::Final(Error::Invalid { field: field.to_owned(), message })
 }
 
 fn error_of_code(status: Status) -> Error {

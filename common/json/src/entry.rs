@@ -42,6 +42,23 @@ impl VersionJson {
     }
 }
 
+/// The result of an increment.
+#[derive(Debug, Serialize, ToSchema)]
+#[schema(as = Incremented)]
+pub struct IncrementJson {
+    /// The sum. A string, because it may exceed 2^53.
+    #[schema(pattern = "^-?[0-9]{1,19}$")]
+    pub value: String,
+    pub version: VersionNumber,
+}
+
+impl IncrementJson {
+    #[must_use]
+    pub fn new(value: i64, version: u64) -> Self {
+        Self { value: value.to_string(), version: VersionNumber(version) }
+    }
+}
+
 /// A number of keys.
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = Count)]

@@ -20,7 +20,8 @@ pub use binary::{
 };
 pub use change::{Change, ChangeJson, ChangeKind};
 pub use entry::{
-    CountJson, ENTRY_BYTES, EntryJson, RecordJson, VersionJson, VersionNumber, milliseconds,
+    CountJson, ENTRY_BYTES, EntryJson, IncrementJson, RecordJson, VersionJson, VersionNumber,
+    milliseconds,
 };
 pub use operation::{Operation, OperationJson, Write, WriteJson, WriteOp};
 pub use strict::{ELEMENTS_MAX, from_slice};

@@ -27,7 +27,9 @@ impl Failure {
             Self::NotAuthenticated { .. } => Code::Unauthenticated,
             Self::NotAvailable { .. } => Code::Unimplemented,
             Self::ChangeRefused { code, .. } => *code,
-            Self::ConditionFailed { .. } | Self::NotANumber { .. } | Self::Overflow { .. } => Code::FailedPrecondition,
+            Self::ConditionFailed { .. } | Self::NotANumber { .. } | Self::Overflow { .. } => {
+                Code::FailedPrecondition
+            }
             Self::RangeUnavailable { .. }
             | Self::PlacementUnavailable { .. }
             | Self::PrefixClosed { .. }

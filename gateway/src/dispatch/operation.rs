@@ -217,9 +217,10 @@ impl Operation {
             Self::Get { keys, .. } => KeyPosition::At(keys.first().cloned().unwrap_or_default()),
             Self::TransactionStep(step) => KeyPosition::At(step.first.clone()),
             Self::CloseTimestamp { position, .. } => position.clone(),
-            Self::Put { key, .. } | Self::Delete { key, .. } | Self::Increment { key, .. } | Self::CommitStatus { key, .. } => {
-                KeyPosition::At(key.clone())
-            }
+            Self::Put { key, .. }
+            | Self::Delete { key, .. }
+            | Self::Increment { key, .. }
+            | Self::CommitStatus { key, .. } => KeyPosition::At(key.clone()),
             Self::DeleteRange { start, .. } => KeyPosition::At(start.clone()),
             Self::Scan(scan) if scan.reverse => KeyPosition::Below(scan.end.clone()),
             Self::Scan(scan) => KeyPosition::At(scan.start.clone()),
@@ -235,7 +236,9 @@ impl Operation {
     pub fn single_key(&self) -> Option<&[u8]> {
         match self {
             Self::Get { keys, .. } if keys.len() == 1 => Some(&keys[0][..]),
-            Self::Put { key, .. } | Self::Delete { key, .. } | Self::Increment { key, .. } => Some(&key[..]),
+            Self::Put { key, .. } | Self::Delete { key, .. } | Self::Increment { key, .. } => {
+                Some(&key[..])
+            }
             _ => None,
         }
     }
@@ -279,7 +282,9 @@ impl Operation {
                 Self::Get { keys, .. } => keys.iter().map(Bytes::len).sum(),
                 Self::TransactionStep(step) => step.kind.encoded_len(),
                 Self::Put { key, content, .. } => key.len() + content.byte_size(),
-                Self::Delete { key, .. } | Self::Increment { key, .. } | Self::CommitStatus { key, .. } => key.len(),
+                Self::Delete { key, .. }
+                | Self::Increment { key, .. }
+                | Self::CommitStatus { key, .. } => key.len(),
                 Self::DeleteRange { start, end, .. } => start.len() + end.len(),
                 Self::Scan(scan) => scan.start.len() + scan.end.len(),
                 Self::History(history) => {

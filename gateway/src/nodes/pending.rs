@@ -40,7 +40,9 @@ impl RoundTrip {
             }
             _ if cost_bytes as u64 > SMALL_BYTES_MAX => Self::Ignored,
             Some(Operation::Get(_)) => Self::Measured(WindowClass::Read),
-            Some(Operation::Put(_) | Operation::Delete(_) | Operation::Increment(_)) => Self::Measured(WindowClass::Write),
+            Some(Operation::Put(_) | Operation::Delete(_) | Operation::Increment(_)) => {
+                Self::Measured(WindowClass::Write)
+            }
             _ => Self::Ignored,
         }
     }

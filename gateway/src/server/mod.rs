@@ -144,7 +144,7 @@ async fn start_server(
 ) -> Result<Server, StartError> {
     settings.check()?;
     settings.warn_about_retired();
-    let limit = settings.memory_limit()?;
+    let (limit, cors_origins) = (settings.memory_limit()?, settings.cors_origins()?);
     let memory = CallMemory::new(limit, host.usage.unwrap_or_else(|| MemoryUsage::new(limit)));
     let listen = (settings.listen.as_str(), settings.http_listen.as_str());
     let bind = || {
@@ -252,6 +252,7 @@ async fn start_server(
     let grpc = tokio::spawn(grpc);
     let open_http_calls = http_calls.open.clone();
     let rest_routes = rest::router(rest, http_calls, http_address.ip().is_loopback());
+    let rest_routes = rest::allow_origins(rest_routes, cors_origins);
     let http_routes = http::router(health.with_others(host.others)).merge(rest_routes);
     let http_routes = http::with_grpc_hint(http_routes, grpc_address.port());
     let (clients, stopped) = (ClientKind::Applications, background.cancel.clone());

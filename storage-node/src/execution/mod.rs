@@ -21,7 +21,7 @@ mod timestamps;
 pub mod txn;
 pub mod write;
 
-pub use error::RequestError;
+pub use error::{IncrementRefusal, RequestError};
 pub use replica::{LocalReplica, LocalReplicas};
 pub use state::{ExecutionState, ExecutionStates};
 pub use target::{Target, resolve_target};

@@ -11,7 +11,8 @@ use crate::execution::read::{FollowerRead, Get, GetResult, ReadAt, Reader, Scan}
 use crate::execution::state::ExecutionStates;
 use crate::execution::txn::{TransactionExecutor, TransactionStep};
 use crate::execution::write::{
-    Batch, CommitStatusQuery, Increment, IncrementResult, Incrementer, Write, WriteIdentity, WriteRequest, WriteResult, Writer,
+    Batch, CommitStatusQuery, Increment, IncrementResult, Incrementer, Write, WriteIdentity,
+    WriteRequest, WriteResult, Writer,
 };
 use crate::execution::{LocalReplicas, RequestError, Target, resolve_target};
 use crate::keyspaces::CacheReads;
@@ -100,7 +101,17 @@ impl RequestDispatcher {
         admission: Admission,
     ) -> Arc<Self> {
         let incrementer = Incrementer::new(Arc::clone(&writer), tasks.clone());
-        Arc::new(Self { replicas, states, reader, writer, incrementer, executor, tasks, stop, admission })
+        Arc::new(Self {
+            replicas,
+            states,
+            reader,
+            writer,
+            incrementer,
+            executor,
+            tasks,
+            stop,
+            admission,
+        })
     }
 
     /// Cancelled when streams have to end.
@@ -224,7 +235,9 @@ impl RequestDispatcher {
 
     /// Starts the routed requests.
     fn start(&self, routed: RoutedRequests, message: &Message) {
-        let RoutedRequests { gets, cache_reads, writes, kinds, increments, answers: errors, .. } = routed;
+        let RoutedRequests {
+            gets, cache_reads, writes, kinds, increments, answers: errors, ..
+        } = routed;
         if !errors.is_empty() {
             message.answers.send(errors);
         }

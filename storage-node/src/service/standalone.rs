@@ -61,6 +61,7 @@ fn attempt(
         }
         DataOperation::Scan { .. }
         | DataOperation::Write { .. }
+        | DataOperation::Increment { .. }
         | DataOperation::CommitStatus { .. }
         | DataOperation::CloseTimestamp { .. }
         | DataOperation::History { .. } => {

@@ -147,6 +147,23 @@ impl Target {
         }
     }
 
+    /// Adds 1 to a counter, and returns the version of the write.
+    pub async fn increment(&self, key: Bytes) -> Answer<u64> {
+        match self {
+            Self::Unary(target) => target.increment(key).await,
+            Self::Stream(target) => target.increment(key).await,
+            Self::Etcd(_) | Self::Echo(_) | Self::EchoStream(_) => unsupported(),
+        }
+    }
+
+    /// Adds 1 to a counter in a transaction, and returns how often it had to be repeated.
+    pub async fn increment_by_transaction(&self, key: Bytes) -> Answer<u64> {
+        match self {
+            Self::Stream(target) => target.increment_by_transaction(key).await,
+            _ => unsupported(),
+        }
+    }
+
     /// Writes different keys atomically, and returns the version of the writes.
     pub async fn batch(&self, writes: Vec<(Bytes, Bytes)>) -> Answer<u64> {
         match self {

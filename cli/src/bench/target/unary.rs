@@ -44,6 +44,11 @@ impl Unary {
         Ok(got.found.then_some(Found { version: got.version, value_bytes: got.value.len() }))
     }
 
+    pub async fn increment(&self, key: Bytes) -> Answer<u64> {
+        let increment = request(v1::IncrementRequest { key, ..Default::default() }, self.timeout);
+        Ok(self.rpc.clone().increment(increment).await?.into_inner().version)
+    }
+
     pub async fn batch(&self, writes: Vec<(Bytes, Bytes)>) -> Answer<u64> {
         let writes = writes.into_iter().map(|(key, value)| v1::TransactionWrite {
             key,

@@ -188,14 +188,18 @@ impl Pipeline {
         }
     }
 
-    fn record_write(&self, version: u64) -> Version {
+    pub(crate) async fn new_write(&self) -> WriteId {
+        self.handle.client.new_write().await
+    }
+
+    pub(crate) fn record_write(&self, version: u64) -> Version {
         self.handle.client.record_version(Version(version));
         self.handle.client.record_session_version(Version(version));
         Version(version)
     }
 
     /// Runs one operation with retries. The argument of `build` is true for retries.
-    async fn call(
+    pub(crate) async fn call(
         &self,
         write: Option<WriteId>,
         build: impl Fn(bool) -> Operation,
@@ -229,4 +233,5 @@ impl Pipeline {
     }
 }
 
-const MISMATCH: Error = Error::Protocol("the response belongs to a different kind of operation");
+pub(crate) const MISMATCH: Error =
+    Error::Protocol("the response belongs to a different kind of operation");

@@ -256,6 +256,7 @@ fn cost_bytes(operation: &Operation) -> usize {
         Operation::Get(get) => get.key.len(),
         Operation::Put(put) => put.key.len() + put.value.len(),
         Operation::Delete(delete) => delete.key.len(),
+        Operation::Increment(increment) => increment.key.len(),
         Operation::BatchGet(batch) => batch.keys.iter().map(bytes::Bytes::len).sum(),
     }
 }

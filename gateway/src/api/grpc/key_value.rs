@@ -31,9 +31,9 @@ use rangedb_proto::v1::key_value_server::KeyValue;
 use rangedb_proto::v1::{
     BatchGetRequest, BatchGetResponse, BatchRequest, BatchResponse, CommitStatusRequest,
     CommitStatusResponse, ConditionalRequest, ConditionalResponse, DeleteRangeRequest,
-    DeleteRangeResponse, DeleteRequest, DeleteResponse, GetRequest, GetResponse, IncrementRequest, IncrementResponse, PipelineRequest,
-    PipelineResponse, PutRequest, PutResponse, RangeRequest, RangeResponse, RequestContext,
-    WatchRequest, WatchResponse,
+    DeleteRangeResponse, DeleteRequest, DeleteResponse, GetRequest, GetResponse, IncrementRequest,
+    IncrementResponse, PipelineRequest, PipelineResponse, PutRequest, PutResponse, RangeRequest,
+    RangeResponse, RequestContext, WatchRequest, WatchResponse,
 };
 use rangedb_service::calls::ResponseReservation;
 use rangedb_service::traces::{self, TraceContext};

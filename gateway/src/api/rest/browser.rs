@@ -1,12 +1,13 @@
 //! Keeps pages of other sites away from the database.
 //!
-//! A browser lets any page send requests to any address, also to one that only its user can reach. This interface has
-//! no CORS headers, so a page cannot read the answers; but the request itself would already write.
+//! A browser lets any page send requests to any address, also to one that only its user can reach. Unless its origin
+//! is listed (`cors`), a page cannot read the answers; but the request itself would already write.
 //!
 //! Owns: which requests of browsers are refused. Must not know: the routes. Invariants: programs that are not browsers
 //! are never refused because of the headers `Origin` and `Sec-Fetch-Site`, which they do not send; a server that
 //! listens on loopback only accepts `localhost` and IP addresses as host names, because DNS can map others to it.
 
+use super::cors::ListedOrigin;
 use super::problem::Problem;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
@@ -18,7 +19,8 @@ use std::net::IpAddr;
 /// Refuses requests that other sites caused. `is_loopback`: the server listens on loopback only.
 pub async fn guard(State(is_loopback): State<bool>, request: Request, next: Next) -> Response {
     let authority = request.uri().authority().map(|authority| authority.as_str().to_owned());
-    if let Err(problem) = check(authority.as_deref(), request.headers(), is_loopback) {
+    let is_listed = request.extensions().get::<ListedOrigin>().is_some();
+    if let Err(problem) = check(authority.as_deref(), request.headers(), is_loopback, is_listed) {
         return problem.into_response();
     }
     let mut response = next.run(request).await;
@@ -29,8 +31,14 @@ pub async fn guard(State(is_loopback): State<bool>, request: Request, next: Next
     response
 }
 
-/// `authority` is that of the URI; HTTP/1 has it in the header `Host` instead.
-fn check(authority: Option<&str>, headers: &HeaderMap, is_loopback: bool) -> Result<(), Problem> {
+/// `authority` is that of the URI; HTTP/1 has it in the header `Host` instead. `is_listed`: the setting
+/// `cors_origins` has the origin of the request.
+fn check(
+    authority: Option<&str>,
+    headers: &HeaderMap,
+    is_loopback: bool,
+    is_listed: bool,
+) -> Result<(), Problem> {
     let text = |name| headers.get(name).map(|value| value.to_str().unwrap_or_default());
     let host = authority.or_else(|| text("host")).unwrap_or_default();
     let is_own_origin = text("origin").is_none_or(|origin| {
@@ -45,9 +53,9 @@ fn check(authority: Option<&str>, headers: &HeaderMap, is_loopback: bool) -> Res
         None | Some("none") => is_own_origin,
         Some(_) => false,
     };
-    if !is_own_page {
-        let message = "pages of other sites must not use the database; let their server call it. A proxy that \
-                       replaces Host must send the original one as X-Forwarded-Host";
+    if !is_own_page && !is_listed {
+        let message = "pages of other sites must not use the database; let their server call it, or list their \
+                       origin in the setting `cors_origins`. A proxy that replaces Host must send the original one as X-Forwarded-Host";
         return Err(Problem::new(StatusCode::FORBIDDEN, "foreign_origin", message));
     }
     if is_loopback && !host.is_empty() && !is_local_name(host) {
@@ -95,7 +103,7 @@ mod tests {
         let headers = headers.iter().map(|(name, value)| {
             (header::HeaderName::from_static(name), HeaderValue::from_static(value))
         });
-        check(None, &headers.collect(), is_loopback).is_ok()
+        check(None, &headers.collect(), is_loopback, false).is_ok()
     }
 
     #[test]

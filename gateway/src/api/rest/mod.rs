@@ -11,6 +11,7 @@ mod batch;
 mod body;
 mod browser;
 mod call;
+mod cors;
 mod decode;
 mod entries;
 mod etag;
@@ -29,6 +30,7 @@ mod transactions;
 mod unread;
 mod watch;
 
+pub use cors::allow_origins;
 pub use parsers::parse_rest_input;
 
 use super::grpc::{AuthService, KeyValueService, SEEN_VERSION_METADATA, TransactionsService};
@@ -104,7 +106,8 @@ pub fn router(rest: Rest, calls: HttpCalls, is_loopback: bool) -> Router {
         router = router.route(path, methods);
     }
     // The route of a key does not match an empty one, whose error is more helpful than 404.
-    let router = router.route("/keys/", key_methods()).route("/increment/", post(increment::increment));
+    let router =
+        router.route("/keys/", key_methods()).route("/increment/", post(increment::increment));
     let router = router.method_not_allowed_fallback(refuse_method).with_state(Arc::new(rest));
     let receivers = unread::Receivers { tasks: calls.open.clone(), stop: calls.stop.clone() };
     router

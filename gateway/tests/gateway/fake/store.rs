@@ -236,6 +236,11 @@ impl Store {
             Operation::TransactionStep(_) | Operation::History(_) => {
                 refusal(Kind::Invalid(wire::node_error::Invalid::default()))
             }
+            // As a node of feature level 1 does.
+            Operation::Increment(_) => Answer::Error(wire::NodeError {
+                message: "the request has no operation".to_owned(),
+                kind: Some(Kind::Invalid(wire::node_error::Invalid::default())),
+            }),
             Operation::CloseTimestamp(_) => {
                 Answer::CloseTimestamp(wire::NodeCloseTimestampResult { index: 0 })
             }

@@ -8,4 +8,4 @@ mod write;
 pub use lock::{LockKind, LockRecord};
 pub use tombstone::TombstoneRecord;
 pub use value::{decode_value, encode_value};
-pub use write::{WriteKind, WriteRecord, encode_spans};
+pub use write::{Receipt, WriteKind, WriteRecord, encode_receipts, encode_spans};

@@ -237,7 +237,10 @@ impl Writer {
     }
 }
 
-pub(super) async fn wait_for_latch(latch: &mut Latch, deadline: Instant) -> Result<(), RequestError> {
+pub(super) async fn wait_for_latch(
+    latch: &mut Latch,
+    deadline: Instant,
+) -> Result<(), RequestError> {
     if latch.is_held() {
         return Ok(());
     }

@@ -25,7 +25,8 @@ use futures::Stream;
 use futures::future::{BoxFuture, FutureExt as _};
 use rangedb_proto::v1::pipeline_operation::Operation as WireOperation;
 use rangedb_proto::v1::{
-    DeleteRequest, GetRequest, IncrementRequest, PipelineOperation, PipelineRequest, PipelineResponse, PutRequest,
+    DeleteRequest, GetRequest, IncrementRequest, PipelineOperation, PipelineRequest,
+    PipelineResponse, PutRequest,
 };
 use rangedb_service::calls::{
     CallMemoryExhausted, CallReservation, RESERVATION_TIMEOUT, RequestReservation,
