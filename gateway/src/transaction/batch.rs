@@ -20,9 +20,6 @@ use tokio::time::{Instant, timeout_at};
 /// Pauses before a batch is retried after a conflict.
 const RETRY_PAUSE_FIRST: Duration = Duration::from_millis(4);
 const RETRY_PAUSE_MAX: Duration = Duration::from_millis(200);
-/// Later attempts of a batch wait for younger transactions, as other commits do. Otherwise a batch of many keys could
-/// yield to small ones until its deadline.
-const YIELDING_ATTEMPTS_MAX: usize = 2;
 /// Maximum number of ids that are fetched together.
 const IDS_MAX: usize = 256;
 /// Ids are used this long after they arrive: the lifetime of intents counts from the id, and safe points must stay below it.
@@ -33,14 +30,6 @@ const ID_AGE_MAX: Duration = Duration::from_millis(100);
 pub struct Batches {
     ids: BatchIds,
     pub(super) resolved: ResolvedPrimaries,
-}
-
-/// What distinguishes the transaction of a batch from others.
-#[derive(Clone)]
-pub(super) struct BatchAttempt {
-    pub(super) batches: Arc<Batches>,
-    /// It waits for older transactions on the nodes, and therefore never for a younger one.
-    pub(super) yields_to_younger: bool,
 }
 
 /// Transaction ids that are fetched ahead, so that most batches do not wait for the oracle before they begin.
@@ -107,25 +96,25 @@ pub async fn write_all(
     let mut failures = AttemptFailures::until(deadline);
     // A trace would show the fetches of other calls' ids.
     let is_traced = TraceContext::current().is_some();
-    let mut attempts = 0;
+    let (mut is_retry, mut yields) = (false, 0);
     loop {
         let began = Instant::now();
         let fetch = || dispatcher.timestamp(deadline);
         let id = if is_traced {
             fetch().await
         } else {
-            batches.ids.take(attempts > 0, fetch, deadline).await
+            batches.ids.take(is_retry, fetch, deadline).await
         };
         let id = id.map_err(|failure| failures.add(began, failure))?;
-        attempts += 1;
-        let yields_to_younger = attempts <= YIELDING_ATTEMPTS_MAX;
-        let attempt = BatchAttempt { batches: Arc::clone(batches), yields_to_younger };
-        match commit_batch(dispatcher, attempt, id, Arc::clone(&writes), deadline).await {
+        let is_first = !std::mem::replace(&mut is_retry, true);
+        let done = commit_batch(dispatcher, batches, id, Arc::clone(&writes), yields, deadline);
+        match done.await {
             // A safe point was raised to the present after the id was fetched.
-            Err(Failure::TransactionTooOld) if attempts == 1 => {}
+            Err(Failure::TransactionTooOld) if is_first => {}
             // The transaction yielded to another one to avoid a deadlock, or was rolled back as abandoned. A new one
             // can replace it, because nothing depends on its id.
             Err(failure @ (Failure::KeyLocked { .. } | Failure::Aborted)) => {
+                yields += 1;
                 let failure = failures.add(began, failure);
                 let pause = backoff.pause();
                 if Instant::now() + pause >= deadline {

@@ -3,7 +3,7 @@
 //! Owns: the choice between them, and resolving intents after the client has its answer. Must not know: how steps are
 //! executed.
 
-use super::batch::BatchAttempt;
+use super::batch::Batches;
 use super::commit_window::CommitWindow;
 use super::condensed_spans::CondensedSpans;
 use super::outcome::resolve_failed_commit;
@@ -29,6 +29,9 @@ use tokio_util::task::AbortOnDropHandle;
 
 /// Maximum number of keys in an async commit, whose primary lists all others.
 const ASYNC_KEYS_MAX: usize = 256;
+/// After its call has yielded this often, a transaction waits for younger ones, as a Commit does. Otherwise one of many
+/// keys could yield to small ones until its deadline.
+const YIELDS_MAX: usize = 2;
 /// Lifetime of intents that are not renewed, in the oracle's time.
 pub(super) const INTENT_LIFETIME: Duration = Duration::from_secs(3);
 /// Time limit for resolving intents in the background. Transactions that encounter the remaining ones resolve them.
@@ -51,15 +54,16 @@ impl Keyed for ResolvedWrite<'_> {
 }
 
 /// Commits writes that depend on nothing, as the transaction `id`. Makes a single attempt. `writes` must be sorted by
-/// key, without duplicates, and not empty.
+/// key, without duplicates, and not empty. `yields`: how many earlier attempts have yielded to other transactions.
 ///
 /// # Errors
 /// `TransactionOutcomeUnknown` if the writes may have been committed; after any other failure they were not.
 pub(super) async fn commit_batch(
     dispatcher: &Arc<Dispatcher>,
-    attempt: BatchAttempt,
+    batches: &Arc<Batches>,
     id: Timestamp,
     writes: Arc<Vec<Write>>,
+    yields: usize,
     deadline: Instant,
 ) -> Result<Timestamp, Failure> {
     let committer = Committer {
@@ -70,14 +74,15 @@ pub(super) async fn commit_batch(
         reads: None,
         writes,
         deletion: None,
-        batch: Some(attempt),
+        batches: Some(Arc::clone(batches)),
+        waits_for_older: yields < YIELDS_MAX,
         deadline,
     };
     committer.run().await
 }
 
 /// Commits writes that depend on reads at version `id`, which is also the transaction's id. Makes a single attempt.
-/// `writes` are as for [`super::write_all`].
+/// `writes` and `yields` are as for a batch.
 ///
 /// # Errors
 /// As [`super::write_all`]; also `WriteConflict`, `KeyLocked` or `Aborted`, after which the caller may read and try again.
@@ -85,6 +90,7 @@ pub async fn commit_at_snapshot(
     dispatcher: &Arc<Dispatcher>,
     id: Timestamp,
     writes: Vec<Write>,
+    yields: usize,
     deadline: Instant,
 ) -> Result<Timestamp, Failure> {
     let committer = Committer {
@@ -95,7 +101,8 @@ pub async fn commit_at_snapshot(
         reads: None,
         writes: Arc::new(writes),
         deletion: None,
-        batch: None,
+        batches: None,
+        waits_for_older: yields < YIELDS_MAX,
         deadline,
     };
     committer.run().await
@@ -122,7 +129,8 @@ pub async fn delete_span(
         reads: None,
         writes: Arc::new(vec![Write { key, write_op: WriteOp::Check, ttl_ms: 0 }]),
         deletion: Some(Arc::new(SpanDeletion { span: (start, end), identity: identity.clone() })),
-        batch: None,
+        batches: None,
+        waits_for_older: false,
         deadline,
     };
     committer.two_phase().await.map_err(|failure| match failure {
@@ -197,7 +205,10 @@ struct Committer {
     reads: Option<Arc<ReadSet>>,
     writes: Arc<Vec<Write>>,
     deletion: Option<Arc<SpanDeletion>>,
-    batch: Option<BatchAttempt>,
+    /// Present for a batch.
+    batches: Option<Arc<Batches>>,
+    /// An async commit waits for older transactions on the nodes, and therefore never for a younger one.
+    waits_for_older: bool,
     deadline: Instant,
 }
 
@@ -221,7 +232,8 @@ impl Committer {
             reads: reads.map(Arc::new),
             writes: Arc::new(writes),
             deletion: None,
-            batch: None,
+            batches: None,
+            waits_for_older: false,
             deadline,
         }
     }
@@ -356,7 +368,6 @@ impl Committer {
         secondaries: Option<&transaction_step::Keys>,
         window: &mut CommitWindow,
     ) -> Result<(), Failure> {
-        let may_yield = self.batch.as_ref().is_some_and(|batch| batch.yields_to_younger);
         // A further round follows only if the end of the window has moved down.
         while !indexes.is_empty() {
             let commit_before = window.end().map_or(0, |end| end.0);
@@ -366,7 +377,7 @@ impl Committer {
                     writes: self.writes_to_wire(part),
                     secondaries: secondaries.filter(|_| part[0] == 0).cloned(),
                     commit_before,
-                    waits_for_older: may_yield && secondaries.is_some(),
+                    waits_for_older: self.waits_for_older && secondaries.is_some(),
                 })
             };
             let wanted = std::mem::take(&mut indexes);
@@ -536,7 +547,7 @@ impl Committer {
     async fn resolve_committed(&self, from: usize, version: Timestamp) -> Result<(), Failure> {
         self.resolve_secondaries(from, Some(version)).await?;
         let Self { dispatcher, id, deadline, .. } = self;
-        let Some(BatchAttempt { batches, .. }) = &self.batch else {
+        let Some(batches) = &self.batches else {
             return mark_resolved(dispatcher, *id, self.primary(), version, *deadline).await;
         };
         // A copy does not keep the whole request in memory.

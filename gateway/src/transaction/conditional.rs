@@ -85,15 +85,17 @@ impl Conditional {
     ) -> Result<ConditionalResult, Failure> {
         let mut backoff = Backoff::new(RETRY_PAUSE_FIRST, RETRY_PAUSE_MAX);
         let mut failures = AttemptFailures::until(deadline);
+        let mut yields = 0;
         loop {
             let began = Instant::now();
-            match self.try_once(dispatcher, deadline).await {
+            match self.try_once(dispatcher, yields, deadline).await {
                 // Another transaction committed first.
                 Err(
                     failure @ (Failure::WriteConflict { .. }
                     | Failure::KeyLocked { .. }
                     | Failure::Aborted),
                 ) => {
+                    yields += usize::from(!matches!(failure, Failure::WriteConflict { .. }));
                     let failure = failures.add(began, failure);
                     let pause = backoff.pause();
                     if Instant::now() + pause >= deadline {
@@ -109,6 +111,7 @@ impl Conditional {
     async fn try_once(
         &self,
         dispatcher: &Arc<Dispatcher>,
+        yields: usize,
         deadline: Instant,
     ) -> Result<ConditionalResult, Failure> {
         let id = dispatcher.timestamp(deadline).await?;
@@ -118,7 +121,7 @@ impl Conditional {
         let version = if branch.writes.is_empty() {
             id
         } else {
-            commit_at_snapshot(dispatcher, id, self.with_checks(branch), deadline).await?
+            commit_at_snapshot(dispatcher, id, self.with_checks(branch), yields, deadline).await?
         };
         let of = |key: &Bytes| found[key].clone();
         Ok(ConditionalResult {
