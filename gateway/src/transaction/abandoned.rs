@@ -1,8 +1,8 @@
 //! Resolves the intents and primaries of abandoned transactions, which no request encounters.
 //!
-//! Owns: collecting them from the storage nodes, and resolving them one by one. Must not know: how nodes find them.
-//! Invariant: a transaction that may still be running is not touched; after a failure, the node finds the intent
-//! again.
+//! Owns: collecting them from the storage nodes, and resolving them transaction by transaction. Must not know: how
+//! nodes find them. Invariant: a transaction that may still be running is not touched; after a failure, the node finds
+//! the intent again.
 
 use super::intent_conflict;
 use super::range_batches::for_each_range;
@@ -17,7 +17,6 @@ use rangedb_proto::internal::v1::{
     TakeAbandonedIntentsRequest, TakeAbandonedIntentsResponse, UnresolvedPrimary,
 };
 use rangedb_types::{Timestamp, TransactionId};
-use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
@@ -29,8 +28,8 @@ const PERIOD: Duration = Duration::from_secs(5);
 const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Largest accepted answer: a few hundred intents, with two keys each.
 const FOUND_BYTES_MAX: usize = 16 << 20;
-/// Time limits for resolving one intent, and all intents of one transaction.
-const INTENT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time limits for resolving the listed intents of one transaction, and all of its intents.
+const INTENTS_TIMEOUT: Duration = Duration::from_secs(5);
 const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(60);
 /// After failures for this many transactions, the rest of a node's intents, or of its primaries, is skipped.
 const FAILURES_MAX: usize = 8;
@@ -68,46 +67,42 @@ async fn fetch(node: &Node) -> Option<TakeAbandonedIntentsResponse> {
 
 /// Resolves what one node has found. Stops after a few failures, so that unavailable ranges do not delay the intents
 /// of other nodes.
-async fn resolve_found(dispatcher: &Dispatcher, found: TakeAbandonedIntentsResponse) {
-    let mut failed = HashSet::new();
-    for intent in &found.intents {
-        if failed.len() >= FAILURES_MAX {
+async fn resolve_found(dispatcher: &Dispatcher, mut found: TakeAbandonedIntentsResponse) {
+    // The sort is stable, so the intents of a transaction stay in the order of their keys.
+    found.intents.sort_by_key(transaction_of);
+    let mut failures = 0;
+    for intents in found.intents.chunk_by(|a, b| a.id == b.id && a.primary == b.primary) {
+        let deadline = Instant::now() + INTENTS_TIMEOUT;
+        let resolved = intent_conflict::resolve_if_decided(dispatcher, intents, deadline).await;
+        let count = resolved.map(|is_decided| if is_decided { intents.len() } else { 0 });
+        if !record_result(dispatcher, transaction_of(&intents[0]), count, &mut failures) {
             break;
-        }
-        // If resolving one intent failed, the primary is probably unavailable; other intents of the same transaction
-        // would fail, too.
-        let id = transaction_of(intent);
-        if !failed.contains(&id) {
-            let deadline = Instant::now() + INTENT_TIMEOUT;
-            let resolved = intent_conflict::resolve_if_decided(dispatcher, intent, deadline).await;
-            record_result(dispatcher, id, resolved, &mut failed);
         }
     }
-    failed.clear();
+    failures = 0;
     for primary in &found.primaries {
-        if failed.len() >= FAILURES_MAX {
+        let count = resolve_transaction(dispatcher, primary).await.map(|()| 1);
+        if !record_result(dispatcher, primary.id.unwrap_or_default().into(), count, &mut failures) {
             break;
         }
-        let resolved = resolve_transaction(dispatcher, primary).await.map(|()| true);
-        record_result(dispatcher, primary.id.unwrap_or_default().into(), resolved, &mut failed);
     }
 }
 
-/// Counts a resolved transaction, or records its failure.
+/// Counts the resolved intents or primaries of a transaction, or its failure. False after too many failures.
 fn record_result(
     dispatcher: &Dispatcher,
     id: TransactionId,
-    resolved: Result<bool, Failure>,
-    failed: &mut HashSet<TransactionId>,
-) {
+    resolved: Result<usize, Failure>,
+    failures: &mut usize,
+) -> bool {
     match resolved {
-        Ok(true) => dispatcher.metrics.abandoned_resolved.inc(),
-        Ok(false) => {}
+        Ok(count) => dispatcher.metrics.abandoned_resolved.inc_by(count as u64),
         Err(error) => {
             tracing::debug!(%error, %id, "could not resolve an abandoned transaction");
-            failed.insert(id);
+            *failures += 1;
         }
     }
+    *failures < FAILURES_MAX
 }
 
 /// Resolves the intents of a committed transaction in the spans that its primary names, and then marks that as resolved.

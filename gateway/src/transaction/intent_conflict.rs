@@ -4,7 +4,7 @@
 //! retried.
 
 use super::status_check::{RollbackPolicy, StatusCheck, TransactionOutcome};
-use super::steps::{resolve_intent, transaction_of};
+use super::steps::{resolve_intent, resolve_keys, transaction_of};
 use crate::backoff::Backoff;
 use crate::dispatch::{Dispatcher, IntentResolver, Operation};
 use crate::errors::Failure;
@@ -122,22 +122,33 @@ impl IntentResolver for IntentConflicts {
     }
 }
 
-/// Resolves an intent if the outcome of its transaction is known. Returns false while the transaction is pending.
+/// Resolves intents of one transaction, which are sorted by key, if its outcome is known. Returns false while it is
+/// pending.
 ///
 /// # Errors
 /// Those of the steps.
 pub(super) async fn resolve_if_decided(
     dispatcher: &Dispatcher,
-    intent: &Intent,
+    intents: &[Intent],
     deadline: Instant,
 ) -> Result<bool, Failure> {
+    let Some(first) = intents.iter().min_by_key(|intent| intent.expires_at) else {
+        return Ok(true);
+    };
     let conflicts = IntentConflicts::new(deadline);
-    let version = match conflicts.check_status(dispatcher, intent, Timestamp::ZERO).await? {
+    let version = match conflicts.check_status(dispatcher, first, Timestamp::ZERO).await? {
         TransactionOutcome::Pending { .. } => return Ok(false),
         TransactionOutcome::Committed(version) => Some(version),
         TransactionOutcome::RolledBack => None,
     };
-    resolve_intent(dispatcher, intent, version, deadline).await?;
+    let mut keys = Vec::new();
+    for intent in intents {
+        match intent.span_end {
+            Some(_) => resolve_intent(dispatcher, intent, version, deadline).await?,
+            None => keys.push(intent.key.clone()),
+        }
+    }
+    resolve_keys(dispatcher, transaction_of(first), &keys, version, deadline).await?;
     Ok(true)
 }
 

@@ -6,7 +6,7 @@
 use super::condensed_spans::CondensedSpans;
 use super::range_batches::for_each_batch;
 use super::steps::{
-    commit_primary, mark_resolved, primary_status, resolve, roll_back_key, transaction_of,
+    commit_primary, mark_resolved, primary_status, resolve_keys, roll_back_key, transaction_of,
 };
 use crate::dispatch::Dispatcher;
 use crate::errors::Failure;
@@ -174,18 +174,8 @@ impl StatusCheck<'_> {
     }
 
     async fn resolve_secondaries(&self, keys: &[Bytes], version: Timestamp) -> Result<(), Failure> {
-        let step = |part: &[usize]| {
-            let keys = part.iter().map(|at| keys[*at].clone()).collect();
-            resolve(self.id, keys, Some(version))
-        };
-        let all = (0..keys.len()).collect();
-        let done = for_each_batch(self.dispatcher, keys, all, self.deadline, &step).await;
-        match done.failure {
-            Some(failure) => Err(failure),
-            None => {
-                mark_resolved(self.dispatcher, self.id, self.primary, version, self.deadline).await
-            }
-        }
+        resolve_keys(self.dispatcher, self.id, keys, Some(version), self.deadline).await?;
+        mark_resolved(self.dispatcher, self.id, self.primary, version, self.deadline).await
     }
 
     async fn roll_back(&self) -> Result<TransactionOutcome, Failure> {

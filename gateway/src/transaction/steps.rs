@@ -3,7 +3,7 @@
 //! Owns: building them, and interpreting their results. Must not know: the order of steps.
 
 use super::condensed_spans::CondensedSpans;
-use super::range_batches::for_each_range;
+use super::range_batches::{for_each_batch, for_each_range};
 use crate::dispatch::{Dispatcher, Execution, KeyBound, Operation, TransactionStep};
 use crate::errors::Failure;
 use bytes::Bytes;
@@ -128,16 +128,18 @@ pub(super) fn resolve(id: TransactionId, keys: Vec<Bytes>, version: Option<Times
     })
 }
 
-/// Resolves one key of a transaction whose primary is resolved.
-pub(super) async fn resolve_key(
+/// Resolves sorted keys of a transaction whose primary is resolved.
+pub(super) async fn resolve_keys(
     dispatcher: &Dispatcher,
     id: TransactionId,
-    key: &Bytes,
+    keys: &[Bytes],
     version: Option<Timestamp>,
     deadline: Instant,
 ) -> Result<(), Failure> {
-    let kind = resolve(id, vec![key.clone()], version);
-    execute_step(dispatcher, single_key_step(key, kind), deadline).await.map(|_| ())
+    let step =
+        |part: &[usize]| resolve(id, part.iter().map(|at| keys[*at].clone()).collect(), version);
+    let all = (0..keys.len()).collect();
+    for_each_batch(dispatcher, keys, all, deadline, &step).await.failure.map_or(Ok(()), Err)
 }
 
 /// Resolves an intent of a transaction whose primary is resolved.
@@ -149,7 +151,10 @@ pub(super) async fn resolve_intent(
 ) -> Result<(), Failure> {
     let id = transaction_of(intent);
     match &intent.span_end {
-        None => resolve_key(dispatcher, id, &intent.key, version, deadline).await,
+        None => {
+            let step = single_key_step(&intent.key, resolve(id, vec![intent.key.clone()], version));
+            execute_step(dispatcher, step, deadline).await.map(|_| ())
+        }
         Some(end) => {
             let span = (intent.key.clone(), end.clone());
             resolve_span(dispatcher, id, span, version, deadline).await
