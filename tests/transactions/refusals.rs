@@ -265,7 +265,8 @@ async fn a_key_that_is_only_checked_can_be_the_primary() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn many_keys_are_written_as_one() -> Result<()> {
     let cluster = start().await?;
-    let client = &cluster.client;
+    // Large transactions are paced, and this one needs up to two seconds even on an idle machine.
+    let client = &cluster.client.with_timeout(Duration::from_secs(60));
     let keys: Vec<Bytes> = (0..3_000)
         .map(|n| Bytes::from(format!("{}/{n:04}", if n % 2 == 0 { "a" } else { "z" })))
         .collect();
