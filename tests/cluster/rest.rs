@@ -137,6 +137,14 @@ async fn a_write_is_repeated_under_its_idempotency_key() -> Result<()> {
     ensure!(again == first, "{again} after {first}");
     ensure!(client.get("k").await?.context("k")?.version == theirs);
 
+    let seen = theirs.to_string();
+    let exact = [("Idempotency-Key", "order 4713"), ("Seen-Version", seen.as_str())];
+    let first = put(&gateways[0], "exact", &exact, "mine").await?;
+    ensure!(put(&gateways[1], "exact", &exact, "mine").await? == first);
+    let late = [("Idempotency-Key", "order 4714"), ("Seen-Version", "1")];
+    let refused = http::send(&gateways[0], "PUT /keys/late", &late, b"").await?;
+    ensure!(refused.status == 504 && client.get("late").await?.is_none(), "{refused:?}");
+
     let delete = [("Idempotency-Key", "order 4712")];
     let request = "DELETE /keys?prefix=k";
     let deleted = http::send(&gateways[0], request, &delete, b"").await?;

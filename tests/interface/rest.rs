@@ -152,6 +152,7 @@ impl Rest {
             ("DELETE /keys/a", "If-Match"),
             ("DELETE /keys/a", "If-None-Match"),
             ("GET /keys/a", "Timeout-Ms"),
+            ("GET /watch?timeout_ms=1", "Cluster-Id"),
             ("GET /watch?timeout_ms=1", "Last-Event-ID"),
             ("PUT /keys/a", "Idempotency-Key"),
             ("PUT /keys/a", "If-Match"),

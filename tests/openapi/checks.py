@@ -44,8 +44,10 @@ def has_own_timeout(case: Case) -> bool:
 
 @schemathesis.hook
 def filter_case(ctx: HookContext, case: Case) -> bool:
-    """The header is not read beside the parameter, so an invalid one is not refused there."""
-    return not ("timeout_ms" in (case.query or {}) and "Timeout-Ms" in (case.headers or {}))
+    """The header of the timeout is not read beside the parameter, so an invalid one is not refused there. A write with
+    a seen version that the cluster did not make has an unknown outcome."""
+    headers = case.headers or {}
+    return not ("timeout_ms" in (case.query or {}) and "Timeout-Ms" in headers) and "Seen-Version" not in headers
 
 
 @schemathesis.check

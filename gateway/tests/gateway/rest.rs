@@ -200,6 +200,12 @@ async fn errors_are_problem_documents() {
         ("PUT /keys/a", vec![("Content-Encoding", "gzip")], 415, "unsupported_content_encoding"),
         ("PUT /keys/a", vec![("Content-Range", "bytes 0-0/2")], 400, "invalid_request"),
         ("PUT /keys/a", vec![("Idempotency-Key", "")], 400, "invalid_request"),
+        (
+            "PUT /keys/a",
+            vec![("Idempotency-Key", "1"), ("Seen-Version", "x")],
+            400,
+            "invalid_request",
+        ),
         ("PUT /keys/a", vec![("If-Match", "*")], 400, "invalid_request"),
         ("PUT /keys/a", vec![("Timeout-Ms", "1s")], 400, "invalid_request"),
         ("PUT /keys/a", vec![("Origin", "https://evil.example")], 403, "foreign_origin"),

@@ -24,6 +24,6 @@ pub use backups::BackupsService;
 pub use diagnostics::DiagnosticsService;
 pub use key_value::{KeyValueService, ServiceLimits};
 pub use pipeline::PipelineLimits;
-pub use responses::SEEN_VERSION_METADATA;
+pub use responses::{CLUSTER_ID_METADATA, SEEN_VERSION_METADATA};
 pub use router::GrpcRouter;
 pub use transactions::TransactionsService;

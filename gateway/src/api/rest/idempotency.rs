@@ -3,9 +3,10 @@
 //! Owns: the request id that a key stands for, and how long it is remembered. Must not know: how earlier attempts are
 //! found.
 //!
-//! A client of this interface does not say whether a request is its first attempt, and knows no version from before it.
-//! So every attempt is sent as a retry, with a seen version that is [`LIFETIME`] old: the first attempt of any retry
-//! within that time is newer, and is found. Where versions are kept for a shorter time, so is the key.
+//! Browsers and proxies repeat requests by themselves, so a client cannot say whether one is its first attempt, and
+//! every attempt is sent as a retry. Its seen version is that of the header `Seen-Version`, or else [`LIFETIME`] old:
+//! the first attempt of any retry within that time is newer, and is found. Where versions are kept for a shorter time,
+//! so is a key without that header.
 
 use super::call::Call;
 use crate::errors::Failure;
@@ -59,6 +60,30 @@ pub fn context(id: RequestId, now: Timestamp) -> RequestContext {
         search_kept_only: true,
         ..RequestContext::default()
     }
+}
+
+/// The context of a write with this id, if the client names a version from before its first attempt.
+///
+/// # Errors
+/// `Invalid` if the header is no version.
+pub fn exact_context(call: &Call, id: RequestId) -> Result<Option<RequestContext>, Failure> {
+    const SEEN_FIELD: &str = "Seen-Version";
+    let Some(text) = call.header(HeaderName::from_static("seen-version"), SEEN_FIELD)? else {
+        return Ok(None);
+    };
+    let seen_version =
+        text.parse::<u64>().ok().filter(|version| *version > 0).ok_or_else(|| {
+            Failure::invalid(
+                SEEN_FIELD,
+                "send the version of an answer from before the first attempt",
+            )
+        })?;
+    Ok(Some(RequestContext {
+        request_id: Bytes::copy_from_slice(&id.to_bytes()),
+        seen_version,
+        retry: true,
+        ..RequestContext::default()
+    }))
 }
 
 /// Refuses the header for a call that cannot be repeated safely.

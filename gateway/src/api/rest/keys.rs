@@ -8,7 +8,7 @@ use super::call::Call;
 use super::etag;
 use super::parameters::{
     At, Encoding, IdempotencyKey, IfAbsent, IfMatch, IfMatchAny, IfNoneMatch, Key, MaxAgeMs,
-    NewTtl, Ttl,
+    NewTtl, SeenVersion, Ttl,
 };
 use super::problem::Problem;
 use super::query::Query;
@@ -94,7 +94,7 @@ pub fn read_context(query: &Query) -> Result<Option<RequestContext>, Failure> {
 
 /// Writes the body as the value.
 #[utoipa::path(put, path = "/keys/{key}",
-    params(Key, Encoding, Ttl, IfMatch, IfAbsent, IdempotencyKey),
+    params(Key, Encoding, Ttl, IfMatch, IfAbsent, IdempotencyKey, SeenVersion),
     request_body(content_type = "application/octet-stream", description = "At most 8 MiB, of any type"),
     responses(
         (status = 200, description = "The version of the write", body = VersionJson,
@@ -121,7 +121,7 @@ pub async fn put(State(rest): State<Arc<Rest>>, request: Request) -> Result<Resp
 
 /// Changes when the key expires, and keeps its value. The key gets a new version.
 #[utoipa::path(patch, path = "/keys/{key}", operation_id = "renew",
-    params(Key, Encoding, NewTtl, IfMatch, IdempotencyKey),
+    params(Key, Encoding, NewTtl, IfMatch, IdempotencyKey, SeenVersion),
     responses(
         (status = 200, description = "The version of the write", body = VersionJson,
             headers(("ETag" = String, description = "The version in quotes"))),
@@ -169,7 +169,7 @@ pub fn ttl_ms(query: &Query) -> Result<Option<u64>, Failure> {
 
 /// Deletes the key. Deleting an absent key succeeds.
 #[utoipa::path(delete, path = "/keys/{key}",
-    params(Key, Encoding, IfMatch, IfAbsent, IdempotencyKey),
+    params(Key, Encoding, IfMatch, IfAbsent, IdempotencyKey, SeenVersion),
     responses(
         (status = 200, description = "The version of the deletion", body = VersionJson),
         (status = 412, description = "The condition does not hold"),

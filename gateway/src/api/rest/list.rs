@@ -7,7 +7,7 @@ use super::call::Call;
 use super::entries::{Cursor, LINES_TYPE, LineJson, ListJson, Pages};
 use super::parameters::{
     At, Count, Encoding, End, IdempotencyKey, KeysOnly, Limit, MaxAgeMs, PageCursor, Prefix,
-    Reverse, Start,
+    Reverse, SeenVersion, Start,
 };
 use super::problem::Problem;
 use super::query::Query;
@@ -137,7 +137,7 @@ pub fn bounds(query: &Query) -> Result<(Bytes, Bytes), Failure> {
 
 /// Deletes all keys with a `prefix`, or from `start` to `end`. One of the two is required, and no bound may be empty.
 #[utoipa::path(delete, path = "/keys", operation_id = "deleteRange",
-    params(Prefix, Start, End, Encoding, IdempotencyKey),
+    params(Prefix, Start, End, Encoding, IdempotencyKey, SeenVersion),
     responses((status = 200, description = "The version of the deletion", body = VersionJson)))]
 pub async fn delete(State(rest): State<Arc<Rest>>, request: Request) -> Result<Response, Problem> {
     let (call, _) = Call::new(request, &BOUNDS)?;

@@ -65,6 +65,9 @@ impl Rest {
     /// The context of a write. With an `Idempotency-Key`, an earlier attempt is found.
     async fn write_context(&self, call: &Call) -> Result<Option<RequestContext>, Problem> {
         let Some(id) = idempotency::request_id(call)? else { return Ok(None) };
+        if let Some(context) = idempotency::exact_context(call, id)? {
+            return Ok(Some(context));
+        }
         // A read without keys returns only the newest timestamp of the gateway.
         let recent = self.key_value.batch_get(call.request(BatchGetRequest::default())).await?;
         let recent = recent.metadata().get(SEEN_VERSION_METADATA);

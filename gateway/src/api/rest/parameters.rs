@@ -60,6 +60,8 @@ parameters! {
     IfNoneMatch: Header "If-None-Match", matching("^[ -~]*$"), "304 if the key has one of these ETags";
     IdempotencyKey: Header "Idempotency-Key", matching("^\"?[!#-~][ -~]*$"),
         "A random UUID. The request can be repeated with it for one minute and is applied once";
+    SeenVersion: Header "Seen-Version", matching("^[1-9][0-9]{0,18}$"),
+        "With `Idempotency-Key`: a recent version from before the first attempt. A late repetition is then 504, never a new write";
 
     Prefix: Query "prefix", bound(), "All keys with this prefix. Not with `start` or `end`";
     Start: Query "start", bound(), "The first key";
@@ -76,6 +78,8 @@ parameters! {
     FromVersion: Query "from", version(), "Changes after this version; without it, from now on";
     LastEventId: Header "Last-Event-ID", matching("^[0-9]{0,19}$"),
         "The `id` of the last event that the client has received; replaces `from`";
+    ClusterId: Header "Cluster-Id", matching("^[0-9a-f-]{1,64}$"),
+        "The header of the answer that began this watch. Another cluster refuses to continue it";
     Previous: Query "previous", flag(), "Also the values that changes replace";
     Kinds: Query "kinds", matching(KINDS_PATTERN), "Only changes of these kinds, separated by commas";
 

@@ -8,14 +8,16 @@ use super::events::{Changes, EventJson};
 use super::json::change_kind;
 use super::list::{BOUNDS, bounds};
 use super::parameters::{
-    Encoding, End, FromVersion, KeysOnly, Kinds, LastEventId, Prefix, Previous, Start, WatchedKey,
+    ClusterId, Encoding, End, FromVersion, KeysOnly, Kinds, LastEventId, Prefix, Previous, Start,
+    WatchedKey,
 };
 use super::problem::Problem;
 use super::query::Query;
+use crate::api::grpc::CLUSTER_ID_METADATA;
 use crate::api::validation;
 use crate::errors::Failure;
 use axum::extract::{Request, State};
-use axum::http::HeaderName;
+use axum::http::{HeaderName, HeaderValue};
 use axum::response::Response;
 use bytes::Bytes;
 use rangedb_proto::v1::key_value_server::KeyValue as _;
@@ -29,6 +31,8 @@ pub const PARAMETERS: [&str; 8] =
     ["key", "prefix", "start", "end", "from", "previous", "keys_only", "kinds"];
 /// The `id` of the last event that a client has received. Browsers send it when they connect again.
 const LAST_ID_HEADER: &str = "last-event-id";
+/// Names the cluster of a watch in its answer, and in the requests that continue it.
+const CLUSTER_HEADER: &str = "cluster-id";
 const KINDS: [ChangeKind; 4] =
     [ChangeKind::Put, ChangeKind::Delete, ChangeKind::Expire, ChangeKind::DeleteRange];
 
@@ -38,19 +42,31 @@ const KINDS: [ChangeKind; 4] =
 /// only the last of them has an `id`, after which the client goes on. An event `progress` only moves the `id` on. After
 /// an error, the last event is `error`. With `timeout_ms` the stream lasts at most an hour; without, it has no end.
 #[utoipa::path(get, path = "/watch",
-    params(WatchedKey, Prefix, Start, End, FromVersion, LastEventId, Previous, KeysOnly, Kinds, Encoding),
+    params(WatchedKey, Prefix, Start, End, FromVersion, LastEventId, ClusterId, Previous, KeysOnly, Kinds, Encoding),
     responses(
-        (status = 200, description = "Server-sent events", body = EventJson, content_type = "text/event-stream"),
+        (status = 200, description = "Server-sent events", body = EventJson, content_type = "text/event-stream",
+            headers(("Cluster-Id" = String, description = "For the requests that continue this watch"))),
         (status = 410, description = "The changes after this version are no longer kept"),
     ))]
 pub async fn watch(State(rest): State<Arc<Rest>>, request: Request) -> Result<Response, Problem> {
     let (call, _) = Call::new(request, &PARAMETERS)?;
     let message = watch_request(&call)?;
     let keys_only = message.keys_only;
-    let mut response = rest.key_value.watch(call.request(message)).await?;
+    let mut request = call.request(message);
+    let named = call.header(HeaderName::from_static(CLUSTER_HEADER), "Cluster-Id")?;
+    if let Some(id) = named.and_then(|id| id.parse().ok()) {
+        request.metadata_mut().insert(CLUSTER_ID_METADATA, id);
+    }
+    let mut response = rest.key_value.watch(request).await?;
+    let cluster_id = response.metadata().get(CLUSTER_ID_METADATA);
+    let cluster_id = cluster_id.and_then(|id| HeaderValue::from_bytes(id.as_bytes()).ok());
     let received = response.extensions_mut().remove::<ResponseReservation>().unwrap_or_default();
     let (responses, memory) = (response.into_inner(), rest.memory.clone());
-    Changes { responses, received, memory, keys_only }.into_events().await
+    let mut events = Changes { responses, received, memory, keys_only }.into_events().await?;
+    if let Some(id) = cluster_id {
+        events.headers_mut().insert(HeaderName::from_static(CLUSTER_HEADER), id);
+    }
+    Ok(events)
 }
 
 /// # Errors
