@@ -79,6 +79,24 @@ impl Span {
         };
         Some(Self { start, end })
     }
+
+    /// The parts of this span outside of `others`, which are disjoint and in key order.
+    #[must_use]
+    pub fn without(mut self, others: &[Self]) -> Vec<Self> {
+        let mut parts = Vec::new();
+        for other in others {
+            let Some(common) = self.intersect(other) else { continue };
+            if self.start < common.start {
+                parts.push(Self { start: self.start, end: common.start });
+            }
+            if common.end == self.end {
+                return parts;
+            }
+            self.start = common.end;
+        }
+        parts.push(self);
+        parts
+    }
 }
 
 /// The smallest key greater than `key`.
@@ -109,6 +127,15 @@ mod tests {
 
     fn span(start: &str, end: &str) -> Span {
         Span { start: start.into(), end: end.into() }
+    }
+
+    #[test]
+    fn other_spans_are_cut_out() {
+        let span = |start: &str, end: &str| Span { start: start.into(), end: end.into() };
+        let others = [span("b", "c"), span("c", "d"), span("x", "")];
+        assert_eq!(span("", "").without(&others), [span("", "b"), span("d", "x")]);
+        assert_eq!(span("c", "f").without(&others), [span("d", "f")]);
+        assert_eq!(span("b1", "b2").without(&others), []);
     }
 
     #[test]

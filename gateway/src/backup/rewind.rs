@@ -18,7 +18,7 @@ const PASSES_MAX: usize = 8;
 
 pub(super) async fn rewind(run: &Run, prefix: &[u8], to: Timestamp) -> Result<String, JobError> {
     // Caches keep versions only for seconds.
-    let spans = without(Span::of_prefix(prefix), &run.jobs.caches().await?);
+    let spans = Span::of_prefix(prefix).without(&run.jobs.caches().await?);
     if spans.is_empty() {
         return Err(JobError::Refused("a key space that evicts cannot be rewound".to_owned()));
     }
@@ -91,7 +91,7 @@ async fn check_space(run: &Run, prefix: &[u8], to: Timestamp) -> Result<(), JobE
             continue;
         }
         let now = run.jobs.now().await?;
-        for rest in without(whole, std::slice::from_ref(&rewound)) {
+        for rest in whole.without(std::slice::from_ref(&rewound)) {
             bytes += scan::size_bytes(&run.jobs, &rest, now, capacity).await?;
         }
         if bytes <= capacity {
@@ -130,35 +130,4 @@ fn is_unchanged(present: Option<&Entry>, wanted: &Entry) -> bool {
 /// A key that was written again expires at another time, and may have expired already.
 fn is_rewound(present: Option<&Entry>, wanted: &Entry) -> bool {
     present.map_or(wanted.expiry_version != 0, |it| it.value == wanted.value)
-}
-
-/// The parts of a span outside of `others`, which are disjoint and in key order.
-fn without(mut rest: Span, others: &[Span]) -> Vec<Span> {
-    let mut parts = Vec::new();
-    for other in others {
-        let Some(common) = rest.intersect(other) else { continue };
-        if rest.start < common.start {
-            parts.push(Span { start: rest.start, end: common.start });
-        }
-        if common.end == rest.end {
-            return parts;
-        }
-        rest.start = common.end;
-    }
-    parts.push(rest);
-    parts
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn caches_are_cut_out() {
-        let span = |start: &str, end: &str| Span { start: start.into(), end: end.into() };
-        let caches = [span("b", "c"), span("c", "d"), span("x", "")];
-        assert_eq!(without(span("", ""), &caches), [span("", "b"), span("d", "x")]);
-        assert_eq!(without(span("c", "f"), &caches), [span("d", "f")]);
-        assert_eq!(without(span("b1", "b2"), &caches), []);
-    }
 }
