@@ -11,7 +11,7 @@ use futures::future::{BoxFuture, poll_fn};
 use http_body_util::{BodyExt as _, Full};
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use tonic::Status;
+use tonic::{Code, Status};
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::codegen::http::{Request, Response};
@@ -36,8 +36,8 @@ impl Client {
     /// ```
     ///
     /// A call goes to the first gateway that accepts a connection within two seconds, beginning with the one in use. If
-    /// none does, its status is `Unavailable`, with [`Error::NoGateway`] as the source. If the connection breaks or the
-    /// gateway does not respond in time, the call fails, and the next one begins with another gateway.
+    /// none does, its status is `Unavailable`, with [`Error::NoGateway`] as the source. If the connection breaks, or the
+    /// gateway responds late or with `Unavailable`, the call fails, and the next one begins with another gateway.
     ///
     /// Calls have the timeout of their request, not that of the client. A request is sent when it is complete, so the
     /// channel does not suit calls with a stream of requests.
@@ -73,6 +73,11 @@ async fn send_to_any(
         let status = match send(&gateway, request).await {
             Ok(response) => {
                 gateway.mark_reached();
+                let status = Status::from_header_map(response.headers());
+                if status.is_some_and(|status| status.code() == Code::Unavailable) {
+                    // The gateway may be stopping, or cut off from placement.
+                    shared.endpoints.switch_from(&gateway);
+                }
                 return Ok(response);
             }
             Err(error) => Status::from_error(Box::new(error)),
