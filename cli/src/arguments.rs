@@ -1,7 +1,7 @@
 //! The command line. Owns: the commands that exist only outside the shell, and the text around the help.
 
 use crate::options::Options;
-use crate::{command, dev, help, server};
+use crate::{command, completions, dev, help, server};
 use clap::{CommandFactory as _, FromArgMatches as _};
 use std::ffi::OsString;
 
@@ -40,6 +40,10 @@ pub enum TopCommand {
     Dev(dev::DevArguments),
     #[command(flatten)]
     Client(Box<command::Command>),
+    /// Print the script that completes commands and flags in bash, zsh or fish
+    Completions(completions::CompletionsArguments),
+    /// Write the man pages of all commands into a folder
+    ManPages(completions::ManPagesArguments),
 }
 
 /// Parses the command line, whose first word is the program.
@@ -217,10 +221,33 @@ mod tests {
     }
 
     #[test]
+    fn every_moment_may_be_a_time() {
+        for command in [
+            "x get k --at",
+            "x range --at",
+            "x export --at",
+            "x watch a --from",
+            "x admin holds create --at",
+            "x admin rewind a --to",
+            "x admin backup restore url --to",
+            "x admin upgrade check --since",
+        ] {
+            for moment in ["5m", "-5m", "2026-12-24T18:00+01:00", "2026-01-31T12:00:00Z"] {
+                let line = format!("{command} {moment}");
+                assert!(parse(&line).is_ok(), "{line}: {}", parse(&line).unwrap_err());
+            }
+        }
+    }
+
+    #[test]
     fn ranges_are_selected_by_a_key_or_prefix() {
         for line in [
             "x range --prefix a/ --limit 3",
             "x range --prefix -5",
+            "x range",
+            "x range a",
+            "x delete --prefix a/ --yes",
+            "x del k",
             "x txn range a b --id 7",
             "x txn range --prefix a/ --reverse",
             "x admin ranges split --at k",
@@ -241,8 +268,15 @@ mod tests {
             "x delete k --range a b",
             "x delete --range a b --if-version 3",
             "x delete --range a",
-            "x range",
-            "x range a",
+            "x delete k --prefix a",
+            "x delete --prefix a --range a b",
+            "x delete --prefix a --if-version 3",
+            "x get k --at 0",
+            "x get k --at 2026-12-24T18:00",
+            "x admin rewind a --to 1769860800",
+            "x admin rewind a --to 5m --dry-run --no-wait",
+            "x completions",
+            "x completions csh",
             "x range a b --prefix c",
             "x range a --prefix c",
             "x range a b --limit -1",

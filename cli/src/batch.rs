@@ -7,6 +7,7 @@ use crate::data::{Encoding, print_version};
 use crate::exit::Failure;
 use crate::formats::{Lines, Object, Objects, excerpt};
 use crate::options::{Options, ttl};
+use crate::progress;
 use crate::user_file;
 use bytes::Bytes;
 use rangedb_client::{Client, Conditional, Error, Operations, Version};
@@ -37,6 +38,7 @@ enum BatchCommand {
         encoding: Encoding,
     },
     /// Delete keys
+    #[command(visible_alias = "del")]
     Delete {
         #[arg(required = true, value_name = "KEY")]
         keys: Vec<OsString>,
@@ -73,7 +75,8 @@ pub async fn run(arguments: BatchArguments, options: &Options) -> Result<(), Fai
         BatchCommand::Apply { file } => read(file).await?,
     };
     check_duplicates(&writes, "argument")?;
-    let version = commit(&client(options).await?, writes).await?;
+    let client = client(options).await?;
+    let version = progress::during("committing the batch", commit(&client, writes)).await?;
     print_version(options, version)
 }
 

@@ -27,7 +27,8 @@ pub enum Command {
     Put(data::PutArguments),
     /// Read a key
     Get(data::GetArguments),
-    /// Delete a key, or all keys of a range
+    /// Delete a key, or all keys of a range or with a prefix
+    #[command(visible_alias = "del")]
     Delete(data::DeleteArguments),
     /// Add to the number in a key, and print the sum
     #[command(name = "incr", alias = "increment")]

@@ -1,13 +1,13 @@
 //! Connections to gateways, and the credentials for them.
 //!
-//! Owns: the choice of the gateway for calls that the SDK does not wrap, and the order in which credentials are looked
-//! up. Must not know: what is called.
+//! Owns: the order in which credentials are looked up. Must not know: what is called, and failover, which belongs to
+//! the SDK.
 
-use crate::exit::{ENDPOINTS_HINT, Effect, Exit, Failure};
+use crate::exit::{Effect, Failure};
 use crate::login_file;
 use crate::options::Options;
-use rangedb_client::{AuthenticatedChannel, Client, Credentials};
-use rangedb_service::grpc::{self, Endpoint, ProcessKind};
+use rangedb_client::{Client, Credentials};
+use rangedb_service::grpc::{self, Endpoint};
 use rangedb_types::limits::MESSAGE_BYTES_MAX;
 use std::time::Duration;
 use tonic::{Request, Response, Status};
@@ -54,51 +54,40 @@ pub fn credentials(options: &Options) -> Result<Credentials, Failure> {
     }
 }
 
-/// The connection of the session, or else a new one.
+/// The connection of the session, or else a new one to a gateway that serves keys.
 ///
 /// # Errors
 /// `Unavailable` if no gateway responds; nothing was sent. Those of [`credentials`].
 pub async fn client(options: &Options) -> Result<Client, Failure> {
-    if let Some(client) = options.session.as_ref().and_then(|session| session.client.as_ref()) {
-        return Ok(client.with_timeout(options.timeout()));
+    if let Some(client) = session_client(options) {
+        return Ok(client);
     }
     let client_options =
         rangedb_client::Options { timeout: options.timeout(), ..Default::default() };
     Ok(Client::connect_as(options.gateways(), &credentials(options)?, client_options).await?)
 }
 
-/// Connects to the first gateway that responds.
+/// Like [`client`], but connects only for the first call, and to the gateways in their order. Administration must also
+/// work while no key can be read.
 ///
 /// # Errors
-/// `Unavailable` if none responds; nothing was sent. Those of [`credentials`].
-pub async fn any(options: &Options) -> Result<AuthenticatedChannel, Failure> {
-    any_as(options, &credentials(options)?).await
+/// `Usage` if an address is invalid. Those of [`credentials`].
+pub fn lazy(options: &Options) -> Result<Client, Failure> {
+    session_client(options).map_or_else(|| lazy_as(options, &credentials(options)?), Ok)
 }
 
-/// Like [`any`], with the given credentials.
+/// Like [`lazy`], with the given credentials.
 ///
 /// # Errors
-/// `Unavailable` if no gateway responds; nothing was sent.
-pub async fn any_as(
-    options: &Options,
-    credentials: &Credentials,
-) -> Result<AuthenticatedChannel, Failure> {
-    let gateways = options.gateways();
-    // An invalid address is an error even if another gateway responds.
-    let endpoints =
-        gateways.iter().map(|address| endpoint(address)).collect::<Result<Vec<_>, _>>()?;
-    let mut why = Vec::new();
-    let deadline = tokio::time::Instant::now() + options.timeout();
-    for (address, endpoint) in gateways.iter().zip(endpoints) {
-        let endpoint = endpoint.with_security(credentials.security(), ProcessKind::Gateway);
-        match tokio::time::timeout_at(deadline, endpoint.connect()).await {
-            Ok(Ok(channel)) => return Ok(credentials.authenticate(channel)),
-            Ok(Err(error)) => why.push(format!("{address}: {}", cause(&error))),
-            Err(_) => why.push(format!("{address}: connection timed out")),
-        }
-    }
-    let message = format!("no gateway responds: {} ({ENDPOINTS_HINT})", why.join(", "));
-    Err(Failure::new(Exit::Unavailable, message))
+/// `Usage` if an address is invalid.
+pub fn lazy_as(options: &Options, credentials: &Credentials) -> Result<Client, Failure> {
+    let timeout = options.timeout();
+    let in_order = rangedb_client::Options { timeout, prefer_first: true, ..Default::default() };
+    Ok(Client::connect_lazy(options.gateways(), credentials, in_order)?)
+}
+
+fn session_client(options: &Options) -> Option<Client> {
+    Some(options.session.as_ref()?.client.as_ref()?.with_timeout(options.timeout()))
 }
 
 /// Creates a request whose deadline is also sent to the server.
@@ -136,6 +125,9 @@ pub fn cause(error: &dyn std::error::Error) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::exit::{ENDPOINTS_HINT, Exit};
+    use rangedb_proto::v1::RemoveNodeRequest;
+    use rangedb_proto::v1::admin_client::AdminClient;
 
     fn options(endpoints: &[&str]) -> Options {
         Options {
@@ -147,12 +139,14 @@ mod tests {
 
     #[tokio::test]
     async fn invalid_addresses_are_usage_errors_and_dead_ones_are_unavailable() {
-        let bad = any(&options(&["nowhere"])).await.unwrap_err();
+        let bad = lazy(&options(&["nowhere"])).unwrap_err();
         assert_eq!(bad.exit, Exit::Usage);
         // A port that was free just now, so no process listens on it.
         let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        let dead = any(&options(&[&free.to_string()])).await.unwrap_err();
+        let mut admin = AdminClient::new(lazy(&options(&[&free.to_string()])).unwrap().channel());
+        let dead = written(admin.remove_node(RemoveNodeRequest::default()).await).unwrap_err();
         assert_eq!(dead.exit, Exit::Unavailable);
         assert!(dead.message.contains(&free.to_string()), "{dead}");
+        assert!(dead.message.ends_with(&format!("({ENDPOINTS_HINT})")), "{dead}");
     }
 }

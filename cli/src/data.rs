@@ -2,16 +2,21 @@
 //!
 //! Owns: their arguments and output. Must not know: retries and failover, which belong to the SDK.
 
+use crate::confirm::{self, Confirmation};
 use crate::connect::{self, client};
 use crate::exit::Failure;
+use crate::moment::{Moment, version_of};
 use crate::options::{Options, timeout, ttl};
 use crate::output::{self, CountJson, EntryJson, Output, OutputFormat, VersionJson, escape};
+use crate::progress::{self, Progress};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
 use futures::StreamExt as _;
 use rangedb_client::{Client, Condition, Consistency, Entry, Error, Pipeline, RangeQuery, Version};
 use rangedb_proto::v1::ClusterStatusRequest;
+use rangedb_proto::v1::admin_client::AdminClient;
+use rangedb_types::key::prefix_end;
 use std::ffi::OsString;
 use std::io::Read as _;
 use std::os::unix::ffi::OsStringExt as _;
@@ -58,9 +63,12 @@ pub struct PutArguments {
 pub struct GetArguments {
     #[arg(value_name = "KEY", allow_negative_numbers = true)]
     key: OsString,
-    /// Read the value at this version
-    #[arg(long, value_name = "VERSION", value_parser = clap::value_parser!(u64).range(1..))]
-    at: Option<u64>,
+    /// Read the value of this moment: a version, a time ago like 5m, or a time like 2026-12-24T18:00+01:00
+    #[arg(long, value_name = "MOMENT", allow_hyphen_values = true, value_parser = Moment::parse)]
+    at: Option<Moment>,
+    /// Print exactly the bytes of the value: no line feed, no escapes, no JSON
+    #[arg(long)]
+    raw: bool,
     #[command(flatten)]
     freshness: Freshness,
     #[command(flatten)]
@@ -72,21 +80,26 @@ pub struct DeleteArguments {
     #[arg(
         value_name = "KEY",
         allow_negative_numbers = true,
-        required_unless_present = "range",
-        conflicts_with = "range"
+        required_unless_present_any = ["range", "prefix"],
+        conflicts_with_all = ["range", "prefix"]
     )]
     key: Option<OsString>,
     /// Delete all keys from START (inclusive) to END (exclusive); an empty END means unbounded
     #[arg(long, num_args = 2, value_names = ["START", "END"])]
     range: Vec<OsString>,
+    /// Delete all keys with this prefix
+    #[arg(long, value_name = "PREFIX", allow_hyphen_values = true, conflicts_with = "range")]
+    prefix: Option<OsString>,
     /// Delete only if the key has this version
     #[arg(
         long,
         value_name = "VERSION",
-        conflicts_with = "range",
+        conflicts_with_all = ["range", "prefix"],
         value_parser = clap::value_parser!(u64).range(1..)
     )]
     if_version: Option<u64>,
+    #[command(flatten)]
+    confirmation: Confirmation,
     #[command(flatten)]
     encoding: Encoding,
 }
@@ -112,9 +125,9 @@ pub struct RangeArguments {
     /// Print only the number of keys
     #[arg(long, conflicts_with_all = ["limit", "reverse", "keys_only"])]
     count: bool,
-    /// Read at this version
-    #[arg(long, value_name = "VERSION", value_parser = clap::value_parser!(u64).range(1..))]
-    at: Option<u64>,
+    /// Read the keys of this moment: a version, a time ago like 5m, or a time like 2026-12-24T18:00+01:00
+    #[arg(long, value_name = "MOMENT", allow_hyphen_values = true, value_parser = Moment::parse)]
+    at: Option<Moment>,
     #[command(flatten)]
     freshness: Freshness,
     #[command(flatten)]
@@ -124,15 +137,10 @@ pub struct RangeArguments {
 /// The keys of a range read.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Span {
-    /// First key
-    #[arg(
-        allow_negative_numbers = true,
-        required_unless_present = "prefix",
-        conflicts_with = "prefix",
-        requires = "end"
-    )]
+    /// First key [default: unbounded]
+    #[arg(allow_negative_numbers = true, conflicts_with = "prefix")]
     start: Option<OsString>,
-    /// Key after the last one (exclusive end); empty means unbounded
+    /// Key after the last one (exclusive end); empty means unbounded [default: unbounded]
     #[arg(allow_negative_numbers = true)]
     end: Option<OsString>,
     /// Read all keys with this prefix, instead of START and END
@@ -142,12 +150,10 @@ pub(crate) struct Span {
 
 impl Span {
     pub(crate) fn query(self, encoding: Encoding) -> Result<RangeQuery, Failure> {
-        Ok(match (self.prefix, self.start, self.end) {
-            (Some(prefix), ..) => RangeQuery::prefix(encoding.bytes(prefix)?),
-            (None, Some(start), Some(end)) => {
-                RangeQuery::between(encoding.bytes(start)?, encoding.bytes(end)?)
-            }
-            _ => return Err(Failure::usage("give START and END, or --prefix")),
+        let bytes = |text: Option<OsString>| encoding.bytes(text.unwrap_or_default());
+        Ok(match self.prefix {
+            Some(prefix) => RangeQuery::prefix(encoding.bytes(prefix)?),
+            None => RangeQuery::between(bytes(self.start)?, bytes(self.end)?),
         })
     }
 }
@@ -244,7 +250,8 @@ impl Database {
     /// The id of the cluster; `None` if it is not told, as to everybody but administrators.
     pub async fn cluster_id(&self) -> Option<String> {
         let request = connect::request(ClusterStatusRequest {}, self.client.options().timeout);
-        let id = self.client.admin().cluster_status(request).await.ok()?.into_inner().cluster_id;
+        let mut admin = AdminClient::new(self.client.channel());
+        let id = admin.cluster_status(request).await.ok()?.into_inner().cluster_id;
         (!id.is_empty()).then_some(id)
     }
 
@@ -323,8 +330,8 @@ async fn read_value(path: PathBuf) -> Result<Bytes, Failure> {
 pub async fn get(arguments: GetArguments, options: &Options) -> Result<(), Failure> {
     let key = arguments.encoding.bytes(arguments.key)?;
     let client = client(options).await?;
-    let found = match arguments.at {
-        Some(version) => client.get_at(key.clone(), Version(version)).await?,
+    let found = match version_of(arguments.at, &client).await? {
+        Some(version) => client.get_at(key.clone(), version).await?,
         None => client.get_with(key.clone(), arguments.freshness.consistency()).await?,
     };
     let Some(found) = found else {
@@ -332,6 +339,7 @@ pub async fn get(arguments: GetArguments, options: &Options) -> Result<(), Failu
     };
     let mut output = Output::default();
     match options.output {
+        _ if arguments.raw => output.raw(&found.value)?,
         OutputFormat::Json => {
             let json = EntryJson::new(&key, Some(&found.value), found.version.0);
             output.json(&json.expires_in(found.expires_in))?;
@@ -342,19 +350,42 @@ pub async fn get(arguments: GetArguments, options: &Options) -> Result<(), Failu
 }
 
 pub async fn delete(arguments: DeleteArguments, options: &Options) -> Result<(), Failure> {
-    let encoding = arguments.encoding;
-    let mut bounds = arguments.range.into_iter().map(|bound| encoding.bytes(bound));
-    let key = arguments.key.map(|key| encoding.bytes(key)).transpose()?;
-    let range = bounds.next().zip(bounds.next());
+    let Some(key) = arguments.key else { return delete_many(arguments, options).await };
+    let key = arguments.encoding.bytes(key)?;
     let client = client(options).await?;
-    let version = match (key, range, arguments.if_version) {
-        (Some(key), _, None) => client.delete(key).await?,
-        (Some(key), _, Some(version)) => {
-            client.delete_if(key, Condition::VersionIs(Version(version))).await?
-        }
-        (None, Some((start, end)), _) => client.delete_range(start?, end?).await?,
-        (None, None, _) => return Err(Failure::usage("give a key or --range")),
+    let version = match arguments.if_version {
+        None => client.delete(key).await?,
+        Some(version) => client.delete_if(key, Condition::VersionIs(Version(version))).await?,
     };
+    print_version(options, version)
+}
+
+async fn delete_many(arguments: DeleteArguments, options: &Options) -> Result<(), Failure> {
+    let bytes = |text| arguments.encoding.bytes(text);
+    let (start, end, place) = match (arguments.prefix, <[_; 2]>::try_from(arguments.range)) {
+        // In a script, this is usually a variable that is not set.
+        (Some(prefix), _) if prefix.is_empty() => {
+            return Err(Failure::usage("the prefix is empty; `--range '' ''` deletes all keys"));
+        }
+        (Some(prefix), _) => {
+            let prefix = bytes(prefix)?;
+            (prefix.clone(), Bytes::from(prefix_end(&prefix)), confirm::under(&prefix))
+        }
+        (None, Ok([start, end])) => {
+            let (start, end) = (bytes(start)?, bytes(end)?);
+            let place = confirm::between(&start, &end);
+            (start, end, place)
+        }
+        (None, Err(_)) => return Err(Failure::usage("give a key, --prefix, or one --range")),
+    };
+    let client = client(options).await?;
+    let query = RangeQuery::between(start.clone(), end.clone());
+    if arguments.confirmation.is_needed(options)
+        && let Some(keys) = confirm::counted_keys(&client, query).await
+    {
+        confirm::ask(&format!("Delete {keys} {place}?")).await?;
+    }
+    let version = progress::during("deleting keys", client.delete_range(start, end)).await?;
     print_version(options, version)
 }
 
@@ -370,18 +401,25 @@ pub async fn range(arguments: RangeArguments, options: &Options) -> Result<(), F
     if arguments.keys_only {
         query = query.keys_only();
     }
-    if let Some(version) = arguments.at {
-        query = query.at(Version(version));
-    }
     let client = client(options).await?;
+    if let Some(version) = version_of(arguments.at, &client).await? {
+        query = query.at(version);
+    }
     if arguments.count {
-        let json = CountJson { count: client.count(query).await?, version: None };
+        let count = progress::during("counting keys", client.count(query)).await?;
+        let json = CountJson { count, version: None };
         return output::print(options.output, &json, |json| json.count.to_string());
     }
+    // A terminal shows the entries themselves, and so may the program behind a pipe.
+    let progress = output::is_file().then(|| Progress::spinner("reading keys"));
     let entries = client.range(query).await?;
     let mut chunks = entries.ready_chunks(ENTRIES_PER_FLUSH);
-    let mut output = Output::default();
+    let (mut output, mut count) = (Output::default(), 0);
     while let Some(chunk) = chunks.next().await {
+        count += chunk.len() as u64;
+        if let Some(progress) = &progress {
+            progress.set(&format!("read {}", confirm::keys(count)));
+        }
         for entry in chunk {
             write_entry(&mut output, options.output, &entry?, arguments.keys_only)?;
         }

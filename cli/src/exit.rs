@@ -118,7 +118,9 @@ impl From<rangedb_client::Error> for Failure {
             | Error::StorageFull { .. }
             | Error::KeyspaceFull { .. } => Exit::Unavailable,
             Error::VersionTooOld { oldest } => {
-                return Self::usage(format!("too old: versions are kept only from {oldest} on"));
+                let time = crate::clock::date(oldest.physical_ms() / 1_000);
+                let message = format!("too old: versions are kept only from {oldest} on ({time})");
+                return Self::usage(message);
             }
             Error::NoGateway { message, .. } => {
                 return Self::new(Exit::Unavailable, format!("{message} ({ENDPOINTS_HINT})"));
@@ -208,10 +210,18 @@ fn describe(status: &Status) -> String {
     }
     if status.code() == Code::Unauthenticated {
         words.push_str(&format!(" ({LOGIN_HINT})"));
+    } else if has_reached_no_gateway(status) {
+        words.push_str(&format!(" ({ENDPOINTS_HINT})"));
     } else if is_connection_broken(status) {
         words.push_str(&format!(" ({TLS_HINT})"));
     }
     words.replace('\n', " ")
+}
+
+fn has_reached_no_gateway(status: &Status) -> bool {
+    let source = std::error::Error::source(status)
+        .and_then(|source| source.downcast_ref::<rangedb_client::Error>());
+    matches!(source, Some(rangedb_client::Error::NoGateway { .. }))
 }
 
 /// True if the connection was established, and ended before there was a response.

@@ -12,6 +12,8 @@ mod bench;
 mod cert;
 mod clock;
 mod command;
+mod completions;
+mod confirm;
 mod connect;
 mod data;
 mod dev;
@@ -26,9 +28,11 @@ mod increment;
 mod login;
 mod login_file;
 mod migrate;
+mod moment;
 mod options;
 mod output;
 mod password;
+mod progress;
 mod server;
 mod txn;
 mod user_file;
@@ -37,6 +41,7 @@ mod watch;
 pub use arguments::{Arguments, parse};
 
 use arguments::TopCommand;
+use clap::CommandFactory as _;
 use exit::Failure;
 
 /// Runs one command.
@@ -48,6 +53,8 @@ pub fn run(Arguments { options, command }: Arguments) -> Result<(), Failure> {
         // Servers have a runtime of their own.
         TopCommand::Server(server) => server::run(&server, &options),
         TopCommand::Dev(dev) => dev::run(&dev, &options),
+        TopCommand::Completions(shell) => completions::print(&shell, Arguments::command()),
+        TopCommand::ManPages(pages) => completions::write_man_pages(&pages, Arguments::command()),
         TopCommand::Client(command) => block_on(command::run(*command, &options)),
     }
 }

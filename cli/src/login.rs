@@ -39,7 +39,7 @@ pub async fn login(arguments: LoginArguments, options: &Options) -> Result<(), F
         return Err(Failure::usage(message));
     }
     let mut file = LoginFile::open()?;
-    let mut client = AuthClient::new(connect::any_as(options, &credentials).await?);
+    let mut client = AuthClient::new(connect::lazy_as(options, &credentials)?.channel());
     let password = password::read(&username).await?;
     let (user, lifetime_seconds) = (username.clone(), LIFETIME_SECONDS);
     let request = LoginRequest { username, password, lifetime_seconds };
@@ -71,7 +71,7 @@ pub async fn logout(arguments: LogoutArguments, options: &Options) -> Result<(),
         // Also if the environment has other credentials.
         file.token(&gateways, unix_now())?;
         let credentials = connect::certificates(options)?.with_api_key(&login.token)?;
-        let mut client = AuthClient::new(connect::any_as(options, &credentials).await?);
+        let mut client = AuthClient::new(connect::lazy_as(options, &credentials)?.channel());
         let request = RevokeTokensRequest { username: login.user.clone() };
         let request = connect::request(request, options.timeout());
         connect::written(client.revoke_tokens(request).await)?;

@@ -4,6 +4,7 @@
 use crate::exit::Failure;
 use crate::options::Options;
 use crate::output;
+use crate::progress::Progress;
 use rangedb_migrate::MigrateError;
 use rangedb_service::data_dir::DataDirError;
 use serde::Serialize;
@@ -32,10 +33,12 @@ struct MigratedJson {
 /// The folder is not a data folder, is in use, or cannot be read or written.
 pub fn run(arguments: &MigrateArguments, options: &Options) -> Result<(), Failure> {
     let folder = &arguments.folder;
+    let progress = Progress::spinner(&format!("migrating {}", folder.display()));
     let migrated = rangedb_migrate::migrate(folder).map_err(|error| match error {
         MigrateError::NotADataFolder { .. } => Failure::usage(error.to_string()),
         _ => Failure::other(error.to_string()),
     })?;
+    drop(progress);
     let migrated = migrated.iter().map(|path| path.display().to_string()).collect();
     output::print(options.output, &MigratedJson { migrated }, |json| {
         if json.migrated.is_empty() {

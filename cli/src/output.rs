@@ -1,11 +1,13 @@
 //! Output on stdout: text for people, JSON for scripts.
 //!
 //! Owns: the format of values. Must not know: their source. Invariants: messages never go to stdout; a reader that
-//! closes the pipe early is not an error; users' control characters are escaped, except in a value that is piped on.
+//! closes the pipe early is not an error; users' control characters are escaped, except in a value that is piped on or
+//! asked for as it is.
 
 use crate::exit::Failure;
 use rangedb_types::text::{is_control, printable, printable_json, printable_lines};
 use serde::Serialize;
+use std::fs::File;
 use std::io::{self, BufWriter, IsTerminal as _, StdoutLock, Write};
 use std::os::fd::AsFd as _;
 use tokio::io::Interest;
@@ -65,6 +67,14 @@ impl Output {
         Ok(())
     }
 
+    /// Writes the bytes without changes, also to a terminal.
+    ///
+    /// # Errors
+    /// Stdout cannot be written.
+    pub fn raw(&mut self, bytes: &[u8]) -> Result<(), Failure> {
+        Ok(self.stdout.write_all(bytes)?)
+    }
+
     /// Flushes the buffer.
     ///
     /// # Errors
@@ -72,6 +82,13 @@ impl Output {
     pub fn flush(&mut self) -> Result<(), Failure> {
         Ok(self.stdout.flush()?)
     }
+}
+
+/// True if stdout is a regular file.
+#[must_use]
+pub fn is_file() -> bool {
+    let stdout = io::stdout().as_fd().try_clone_to_owned().map(File::from);
+    stdout.and_then(|file| file.metadata()).is_ok_and(|metadata| metadata.is_file())
 }
 
 /// Waits until the reader of stdout has closed it. Never returns if stdout is a file.

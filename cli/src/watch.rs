@@ -5,11 +5,12 @@
 use crate::connect::client;
 use crate::data::Encoding;
 use crate::exit::Failure;
+use crate::moment::{Moment, version_of};
 use crate::options::Options;
 use crate::output::{self, Output, OutputFormat, escape};
 use bytes::Bytes;
 use futures::StreamExt as _;
-use rangedb_client::{Change, ChangeKind, Error, Version, WatchQuery};
+use rangedb_client::{Change, ChangeKind, Error, WatchQuery};
 use rangedb_json::ChangeJson;
 use std::ffi::OsString;
 use std::pin::pin;
@@ -33,9 +34,9 @@ pub struct WatchArguments {
     /// Watch the keys before this one, instead of a PREFIX
     #[arg(long, value_name = "KEY", allow_hyphen_values = true)]
     end: Option<OsString>,
-    /// Begin with the changes after this version [default: now]
-    #[arg(long, value_name = "VERSION", value_parser = clap::value_parser!(u64).range(1..))]
-    from: Option<u64>,
+    /// Begin with the changes after this moment: a version, a time ago like 5m, or a time like 2026-12-24T18:00+01:00 [default: now]
+    #[arg(long, value_name = "MOMENT", allow_hyphen_values = true, value_parser = Moment::parse)]
+    from: Option<Moment>,
     /// Also print the values that were replaced or removed
     #[arg(long)]
     previous: bool,
@@ -47,13 +48,10 @@ impl WatchArguments {
     fn query(self) -> Result<WatchQuery, Failure> {
         let encoding = self.encoding;
         let bound = |key: Option<OsString>| key.map_or(Ok(Bytes::new()), |key| encoding.bytes(key));
-        let mut query = match self.prefix {
+        let query = match self.prefix {
             Some(prefix) => WatchQuery::prefix(encoding.bytes(prefix)?),
             None => WatchQuery::between(bound(self.start)?, bound(self.end)?),
         };
-        if let Some(version) = self.from {
-            query = query.after(Version(version));
-        }
         Ok(if self.previous { query.previous_values() } else { query })
     }
 }
@@ -63,8 +61,12 @@ impl WatchArguments {
 /// # Errors
 /// Those of the client: the watch cannot begin or continue.
 pub async fn run(arguments: WatchArguments, options: &Options) -> Result<(), Failure> {
-    let query = arguments.query()?;
-    let changes = client(options).await?.watch(query).await.map_err(failure)?;
+    let (from, mut query) = (arguments.from, arguments.query()?);
+    let client = client(options).await?;
+    if let Some(version) = version_of(from, &client).await? {
+        query = query.after(version);
+    }
+    let changes = client.watch(query).await.map_err(failure)?;
     let mut chunks = changes.ready_chunks(CHANGES_PER_FLUSH);
     let mut closed = pin!(output::closed());
     let mut output = Output::default();
@@ -139,7 +141,7 @@ fn change_json(change: &Change) -> ChangeJson<'_> {
 mod tests {
     use super::*;
     use crate::exit::Exit;
-    use rangedb_client::Value;
+    use rangedb_client::{Value, Version};
     use std::time::Duration;
 
     fn change(kind: ChangeKind, key: &'static [u8]) -> Change {

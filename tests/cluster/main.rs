@@ -2,6 +2,7 @@
 
 mod allocations;
 mod bench;
+mod cli_habits;
 mod cli_live_data;
 mod description;
 mod forged_messages;

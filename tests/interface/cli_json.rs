@@ -179,6 +179,14 @@ impl Cli {
         Ok(())
     }
 
+    async fn plan_rewind(&mut self) -> Result<()> {
+        let before = self.run("put", "plan 1").await?;
+        let to = before["version"].as_str().context("a put prints its version")?;
+        // The keys are `p` with the byte 0xff, and `plan`.
+        self.run_all(&[("put", "--base64 cP8= MQ=="), ("put", "plan 2")]).await?;
+        self.run("admin rewind", &format!("p --to {to} --dry-run")).await.map(drop)
+    }
+
     async fn start_dev(&self) -> Result<Child> {
         let (grpc, http) = (&self.address, ports::free_address()?);
         let line = format!("dev --data-dir @/data --listen {grpc} --http-listen {http}");
@@ -206,6 +214,7 @@ async fn no_json_field_or_cluster_setting_disappears() -> Result<()> {
     let mut dev = cli.start_dev().await?;
     cli.run_all(AGAINST_DEV).await?;
     cli.watch_changes().await?;
+    cli.plan_rewind().await?;
     let settings = cli.run("admin config list", "").await?;
     let names = settings.as_array().into_iter().flatten().filter_map(|it| it["name"].as_str());
     let settings = names.map(str::to_owned).collect();

@@ -2,6 +2,7 @@
 
 use super::{Admin, read, written};
 use crate::exit::Failure;
+use crate::moment::{Moment, version_of};
 use crate::options::timeout;
 use crate::output;
 use rangedb_proto::v1::{HoldVersionRequest, ListHoldsRequest, ReleaseVersionRequest, VersionHold};
@@ -14,9 +15,9 @@ pub enum Command {
     List,
     /// Keep a version readable, regardless of gc_retention, and print the hold
     Create {
-        /// Version to hold [default: the current one]
-        #[arg(long, value_name = "VERSION", value_parser = clap::value_parser!(u64).range(1..))]
-        at: Option<u64>,
+        /// The moment to hold: a version, a time ago like 5m, or a time like 2026-12-24T18:00+01:00 [default: now]
+        #[arg(long, value_name = "MOMENT", allow_hyphen_values = true, value_parser = Moment::parse)]
+        at: Option<Moment>,
         /// Time until the hold expires unless it is renewed; 1s to 24h
         #[arg(long, value_name = "TIME", value_parser = timeout, default_value = "1h")]
         ttl: Duration,
@@ -78,7 +79,10 @@ pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
             written(admin.client.release_version(request).await)?;
             return Ok(());
         }
-        Command::Create { at, ttl, purpose } => hold(0, at.unwrap_or_default(), ttl, purpose),
+        Command::Create { at, ttl, purpose } => {
+            let version = version_of(at, &admin.database).await?.unwrap_or_default();
+            hold(0, version.0, ttl, purpose)
+        }
         Command::Renew { hold: id, ttl } => hold(id, 0, ttl, String::new()),
     };
     let request = admin.request(request);

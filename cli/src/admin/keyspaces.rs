@@ -1,9 +1,11 @@
 //! `admin keyspaces`. Owns: listing and changing the rules of key spaces.
 
 use super::{Admin, read, written};
+use crate::confirm::{self, Confirmation};
 use crate::exit::Failure;
 use crate::options::timeout;
 use crate::output::{self, escape, text_or_base64};
+use rangedb_client::RangeQuery;
 use rangedb_proto::v1::{
     Eviction, Keyspace, KeyspaceStatus, ListKeyspacesRequest, RemoveKeyspaceRequest,
     SetKeyspaceRequest,
@@ -30,6 +32,8 @@ pub enum Command {
         /// Time to live of keys that are written without one [default: they do not expire]
         #[arg(long, value_name = "TIME", value_parser = timeout)]
         ttl_default: Option<Duration>,
+        #[command(flatten)]
+        confirmation: Confirmation,
     },
     /// List all key spaces and how full they are
     List,
@@ -106,14 +110,17 @@ pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
             written(admin.client.remove_keyspace(request).await)?;
             return Ok(());
         }
-        Command::Set { prefix, bytes_max, evict, ttl_default } => {
-            let keyspace = Some(Keyspace {
+        Command::Set { prefix, bytes_max, evict, ttl_default, confirmation } => {
+            let keyspace = Keyspace {
                 prefix: prefix.into_vec().into(),
                 bytes_max: bytes_max.unwrap_or_default().get(),
                 eviction: Eviction::from(evict).into(),
                 ttl_default_ms: ttl_default.map_or(0, millis),
-            });
-            let request = admin.request(SetKeyspaceRequest { keyspace });
+            };
+            if confirmation.is_needed(&admin.options) {
+                confirm_eviction(&keyspace, &mut admin).await?;
+            }
+            let request = admin.request(SetKeyspaceRequest { keyspace: Some(keyspace) });
             let stored = written(admin.client.set_keyspace(request).await)?;
             return output::print(admin.output, &KeyspaceJson::new(&stored), |_| {
                 table(std::slice::from_ref(&stored))
@@ -122,6 +129,25 @@ pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
     };
     let json: Vec<_> = keyspaces.iter().map(KeyspaceJson::new).collect();
     output::print(admin.output, &json, |_| table(&keyspaces))
+}
+
+/// Asks if the new rules may evict keys that the present ones keep.
+async fn confirm_eviction(new: &Keyspace, admin: &mut Admin) -> Result<(), Failure> {
+    let evicts = |rules: &Keyspace| rules.bytes_max > 0 && rules.eviction() != Eviction::None;
+    if !evicts(new) {
+        return Ok(());
+    }
+    let request = admin.request(ListKeyspacesRequest {});
+    let listed = read(admin.client.list_keyspaces(request).await)?.keyspaces;
+    let mut present = listed.into_iter().filter_map(|status| status.keyspace);
+    if present.any(|old| old.prefix == new.prefix && evicts(&old) && old.bytes_max <= new.bytes_max)
+    {
+        return Ok(());
+    }
+    let query = RangeQuery::prefix(new.prefix.clone());
+    let Some(keys) = confirm::counted_keys(&admin.database, query).await else { return Ok(()) };
+    let (place, limit) = (confirm::under(&new.prefix), indicatif::BinaryBytes(new.bytes_max));
+    confirm::ask(&format!("Make {keys} {place} a cache, and evict what exceeds {limit}?")).await
 }
 
 fn millis(time: Duration) -> u64 {

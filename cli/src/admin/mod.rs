@@ -23,7 +23,7 @@ use crate::connect::{self, read, written};
 use crate::exit::Failure;
 use crate::options::Options;
 use crate::output::OutputFormat;
-use rangedb_client::AuthenticatedChannel;
+use rangedb_client::{Client, FailoverChannel};
 use rangedb_proto::v1::admin_client::AdminClient;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -87,46 +87,50 @@ enum Subject {
 /// The error message and the exit code.
 pub async fn run(arguments: AdminArguments, options: &Options) -> Result<(), Failure> {
     // Some commands connect by themselves, because they must work while gateways are down or frozen.
-    let admin = Admin::connect(options);
+    let admin = || Admin::new(options);
     match arguments.subject {
         Subject::Doctor => diagnosis::doctor::run(options).await,
         Subject::Debug(command) => diagnosis::bundle::run(&command, options).await,
         Subject::Upgrade(upgrade::Command::Check(check)) => upgrade::check(&check, options).await,
         Subject::Recover(command) => match command.run_without_gateway(options.output) {
             Some(result) => result,
-            None => recover::run(command, admin.await?).await,
+            None => recover::run(command, admin()?).await,
         },
-        Subject::Cluster(command) => cluster::run(command, admin.await?).await,
-        Subject::Nodes(command) => nodes::run(command, admin.await?).await,
-        Subject::Ranges(command) => ranges::run(command, admin.await?).await,
-        Subject::Config(command) => config::run(command, admin.await?).await,
-        Subject::Holds(command) => holds::run(command, admin.await?).await,
-        Subject::Keyspaces(command) => keyspaces::run(command, admin.await?).await,
-        Subject::Reclaim(arguments) => reclaim::run(arguments, admin.await?).await,
+        Subject::Cluster(command) => cluster::run(command, admin()?).await,
+        Subject::Nodes(command) => nodes::run(command, admin()?).await,
+        Subject::Ranges(command) => ranges::run(command, admin()?).await,
+        Subject::Config(command) => config::run(command, admin()?).await,
+        Subject::Holds(command) => holds::run(command, admin()?).await,
+        Subject::Keyspaces(command) => keyspaces::run(command, admin()?).await,
+        Subject::Reclaim(arguments) => reclaim::run(arguments, admin()?).await,
         Subject::Backup(command) => backup::run(command, options).await,
         Subject::Rewind(arguments) => backup::rewind(arguments, options).await,
-        Subject::Meta(command) => meta::run(command, admin.await?).await,
-        Subject::Placement(command) => placement::run(command, admin.await?).await,
-        Subject::Upgrade(command) => upgrade::run(command, admin.await?).await,
+        Subject::Meta(command) => meta::run(command, admin()?).await,
+        Subject::Placement(command) => placement::run(command, admin()?).await,
+        Subject::Upgrade(command) => upgrade::run(command, admin()?).await,
     }
 }
 
 /// An open connection and the options for its calls.
 struct Admin {
-    client: AdminClient<AuthenticatedChannel>,
+    client: AdminClient<FailoverChannel>,
+    /// The same connection, for keys.
+    database: Client,
+    /// `--timeout` also limits `--wait`.
+    options: Options,
     timeout: Duration,
-    /// The `--timeout` option, which also limits `--wait`.
-    wait_limit: Option<Duration>,
     output: OutputFormat,
 }
 
 impl Admin {
-    async fn connect(options: &Options) -> Result<Self, Failure> {
+    fn new(options: &Options) -> Result<Self, Failure> {
+        let database = connect::lazy(options)?;
         Ok(Self {
-            client: AdminClient::new(connect::any(options).await?)
+            client: AdminClient::new(database.channel())
                 .max_decoding_message_size(connect::RESPONSE_BYTES_MAX),
+            database,
+            options: options.clone(),
             timeout: options.timeout(),
-            wait_limit: options.timeout,
             output: options.output,
         })
     }
@@ -137,6 +141,6 @@ impl Admin {
 
     /// The deadline for waiting that starts now.
     fn wait_until(&self, default_limit: Duration) -> Instant {
-        Instant::now() + self.wait_limit.unwrap_or(default_limit)
+        Instant::now() + self.options.timeout.unwrap_or(default_limit)
     }
 }

@@ -3,6 +3,7 @@
 use super::{Admin, read, written};
 use crate::exit::Failure;
 use crate::output;
+use crate::progress;
 use rangedb_proto::v1::{
     AddPlacementRequest, ListPlacementRequest, PlacementMember, RemovePlacementRequest,
 };
@@ -67,11 +68,16 @@ pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
         }
         Command::Add { id, address } => {
             let request = admin.request(AddPlacementRequest { id, address });
-            written(admin.client.add_placement(request).await)?
+            written(
+                progress::during("adding the member", admin.client.add_placement(request)).await,
+            )?
         }
         Command::Remove { id } => {
             let request = admin.request(RemovePlacementRequest { id });
-            written(admin.client.remove_placement(request).await)?
+            written(
+                progress::during("removing the member", admin.client.remove_placement(request))
+                    .await,
+            )?
         }
     };
     let members: Vec<_> = response.members.iter().map(MemberJson::new).collect();

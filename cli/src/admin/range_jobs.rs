@@ -5,6 +5,7 @@ use super::plans::{ExecutionArgs, print_range, print_ranges};
 use super::wait::{self, RANGE_LIMIT};
 use super::{Admin, written};
 use crate::exit::{Exit, Failure};
+use crate::progress::Progress;
 use bytes::Bytes;
 use rangedb_proto::v1::split_range_request::At;
 use rangedb_proto::v1::{
@@ -168,9 +169,13 @@ async fn scatter(
     let mut failures = Vec::new();
     if execution.wait {
         let deadline = admin.wait_until(RANGE_LIMIT);
-        for plan in &plans {
+        let mut progress = Progress::spinner("scattering ranges");
+        for (done, plan) in plans.iter().enumerate() {
+            progress.set_count(done, plans.len());
             // A new placement leader does not know earlier jobs. One that is missing has ended.
-            match wait::for_range(&mut admin, plan.range_id, deadline, |_| true).await {
+            match wait::for_range(&mut admin, plan.range_id, deadline, &mut progress, |_| true)
+                .await
+            {
                 Err(failure) if failure.exit == Exit::NotMet => failures.push(failure.message),
                 other => other?,
             }
@@ -200,7 +205,8 @@ async fn finish(
 ) -> Result<(), Failure> {
     if execution.wait && !plan.steps.is_empty() {
         let deadline = admin.wait_until(RANGE_LIMIT);
-        wait::for_range(&mut admin, plan.range_id, deadline, reached).await?;
+        let mut progress = Progress::spinner(&format!("waiting for range {}", plan.range_id));
+        wait::for_range(&mut admin, plan.range_id, deadline, &mut progress, reached).await?;
     }
     print_range(admin.output, plan, execution)
 }

@@ -4,6 +4,7 @@ use super::range_jobs::{self, JobCommand};
 use super::{Admin, read};
 use crate::exit::Failure;
 use crate::output::{self, escape, text_or_base64};
+use crate::progress::Progress;
 use bytes::Bytes;
 use rangedb_proto::v1::{
     GetRangeRequest, GetRangeResponse, ListRangesRequest, RangeStatus, ReplicaChecksum,
@@ -282,6 +283,7 @@ async fn show(request: GetRangeRequest, mut admin: Admin) -> Result<(), Failure>
 
 /// Lists all ranges, page by page.
 async fn all(admin: &mut Admin) -> Result<Vec<RangeStatus>, Failure> {
+    let progress = Progress::spinner("listing ranges");
     let mut ranges = Vec::new();
     let mut start = Bytes::new();
     loop {
@@ -292,6 +294,7 @@ async fn all(admin: &mut Admin) -> Result<Vec<RangeStatus>, Failure> {
         if !page.more || empty {
             return Ok(ranges);
         }
+        progress.set(&format!("listed {} ranges", ranges.len()));
         start = page.next_start;
     }
 }
@@ -299,11 +302,14 @@ async fn all(admin: &mut Admin) -> Result<Vec<RangeStatus>, Failure> {
 async fn verify(range_ids: Vec<u64>, mut admin: Admin) -> Result<(), Failure> {
     admin.timeout = admin.timeout.max(VERIFY_TIMEOUT);
     let mut results = Vec::with_capacity(range_ids.len());
-    for range_id in range_ids {
+    let progress = Progress::spinner("verifying ranges");
+    for &range_id in &range_ids {
+        progress.set_count(results.len(), range_ids.len());
         let request = admin.request(VerifyRangeRequest { range_id });
         let response = read(admin.client.verify_range(request).await)?;
         results.push(VerificationJson::new(range_id, &response));
     }
+    drop(progress);
     output::print(admin.output, &results, |results| verify_text(results))?;
     let differing = results.iter().filter(|result| !result.consistent).count();
     if differing > 0 {

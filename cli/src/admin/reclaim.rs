@@ -1,9 +1,11 @@
 //! `admin reclaim`. Owns: the output of the result.
 
 use super::{Admin, read};
+use crate::confirm::{self, Confirmation};
 use crate::connect;
 use crate::exit::Failure;
 use crate::output;
+use crate::progress;
 use rangedb_proto::v1::{ReclaimRequest, ReclaimResponse};
 use serde::Serialize;
 use std::time::Duration;
@@ -16,6 +18,8 @@ pub struct Arguments {
     /// Prefix of the keys; '' means all keys
     #[arg(value_name = "PREFIX", allow_hyphen_values = true)]
     prefix: String,
+    #[command(flatten)]
+    confirmation: Confirmation,
 }
 
 #[derive(Debug, Serialize)]
@@ -72,9 +76,17 @@ impl ReclaimedJson {
 }
 
 pub async fn run(arguments: Arguments, mut admin: Admin) -> Result<(), Failure> {
+    if arguments.confirmation.is_needed(&admin.options) {
+        let place = confirm::under(arguments.prefix.as_bytes());
+        let question = format!(
+            "Remove the old versions of all keys {place}, so that no rewind can bring them back?"
+        );
+        confirm::ask(&question).await?;
+    }
     let message = ReclaimRequest { prefix: arguments.prefix.into_bytes().into() };
-    let request = connect::request(message, admin.wait_limit.unwrap_or(LIMIT));
-    let response = read(admin.client.reclaim(request).await)?;
+    let request = connect::request(message, admin.options.timeout.unwrap_or(LIMIT));
+    let response =
+        read(progress::during("removing old versions", admin.client.reclaim(request)).await)?;
     output::print(admin.output, &ReclaimedJson::new(&response), ReclaimedJson::text)
 }
 

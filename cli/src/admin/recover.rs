@@ -3,8 +3,10 @@
 
 use super::{Admin, read, recover_placement, written};
 use crate::clock;
+use crate::confirm::{self, Confirmation};
 use crate::exit::{Exit, Failure};
 use crate::output::{self, OutputFormat};
+use crate::progress::Progress;
 use rangedb_proto::v1::recover_request::Action;
 use rangedb_proto::v1::recovery_status::Phase;
 use rangedb_proto::v1::{GetRecoveryRequest, RecoverRequest, RecoveredRange, RecoveryStatus};
@@ -48,6 +50,8 @@ pub enum Command {
         /// The new member's id [default: the next unused one]
         #[arg(long, value_name = "ID", requires = "placement_from")]
         id: Option<u64>,
+        #[command(flatten)]
+        confirmation: Confirmation,
     },
     /// Show the present or the last recovery of ranges
     Status,
@@ -77,19 +81,16 @@ impl Command {
 pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
     let (action, lost_node_ids, create_empty) = match command {
         Command::Plan { lost, .. } => (Action::Plan, lost, false),
-        Command::Apply { create_empty, .. } => (Action::Apply, Vec::new(), create_empty),
+        Command::Apply { create_empty, confirmation, .. } => {
+            check_apply(confirmation, &mut admin).await?;
+            (Action::Apply, Vec::new(), create_empty)
+        }
         Command::Cancel => (Action::Cancel, Vec::new(), false),
         Command::Status => {
             let status = fetch(&mut admin).await?;
             return print(&admin, &status);
         }
     };
-    // Its report would offer a rewind to the moment of that recovery.
-    if action == Action::Apply && fetch(&mut admin).await?.phase() == Phase::Done {
-        return Err(Failure::not_met(
-            "nothing was applied: the last recovery has ended (`admin recover status`); after another loss, begin with `admin recover plan --lost NODES`",
-        ));
-    }
     let request =
         admin.request(RecoverRequest { action: action.into(), lost_node_ids, create_empty });
     let mut status = written(admin.client.recover(request).await)?;
@@ -97,7 +98,7 @@ pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
         // Not the report of an earlier recovery.
         return print(&admin, &RecoveryStatus::default());
     }
-    let (deadline, mut printed) = (admin.wait_until(LIMIT), String::new());
+    let (deadline, mut progress) = (admin.wait_until(LIMIT), Progress::spinner("recovering"));
     while !status.waiting_for.is_empty() {
         if Instant::now() >= deadline {
             let message = format!(
@@ -106,10 +107,7 @@ pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
             );
             return Err(Failure::new(Exit::Unavailable, message));
         }
-        if status.waiting_for != printed {
-            printed.clone_from(&status.waiting_for);
-            eprintln!("rangedb-cli: waiting for {printed}");
-        }
+        progress.report(format!("waiting for {}", status.waiting_for));
         sleep(PAUSE).await;
         match fetch(&mut admin).await {
             // Placement may be electing a leader.
@@ -117,11 +115,30 @@ pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
             fetched => status = fetched?,
         }
     }
+    drop(progress);
     print(&admin, &status)?;
     if action == Action::Apply && status.phase() != Phase::Done {
         return Err(Failure::not_met("the plan was changed meanwhile; apply it again"));
     }
     Ok(())
+}
+
+async fn check_apply(confirmation: Confirmation, admin: &mut Admin) -> Result<(), Failure> {
+    let status = fetch(admin).await?;
+    // Its report would offer a rewind to the moment of that recovery.
+    if status.phase() == Phase::Done {
+        return Err(Failure::not_met(
+            "nothing was applied: the last recovery has ended (`admin recover status`); after another loss, begin with `admin recover plan --lost NODES`",
+        ));
+    }
+    if status.phase() != Phase::Planned || !confirmation.is_needed(&admin.options) {
+        return Ok(());
+    }
+    let lost = &status.lost_node_ids;
+    confirm::ask(&format!(
+        "Give up the nodes {lost:?} for good, with all writes that only they have?"
+    ))
+    .await
 }
 
 async fn fetch(admin: &mut Admin) -> Result<RecoveryStatus, Failure> {

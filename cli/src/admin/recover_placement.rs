@@ -4,6 +4,7 @@
 use crate::clock;
 use crate::exit::Failure;
 use crate::output::{self, OutputFormat};
+use crate::progress::Progress;
 use rangedb_placement::recovery::{RecoveryError, SurvivingState};
 use rangedb_types::PlacementId;
 use serde::Serialize;
@@ -26,8 +27,13 @@ fn failure(error: RecoveryError) -> Failure {
     Failure::not_met(error.to_string())
 }
 
+fn read(from: &Path) -> Result<SurvivingState, Failure> {
+    let _progress = Progress::spinner("reading placement's state");
+    SurvivingState::read(from).map_err(failure)
+}
+
 pub fn plan(from: &Path, format: OutputFormat) -> Result<(), Failure> {
-    let source = SurvivingState::read(from).map_err(failure)?;
+    let source = read(from)?;
     let next = format!(
         "rangedb-cli admin recover apply --placement-from {} --data-dir NEW_FOLDER --advertise HOST:PORT",
         from.display()
@@ -42,7 +48,7 @@ pub fn apply(
     address: &str,
     format: OutputFormat,
 ) -> Result<(), Failure> {
-    let source = SurvivingState::read(from).map_err(failure)?;
+    let source = read(from)?;
     let id = id.map_or_else(|| source.unused_id(), PlacementId);
     source.create_member(folder, id, address).map_err(failure)?;
     let next = format!(

@@ -3,8 +3,10 @@
 use super::diagnosis::{Collector, Scope, require_gateway};
 use super::{Admin, read, written};
 use crate::exit::{Exit, Failure};
+use crate::moment;
 use crate::options::Options;
 use crate::output;
+use crate::progress::Progress;
 use rangedb_diagnosis::rolling::{self, ProcessName, RollingAction, RollingGoal, RollingStep};
 use rangedb_proto::v1::{FinaliseUpgradeRequest, GetUpgradeRequest, ProcessStatus, UpgradeStatus};
 use serde::Serialize;
@@ -30,9 +32,9 @@ pub enum Command {
 
 #[derive(Debug, clap::Args)]
 pub struct CheckArguments {
-    /// When the upgrade or restart began, such as 2026-01-31T12:00:00Z; all processes that started earlier are to be
-    /// restarted [default: those with an older release than others]
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_rfc3339)]
+    /// When the upgrade or restart began, such as 20m (ago) or 2026-01-31T13:00+01:00; all processes that started
+    /// earlier are to be restarted [default: those with an older release than others]
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = moment::parse_time)]
     since: Option<SystemTime>,
     /// Check whether this process may be stopped now: placement/ID, node/ID or gateway/ADDRESS
     #[arg(long, value_name = "PROCESS", conflicts_with = "since")]
@@ -170,12 +172,13 @@ pub async fn check(arguments: &CheckArguments, options: &Options) -> Result<(), 
     let goal = match (&arguments.stop, arguments.since) {
         (Some(process), _) => RollingGoal::Stop(process.clone()),
         (None, Some(since)) if since > SystemTime::now() => {
-            return Err(Failure::usage("--since is in the future; give the time in UTC"));
+            return Err(Failure::usage("--since is in the future; check its zone"));
         }
         (None, Some(since)) => RollingGoal::StartedSince(since),
         (None, None) => RollingGoal::NewestRelease,
     };
     let deadline = Instant::now() + options.timeout.unwrap_or(CHECK_LIMIT);
+    let progress = Progress::spinner("asking all processes");
     let (survey, next) = loop {
         let began = Instant::now();
         let survey = Collector::new(options, Scope::Summary)?.survey().await?;
@@ -183,9 +186,11 @@ pub async fn check(arguments: &CheckArguments, options: &Options) -> Result<(), 
         if next.blockers.is_empty() || !arguments.wait || Instant::now() >= deadline {
             break (survey, next);
         }
+        progress.set(&format!("waiting: {}", next.blockers.join("; ")));
         // A large or slow cluster is asked less often.
         sleep(PAUSE.max(began.elapsed())).await;
     };
+    drop(progress);
     require_gateway(&survey)?;
     let status = survey.cluster.as_ref().ok().map(|cluster| UpgradeJson::new(&cluster.upgrade));
     let json = CheckJson { status, next };
@@ -221,6 +226,7 @@ async fn get_status(admin: &mut Admin) -> Result<UpgradeStatus, Failure> {
 /// Sets the target level and waits until it is active, which requires that all processes have persisted it.
 async fn finalise(admin: &mut Admin) -> Result<UpgradeStatus, Failure> {
     let deadline = admin.wait_until(FINALISE_LIMIT);
+    let progress = Progress::spinner("finalising the upgrade");
     let request = admin.request(FinaliseUpgradeRequest {});
     let mut status = written(admin.client.finalise_upgrade(request).await)?;
     while status.active_level < status.target_level {
@@ -234,6 +240,7 @@ async fn finalise(admin: &mut Admin) -> Result<UpgradeStatus, Failure> {
                 ),
             ));
         }
+        progress.set(&format!("finalising the upgrade: {}", status.blockers.join("; ")));
         sleep(PAUSE).await;
         match get_status(admin).await {
             Ok(now) => status = now,

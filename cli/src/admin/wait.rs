@@ -3,6 +3,7 @@
 
 use super::{Admin, read};
 use crate::exit::{Exit, Failure};
+use crate::progress::Progress;
 use rangedb_proto::v1::range_job_status::State;
 use rangedb_proto::v1::{
     DrainNodeRequest, GetRangeRequest, GetRangeResponse, ListNodesRequest, RangeStatus,
@@ -19,21 +20,6 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(5);
 pub const RANGE_LIMIT: Duration = Duration::from_secs(60);
 /// Default maximum wait for a drain.
 pub const NODE_LIMIT: Duration = Duration::from_secs(600);
-
-/// Prints progress messages, but not the same one twice.
-#[derive(Default)]
-pub struct Progress {
-    printed: String,
-}
-
-impl Progress {
-    pub fn print(&mut self, message: String) {
-        if message != self.printed {
-            eprintln!("rangedb-cli: {message}");
-            self.printed = message;
-        }
-    }
-}
 
 fn poll_request<T>(message: T) -> Request<T> {
     crate::connect::request(message, POLL_TIMEOUT)
@@ -80,9 +66,9 @@ pub async fn for_range(
     admin: &mut Admin,
     range_id: u64,
     deadline: Instant,
+    progress: &mut Progress,
     reached: impl Fn(&RangeStatus) -> bool,
 ) -> Result<(), Failure> {
-    let mut progress = Progress::default();
     loop {
         match read(admin.client.get_range(poll_request(range(range_id))).await) {
             Ok(response) => match job_outcome(&response, &reached) {
@@ -93,10 +79,10 @@ pub async fn for_range(
                     )));
                 }
                 JobOutcome::Running(now) if now.is_empty() => {}
-                JobOutcome::Running(now) => progress.print(format!("range {range_id}: {now}")),
+                JobOutcome::Running(now) => progress.report(format!("range {range_id}: {now}")),
             },
             // Placement may be electing a leader.
-            Err(failure) if failure.exit == Exit::Unavailable => progress.print(failure.message),
+            Err(failure) if failure.exit == Exit::Unavailable => progress.report(failure.message),
             Err(failure) => return Err(failure),
         }
         if Instant::now() >= deadline {
@@ -111,12 +97,12 @@ pub async fn for_range(
 /// # Errors
 /// `NotMet` if the drain was cancelled, `Unavailable` after the deadline.
 pub async fn for_drain(admin: &mut Admin, node_id: u64, deadline: Instant) -> Result<(), Failure> {
-    let mut progress = Progress::default();
+    let mut progress = Progress::spinner(&format!("draining node {node_id}"));
     loop {
         match drained(admin, node_id, &mut progress).await {
             Ok(true) => return Ok(()),
             Ok(false) => {}
-            Err(failure) if failure.exit == Exit::Unavailable => progress.print(failure.message),
+            Err(failure) if failure.exit == Exit::Unavailable => progress.report(failure.message),
             Err(failure) => return Err(failure),
         }
         if Instant::now() >= deadline {
@@ -145,7 +131,7 @@ async fn drained(
     // A node that is down cannot report that it is empty, so the number of replicas comes from placement.
     let rehearsal = DrainNodeRequest { node_id, dry_run: true };
     let left = read(admin.client.drain_node(poll_request(rehearsal)).await)?.replicas_left;
-    progress.print(format!(
+    progress.report(format!(
         "node {node_id} ({}): {left} replicas and {} leaders left",
         node.state, node.leaders
     ));

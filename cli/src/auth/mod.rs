@@ -14,7 +14,7 @@ use crate::options::Options;
 use crate::output::{self, OutputFormat};
 use grants::{GrantJson, joined};
 use rangedb_auth::Action;
-use rangedb_client::AuthenticatedChannel;
+use rangedb_client::FailoverChannel;
 use rangedb_proto::v1::auth_client::AuthClient;
 use rangedb_proto::v1::{CheckPermissionRequest, WhoAmIRequest};
 use serde::Serialize;
@@ -59,7 +59,7 @@ struct CanArguments {
 
 /// An open connection and the options for its calls.
 struct Auth {
-    client: AuthClient<AuthenticatedChannel>,
+    client: AuthClient<FailoverChannel>,
     timeout: Duration,
     output: OutputFormat,
 }
@@ -75,7 +75,7 @@ impl Auth {
 /// # Errors
 /// The error message and the exit code.
 pub async fn run(arguments: AuthArguments, options: &Options) -> Result<(), Failure> {
-    let client = AuthClient::new(connect::any(options).await?)
+    let client = AuthClient::new(connect::lazy(options)?.channel())
         .max_decoding_message_size(connect::RESPONSE_BYTES_MAX);
     let auth = Auth { client, timeout: options.timeout(), output: options.output };
     match arguments.command {

@@ -7,12 +7,15 @@ use super::report::Results;
 use super::workload::{Done, Operation};
 use crate::exit::Failure;
 use crate::options::Options;
+use crate::progress;
+use crate::user_file::blocking;
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
 use std::fs::File;
 use std::io::{self, Seek as _, Write as _};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
+use tokio_util::sync::CancellationToken;
 
 /// At this size the file is emptied.
 const FILE_BYTES_MAX: u64 = 256 << 20;
@@ -34,15 +37,21 @@ pub struct FsyncArguments {
 
 /// # Errors
 /// The folder cannot be written.
-pub fn run(arguments: &FsyncArguments, options: &Options) -> Result<(), Failure> {
-    let measured = measure(arguments).map_err(|error| {
-        Failure::other(format!("cannot write to {}: {error}", arguments.dir.display()))
-    })?;
-    let results = Results::new(&measured, arguments.seconds);
+pub async fn run(arguments: FsyncArguments, options: &Options) -> Result<(), Failure> {
+    let (seconds, stop) = (arguments.seconds, CancellationToken::new());
+    // Ends the thread if the command is cancelled.
+    let _stop_on_drop = stop.clone().drop_guard();
+    let measuring = blocking(move || {
+        measure(&arguments, &stop).map_err(|error| {
+            Failure::other(format!("cannot write to {}: {error}", arguments.dir.display()))
+        })
+    });
+    let message = format!("appending and syncing for {:.0} s", seconds.as_secs_f64());
+    let results = Results::new(&progress::during(&message, measuring).await?, seconds);
     crate::output::print(options.output, &results, Results::table)
 }
 
-fn measure(arguments: &FsyncArguments) -> io::Result<Measured> {
+fn measure(arguments: &FsyncArguments, stop: &CancellationToken) -> io::Result<Measured> {
     let path = arguments.dir.join(format!("rangedb-bench-{}", std::process::id()));
     let mut file = File::create_new(&path)?;
     // An interrupted run leaves no file behind.
@@ -51,7 +60,7 @@ fn measure(arguments: &FsyncArguments) -> io::Result<Measured> {
     let mut measured = Measured::default();
     measured.include(Operation::Fsync);
     let end = Instant::now() + arguments.seconds;
-    while Instant::now() < end {
+    while Instant::now() < end && !stop.is_cancelled() {
         if file.stream_position()? >= FILE_BYTES_MAX {
             file.set_len(0)?;
             file.rewind()?;

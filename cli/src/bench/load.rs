@@ -43,8 +43,8 @@ pub(super) async fn run(
     let progress = ProgressBar::new_spinner();
     let workload = Arc::new(workload);
     if workload.mixture.reads() && !arguments.no_fill {
-        progress.set_message(format!("writing {} keys", arguments.keys));
-        write_keys(&workload).await?;
+        let message = format!("writing {} keys", arguments.keys);
+        crate::progress::during(&message, write_keys(&workload)).await?;
     }
     let start = Instant::now() + arguments.warmup;
     let end = start + arguments.seconds;

@@ -262,7 +262,7 @@ pub async fn run(arguments: BenchArguments, options: &Options) -> Result<(), Fai
         BenchCommand::Ycsb { workload, load } => (Mixture::ycsb(workload), load),
         BenchCommand::Echo(load) => (Mixture::only("echo", Operation::Echo), load),
         BenchCommand::EchoServer { listen } => return target::echo::serve(listen).await,
-        BenchCommand::Fsync(arguments) => return fsync::run(&arguments, options),
+        BenchCommand::Fsync(arguments) => return fsync::run(arguments, options).await,
     };
     let protocol = arguments.protocol(mixture.main).map_err(Failure::usage)?;
     let endpoints = match protocol {

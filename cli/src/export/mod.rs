@@ -11,6 +11,7 @@ use crate::connect::client;
 use crate::data::Encoding;
 use crate::exit::Failure;
 use crate::formats::{Compression, Format};
+use crate::moment::{Moment, version_of};
 use crate::options::Options;
 use crate::output::{Output, OutputFormat};
 use crate::user_file::{self, blocking};
@@ -58,9 +59,9 @@ pub struct ExportArguments {
     #[arg(long, value_name = "KEY", allow_hyphen_values = true)]
     end: Option<OsString>,
 
-    /// Export this version instead of the present one
-    #[arg(long, value_name = "VERSION", value_parser = clap::value_parser!(u64).range(1..))]
-    at: Option<u64>,
+    /// Export the keys of this moment: a version, a time ago like 5m, or a time like 2026-12-24T18:00+01:00 [default: now]
+    #[arg(long, value_name = "MOMENT", allow_hyphen_values = true, value_parser = Moment::parse)]
+    at: Option<Moment>,
 
     /// Leave out times to live, so that imported keys do not expire
     #[arg(long)]
@@ -92,8 +93,9 @@ pub async fn run(arguments: ExportArguments, options: &Options) -> Result<(), Fa
         Failure::usage("the file name has no known extension; use --format json, csv or tsv")
     })?;
     let compression = arguments.compression.or_else(|| Compression::of_path(&path));
-    let mut scan = scan_of(arguments)?;
+    let (at, mut scan) = (arguments.at, scan_of(arguments)?);
     let client = client(options).await?;
+    scan.version = version_of(at, &client).await?.unwrap_or_default();
     let stopped = stop_request(options)?;
     let hold = hold(&client, scan.version).await?;
     scan.version = hold.as_ref().map_or(scan.version, HeldVersion::version);
@@ -193,6 +195,6 @@ fn scan_of(arguments: ExportArguments) -> Result<Scan, Failure> {
         }
         None => (bytes(arguments.start)?, bytes(arguments.end)?),
     };
-    let (version, drop_ttl) = (Version(arguments.at.unwrap_or(0)), arguments.drop_ttl);
+    let (version, drop_ttl) = (Version::ZERO, arguments.drop_ttl);
     Ok(Scan { start, end, version, drop_ttl, records: 0, bytes: 0 })
 }

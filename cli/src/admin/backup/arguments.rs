@@ -1,18 +1,16 @@
-//! The arguments of `admin backup` and `admin rewind`. Owns: the text of moments, locations and keys.
+//! The arguments of `admin backup` and `admin rewind`. Owns: the text of locations and keys.
 
+use crate::confirm::Confirmation;
 use crate::exit::Failure;
+use crate::moment::Moment;
 use crate::options::timeout;
 use rangedb_proto::v1::BackupLocation;
 use rangedb_service::Bytes;
 use rangedb_service::grpc::text_file;
-use rangedb_types::Timestamp;
-use rangedb_types::timestamp::LOGICAL_BITS;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
-/// A smaller number is a Unix time or a mistake: as a version it would lie before the year 2001.
-const VERSION_MIN: Timestamp = Timestamp::new(1_000_000_000_000, 0);
 const KEY_DIGITS: usize = 64;
 
 #[derive(Debug, clap::Subcommand)]
@@ -63,6 +61,8 @@ pub enum Command {
         /// The version of the backup, as `list` shows it
         #[arg(value_name = "VERSION")]
         backup: u64,
+        #[command(flatten)]
+        confirmation: Confirmation,
     },
     /// End a job or the schedule, and open the keys that it has closed
     Cancel {
@@ -101,9 +101,9 @@ pub struct Source {
 pub struct RestoreArguments {
     #[command(flatten)]
     pub source: Source,
-    /// The moment: a version, or a time like 2026-01-31T12:00:00Z [default: the newest]
-    #[arg(long, value_name = "VERSION|TIME", value_parser = moment)]
-    pub to: Option<u64>,
+    /// The moment: a version, a time ago like 5m, or a time like 2026-12-24T18:00+01:00 [default: the newest]
+    #[arg(long, value_name = "MOMENT", allow_hyphen_values = true, value_parser = Moment::parse_plausible)]
+    pub to: Option<Moment>,
     /// Restore only the keys with this prefix
     #[arg(long, value_name = "PREFIX")]
     pub prefix: Option<OsString>,
@@ -125,9 +125,14 @@ pub struct RewindArguments {
     /// '' stands for all keys
     #[arg(value_name = "PREFIX", allow_negative_numbers = true)]
     pub prefix: OsString,
-    /// The moment: a version, or a time like 2026-01-31T12:00:00Z, within gc_retention or a hold
-    #[arg(long, value_name = "VERSION|TIME", value_parser = moment)]
-    pub to: u64,
+    /// The moment: a version, a time ago like 5m, or a time like 2026-12-24T18:00+01:00, within gc_retention or a hold
+    #[arg(long, value_name = "MOMENT", allow_hyphen_values = true, value_parser = Moment::parse_plausible)]
+    pub to: Moment,
+    /// Change nothing; count the keys that would be deleted, restored and changed, and name the first ones
+    #[arg(long, conflicts_with_all = ["wait", "no_wait"])]
+    pub dry_run: bool,
+    #[command(flatten)]
+    pub confirmation: Confirmation,
     #[command(flatten)]
     pub waiting: Waiting,
 }
@@ -182,49 +187,4 @@ fn read_key(path: &Path) -> Result<Vec<u8>, Failure> {
         ))
     })?;
     Ok(digits.chunks(2).map(|pair| (pair[0] * 16 + pair[1]) as u8).collect())
-}
-
-/// Parses a version, or a time as in RFC 3339. A time stands for the first version of its millisecond.
-fn moment(text: &str) -> Result<u64, String> {
-    let version = text.parse().ok().or_else(|| unix_ms(text)?.checked_mul(1 << LOGICAL_BITS));
-    version.filter(|version| *version >= VERSION_MIN.0).ok_or_else(|| {
-        "write a version, or a time with its zone like 2026-01-31T12:00:00Z or 2026-01-31T13:00:00+01:00".to_owned()
-    })
-}
-
-fn unix_ms(text: &str) -> Option<u64> {
-    let (local, offset_minutes) = match text.strip_suffix('Z') {
-        Some(local) => (local, 0),
-        None => {
-            let (local, offset) = text.split_at_checked(text.len().checked_sub(6)?)?;
-            let (hours, minutes) = offset.strip_prefix(['+', '-'])?.split_once(':')?;
-            let minutes =
-                i64::from(hours.parse::<u8>().ok()?) * 60 + i64::from(minutes.parse::<u8>().ok()?);
-            (local, if offset.starts_with('-') { -minutes } else { minutes })
-        }
-    };
-    let local = humantime::parse_rfc3339_weak(local).ok()?.duration_since(UNIX_EPOCH).ok()?;
-    u64::try_from(local.as_millis()).ok()?.checked_add_signed(-offset_minutes * 60_000)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_moment_is_a_version_or_a_time_with_its_zone() {
-        let noon = Timestamp::new(1_769_860_800_250, 0).0;
-        let times = [
-            "2026-01-31T12:00:00.25Z",
-            "2026-01-31T13:30:00.25+01:30",
-            "2026-01-31 07:00:00.25-05:00",
-        ];
-        for text in times.into_iter().chain([&*noon.to_string()]) {
-            assert_eq!(moment(text), Ok(noon), "{text}");
-        }
-        for text in ["", "0", "1769860800", "2026-01-31T12:00:00", "9999-01-01T00:00:00Z", "ääää"]
-        {
-            assert!(moment(text).is_err(), "{text}");
-        }
-    }
 }

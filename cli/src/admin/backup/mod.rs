@@ -3,18 +3,21 @@
 
 mod arguments;
 mod report;
+mod rewind_plan;
 
 pub use arguments::{Command, RewindArguments};
 
-use super::wait::Progress;
+use crate::confirm::{self, FIGURES_TIMEOUT};
 use crate::connect::{self, read, written};
 use crate::exit::{Exit, Failure};
 use crate::files::{self, Access};
+use crate::moment::{time_of, version_of};
 use crate::options::Options;
 use crate::output::{self, milliseconds};
+use crate::progress::{Progress, during};
 use arguments::RestoreArguments;
 use rangedb_backup::{Archive, Catalog, EncryptionKey, MetadataFile, Store, read_metadata};
-use rangedb_client::AuthenticatedChannel;
+use rangedb_client::{Client, FailoverChannel, Version};
 use rangedb_proto::v1::backup_job::State;
 use rangedb_proto::v1::backups_client::BackupsClient;
 use rangedb_proto::v1::{
@@ -23,11 +26,12 @@ use rangedb_proto::v1::{
     ScheduleBackupsRequest, VerifyBackupsRequest,
 };
 use report::{BackupJson, BackupStatusJson, JobJson};
+use rewind_plan::RewindPlan;
 use std::os::unix::ffi::OsStringExt as _;
 use std::path::Path;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
-use tonic::{Request, Response, Status};
+use tokio::time::{Instant, sleep, timeout};
+use tonic::Request;
 
 /// The default time limit of a call that reads or deletes many files.
 const STORE_TIMEOUT: Duration = Duration::from_secs(600);
@@ -36,10 +40,14 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(5);
 /// A wait ends if no gateway has answered for this time.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 
-type Client = BackupsClient<AuthenticatedChannel>;
+const STARTING: &str = "starting the job";
 
-async fn client(options: &Options) -> Result<Client, Failure> {
-    Ok(BackupsClient::new(connect::any(options).await?))
+/// An open connection and the options for its calls.
+struct Backups<'a> {
+    rpc: BackupsClient<FailoverChannel>,
+    /// The same connection, for keys.
+    database: Client,
+    options: &'a Options,
 }
 
 fn request<T>(options: &Options, message: T) -> Request<T> {
@@ -47,13 +55,17 @@ fn request<T>(options: &Options, message: T) -> Request<T> {
 }
 
 pub async fn run(command: Command, options: &Options) -> Result<(), Failure> {
-    let client = client(options);
-    match command {
+    if let Command::Metadata { source, file } = command {
+        return during("reading the newest backup", write_metadata(source.location()?, &file))
+            .await;
+    }
+    let mut backups = Backups::new(options)?;
+    let rpc = &mut backups.rpc;
+    let (started, waits) = match command {
         Command::Create { place, incremental, bandwidth, wait } => {
             let (location, bytes_per_second) = (Some(place.location()?), bandwidth.get());
             let message = CreateBackupRequest { location, incremental, bytes_per_second };
-            follow(client.await?.create_backup(request(options, message)).await, wait, options)
-                .await
+            (during(STARTING, rpc.create_backup(request(options, message))).await, wait)
         }
         Command::Schedule { place, full, log, keep, bandwidth } => {
             let message = ScheduleBackupsRequest {
@@ -63,60 +75,73 @@ pub async fn run(command: Command, options: &Options) -> Result<(), Failure> {
                 keep_ms: keep.map_or(0, milliseconds),
                 bytes_per_second: bandwidth.get(),
             };
-            follow(client.await?.schedule_backups(request(options, message)).await, false, options)
-                .await
+            (during(STARTING, rpc.schedule_backups(request(options, message))).await, false)
         }
         Command::Verify(source) => {
             let message = VerifyBackupsRequest { location: Some(source.location()?) };
-            follow(client.await?.verify_backups(request(options, message)).await, true, options)
-                .await
+            (during(STARTING, rpc.verify_backups(request(options, message))).await, true)
         }
         Command::Restore(arguments) => {
-            let (waits, message) = (arguments.waiting.waits(), restore_request(arguments)?);
-            follow(client.await?.restore(request(options, message)).await, waits, options).await
+            let waits = arguments.waiting.waits();
+            let message = restore_request(arguments, &backups.database).await?;
+            (during(STARTING, rpc.restore(request(options, message))).await, waits)
         }
         Command::Cancel { job } => {
             let message = CancelBackupJobRequest { job_id: job };
-            follow(client.await?.cancel_backup_job(request(options, message)).await, false, options)
-                .await
+            (rpc.cancel_backup_job(request(options, message)).await, false)
         }
-        Command::Status => {
-            let status =
-                BackupStatusJson::new(status(&mut client.await?, options.timeout()).await?);
-            output::print(options.output, &status, BackupStatusJson::text)?;
-            if status.warnings.is_empty() {
-                Ok(())
-            } else {
-                Err(Failure::not_met(status.warnings.join("\n")))
-            }
-        }
-        Command::List(source) => {
-            let message = ListBackupsRequest { location: Some(source.location()?) };
-            let listed = read(client.await?.list_backups(request(options, message)).await)?;
-            let backups =
-                listed.backups.into_iter().map(|it| BackupJson::new(&listed.cluster_id, it));
-            output::print(options.output, &backups.collect::<Vec<_>>(), |it| BackupJson::table(it))
-        }
-        Command::Delete { source, backup } => {
+        Command::Status => return backups.print_status().await,
+        Command::List(source) => return backups.list(source.location()?).await,
+        Command::Delete { source, backup, confirmation } => {
             let message =
                 DeleteBackupRequest { location: Some(source.location()?), version: backup };
-            written(client.await?.delete_backup(request(options, message)).await).map(|_| ())
+            if confirmation.is_needed(options) {
+                let time = time_of(Version(backup));
+                confirm::ask(&format!("Delete the backup of {time} for good?")).await?;
+            }
+            let deleting = rpc.delete_backup(request(options, message));
+            return written(during("deleting the backup", deleting).await).map(drop);
         }
-        Command::Metadata { source, file } => write_metadata(source.location()?, &file).await,
-    }
+        Command::Metadata { .. } => unreachable!("it needs no gateway, and has run above"),
+    };
+    backups.follow(written(started)?, waits).await
 }
 
 pub async fn rewind(arguments: RewindArguments, options: &Options) -> Result<(), Failure> {
-    let message =
-        RewindRequest { prefix: arguments.prefix.into_vec().into(), version: arguments.to };
-    let started = client(options).await?.rewind(request(options, message)).await;
-    follow(started, arguments.waiting.waits(), options).await
+    let mut backups = Backups::new(options)?;
+    let prefix = arguments.prefix.into_vec();
+    let to = arguments.to.version(&backups.database).await?;
+    if arguments.dry_run {
+        let plan = RewindPlan::read(&backups.database, &prefix, to).await?;
+        return output::print(options.output, &plan, RewindPlan::text);
+    }
+    if arguments.confirmation.is_needed(options) {
+        confirm_rewind(&backups.database, &prefix, to).await?;
+    }
+    let message = RewindRequest { prefix: prefix.into(), version: to.0 };
+    let job = written(during(STARTING, backups.rpc.rewind(request(options, message))).await)?;
+    backups.follow(job, arguments.waiting.waits()).await
 }
 
-fn restore_request(arguments: RestoreArguments) -> Result<RestoreRequest, Failure> {
+async fn confirm_rewind(database: &Client, prefix: &[u8], to: Version) -> Result<(), Failure> {
+    let effect = match timeout(FIGURES_TIMEOUT, RewindPlan::read(database, prefix, to)).await {
+        Ok(Ok(plan)) if plan.differences() == 0 => return Ok(()),
+        Ok(Ok(plan)) => plan.summary(),
+        Ok(Err(failure)) if failure.exit == Exit::Usage => return Err(failure),
+        // The keys may be closed by an earlier job, for example.
+        _ => "undo every later write; --dry-run counts them".to_owned(),
+    };
+    let (place, time) = (confirm::under(prefix), time_of(to));
+    confirm::ask(&format!("Rewind the keys {place} to {time}? This would {effect}.")).await
+}
+
+async fn restore_request(
+    arguments: RestoreArguments,
+    database: &Client,
+) -> Result<RestoreRequest, Failure> {
     Ok(RestoreRequest {
         location: Some(arguments.source.location()?),
-        version: arguments.to.unwrap_or_default(),
+        version: version_of(arguments.to, database).await?.unwrap_or_default().0,
         prefix: arguments.prefix.unwrap_or_default().into_vec().into(),
         into: arguments.into.map(|prefix| prefix.into_vec().into()),
         metadata: arguments.metadata,
@@ -124,65 +149,83 @@ fn restore_request(arguments: RestoreArguments) -> Result<RestoreRequest, Failur
     })
 }
 
-async fn status(client: &mut Client, timeout: Duration) -> Result<BackupStatus, Failure> {
-    read(client.get_backup_status(connect::request(GetBackupStatusRequest {}, timeout)).await)
-}
-
-/// Prints the job of a response; with `waits`, after it has ended.
-async fn follow(
-    response: Result<Response<BackupJob>, Status>,
-    waits: bool,
-    options: &Options,
-) -> Result<(), Failure> {
-    let mut job = written(response)?;
-    if waits {
-        job = wait_for(job.job_id, options).await?;
-        if job.state() != State::Succeeded {
-            let closed = job.closed_prefix.as_ref().map(|_| {
-                format!(
-                    "\nits keys are incomplete, and stay closed until `admin backup cancel {}`",
-                    job.job_id
-                )
-            });
-            return Err(Failure::not_met(JobJson::new(job).text() + &closed.unwrap_or_default()));
-        }
+impl<'a> Backups<'a> {
+    fn new(options: &'a Options) -> Result<Self, Failure> {
+        let database = connect::lazy(options)?;
+        Ok(Self { rpc: BackupsClient::new(database.channel()), database, options })
     }
-    output::print(options.output, &JobJson::new(job), JobJson::text)
-}
 
-/// Waits until a job has ended, and goes on at another gateway if one fails.
-async fn wait_for(id: u64, options: &Options) -> Result<BackupJob, Failure> {
-    let (began, mut answered, mut progress) = (Instant::now(), Instant::now(), Progress::default());
-    let mut options = Options { endpoints: options.gateways(), ..options.clone() };
-    loop {
-        match async { status(&mut client(&options).await?, POLL_TIMEOUT).await }.await {
-            Ok(status) => {
-                let job = status.jobs.into_iter().find(|job| job.job_id == id);
-                let job =
-                    job.ok_or_else(|| Failure::other(format!("job {id} is no longer recorded")))?;
-                if job.state() != State::Running {
-                    return Ok(job);
-                }
-                progress.print(JobJson::new(job).text());
-                answered = Instant::now();
+    async fn status(&mut self, timeout: Duration) -> Result<BackupStatus, Failure> {
+        let request = connect::request(GetBackupStatusRequest {}, timeout);
+        read(self.rpc.get_backup_status(request).await)
+    }
+
+    async fn print_status(&mut self) -> Result<(), Failure> {
+        let status = BackupStatusJson::new(self.status(self.options.timeout()).await?);
+        output::print(self.options.output, &status, BackupStatusJson::text)?;
+        if status.warnings.is_empty() {
+            return Ok(());
+        }
+        Err(Failure::not_met(status.warnings.join("\n")))
+    }
+
+    async fn list(&mut self, location: BackupLocation) -> Result<(), Failure> {
+        let request = request(self.options, ListBackupsRequest { location: Some(location) });
+        let listed = read(during("listing backups", self.rpc.list_backups(request)).await)?;
+        let backups = listed.backups.into_iter().map(|it| BackupJson::new(&listed.cluster_id, it));
+        output::print(self.options.output, &backups.collect::<Vec<_>>(), |it| BackupJson::table(it))
+    }
+
+    /// Prints a job; with `waits`, after it has ended.
+    async fn follow(&mut self, mut job: BackupJob, waits: bool) -> Result<(), Failure> {
+        if waits {
+            job = self.wait_for(job.job_id).await?;
+            if job.state() != State::Succeeded {
+                let closed = job.closed_prefix.as_ref().map(|_| {
+                    format!(
+                        "\nits keys are incomplete, and stay closed until `admin backup cancel {}`",
+                        job.job_id
+                    )
+                });
+                return Err(Failure::not_met(
+                    JobJson::new(job).text() + &closed.unwrap_or_default(),
+                ));
             }
-            Err(failure) if failure.exit == Exit::Refused => {
-                let message =
-                    format!("job {id} goes on, but cannot be followed: {}", failure.message);
+        }
+        output::print(self.options.output, &JobJson::new(job), JobJson::text)
+    }
+
+    /// Waits until a job has ended, also while gateways fail.
+    async fn wait_for(&mut self, id: u64) -> Result<BackupJob, Failure> {
+        let (began, mut answered) = (Instant::now(), Instant::now());
+        let mut progress = Progress::spinner(&format!("waiting for job {id}"));
+        loop {
+            match self.status(POLL_TIMEOUT).await {
+                Ok(status) => {
+                    let job = status.jobs.into_iter().find(|job| job.job_id == id);
+                    let job = job
+                        .ok_or_else(|| Failure::other(format!("job {id} is no longer recorded")))?;
+                    if job.state() != State::Running {
+                        return Ok(job);
+                    }
+                    progress.report(JobJson::new(job).text());
+                    answered = Instant::now();
+                }
+                Err(failure) if failure.exit == Exit::Refused => {
+                    let message =
+                        format!("job {id} goes on, but cannot be followed: {}", failure.message);
+                    return Err(Failure::new(Exit::OutcomeUnknown, message));
+                }
+                Err(failure) => progress.report(failure.message),
+            }
+            if answered.elapsed() > SILENCE_MAX
+                || self.options.timeout.is_some_and(|it| began.elapsed() > it)
+            {
+                let message = format!("job {id} has not ended yet; `admin backup status` shows it");
                 return Err(Failure::new(Exit::OutcomeUnknown, message));
             }
-            Err(failure) => {
-                progress.print(failure.message);
-                options.endpoints.rotate_left(1);
-            }
+            sleep(POLL_PAUSE).await;
         }
-        if answered.elapsed() > SILENCE_MAX
-            || options.timeout.is_some_and(|it| began.elapsed() > it)
-        {
-            let message = format!("job {id} has not ended yet; `admin backup status` shows it");
-            return Err(Failure::new(Exit::OutcomeUnknown, message));
-        }
-        sleep(POLL_PAUSE).await;
     }
 }
 

@@ -12,6 +12,7 @@ use crate::admin::placement::MemberJson;
 use crate::exit::Failure;
 use crate::files::{self, Access};
 use crate::options::Options;
+use crate::progress::Progress;
 use crate::{clock, output};
 use flate2::Compression;
 use flate2::write::GzEncoder;
@@ -53,6 +54,7 @@ struct BundleJson {
 
 pub async fn run(command: &Command, options: &Options) -> Result<(), Failure> {
     let Command::Bundle { file, data_dir } = command;
+    let progress = Progress::spinner("collecting from all processes");
     let surveying = Collector::new(options, Scope::Details)?.survey();
     let (survey, folders) =
         join(surveying, join_all(data_dir.iter().map(|it| read_folder(it)))).await;
@@ -74,9 +76,11 @@ pub async fn run(command: &Command, options: &Options) -> Result<(), Failure> {
             format!("nothing to collect without a gateway or a --data-dir: {why}"),
         ));
     }
+    progress.set("writing the archive");
     bundle.add_survey(survey);
     let archive = bundle.to_archive(data_dir)?;
     files::write(file, &archive, Access::Owner)?;
+    drop(progress);
     let json = BundleJson {
         file: file.display().to_string(),
         bytes: archive.len(),

@@ -4,6 +4,7 @@ use super::collector::{Collector, Scope, require_gateway};
 use crate::exit::Failure;
 use crate::options::Options;
 use crate::output;
+use crate::progress;
 use rangedb_diagnosis::{Diagnosis, Severity, Survey, diagnose};
 use serde::Serialize;
 
@@ -42,7 +43,8 @@ impl DoctorJson {
 }
 
 pub async fn run(options: &Options) -> Result<(), Failure> {
-    let survey = Collector::new(options, Scope::Summary)?.survey().await?;
+    let surveying = Collector::new(options, Scope::Summary)?.survey();
+    let survey = progress::during("asking all processes", surveying).await?;
     let json = DoctorJson::new(&survey);
     output::print(options.output, &json, DoctorJson::text)?;
     require_gateway(&survey)?;

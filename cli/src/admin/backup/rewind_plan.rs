@@ -1,0 +1,201 @@
+//! What a rewind would change, for `admin rewind --dry-run` and for its question. Owns: the comparison of two versions,
+//! and its output. Invariant: it only reads, and counts the keys that the first pass of the gateway's job would write.
+
+use crate::confirm::keys;
+use crate::connect;
+use crate::exit::Failure;
+use crate::moment::{self, time_of};
+use crate::output::{escape, text_or_base64};
+use crate::progress::Progress;
+use futures::TryStreamExt as _;
+use rangedb_client::{Client, Entry, RangeQuery, Version};
+use rangedb_proto::v1::admin_client::AdminClient;
+use rangedb_proto::v1::{Eviction, ListKeyspacesRequest};
+use rangedb_types::Span;
+use rangedb_types::key::next_key;
+use serde::Serialize;
+use std::cmp::Ordering;
+use std::collections::VecDeque;
+
+/// The number of keys that are named.
+const EXAMPLES_MAX: usize = 20;
+/// A version is read in parts of this size, so that no open stream waits for that of the other version.
+const PART_ENTRIES_MAX: usize = 10_000;
+const PART_BYTES_MAX: usize = 16 << 20;
+
+#[derive(Debug, Default, Serialize)]
+pub struct RewindPlan {
+    version: String,
+    time: String,
+    /// Keys that did not exist then.
+    deleted: u64,
+    /// Keys that no longer exist.
+    restored: u64,
+    /// Keys with another value or time to live.
+    changed: u64,
+    unchanged: u64,
+    /// Whether a part of the keys is left as it is, because it lies in key spaces that evict.
+    skips_caches: bool,
+    /// The first differences, in key order.
+    examples: Vec<DifferenceJson>,
+}
+
+#[derive(Debug, Serialize)]
+struct DifferenceJson {
+    /// delete | restore | change
+    action: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key_base64: Option<String>,
+    #[serde(skip)]
+    escaped_key: String,
+}
+
+impl RewindPlan {
+    /// Compares the present keys with those of the version `to`.
+    ///
+    /// # Errors
+    /// The version is in the future or no longer kept, or the keys cannot be read.
+    pub async fn read(client: &Client, prefix: &[u8], to: Version) -> Result<Self, Failure> {
+        let progress = Progress::spinner("comparing keys");
+        let now = moment::now(client).await?;
+        if to > now {
+            return Err(Failure::usage("the moment must lie in the past"));
+        }
+        let whole = Span::of_prefix(prefix);
+        let spans = whole.clone().without(&caches(client).await?);
+        if spans.is_empty() {
+            return Err(Failure::not_met("a key space that evicts cannot be rewound"));
+        }
+        let (version, time, skips_caches) = (to.to_string(), time_of(to), spans != [whole]);
+        let mut plan = Self { version, time, skips_caches, ..Self::default() };
+        for span in spans {
+            let mut present = Reader::new(client, span.clone(), now);
+            let mut wanted = Reader::new(client, span, to);
+            loop {
+                tokio::try_join!(present.fill(), wanted.fill())?;
+                if present.entries.is_empty() && wanted.entries.is_empty() {
+                    break;
+                }
+                while !present.needs_fill() && !wanted.needs_fill() {
+                    if !plan.compare_first(&mut present.entries, &mut wanted.entries) {
+                        break;
+                    }
+                }
+                progress.set(&format!("compared {}", keys(plan.differences() + plan.unchanged)));
+            }
+        }
+        Ok(plan)
+    }
+
+    /// Takes the smallest key from both versions, and counts it. False if there is none.
+    fn compare_first(
+        &mut self,
+        present: &mut VecDeque<Entry>,
+        wanted: &mut VecDeque<Entry>,
+    ) -> bool {
+        let order = match (present.front(), wanted.front()) {
+            (Some(present), Some(wanted)) => present.key.cmp(&wanted.key),
+            (Some(_), None) => Ordering::Less,
+            (None, _) => Ordering::Greater,
+        };
+        let present = order.is_le().then(|| present.pop_front()).flatten();
+        let wanted = order.is_ge().then(|| wanted.pop_front()).flatten();
+        let (action, count, entry) = match (present, wanted) {
+            (None, None) => return false,
+            (Some(present), Some(wanted)) if is_same(&present, &wanted) => {
+                self.unchanged += 1;
+                return true;
+            }
+            (Some(present), Some(_)) => ("change", &mut self.changed, present),
+            (Some(present), None) => ("delete", &mut self.deleted, present),
+            (None, Some(wanted)) => ("restore", &mut self.restored, wanted),
+        };
+        *count += 1;
+        if self.examples.len() < EXAMPLES_MAX {
+            let ((key, key_base64), escaped_key) = (text_or_base64(&entry.key), escape(&entry.key));
+            self.examples.push(DifferenceJson { action, key, key_base64, escaped_key });
+        }
+        true
+    }
+
+    pub const fn differences(&self) -> u64 {
+        self.deleted + self.restored + self.changed
+    }
+
+    /// For example `delete 1 key, restore 2 keys and change 0 keys`.
+    pub fn summary(&self) -> String {
+        let [deleted, restored, changed] = [self.deleted, self.restored, self.changed].map(keys);
+        format!("delete {deleted}, restore {restored} and change {changed}")
+    }
+
+    pub fn text(&self) -> String {
+        let line = |it: &DifferenceJson| format!("{:<8}{}", it.action, it.escaped_key);
+        let mut lines: Vec<String> = self.examples.iter().map(line).collect();
+        let unnamed = self.differences() - self.examples.len() as u64;
+        if unnamed > 0 {
+            lines.push(format!("and {} more", keys(unnamed)));
+        }
+        let Self { time, version, .. } = self;
+        lines.push(format!("a rewind to {time} (version {version}) would {}", self.summary()));
+        if self.skips_caches {
+            lines.push("key spaces that evict would be left as they are".to_owned());
+        }
+        lines.join("\n")
+    }
+}
+
+/// A key that was written again with a time to live expires at another time.
+fn is_same(present: &Entry, wanted: &Entry) -> bool {
+    let expires = present.expires_in.is_some() || wanted.expires_in.is_some();
+    present.value == wanted.value && (!expires || present.version == wanted.version)
+}
+
+/// The key spaces that evict, in key order.
+async fn caches(client: &Client) -> Result<Vec<Span>, Failure> {
+    let request = connect::request(ListKeyspacesRequest {}, client.options().timeout);
+    let listed = connect::read(AdminClient::new(client.channel()).list_keyspaces(request).await)?;
+    let keyspaces = listed.keyspaces.into_iter().filter_map(|status| status.keyspace);
+    let caches = keyspaces.filter(|keyspace| keyspace.eviction() != Eviction::None);
+    Ok(caches.map(|cache| Span::of_prefix(&cache.prefix)).collect())
+}
+
+/// Reads a span at one version, part by part.
+struct Reader<'a> {
+    client: &'a Client,
+    version: Version,
+    /// The keys that were not read yet.
+    rest: Option<Span>,
+    entries: VecDeque<Entry>,
+}
+
+impl<'a> Reader<'a> {
+    const fn new(client: &'a Client, span: Span, version: Version) -> Self {
+        Self { client, version, rest: Some(span), entries: VecDeque::new() }
+    }
+
+    fn needs_fill(&self) -> bool {
+        self.entries.is_empty() && self.rest.is_some()
+    }
+
+    /// Reads the next part if the last one is used up.
+    async fn fill(&mut self) -> Result<(), Failure> {
+        let is_empty = self.entries.is_empty();
+        let Some(Span { start, end }) = self.rest.take_if(|_| is_empty) else { return Ok(()) };
+        let query = RangeQuery::between(start, end.clone()).at(self.version);
+        let mut entries = self.client.range(query.limit(PART_ENTRIES_MAX as u32)).await?;
+        let mut bytes = 0;
+        while let Some(entry) = entries.try_next().await? {
+            bytes += entry.key.len() + entry.value.len();
+            let is_last = bytes >= PART_BYTES_MAX || self.entries.len() + 1 == PART_ENTRIES_MAX;
+            let next = is_last.then(|| next_key(&entry.key));
+            self.entries.push_back(entry);
+            if let Some(next) = next {
+                self.rest = Span::new(next, end).ok();
+                break;
+            }
+        }
+        Ok(())
+    }
+}
