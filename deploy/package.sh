@@ -41,6 +41,21 @@ copy_documents() {
     } >"$tree/THIRD-PARTY"
 }
 
+# The layout of share/ is that of /usr/local/share, where the shells and man look by default.
+write_completions_and_man_pages() {
+    local cli=$tree/bin/rangedb-cli share=$tree/share
+    mkdir -p "$share"/{bash-completion/completions,zsh/site-functions,fish/vendor_completions.d}
+    "$cli" completions bash >"$share/bash-completion/completions/rangedb-cli"
+    "$cli" completions zsh >"$share/zsh/site-functions/_rangedb"
+    "$cli" completions fish >"$share/fish/vendor_completions.d/rangedb-cli.fish"
+    "$cli" man-pages "$share/man/man1" 2>"$work/man.log" || die "no man pages: $(cat "$work/man.log")"
+    gzip -9n "$share"/man/man1/*.1
+    # Bash, fish and man look for a file with the name of the program.
+    ln -s rangedb-cli "$share/bash-completion/completions/rangedb"
+    ln -s rangedb-cli.fish "$share/fish/vendor_completions.d/rangedb.fish"
+    ln -s rangedb-cli.1.gz "$share/man/man1/rangedb.1.gz"
+}
+
 write_archive() {
     # The programs share much code, which a window of their size finds.
     tar --sort=name --mtime="@$SOURCE_DATE_EPOCH" --owner=0 --group=0 --numeric-owner -C "$work" -c "$name" |
@@ -51,7 +66,8 @@ write_debian_package() {
     local root=$work/debian/rangedb depends
     local units=$root/lib/systemd/system documents=$root/usr/share/doc/rangedb
     mkdir -p "$root"/{DEBIAN,etc/rangedb,usr/lib/sysusers.d,usr/share/rangedb} "$units" "$documents"
-    cp -a "$tree/bin" "$root/usr/"
+    cp -a "$tree"/{bin,share} "$root/usr/"
+    mv "$root"/usr/share/zsh/{site-functions,vendor-completions}
     cp -r "$tree"/systemd/rangedb-* "$units/"
     sed -i 's|=/usr/local/bin/|=/usr/bin/|' "$units"/*.service
     cp "$tree"/systemd/*.toml "$root/etc/rangedb/"
@@ -85,6 +101,7 @@ unset ROCKSDB_LIB_DIR
 build
 copy_programs
 copy_documents
+write_completions_and_man_pages
 write_archive
 if command -v dpkg-shlibdeps >/dev/null 2>&1; then
     write_debian_package

@@ -145,7 +145,11 @@ async fn a_dry_run_counts_what_the_rewind_then_changes() -> Result<()> {
     let (cli, cluster, client) = Cli::start().await?;
     cli.prints("admin keyspaces set k/cache/ --bytes-max 1MiB --evict lru").await?;
     // More than is read at a time.
-    client.put_many((0..10_050).map(|number| (format!("k/many/{number:05}").into(), "1".into(), None))).await?;
+    client
+        .put_many(
+            (0..10_050).map(|number| (format!("k/many/{number:05}").into(), "1".into(), None)),
+        )
+        .await?;
     let before = write(&client, &["k/changed", "k/expires", "k/same", "k/zero"]).await?;
     client.delete_range("k/many/09990", "k/many/10020").await?;
     client.put("k/changed", "2").await?;

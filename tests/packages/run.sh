@@ -51,6 +51,18 @@ check_servers() { # FOLDER
     for server in "${servers[@]}"; do "$1/$server" --version >/dev/null; done
 }
 
+check_completions_and_man_pages() { # SHARE FOLDER_OF_ZSH
+    local name
+    for name in rangedb rangedb-cli; do
+        bash -c 'source "$1" && complete -p "$2"' - "$1/bash-completion/completions/$name" "$name" >/dev/null ||
+            die "$1 has no completion of $name for bash"
+        grep -q "^complete -c $name " "$1/fish/vendor_completions.d/$name.fish" || die "$1 has no completion of $name for fish"
+        grep -Eq "^#compdef.* $name( |$)" "$1/zsh/$2/_rangedb" || die "$1 has no completion of $name for zsh"
+        [[ $(zcat "$1/man/man1/$name.1.gz") == *'Exit codes'* ]] || die "$1 has no man page of $name"
+    done
+    [[ $(zcat "$1/man/man1/rangedb-cli-admin-rewind.1.gz") == *'dry\-run'* ]] || die "$1 lacks the man pages of commands"
+}
+
 case ${1:-} in
     packages)
         (cd "$dist" && sha256sum --check --quiet SHA256SUMS)
@@ -60,10 +72,12 @@ case ${1:-} in
         mkdir archive
         tar -xf "$dist"/rangedb-*.tar.xz -C archive --strip-components 1
         check_servers archive/bin
+        check_completions_and_man_pages archive/share site-functions
         check_program "$work/archive/bin/rangedb" wheel sdist
 
         dpkg-deb --extract "$dist"/rangedb_*.deb deb
         check_servers deb/usr/bin
+        check_completions_and_man_pages deb/usr/share vendor-completions
         check_program "$work/deb/usr/bin/rangedb" wheel
         for server in "${servers[@]}"; do
             read -r program _ settings < <(sed -n 's/^ExecStart=//p' "deb/lib/systemd/system/$server.service")

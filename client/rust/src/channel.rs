@@ -11,10 +11,10 @@ use futures::future::{BoxFuture, poll_fn};
 use http_body_util::{BodyExt as _, Full};
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use tonic::{Code, Status};
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::codegen::http::{Request, Response};
+use tonic::{Code, Status};
 
 /// A connection for generated clients, with the gateways and credentials of a [`Client`]. See [`Client::channel`].
 #[derive(Clone, Debug)]
