@@ -17,7 +17,8 @@ use rangedb_multiraft::store::{Leadership, ProposeError, ReadError};
 use rangedb_mvcc::state::{AppliedState, RangeRecord as _};
 use rangedb_proto::internal::v1::WriteCommand;
 use rangedb_types::{
-    Epoch, NodeId, RangeDescriptor, RangeId, Replica, ReplicaId, ReplicaRole, Span, Timestamp,
+    Epoch, FeatureLevel, NodeId, RangeDescriptor, RangeId, Replica, ReplicaId, ReplicaRole, Span,
+    Timestamp,
 };
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -51,6 +52,8 @@ pub struct FakeReplica {
     read_index_succeeds: AtomicBool,
     metadata_generation: AtomicU64,
     largest_commit: AtomicU64,
+    /// True while no later feature level is active.
+    pub is_at_first_level: AtomicBool,
     pub read_index_rounds: AtomicUsize,
     pub proposals: AtomicUsize,
     /// Notified at every proposal.
@@ -84,6 +87,7 @@ impl FakeReplica {
             read_index_succeeds: AtomicBool::new(true),
             metadata_generation: AtomicU64::new(0),
             largest_commit: AtomicU64::new(0),
+            is_at_first_level: AtomicBool::new(false),
             read_index_rounds: AtomicUsize::new(0),
             proposals: AtomicUsize::new(0),
             proposed: Notify::new(),
@@ -262,6 +266,10 @@ impl LocalReplicas for OneReplica {
     fn overlapping(&self, span: &Span) -> Vec<RangeDescriptor> {
         let descriptor = self.0.descriptor();
         if descriptor.span.overlaps(span) { vec![(*descriptor).clone()] } else { Vec::new() }
+    }
+
+    fn is_level_active(&self, level: FeatureLevel) -> bool {
+        level == FeatureLevel::FIRST || !self.0.is_at_first_level.load(Ordering::SeqCst)
     }
 }
 

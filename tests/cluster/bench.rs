@@ -39,7 +39,9 @@ async fn the_benchmark_counts_right_answers_and_only_those() -> Result<()> {
         ensure!(operations == 0 && stderr.contains(why), "{workload}: {operations}, {stderr}");
     }
     let reads = ["scan", "update", "ycsb d", "ycsb e", "ycsb f --api stream"];
-    for workload in reads.into_iter().chain(["batch --distribution zipfian", "watch"]) {
+    let counters = ["increment", "increment --api stream", "increment --by-transactions"];
+    let others = ["batch --distribution zipfian", "watch"];
+    for workload in reads.into_iter().chain(counters).chain(others) {
         let (_, errors, stderr) = bench(&cluster, workload).await?;
         ensure!(errors == 0, "{workload}: {stderr}");
     }

@@ -11,6 +11,7 @@ mod growth;
 mod http_clients;
 mod idempotence;
 mod import_export;
+mod increments;
 mod input;
 mod limits;
 mod live_data_examples;

@@ -11,6 +11,7 @@ mod damage_cluster;
 mod disk_states;
 mod full_disk;
 mod hostile;
+mod increments;
 mod isolated_leader;
 mod kills;
 mod memory;

@@ -26,8 +26,12 @@ const STANDARD_HEADERS: [&str; 7] = [
     "x-content-type-options",
 ];
 /// Paths that end with a name, and how the description writes it.
-const NAMED: [(&str, &str); 3] =
-    [("/keys/", "{key}"), ("/auth/roles/", "{name}"), ("/auth/users/", "{name}")];
+const NAMED: [(&str, &str); 4] = [
+    ("/keys/", "{key}"),
+    ("/increment/", "{key}"),
+    ("/auth/roles/", "{name}"),
+    ("/auth/users/", "{name}"),
+];
 
 /// Places in request bodies, and a body with an unknown member or value there.
 const BODIES: &[(&str, &str, &str)] = &[
@@ -53,6 +57,7 @@ const BODIES: &[(&str, &str, &str)] = &[
 const REQUESTS: &[(&str, &str)] = &[
     ("PUT /keys/a?ttl=1h", "1"),
     ("PATCH /keys/a?ttl=1h", ""),
+    ("POST /increment/a", ""),
     ("GET /keys/a", ""),
     ("POST /batch", r#"{"writes":[{"op":"put","key_base64":"/w==","value_base64":"/w=="}]}"#),
     (
@@ -154,6 +159,7 @@ impl Rest {
             ("GET /keys/a", "Timeout-Ms"),
             ("GET /watch?timeout_ms=1", "Cluster-Id"),
             ("GET /watch?timeout_ms=1", "Last-Event-ID"),
+            ("POST /increment/a", "Idempotency-Key"),
             ("PUT /keys/a", "Idempotency-Key"),
             ("PUT /keys/a", "If-Match"),
             ("PUT /keys/a", "If-None-Match"),

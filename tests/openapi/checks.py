@@ -30,6 +30,7 @@ BEYOND_THE_SCHEMA = re.compile(
             "future",
             "as the header ETag of an answer has it",
             "with other writes",
+            "belongs to another write",
             # A schema counts characters, not bytes.
             r"has \d+ bytes; a key has",
             "`description` has a length",

@@ -27,6 +27,7 @@ const METHODS: &[(&str, Needs)] = &[
     ("KeyValue/BatchGet", Identity),
     ("KeyValue/Put", Write),
     ("KeyValue/Delete", Write),
+    ("KeyValue/Increment", Write),
     ("KeyValue/DeleteRange", Write),
     ("KeyValue/Batch", Identity),
     ("KeyValue/Conditional", Identity),
@@ -219,6 +220,7 @@ fn key_value_messages() -> Vec<Case> {
     let batch_get = BatchGetRequest { keys: vec![key.clone()], context: None };
     let put = PutRequest { key: key.clone(), ..PutRequest::default() };
     let delete = DeleteRequest { key: key.clone(), ..DeleteRequest::default() };
+    let increment = IncrementRequest { key: key.clone(), ..IncrementRequest::default() };
     let range = RangeRequest { start: start.clone(), end: end.clone(), ..RangeRequest::default() };
     let watch = WatchRequest { start: start.clone(), end: end.clone(), ..WatchRequest::default() };
     let condition = KeyCondition { key: key.clone(), predicate: None };
@@ -232,6 +234,7 @@ fn key_value_messages() -> Vec<Case> {
         named("KeyValue/BatchGet", Read, &batch_get),
         named("KeyValue/Put", Write, &put),
         named("KeyValue/Delete", Write, &delete),
+        named("KeyValue/Increment", Write, &increment),
         named("KeyValue/Range", Read, &range),
         named("KeyValue/Watch", Read, &watch),
         named("KeyValue/DeleteRange", Write, &DeleteRangeRequest { start, end, context }),

@@ -25,6 +25,7 @@ const ROWS: &[Row] = &[
     Row("put /keys/{key}", Write, "PUT /keys/vault/key", "value"),
     Row("delete /keys/{key}", Write, "DELETE /keys/vault/key", ""),
     Row("patch /keys/{key}", Write, "PATCH /keys/vault/key?ttl=1h", ""),
+    Row("post /increment/{key}", Write, "POST /increment/vault/count", ""),
     Row("get /keys", Read, "GET /keys?prefix=vault/", ""),
     Row("get /keys", Read, "GET /keys", ""),
     Row("delete /keys", Write, "DELETE /keys?prefix=vault/", ""),

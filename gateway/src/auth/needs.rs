@@ -63,18 +63,8 @@ needs_key! {
     GetRequest: Read, |_| 1;
     PutRequest: Write, |put| units_of_write(put.key.len() + put.value.len());
     DeleteRequest: Write, |delete| units_of_write(delete.key.len());
-}
-
-impl Protected for IncrementRequest {
-    fn check(&self, caller: &Caller) -> Result<(), Failure> {
-        caller.may(Action::Write, &self.key)?;
-        // The answer tells the value.
-        caller.may(Action::Read, &self.key)
-    }
-
-    fn units(&self) -> u32 {
-        units_of_write(self.key.len())
-    }
+    // Its answer tells the value, and the permission to write includes that to read.
+    IncrementRequest: Write, |increment| units_of_write(increment.key.len());
 }
 
 /// Requests for a span.

@@ -47,6 +47,16 @@ async fn a_value_is_written_read_and_deleted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_increment_at_a_node_of_an_older_release_asks_for_the_upgrade() {
+    let fake = Fake::start(1).await;
+    let server = fake.gateway(fake.settings()).await;
+    let refused = send(&server, "POST /increment/a", &[], b"").await;
+    assert_eq!((refused.status, refused.code()), (501, "not_implemented".to_owned()));
+    assert!(refused.text().contains("upgrade finalise"), "{refused:?}");
+    server.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn conditions_use_etags() {
     let fake = Fake::start(1).await;
     let server = fake.gateway(fake.settings()).await;
@@ -211,6 +221,7 @@ async fn errors_are_problem_documents() {
         ("PUT /keys/a", vec![("Origin", "https://evil.example")], 403, "foreign_origin"),
         ("PUT /keys/a", vec![("Sec-Fetch-Site", "cross-site")], 403, "foreign_origin"),
         ("PUT /keys/a", vec![("Host", "evil.example")], 421, "foreign_host"),
+        ("GET /increment/a", vec![], 405, "method_not_allowed"),
         ("POST /batch", vec![], 415, "unsupported_media_type"),
         ("POST /batch", vec![json], 400, "invalid_request"),
         ("POST /batch", vec![json, ("Idempotency-Key", "1")], 400, "invalid_request"),

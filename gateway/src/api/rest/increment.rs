@@ -4,7 +4,7 @@ use super::Rest;
 use super::body;
 use super::call::Call;
 use super::keys::ttl_ms;
-use super::parameters::{By, Encoding, FirstTtl, IdempotencyKey, Key};
+use super::parameters::{By, Encoding, FirstTtl, IdempotencyKey, Key, SeenVersion};
 use super::problem::Problem;
 use crate::errors::Failure;
 use axum::Json;
@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 /// Adds to the decimal number in the key, atomically, and returns the sum. A key that does not exist counts as 0.
 #[utoipa::path(post, path = "/increment/{key}",
-    params(Key, Encoding, By, FirstTtl, IdempotencyKey),
+    params(Key, Encoding, By, FirstTtl, IdempotencyKey, SeenVersion),
     responses(
         (status = 200, description = "The sum, and the version of the write", body = IncrementJson),
         (status = 409, description = "The value is no signed 64-bit integer (`not_a_number`), or the sum is none (`overflow`)"),

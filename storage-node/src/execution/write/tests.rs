@@ -1,4 +1,5 @@
 mod cached_conditions;
+mod increments;
 mod latest_reads;
 
 use super::*;
