@@ -1,17 +1,13 @@
-//! The examples for live data do what they promise: settings that reload themselves, the election of a leader, and a
-//! cache beside a database. The tests run the functions of the examples.
+//! The examples for live data do what they promise: settings that reload themselves, and a cache beside a database.
+//! The tests run the functions of the examples.
 
 use anyhow::{Context as _, Result, bail, ensure};
 use cache_beside_database::{PAGES, page};
 use config_reload::Settings;
-use futures::TryStreamExt as _;
-use leader_election::LEASE;
-use rangedb_client::{Change, ChangeKind, Changes, Client, Error, Version, WatchQuery};
+use rangedb_client::Error;
 use rangedb_tests::logs::PEER_LOST;
 use rangedb_tests::{InProcessCluster, ProcessCluster, Topology, wait};
-use std::collections::HashMap;
 use std::time::Duration;
-use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -22,19 +18,11 @@ mod cache_beside_database;
 #[expect(dead_code, reason = "only the program itself calls `main`")]
 #[path = "../../client/rust/examples/config_reload.rs"]
 mod config_reload;
-#[expect(dead_code, reason = "only the program itself calls `main`")]
-#[path = "../../client/rust/examples/leader_election.rs"]
-mod leader_election;
 
 const TWO_GATEWAYS: Topology =
     Topology { placement: 1, nodes: 1, gateways: 2, node_settings: String::new(), secure: false };
 /// Limit for one change to arrive, on a busy machine.
 const LIMIT: Duration = Duration::from_secs(30);
-
-/// The time to live of the leader's lease.
-const LEASE_TTL: Duration = Duration::from_secs(2);
-/// Tasks that a leader executes before it is stopped.
-const TASKS: usize = 3;
 
 /// A function of an example that returns only after an error.
 type Running = JoinHandle<Result<(), Error>>;
@@ -86,91 +74,6 @@ async fn settings_are_reloaded_also_after_a_gateway_was_killed() -> Result<()> {
     ensure!(reloaded(&mut current).await?.is_empty());
     stop(following).await?;
     cluster.finish(PEER_LOST).await
-}
-
-/// A task that a leader has executed.
-#[derive(Debug)]
-struct Task {
-    leader: &'static str,
-    /// The version of its lease.
-    lease: Version,
-    version: Version,
-}
-
-fn start_candidate(
-    client: &Client,
-    name: &'static str,
-    done: &UnboundedSender<Task>,
-) -> (&'static str, Running) {
-    let (client, done) = (client.clone(), done.clone());
-    let candidate = tokio::spawn(async move {
-        let done = |lease, version| {
-            // The test may be over.
-            let _ = done.send(Task { leader: name, lease, version });
-        };
-        leader_election::campaign(&client, name, LEASE_TTL, done).await
-    });
-    (name, candidate)
-}
-
-async fn next_tasks(done: &mut UnboundedReceiver<Task>) -> Result<Vec<Task>> {
-    let mut tasks = Vec::new();
-    while tasks.len() < TASKS {
-        let task = timeout(LIMIT, done.recv()).await.context("there is no leader")?;
-        tasks.push(task.context("the candidates have ended")?);
-    }
-    Ok(tasks)
-}
-
-/// All changes of the lease, until it has expired after the last task.
-async fn lease_history(mut changes: Changes, last_task: Version) -> Result<Vec<Change>> {
-    let mut history = Vec::new();
-    loop {
-        let change =
-            timeout(LIMIT, changes.try_next()).await.context("the lease does not expire")?;
-        let change = change?.context("a watch has no end")?;
-        let is_last = change.kind == ChangeKind::Expire && change.version > last_task;
-        history.push(change);
-        if is_last {
-            return Ok(history);
-        }
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn only_the_holder_of_the_lease_acts_and_a_dead_leader_is_replaced() -> Result<()> {
-    let cluster = InProcessCluster::start(1, 1, 1).await?;
-    let client = cluster.client().await?;
-    let changes = client.watch(WatchQuery::key(LEASE)).await?;
-    let (sender, mut done) = unbounded_channel();
-    let names = ["alice", "bob", "carol"];
-    let mut candidates: HashMap<_, _> =
-        names.into_iter().map(|name| start_candidate(&client, name, &sender)).collect();
-
-    let mut tasks = Vec::new();
-    while !candidates.is_empty() {
-        // The leaders before are dead, so another one has executed these.
-        let next = next_tasks(&mut done).await?;
-        let leader = next.last().context("there are several")?.leader;
-        tasks.extend(next);
-        let candidate = candidates.remove(leader);
-        stop(candidate.with_context(|| format!("{leader} acts after its death"))?).await?;
-        while let Ok(task) = done.try_recv() {
-            tasks.push(task);
-        }
-    }
-
-    let last_task = tasks.iter().map(|task| task.version).max().unwrap_or_default();
-    let history = lease_history(changes, last_task).await?;
-    for task in &tasks {
-        let lease = history.iter().rfind(|change| change.version <= task.version);
-        let lease = lease.with_context(|| format!("{task:?} without a lease"))?;
-        let is_holder = lease.kind == ChangeKind::Put
-            && lease.version == task.lease
-            && lease.value == task.leader;
-        ensure!(is_holder, "{task:?}, but the lease was {lease:?}");
-    }
-    cluster.finish(&[]).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -20,4 +20,5 @@ mod refusals;
 mod rest;
 mod rest_live_data;
 mod reused_address;
+mod rust_client;
 mod settings;

@@ -9,9 +9,9 @@ use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
-use rangedb_client::Version;
 use rangedb_client::proto::condition::{Absent, Predicate};
 use rangedb_client::proto::{Condition, DeleteRequest, PutRequest};
+use rangedb_client::{Client, Version};
 use rangedb_tests::logs::UNDER_FAULTS;
 use rangedb_tests::{ProcessCluster, Topology, admin, seconds, seed, wait};
 use std::sync::Arc;
@@ -58,7 +58,7 @@ async fn a_lock_has_one_holder_while_leaders_are_killed() -> Result<()> {
     let mut kills = 0;
     while begun.elapsed() < length {
         wait::let_run(QUIET_TIME).await;
-        kill_leader(&mut cluster, &callers).await?;
+        kill_leader_of(&mut cluster, &callers.clients[0], KEY).await?;
         kills += 1;
     }
     stop.store(true, Ordering::Relaxed);
@@ -75,10 +75,11 @@ async fn a_lock_has_one_holder_while_leaders_are_killed() -> Result<()> {
     cluster.finish(UNDER_FAULTS).await
 }
 
-async fn kill_leader(cluster: &mut ProcessCluster, callers: &Callers) -> Result<()> {
-    let client = &callers.clients[0];
+/// Kills and restarts the node that leads the range of a key.
+pub async fn kill_leader_of(cluster: &mut ProcessCluster, client: &Client, key: &str) -> Result<()> {
     let leader = wait::until("the range has a leader", admin::VERIFY_LIMIT, async || {
-        let range = admin::ranges(client).await?.into_iter().next().context("a range")?;
+        let mut ranges = admin::ranges(client).await?.into_iter();
+        let range = ranges.rfind(|range| range.start[..] <= *key.as_bytes()).context("a range")?;
         let nodes = admin::nodes(client).await?;
         let leader = nodes.into_iter().find(|node| node.node_id == range.leader_node_id);
         Ok(leader.context("no leader")?.address)

@@ -7,6 +7,7 @@ mod caches;
 mod calls;
 mod counts;
 mod delete_range;
+mod elections;
 mod limits;
 mod locks;
 mod overfill;

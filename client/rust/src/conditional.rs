@@ -85,10 +85,10 @@ impl Predicate {
 /// use rangedb_client::{Conditional, Operations};
 ///
 /// let take = Conditional::new()
-///     .absent("lock/printer")
-///     .value_is("printer", "ready")
-///     .then(Operations::new().put("lock/printer", "me"))
-///     .otherwise(Operations::new().get("lock/printer"));
+///     .absent("seats/7")
+///     .value_is("sale", "open")
+///     .then(Operations::new().put("seats/7", "ann"))
+///     .otherwise(Operations::new().get("seats/7"));
 /// # let _ = take;
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

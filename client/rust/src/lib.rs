@@ -17,7 +17,8 @@
 //! ```
 //!
 //! Keys can expire ([`Client::put_with_ttl`]), and [`Client::watch`] returns every change of a span of keys as it is
-//! committed. The examples reload a configuration, elect a leader, and keep a cache current with them.
+//! committed. The examples reload a configuration and keep a cache current with them. [`Client::lock`] and
+//! [`Client::elect`] coordinate processes.
 //!
 //! For a cluster with TLS and identity, pass [`Credentials`] to [`Client::connect_as`].
 //!
@@ -36,6 +37,7 @@ mod error;
 mod hold;
 mod increment;
 mod limits;
+mod lock;
 mod pipeline;
 mod range;
 mod read;
@@ -58,6 +60,7 @@ pub use deprecated::*;
 pub use error::{Error, IncrementRefusal, RetryAdvice};
 pub use hold::HeldVersion;
 pub use increment::{IncrementOptions, Incremented};
+pub use lock::{Election, Leader, Leadership, Lock, LockError, LockOptions};
 pub use pipeline::Pipeline;
 pub use range::{Entries, Entry, RangeQuery};
 pub use read::GetOptions;

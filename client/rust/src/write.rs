@@ -18,6 +18,16 @@ pub enum Condition {
     Absent,
 }
 
+impl Condition {
+    /// `current` is the version of the key, if it exists.
+    pub(crate) fn holds(self, current: Option<Version>) -> bool {
+        match self {
+            Self::VersionIs(version) => current == Some(version),
+            Self::Absent => current.is_none(),
+        }
+    }
+}
+
 impl From<Condition> for v1::Condition {
     fn from(condition: Condition) -> Self {
         use v1::condition::{Absent, Predicate};

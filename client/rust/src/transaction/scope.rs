@@ -202,6 +202,16 @@ impl TransactionScope {
         state.writes.insert(key, WriteOp::Put(value));
     }
 
+    /// Writes keys at commit. `None` deletes a key.
+    pub(crate) fn write_all(&self, writes: &[(Bytes, Option<Bytes>)]) {
+        for (key, value) in writes.iter().cloned() {
+            match value {
+                Some(value) => self.put(key, value),
+                None => self.delete(key),
+            }
+        }
+    }
+
     /// Deletes a key at commit.
     pub fn delete(&self, key: impl Into<Bytes>) {
         let (key, delete) = (key.into(), WriteOp::Delete(transaction_write::Delete {}));

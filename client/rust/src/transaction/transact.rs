@@ -184,13 +184,8 @@ impl Client {
         let isolation = Isolation::ReadCommitted;
         let options = TransactionOptions { isolation, ..TransactionOptions::default() };
         self.retry_on_conflict(options, |txn| {
-            for (key, value) in writes.iter().cloned() {
-                match value {
-                    Some(value) => txn.put(key, value),
-                    None => txn.delete(key),
-                }
-            }
-            async move { txn.commit().await }
+            txn.write_all(&writes);
+            txn.commit()
         })
         .await
     }

@@ -1,0 +1,155 @@
+//! The keys of a lock, and the calls that acquire, renew and release it.
+//!
+//! Owns: what each call reads and writes. Must not know: when it is made. Invariants: the lease key is created only
+//! together with the token key; every call can be repeated after an unknown outcome.
+
+use crate::{Client, Condition, Conditional, Error, Operations, Version, limits};
+use bytes::Bytes;
+use rangedb_types::{Random as _, SystemRandom};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// A shorter lease would not survive one slow renewal.
+const TTL_MIN: Duration = Duration::from_secs(1);
+/// A lease is renewed this often in its time to live, so that one renewal may fail.
+pub const RENEWALS_PER_TTL: u32 = 3;
+
+/// The keys of a lock.
+#[derive(Clone, Debug)]
+pub struct LockKeys {
+    pub name: Bytes,
+    /// The prefix of the two keys.
+    pub prefix: Bytes,
+    /// Has the value of the holder, and expires unless it is renewed.
+    pub lease: Bytes,
+    /// Has the id of the holder. Its version is the fencing token: renewals do not write it, so they cannot conflict
+    /// with guarded writes.
+    pub token: Bytes,
+}
+
+impl LockKeys {
+    /// # Errors
+    /// `Invalid` if the name is empty or too long, `Refused` if its keys are reserved.
+    pub fn new(name: Bytes) -> Result<Self, Error> {
+        if name.is_empty() {
+            return Err(invalid("name", "the name of a lock must not be empty"));
+        }
+        let key = |last: &str| Bytes::from([&name[..], b"/.lock/", last.as_bytes()].concat());
+        let (prefix, lease, token) = (key(""), key("lease"), key("token"));
+        limits::key(&lease)?;
+        Ok(Self { name, prefix, lease, token })
+    }
+}
+
+/// The state of a lease at its acquisition or last renewal.
+#[derive(Clone, Copy, Debug)]
+pub struct Lease {
+    pub token: Version,
+    /// The version of the lease key.
+    pub version: Version,
+    /// Counts from before the call, so it is not later than the expiry in the cluster.
+    pub valid_until: Instant,
+}
+
+/// The result of an attempt to acquire a lock.
+#[derive(Clone, Copy, Debug)]
+pub enum Acquisition {
+    Acquired(Lease),
+    /// At version `at`, the lock had another holder.
+    Taken {
+        at: Version,
+        expires_in: Duration,
+    },
+}
+
+/// One caller's claim to a lock, from its first attempt to the release.
+#[derive(Debug)]
+pub struct Claim {
+    pub client: Client,
+    pub keys: LockKeys,
+    pub ttl: Duration,
+    value: Bytes,
+    /// Lets an attempt recognise an earlier one whose response was lost.
+    id: Bytes,
+}
+
+impl Claim {
+    /// # Errors
+    /// `Invalid` if the time to live is too short. Those of [`LockKeys::new`].
+    pub fn new(client: Client, name: Bytes, ttl: Duration, value: Bytes) -> Result<Self, Error> {
+        if ttl < TTL_MIN {
+            return Err(invalid("ttl", "the time to live of a lock is at least one second"));
+        }
+        let id = format!("{:032x}", SystemRandom.next_id()).into();
+        Ok(Self { client, keys: LockKeys::new(name)?, ttl, value, id })
+    }
+
+    /// Acquires the lock unless it has another holder.
+    pub async fn acquire(&self) -> Result<Acquisition, Error> {
+        match self.write_keys().await? {
+            // The call was slow, for example during a failover. The next one learns how long the lease really lasts.
+            Acquisition::Acquired(lease) if lease.valid_until <= Instant::now() => {
+                self.write_keys().await
+            }
+            acquisition => Ok(acquisition),
+        }
+    }
+
+    async fn write_keys(&self) -> Result<Acquisition, Error> {
+        let LockKeys { lease, token, .. } = &self.keys;
+        let writes = Operations::new()
+            .put_with_ttl(lease.clone(), self.value.clone(), self.ttl)
+            .put(token.clone(), self.id.clone());
+        let conditional = Conditional::new()
+            .absent(lease.clone())
+            .then(writes)
+            .otherwise(Operations::new().get(token.clone()));
+        let sent = Instant::now();
+        let mut outcome = self.client.conditional(conditional).await?;
+        let at = outcome.version;
+        let Some(lease) = outcome.current.pop().flatten() else {
+            let lease = Lease { token: at, version: at, valid_until: sent + self.ttl };
+            return Ok(Acquisition::Acquired(lease));
+        };
+        let expires_in = lease.expires_in.unwrap_or(self.ttl);
+        Ok(match outcome.values.pop().flatten() {
+            Some(token) if token.value == self.id => Acquisition::Acquired(Lease {
+                token: token.version,
+                version: lease.version,
+                valid_until: sent + expires_in,
+            }),
+            _ => Acquisition::Taken { at, expires_in },
+        })
+    }
+
+    /// Returns the lease after a renewal; `None` if it is lost. If an earlier renewal with an unknown outcome was
+    /// applied, this one only learns its version, and the lease is valid as long as before.
+    pub async fn renew(&self, lease: Lease) -> Result<Option<Lease>, Error> {
+        let timeout = self.client.options().timeout.min(self.ttl / RENEWALS_PER_TTL);
+        let (client, sent) = (self.client.with_timeout(timeout), Instant::now());
+        let unchanged = Condition::VersionIs(lease.version);
+        match client.set_ttl_if(self.keys.lease.clone(), self.ttl, unchanged).await {
+            Ok(version) => Ok(Some(Lease { version, valid_until: sent + self.ttl, ..lease })),
+            Err(Error::ConditionFailed { current: None }) => Ok(None),
+            Err(Error::ConditionFailed { current: Some(current) }) => {
+                // If the token is still this one, the lease that was read before it belongs to it.
+                let token = client.get(self.keys.token.clone()).await?;
+                let is_own = token.is_some_and(|token| token.version == lease.token);
+                Ok(is_own.then_some(Lease { version: current.version, ..lease }))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Deletes the keys unless they belong to a later holder.
+    pub async fn release(&self, token: Version) -> Result<(), Error> {
+        let keys = &self.keys;
+        let deletes = Operations::new().delete(keys.lease.clone()).delete(keys.token.clone());
+        let conditional = Conditional::new().version_is(keys.token.clone(), token).then(deletes);
+        self.client.conditional(conditional).await.map(drop)
+    }
+}
+
+fn invalid(field: &str, message: &str) -> Error {
+    Error::Invalid { field: field.to_owned(), message: message.to_owned() }
+}

@@ -1,0 +1,270 @@
+//! A lock that was acquired: its renewals, guarded writes and release.
+
+use super::claim::{Claim, Lease, RENEWALS_PER_TTL};
+use super::error::LockError;
+use super::term::Term;
+use crate::{Error, PutOptions, Transaction, TransactionOptions, TransactionScope, Version};
+use bytes::Bytes;
+use rangedb_types::Backoff;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use tokio::runtime::Handle;
+use tokio::time::{sleep, sleep_until};
+
+/// Minimum and maximum pause after a renewal that failed.
+const PAUSE_FIRST: Duration = Duration::from_millis(50);
+const PAUSE_LONGEST: Duration = Duration::from_millis(500);
+
+/// A lock that this process has acquired with [`Client::lock`](crate::Client::lock). A task renews it until it is
+/// released or lost.
+///
+/// A process that was paused may continue after another one has acquired the lock. So write through the lock: its writes
+/// are guarded, and the database refuses them from then on.
+///
+/// Dropping it releases the lock in the background. If the program ends before that, the lock expires.
+#[derive(Debug)]
+#[must_use = "the lock is released when this is dropped"]
+pub struct Lock {
+    holder: Arc<Holder>,
+    is_released: AtomicBool,
+}
+
+/// What a lock shares with its tasks.
+#[derive(Debug)]
+struct Holder {
+    claim: Claim,
+    token: Version,
+    term: Term,
+}
+
+/// Gives the errors of a transaction the type of the caller.
+struct CallerError<E>(E);
+
+impl<E: From<LockError>> From<Error> for CallerError<E> {
+    fn from(error: Error) -> Self {
+        Self(LockError::Database(error).into())
+    }
+}
+
+impl Lock {
+    pub(super) fn start(claim: Claim, lease: Lease) -> Self {
+        let term = Term::until(lease.valid_until);
+        let holder = Arc::new(Holder { claim, token: lease.token, term });
+        let renewed = Arc::clone(&holder);
+        tokio::spawn(async move {
+            tokio::select! {
+                () = renewed.term.ended() => {}
+                () = renewed.renew_until_lost(lease) => renewed.term.end(),
+            }
+        });
+        Self { holder, is_released: AtomicBool::new(false) }
+    }
+
+    /// The fencing token, which is greater than that of every earlier holder. Another system that the lock protects
+    /// should refuse requests with a smaller token than the greatest one it has seen.
+    #[must_use]
+    pub fn token(&self) -> Version {
+        self.holder.token
+    }
+
+    /// False once the lock is released or lost, or could not be renewed in time. True is only advice: the process may be
+    /// paused right after the call.
+    #[must_use]
+    pub fn is_held(&self) -> bool {
+        self.holder.term.is_running()
+    }
+
+    /// Waits until [`Self::is_held`] is false. Use it in `select!` to stop work that needs the lock.
+    pub async fn lost(&self) {
+        self.holder.term.ended().await;
+    }
+
+    /// Writes a key unless the lock is lost.
+    ///
+    /// # Errors
+    /// [`LockError::Lost`]. See [`Error`], especially [`Error::TransactionUnknown`].
+    pub async fn put(
+        &self,
+        key: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+    ) -> Result<Version, LockError> {
+        self.put_with(key, value, PutOptions::new()).await
+    }
+
+    /// Like [`Self::put`], with a time to live, a condition, or both.
+    ///
+    /// # Errors
+    /// As for [`Self::put`], and [`Error::ConditionFailed`].
+    pub async fn put_with(
+        &self,
+        key: impl Into<Bytes>,
+        value: impl Into<Bytes>,
+        options: PutOptions,
+    ) -> Result<Version, LockError> {
+        let (key, value) = (&key.into(), &value.into());
+        self.commit_guarded(|txn| async move {
+            if let Some(condition) = options.condition {
+                let current = txn.values(vec![key.clone()]).await?.pop().flatten();
+                if !condition.holds(current.as_ref().map(|value| value.version)) {
+                    return Err(Error::ConditionFailed { current });
+                }
+            }
+            txn.write(key.clone(), value.clone(), options.ttl);
+            txn.commit().await
+        })
+        .await
+    }
+
+    /// Deletes a key unless the lock is lost.
+    ///
+    /// # Errors
+    /// As for [`Self::put`].
+    pub async fn delete(&self, key: impl Into<Bytes>) -> Result<Version, LockError> {
+        self.batch([(key.into(), None)]).await
+    }
+
+    /// Like [`Client::batch`](crate::Client::batch), unless the lock is lost.
+    ///
+    /// # Errors
+    /// As for [`Self::put`].
+    pub async fn batch<K>(&self, writes: K) -> Result<Version, LockError>
+    where
+        K: IntoIterator<Item = (Bytes, Option<Bytes>)>,
+    {
+        let writes: Vec<_> = writes.into_iter().collect();
+        self.commit_guarded(|txn| {
+            txn.write_all(&writes);
+            txn.commit()
+        })
+        .await
+    }
+
+    /// Like [`Client::transact`](crate::Client::transact) with the default options, but commits only if the lock has not
+    /// been released or acquired by another holder. The transaction may last longer than the lock's time to live.
+    ///
+    /// ```no_run
+    /// # async fn run(client: rangedb_client::Client) -> Result<(), rangedb_client::LockError> {
+    /// use rangedb_client::LockError;
+    ///
+    /// let lock = client.lock("reports").await?;
+    /// lock.transact(|txn| async move {
+    ///     if let Some(draft) = txn.get("reports/draft").await? {
+    ///         txn.put("reports/final", draft);
+    ///     }
+    ///     Ok::<_, LockError>(())
+    /// })
+    /// .await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// [`LockError::Lost`], and those of `Client::transact`.
+    pub async fn transact<T, E, F, R>(&self, run: F) -> Result<T, E>
+    where
+        F: Fn(TransactionScope) -> R,
+        R: Future<Output = Result<T, E>>,
+        E: From<LockError>,
+    {
+        self.check_held()?;
+        let run = &run;
+        let guarded = |txn: TransactionScope| async move {
+            if !self.guard(&txn).await? {
+                return Err(CallerError(E::from(self.lost_error())));
+            }
+            run(txn).await.map_err(CallerError)
+        };
+        let done = self.holder.claim.client.transact(TransactionOptions::default(), guarded).await;
+        done.map_err(|CallerError(error)| error)
+    }
+
+    /// Releases the lock, so that a waiting caller acquires it at once. Does nothing to a later holder, so a lock may be
+    /// released twice, or after it was lost.
+    ///
+    /// # Errors
+    /// See [`Error`]. The lock is no longer renewed in any case, and expires.
+    pub async fn release(&self) -> Result<(), Error> {
+        self.holder.term.end();
+        if !self.is_released.load(Ordering::Relaxed) {
+            self.holder.claim.release(self.holder.token).await?;
+            self.is_released.store(true, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    /// Runs a closure that commits a guarded transaction; after conflicts again, until the client's timeout.
+    async fn commit_guarded<F, R>(&self, commit: F) -> Result<Version, LockError>
+    where
+        F: Fn(Transaction) -> R,
+        R: Future<Output = Result<Version, Error>>,
+    {
+        self.check_held()?;
+        let commit = &commit;
+        let guarded = |txn: Transaction| async move {
+            if self.guard(&txn).await? { commit(txn).await.map(Some) } else { Ok(None) }
+        };
+        let client = &self.holder.claim.client;
+        let version = client.retry_on_conflict(TransactionOptions::default(), guarded).await?;
+        version.ok_or_else(|| self.lost_error())
+    }
+
+    /// Reads the token key in a serializable transaction, whose commit therefore fails if the holder changes. Returns
+    /// false if the lock is lost already.
+    async fn guard(&self, txn: &TransactionScope) -> Result<bool, Error> {
+        let Holder { claim, token, term } = &*self.holder;
+        let found = txn.values(vec![claim.keys.token.clone()]).await?.pop().flatten();
+        if found.is_none_or(|found| found.version != *token) {
+            term.end();
+        }
+        Ok(term.is_running())
+    }
+
+    fn check_held(&self) -> Result<(), LockError> {
+        if self.is_held() { Ok(()) } else { Err(self.lost_error()) }
+    }
+
+    fn lost_error(&self) -> LockError {
+        LockError::Lost { name: self.holder.claim.keys.name.clone() }
+    }
+}
+
+impl Drop for Lock {
+    fn drop(&mut self) {
+        self.holder.term.end();
+        if !*self.is_released.get_mut()
+            && let Ok(runtime) = Handle::try_current()
+        {
+            let holder = Arc::clone(&self.holder);
+            runtime.spawn(async move {
+                if let Err(error) = holder.claim.release(holder.token).await {
+                    tracing::debug!(%error, "a lock that was dropped is left to expire");
+                }
+            });
+        }
+    }
+}
+
+impl Holder {
+    /// Returns when the lease is gone. After other failures it tries again; the end of the term limits that.
+    async fn renew_until_lost(&self, mut lease: Lease) {
+        let reserve = self.claim.ttl - self.claim.ttl / RENEWALS_PER_TTL;
+        let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_LONGEST);
+        loop {
+            if let Some(due) = lease.valid_until.checked_sub(reserve) {
+                sleep_until(due).await;
+            }
+            match self.claim.renew(lease).await {
+                Ok(Some(renewed)) => {
+                    lease = renewed;
+                    self.term.extend(lease.valid_until);
+                    backoff.reset();
+                }
+                Ok(None) => return,
+                Err(error) => {
+                    tracing::debug!(%error, "could not renew a lock");
+                    sleep(backoff.pause()).await;
+                }
+            }
+        }
+    }
+}
