@@ -21,4 +21,5 @@ mod rest;
 mod rest_live_data;
 mod reused_address;
 mod rust_client;
+mod scenarios;
 mod settings;
