@@ -67,7 +67,10 @@ impl History {
             ensure!(Some(token) == self.token, "two holders: {change:?} in {self:?}");
             let name = String::from_utf8(name.to_vec())?;
             let is_shared = |(other, its): &(String, Version)| *its == token && *other != name;
-            ensure!(!self.writer.as_ref().is_some_and(is_shared), "one token: {change:?}, {self:?}");
+            ensure!(
+                !self.writer.as_ref().is_some_and(is_shared),
+                "one token: {change:?}, {self:?}"
+            );
             self.writer = Some((name, token));
         }
         Ok(())

@@ -76,7 +76,11 @@ async fn a_lock_has_one_holder_while_leaders_are_killed() -> Result<()> {
 }
 
 /// Kills and restarts the node that leads the range of a key.
-pub async fn kill_leader_of(cluster: &mut ProcessCluster, client: &Client, key: &str) -> Result<()> {
+pub async fn kill_leader_of(
+    cluster: &mut ProcessCluster,
+    client: &Client,
+    key: &str,
+) -> Result<()> {
     let leader = wait::until("the range has a leader", admin::VERIFY_LIMIT, async || {
         let mut ranges = admin::ranges(client).await?.into_iter();
         let range = ranges.rfind(|range| range.start[..] <= *key.as_bytes()).context("a range")?;

@@ -37,7 +37,11 @@ async fn campaign(endpoints: &str, name: &str, task_time: Duration) -> Result<()
 }
 
 /// Stores a result, unless another process leads by then.
-async fn execute_task(leadership: &Leadership, name: &str, time: Duration) -> Result<(), LockError> {
+async fn execute_task(
+    leadership: &Leadership,
+    name: &str,
+    time: Duration,
+) -> Result<(), LockError> {
     let token = leadership.token();
     let task = leadership.transact(|txn| async move {
         println!("{name} begins a task with token {token}");
@@ -52,7 +56,8 @@ async fn execute_task(leadership: &Leadership, name: &str, time: Duration) -> Re
 async fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let task_ms = arguments.get(2).map_or(Some(TASK_MS), |text| text.parse().ok());
-    let ([endpoints, name] | [endpoints, name, _], Some(task_ms)) = (&arguments[..], task_ms) else {
+    let ([endpoints, name] | [endpoints, name, _], Some(task_ms)) = (&arguments[..], task_ms)
+    else {
         eprintln!("usage: leader_election HOST:PORT[,HOST:PORT…] NAME [MILLISECONDS]");
         return ExitCode::from(2);
     };

@@ -6,9 +6,9 @@ use bytes::Bytes;
 use futures::TryStreamExt as _;
 use futures::future::{LocalBoxFuture, try_join_all};
 use rangedb_client::{
-    Change, Changes, Client, Condition, Entry, Error, IncrementOptions, IncrementRefusal, Isolation,
-    Leadership, Lock, LockError, LockOptions, PutOptions, RangeQuery, TransactionOptions,
-    TransactionScope, Version, WatchQuery,
+    Change, Changes, Client, Condition, Entry, Error, IncrementOptions, IncrementRefusal,
+    Isolation, Leadership, Lock, LockError, LockOptions, PutOptions, RangeQuery,
+    TransactionOptions, TransactionScope, Version, WatchQuery,
 };
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -244,7 +244,8 @@ impl Runner {
     }
 
     async fn changes(&self, step: &Step) -> Result<()> {
-        let mut changes = self.watches.borrow_mut().remove(&step.handle).context("no such watch")?;
+        let mut changes =
+            self.watches.borrow_mut().remove(&step.handle).context("no such watch")?;
         for expected in &step.changes {
             let change = changes.try_next().await?.context("the watch has ended")?;
             self.check_change(step, change, expected)?;

@@ -102,7 +102,9 @@ impl Election {
     ///
     /// # Errors
     /// As for [`Client::watch`].
-    pub async fn observe(&self) -> Result<BoxStream<'static, Result<Option<Leader>, Error>>, Error> {
+    pub async fn observe(
+        &self,
+    ) -> Result<BoxStream<'static, Result<Option<Leader>, Error>>, Error> {
         let (mut state, version) = self.read().await?;
         let query = WatchQuery::prefix(state.keys.prefix.clone()).after(version);
         let versions = self.client.watch_versions(query).await?;
