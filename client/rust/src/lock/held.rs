@@ -2,7 +2,7 @@
 
 use super::claim::{Claim, Lease, RENEWALS_PER_TTL};
 use super::error::LockError;
-use super::term::Term;
+use super::validity::Validity;
 use crate::{Error, PutOptions, Transaction, TransactionOptions, TransactionScope, Version};
 use bytes::Bytes;
 use rangedb_types::Backoff;
@@ -35,7 +35,7 @@ pub struct Lock {
 struct Holder {
     claim: Claim,
     token: Version,
-    term: Term,
+    validity: Validity,
 }
 
 /// Gives the errors of a transaction the type of the caller.
@@ -49,13 +49,13 @@ impl<E: From<LockError>> From<Error> for CallerError<E> {
 
 impl Lock {
     pub(super) fn start(claim: Claim, lease: Lease) -> Self {
-        let term = Term::until(lease.valid_until);
-        let holder = Arc::new(Holder { claim, token: lease.token, term });
+        let validity = Validity::until(lease.valid_until);
+        let holder = Arc::new(Holder { claim, token: lease.token, validity });
         let renewed = Arc::clone(&holder);
         tokio::spawn(async move {
             tokio::select! {
-                () = renewed.term.ended() => {}
-                () = renewed.renew_until_lost(lease) => renewed.term.end(),
+                () = renewed.validity.ended() => {}
+                () = renewed.renew_until_lost(lease) => renewed.validity.end(),
             }
         });
         Self { holder, is_released: AtomicBool::new(false) }
@@ -72,12 +72,12 @@ impl Lock {
     /// paused right after the call.
     #[must_use]
     pub fn is_held(&self) -> bool {
-        self.holder.term.is_running()
+        self.holder.validity.is_valid()
     }
 
     /// Waits until [`Self::is_held`] is false. Use it in `select!` to stop work that needs the lock.
     pub async fn lost(&self) {
-        self.holder.term.ended().await;
+        self.holder.validity.ended().await;
     }
 
     /// Writes a key unless the lock is lost.
@@ -184,7 +184,7 @@ impl Lock {
     /// # Errors
     /// See [`Error`]. The lock is no longer renewed in any case, and expires.
     pub async fn release(&self) -> Result<(), Error> {
-        self.holder.term.end();
+        self.holder.validity.end();
         if !self.is_released.load(Ordering::Relaxed) {
             self.holder.claim.release(self.holder.token).await?;
             self.is_released.store(true, Ordering::Relaxed);
@@ -211,12 +211,12 @@ impl Lock {
     /// Reads the token key in a serializable transaction, whose commit therefore fails if the holder changes. Returns
     /// false if the lock is lost already.
     async fn guard(&self, txn: &TransactionScope) -> Result<bool, Error> {
-        let Holder { claim, token, term } = &*self.holder;
+        let Holder { claim, token, validity } = &*self.holder;
         let found = txn.values(vec![claim.keys.token.clone()]).await?.pop().flatten();
         if found.is_none_or(|found| found.version != *token) {
-            term.end();
+            validity.end();
         }
-        Ok(term.is_running())
+        Ok(validity.is_valid())
     }
 
     fn check_held(&self) -> Result<(), LockError> {
@@ -230,7 +230,7 @@ impl Lock {
 
 impl Drop for Lock {
     fn drop(&mut self) {
-        self.holder.term.end();
+        self.holder.validity.end();
         if !*self.is_released.get_mut()
             && let Ok(runtime) = Handle::try_current()
         {
@@ -245,7 +245,7 @@ impl Drop for Lock {
 }
 
 impl Holder {
-    /// Returns when the lease is gone. After other failures it tries again; the end of the term limits that.
+    /// Returns when the lease is gone. After other failures it tries again; the end of the validity limits that.
     async fn renew_until_lost(&self, mut lease: Lease) {
         let reserve = self.claim.ttl - self.claim.ttl / RENEWALS_PER_TTL;
         let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_LONGEST);
@@ -256,7 +256,7 @@ impl Holder {
             match self.claim.renew(lease).await {
                 Ok(Some(renewed)) => {
                     lease = renewed;
-                    self.term.extend(lease.valid_until);
+                    self.validity.extend(lease.valid_until);
                     backoff.reset();
                 }
                 Ok(None) => return,

@@ -9,7 +9,7 @@ mod claim;
 mod election;
 mod error;
 mod held;
-mod term;
+mod validity;
 
 pub use acquire::LockOptions;
 pub use election::{Election, Leader, Leadership};

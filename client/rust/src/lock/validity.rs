@@ -1,23 +1,23 @@
 //! The time for which a holder may assume that it has a lock.
 //!
-//! Invariant: a term that has ended does not begin again, even if a late renewal succeeds.
+//! Invariant: a validity that has ended does not begin again, even if a late renewal succeeds.
 
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
 #[derive(Debug)]
-pub struct Term {
-    /// `None` if the term was ended before its time.
+pub struct Validity {
+    /// `None` if the validity was ended before its time.
     end: watch::Sender<Option<Instant>>,
 }
 
-impl Term {
+impl Validity {
     pub fn until(end: Instant) -> Self {
         Self { end: watch::Sender::new(Some(end)) }
     }
 
     /// Asks the clock, because after a pause of the process the caller may run before any timer.
-    pub fn is_running(&self) -> bool {
+    pub fn is_valid(&self) -> bool {
         self.end.borrow().is_some_and(|end| Instant::now() < end)
     }
 
@@ -50,24 +50,24 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[tokio::test(start_paused = true)]
-    async fn a_term_lasts_until_its_last_extension() {
+    async fn the_validity_lasts_until_its_last_extension() {
         let began = Instant::now();
-        let term = Term::until(began + SECOND);
-        tokio::join!(term.ended(), async { term.extend(began + 3 * SECOND) });
-        assert!(began.elapsed() >= 3 * SECOND && !term.is_running());
+        let validity = Validity::until(began + SECOND);
+        tokio::join!(validity.ended(), async { validity.extend(began + 3 * SECOND) });
+        assert!(began.elapsed() >= 3 * SECOND && !validity.is_valid());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_late_renewal_does_not_revive_a_term() {
+    async fn a_late_renewal_does_not_revive_a_lock() {
         let began = Instant::now();
-        let [expired, released] = [1, 9].map(|seconds| Term::until(began + seconds * SECOND));
-        assert!(expired.is_running() && released.is_running());
+        let [expired, released] = [1, 9].map(|seconds| Validity::until(began + seconds * SECOND));
+        assert!(expired.is_valid() && released.is_valid());
         advance(2 * SECOND).await;
         released.end();
-        for term in [expired, released] {
-            term.extend(began + 20 * SECOND);
-            assert!(!term.is_running());
-            term.ended().await;
+        for validity in [expired, released] {
+            validity.extend(began + 20 * SECOND);
+            assert!(!validity.is_valid());
+            validity.ended().await;
         }
         assert_eq!(began.elapsed(), 2 * SECOND);
     }
