@@ -251,11 +251,13 @@ async fn commits(caller: &Caller) -> Result<()> {
 async fn pipeline(caller: &Caller) -> Result<()> {
     let get = |key: &'static [u8]| GetRequest { key: key.into(), context: None };
     let put = PutRequest { key: FOREIGN.into(), value: "changed".into(), ..PutRequest::default() };
+    let increment = IncrementRequest { key: FOREIGN.into(), ..IncrementRequest::default() };
     let keys = vec![Bytes::from_static(OWN), Bytes::from_static(FOREIGN)];
     let operations = [
         (Operation::Get(get(OWN)), true),
         (Operation::Get(get(FOREIGN)), false),
         (Operation::Put(put), false),
+        (Operation::Increment(increment), false),
         (Operation::BatchGet(BatchGetRequest { keys, context: None }), false),
         (Operation::Get(get(OWN)), true),
     ];
