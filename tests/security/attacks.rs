@@ -11,9 +11,9 @@ use rangedb_client::proto::pipeline_result;
 use rangedb_client::proto::transaction_write::{Check, WriteOp};
 use rangedb_client::proto::{
     AcquireRequest, BatchGetRequest, BatchRequest, BeginRequest, CommitRequest,
-    ConditionalOperation, ConditionalRequest, DeleteRangeRequest, GetRequest, KeyCondition,
-    PipelineOperation, PipelineRequest, PutRequest, RangeRequest, ReadSpan, TransactionReads,
-    TransactionWrite, WatchRequest,
+    ConditionalOperation, ConditionalRequest, DeleteRangeRequest, GetRequest, IncrementRequest,
+    KeyCondition, PipelineOperation, PipelineRequest, PutRequest, RangeRequest, ReadSpan,
+    TransactionReads, TransactionWrite, WatchRequest,
 };
 use rangedb_tests::ProcessCluster;
 use rangedb_tests::secured::Caller;
