@@ -7,6 +7,7 @@
 //! The layers, from the client to the storage nodes. Each uses only those below it:
 //! * `server` starts and stops everything, and reports readiness;
 //! * `api` translates public messages, and serves them over gRPC and HTTP;
+//! * `console` has the pages for browsers, and surveys the cluster for them; `inspection` asks single processes;
 //! * `backup` executes backups, restores and rewinds;
 //! * `auth` recognises callers, and checks what they may do;
 //! * `watch` follows the changes of keys for all clients that watch them;
@@ -21,8 +22,10 @@ mod api;
 mod auth;
 mod backoff;
 mod backup;
+mod console;
 mod dispatch;
 mod errors;
+mod inspection;
 mod metrics;
 mod nodes;
 mod operations;

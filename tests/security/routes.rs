@@ -11,8 +11,8 @@ use rangedb_tests::http::{HttpClient, Response};
 use serde_json::{Value, json};
 
 const METHODS: [&str; 7] = ["get", "put", "post", "delete", "head", "patch", "options"];
-/// Routes for probes and monitoring, which are not in the description.
-const OPEN: [&str; 4] = ["/health/live", "/health/ready", "/metrics", "/openapi.json"];
+/// Routes for probes, monitoring and browsers, which are not in the description.
+const OPEN: [&str; 5] = ["/console/", "/health/live", "/health/ready", "/metrics", "/openapi.json"];
 
 /// A route in the description, what it needs, and a request that names something of others. `TOKEN` in the body is the
 /// token of a transaction of the caller.
@@ -64,6 +64,13 @@ const ROWS: &[Row] = &[
     Row("delete /auth/api-keys/{id}", Admin, "DELETE /auth/api-keys/none", ""),
 ];
 
+/// The routes of the console, which are not in the description.
+const CONSOLE_ROWS: &[Row] = &[
+    Row("", Admin, "GET /console/api/overview", ""),
+    Row("", Admin, "GET /console/api/ranges", ""),
+    Row("", Admin, "GET /console/api/backups", ""),
+];
+
 /// Compares the answers to every caller with the table.
 ///
 /// # Errors
@@ -77,7 +84,9 @@ pub async fn check(cluster: &ProcessCluster, columns: &[Column]) -> Result<()> {
         let owner = if column.has_identity() { column } else { columns.last().context("admin")? };
         let begun = owner.caller.http(&https, address, "POST /transactions", "{}").await?.json()?;
         let token = begun["token"].as_str().context("a token")?;
-        for Row(_, needs, request, body) in ROWS.iter().filter(|row| row.1 != Nothing) {
+        for Row(_, needs, request, body) in
+            ROWS.iter().chain(CONSOLE_ROWS).filter(|row| row.1 != Nothing)
+        {
             let body = body.replace("TOKEN", token).replace("WRITE", VAULT_WRITE);
             let response = column.caller.http(&https, address, request, &body).await?;
             if let Err(problem) = judge(column, *needs, &response) {

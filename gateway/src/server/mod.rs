@@ -13,8 +13,10 @@ use crate::api::grpc::{
 use crate::api::rest::{self, HttpCalls, Rest};
 use crate::auth::{AuditLog, Auth, AuthRecords, RecordWatch};
 use crate::backup::{Jobs, execute_jobs};
+use crate::console::{self, Surveyor};
 use crate::dispatch::{BackgroundTasks, Dispatcher, OperationLimits};
 use crate::errors::Failure;
+use crate::inspection::KnownProcesses;
 use crate::metrics::Metrics;
 use crate::nodes::Nodes;
 use crate::placement_watch;
@@ -176,7 +178,8 @@ async fn start_server(
     let address = settings.advertise.clone().unwrap_or_else(|| grpc_address.to_string());
     let inspector = Inspector::new(address.clone(), &settings, health.clone());
     let nodes = Arc::clone(&dispatcher.nodes);
-    let diagnostics = DiagnosticsService::server(inspector, Arc::clone(&placement), nodes);
+    let processes = KnownProcesses::new(inspector, Arc::clone(&placement), nodes);
+    let diagnostics = DiagnosticsService::server(Arc::clone(&processes));
     let (reporter, health_service) = tonic_health::server::health_reporter();
     readiness::report(&reporter, tonic_health::ServingStatus::NotServing).await;
     background.spawn(|_| Arc::clone(&dispatcher.nodes).watch(Arc::clone(&placement)));
@@ -216,6 +219,13 @@ async fn start_server(
         key_value: Arc::clone(&key_value),
         transactions: Arc::clone(&transactions),
         auth: Arc::clone(&users),
+        backups: BackupsService(jobs.clone()),
+        surveyor: Surveyor::new(
+            Arc::clone(&placement),
+            processes,
+            address.clone(),
+            background.clone(),
+        ),
         memory: memory.clone(),
     };
     let admin =
@@ -254,10 +264,12 @@ async fn start_server(
     let rest_routes = rest::router(rest, http_calls, http_address.ip().is_loopback());
     let rest_routes = rest::allow_origins(rest_routes, cors_origins);
     let http_routes = http::router(health.with_others(host.others)).merge(rest_routes);
-    let http_routes = http::with_grpc_hint(http_routes, grpc_address.port());
+    let http_routes =
+        http::with_grpc_hint(http_routes.merge(console::file_routes()), grpc_address.port());
+    let console = console::url(http_address, security.is_enabled());
     let (clients, stopped) = (ClientKind::Applications, background.cancel.clone());
     let http = http.map(|port| http::serve_clients(port, http_routes, clients, security, stopped));
-    tracing::info!(grpc = %grpc_address, http = %http_address, "gateway listens");
+    tracing::info!(grpc = %grpc_address, http = %http_address, %console, "gateway listens");
     Ok(Server {
         grpc_address,
         http_address,

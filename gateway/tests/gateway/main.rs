@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a failure in a helper fails the test")]
 #![allow(clippy::result_large_err, reason = "wire types, in a fake")]
 
+mod console;
 mod cors;
 mod fake;
 mod faults;

@@ -11,6 +11,7 @@ mod batch;
 mod body;
 mod browser;
 mod call;
+mod console;
 mod cors;
 mod decode;
 mod entries;
@@ -33,8 +34,11 @@ mod watch;
 pub use cors::allow_origins;
 pub use parsers::parse_rest_input;
 
-use super::grpc::{AuthService, KeyValueService, SEEN_VERSION_METADATA, TransactionsService};
+use super::grpc::{
+    AuthService, BackupsService, KeyValueService, SEEN_VERSION_METADATA, TransactionsService,
+};
 use super::{Entrance, Interface};
+use crate::console::Surveyor;
 use axum::Router;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
@@ -57,6 +61,8 @@ pub struct Rest {
     pub key_value: Arc<KeyValueService>,
     pub transactions: Arc<TransactionsService>,
     pub auth: Arc<AuthService>,
+    pub backups: BackupsService,
+    pub surveyor: Arc<Surveyor>,
     /// The memory of all calls of the server.
     pub memory: CallMemory,
 }
@@ -104,7 +110,7 @@ async fn admit(State(calls): State<Arc<HttpCalls>>, request: Request, next: Next
 
 /// The routes. `is_loopback`: the server listens on loopback only.
 pub fn router(rest: Rest, calls: HttpCalls, is_loopback: bool) -> Router {
-    let mut router = Router::new();
+    let mut router = console::routes();
     for (path, methods) in routes() {
         router = router.route(path, methods);
     }

@@ -1,0 +1,31 @@
+//! Backups and their jobs as JSON. Pure.
+
+use rangedb_json::encode_base64;
+use rangedb_proto::v1::{BackupJob, BackupStatus};
+use rangedb_types::Timestamp;
+use serde_json::{Value, json};
+
+/// The newest job is the first.
+#[must_use]
+pub fn backups_json(status: &BackupStatus) -> Value {
+    json!({
+        "restorable_age_ms": (status.restorable_version != 0).then_some(status.restorable_age_ms),
+        "warnings": status.warnings,
+        "jobs": status.jobs.iter().rev().map(job_json).collect::<Value>(),
+    })
+}
+
+fn job_json(job: &BackupJob) -> Value {
+    json!({
+        "id": job.job_id.to_string(),
+        "kind": job.kind,
+        "state": job.state().as_str_name().to_lowercase(),
+        "url": job.url,
+        "moment_ms": Timestamp(job.version).physical_ms(),
+        "message": job.message,
+        "error": job.error,
+        "done_bytes": job.done_bytes,
+        "total_bytes": job.total_bytes,
+        "closed_prefix_base64": job.closed_prefix.as_deref().map(encode_base64),
+    })
+}

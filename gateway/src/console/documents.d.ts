@@ -1,0 +1,139 @@
+// The documents that the gateway sends to the pages, for the type checker.
+
+/** overview.rs */
+interface Overview {
+  findings: Finding[];
+  /** Null without placement's leader. */
+  cluster: Cluster | null;
+  processes: Process[];
+}
+
+interface Finding {
+  severity: "critical" | "warning" | "note";
+  rule: string;
+  problem: string;
+  remedy: string;
+}
+
+interface Cluster {
+  id: string;
+  members: { id: number; role: string }[];
+  nodes: StorageNode[];
+  gateways: number;
+  ranges: number;
+  under_replicated: number;
+  size_bytes: number;
+  moves: { range_id: number; description: string; reason: string }[];
+  move_count: number;
+  blocked: string[];
+  blocked_count: number;
+}
+
+interface StorageNode {
+  id: number;
+  locality: string[];
+  state: string;
+  problem: string;
+  replicas: number;
+  leaders: number;
+  used_bytes: number;
+  capacity_bytes: number;
+  disk: string;
+}
+
+interface Process {
+  kind: "placement" | "node" | "gateway";
+  id: number;
+  address: string;
+  /** Null if the process does not respond. */
+  figures: Figures | null;
+}
+
+interface Figures {
+  /** Servers with the same one share memory, processor time and counters. */
+  process: string;
+  release: string;
+  is_ready: boolean;
+  uptime_ms: number;
+  memory_bytes: number | null;
+  connections: number | null;
+  cpu_seconds: number | null;
+  reads: Durations;
+  writes: Durations;
+  failures: number;
+}
+
+interface Durations {
+  count: number;
+  /** Seconds, and the number of requests that took at most so long. */
+  buckets: [number, number][];
+}
+
+/** range_map.rs */
+interface RangeMap {
+  total: number;
+  first: number;
+  count: number;
+  nodes: number[];
+  lost_nodes: number[];
+  groups: RangeGroup[];
+  notable: RangeGroup[];
+}
+
+interface RangeGroup {
+  first: number;
+  count: number;
+  id: number;
+  start_base64: string;
+  end_base64: string;
+  condition: "healthy" | "moving" | "replica_lags" | "replica_lost" | "no_leader" | "no_majority";
+  size_bytes: number;
+  reads: number;
+  writes: number;
+  /** By node: replicas and leaders. */
+  replicas: Record<string, [number, number]>;
+}
+
+/** backups.rs */
+interface Backups {
+  restorable_age_ms: number | null;
+  warnings: string[];
+  jobs: BackupJob[];
+}
+
+interface BackupJob {
+  id: string;
+  kind: string;
+  state: "running" | "succeeded" | "failed" | "cancelled";
+  url: string;
+  moment_ms: number;
+  message: string;
+  error: string;
+  done_bytes: number;
+  total_bytes: number;
+  closed_prefix_base64: string | null;
+}
+
+/** The documents of REST (docs/rest.md). */
+interface WhoAmI {
+  identity: string;
+  grants: string[];
+}
+
+interface KeyEntry {
+  key?: string;
+  key_base64?: string;
+  version: string;
+}
+
+interface KeyPage {
+  entries: KeyEntry[];
+  version: string;
+  cursor?: string;
+}
+
+interface KeyChange extends KeyEntry {
+  kind: "put" | "delete" | "expire" | "delete_range";
+  end?: string;
+  end_base64?: string;
+}

@@ -1,0 +1,16 @@
+//! The console: pages for a browser, and the documents about the cluster that they show (docs/console.md).
+//!
+//! Owns: the embedded `files`, the survey of the cluster, and its JSON. Must not know: who may see it; `api` checks
+//! that. Invariants: nothing here changes the cluster; without a request nothing runs and nothing is kept.
+
+mod backups;
+mod files;
+mod overview;
+mod range_map;
+mod surveyor;
+
+pub use backups::backups_json;
+pub use files::{file_routes, url};
+pub use overview::overview_json;
+pub use range_map::range_map_json;
+pub use surveyor::Surveyor;

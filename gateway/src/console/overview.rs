@@ -1,0 +1,140 @@
+//! The overview of a cluster as JSON: findings, processes with their figures, and changes of ranges. Pure.
+//!
+//! Owns: which requests count as reads and writes. Must not know: rates; the pages compute them from two overviews.
+
+use rangedb_diagnosis::{ClusterFacts, ServerKind, Survey, SurveyedProcess, diagnose};
+use rangedb_proto::v1::{NodeStatus, RangeStatus};
+use rangedb_service::inspection::{ProcessReport, RequestCounts};
+use serde_json::{Value, json};
+
+/// Running and blocked changes that are listed.
+const LISTED_CHANGES_MAX: usize = 100;
+/// Kinds of requests, at gateways and at storage nodes. Others, such as watches, last as long as their clients like.
+const READS: [&str; 4] = ["get", "batch_get", "range", "scan"];
+const WRITES: [&str; 8] = [
+    "put",
+    "delete",
+    "delete_range",
+    "increment",
+    "batch",
+    "conditional",
+    "commit",
+    "transaction_step",
+];
+/// Results at a gateway for which the cluster is responsible, and not the request.
+const FAILURES: [&str; 6] =
+    ["unavailable", "deadline_exceeded", "unknown", "resource_exhausted", "internal", "data_loss"];
+
+#[must_use]
+pub fn overview_json(survey: &Survey) -> Value {
+    json!({
+        "findings": diagnose(survey),
+        "cluster": survey.cluster.as_ref().ok().map(cluster_json),
+        "processes": survey.processes.iter().map(process_json).collect::<Value>(),
+    })
+}
+
+fn cluster_json(cluster: &ClusterFacts) -> Value {
+    let status = &cluster.status;
+    let sum = |of: fn(&RangeStatus) -> u64| cluster.ranges.iter().map(of).sum::<u64>();
+    let members = status.placement.iter().map(|it| json!({ "id": it.id, "role": it.role }));
+    let moves = status.operators.iter().take(LISTED_CHANGES_MAX).map(
+        |it| json!({ "range_id": it.range_id, "description": it.description, "reason": it.reason }),
+    );
+    let blocked = status.pending.iter().take(LISTED_CHANGES_MAX).map(|it| it.reason.as_str());
+    json!({
+        "id": status.cluster_id,
+        "members": members.collect::<Value>(),
+        "nodes": status.nodes.iter().map(node_json).collect::<Value>(),
+        "gateways": cluster.upgrade.processes.iter().filter(|it| it.kind == "gateway").count(),
+        "ranges": cluster.ranges.len(),
+        "under_replicated": status.under_replicated,
+        "size_bytes": sum(|range| range.size_bytes.unwrap_or_default()),
+        "moves": moves.collect::<Value>(),
+        "move_count": status.operators.len(),
+        "blocked": blocked.collect::<Value>(),
+        "blocked_count": status.pending.len(),
+    })
+}
+
+fn node_json(node: &NodeStatus) -> Value {
+    json!({
+        "id": node.node_id,
+        "locality": [node.region, node.zone, node.rack],
+        "state": node.state,
+        "problem": node.problem,
+        "replicas": node.replicas,
+        "leaders": node.leaders,
+        "used_bytes": node.used_bytes,
+        "capacity_bytes": node.capacity_bytes,
+        "disk": node.disk,
+    })
+}
+
+fn process_json(process: &SurveyedProcess) -> Value {
+    json!({
+        "kind": process.kind.name(),
+        "id": process.id,
+        "address": process.address,
+        "figures": process.report.as_ref().ok().map(|report| figures_json(process.kind, report)),
+    })
+}
+
+fn figures_json(kind: ServerKind, report: &ProcessReport) -> Value {
+    let served = || report.requests.iter().filter(|it| it.server == kind.name());
+    let of_kinds = |kinds: &[&str]| {
+        let selected: Vec<_> = served().filter(|it| kinds.contains(&it.kind.as_str())).collect();
+        durations_json(&selected)
+    };
+    let results = served().flat_map(|it| &it.results);
+    let failures = results.filter(|(result, _)| FAILURES.contains(&result.as_str()));
+    json!({
+        // Earlier releases do not name their process.
+        "process": if report.process.is_empty() { &report.instance } else { &report.process },
+        "release": report.software_version,
+        "is_ready": report.not_ready.is_none(),
+        "uptime_ms": report.uptime_ms,
+        "memory_bytes": report.gauges.get("rangedb_process_resident_memory_bytes"),
+        "connections": report.gauges.get("rangedb_grpc_connections"),
+        "cpu_seconds": report.counters.get("rangedb_process_cpu_seconds_total"),
+        "reads": of_kinds(&READS),
+        "writes": of_kinds(&WRITES),
+        "failures": failures.map(|(_, count)| *count).sum::<u64>(),
+    })
+}
+
+/// Adds up kinds of one server, which all have the same buckets.
+fn durations_json(kinds: &[&RequestCounts]) -> Value {
+    let mut buckets = kinds.first().map(|first| first.buckets.clone()).unwrap_or_default();
+    for kind in kinds.iter().skip(1) {
+        buckets.iter_mut().zip(&kind.buckets).for_each(|(sum, (_, count))| sum.1 += count);
+    }
+    json!({ "count": kinds.iter().map(|kind| kind.count).sum::<u64>(), "buckets": buckets })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_server_has_only_its_own_requests_of_a_shared_process() {
+        let counts = |server: &str, kind: &str, count: u64| RequestCounts {
+            server: server.to_owned(),
+            kind: kind.to_owned(),
+            count,
+            buckets: vec![(0.5, 1), (1.0, count)],
+            results: [("not_found".to_owned(), 1), ("unavailable".to_owned(), 1)].into(),
+        };
+        let requests = vec![
+            counts("gateway", "get", 2),
+            counts("gateway", "range", 3),
+            counts("gateway", "watch", 4),
+            counts("node", "get", 9),
+        ];
+        let figures =
+            figures_json(ServerKind::Gateway, &ProcessReport { requests, ..Default::default() });
+        assert_eq!(figures["reads"], json!({ "count": 5, "buckets": [[0.5, 2], [1.0, 5]] }));
+        assert_eq!(figures["writes"], json!({ "count": 0, "buckets": [] }));
+        assert_eq!(figures["failures"], 3);
+    }
+}

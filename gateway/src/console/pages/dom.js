@@ -1,0 +1,110 @@
+// Builds and finds elements. Invariant: a string only ever becomes a text node, with its hidden characters made visible.
+
+import { escapeCharacters, HIDDEN } from "./bytes.js";
+
+/** @typedef {Node | string | false | null | undefined} Child */
+
+/**
+ * An element of index.html.
+ * @template {HTMLElement} [T=HTMLElement]
+ * @param {string} id
+ * @param {new () => T} [type]
+ * @returns {T}
+ */
+export function find(id, type) {
+  const found = document.getElementById(id);
+  if (!(found instanceof (type ?? HTMLElement))) throw new Error(`the page has no ${id}`);
+  return /** @type {T} */ (found);
+}
+
+/**
+ * @param {string} selector A tag with its classes, such as `span.badge.good`.
+ * @param {...Child} children
+ */
+export function make(selector, ...children) {
+  const [tag, ...classes] = selector.split(".");
+  const made = document.createElement(tag);
+  made.classList.add(...classes);
+  for (const node of children.flatMap(toNodes)) made.append(node);
+  return made;
+}
+
+/**
+ * Replaces the content of an element, unless it is the same: a selection of its text then survives.
+ * @param {HTMLElement} parent
+ * @param {...Child} children
+ */
+export function fill(parent, ...children) {
+  const [next, present] = [children.flatMap(toNodes), parent.childNodes];
+  if (next.length === present.length && next.every((node, index) => node.isEqualNode(present[index]))) return;
+  const focused = parent.contains(document.activeElement) && document.activeElement?.getAttribute("data-item");
+  parent.replaceChildren();
+  for (const node of next) parent.append(node);
+  if (focused) findItem(parent, focused)?.focus({ preventScroll: true });
+}
+
+/**
+ * A button of a list. It keeps the focus when `fill` replaces it. Its list handles the clicks: see `onItem`.
+ * @param {string} name Unique in the list, and not empty.
+ * @param {...Child} children
+ */
+export function item(name, ...children) {
+  const button = make("button.item", ...children);
+  button.setAttribute("type", "button");
+  button.dataset.item = name;
+  return button;
+}
+
+/** @param {HTMLElement} list @param {string} name @returns {HTMLElement | null} */
+export const findItem = (list, name) => list.querySelector(`[data-item="${CSS.escape(name)}"]`);
+
+/** @param {HTMLElement} list @param {(name: string) => void} choose */
+export function onItem(list, choose) {
+  list.addEventListener("click", ({ target }) => {
+    const name = target instanceof Element && target.closest("[data-item]")?.getAttribute("data-item");
+    if (name) choose(name);
+  });
+}
+
+/** Shows a message, or hides its element if there is none. @param {HTMLElement} element @param {string} message */
+export function notify(element, message) {
+  element.hidden = !message;
+  fill(element, message);
+}
+
+/** @param {string} tone @param {string} text */
+export const badge = (tone, text) => make(`span.badge.${tone}`, text);
+
+/** @param {number} share From 0 to 1. @param {string} tone */
+export function meter(share, tone) {
+  const level = make(`span.${tone}`);
+  level.style.width = `${(100 * Math.min(1, share || 0)).toFixed(1)}%`;
+  return make("span.meter", level);
+}
+
+/** The entry of a legend. @param {string} color The name of a variable of console.css. @param {...Child} children */
+export function swatch(color, ...children) {
+  const mark = make("i");
+  mark.style.background = `var(--${color})`;
+  return make("span", mark, ...children);
+}
+
+/** A sentence of a server, in which commands are between backticks. @param {string} text */
+export const sentence = (text) => text.split("`").map((part, index) => (index % 2 ? make("code", part) : part));
+
+/** The chosen one of a group of radio buttons. @param {HTMLElement} group */
+export const chosen = (group) => [...group.querySelectorAll("input")].find((input) => input.checked)?.value;
+
+/** @param {HTMLElement} group @param {string} value */
+export function choose(group, value) {
+  for (const input of group.querySelectorAll("input")) input.checked = input.value === value;
+}
+
+/** Line feeds and tabs stay; they have a meaning in values. @param {Child} child @returns {Node[]} */
+function toNodes(child) {
+  if (typeof child !== "string") return child ? [child] : [];
+  return child.split(HIDDEN).flatMap((part, index) => {
+    if (index % 2) return [make("span.escape", escapeCharacters(part))];
+    return part ? [/** @type {Node} */ (document.createTextNode(part))] : [];
+  });
+}

@@ -1,0 +1,145 @@
+// Starts the console: the login, the views that the caller may see, the theme and the keyboard.
+
+import { explain, getJson, hasToken, logIn, logOut, Problem, session } from "./api.js";
+import { showBackups } from "./backups.js";
+import { HISTORY_MS } from "./canvas.js";
+import { fill, find, notify } from "./dom.js";
+import { showHealth, showUnknownHealth } from "./health.js";
+import { KeyBrowser } from "./keys.js";
+import { showMoves } from "./moves.js";
+import { nodePanel } from "./nodes.js";
+import { poll } from "./panel.js";
+import { startRanges } from "./ranges.js";
+import { nextSample } from "./rates.js";
+
+/** Longer than the second for which the gateway shares a survey. */
+const OVERVIEW_PAUSE_MS = 1200;
+const BACKUPS_PAUSE_MS = 3000;
+const CONNECT_PAUSE_MS = 2000;
+const THEME = "rangedb-theme";
+
+const login = find("login", HTMLDialogElement);
+const help = find("help", HTMLDialogElement);
+const links = [...find("navigation").querySelectorAll("a")];
+/** Null until the caller is known. @type {WhoAmI | null} */
+let caller = null;
+
+async function connect() {
+  try {
+    start(await getJson("auth/whoami"));
+  } catch (error) {
+    if (error instanceof Problem && error.status === 401) return;
+    notify(find("connecting"), `Waiting for the gateway: ${explain(error)}`);
+    setTimeout(connect, CONNECT_PAUSE_MS);
+  }
+}
+
+/** @param {WhoAmI} who */
+function start(who) {
+  caller = who;
+  const isAdministrator = who.grants.includes("admin:");
+  notify(find("connecting"), "");
+  fill(find("identity"), who.identity !== "anonymous" && who.identity.replace(/^user:/, ""));
+  find("log-out").hidden = !hasToken();
+  find("navigation").hidden = find("verdict").hidden = !isAdministrator;
+  const keys = new KeyBrowser(who.grants);
+  const refreshers = isAdministrator ? startCluster() : [];
+
+  function navigate() {
+    const link = links.find((it) => it.hash === (isAdministrator ? location.hash : "#keys")) ?? links[0];
+    const showsKeys = link.hash === "#keys";
+    const isOtherView = find(showsKeys ? "keys" : "cluster").hidden;
+    find("keys").hidden = !showsKeys;
+    find("cluster").hidden = showsKeys;
+    for (const other of links) other.ariaCurrent = other === link ? "true" : null;
+    if (isOtherView) {
+      keys.setShown(showsKeys);
+      for (const refresh of refreshers) refresh();
+    }
+    const section = find(link.hash.slice(1));
+    section.scrollIntoView();
+    if (!section.contains(document.activeElement)) find(showsKeys ? "prefix" : section.id).focus({ preventScroll: true });
+  }
+  addEventListener("hashchange", navigate);
+  navigate();
+}
+
+/** The verdict in the bar stays live in the key browser; the other panels pause there. */
+function startCluster() {
+  /** @type {import("./rates.js").Sample[]} */
+  const history = [];
+  const showNodes = nodePanel(history);
+  poll({
+    sections: ["health", "nodes", "moves"],
+    pauseMs: OVERVIEW_PAUSE_MS,
+    // A survey waits for placement and then for the processes.
+    load: () => getJson("console/api/overview", { timeoutMs: 15_000 }),
+    onStale: showUnknownHealth,
+    show(/** @type {Overview} */ overview) {
+      const sample = nextSample(history.at(-1), overview, Date.now());
+      history.push(sample);
+      while (sample.time - history[0].time > HISTORY_MS) history.shift();
+      showHealth(sample);
+      showNodes();
+      showMoves(overview.cluster);
+    },
+  });
+  const isWanted = () => !find("cluster").hidden;
+  /** @returns {Promise<Backups>} */
+  const load = () => getJson("console/api/backups");
+  return [startRanges(isWanted), poll({ sections: ["backups"], pauseMs: BACKUPS_PAUSE_MS, load, show: showBackups, isWanted })];
+}
+
+/** After an expired login the same caller continues, with an open draft. @param {Event} event */
+async function submitLogin(event) {
+  event.preventDefault();
+  const [username, password] = ["username", "password"].map((id) => find(id, HTMLInputElement));
+  try {
+    const who = await logIn(username.value.trim(), password.value);
+    password.value = "";
+    notify(find("login-problem"), "");
+    login.close();
+    if (!caller) start(who);
+    else if (`${[who.identity, who.grants]}` !== `${[caller.identity, caller.grants]}`) location.reload();
+  } catch (error) {
+    notify(find("login-problem"), `Not logged in: ${explain(error)}`);
+  }
+}
+
+function switchTheme() {
+  const { dataset } = document.documentElement;
+  const isDark = dataset.theme ? dataset.theme === "dark" : matchMedia("(prefers-color-scheme: dark)").matches;
+  dataset.theme = isDark ? "light" : "dark";
+  localStorage.setItem(THEME, dataset.theme);
+}
+
+/** @param {KeyboardEvent} event */
+function handleShortcut(event) {
+  const isTyping = event.target instanceof Element && event.target.matches("input[type=search], dialog *, dialog");
+  if (isTyping && event.key === "Escape" && event.target === find("prefix")) {
+    event.preventDefault();
+    find("keys").focus();
+  }
+  if (isTyping || event.ctrlKey || event.metaKey || event.altKey) return;
+  const buttons = new Map(Object.entries({ t: "theme", "?": "show-help", e: "edit", n: "new-key" }));
+  const id = buttons.get(event.key);
+  const control = id ? find(id) : links.find((link) => link.getAttribute("aria-keyshortcuts") === event.key);
+  if (event.key === "/") {
+    location.hash = "#keys";
+    find("prefix").focus();
+  } else if (control?.checkVisibility()) control.click();
+  else return;
+  event.preventDefault();
+}
+
+document.documentElement.dataset.theme = localStorage.getItem(THEME) ?? "";
+session.addEventListener("expired", () => login.open || login.showModal());
+// Nothing works without a login, so Escape does not dismiss the dialog.
+login.addEventListener("close", () => hasToken() || login.showModal());
+find("login-form").addEventListener("submit", submitLogin);
+find("log-out").addEventListener("click", logOut);
+find("theme").addEventListener("click", switchTheme);
+find("show-help").addEventListener("click", () => help.showModal());
+find("close-help").addEventListener("click", () => help.close());
+addEventListener("keydown", handleShortcut);
+connect();

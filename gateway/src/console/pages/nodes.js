@@ -1,0 +1,107 @@
+// The processes of the cluster: charts of their rates, latencies and disks, and a table of their present state.
+
+import { Chart } from "./chart.js";
+import { badge, chosen, fill, find, make, meter } from "./dom.js";
+import { count, duration, latency, percent, rate, size } from "./format.js";
+import { percentile, serverName } from "./rates.js";
+
+/** @typedef {import("./rates.js").Sample} Sample */
+
+/** The variables `--series-N` of console.css. */
+const SERIES_COLORS = 6;
+/** Nodes that have a line in a chart; the table has all. */
+const LINES_MAX = 24;
+/** By the state of a node or the role of a member. Others are faults. @type {Record<string, string>} */
+const TONES = { up: "good", leader: "good", follower: "good", learner: "info", draining: "info", drained: "idle" };
+
+/** @param {Sample[]} history The caller adds to it, and then calls the result. */
+export function nodePanel(history) {
+  const parent = find("charts");
+  const requests = new Chart(parent, "Requests a second", rate);
+  const latencies = new Chart(parent, "Latency", latency);
+  const processors = new Chart(parent, "CPU, of one core", percent);
+  const disks = new Chart(parent, "Disk in use", size, 1024);
+
+  function show() {
+    const newest = history.at(-1);
+    if (!newest) return;
+    const source = chosen(find("source")) === "gateway" ? "gateway" : "node";
+    const times = history.map((sample) => sample.time);
+    /** @param {string} name @param {string} color @param {(sample: Sample) => number | undefined} value */
+    const line = (name, color, value) => ({ name, color, values: history.map((it) => value(it) ?? Number.NaN) });
+    requests.show(times, [
+      line("reads", "series-0", (it) => it[source].reads),
+      line("writes", "series-1", (it) => it[source].writes),
+      ...(source === "gateway" ? [line("failed", "bad", (it) => it.gateway.failures)] : []),
+    ]);
+    latencies.show(times, [
+      line("read p50", "series-2", (it) => percentile(it[source].readDurations, 0.5)),
+      line("read p99", "series-0", (it) => percentile(it[source].readDurations, 0.99)),
+      line("write p50", "series-3", (it) => percentile(it[source].writeDurations, 0.5)),
+      line("write p99", "series-1", (it) => percentile(it[source].writeDurations, 0.99)),
+    ]);
+    const nodes = newest.overview.processes.filter((it) => it.kind === "node").slice(0, LINES_MAX);
+    /** @param {(sample: Sample, node: Process) => number | undefined} value */
+    const perNode = (value) =>
+      nodes.map((node, at) => line(serverName(node), `series-${at % SERIES_COLORS}`, (it) => value(it, node)));
+    processors.show(times, perNode((it, node) => it.servers.get(serverName(node))?.cpu));
+    disks.show(times, perNode((it, node) => statusOf(it.overview, node)?.used_bytes));
+
+    const order = ["node", "placement", "gateway"];
+    const processes = newest.overview.processes.toSorted((a, b) => order.indexOf(a.kind) - order.indexOf(b.kind));
+    fill(find("processes"), ...processes.map((process) => processRow(newest, process)));
+  }
+
+  find("source").addEventListener("change", show);
+  return show;
+}
+
+/** @param {Overview} overview @param {Process} process */
+function statusOf({ cluster }, { kind, id }) {
+  return kind === "node" ? cluster?.nodes.find((node) => node.id === id) : undefined;
+}
+
+/** @param {Sample} sample @param {Process} process */
+function processRow({ overview, servers }, process) {
+  const { kind, id, address, figures } = process;
+  const [node, activity] = [statusOf(overview, process), servers.get(serverName(process))];
+  const served = kind === "placement" ? undefined : activity;
+  const name = { node: `Node ${id}`, placement: `Placement ${id || ""}`, gateway: "This gateway" }[kind];
+  const place = [address, node?.locality.filter(Boolean).join("/")].filter(Boolean).join(" · ");
+  const numbers = [
+    count(node?.replicas),
+    count(node?.leaders),
+    rate(served && served.reads + served.writes),
+    latency(served && percentile([...served.readDurations, ...served.writeDurations], 0.99)),
+    percent(activity?.cpu),
+    size(figures?.memory_bytes),
+    count(figures?.connections),
+    duration(figures?.uptime_ms),
+  ];
+  const row = make(
+    "tr",
+    make("td", make("b", name), make("span.muted.place", place)),
+    make("td", stateBadge(overview, process)),
+    make("td", node && diskGauge(node)),
+    ...numbers.map((text) => make("td.number", text)),
+  );
+  row.dataset.process = serverName(process);
+  if (figures) row.title = `release ${figures.release}`;
+  return row;
+}
+
+/** @param {Overview} overview @param {Process} process */
+function stateBadge(overview, process) {
+  const member = process.kind === "placement" && overview.cluster?.members.find((it) => it.id === process.id);
+  const state = member ? member.role : (statusOf(overview, process)?.state ?? "up");
+  if (!process.figures) return badge("bad", state === "down" ? state : "no response");
+  if (!process.figures.is_ready) return badge("warn", "not ready");
+  return badge(TONES[state] ?? "warn", state);
+}
+
+/** @param {StorageNode} node */
+function diskGauge({ used_bytes, capacity_bytes, disk }) {
+  const tone = disk === "normal" ? "info" : ["low", "tight"].includes(disk) ? "warn" : "bad";
+  const text = `${size(used_bytes)} of ${size(capacity_bytes)}${disk === "normal" ? "" : `, ${disk}`}`;
+  return make("span.gauge", meter(used_bytes / capacity_bytes, tone), text);
+}

@@ -1,0 +1,61 @@
+// Keeps a part of the page up to date, independently of the others, and says when it is not.
+
+import { explain } from "./api.js";
+import { find, notify } from "./dom.js";
+import { moment } from "./format.js";
+
+/** What was loaded longer ago than this counts as stale, even while a request is still open. */
+const STALE_AFTER_MS = 7000;
+
+/**
+ * @template T
+ * @typedef {object} Panel
+ * @property {string[]} sections The ids of the sections that show the document.
+ * @property {number} pauseMs Between an answer and the next request.
+ * @property {() => Promise<T>} load
+ * @property {(loaded: T) => void} show
+ * @property {() => void} [onStale]
+ * @property {() => boolean} [isWanted]
+ */
+
+/**
+ * Loads and shows a document again and again, except while the tab is hidden.
+ * @template T
+ * @param {Panel<T>} panel
+ * @returns {() => void} Loads it at once.
+ */
+export function poll({ sections, pauseMs, load, show, onStale, isWanted = () => true }) {
+  let [loadedAt, round, nextRound, overdue] = [0, 0, 0, 0];
+
+  /** @param {string} why Empty if the document is fresh. */
+  function markStale(why) {
+    const message = why && `${loadedAt ? `Stale since ${moment(loadedAt)}` : "Not loaded"}: ${why}`;
+    for (const section of sections.map((id) => find(id))) {
+      section.classList.toggle("is-stale", Boolean(why));
+      const label = section.querySelector(".stale");
+      if (label instanceof HTMLElement) notify(label, message);
+    }
+    if (why) onStale?.();
+  }
+
+  async function refresh() {
+    const own = ++round;
+    clearTimeout(nextRound);
+    clearTimeout(overdue);
+    if (!document.hidden && isWanted()) {
+      overdue = setTimeout(markStale, STALE_AFTER_MS - pauseMs, "the answer is late");
+      const [result] = await Promise.allSettled([load()]);
+      if (own !== round) return;
+      clearTimeout(overdue);
+      nextRound = setTimeout(refresh, pauseMs);
+      if (result.status === "rejected") return markStale(explain(result.reason));
+      loadedAt = Date.now();
+      markStale("");
+      show(result.value);
+    }
+  }
+
+  document.addEventListener("visibilitychange", refresh);
+  refresh();
+  return refresh;
+}

@@ -1,0 +1,165 @@
+// Draws the ranges in key order, one column for each group: condition, size, replicas, and the load over time.
+
+import { keyText } from "./bytes.js";
+import { label, prepare, timeSpan } from "./canvas.js";
+import { duration, size } from "./format.js";
+
+/** @typedef {import("./canvas.js").Surface} Surface */
+/** @typedef {{time: number, starts: string[], end: string, loads: number[]}} LoadSample Requests a second and range. */
+
+/** The colour and the words for each condition. @type {Record<RangeGroup["condition"], [string, string]>} */
+export const CONDITIONS = {
+  healthy: ["good", "healthy"],
+  moving: ["info", "moving"],
+  replica_lags: ["warn", "replica lags"],
+  replica_lost: ["warn", "replica down"],
+  no_leader: ["bad", "no leader"],
+  no_majority: ["bad", "no majority"],
+};
+/** The width of the labels at the left. */
+export const GUTTER = 58;
+const LANES = { condition: 10, size: 48, replicas: 160, replica: 14, gap: 10, axis: 20 };
+const HEAT_STOPS = 5;
+const HEAT_LEVELS = 32;
+/** A sample of the load covers at most this time before it. */
+const SAMPLE_MS_MAX = 10_000;
+
+/** @param {RangeMap} map @param {number} time @returns {LoadSample} */
+export function loadSample({ groups }, time) {
+  const starts = groups.map((group) => atob(group.start_base64));
+  const loads = groups.map((group) => (group.reads + group.writes) / group.count);
+  return { time, starts, end: atob(groups.at(-1)?.end_base64 ?? ""), loads };
+}
+
+/**
+ * @param {HTMLCanvasElement} canvas
+ * @param {RangeMap} map
+ * @param {LoadSample[]} history Its last sample is that of the map.
+ * @returns {number} The load that has the hottest colour.
+ */
+export function drawMap(canvas, map, history) {
+  const surface = prepare(canvas);
+  if (!surface || map.groups.length === 0) return 0;
+  const { context, width, height, color } = surface;
+  const step = (width - GUTTER) / map.groups.length;
+  const gap = step > 14 ? 2 : step > 5 ? 1 : 0;
+  const edge = (/** @type {number} */ column) => Math.round(GUTTER + column * step);
+  /** @param {number} column @param {number} y @param {number} tall @param {string} fill @param {number} [alpha] */
+  function cell(column, y, tall, fill, alpha = 1) {
+    Object.assign(context, { fillStyle: color(fill), globalAlpha: alpha });
+    context.beginPath();
+    context.roundRect(edge(column), y, edge(column + 1) - edge(column) - gap, tall, gap);
+    context.fill();
+    context.globalAlpha = 1;
+  }
+  /** @param {string} text @param {number} y */
+  const name = (text, y) => label(surface, text, GUTTER - 8, y, "right");
+
+  name("state", LANES.condition / 2 + 1);
+  const sizeTop = LANES.condition + LANES.gap;
+  const largest = Math.max(1, ...map.groups.map((group) => group.size_bytes / group.count));
+  name("size", sizeTop + LANES.size - 6);
+  name(size(largest), sizeTop + 6);
+  for (const [column, group] of map.groups.entries()) {
+    cell(column, 0, LANES.condition, CONDITIONS[group.condition][0]);
+    const tall = Math.max(2, (LANES.size * group.size_bytes) / group.count / largest);
+    cell(column, sizeTop + LANES.size - tall, tall, "bar");
+  }
+
+  let y = sizeTop + LANES.size + LANES.gap;
+  const row = Math.min(LANES.replica, LANES.replicas / map.nodes.length);
+  for (const [index, node] of map.nodes.entries()) {
+    if (index % Math.ceil(12 / row) === 0) name(`node ${node}`, y + row / 2);
+    const isLost = map.lost_nodes.includes(node);
+    for (const [column, group] of map.groups.entries()) {
+      const [replicas, leaders] = group.replicas[node] ?? [0, 0];
+      const strength = isLost ? 0.8 : (0.25 * replicas + 0.75 * leaders) / group.count;
+      if (replicas) cell(column, y, 0.85 * row, isLost ? "bad" : "series-0", strength);
+    }
+    y += row;
+  }
+
+  const [top, bottom] = [Math.round(y) + LANES.gap, height - LANES.axis];
+  name("now", top + 6);
+  name("load", (top + bottom) / 2);
+  name(`−${duration(timeSpan(history.map((sample) => sample.time)))}`, bottom - 6);
+  drawKeys(surface, map.groups, edge, bottom);
+  return drawHeat(surface, history, edge, top, bottom);
+}
+
+/** @param {Surface} surface @param {RangeGroup[]} groups @param {(column: number) => number} edge @param {number} y */
+function drawKeys(surface, groups, edge, y) {
+  let free = 0;
+  for (const [column, group] of groups.entries()) {
+    if (edge(column) < free) continue;
+    const whole = [...(keyText(atob(group.start_base64)) || "first key")];
+    const text = whole.length > 18 ? `${whole.slice(0, 17).join("")}…` : whole.join("");
+    const end = edge(column) + surface.context.measureText(text).width + 4;
+    if (end > surface.width) continue;
+    label(surface, text, edge(column) + 4, y + 12, "left");
+    surface.context.fillRect(edge(column), y + 2, 1, 14);
+    free = end + 24;
+  }
+}
+
+/**
+ * @param {Surface} surface
+ * @param {LoadSample[]} history
+ * @param {(column: number) => number} edge
+ * @param {number} top
+ * @param {number} bottom
+ */
+function drawHeat({ context, color }, history, edge, top, bottom) {
+  const [newest, span] = [history[history.length - 1], timeSpan(history.map((sample) => sample.time))];
+  const y = (/** @type {number} */ time) => Math.round(top + Math.min(1, (newest.time - time) / span) * (bottom - top));
+  const rows = history.map((sample, at) => {
+    const began = Math.max(history[at - 1]?.time ?? sample.time - 2000, sample.time - SAMPLE_MS_MAX);
+    return { y: y(sample.time), tall: y(began) - y(sample.time), sample };
+  });
+  const shown = rows.filter((row) => row.tall > 0).map((row) => ({ ...row, loads: project(row.sample, newest) }));
+  const hottest = Math.max(10, ...shown.map((row) => Math.max(...row.loads)));
+  const scale = heatScale(color);
+  context.fillStyle = color("sunken");
+  context.fillRect(GUTTER, top, edge(newest.starts.length) - GUTTER, bottom - top);
+  for (const row of shown) {
+    for (const [column, load] of row.loads.entries()) {
+      if (load < 0) continue;
+      // The root keeps a light load visible beside a hot range.
+      context.fillStyle = scale[Math.ceil(Math.sqrt(load / hottest) * HEAT_LEVELS)];
+      context.fillRect(edge(column), row.y, edge(column + 1) - edge(column), row.tall);
+    }
+  }
+  return hottest;
+}
+
+/**
+ * The loads of an earlier sample for the columns of the present one, matched by keys: splits and zooming change the
+ * columns. -1 for keys that the sample does not cover.
+ * @param {LoadSample} sample
+ * @param {LoadSample} present
+ */
+export function project(sample, present) {
+  let first = 0;
+  return present.starts.map((start, column) => {
+    const end = present.starts[column + 1] ?? present.end;
+    // Bounds that were cut may be equal; then the columns are matched by their order.
+    if (sample.starts[column] === start && (sample.starts[column + 1] ?? sample.end) === end) return sample.loads[column];
+    if (sample.end && sample.end <= start) return -1;
+    while (first + 1 < sample.starts.length && sample.starts[first + 1] <= start) first++;
+    let load = -1;
+    for (let at = first; at < sample.starts.length && (!end || sample.starts[at] < end); at++) {
+      load = Math.max(load, sample.loads[at]);
+    }
+    return load;
+  });
+}
+
+/** The colours from idle to hottest. @param {Surface["color"]} color */
+function heatScale(color) {
+  const stops = Array.from({ length: HEAT_STOPS }, (_, at) => (color(`heat-${at}`).match(/\d+/g) ?? []).map(Number));
+  return Array.from({ length: HEAT_LEVELS + 1 }, (_, level) => {
+    const position = (level / HEAT_LEVELS) * (HEAT_STOPS - 1);
+    const [from, to] = [stops[Math.floor(position)], stops[Math.ceil(position)]];
+    return `rgb(${from.map((part, at) => Math.round(part + (to[at] - part) * (position % 1))).join(" ")})`;
+  });
+}

@@ -1,0 +1,61 @@
+// Follows the changes of keys. It reads the events with `fetch`, because an EventSource cannot send a login.
+
+import { explain, Problem, request } from "./api.js";
+import { base64url } from "./bytes.js";
+
+const RETRY_PAUSE_MS = 1000;
+
+/**
+ * @typedef {object} Follower
+ * @property {(changes: KeyChange[]) => void} onChanges Whole transactions, each once, in the order of their versions.
+ * @property {(problem: string) => void} onState Empty while connected.
+ * @property {() => void} onGap Changes are no longer kept; the watch has ended.
+ */
+
+/**
+ * Resumes after every interruption, until the signal ends it.
+ * @param {string} prefix
+ * @param {string} version The changes after it are delivered.
+ * @param {AbortSignal} signal
+ * @param {Follower} follower
+ */
+export async function watch(prefix, version, signal, { onChanges, onState, onGap }) {
+  let from = version;
+  while (!signal.aborted) {
+    try {
+      const query = `keys_only&encoding=base64url&from=${from}${prefix && `&prefix=${base64url(prefix)}`}`;
+      const response = await request(`watch?${query}`, { signal, timeoutMs: 0 });
+      onState("");
+      /** @type {KeyChange[]} */
+      let transaction = [];
+      for await (const { event, id, data } of events(response)) {
+        if (signal.aborted) return;
+        if (event === "error") throw new Problem(JSON.parse(data).status, JSON.parse(data));
+        if (data && event !== "progress") transaction.push(JSON.parse(data));
+        if (!id) continue;
+        if (transaction.length > 0) onChanges(transaction);
+        [from, transaction] = [id, []];
+      }
+      onState("the gateway has ended the stream");
+    } catch (error) {
+      if (signal.aborted) return;
+      if (error instanceof Problem && error.status === 410) return onGap();
+      onState(explain(error));
+      if (error instanceof Problem && error.status === 403) return;
+    }
+    await new Promise((resume) => setTimeout(resume, RETRY_PAUSE_MS));
+  }
+}
+
+/** The fields of each server-sent event. @param {Response} response @returns {AsyncGenerator<Record<string, string>>} */
+async function* events(response) {
+  const reader = response.body?.pipeThrough(new TextDecoderStream()).getReader();
+  let rest = "";
+  for (let chunk = await reader?.read(); chunk && !chunk.done; chunk = await reader?.read()) {
+    const blocks = (rest + chunk.value).split("\n\n");
+    rest = blocks.pop() ?? "";
+    for (const block of blocks) {
+      yield Object.fromEntries(block.split("\n").map((line) => line.split(/: ?(.*)/s, 2)));
+    }
+  }
+}
