@@ -1,7 +1,7 @@
 //! The command line. Owns: the commands that exist only outside the shell, and the text around the help.
 
 use crate::options::Options;
-use crate::{command, completions, dev, help, server};
+use crate::{command, completions, dev, help, server, shell};
 use clap::{CommandFactory as _, FromArgMatches as _};
 use std::ffi::OsString;
 
@@ -38,6 +38,8 @@ pub enum TopCommand {
     Server(Box<server::ServerArguments>),
     /// Run a complete database in this process, for development
     Dev(dev::DevArguments),
+    /// Run commands interactively, or from a script
+    Shell(shell::ShellArguments),
     #[command(flatten)]
     Client(Box<command::Command>),
     /// Print the script that completes commands and flags in bash, zsh or fish
@@ -78,6 +80,8 @@ mod tests {
             "x server --cluster-init",
             "x server --cluster-init --peer-address a:1 --client-address a:2 --peers a:1,b:1,c:1",
             "x server --join a:1,b:1,c:1 --peer-address b:1 --client-address b:2 --certs-dir d",
+            "x shell",
+            "x shell script --keep-going",
             "x batch put a b c d",
             "x batch delete a b",
             "x batch apply -",

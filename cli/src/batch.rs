@@ -57,24 +57,37 @@ enum BatchCommand {
 
 /// A write of one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Write {
-    key: Bytes,
+pub struct Write {
+    pub key: Bytes,
     /// `None` deletes the key.
-    value: Option<Bytes>,
+    pub value: Option<Bytes>,
     /// Only for a put.
-    ttl: Option<Duration>,
+    pub ttl: Option<Duration>,
+}
+
+impl BatchArguments {
+    /// # Errors
+    /// An argument or the file is invalid.
+    pub async fn writes(self) -> Result<Vec<Write>, Failure> {
+        let writes = match self.command {
+            BatchCommand::Put { pairs, ttl, encoding } => puts(pairs, ttl, encoding)?,
+            BatchCommand::Delete { keys, encoding } => keys
+                .into_iter()
+                .map(|key| Ok(Write { key: encoding.bytes(key)?, value: None, ttl: None }))
+                .collect::<Result<_, Failure>>()?,
+            BatchCommand::Apply { file } => read(file).await?,
+        };
+        check_duplicates(&writes, "argument")?;
+        Ok(writes)
+    }
 }
 
 pub async fn run(arguments: BatchArguments, options: &Options) -> Result<(), Failure> {
-    let writes = match arguments.command {
-        BatchCommand::Put { pairs, ttl, encoding } => puts(pairs, ttl, encoding)?,
-        BatchCommand::Delete { keys, encoding } => keys
-            .into_iter()
-            .map(|key| Ok(Write { key: encoding.bytes(key)?, value: None, ttl: None }))
-            .collect::<Result<_, Failure>>()?,
-        BatchCommand::Apply { file } => read(file).await?,
-    };
-    check_duplicates(&writes, "argument")?;
+    apply(arguments.writes().await?, options).await
+}
+
+/// Commits the writes, and prints their version.
+pub async fn apply(writes: Vec<Write>, options: &Options) -> Result<(), Failure> {
     let client = client(options).await?;
     let version = progress::during("committing the batch", commit(&client, writes)).await?;
     print_version(options, version)
@@ -115,7 +128,7 @@ fn puts(
 }
 
 /// Finds keys that are written twice. The server refuses them, too, but its error does not contain their positions.
-fn check_duplicates(writes: &[Write], what: &str) -> Result<(), Failure> {
+pub fn check_duplicates(writes: &[Write], what: &str) -> Result<(), Failure> {
     let mut first = HashMap::new();
     for (at, Write { key, .. }) in writes.iter().enumerate() {
         if let Some(before) = first.insert(key, at) {

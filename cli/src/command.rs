@@ -8,18 +8,8 @@ use crate::{
     txn, watch,
 };
 use clap::parser::ValueSource;
-use clap::{CommandFactory as _, FromArgMatches as _};
+use clap::{ArgMatches, Args as _, FromArgMatches as _, Subcommand as _};
 use std::ffi::OsString;
-
-/// A command in the shell
-#[derive(Debug, clap::Parser)]
-#[command(name = "rangedb-cli")]
-pub struct Line {
-    #[command(flatten)]
-    options: Options,
-    #[command(subcommand)]
-    command: Command,
-}
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
@@ -70,14 +60,28 @@ impl Command {
     }
 }
 
+/// The root of the commands in a shell. It has only the global options.
+#[must_use]
+pub fn root() -> clap::Command {
+    Options::augment_args(clap::Command::new("rangedb-cli")).subcommand_required(true)
+}
+
 /// Parses a command without the name of the program. The options that it does not give are those of `base`.
 ///
 /// # Errors
 /// What clap prints, with its exit code.
 pub fn parse_line(words: &[OsString], base: &Options) -> Result<(Command, Options), clap::Error> {
     let words: Vec<OsString> = ["rangedb-cli".into()].into_iter().chain(words.to_vec()).collect();
-    let matches = help::matches(&Line::command(), &words)?;
-    let Line { options: given, command } = Line::from_arg_matches(&matches)?;
+    let matches = help::matches(&Command::augment_subcommands(root()), &words)?;
+    Ok((Command::from_arg_matches(&matches)?, options_of(&matches, base)?))
+}
+
+/// The options of `base`, overridden by those on a line.
+///
+/// # Errors
+/// The matches are not those of a command with [`Options`].
+pub fn options_of(matches: &ArgMatches, base: &Options) -> Result<Options, clap::Error> {
+    let given = Options::from_arg_matches(matches)?;
     let is_given = |id: &str| matches.value_source(id) == Some(ValueSource::CommandLine);
     let mut options = Options { timeout: given.timeout.or(base.timeout), ..base.clone() };
     if is_given("output") {
@@ -89,12 +93,7 @@ pub fn parse_line(words: &[OsString], base: &Options) -> Result<(Command, Option
     if is_given("certs_dir") {
         options.certs_dir = given.certs_dir;
     }
-    if let Some(session) = &mut options.session
-        && (is_given("endpoints") || is_given("certs_dir"))
-    {
-        session.client = None;
-    }
-    Ok((command, options))
+    Ok(options)
 }
 
 /// Runs a command until it ends, or until its session cancels it.

@@ -32,7 +32,9 @@ impl Confirmation {
     #[must_use]
     pub fn is_needed(self, options: &Options) -> bool {
         let has_terminal = io::stdin().is_terminal() && io::stderr().is_terminal();
-        !self.yes && has_terminal && (options.session.is_some() || !is_part_of_script())
+        let is_typed =
+            options.is_interactive() || (options.session.is_none() && !is_part_of_script());
+        !self.yes && has_terminal && is_typed
     }
 }
 

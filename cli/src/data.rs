@@ -18,7 +18,7 @@ use rangedb_proto::v1::ClusterStatusRequest;
 use rangedb_proto::v1::admin_client::AdminClient;
 use rangedb_types::key::prefix_end;
 use std::ffi::OsString;
-use std::io::Read as _;
+use std::io::{IsTerminal as _, Read as _};
 use std::os::unix::ffi::OsStringExt as _;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -302,9 +302,7 @@ async fn set_ttl(
         None => client.set_ttl(key, ttl).await,
     };
     match set {
-        Err(Error::ConditionFailed { current: None }) => {
-            Err(Failure::not_met("the key does not exist"))
-        }
+        Err(Error::ConditionFailed { current: None }) => Err(missing_key()),
         set => print_version(options, set?),
     }
 }
@@ -335,11 +333,13 @@ pub async fn get(arguments: GetArguments, options: &Options) -> Result<(), Failu
         None => client.get_with(key.clone(), arguments.freshness.consistency()).await?,
     };
     let Some(found) = found else {
-        return Err(Failure::not_met("the key does not exist"));
+        return Err(missing_key());
     };
     let mut output = Output::default();
+    // The next prompt of the shell needs a terminal that no stored bytes have changed.
+    let is_raw = arguments.raw && !(options.session.is_some() && std::io::stdout().is_terminal());
     match options.output {
-        _ if arguments.raw => output.raw(&found.value)?,
+        _ if is_raw => output.raw(&found.value)?,
         OutputFormat::Json => {
             let json = EntryJson::new(&key, Some(&found.value), found.version.0);
             output.json(&json.expires_in(found.expires_in))?;
@@ -449,8 +449,15 @@ pub(crate) fn write_entry(
     }
 }
 
+pub(crate) fn missing_key() -> Failure {
+    Failure::not_met("the key does not exist")
+}
+
 pub(crate) fn print_version(options: &Options, version: Version) -> Result<(), Failure> {
-    output::print(options.output, &VersionJson::new(version.0), |json| json.version.to_string())
+    let label = if options.is_interactive() { "OK, version " } else { "" };
+    output::print(options.output, &VersionJson::new(version.0), |json| {
+        format!("{label}{}", json.version)
+    })
 }
 
 #[cfg(test)]

@@ -34,6 +34,7 @@ mod output;
 mod password;
 mod progress;
 mod server;
+mod shell;
 mod txn;
 mod user_file;
 mod watch;
@@ -55,6 +56,7 @@ pub fn run(Arguments { options, command }: Arguments) -> Result<(), Failure> {
         TopCommand::Dev(dev) => dev::run(&dev, &options),
         TopCommand::Completions(shell) => completions::print(&shell, Arguments::command()),
         TopCommand::ManPages(pages) => completions::write_man_pages(&pages, Arguments::command()),
+        TopCommand::Shell(arguments) => block_on(shell::run(arguments, &options)),
         TopCommand::Client(command) => block_on(command::run(*command, &options)),
     }
 }

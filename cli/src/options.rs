@@ -57,13 +57,15 @@ pub struct Session {
     pub client: Option<Client>,
     /// Ends the command. The shell handles the signals.
     pub cancel: CancellationToken,
+    /// False for a script.
+    pub is_interactive: bool,
 }
 
 impl Options {
-    /// These options for a command that uses an open connection, and ends when `cancel` is cancelled.
+    /// True for a command that was typed into the shell.
     #[must_use]
-    pub fn in_session(&self, client: Client, cancel: CancellationToken) -> Self {
-        Self { session: Some(Session { client: Some(client), cancel }), ..self.clone() }
+    pub fn is_interactive(&self) -> bool {
+        self.session.as_ref().is_some_and(|session| session.is_interactive)
     }
 
     /// The addresses of the gateways.

@@ -10,6 +10,7 @@ use serde::Serialize;
 use std::fs::File;
 use std::io::{self, BufWriter, IsTerminal as _, StdoutLock, Write};
 use std::os::fd::AsFd as _;
+use std::time::Duration;
 use tokio::io::Interest;
 use tokio::net::unix::pipe;
 
@@ -119,6 +120,16 @@ pub fn print<T: Serialize>(
         OutputFormat::Table => output.line(printable_lines(&table(value)).as_bytes())?,
     }
     output.flush()
+}
+
+/// A duration with three or four digits.
+#[must_use]
+pub fn duration_text(duration: Duration) -> String {
+    match duration.as_secs_f64() {
+        seconds if seconds < 0.01 => format!("{:.2} ms", seconds * 1000.0),
+        seconds if seconds < 1.0 => format!("{:.1} ms", seconds * 1000.0),
+        seconds => format!("{seconds:.2} s"),
+    }
 }
 
 /// Formats aligned columns below a header line. Each row is one line.

@@ -40,6 +40,9 @@ pub struct WatchArguments {
     /// Also print the values that were replaced or removed
     #[arg(long)]
     previous: bool,
+    /// End after this number of changes
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    limit: Option<u32>,
     #[command(flatten)]
     encoding: Encoding,
 }
@@ -61,13 +64,17 @@ impl WatchArguments {
 /// # Errors
 /// Those of the client: the watch cannot begin or continue.
 pub async fn run(arguments: WatchArguments, options: &Options) -> Result<(), Failure> {
+    let limit = arguments.limit.map_or(usize::MAX, |limit| limit as usize);
     let (from, mut query) = (arguments.from, arguments.query()?);
     let client = client(options).await?;
     if let Some(version) = version_of(from, &client).await? {
         query = query.after(version);
     }
     let changes = client.watch(query).await.map_err(failure)?;
-    let mut chunks = changes.ready_chunks(CHANGES_PER_FLUSH);
+    if options.is_interactive() {
+        eprintln!("watching; Ctrl-C ends it");
+    }
+    let mut chunks = changes.take(limit).ready_chunks(CHANGES_PER_FLUSH);
     let mut closed = pin!(output::closed());
     let mut output = Output::default();
     loop {

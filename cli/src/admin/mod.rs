@@ -19,6 +19,8 @@ mod recover_placement;
 mod upgrade;
 mod wait;
 
+pub use diagnosis::{Collector, Scope, require_gateway};
+
 use crate::connect::{self, read, written};
 use crate::exit::Failure;
 use crate::options::Options;

@@ -3,6 +3,7 @@
 //! Owns: its arguments and its report. Must not know: protocols. Invariants: the warm-up is not measured; failed
 //! operations and wrong answers count as errors only.
 
+mod counted;
 mod cpu;
 mod fsync;
 mod keys;
@@ -12,6 +13,8 @@ mod open_loop;
 mod report;
 mod target;
 mod workload;
+
+pub use counted::{CountedArguments, run as run_counted};
 
 use crate::connect;
 use crate::exit::{Exit, Failure};

@@ -4,6 +4,7 @@ use super::keys::Distribution;
 use super::measured::{Measured, micros};
 use super::workload::{Mixture, Operation};
 use super::{LoadArguments, TargetSystem};
+use crate::output::duration_text;
 use hdrhistogram::Histogram;
 use serde::Serialize;
 use std::time::Duration;
@@ -121,6 +122,18 @@ impl Results {
             seconds,
             by_operation: by_operation.collect(),
         }
+    }
+
+    /// The name, the count, the time, the rate, three percentiles and the maximum.
+    pub fn row(&self, name: &str) -> Vec<String> {
+        let LatencyJson { p50, p95, p99, max, .. } = self.latency_us;
+        let time = duration_text(Duration::from_secs_f64(self.seconds));
+        let rate = format!("{:.0}", self.ops_per_second);
+        let latencies = [p50, p95, p99, max].map(|it| duration_text(Duration::from_micros(it)));
+        [name.to_owned(), self.operations.to_string(), time, rate]
+            .into_iter()
+            .chain(latencies)
+            .collect()
     }
 
     pub fn table(&self) -> String {

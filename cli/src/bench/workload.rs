@@ -198,6 +198,11 @@ impl Workload {
         check_version(self.target(caller.number).put(key, value).await?)
     }
 
+    /// Reads a key that was written, and returns its version.
+    pub async fn get(&self, number: u64, caller: usize) -> Answer<u64> {
+        self.check_found(self.target(caller).get(self.keys.name(number)).await?)
+    }
+
     async fn update(&self, target: &Target, random: &mut SmallRng) -> Answer<Done> {
         let key = self.keys.name(self.keys.choose(random));
         let deadline = Instant::now() + self.timeout;

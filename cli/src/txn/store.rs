@@ -4,7 +4,8 @@
 //! Invariants: only their owner can read the files; the default is never a transaction of another cluster or of another
 //! shell.
 
-use super::{IsolationLevel, shell};
+use super::open::IsolationLevel;
+use super::shell;
 use crate::exit::Failure;
 use crate::output::milliseconds;
 use base64::Engine as _;

@@ -12,7 +12,7 @@ use crate::connect;
 use crate::exit::{Exit, Failure};
 use bytes::Bytes;
 use futures::stream::BoxStream;
-use rangedb_client::{AuthenticatedChannel, Credentials};
+use rangedb_client::{AuthenticatedChannel, Client, Credentials};
 use rangedb_service::grpc::ProcessKind;
 use std::time::Duration;
 use tonic::{Code, Status};
@@ -115,6 +115,11 @@ impl Target {
                 Self::EchoStream(opened.map_err(|error| cannot_connect(address, &error.message))?)
             }
         })
+    }
+
+    /// A stream of a client that is connected already.
+    pub fn of_client(client: Client) -> Self {
+        Self::Stream(stream::PipelineStream::new(client))
     }
 
     /// Writes a key, and returns the version of the write.

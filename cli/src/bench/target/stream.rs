@@ -30,7 +30,11 @@ impl PipelineStream {
             ..Default::default()
         };
         let client = Client::connect_as([address.to_owned()], credentials, options).await?;
-        Ok(Self { pipeline: client.pipeline(), client })
+        Ok(Self::new(client))
+    }
+
+    pub fn new(client: Client) -> Self {
+        Self { pipeline: client.pipeline(), client }
     }
 
     pub async fn put(&self, key: Bytes, value: Bytes) -> Answer<u64> {

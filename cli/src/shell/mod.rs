@@ -1,0 +1,50 @@
+//! `shell`: commands from a terminal or a script, over one connection (docs/shell.md).
+//!
+//! A line passes [`words`], [`arranged`] and [`grammar`], which make a statement of it, and the [`interpreter`], which
+//! runs it. [`terminal`] and [`script`] supply the lines and report the outcomes. Must not know: what the commands of
+//! the CLI do.
+
+mod arranged;
+mod completion;
+mod grammar;
+mod help;
+mod history;
+mod interpreter;
+mod interrupt;
+mod script;
+mod script_lines;
+mod stats;
+mod terminal;
+mod transactions;
+mod words;
+
+use crate::exit::Failure;
+use crate::options::Options;
+use crate::user_file;
+use std::io::IsTerminal as _;
+use std::path::PathBuf;
+
+#[derive(Debug, clap::Args)]
+pub struct ShellArguments {
+    /// Run the lines of this file [default: those of stdin]
+    #[arg(value_name = "SCRIPT")]
+    script: Option<PathBuf>,
+    /// Continue a script after a line that has failed, unless later lines would miss their transaction
+    #[arg(long)]
+    keep_going: bool,
+    /// Neither read nor write the history file
+    #[arg(long)]
+    no_history: bool,
+}
+
+/// Runs commands until the input ends.
+///
+/// # Errors
+/// The first failure of a script. On a terminal, only that it cannot be read.
+pub async fn run(arguments: ShellArguments, options: &Options) -> Result<(), Failure> {
+    let path = arguments.script.filter(|path| !user_file::is_standard_stream(path));
+    if path.is_none() && std::io::stdin().is_terminal() {
+        return terminal::run(options, !arguments.no_history).await;
+    }
+    script::run(path, arguments.keep_going, options).await
+}

@@ -1,0 +1,114 @@
+//! Runs a script from a pipe or a file.
+//!
+//! Owns: when a script stops, and its exit code. Invariants: every message names its line; no line runs outside the
+//! transaction that it was written for, and no transaction is committed after one of its lines has failed.
+
+use super::interpreter::{Interpreter, Outcome, interrupted};
+use super::interrupt::Interrupt;
+use super::script_lines::ScriptLines;
+use super::words;
+use crate::exit::{Exit, Failure};
+use crate::options::Options;
+use crate::output::duration_text;
+use std::path::PathBuf;
+
+/// `None` is stdin.
+pub async fn run(
+    path: Option<PathBuf>,
+    keep_going: bool,
+    options: &Options,
+) -> Result<(), Failure> {
+    let mut script = Script {
+        interpreter: Interpreter::new(options, false),
+        interrupt: Interrupt::new()?,
+        has_stdin: path.is_some(),
+        keep_going,
+        first_exit: None,
+    };
+    let ended = script.run_lines(ScriptLines::open(path)?).await;
+    for failure in [ended, script.interpreter.transactions.close().await] {
+        failure.unwrap_or_else(|failure| script.report(&failure));
+    }
+    script.first_exit.map_or(Ok(()), |exit| Err(Failure::new(exit, "")))
+}
+
+struct Script {
+    interpreter: Interpreter,
+    interrupt: Interrupt,
+    /// False if the script itself comes from stdin.
+    has_stdin: bool,
+    keep_going: bool,
+    first_exit: Option<Exit>,
+}
+
+impl Script {
+    fn report(&mut self, failure: &Failure) {
+        let _code = failure.report();
+        self.first_exit.get_or_insert(failure.exit);
+    }
+
+    async fn run_lines(&mut self, mut lines: ScriptLines) -> Result<(), Failure> {
+        for number in 1_u64.. {
+            let at_line = |failure: Failure| match failure.exit {
+                Exit::Done => Failure::other(format!("line {number}: stdout was closed")),
+                // The command has printed its findings itself.
+                exit if failure.message.is_empty() => {
+                    Failure::new(exit, format!("line {number}: failed"))
+                }
+                exit => Failure::new(exit, format!("line {number}: {failure}")),
+            };
+            if self.interrupt.token.is_cancelled() {
+                return Err(at_line(interrupted()));
+            }
+            let next = self.interrupt.token.run_until_cancelled(lines.next()).await;
+            let Some(line) = next.unwrap_or_else(|| Err(interrupted())).map_err(at_line)? else {
+                break;
+            };
+            let open_before = self.interpreter.transactions.names().len();
+            match self.run_line(&line, number).await {
+                Ok(Outcome::Quit) => break,
+                // Ctrl-C is the normal end of a watch. After any other command it ends the script.
+                Ok(_) if self.interrupt.token.is_cancelled() && begins_with(&line, &["watch"]) => {
+                    self.interrupt = Interrupt::new()?;
+                }
+                Ok(_) => {}
+                Err(failure) if self.may_continue(&line, &failure, open_before) => {
+                    self.report(&at_line(failure));
+                }
+                Err(failure) => return Err(at_line(failure)),
+            }
+        }
+        Ok(())
+    }
+
+    fn may_continue(&self, line: &str, failure: &Failure, open_before: usize) -> bool {
+        let transactions = &self.interpreter.transactions;
+        let has_ended_one = transactions.names().len() < open_before;
+        self.keep_going
+            && failure.exit != Exit::Done
+            && !self.interrupt.token.is_cancelled()
+            && !begins_with(line, &["begin", "use"])
+            && (has_ended_one || !transactions.has_current())
+    }
+
+    async fn run_line(&mut self, line: &str, number: u64) -> Result<Outcome, Failure> {
+        let Some(mut statement) = self.interpreter.parse(line)? else { return Ok(Outcome::Done) };
+        if !self.has_stdin && statement.reads_stdin {
+            return Err(Failure::usage("stdin is the script; name a file, or run `shell SCRIPT`"));
+        }
+        let note = statement.note.take();
+        let (outcome, duration) = self.interpreter.run(statement, &self.interrupt.token).await;
+        let missing = (outcome == Ok(Outcome::Missing)).then(|| "not found".to_owned());
+        let note = note.filter(|_| outcome.is_ok());
+        for message in [note, missing, duration.map(duration_text)].into_iter().flatten() {
+            eprintln!("rangedb-cli: line {number}: {message}");
+        }
+        outcome
+    }
+}
+
+fn begins_with(line: &str, commands: &[&str]) -> bool {
+    let words = words::split(line);
+    let first = words.iter().find(|word| !word.is("rangedb-cli"));
+    first.is_some_and(|word| commands.iter().any(|command| word.is(command)))
+}
