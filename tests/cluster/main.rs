@@ -23,3 +23,4 @@ mod reused_address;
 mod rust_client;
 mod scenarios;
 mod settings;
+mod shell;

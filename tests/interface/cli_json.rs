@@ -31,6 +31,7 @@ const AGAINST_DEV: &[(&str, &str)] = &[
     ("txn get", "--base64 /w=="),
     ("txn range", "--base64 AA== //8="),
     ("txn commit", ""),
+    ("shell", "@/script"),
     ("import", "@/records.tsv"),
     ("import", "@/records.tsv --verify"),
     ("import", "@/expiring.jsonl --dry-run"),
@@ -209,6 +210,8 @@ async fn no_json_field_or_cluster_setting_disappears() -> Result<()> {
     let mut cli = Cli::new(&ports::free_address()?)?;
     std::fs::write(cli.folder.path().join("records.tsv"), "imported\t1\n")?;
     std::fs::write(cli.folder.path().join("batch.jsonl"), r#"{"op":"put","key":"b","value":"1"}"#)?;
+    let script = "BENCHMARK 2 shell/ 1\nSTATS\nBEGIN\nTRANSACTIONS\nROLLBACK\n";
+    std::fs::write(cli.folder.path().join("script"), script)?;
     let expiring = r#"{"key":"a","value":"1","ttl_ms":1}"#;
     std::fs::write(cli.folder.path().join("expiring.jsonl"), expiring)?;
     let create_ca = cli.words("cert create-ca --certs-dir @/certs --cluster test");
