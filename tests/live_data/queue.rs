@@ -1,10 +1,12 @@
 //! A queue that is trimmed by DeleteRange costs the same at its last trim as at its first.
 //!
 //! `RANGEDB_TEST_ROUNDS` sets the number of trims. The work is what the engines of all nodes count: seeks and steps.
+//! Garbage collection reads a range twice a minute whatever is written to it, so its steps are left out.
 
 use crate::limits;
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use futures::TryStreamExt as _;
+use futures::future::try_join_all;
 use rangedb_client::proto::{Eviction, Keyspace};
 use rangedb_client::{ChangeKind, Client, Consistency, RangeQuery, Version, WatchQuery};
 use rangedb_tests::logs::UNDER_FAULTS;
@@ -19,6 +21,7 @@ const WINDOW_MAX: usize = 1_000;
 const BACKLOG: usize = 5;
 /// Longer than the interval at which a node samples the statistics of its engine.
 const SAMPLED_AFTER: Duration = Duration::from_secs(8);
+const SAMPLES_MAX: usize = 20;
 const LIMIT: Duration = Duration::from_secs(60);
 /// So little log is kept that a node which was away needs a snapshot.
 const NODE_SETTINGS: &str =
@@ -78,10 +81,8 @@ async fn trim_queue(split_key: Option<String>) -> Result<()> {
     run(&client, trims * 3 / 4..trims - window, 50).await?;
     let last = counted_work(&cluster, &client, trims - window..trims).await?;
 
-    println!("moves and passes: {first:?}, then {last:?}; {installed} snapshots");
-    // Garbage collection reads a range twice a minute, whatever was written to it.
-    let collected = last[1] * trims as f64;
-    ensure!(first[0] > 0.0 && last[0] - collected <= 2.0 * first[0], "{first:?}, then {last:?}");
+    println!("moves: {first}, then {last}; {installed} snapshots");
+    ensure!(first > 0.0 && last <= 2.0 * first, "{first} moves, then {last}");
     for node in &mut cluster.nodes {
         let bytes = usage::peak_resident_bytes(node.child()?.id())?;
         println!("{} has used {} MiB", node.name(), bytes >> 20);
@@ -92,38 +93,49 @@ async fn trim_queue(split_key: Option<String>) -> Result<()> {
     cluster.finish(UNDER_FAULTS).await
 }
 
-/// The moves of iterators and the passes of garbage collection of all nodes, during some trims with reads after each.
+/// The moves of iterators during some trims with reads after each.
 async fn counted_work(
     cluster: &ProcessCluster,
     client: &Client,
     trims: Range<usize>,
-) -> Result<[f64; 2]> {
-    let mut work = [0.0; 2];
-    let mut add = async |index: usize, name: &str, sign: f64| {
-        for node in &cluster.nodes {
-            work[index] += sign * http::metric(&node.http, name).await?;
-        }
-        anyhow::Ok(())
-    };
-    let (moves, passes) = ("rangedb_engine_iterator_moves_total", "rangedb_node_gc_passes_total");
-    add(1, passes, -1.0).await?;
-    wait::let_run(SAMPLED_AFTER).await;
-    add(0, moves, -1.0).await?;
+) -> Result<f64> {
+    let before = moves(cluster).await?;
     run(client, trims, 1).await?;
-    wait::let_run(SAMPLED_AFTER).await;
-    add(0, moves, 1.0).await?;
-    add(1, passes, 1.0).await?;
-    Ok(work)
+    Ok(moves(cluster).await? - before)
 }
 
-/// Trim `n` deletes the keys up to and including `n`.
-async fn run(client: &Client, trims: Range<usize>, reads_every: usize) -> Result<()> {
-    for number in trims {
-        let before = client.put(item(number + BACKLOG), "").await?;
-        client.delete_range("q/", item(number + 1)).await?;
-        if !number.is_multiple_of(reads_every) {
-            continue;
+/// The moves of all nodes so far, without those of garbage collection.
+async fn moves(cluster: &ProcessCluster) -> Result<f64> {
+    let sum = async |name: &str| {
+        let values = cluster.nodes.iter().map(|node| http::metric(&node.http, name));
+        anyhow::Ok(try_join_all(values).await?.into_iter().sum::<f64>())
+    };
+    for _ in 0..SAMPLES_MAX {
+        let collected = sum("rangedb_node_gc_records_read_total").await?;
+        wait::let_run(SAMPLED_AFTER).await;
+        let moves = sum("rangedb_engine_iterator_moves_total").await?;
+        // Otherwise the sample may or may not contain a pass.
+        if sum("rangedb_node_gc_records_read_total").await? == collected {
+            return Ok(moves - collected);
         }
+    }
+    bail!("garbage collection ran during each of {SAMPLES_MAX} samples")
+}
+
+/// Trim `n` deletes the keys up to and including `n`. The keys up to the next read are put together.
+async fn run(client: &Client, trims: Range<usize>, reads_every: usize) -> Result<()> {
+    for first in trims.clone().step_by(reads_every) {
+        let number = (first + reads_every).min(trims.end) - 1;
+        let mut before = if number == first {
+            client.put(item(number + BACKLOG), "").await?
+        } else {
+            let put = |number| (item(number + BACKLOG).into(), Some("".into()));
+            client.batch((first..=number).map(put)).await?
+        };
+        for earlier in first..number {
+            before = client.delete_range("q/", item(earlier + 1)).await?;
+        }
+        client.delete_range("q/", item(number + 1)).await?;
         for consistency in [Consistency::Linearizable, Consistency::Follower] {
             ensure!(client.get_with("q_other", consistency).await?.is_some());
             ensure!(client.get_with(item(number), consistency).await?.is_none(), "{number}");

@@ -15,6 +15,9 @@ pub(super) static VERSIONS: LazyLock<IntCounter> = LazyLock::new(|| {
 pub(super) static PASSES: LazyLock<IntCounter> = LazyLock::new(|| {
     counter("rangedb_node_gc_passes_total", "Garbage collection passes over ranges.")
 });
+pub(super) static RECORDS_READ: LazyLock<IntCounter> = LazyLock::new(|| {
+    counter("rangedb_node_gc_records_read_total", "Records that garbage collection has read.")
+});
 
 pub(super) static ABANDONED: LazyLock<IntCounter> = LazyLock::new(|| {
     counter(
@@ -27,4 +30,5 @@ pub(super) fn register() {
     LazyLock::force(&ABANDONED);
     LazyLock::force(&VERSIONS);
     LazyLock::force(&PASSES);
+    LazyLock::force(&RECORDS_READ);
 }

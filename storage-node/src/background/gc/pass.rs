@@ -197,7 +197,9 @@ impl Pass<'_> {
             drop(cursor);
             find_garbage(&*snapshot, &tombstones, &span, safe_point, LIMITS)
         });
-        Ok(scan.await.map_err(|_| PassError::Stopping)??)
+        let page = scan.await.map_err(|_| PassError::Stopping)??;
+        metrics::RECORDS_READ.inc_by(page.visited as u64);
+        Ok(page)
     }
 
     /// Their removals, and whether there are newer ones.
