@@ -33,7 +33,8 @@ use std::time::Duration;
 /// Maximum number of tasks handled before the ready replicas are processed.
 const DRAIN_MAX: usize = 16_384;
 
-/// If a pass has new entries and fewer tasks than this, the thread yields the processor before it writes the log …
+/// If writers are concurrent, a pass with new entries and fewer tasks than this yields the processor before it writes
+/// the log …
 const GATHER_TASKS: usize = 256;
 /// … up to this many times in a pass.
 const GATHER_YIELDS: u32 = 3;
@@ -54,6 +55,8 @@ pub struct RaftThread {
     pending_votes: PendingVotes,
     active_replicas: ActiveReplicas,
     outbound: Vec<Outbound>,
+    /// The last pass with new entries had them from several tasks.
+    is_concurrent: bool,
     pub(super) steps: StepCounter,
 }
 
@@ -77,6 +80,7 @@ impl RaftThread {
             pending_votes: PendingVotes::default(),
             active_replicas: ActiveReplicas::default(),
             outbound: Vec::new(),
+            is_concurrent: false,
             steps: StepCounter::default(),
         }
     }
@@ -115,23 +119,27 @@ impl RaftThread {
             Err(RecvTimeoutError::Timeout) => None,
             Err(RecvTimeoutError::Disconnected) => return Ok(false),
         };
-        let (mut taken, mut gathered, mut has_entries) = (0, 0, false);
+        let (mut taken, mut gathered, mut with_entries) = (0, 0, 0);
         while let Some(task) = next {
             self.sender.count_taken();
             if matches!(task, RaftTask::Stop) {
                 return Ok(false);
             }
-            has_entries |= task.has_entries();
+            with_entries += usize::from(task.has_entries());
             self.handle(task)?;
             self.steps.step();
             taken += 1;
             next = if taken < DRAIN_MAX { self.inbox.try_recv().ok() } else { None };
-            if next.is_none() && has_entries && taken < GATHER_TASKS && gathered < GATHER_YIELDS {
+            let expects_more = with_entries > usize::from(!self.is_concurrent);
+            if next.is_none() && expects_more && taken < GATHER_TASKS && gathered < GATHER_YIELDS {
                 // Threads that are about to propose run first, so that their entries share this fsync.
                 gathered += 1;
                 std::thread::yield_now();
                 next = self.inbox.try_recv().ok();
             }
+        }
+        if with_entries > 0 {
+            self.is_concurrent = with_entries > 1;
         }
         self.shared.metrics.inbox_drained.observe(taken as f64);
         Ok(true)
