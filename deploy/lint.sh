@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Lints the shell and Python files, and checks the types of the Python client. Exits with 77 (skipped) if the Python
-# tools cannot be installed.
+# Lints the shell, Python, TypeScript, JavaScript and CSS files, and checks the types of the clients and the console.
+# Exits with 77 (skipped) if the Python or Node tools cannot be installed.
 set -euo pipefail
 # shellcheck source=deploy/lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
@@ -33,3 +33,8 @@ copy_python_source "$work/source"
     --target "$work/built" "$work/source/client/python"
 cd "$work/built"
 "$tools/mypy" --config-file "$repository/client/python/pyproject.toml" rangedb "$repository/client/python/examples"
+
+cd "$repository"
+tools=$(deploy/node-tools.sh)
+"$tools/.bin/biome" ci --error-on-warnings --colors off
+git ls-files -z --cached --others --exclude-standard -- '*/tsconfig.json' | xargs -0 -n 1 "$tools/.bin/tsc" --project

@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Installs missing packages for a build (with "test" or "python" for a test run, with "package" for packages, with
-# "compose" for container images, with "model" for the model checker, with "bench" for benchmarks). Prints nothing and
-# takes a moment if nothing is missing. Supports apt (Debian, Ubuntu); on other systems it names the packages to install.
+# "compose" for container images, with "model" for the model checker, with "bench" for benchmarks, with "browser"
+# for tests in Chromium). Prints nothing and takes a moment if nothing is missing. Supports apt (Debian, Ubuntu); on
+# other systems it names the packages to install.
 set -euo pipefail
 purpose=${1:-build}
 
@@ -30,6 +31,13 @@ command -v git >/dev/null 2>&1 || missing+=(git)
 case $purpose in test | python | package | bench)
     python3 -c 'import ensurepip, venv' 2>/dev/null || missing+=(python3-venv) ;;
 esac
+case $purpose in test | package | browser)
+    command -v node >/dev/null 2>&1 || missing+=(nodejs)
+    command -v npm >/dev/null 2>&1 || missing+=(npm) ;;
+esac
+if [ "$purpose" = browser ]; then
+    command -v chromium >/dev/null 2>&1 || missing+=(chromium)
+fi
 if [ "$purpose" = test ]; then
     command -v shellcheck >/dev/null 2>&1 || missing+=(shellcheck)
     command -v curl >/dev/null 2>&1 || missing+=(curl)
@@ -57,7 +65,7 @@ have_libclang && have_clang_headers || need_clang=yes
 
 if [ ${#missing[@]} -gt 0 ] || [ "$need_clang" = yes ]; then
     command -v apt-get >/dev/null 2>&1 ||
-        die "please install a C++ compiler, libclang with its headers, git, and for 'make test' Prometheus, ShellCheck, curl and Python with venv, and spin for the models (apt is not available)"
+        die "please install a C++ compiler, libclang with its headers, git, and for 'make test' Prometheus, ShellCheck, curl, Node with npm and Python with venv, and spin for the models (apt is not available)"
     as_root=()
     if [ "$(id -u)" -ne 0 ]; then
         command -v sudo >/dev/null 2>&1 ||
