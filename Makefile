@@ -19,13 +19,13 @@ RUN_TESTS = $(WITH_CACHE) tests/run.sh
 # A script that cannot run on this machine says so and exits with 77. That fails only in continuous integration.
 OR_SKIPPED = || { code=$$?; [[ $$code -eq 77 && $${CI:-} != true ]] || exit $$code; }
 
-.PHONY: help setup setup-test setup-compose run demo check test test-long chaos sim python-test verify fix bench \
+.PHONY: help setup setup-test setup-compose run demo check test test-long chaos sim python-test typescript-test verify fix bench \
 	cluster clean deny blackbox image up down compose-test systemd-test load-test upgrade-test package package-test
 # The steps of `test` share the processors and one build.
 .NOTPARALLEL:
 
 help: ## Show the targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 setup: ## Install what a build needs and this machine lacks (Debian, Ubuntu)
 	@deploy/setup.sh build
@@ -60,7 +60,7 @@ bench: setup-test ## Measure speed beside etcd, then run the tests that have bou
 	@[ "$(PART)" = bounds ] || $(WITH_CACHE) deploy/bench.sh
 	@[ "$(PART)" = etcd ] || $(RUN_TESTS) speed
 
-package: setup ## Write an archive, a Debian package and the Python packages to dist/
+package: setup ## Write an archive, a Debian package and the Python and npm packages to dist/
 	@deploy/setup.sh package
 	@exec $(WITH_CACHE) deploy/package.sh
 
@@ -73,12 +73,13 @@ verify: setup-test ## Check format, lints and types
 check: verify ## Lints, house rules, unit tests and simulations
 	@$(RUN_TESTS) unit
 
-test: verify ## Those, and the tests of whole clusters and of the Python client
+test: verify ## Those, and the tests of whole clusters and of the Python and TypeScript clients
 	@$(RUN_TESTS) short
 	@$(RUN_TESTS) python $(OR_SKIPPED)
+	@$(RUN_TESTS) typescript $(OR_SKIPPED)
 
 LONG_PARTS := remaining chaos-transactions chaos-keys rounds load blackbox openapi model sim fuzz upgrade packages install \
-	compose systemd
+	typescript-long compose systemd
 test-long: setup-test ## The remaining tests and the long forms; PART=name runs one part of at most 30 minutes
 	@for part in $(or $(PART),$(LONG_PARTS)); do $(RUN_TESTS) "$$part" $(OR_SKIPPED); done
 
@@ -102,6 +103,9 @@ sim: ## Simulate replicas and the planner on a thousand seeds, and a hundred tho
 
 python-test: setup-test ## Build the Python package, and test it against a real database
 	@$(RUN_TESTS) python $(OR_SKIPPED)
+
+typescript-test: setup-test ## Build the npm package, and test it against a real database
+	@$(RUN_TESTS) typescript $(OR_SKIPPED)
 
 compose-test: ## Kill a gateway and a storage node of the cluster in containers, and check every write (Docker)
 	@$(RUN_TESTS) compose $(OR_SKIPPED)

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Writes the packages to dist/ (or RANGEDB_DIST_DIR): an archive of the programs, a Debian package, the Python wheel
-# and source package, and their checksums. The programs are fully optimised and contain RocksDB.
+# and source package, the npm package, and their checksums.
+# The programs are fully optimised and contain RocksDB.
 set -euo pipefail
 # shellcheck source=deploy/lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
@@ -109,10 +110,11 @@ else
     say "package: NO DEBIAN PACKAGE IS WRITTEN, because dpkg-dev is not installed"
 fi
 write_python_packages
+"$repository/deploy/npm-package.sh" "$work/out" >/dev/null
 checksums=$(cd "$work/out" && sha256sum -- *)
 echo "$checksums" >"$work/out/SHA256SUMS"
 
 mkdir -p "$dist"
-rm -f "$dist"/rangedb[-_]*.{tar.xz,deb,whl,tar.gz}
+rm -f "$dist"/rangedb[-_]*.{tar.xz,deb,whl,tar.gz,tgz}
 cp "$work"/out/* "$dist/"
 (cd "$dist" && du -h --apparent-size -- *)

@@ -61,6 +61,18 @@ case $part in
         build_tests dev
         CARGO_TARGET_DIR=$target_dir tests/python/run.sh debug
         ;;
+    typescript)
+        build_tests dev
+        tests/typescript/run.sh "$programs"
+        ;;
+    typescript-long)
+        deploy/setup.sh browser
+        build_tests dev
+        tests/typescript/run.sh "$programs" cluster.long.mjs
+        node -e 'process.exit(parseInt(process.versions.node) < 20 ? 1 : 0)' ||
+            { say "SKIPPED: the test in Chromium needs Node 20 or later" && exit 77; }
+        tests/typescript/run.sh "$programs" browser.long.mjs
+        ;;
     remaining)
         build_tests dev
         run_tests -E "($(listed remaining)) & $available"

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Uses the packages as a user would, outside the checkout.
-#   packages   the archive, the Debian package and the Python packages in dist/, and `cargo package` of the client
+#   packages   the archive, the Debian package and the Python and npm packages in dist/, and `cargo package` of the client
 #   install    `cargo install` and `pip install` from the git URL of this repository, at its last commit
 set -euo pipefail
 # shellcheck source=deploy/lib.sh
@@ -42,6 +42,12 @@ with Client(sys.argv[1]) as db:
 PYTHON
         [ "$("$program" --endpoints "$address" get client)" = "$client" ] || die "the put of $client is missing"
     done
+    [ ! -d node_modules/rangedb ] || node --input-type module - "$(sed -n 's/^ready .*http=\([^ ]*\).*/\1/p' dev.log)" <<'NODE'
+import { strictEqual } from "node:assert";
+import { Client } from "rangedb";
+
+strictEqual(await new Client(process.argv[2]).get("greeting"), "hello");
+NODE
     end_process "$work" dev TERM 30 || die "$program does not stop"
     say "ok: ${program#"$work"/}, with the Python client from: $*"
 }
@@ -68,6 +74,7 @@ case ${1:-} in
         (cd "$dist" && sha256sum --check --quiet SHA256SUMS)
         install_python_client wheel "$dist"/rangedb-*.whl
         install_python_client sdist "$dist"/rangedb-*.tar.gz
+        npm install --loglevel error --offline --no-audit --no-fund --prefix . "$dist"/rangedb-*.tgz >/dev/null
 
         mkdir archive
         tar -xf "$dist"/rangedb-*.tar.xz -C archive --strip-components 1

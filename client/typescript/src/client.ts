@@ -1,0 +1,173 @@
+// The client. Owns: the public methods and their arguments. Must not know: connections and retries.
+
+import { type LockOptions, type TryLockOptions, tryLock, waitForLock } from "./acquire.js";
+import { type BatchOptions, batchWork, type Writes } from "./batch.js";
+import { BOUNDS, type Bounds, checkOptions, type Data, pathOf, toKey, toMs, toSpan, toValue } from "./data.js";
+import { type Election, electionOf } from "./election.js";
+import type { Entry } from "./entry.js";
+import { InvalidArgumentError } from "./errors.js";
+import { CALL_OPTIONS, type CallOptions, Gateways } from "./gateways.js";
+import { lockKeysOf } from "./lease.js";
+import type { Lock } from "./lock.js";
+import {
+  type Entries,
+  entriesOf,
+  getCall,
+  RANGE_QUERY,
+  type RangeQuery,
+  READ_OPTIONS,
+  type ReadOptions,
+  readCount,
+  readRange,
+} from "./reads.js";
+import { type ClientOptions, type Endpoints, settingsOf } from "./settings.js";
+import { type TransactOptions, transact, workOf } from "./transact.js";
+import type { Transaction } from "./transaction.js";
+import { ResumingWatch, type Watch, type WatchOptions } from "./watch.js";
+import { type ConditionOptions, conditionOf, Writer } from "./writes.js";
+
+export interface PutOptions extends ConditionOptions, CallOptions {
+  /** The key expires after this time. Without it, an earlier time to live is removed. */
+  ttlMs?: number | undefined;
+  /** The key must not exist. */
+  ifAbsent?: boolean | undefined;
+}
+
+export interface IncrementOptions extends CallOptions {
+  /** If the increment creates the key, it expires after this time. Otherwise its expiry is kept. */
+  ttlMs?: number | undefined;
+}
+
+function ttlOf(ttlMs: number | undefined): string | undefined {
+  return ttlMs === undefined ? undefined : `${toMs(ttlMs, "ttlMs")}ms`;
+}
+
+/** A client of a RangeDB cluster. One is enough for a whole program; it connects on first use. */
+export class Client implements AsyncDisposable {
+  readonly #gateways: Gateways;
+  readonly #writer: Writer;
+
+  /** Without `endpoints`, the gateway is http://127.0.0.1:8080, and in a page that page's origin. */
+  constructor(endpoints?: Endpoints, options: ClientOptions = {}) {
+    this.#gateways = new Gateways(settingsOf(endpoints, options));
+    this.#writer = new Writer(this.#gateways);
+  }
+
+  /** Returns the value of a key as text. The read includes all writes that were acknowledged before it. */
+  async get(key: Data, options?: ReadOptions): Promise<string | undefined> {
+    return (await this.getEntry(key, options))?.value;
+  }
+
+  async getBytes(key: Data, options?: ReadOptions): Promise<Uint8Array | undefined> {
+    return (await this.getEntry(key, options))?.valueBytes;
+  }
+
+  /** Also returns the version, which conditional writes need, and the remaining time to live. */
+  async getEntry(key: Data, options: ReadOptions = {}): Promise<Entry | undefined> {
+    checkOptions(options, READ_OPTIONS);
+    return this.#gateways.call(getCall(toKey(key), options), this.#gateways.limit(options));
+  }
+
+  /** The entries of a range, all at one version. They are fetched page by page; `timeoutMs` applies to each. */
+  range(options: RangeQuery & ReadOptions = {}): Entries {
+    checkOptions(options, [...RANGE_QUERY, ...READ_OPTIONS]);
+    const span = toSpan(options);
+    return entriesOf(() => readRange(this.#gateways, span, options));
+  }
+
+  /** Returns the number of keys in a range. */
+  async count(options: Bounds & ReadOptions = {}): Promise<number> {
+    checkOptions(options, [...BOUNDS, ...READ_OPTIONS]);
+    return readCount(this.#gateways, toSpan(options), options);
+  }
+
+  /** Begins a watch. It has every change that is committed after the promise is fulfilled, or after `after`. */
+  async watch(options: WatchOptions = {}): Promise<Watch> {
+    return ResumingWatch.open(this.#gateways, options);
+  }
+
+  /** Writes a key and returns the version of the write. Throws `ConditionFailedError` if a condition does not hold. */
+  async put(key: Data, value: Data, options: PutOptions = {}): Promise<bigint> {
+    checkOptions(options, ["ttlMs", "ifAbsent", "ifVersion", ...CALL_OPTIONS]);
+    const path = pathOf("/keys", toKey(key), { ttl: ttlOf(options.ttlMs) });
+    return this.#writer.write({ method: "PUT", path, body: toValue(value), condition: conditionOf(options) }, options);
+  }
+
+  /**
+   * Lets a key expire `ttlMs` from now, or never if it is `null`, and returns its new version. Throws
+   * `ConditionFailedError` if the key does not exist.
+   */
+  async setTtl(key: Data, ttlMs: number | null, options: ConditionOptions & CallOptions = {}): Promise<bigint> {
+    checkOptions(options, ["ifVersion", ...CALL_OPTIONS]);
+    const path = pathOf("/keys", toKey(key), { ttl: ttlMs === null ? "none" : ttlOf(ttlMs) });
+    return this.#writer.write({ method: "PATCH", path, condition: conditionOf(options) }, options);
+  }
+
+  /** Deletes a key, if it exists, and returns the version of the write. */
+  async delete(key: Data, options: ConditionOptions & CallOptions = {}): Promise<bigint> {
+    checkOptions(options, ["ifVersion", ...CALL_OPTIONS]);
+    const path = pathOf("/keys", toKey(key));
+    return this.#writer.write({ method: "DELETE", path, condition: conditionOf(options) }, options);
+  }
+
+  /** Deletes all keys with `prefix`, or from `start` to `end`, at one version, and returns it. No bound may be empty. */
+  async deleteRange(options: ({ prefix: Data } | { start: Data; end: Data }) & CallOptions): Promise<bigint> {
+    checkOptions(options, [...BOUNDS, ...CALL_OPTIONS]);
+    const span = toSpan(options);
+    const bounds = (options as Bounds).prefix === undefined ? { ...span } : { prefix: span.start };
+    return this.#writer.write({ method: "DELETE", path: pathOf("/keys", undefined, bounds) }, options);
+  }
+
+  /** Adds to the decimal value of a key, once, and returns the sum. A missing key counts as 0. */
+  async increment(key: Data, by: number | bigint = 1, options: IncrementOptions = {}): Promise<bigint> {
+    checkOptions(options, ["ttlMs", ...CALL_OPTIONS]);
+    if (typeof by === "bigint" ? BigInt.asIntN(64, by) !== by : !Number.isSafeInteger(by)) {
+      throw new InvalidArgumentError("the increment must be a safe integer, or a bigint of 64 bits", "by");
+    }
+    const path = pathOf("/increment", toKey(key), { by, ttl: ttlOf(options.ttlMs) });
+    return this.#writer.write({ method: "POST", path, result: "value" }, options);
+  }
+
+  /** Writes several keys atomically at one version, and returns it. */
+  async batch(writes: Writes, options: BatchOptions = {}): Promise<bigint> {
+    const work = batchWork(writes, options);
+    const isolation = options.conditions?.length ? "serializable" : "read_committed";
+    return transact(this.#gateways, work, { ...options, isolation });
+  }
+
+  /**
+   * Runs a function in a transaction, commits, and returns the result of the function. After a conflict it runs again, so
+   * its side effects may happen more than once. If it throws, nothing is written.
+   */
+  async transact<Result>(
+    run: (transaction: Transaction) => Result | Promise<Result>,
+    options: TransactOptions = {},
+  ): Promise<Result> {
+    checkOptions(options, ["isolation", ...CALL_OPTIONS]);
+    return transact(this.#gateways, workOf(run), options);
+  }
+
+  /** Waits for a lock. It is renewed in the background until it is released. */
+  async lock(name: Data, options: LockOptions = {}): Promise<Lock> {
+    return waitForLock(this.#gateways, lockKeysOf(name), options);
+  }
+
+  /** Returns the lock, or `undefined` if another holder has it. */
+  async tryLock(name: Data, options: TryLockOptions = {}): Promise<Lock | undefined> {
+    return tryLock(this.#gateways, lockKeysOf(name), options);
+  }
+
+  /** The election with this name. */
+  elect(name: Data): Election {
+    return electionOf(this.#gateways, lockKeysOf(name));
+  }
+
+  /** Ends all calls and watches. Locks are no longer renewed, and expire. A program can exit without this. */
+  close(): void {
+    this.#gateways.close();
+  }
+
+  async [Symbol.asyncDispose](): Promise<void> {
+    this.close();
+  }
+}

@@ -1,0 +1,128 @@
+// Classifies failed attempts. Owns: the error of each problem document (docs/rest.md), and whether a write may have been
+// applied. Must not know: when a call is repeated.
+
+import {
+  ConditionFailedError,
+  ConflictError,
+  InvalidArgumentError,
+  NotANumberError,
+  NotAuthenticatedError,
+  NotSupportedError,
+  OverflowError,
+  OverloadedError,
+  PermissionDeniedError,
+  RangeDBError,
+  StorageFullError,
+  UnavailableError,
+  VersionTooOldError,
+} from "./errors.js";
+
+/** An error as the gateway sends it. */
+export interface Problem {
+  code: string;
+  detail: string;
+  retry: "safe" | "never" | "outcome_unknown";
+  field?: string;
+  current_version?: string;
+  oldest_version?: string;
+  retry_after_ms?: number;
+}
+
+export interface Failure {
+  error: RangeDBError;
+  /** Another attempt would fail again. */
+  final?: boolean;
+  /** If the call is a write, it may have been applied. */
+  maybeApplied?: boolean;
+  /** As far as is known, no connection could be opened. */
+  unreachable?: boolean;
+}
+
+const CLASSES: Record<string, typeof RangeDBError | undefined> = {
+  not_authenticated: NotAuthenticatedError,
+  unauthenticated: NotAuthenticatedError,
+  permission_denied: PermissionDeniedError,
+  system_key_refused: PermissionDeniedError,
+  foreign_origin: PermissionDeniedError,
+  foreign_host: PermissionDeniedError,
+  not_implemented: NotSupportedError,
+  not_a_number: NotANumberError,
+  overflow: OverflowError,
+  storage_full: StorageFullError,
+  keyspace_full: StorageFullError,
+  write_conflict: ConflictError,
+  key_locked: ConflictError,
+  deadlock: ConflictError,
+  transaction_aborted: ConflictError,
+  transaction_expired: ConflictError,
+};
+
+/** The codes of Node for failures before the first byte of a request. Browsers name no cause. */
+const NOT_CONNECTED = ["ECONNREFUSED", "ENOTFOUND", "EAI_AGAIN", "UND_ERR_CONNECT_TIMEOUT"];
+/** Those for a connection that was open. */
+const BROKEN = ["ECONNRESET", "EPIPE", "UND_ERR_SOCKET"];
+
+function errorOf(problem: Problem): RangeDBError {
+  const { code, detail } = problem;
+  switch (code) {
+    case "invalid_request":
+    case "too_large":
+      return new InvalidArgumentError(detail, problem.field);
+    case "condition_failed":
+    case "not_found":
+      return new ConditionFailedError(problem.current_version ? BigInt(problem.current_version) : undefined);
+    case "overloaded":
+    case "quota_exceeded":
+      return new OverloadedError(code, detail, problem.retry_after_ms ?? 0);
+    case "version_too_old":
+      return new VersionTooOldError(detail, BigInt(problem.oldest_version ?? 0));
+    case "outcome_unknown":
+      // Its detail is advice for callers without a client.
+      return new UnavailableError("unavailable", "the gateway could not complete the request");
+    default:
+      return new (CLASSES[code] ?? (problem.retry === "never" ? RangeDBError : UnavailableError))(code, detail);
+  }
+}
+
+export function failureOfProblem(problem: Problem): Failure {
+  const error = errorOf(problem);
+  const maybeApplied = problem.retry === "outcome_unknown" || problem.code === "internal";
+  return { error, maybeApplied, final: !(error instanceof UnavailableError) };
+}
+
+/** The failure of an answer whose status is not 200. It may be that of a proxy. */
+export async function failureOfResponse(response: Response, gateway: string): Promise<Failure> {
+  const { status } = response;
+  const text = await response.text();
+  if (response.headers.get("content-type")?.startsWith("application/problem+json")) {
+    const problem: Partial<Problem> = JSON.parse(text);
+    if (problem.code && problem.retry) return failureOfProblem(problem as Problem);
+  }
+  const message = `${gateway} answered with status ${status}`;
+  if (status >= 500 || status === 408 || status === 429) {
+    return { error: new UnavailableError("unavailable", message), maybeApplied: true };
+  }
+  const advice = "it is no RangeDB gateway, or one that does not have this call";
+  return { error: new NotSupportedError("not_implemented", `${message}: ${advice}`), final: true };
+}
+
+/** The failure of an exchange that threw. `answered`: the head of an answer had arrived. */
+export function failureOfException(thrown: unknown, gateway: string, answered: boolean): Failure {
+  if (thrown instanceof SyntaxError) {
+    const message = `${gateway} does not answer like a RangeDB gateway`;
+    const error = new NotSupportedError("not_implemented", message, { cause: thrown });
+    return { error, final: true, maybeApplied: true };
+  }
+  const cause = (thrown as { cause?: { code?: unknown; message?: string } } | undefined)?.cause;
+  const code = String(cause?.code ?? "");
+  const message = `no answer from ${gateway}: ${cause?.message || code || thrown}${adviceFor(code, answered)}`;
+  const error = new UnavailableError("unavailable", message, { cause: thrown });
+  return { error, maybeApplied: !NOT_CONNECTED.includes(code), unreachable: !answered && !BROKEN.includes(code) };
+}
+
+function adviceFor(code: string, answered: boolean): string {
+  if (/CERT_IN_CHAIN|UNABLE_TO_(VERIFY|GET_ISSUER)/.test(code))
+    return "; name the cluster's ca.crt in NODE_EXTRA_CA_CERTS";
+  if (/^HPE_|^ERR_SSL_/.test(code)) return "; use the gateway's HTTP port (8080), with https:// if it has certificates";
+  return !answered && "location" in globalThis ? "; is this page among the gateway's cors_origins?" : "";
+}

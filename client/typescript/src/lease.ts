@@ -1,0 +1,119 @@
+// The two keys of a lock (docs/locks.md). Owns: the requests that acquire, renew and release it. Must not know: when they
+// are sent. Invariant: each of them can be repeated blindly, so none has an unknown outcome.
+
+import { append, type Data, pathOf, toBase64, toKey, toText } from "./data.js";
+import type { EntryJson } from "./entry.js";
+import { ConditionFailedError, UnavailableError } from "./errors.js";
+import { type Call, type Gateways, readVersion } from "./gateways.js";
+import { getCall } from "./reads.js";
+import { type Limit, now } from "./waiting.js";
+
+export interface LockKeys {
+  /** The name in messages. */
+  label: string;
+  prefix: Uint8Array;
+  /** Has the holder's value and the time to live. */
+  lease: Uint8Array;
+  /** Has the holder's id. It is written only at the acquisition, so its version is the fencing token. */
+  token: Uint8Array;
+}
+
+/** A lease that the caller holds. */
+export interface Grant {
+  token: bigint;
+  leaseVersion: bigint;
+  /** On the clock of `now`. It is counted from before the request, so the lease never ends earlier. */
+  validUntil: number;
+}
+
+interface ConditionalJson {
+  succeeded: boolean;
+  version: string;
+  current: (EntryJson | null)[];
+  values: (EntryJson | null)[];
+}
+
+export function lockKeysOf(name: Data): LockKeys {
+  const bytes = toKey(name, "name");
+  const prefix = append(bytes, "/.lock/");
+  const [lease, token] = [toKey(append(prefix, "lease"), "name"), toKey(append(prefix, "token"), "name")];
+  return { label: JSON.stringify(toText(bytes) ?? toBase64(bytes)), prefix, lease, token };
+}
+
+function conditional(condition: object, operations: object[], otherwise: object[]): Call<ConditionalJson> {
+  // biome-ignore lint/suspicious/noThenProperty: a member of the request, which is serialised at once
+  const body = JSON.stringify({ conditions: [condition], then: operations, otherwise });
+  return { method: "POST", path: "/batch", body, read: (response) => response.json(), isUrgent: true };
+}
+
+/** One caller's claim to a lock. */
+export class Lease {
+  readonly gateways: Gateways;
+  readonly keys: LockKeys;
+  readonly ttlMs: number;
+  readonly #id: string;
+
+  constructor(gateways: Gateways, keys: LockKeys, ttlMs: number, id: string) {
+    this.gateways = gateways;
+    this.keys = keys;
+    this.ttlMs = ttlMs;
+    this.#id = id;
+  }
+
+  /** Returns the grant, or the milliseconds for which another holder has the lock. */
+  async acquire(value: Uint8Array, limit: Limit): Promise<Grant | number> {
+    const [lease, token] = [{ key_base64: toBase64(this.keys.lease) }, { key_base64: toBase64(this.keys.token) }];
+    const puts = [
+      { op: "put", ...lease, value_base64: toBase64(value), ttl_ms: this.ttlMs },
+      { op: "put", ...token, value: this.#id },
+    ];
+    let sent = now();
+    const headers = (): Record<string, string> => {
+      sent = now();
+      return {};
+    };
+    const call = conditional({ ...lease, exists: false }, puts, [{ op: "get", ...token }]);
+    const { succeeded, version, current, values } = await this.gateways.call(
+      { ...call, headers, isUrgent: false },
+      limit,
+    );
+    const leftMs = succeeded ? this.ttlMs : (current[0]?.expires_in_ms ?? this.ttlMs);
+    // With this id, an earlier attempt was applied, and its answer was lost.
+    if (!succeeded && values[0]?.value !== this.#id) return leftMs;
+    if (now() >= sent + leftMs) {
+      throw new UnavailableError("unavailable", `the lock ${this.keys.label} expired before the answer arrived`);
+    }
+    return {
+      token: BigInt(succeeded ? version : String(values[0]?.version)),
+      leaseVersion: BigInt(succeeded ? version : String(current[0]?.version)),
+      validUntil: sent + leftMs,
+    };
+  }
+
+  /** Returns the next grant, or `undefined` if the lock is gone. */
+  async renew(grant: Grant, limit: Limit): Promise<Grant | undefined> {
+    const sent = now();
+    const path = pathOf("/keys", this.keys.lease, { ttl: `${this.ttlMs}ms` });
+    const headers = (): Record<string, string> => ({ "If-Match": `"${grant.leaseVersion}"` });
+    try {
+      const leaseVersion = await this.gateways.call(
+        { method: "PATCH", path, headers, read: readVersion, isUrgent: true },
+        limit,
+      );
+      return { ...grant, leaseVersion, validUntil: sent + this.ttlMs };
+    } catch (error) {
+      if (!(error instanceof ConditionFailedError)) throw error;
+    }
+    // An earlier renewal may have been applied. The token is read last: if it is unchanged, the lease was this caller's.
+    const lease = await this.gateways.call({ ...getCall(this.keys.lease, {}), isUrgent: true }, limit);
+    const token = await this.gateways.call({ ...getCall(this.keys.token, {}), isUrgent: true }, limit);
+    return lease && token?.version === grant.token ? { ...grant, leaseVersion: lease.version } : undefined;
+  }
+
+  /** Deletes the keys, if they are still this caller's. */
+  async release(): Promise<void> {
+    const deletes = [this.keys.lease, this.keys.token].map((key) => ({ op: "delete", key_base64: toBase64(key) }));
+    const call = conditional({ key_base64: toBase64(this.keys.token), value: this.#id }, deletes, []);
+    await this.gateways.call(call, this.gateways.limit({}));
+  }
+}

@@ -1,0 +1,98 @@
+// Reads of keys and ranges. Owns: their requests, and the pages of a range. Must not know: transactions. Invariant: all
+// pages of a range show one version.
+
+import { BOUNDS, type Bounds, pathOf, type Span, toMs, toVersion, type Version } from "./data.js";
+import { type Entry, type EntryJson, entryOf, record } from "./entry.js";
+import { InvalidArgumentError } from "./errors.js";
+import { CALL_OPTIONS, type Call, type CallOptions, type Gateways } from "./gateways.js";
+
+export interface ReadOptions extends CallOptions {
+  /** Reads this version instead of the latest. */
+  at?: Version | undefined;
+  /** Any replica may answer, with a state that is at most this old. It may lack the client's own writes. */
+  maxAgeMs?: number | undefined;
+}
+
+/** Which entries a range has, and in which order. */
+export interface RangeQuery extends Bounds {
+  limit?: number | undefined;
+  reverse?: boolean | undefined;
+  /** The values are empty. */
+  keysOnly?: boolean | undefined;
+}
+
+/** Entries in the order of their keys. They are fetched while they are iterated. */
+export interface Entries extends AsyncIterable<Entry> {
+  toArray(): Promise<Entry[]>;
+}
+
+interface PageJson {
+  entries: EntryJson[];
+  cursor?: string;
+}
+
+export const READ_OPTIONS = ["at", "maxAgeMs", ...CALL_OPTIONS];
+export const RANGE_QUERY = [...BOUNDS, "limit", "reverse", "keysOnly"];
+const PAGE_ENTRIES_MAX = 1000;
+
+function momentOf({ at, maxAgeMs }: ReadOptions): Record<string, bigint | number | undefined> {
+  return {
+    at: at === undefined ? undefined : toVersion(at, "at"),
+    max_age_ms: maxAgeMs === undefined ? undefined : toMs(maxAgeMs, "maxAgeMs"),
+  };
+}
+
+export function getCall(key: Uint8Array, options: ReadOptions): Call<Entry | undefined> {
+  const read = async (response: Response): Promise<Entry> => {
+    // A proxy that compresses the value makes the tag weak.
+    const version = /^(?:W\/)?"(\d+)"$/.exec(response.headers.get("ETag") ?? "")?.[1];
+    if (version === undefined) throw new SyntaxError("the answer has no version as its ETag");
+    const ttlMs = Number(response.headers.get("Expires-In-Ms")) || undefined;
+    return record({ key, value: new Uint8Array(await response.arrayBuffer()) }, { version: BigInt(version), ttlMs });
+  };
+  return { method: "GET", path: pathOf("/keys", key, momentOf(options)), read, ifAbsent: () => undefined };
+}
+
+export function readCount(gateways: Gateways, span: Span, options: ReadOptions): Promise<number> {
+  const path = pathOf("/keys", undefined, { ...span, count: true, ...momentOf(options) });
+  const read = async (response: Response): Promise<number> => (await response.json()).count;
+  return gateways.call({ method: "GET", path, read }, gateways.limit(options));
+}
+
+export function toLimit(limit: number | undefined): number {
+  if (limit === undefined || limit === Number.POSITIVE_INFINITY) return Number.POSITIVE_INFINITY;
+  if (Number.isInteger(limit) && limit >= 0) return limit;
+  throw new InvalidArgumentError("the limit must be a whole number, at least 0", "limit");
+}
+
+/** The time limit applies to each page. */
+export async function* readRange(
+  gateways: Gateways,
+  span: Span,
+  options: RangeQuery & ReadOptions,
+): AsyncGenerator<Entry> {
+  const query = { ...span, reverse: options.reverse, keys_only: options.keysOnly };
+  let position: Record<string, string | bigint | number | undefined> = momentOf(options);
+  for (let left = toLimit(options.limit); left > 0; ) {
+    const path = pathOf("/keys", undefined, { ...query, ...position, limit: Math.min(left, PAGE_ENTRIES_MAX) });
+    const read = (response: Response): Promise<PageJson> => response.json();
+    const { entries, cursor } = await gateways.call({ method: "GET", path, read }, gateways.limit(options));
+    for (const entry of entries) {
+      options.signal?.throwIfAborted();
+      yield entryOf(entry);
+    }
+    left = cursor === undefined ? 0 : left - entries.length;
+    position = { cursor };
+  }
+}
+
+export function entriesOf(iterate: () => AsyncGenerator<Entry>): Entries {
+  return {
+    [Symbol.asyncIterator]: iterate,
+    async toArray(): Promise<Entry[]> {
+      const all: Entry[] = [];
+      for await (const entry of iterate()) all.push(entry);
+      return all;
+    },
+  };
+}

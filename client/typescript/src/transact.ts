@@ -1,0 +1,129 @@
+// Runs transactions until they commit. Owns: retries after conflicts, and the outcome of a commit whose answer was lost.
+// Must not know: what they read and write. Invariant: a function runs again only if its last run can never commit.
+
+import { toMs } from "./data.js";
+import { ConflictError, InvalidArgumentError, OutcomeUnknownError, RangeDBError } from "./errors.js";
+import { type CallOptions, type Gateways, readVersion } from "./gateways.js";
+import { type Commit, type Transaction, TransactionRun } from "./transaction.js";
+import { between, now, pause, TIMER_MS_MAX } from "./waiting.js";
+
+/** docs/consistency.md describes the guarantees of each level. */
+export type Isolation = "serializable" | "snapshot" | "read_committed";
+
+export interface TransactOptions extends CallOptions {
+  /** `serializable` by default. */
+  isolation?: Isolation | undefined;
+  /** After this time the function is not run again; 30,000 by default. */
+  timeoutMs?: number | undefined;
+}
+
+/** What a transaction does, and what it returns once it is committed. */
+export interface Work<Returned, Result> {
+  run: (transaction: Transaction) => Returned | Promise<Returned>;
+  result: (returned: Returned, version: bigint) => Result;
+}
+
+const LEVELS = ["serializable", "snapshot", "read_committed"];
+const DEFAULT_TIMEOUT_MS = 30_000;
+const PAUSE_MS_FIRST = 2;
+const PAUSE_MS_MAX = 200;
+/** Between these bounds, the lifetime of a run is the timeout. */
+const LIFETIME_MS_MIN = 60_000;
+const LIFETIME_MS_MAX = 600_000;
+/** The assumed minimum throughput of a commit. The time for its body is added to its time limit. */
+const COMMIT_BYTES_PER_MS = 2000;
+
+export function workOf<Result>(run: (transaction: Transaction) => Result | Promise<Result>): Work<Result, Result> {
+  if (typeof run !== "function") throw new InvalidArgumentError("transact needs a function", "run");
+  return { run, result: (returned) => returned };
+}
+
+export async function transact<Returned, Result>(
+  gateways: Gateways,
+  work: Work<Returned, Result>,
+  { isolation = "serializable", timeoutMs = DEFAULT_TIMEOUT_MS, signal }: TransactOptions,
+): Promise<Result> {
+  if (!LEVELS.includes(isolation)) {
+    throw new InvalidArgumentError(`the isolation level must be one of ${LEVELS.join(", ")}`, "isolation");
+  }
+  const totalMs = toMs(timeoutMs, "timeoutMs", TIMER_MS_MAX);
+  const deadline = now() + totalMs;
+  const options = { timeoutMs: Math.min(totalMs, gateways.timeoutMs), signal };
+  const body = JSON.stringify({ isolation, timeout_ms: Math.min(Math.max(totalMs, LIFETIME_MS_MIN), LIFETIME_MS_MAX) });
+  const read = (response: Response): Promise<{ token: string; id: string }> => response.json();
+  for (let pauseMs = PAUSE_MS_FIRST; ; pauseMs = Math.min(pauseMs * 2, PAUSE_MS_MAX)) {
+    try {
+      const { token, id } = await gateways.call(
+        { method: "POST", path: "/transactions", body, read },
+        gateways.limit(options),
+      );
+      const transaction = new TransactionRun(gateways, {
+        ...options,
+        at: isolation === "read_committed" ? undefined : id,
+      });
+      let returned: Returned;
+      try {
+        returned = await work.run(transaction);
+      } finally {
+        transaction.close();
+      }
+      const content = transaction.toCommit();
+      const result = (version: bigint): Result => work.result(returned, version);
+      if (!content) return result(BigInt(id));
+      if (isolation !== "serializable") content.reads = [];
+      return await commit(gateways, token, content, result, options);
+    } catch (error) {
+      const waitMs = pauseMs * between(0.5, 1);
+      if (!(error instanceof ConflictError) || now() + waitMs >= deadline) throw error;
+      await pause(waitMs, [signal, gateways.closed]);
+    }
+  }
+}
+
+/** All attempts have the same token and writes, so the commit is applied once. */
+function commit<Result>(
+  gateways: Gateways,
+  token: string,
+  { writes, reads, primary }: Commit,
+  result: (version: bigint) => Result,
+  options: CallOptions,
+): Promise<Result> {
+  // Without `first_attempt`: a browser repeats a request by itself if its connection breaks.
+  const body = JSON.stringify({ token, writes, reads });
+  const read = async (response: Response): Promise<Result> => result(await readVersion(response));
+
+  const send = ({ timeoutMs = gateways.timeoutMs, signal }: CallOptions, isRepeated: boolean): Promise<Result> => {
+    const ifUnknown = async (cause: unknown): Promise<Result> => {
+      // The gateway reports a conflict only after it has rolled the transaction back.
+      if (cause instanceof ConflictError) throw cause;
+      const outcome = isRepeated ? "unknown" : await rollBack(gateways, token, primary, { timeoutMs, signal });
+      if (outcome === "committed") return send({ timeoutMs, signal }, true);
+      if (outcome === "unknown") throw new OutcomeUnknownError(cause, () => send({}, true));
+      if (!(cause instanceof RangeDBError && cause.retryable)) throw cause;
+      throw new ConflictError("transaction_aborted", `the commit was rolled back: ${cause.message}`, { cause });
+    };
+    const limit = gateways.limit({
+      timeoutMs: Math.min(timeoutMs + body.length / COMMIT_BYTES_PER_MS, TIMER_MS_MAX),
+      signal,
+    });
+    return gateways.call({ method: "POST", path: "/transactions/commit", body, read, isRepeated, ifUnknown }, limit);
+  };
+  return send(options, false);
+}
+
+/** Makes sure that a transaction never commits, unless it has. */
+async function rollBack(
+  gateways: Gateways,
+  token: string,
+  primary: string,
+  options: CallOptions,
+): Promise<"rolled_back" | "committed" | "unknown"> {
+  const body = JSON.stringify({ token, key_base64: primary });
+  const read = (response: Response): Promise<unknown> => response.json();
+  try {
+    await gateways.call({ method: "POST", path: "/transactions/rollback", body, read }, gateways.limit(options));
+    return "rolled_back";
+  } catch (error) {
+    return error instanceof RangeDBError && error.code === "transaction_committed" ? "committed" : "unknown";
+  }
+}

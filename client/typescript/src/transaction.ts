@@ -1,0 +1,190 @@
+// One run of an optimistic transaction. Owns: its reads and writes, and the body of its commit. Must not know: when it is
+// run again. Invariant: the commit has every key and span whose content the function could observe.
+
+import {
+  append,
+  checkOptions,
+  compare,
+  contains,
+  type Data,
+  type Span,
+  toBase64,
+  toKey,
+  toSpan,
+  toTtlMs,
+  toValue,
+} from "./data.js";
+import { type Entry, record } from "./entry.js";
+import { ConflictError, InvalidArgumentError, VersionTooOldError } from "./errors.js";
+import type { Gateways } from "./gateways.js";
+import {
+  type Entries,
+  entriesOf,
+  getCall,
+  RANGE_QUERY,
+  type RangeQuery,
+  type ReadOptions,
+  readRange,
+  toLimit,
+} from "./reads.js";
+
+/** Consistent reads, and writes that are applied atomically at the commit. Reads include the transaction's own writes. */
+export interface Transaction {
+  /** Returns the value of a key as text. */
+  get(key: Data): Promise<string | undefined>;
+  getBytes(key: Data): Promise<Uint8Array | undefined>;
+  getEntry(key: Data): Promise<Entry | undefined>;
+  /** The entries of a range. All of them are read at once, so give large ranges a `limit`. */
+  range(query?: RangeQuery): Entries;
+  /** Writes a key at the commit. It expires `ttlMs` after that. */
+  put(key: Data, value: Data, options?: { ttlMs?: number | undefined }): void;
+  /** Deletes a key at the commit. */
+  delete(key: Data): void;
+}
+
+/** Without a value, a delete. */
+interface OwnWrite {
+  key: Uint8Array;
+  value?: Uint8Array;
+  ttlMs?: number | undefined;
+}
+
+/** The members of a commit beside its token. */
+export interface Commit {
+  writes: object[];
+  reads: object[];
+  /** The smallest written key, in base64. */
+  primary: string;
+}
+
+export class TransactionRun implements Transaction {
+  readonly #gateways: Gateways;
+  readonly #options: ReadOptions;
+  /** Keys are in base64 here. */
+  readonly #writes = new Map<string, OwnWrite>();
+  readonly #keysRead = new Set<string>();
+  readonly #spansRead: Span[] = [];
+  #pendingReads = 0;
+  #isOpen = true;
+
+  /** `options` are those of all its reads. */
+  constructor(gateways: Gateways, options: ReadOptions) {
+    this.#gateways = gateways;
+    this.#options = options;
+  }
+
+  async get(key: Data): Promise<string | undefined> {
+    return (await this.getEntry(key))?.value;
+  }
+
+  async getBytes(key: Data): Promise<Uint8Array | undefined> {
+    return (await this.getEntry(key))?.valueBytes;
+  }
+
+  async getEntry(key: Data): Promise<Entry | undefined> {
+    const bytes = toKey(key);
+    const name = toBase64(bytes);
+    return this.#read(async () => {
+      const own = this.#writes.get(name);
+      if (own) return entryOfOwn(own, false);
+      this.#keysRead.add(name);
+      return this.#gateways.call(getCall(bytes, this.#options), this.#gateways.limit(this.#options));
+    });
+  }
+
+  range(query: RangeQuery = {}): Entries {
+    checkOptions(query, RANGE_QUERY);
+    const span = toSpan(query);
+    const read = (): Promise<Entry[]> => this.#read(() => this.#readRange(span, query));
+    return entriesOf(async function* () {
+      yield* await read();
+    });
+  }
+
+  put(key: Data, value: Data, options: { ttlMs?: number | undefined } = {}): void {
+    checkOptions(options, ["ttlMs"]);
+    this.#write({ key: toKey(key), value: toValue(value), ttlMs: toTtlMs(options.ttlMs) });
+  }
+
+  delete(key: Data): void {
+    this.#write({ key: toKey(key) });
+  }
+
+  close(): void {
+    this.#isOpen = false;
+  }
+
+  /** Returns `undefined` if there is nothing to commit. */
+  toCommit(): Commit | undefined {
+    if (this.#pendingReads > 0) {
+      // As in `keys.forEach(async …)`: the writes that depend on these reads would be missing.
+      throw new InvalidArgumentError("the function of transact must await its reads; nothing was written", "run");
+    }
+    const sorted = [...this.#writes].sort(([, a], [, b]) => compare(a.key, b.key));
+    const writes = sorted.map(([key_base64, { value, ttlMs }]) =>
+      value ? { op: "put", key_base64, value_base64: toBase64(value), ttl_ms: ttlMs } : { op: "delete", key_base64 },
+    );
+    const keys = [...this.#keysRead].map((key_base64) => ({ key_base64 }));
+    const spans = this.#spansRead.map(({ start, end }) => ({
+      start_base64: toBase64(start),
+      end_base64: toBase64(end),
+    }));
+    return sorted[0] && { writes, reads: [...keys, ...spans], primary: sorted[0][0] };
+  }
+
+  #checkOpen(): void {
+    if (!this.#isOpen)
+      throw new InvalidArgumentError("the transaction has ended; use it only until its function returns");
+  }
+
+  #write(write: OwnWrite): void {
+    this.#checkOpen();
+    this.#writes.set(toBase64(write.key), write);
+  }
+
+  async #read<Result>(read: () => Promise<Result>): Promise<Result> {
+    this.#checkOpen();
+    this.#pendingReads++;
+    try {
+      return await read();
+    } catch (error) {
+      if (!(error instanceof VersionTooOldError)) throw error;
+      throw new ConflictError("transaction_expired", "the snapshot of the transaction is no longer kept", {
+        cause: error,
+      });
+    } finally {
+      this.#pendingReads--;
+    }
+  }
+
+  async #readRange(span: Span, query: RangeQuery): Promise<Entry[]> {
+    const limit = toLimit(query.limit);
+    if (limit === 0) return [];
+    const own = new Map([...this.#writes].filter(([, write]) => contains(span, write.key)));
+    const found: [Uint8Array, Entry][] = [];
+    // Each own write can hide one stored entry.
+    for await (const entry of readRange(this.#gateways, span, {
+      ...query,
+      ...this.#options,
+      limit: limit + own.size,
+    })) {
+      const key = entry.keyBytes;
+      if (!own.has(toBase64(key))) found.push([key, entry]);
+    }
+    for (const write of own.values()) {
+      const entry = entryOfOwn(write, query.keysOnly ?? false);
+      if (entry) found.push([write.key, entry]);
+    }
+    found.sort(([a], [b]) => (query.reverse ? compare(b, a) : compare(a, b)));
+    // A read that has reached its limit does not depend on the keys beyond its last one.
+    const last = found[limit - 1]?.[0];
+    this.#spansRead.push(
+      !last ? span : query.reverse ? { ...span, start: last } : { ...span, end: append(last, "\0") },
+    );
+    return found.slice(0, limit).map(([, entry]) => entry);
+  }
+}
+
+function entryOfOwn({ key, value, ttlMs }: OwnWrite, keysOnly: boolean): Entry | undefined {
+  return value && record<Entry>({ key: key.slice(), value: keysOnly ? "" : value.slice() }, { version: 0n, ttlMs });
+}

@@ -1,0 +1,121 @@
+// Pauses, deadlines and abort signals. Owns: timers and listeners, none of which outlives its wait. Must not know: calls.
+
+import { OverloadedError, UnavailableError } from "./errors.js";
+
+/** When a call ends at the latest. */
+export interface Limit {
+  /** On the clock of `now`. */
+  deadline: number;
+  signal: AbortSignal | undefined;
+}
+
+/** A longer timer fires at once. */
+export const TIMER_MS_MAX = 2 ** 31 - 1;
+
+const listeners = new WeakMap<AbortSignal, Set<() => void>>();
+
+export function now(): number {
+  return performance.now();
+}
+
+export function between(min: number, max: number): number {
+  return min + Math.random() * (max - min);
+}
+
+/**
+ * Calls `listener` with the reason when one of the signals is aborted, and returns the function that ends this.
+ * `AbortSignal.any` retains memory for as long as its signals live, and Node warns of more than ten listeners.
+ */
+export function onAbort(signals: (AbortSignal | undefined)[], listener: (reason: unknown) => void): () => void {
+  const removals = signals.map((signal) => {
+    if (!signal) return undefined;
+    const notify = (): void => listener(signal.reason);
+    if (signal.aborted) return void notify();
+    const all = listenersOf(signal).add(notify);
+    return () => all.delete(notify);
+  });
+  return () => {
+    for (const remove of removals) remove?.();
+  };
+}
+
+function listenersOf(signal: AbortSignal): Set<() => void> {
+  const known = listeners.get(signal);
+  if (known) return known;
+  const all = new Set<() => void>();
+  listeners.set(signal, all);
+  signal.addEventListener("abort", () => {
+    for (const notify of all) notify();
+  });
+  return all;
+}
+
+/** Waits until the time is over or a signal is aborted. In the `background`, it does not keep Node running. */
+export async function pause(ms: number, signals: (AbortSignal | undefined)[], background = false): Promise<void> {
+  let timer: ReturnType<typeof setTimeout> | undefined;
+  let stopListening: (() => void) | undefined;
+  await new Promise((resolve) => {
+    timer = setTimeout(resolve, Math.min(Math.max(ms, 0), TIMER_MS_MAX));
+    if (background) (timer as { unref?: () => void }).unref?.();
+    stopListening = onAbort(signals, resolve);
+  });
+  clearTimeout(timer);
+  stopListening?.();
+}
+
+/** Waits for work that goes on if the wait ends. `what` names it in the error at the deadline. */
+export async function within<Result>(work: Promise<Result>, limit: Limit, what: string): Promise<Result> {
+  let timer: ReturnType<typeof setTimeout> | undefined;
+  let stopListening: (() => void) | undefined;
+  try {
+    return await new Promise((resolve, reject) => {
+      const timeOut = (): void => reject(new UnavailableError("unavailable", `timed out while waiting for ${what}`));
+      timer = setTimeout(timeOut, Math.max(limit.deadline - now(), 0));
+      stopListening = onAbort([limit.signal], reject);
+      work.then(resolve, reject);
+    });
+  } finally {
+    clearTimeout(timer);
+    stopListening?.();
+  }
+}
+
+/** Limits the requests in flight: `fetch` opens a connection for each. Callers get their turn in order. */
+export class Slots {
+  static readonly #IN_FLIGHT_MAX = 64;
+  static readonly #WAITING_MAX = 100_000;
+  readonly #waiting = new Set<() => void>();
+  #used = 0;
+
+  async take(limit: Limit): Promise<void> {
+    if (this.#used < Slots.#IN_FLIGHT_MAX) {
+      this.#used++;
+      return;
+    }
+    if (this.#waiting.size >= Slots.#WAITING_MAX) {
+      throw new OverloadedError("overloaded", `${Slots.#WAITING_MAX} calls of this client are waiting already`, 0);
+    }
+    let wake = (): void => {};
+    const turn = new Promise<void>((resolve) => {
+      wake = resolve;
+    });
+    this.#waiting.add(wake);
+    try {
+      await within(turn, limit, "earlier calls of this client");
+    } catch (error) {
+      // The turn may have come together with the end of the wait.
+      if (!this.#waiting.delete(wake)) this.release();
+      throw error;
+    }
+  }
+
+  release(): void {
+    const [next] = this.#waiting;
+    if (next) {
+      this.#waiting.delete(next);
+      next();
+    } else {
+      this.#used--;
+    }
+  }
+}

@@ -1,0 +1,203 @@
+// Watches. Owns: continuing a watch over several streams. Must not know: how the application processes changes.
+// Invariant: every change is returned once, in the order of versions, and only after all of its transaction have arrived.
+
+import {
+  append,
+  BOUNDS,
+  type Bounds,
+  checkOptions,
+  type Data,
+  pathOf,
+  type Span,
+  toKey,
+  toSpan,
+  toVersion,
+  type Version,
+} from "./data.js";
+import { type Change, changeOf } from "./entry.js";
+import { InvalidArgumentError, NotAuthenticatedError, OverloadedError, RangeDBError } from "./errors.js";
+import { EventStream, type ServerEvent } from "./events.js";
+import { failureOfProblem } from "./failure.js";
+import { CALL_OPTIONS, type CallOptions, type Gateways } from "./gateways.js";
+import { between, onAbort, pause } from "./waiting.js";
+
+export interface WatchOptions extends Bounds, CallOptions {
+  /** Only this key, instead of bounds. */
+  key?: Data | undefined;
+  /** The changes after this version; without it, those from now on. */
+  after?: Version | undefined;
+  /** Each change also has the entry that it replaced. */
+  previous?: boolean | undefined;
+  /** The values are empty. */
+  keysOnly?: boolean | undefined;
+  /** Only changes of these kinds. */
+  kinds?: readonly Change["kind"][] | undefined;
+  /** The time limit for the beginning of the watch. */
+  timeoutMs?: number | undefined;
+  /** Ends the watch; its iteration throws the signal's reason. */
+  signal?: AbortSignal | undefined;
+}
+
+/**
+ * The changes of some keys, as an iterator without an end. After a failure it goes on at any gateway, without a lost or
+ * repeated change. Leaving a loop over it closes it.
+ */
+export interface Watch extends AsyncIterableIterator<Change>, AsyncDisposable {
+  /** All changes up to this version were returned. With it as `after`, another watch goes on after this one. */
+  readonly version: bigint;
+  /** Ends the watch, and an iteration that waits for a change. */
+  close(): void;
+}
+
+interface Connection {
+  gateway: string;
+  events: EventStream;
+  first: ServerEvent;
+}
+
+const PAUSE_MS_MIN = 20;
+const PAUSE_MS_MAX = 200;
+
+function spanOf(options: WatchOptions): Span {
+  if (options.key === undefined) return toSpan(options);
+  if ([options.prefix, options.start, options.end].some((bound) => bound !== undefined)) {
+    throw new InvalidArgumentError("use either key, or bounds", "key");
+  }
+  const start = toKey(options.key);
+  return { start, end: append(start, "\0") };
+}
+
+export class ResumingWatch implements Watch {
+  readonly #gateways: Gateways;
+  readonly #options: WatchOptions;
+  readonly #span: Span;
+  readonly #ending = new AbortController();
+  readonly #changes = this.#iterate();
+  #stopListening = (): void => {};
+  #connection: Connection | undefined;
+  /** Another cluster refuses to continue the watch, whatever its versions are. */
+  #clusterId: string | undefined;
+  #version: bigint;
+
+  private constructor(gateways: Gateways, options: WatchOptions) {
+    checkOptions(options, ["key", ...BOUNDS, "after", "previous", "keysOnly", "kinds", ...CALL_OPTIONS]);
+    this.#gateways = gateways;
+    this.#options = { ...options };
+    this.#span = spanOf(options);
+    this.#version = options.after === undefined ? 0n : toVersion(options.after, "after");
+  }
+
+  static async open(gateways: Gateways, options: WatchOptions): Promise<Watch> {
+    const watch = new ResumingWatch(gateways, options);
+    await watch.#connect(options.signal);
+    watch.#version ||= BigInt(watch.#connection?.first.id ?? 0);
+    watch.#stopListening = onAbort([options.signal, gateways.closed], () => watch.close());
+    return watch;
+  }
+
+  get version(): bigint {
+    return this.#version;
+  }
+
+  close(): void {
+    this.#ending.abort();
+    this.#stopListening();
+    this.#connection?.events.close();
+  }
+
+  next(): Promise<IteratorResult<Change>> {
+    return this.#changes.next();
+  }
+
+  return(): Promise<IteratorResult<Change>> {
+    this.close();
+    return this.#changes.return(undefined);
+  }
+
+  [Symbol.asyncIterator](): this {
+    return this;
+  }
+
+  async [Symbol.asyncDispose](): Promise<void> {
+    this.close();
+  }
+
+  get #isOpen(): boolean {
+    return !this.#ending.signal.aborted;
+  }
+
+  async *#iterate(): AsyncGenerator<Change, undefined> {
+    try {
+      while (this.#isOpen && this.#connection) {
+        const { gateway, events } = this.#connection;
+        yield* this.#changesOf(this.#connection);
+        events.close();
+        if (this.#isOpen) this.#gateways.leave(gateway);
+        await this.#reconnect();
+      }
+      this.#options.signal?.throwIfAborted();
+    } finally {
+      this.close();
+    }
+  }
+
+  /** Ends when the stream does. Only an event with an id completes a transaction. */
+  async *#changesOf({ events, first }: Connection): AsyncGenerator<Change> {
+    let incomplete: Change[] = [];
+    for (let event: ServerEvent | undefined = first; event && this.#isOpen; event = await events.next()) {
+      const data = JSON.parse(event.data ?? "");
+      if (event.event === "error") {
+        const { error, final } = failureOfProblem(data);
+        // The next stream may get new credentials.
+        if (final && !error.retryable && !(error instanceof NotAuthenticatedError)) throw error;
+        return;
+      }
+      if (event.event !== "progress") incomplete.push(changeOf(data));
+      if (event.id === undefined) continue;
+      const last = incomplete.pop();
+      for (const change of incomplete) {
+        yield change;
+        if (!this.#isOpen) return;
+      }
+      incomplete = [];
+      if (BigInt(event.id) > this.#version) this.#version = BigInt(event.id);
+      if (last) yield last;
+    }
+  }
+
+  /** Waits for a gateway without a limit, as the watch does for changes. */
+  async #reconnect(): Promise<void> {
+    const { signal } = this.#ending;
+    for (let pauseMs = between(PAUSE_MS_MIN, PAUSE_MS_MAX); this.#isOpen; ) {
+      await pause(pauseMs, [signal]);
+      try {
+        return await this.#connect(signal);
+      } catch (error) {
+        if (this.#isOpen && !(error instanceof RangeDBError && error.retryable)) throw error;
+        pauseMs = Math.max(PAUSE_MS_MAX, error instanceof OverloadedError ? error.retryAfterMs : 0);
+      }
+    }
+  }
+
+  /** Opens a stream that begins after the last complete version. Its first event comes at once. */
+  async #connect(signal: AbortSignal | undefined): Promise<void> {
+    const { previous, keysOnly, kinds, timeoutMs } = this.#options;
+    const query = {
+      ...this.#span,
+      from: this.#version || undefined,
+      previous,
+      keys_only: keysOnly,
+      kinds: kinds?.join(),
+    };
+    const headers = (): Record<string, string> => (this.#clusterId ? { "Cluster-Id": this.#clusterId } : {});
+    const read = async (response: Response, gateway: string): Promise<Connection> => {
+      const events = new EventStream(response);
+      const first = await events.next();
+      if (!first) throw new Error("the stream ended before its first event");
+      this.#clusterId ??= response.headers.get("Cluster-Id") ?? undefined;
+      return { gateway, events, first };
+    };
+    const call = { method: "GET", path: pathOf("/watch", undefined, query), headers, read, isStream: true } as const;
+    this.#connection = await this.#gateways.call(call, this.#gateways.limit({ timeoutMs, signal }));
+  }
+}

@@ -1,0 +1,176 @@
+// Lost answers and failed gateways: every write is applied once, and every change is delivered once.
+
+import { deepEqual, equal, ok, rejects } from "node:assert/strict";
+import { describe, it } from "node:test";
+import { Client, OutcomeUnknownError, VersionTooOldError } from "rangedb";
+import { losingAnswer, lossy } from "./lossy.mjs";
+import { database, newPrefix, twoGateways } from "./processes.mjs";
+
+const COMMIT = "POST /transactions/commit";
+
+async function connect(options) {
+  return new Client((await database()).url, options);
+}
+
+/** A client of two gateways, and a function that returns the gateway of its last request. */
+async function withTwoGateways(test, options) {
+  const gateways = await twoGateways(test);
+  let last;
+  const noting = (url, init) => {
+    last = gateways.find((gateway) => url.startsWith(`${gateway.url}/`));
+    return fetch(url, init);
+  };
+  const db = new Client(
+    gateways.map(({ url }) => url),
+    { ...options, fetch: noting },
+  );
+  test.after(() => db.close());
+  return [db, () => last];
+}
+
+describe("failover", { concurrency: true }, () => {
+  it("does not overwrite a later write when it repeats a put", async () => {
+    const [other, key] = [await connect(), newPrefix()];
+    let later;
+    const overwrite = async () => {
+      later = await other.put(key, "later");
+    };
+    const db = await connect({ fetch: losingAnswer("PUT /keys", overwrite) });
+    ok((await db.put(key, "first", { ifAbsent: true })) < later);
+    equal(await db.get(key), "later");
+  });
+
+  it("counts a repeated increment once", async () => {
+    const [db, key] = [await connect({ fetch: losingAnswer("POST /increment") }), newPrefix()];
+    equal(await db.increment(key, 5), 5n);
+    equal(await db.get(key), "5");
+  });
+
+  it("reports an aborted write as unknown, and resolves it without a second write", async () => {
+    const [stop, key] = [new AbortController(), newPrefix()];
+    const db = await connect({ fetch: losingAnswer("PUT /keys", () => stop.abort()) });
+    const error = await db.put(key, "first", { signal: stop.signal }).catch((error) => error);
+    ok(error instanceof OutcomeUnknownError && !error.retryable && error.cause === stop.signal.reason, error);
+    const { version } = await db.getEntry(key);
+    await db.put(key, "later");
+    equal(await error.resolve(), version);
+    equal(await db.get(key), "later");
+  });
+
+  it("does not run a transaction again whose answer was lost", async () => {
+    const [other, key] = [await connect(), newPrefix()];
+    const db = await connect({ fetch: losingAnswer(COMMIT, () => other.put(key, "later")) });
+    let runs = 0;
+    await db.transact(async (txn) => txn.put(key, `${await txn.get(key)} ${++runs}`));
+    deepEqual([runs, await db.get(key)], [1, "later"]);
+  });
+
+  for (const [lost, expectedRuns] of [
+    ["request", 2],
+    ["answer", 1],
+  ]) {
+    it(`asks for the outcome of a commit that loses every ${lost}`, async () => {
+      let [runs, hasAsked] = [0, false];
+      const decide = (route) => {
+        hasAsked ||= route === "POST /transactions/rollback";
+        return route === COMMIT && !hasAsked && lost;
+      };
+      const [db, key] = [await connect({ fetch: lossy(decide), timeoutMs: 2000 }), newPrefix()];
+      await db.transact((txn) => txn.put(key, String(++runs)));
+      deepEqual([hasAsked, runs, await db.get(key)], [true, expectedRuns, String(expectedRuns)]);
+    });
+  }
+
+  it("reports a commit as unknown while no gateway answers", async () => {
+    let state = "before";
+    const decide = (route) => {
+      if (state !== "before" || route !== COMMIT) return state === "cut" && "request";
+      state = "cut";
+      return "answer";
+    };
+    const [db, key] = [await connect({ fetch: lossy(decide), timeoutMs: 2000 }), newPrefix()];
+    let runs = 0;
+    const run = (txn) => {
+      txn.put(key, "1");
+      return ++runs;
+    };
+    const error = await db.transact(run).catch((error) => error);
+    ok(error instanceof OutcomeUnknownError, error);
+    state = "healed";
+    deepEqual([await error.resolve(), runs, await db.get(key)], [1, 1, "1"]);
+  });
+
+  for (const signal of ["SIGKILL", "SIGTERM"]) {
+    it(`continues writes and a watch after ${signal} of their gateway`, async (test) => {
+      const [[db, current], p] = [await withTwoGateways(test), newPrefix()];
+      const watch = await db.watch({ prefix: p });
+      const [gateway, versions] = [current(), []];
+      let ended;
+      for (let round = 0; round < 20; round++) {
+        const written = db.batch({ [`${p}a`]: String(round), [`${p}b`]: String(round) });
+        if (round === 5) ended = gateway.kill(signal);
+        if (round === 15) await ended;
+        versions.push(await written);
+      }
+      await db.put(`${p}end`, "");
+      const changes = [];
+      for await (const { key, value, version } of watch) {
+        if (key === `${p}end`) break;
+        changes.push([key, value, version]);
+      }
+      deepEqual(
+        changes,
+        versions.flatMap((version, round) => ["a", "b"].map((key) => [p + key, String(round), version])),
+      );
+      ok(current() !== gateway);
+    });
+  }
+
+  it("leaves a gateway that hangs", async (test) => {
+    const [[db, current], key] = [await withTwoGateways(test, { timeoutMs: 4000 }), newPrefix()];
+    await db.put(key, "1");
+    const paused = current();
+    paused.child.kill("SIGSTOP");
+    await db.put(key, "2");
+    ok(current() !== paused);
+    equal(await db.get(key), "2");
+  });
+
+  it("delivers a transaction once whose stream breaks in its middle", async () => {
+    let streams = 0;
+    const cutting = async (url, init) => {
+      const response = await fetch(url, init);
+      if (!url.includes("/watch") || streams++ > 0) return response;
+      const transform = (chunk, output) => {
+        const cut = Buffer.from(chunk).indexOf("second");
+        output.enqueue(cut < 0 ? chunk : chunk.subarray(0, cut));
+        if (cut >= 0) output.terminate();
+      };
+      return new Response(response.body.pipeThrough(new TransformStream({ transform })), response);
+    };
+    const [db, p] = [await connect({ fetch: cutting }), newPrefix()];
+    const watch = await db.watch({ prefix: p });
+    await db.batch({ [`${p}a`]: "first", [`${p}b`]: "second" });
+    await db.put(`${p}c`, "third");
+    const values = [];
+    for await (const { value } of watch) {
+      if (values.push(value) === 3) break;
+    }
+    deepEqual([values, streams], [["first", "second", "third"], 2]);
+  });
+
+  it("does not continue a watch that another cluster has begun", async () => {
+    let streams = 0;
+    const foreign = async (url, init) => {
+      const response = await fetch(url, init);
+      if (streams++ > 0) return response;
+      ok(response.headers.has("Cluster-Id"));
+      const reader = response.body.getReader();
+      const { value } = await reader.read();
+      await reader.cancel();
+      return new Response(value, { headers: { "Content-Type": "text/event-stream", "Cluster-Id": "1" } });
+    };
+    const watch = await (await connect({ fetch: foreign })).watch({ prefix: newPrefix() });
+    await rejects(watch.next(), VersionTooOldError);
+  });
+});

@@ -1,0 +1,135 @@
+// Uses every public name of the package. It is compiled, never run. Programs must keep working: add to this file, and
+// change or remove nothing.
+
+import type * as types from "rangedb";
+import * as rangedb from "rangedb";
+
+const call: types.CallOptions = { timeoutMs: 1, signal: AbortSignal.abort() };
+const read: types.ReadOptions = { ...call, at: 1n, maxAgeMs: 1 };
+const bounds: types.Bounds = { prefix: "a", start: Uint8Array.of(1), end: "b" };
+const query: types.RangeQuery = { ...bounds, limit: 1, reverse: true, keysOnly: true };
+const condition: types.ConditionOptions = { ifVersion: "1" satisfies types.Version };
+
+export function connect(endpoints: types.Endpoints): rangedb.Client[] {
+  const options: types.ClientOptions = {
+    timeoutMs: 1,
+    apiKey: async () => "",
+    login: { username: "", password: "" },
+    fetch,
+  };
+  return [new rangedb.Client(), new rangedb.Client(endpoints, options), new rangedb.Client(["a"], { apiKey: "" })];
+}
+
+export async function reads(db: rangedb.Client, key: types.Data): Promise<void> {
+  (await db.get(key, read)) satisfies string | undefined;
+  (await db.getBytes(key, read)) satisfies Uint8Array | undefined;
+  (await db.getEntry(key, read)) satisfies types.Entry | undefined;
+  (await db.count({ ...bounds, ...read })) satisfies number;
+  const entries: types.Entries = db.range({ ...query, ...read });
+  (await entries.toArray()) satisfies types.Entry[];
+  for await (const { key, keyBytes, value, valueBytes, version, ttlMs } of entries) {
+    [key, keyBytes, value, valueBytes, version, ttlMs] satisfies [
+      string,
+      Uint8Array,
+      string,
+      Uint8Array,
+      bigint,
+      number | undefined,
+    ];
+  }
+  // @ts-expect-error: a key may be missing.
+  (await db.get(key)).length;
+}
+
+export async function writes(db: rangedb.Client, all: types.Writes): Promise<bigint[]> {
+  const conditions: types.Condition[] = [
+    { key: "a", version: 1n },
+    { key: "a", value: "" },
+    { key: "a", exists: true },
+  ];
+  return Promise.all([
+    db.put("a", "1", { ...call, ...condition, ttlMs: 1, ifAbsent: true } satisfies types.PutOptions),
+    db.setTtl("a", null, { ...call, ...condition }),
+    db.delete("a", { ...call, ...condition }),
+    db.deleteRange({ ...call, prefix: "a" }),
+    db.deleteRange({ start: "a", end: "b" }),
+    db.increment("a"),
+    db.increment("a", 1n, { ...call, ttlMs: 1 } satisfies types.IncrementOptions),
+    db.batch(all, { ...call, conditions, ttlMs: 1 } satisfies types.BatchOptions),
+    db.batch({ a: "1", b: null }),
+    db.batch([["a", Uint8Array.of(1)]]),
+    // @ts-expect-error: a number cannot hold a version.
+    db.delete("a", { ifVersion: 1 }),
+  ]);
+}
+
+export function transactions(db: rangedb.Client, isolation: types.Isolation): Promise<string | undefined> {
+  const run = async (txn: types.Transaction) => {
+    await Promise.all([txn.getBytes("a"), txn.getEntry("a"), txn.range(query).toArray()]);
+    txn.put("a", "1", { ttlMs: 1 });
+    txn.delete("b");
+    return txn.get("a");
+  };
+  return db.transact(run, { ...call, isolation } satisfies types.TransactOptions);
+}
+
+export async function watches(db: rangedb.Client): Promise<bigint> {
+  const options: types.WatchOptions = {
+    ...bounds,
+    ...call,
+    key: "a",
+    after: 1n,
+    previous: true,
+    keysOnly: true,
+    kinds: ["put"],
+  };
+  await using watch: types.Watch = await db.watch(options);
+  for await (const change of watch) {
+    [change satisfies types.Change, change.key, change.keyBytes, change.version, change.previous?.value];
+    if (change.kind === "put") [change satisfies types.PutChange, change.value.length, change.valueBytes, change.ttlMs];
+    else if (change.kind === "delete_range") [change satisfies types.DeleteRangeChange, change.end, change.endBytes];
+    else (change satisfies types.DeleteChange).kind satisfies "delete" | "expire";
+  }
+  watch.close();
+  return watch.version;
+}
+
+export async function locks(): Promise<void> {
+  await using db = new rangedb.Client();
+  const options: types.TryLockOptions = { ttlMs: 1, value: "", signal: call.signal };
+  (await db.tryLock("a", options)) satisfies types.Lock | undefined;
+  await using lock = await db.lock("a", { ...options, timeoutMs: 1 } satisfies types.LockOptions);
+  [lock.token, lock.held, lock.signal] satisfies [bigint, boolean, AbortSignal];
+  await Promise.all([lock.put("a", "", { ...call, ttlMs: 1 }), lock.delete("a", call), lock.batch({ a: null }, call)]);
+  (await lock.transact(() => 1, call)) satisfies number;
+  await lock.release();
+
+  const election: types.Election = db.elect("a");
+  const leadership: types.Leadership = await election.campaign("me", { ...call, ttlMs: 1 });
+  await leadership.resign();
+  (await election.leader(call)) satisfies types.Leader | undefined;
+  for await (const leader of election.observe(call)) [leader?.value, leader?.valueBytes, leader?.token];
+  db.close();
+}
+
+export function errors(error: unknown): unknown {
+  if (error instanceof rangedb.InvalidArgumentError) return error.field;
+  if (error instanceof rangedb.ConditionFailedError) return [error.version, error.index];
+  if (error instanceof rangedb.OverloadedError) return error.retryAfterMs;
+  if (error instanceof rangedb.VersionTooOldError) return error.oldestVersion;
+  if (error instanceof rangedb.OutcomeUnknownError) return error.resolve();
+  if (error instanceof rangedb.RangeDBError) return [error.code, error.retryable];
+  return [
+    rangedb.ConflictError,
+    rangedb.LockLostError,
+    rangedb.LockTimeoutError,
+    rangedb.NotANumberError,
+    rangedb.NotAuthenticatedError,
+    rangedb.NotSupportedError,
+    rangedb.NotTextError,
+    rangedb.OverflowError,
+    rangedb.PermissionDeniedError,
+    rangedb.StorageFullError,
+    rangedb.UnavailableError,
+  ];
+}

@@ -1,0 +1,128 @@
+// RangeDB processes for the tests. Owns: starting them on free ports, and ending them. Must not know: what is tested.
+
+import { ok } from "node:assert/strict";
+import { execFile, spawn } from "node:child_process";
+import { randomUUID } from "node:crypto";
+import { once } from "node:events";
+import { mkdtempSync, openSync, readFileSync } from "node:fs";
+import { createServer } from "node:net";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { createInterface } from "node:readline";
+import { setTimeout } from "node:timers/promises";
+import { promisify } from "node:util";
+
+const WAIT_MS_MAX = 60_000;
+// The settings of the caller must not affect the programs.
+const env = Object.fromEntries(Object.entries(process.env).filter(([name]) => !name.startsWith("RANGEDB_")));
+const children = new Set();
+process.on("exit", () => {
+  for (const child of children) child.kill("SIGKILL");
+});
+for (const signal of ["SIGINT", "SIGTERM"]) process.on(signal, () => process.exit(1));
+
+export const newFolder = () => mkdtempSync(join(tmpdir(), "rangedb-"));
+export const newPrefix = () => `${randomUUID()}/`;
+
+/** Waits until `condition` returns a true value, and returns that. */
+export async function waitUntil(what, condition) {
+  for (const deadline = Date.now() + WAIT_MS_MAX; ; await setTimeout(20)) {
+    const found = await condition();
+    if (found) return found;
+    ok(Date.now() < deadline, `${what} did not happen within ${WAIT_MS_MAX} ms`);
+  }
+}
+
+export async function freeAddress() {
+  const probe = createServer().listen(0, "127.0.0.1");
+  await once(probe, "listening");
+  const { port } = probe.address();
+  await once(probe.close(), "close");
+  return `127.0.0.1:${port}`;
+}
+
+export async function cli(...args) {
+  const program = join(process.env.RANGEDB_BIN_DIR, "rangedb-cli");
+  const { stdout } = await promisify(execFile)(program, ["--output", "json", ...args], { env });
+  return stdout;
+}
+
+/** A program from the folder `RANGEDB_BIN_DIR`, with its output in a file. It ends with the tests at the latest. */
+export class Server {
+  constructor(program, ...args) {
+    this.log = join(newFolder(), "log");
+    const output = openSync(this.log, "w");
+    this.child = spawn(join(process.env.RANGEDB_BIN_DIR, program), args, { env, stdio: ["ignore", output, output] });
+    this.child.unref();
+    children.add(this.child);
+  }
+
+  get output() {
+    const text = readFileSync(this.log, "utf8");
+    ok(this.child.exitCode === null, `it has exited:\n${text.slice(-4000)}`);
+    return text;
+  }
+
+  async kill(signal = "SIGKILL") {
+    this.child.ref();
+    if (this.child.kill(signal)) await once(this.child, "exit");
+  }
+}
+
+/** A complete database in one process. */
+export async function startDatabase(...args) {
+  const listen = ["--listen", "127.0.0.1:0", "--http-listen", "127.0.0.1:0"];
+  const server = new Server("rangedb-cli", "dev", "--data-dir", join(newFolder(), "data"), ...listen, ...args);
+  const ready = () => /^ready grpc=(\S+) .*http=(\S+).*\n/m.exec(server.output);
+  const [, grpc, http] = await waitUntil("the start of the database", ready);
+  const members = JSON.parse(await cli("--endpoints", grpc, "admin", "placement", "list"));
+  return Object.assign(server, { grpc, url: `http://${http}`, placement: members[0].address });
+}
+
+let shared;
+
+/** The database that most tests share. */
+export function database() {
+  shared ??= startDatabase();
+  return shared;
+}
+
+export async function startGateway(placement, ...args) {
+  const [grpc, http] = [await freeAddress(), await freeAddress()];
+  const server = new Server(
+    "rangedb-gateway",
+    "--listen",
+    grpc,
+    "--http-listen",
+    http,
+    "--placement",
+    placement,
+    ...args,
+  );
+  const ready = () =>
+    server.output !== undefined &&
+    fetch(`http://${http}/health/ready`).then(
+      ({ ok }) => ok,
+      () => false,
+    );
+  await waitUntil("the start of a gateway", ready);
+  return Object.assign(server, { grpc, url: `http://${http}` });
+}
+
+/** Two more gateways of the shared database, for a test that may kill them. */
+export async function twoGateways(test) {
+  const { placement } = await database();
+  const both = await Promise.all([startGateway(placement), startGateway(placement)]);
+  test.after(() => Promise.all(both.map((gateway) => gateway.kill())));
+  return both;
+}
+
+/** Runs a module in another Node process. `line()` returns its next line of output. */
+export function startScript(source, variables = {}) {
+  const options = { env: { ...env, ...variables }, stdio: ["pipe", "pipe", "inherit"] };
+  const child = spawn(process.execPath, ["--input-type", "module", "--eval", source], options);
+  children.add(child);
+  const lines = createInterface({ input: child.stdout })[Symbol.asyncIterator]();
+  const exited = once(child, "exit").then(([code]) => code);
+  return { child, exited, line: async () => (await lines.next()).value };
+}

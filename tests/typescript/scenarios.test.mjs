@@ -1,0 +1,183 @@
+// Runs the scenarios that all clients share. tests/scenarios/README.md describes their steps.
+
+import { deepEqual, equal, ok, rejects } from "node:assert/strict";
+import { readFileSync } from "node:fs";
+import { describe, it } from "node:test";
+import * as rangedb from "rangedb";
+import { database, newPrefix } from "./processes.mjs";
+
+class ApplicationError extends Error {}
+
+const ERRORS = {
+  condition_failed: rangedb.ConditionFailedError,
+  invalid_argument: rangedb.InvalidArgumentError,
+  permission_denied: rangedb.PermissionDeniedError,
+  not_a_number: rangedb.NotANumberError,
+  overflow: rangedb.OverflowError,
+  lock_timeout: rangedb.LockTimeoutError,
+  lock_lost: rangedb.LockLostError,
+  application: ApplicationError,
+};
+
+/** Text stays text, so that both forms of arguments are used. */
+const data = (form) => (form?.hex === undefined ? form : Buffer.from(form.hex.repeat(form.times ?? 1), "hex"));
+const hex = (value) => (value === undefined || value === null ? null : Buffer.from(value).toString("hex"));
+
+/** Records which members of a step are read, because one that is not is unknown to this runner. */
+function tracked(step) {
+  const unread = new Set(Object.keys(step));
+  const get = (target, name) => {
+    unread.delete(name);
+    return target[name];
+  };
+  return [new Proxy(step, { get }), () => deepEqual([...unread], [], "unknown members")];
+}
+
+class Scenario {
+  prefix = newPrefix();
+  versions = new Map();
+  handles = new Map();
+
+  constructor(db) {
+    this.db = db;
+  }
+
+  key(form, absolute) {
+    if (form === undefined || absolute) return data(form);
+    return typeof form === "string" ? this.prefix + form : Buffer.concat([Buffer.from(this.prefix), data(form)]);
+  }
+
+  version(name) {
+    ok(name === undefined || this.versions.has(name), `no version ${name}`);
+    return this.versions.get(name);
+  }
+
+  condition({ if_version }) {
+    return if_version === undefined ? {} : { ifVersion: this.version(if_version) };
+  }
+
+  /** `target` is the client or a transaction. */
+  async run(steps, target = this.db) {
+    for (const plain of steps) {
+      const [step, checkRead] = tracked(plain);
+      ok(Object.hasOwn(STEPS, step.do), `unknown step ${step.do}`);
+      const perform = async () => STEPS[step.do].call(this, step, target);
+      if (step.error) {
+        ok(Object.hasOwn(ERRORS, step.error), `unknown error ${step.error}`);
+        const { version } = step;
+        const isExpected = (error) =>
+          error instanceof ERRORS[step.error] && (!version || error.version === this.version(version));
+        await rejects(perform, isExpected, JSON.stringify(plain));
+      } else {
+        const version = await perform();
+        if (step.save) {
+          ok(
+            typeof version === "bigint" && [...this.versions.values()].every((earlier) => version > earlier),
+            step.save,
+          );
+          this.versions.set(step.save, version);
+        }
+      }
+      checkRead();
+    }
+  }
+
+  hold(handle, lock) {
+    this.handles.set(handle, lock);
+    return lock?.token;
+  }
+}
+
+const STEPS = {
+  put(step, target) {
+    const options = target === this.db ? { ifAbsent: step.if_absent, ...this.condition(step) } : {};
+    return target.put(this.key(step.key, step.absolute), data(step.value), { ttlMs: step.ttl_ms, ...options });
+  },
+  delete(step, target) {
+    return target.delete(this.key(step.key), this.condition(step));
+  },
+  set_ttl(step) {
+    return this.db.setTtl(this.key(step.key), step.ttl_ms);
+  },
+  batch(step) {
+    return this.db.batch(step.writes.map(([key, value]) => [this.key(key), data(value)]));
+  },
+  async increment({ key, by, ttl_ms, value }) {
+    const sum = await this.db.increment(this.key(key), BigInt(by), { ttlMs: ttl_ms });
+    if (value !== undefined) equal(sum, BigInt(value));
+  },
+  async get({ key, value, version, expires }, target) {
+    const entry = await target.getEntry(this.key(key));
+    equal(hex(entry?.valueBytes), hex(data(value)));
+    if (typeof value === "string") equal(entry.value, value);
+    if (version) equal(entry.version, this.version(version));
+    if (expires !== undefined) equal(entry.ttlMs > 0, expires);
+  },
+  async range({ prefix, start, end, limit, reverse, keys_only: keysOnly, entries }, target) {
+    const bounds = { prefix: this.key(prefix), start: this.key(start), end: this.key(end) };
+    const found = await target.range({ ...bounds, limit, reverse, keysOnly }).toArray();
+    deepEqual(
+      found.map((entry) => [hex(entry.keyBytes), hex(entry.valueBytes)]),
+      entries.map(([key, value]) => [hex(this.key(key)), keysOnly ? "" : hex(data(value))]),
+    );
+  },
+  async count(step) {
+    equal(await this.db.count({ prefix: this.key(step.prefix) }), step.count);
+  },
+  async transact({ runs, isolation, guard }) {
+    let count = 0;
+    const run = (transaction) => this.run(runs[count++] ?? [], transaction);
+    const done = guard ? this.handles.get(guard).transact(run) : this.db.transact(run, { isolation });
+    await done.finally(() => equal(count, runs.length, "the number of runs"));
+  },
+  outside(step) {
+    return this.run(step.steps);
+  },
+  fail() {
+    throw new ApplicationError();
+  },
+  async watch({ handle, prefix, after, previous }) {
+    this.handles.set(handle, await this.db.watch({ prefix: this.key(prefix), after: this.version(after), previous }));
+  },
+  async changes(step) {
+    for (const plain of step.changes) {
+      const [{ kind, key, value, version, previous }, checkRead] = tracked(plain);
+      const { value: change } = await this.handles.get(step.handle).next();
+      deepEqual([change.kind, hex(change.keyBytes)], [kind, hex(this.key(key))]);
+      if (value !== undefined) equal(hex(change.valueBytes), hex(data(value)));
+      if (version) equal(change.version, this.version(version));
+      if (previous !== undefined) equal(hex(change.previous?.valueBytes), hex(data(previous)));
+      checkRead();
+    }
+  },
+  async lock({ handle, name, ttl_ms, timeout_ms }) {
+    return this.hold(handle, await this.db.lock(this.key(name), { ttlMs: ttl_ms, timeoutMs: timeout_ms }));
+  },
+  async try_lock({ handle, name, acquired }) {
+    const lock = await this.db.tryLock(this.key(name));
+    equal(lock !== undefined, acquired);
+    return this.hold(handle, lock);
+  },
+  async elect({ handle, name, value }) {
+    return this.hold(handle, await this.db.elect(this.key(name)).campaign(data(value)));
+  },
+  async leader({ name, value }) {
+    equal(hex((await this.db.elect(this.key(name)).leader())?.valueBytes), hex(data(value)));
+  },
+  release(step) {
+    return this.handles.get(step.handle).release();
+  },
+  together(step) {
+    return Promise.all(step.branches.map((steps) => this.run(steps)));
+  },
+};
+
+describe("scenarios", { concurrency: true }, () => {
+  for (const { name, steps } of JSON.parse(readFileSync("scenarios.json", "utf8"))) {
+    it(name, async (test) => {
+      const db = new rangedb.Client((await database()).url);
+      test.after(() => db.close());
+      await new Scenario(db).run(steps);
+    });
+  }
+});
