@@ -266,7 +266,7 @@ fn result_bytes(outcome: &WireResult) -> usize {
                 batch.values.iter().map(|get| get.value.len() + RESULT_OVERHEAD_BYTES).sum()
             }
             WireResult::Error(error) => error.message.len(),
-            WireResult::Put(_) | WireResult::Delete(_) => 0,
+            WireResult::Put(_) | WireResult::Delete(_) | WireResult::Increment(_) => 0,
         }
 }
 
