@@ -6,6 +6,8 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+HANDLE_CONSTRUCTOR = r"\.(Async)?(Transaction|Watch|Entries|Lock|Election|Leaders)\.__init__$"
+
 
 def is_public(name: str) -> bool:
     return not name.startswith("_") or name.endswith("__")
@@ -48,7 +50,7 @@ def class_items(path: str, definition: ast.ClassDef) -> Iterator[str]:
 def items(path: str, definition: ast.stmt) -> Iterator[str]:
     if isinstance(definition, (ast.FunctionDef, ast.AsyncFunctionDef)):
         # Applications get these objects from the client, whose internal objects the constructors take.
-        if not path.endswith((".Transaction.__init__", ".Watch.__init__")):
+        if not re.search(HANDLE_CONSTRUCTOR, path):
             yield from function_items(path, definition)
         return
     yield path
@@ -71,6 +73,16 @@ def definitions(body: list[ast.stmt]) -> dict[str, ast.stmt]:
     return found
 
 
+def with_private_bases(definition: ast.stmt, module: dict[str, ast.stmt]) -> ast.stmt:
+    """Applications see the members and bases of a private base as those of the class."""
+    for base in list(getattr(definition, "bases", ())):
+        if not is_public(name := ast.unparse(base)):
+            definition.bases.remove(base)
+            definition.bases += module[name].bases
+            definition.body = module[name].body + definition.body
+    return definition
+
+
 def package_items(folder: Path) -> Iterator[str]:
     sources = {path.stem: path.read_text() for path in folder.glob("*.py")}
     modules = {name: ast.parse(source).body for name, source in sources.items()}
@@ -82,7 +94,8 @@ def package_items(folder: Path) -> Iterator[str]:
         for alias in node.names:
             name = alias.asname or alias.name
             if name in exported:
-                yield from items(f"rangedb.{name}", definitions(modules[module])[alias.name])
+                defined = definitions(modules[module])
+                yield from items(f"rangedb.{name}", with_private_bases(defined[alias.name], defined))
                 if is_public(module):
                     yield f"rangedb.{module}.{alias.name}"
     for source in sources.values():

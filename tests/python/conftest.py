@@ -4,6 +4,7 @@ import uuid
 
 import grpc
 import pytest
+from lossy import LossyGateway
 from processes import Database, Gateway
 from rangedb import Client
 from rangedb.v1 import admin_pb2, admin_pb2_grpc
@@ -25,6 +26,12 @@ def gateways(database, tmp_path):
     yield both
     for gateway in both:
         gateway.stop()
+
+
+@pytest.fixture
+def lossy(database):
+    with LossyGateway(database.address) as gateway:
+        yield gateway
 
 
 @pytest.fixture

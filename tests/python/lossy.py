@@ -12,6 +12,9 @@ METHODS = {
     "/rangedb.v1.KeyValue/Get",
     "/rangedb.v1.KeyValue/Put",
     "/rangedb.v1.KeyValue/Delete",
+    "/rangedb.v1.KeyValue/Increment",
+    "/rangedb.v1.KeyValue/BatchGet",
+    "/rangedb.v1.KeyValue/Conditional",
     "/rangedb.v1.KeyValue/CommitStatus",
     "/rangedb.v1.Transactions/Begin",
 }

@@ -10,6 +10,7 @@ from rangedb import (
     Client,
     ConditionFailed,
     InvalidArgument,
+    LockLost,
     PermissionDenied,
     RangeDBError,
     Unavailable,
@@ -59,6 +60,14 @@ def test_failed_conditions_return_the_current_value(client, prefix):
     with pytest.raises(ConditionFailed) as failed:
         client.put(prefix + "b", "1", if_version=version)
     assert (failed.value.value, failed.value.version) == (None, 0)
+
+
+def test_a_key_is_read_at_a_version_or_from_any_replica(client, prefix):
+    first = client.put(prefix, "1")
+    client.put(prefix, "2")
+    assert client.get_entry(prefix, at=first)[1:3] == (b"1", first)
+    assert client.get(prefix, at=first - 1) is None
+    assert client.get(prefix, max_age=60) == b"2", "a stale read includes the client's own writes"
 
 
 def test_ranges_have_bounds_order_and_limits(client, prefix):
@@ -152,6 +161,14 @@ def test_refusals_are_typed(client, prefix):
         (lambda: client.put(prefix, "v", ttl=0), "ttl"),
         (lambda: client.set_ttl(prefix, float("inf")), "ttl"),
         (lambda: client.watch(prefix, after_version=-1), "after_version"),
+        (lambda: client.get(prefix, at=0), "at"),
+        (lambda: client.get(prefix, max_age=0), "max_age"),
+        (lambda: client.increment(prefix, 1.5), "by"),
+        (lambda: client.increment(prefix, 1 << 63), "by"),
+        (lambda: client.lock(""), "name"),
+        (lambda: client.elect("n" * 8190), "name"),
+        (lambda: client.try_lock(prefix, ttl=0.5), "ttl"),
+        (lambda: client.lock(prefix, timeout=-1), "timeout"),
         # Errors that the server detects.
         (lambda: client.put(prefix, "v", if_version=0), "condition.version_is"),
         (lambda: list(client.range("b", "a")), "start"),
@@ -173,6 +190,7 @@ def test_errors_can_be_sent_to_another_process():
     assert (str(refused), refused.field) == ("no", "key")
     too_old = pickle.loads(pickle.dumps(VersionTooOld("gone", 7)))
     assert (str(too_old), too_old.oldest_version) == ("gone", 7)
+    assert pickle.loads(pickle.dumps(LockLost(b"job"))).name == b"job"
 
 
 def test_refused_connections_fail_at_once():

@@ -4,19 +4,12 @@ import signal
 import threading
 
 import pytest
-from lossy import LossyGateway
 from processes import wait_until
 from rangedb import Client, Conflict, OutcomeUnknown, Unavailable
 from rangedb.v1.key_value_pb2 import CommitStatusRequest, PutRequest
 from rangedb.v1.transactions_pb2 import CommitRequest
 
 FOREVER = 1 << 30
-
-
-@pytest.fixture
-def lossy(database):
-    with LossyGateway(database.address) as gateway:
-        yield gateway
 
 
 def test_a_write_whose_answer_is_lost_is_applied_once(lossy, client, prefix):
@@ -43,6 +36,17 @@ def test_an_unknown_outcome_is_resolved_before_the_call_ends(lossy, client, pref
         assert not unknown.value.retryable
         assert client.commit_status(unknown.value) == client.get_entry(prefix + "a").version
     assert client.get(prefix + "a") == b"3"
+
+
+def test_an_increment_whose_answer_is_lost_counts_once_and_returns_its_sum(lossy, client, prefix):
+    with Client(lossy.address, timeout=1) as impatient, Client(lossy.address) as through:
+        lossy.responses_lost["Increment"] = 2
+        assert through.increment(prefix, 5) == 5
+        lossy.responses_lost["Increment"] = FOREVER
+        # The status says that it was counted, but has no sum.
+        with pytest.raises(OutcomeUnknown) as unknown:
+            impatient.increment(prefix, 5)
+    assert client.get_entry(prefix)[1:3] == (b"10", client.commit_status(unknown.value))
 
 
 def test_a_write_that_never_arrived_is_reported_as_not_applied(lossy, client, prefix):

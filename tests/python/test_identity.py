@@ -1,10 +1,11 @@
 """TLS, and the credentials of a client."""
 
+import asyncio
 import pickle
 
 import pytest
 from processes import START_SECONDS, SecureDatabase
-from rangedb import Client, InvalidArgument, NotAuthenticated, PermissionDenied
+from rangedb import AsyncClient, Client, InvalidArgument, NotAuthenticated, PermissionDenied
 from rangedb.v1 import auth_pb2, auth_pb2_grpc
 
 
@@ -27,6 +28,16 @@ def test_an_api_key_gives_access_over_tls(secure, monkeypatch, tmp_path):
         assert reader.get("k") == b"v"
         with pytest.raises(PermissionDenied):
             reader.put("k", "w")
+
+
+def test_the_async_client_logs_in_over_tls(secure):
+    async def put(key):
+        async with AsyncClient(secure.address, certs_dir=secure.certs, api_key=key, timeout=START_SECONDS) as client:
+            return await client.put("async", "v")
+
+    assert asyncio.run(put(secure.admin_key)) > 0
+    with pytest.raises(NotAuthenticated):
+        asyncio.run(put("rdb_wrong"))
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be"])

@@ -92,14 +92,15 @@ def test_repeated_conflicts_end_at_the_timeout(client, prefix):
     assert client.get(prefix + "a") == b""
 
 
-def test_an_exception_drops_the_transaction_and_is_raised_unchanged(client, prefix):
-    raised = KeyError("of the application")
+@pytest.mark.parametrize("kind", [KeyError, StopIteration])
+def test_an_exception_drops_the_transaction_and_is_raised_unchanged(client, prefix, kind):
+    raised = kind("of the application")
 
     def run(txn):
         txn.put(prefix + "a", "1")
         raise raised
 
-    with pytest.raises(KeyError) as caught:
+    with pytest.raises(kind) as caught:
         client.transact(run)
     assert caught.value is raised and caught.value.__cause__ is None
     assert client.get(prefix + "a") is None

@@ -84,7 +84,7 @@ def test_no_change_is_lost_or_repeated_when_gateways_die(gateways, client, prefi
     with Client([gateway.address for gateway in gateways]) as watching:
         with watching.watch(prefix) as changes, writer(lambda number: client.put(f"{prefix}{number}", str(number))):
             found = take(changes, count // 3)
-            next(gateway for gateway in gateways if gateway.address == changes._gateway.address).kill()
+            next(gateway for gateway in gateways if gateway.address == changes._watch._gateway.address).kill()
             found += take(changes, count - len(found))
     assert [change.value for change in found] == [str(number).encode() for number in range(count)]
 

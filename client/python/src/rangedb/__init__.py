@@ -1,19 +1,27 @@
 """Client for RangeDB, a distributed transactional key-value database.
 
-`Client` has the common operations. `rangedb.v1` contains the complete generated interface.
+`Client` has the common operations, and `AsyncClient` the same for asyncio. `rangedb.v1` contains the complete
+generated interface.
 """
 
 from rangedb._data import Entry
-from rangedb._watch import Change, Watch
+from rangedb._range import AsyncEntries
+from rangedb._watch import AsyncWatch, Change, Watch
+from rangedb.async_client import AsyncClient
 from rangedb.client import Client
+from rangedb.election import AsyncElection, AsyncLeaders, AsyncLeadership, Election, Leader, Leadership
 from rangedb.errors import (
     ConditionFailed,
     Conflict,
     InvalidArgument,
     KeyspaceFull,
+    LockLost,
+    LockTimeout,
+    NotANumber,
     NotAuthenticated,
     NotSupported,
     OutcomeUnknown,
+    Overflow,
     Overloaded,
     PermissionDenied,
     QuotaExceeded,
@@ -22,20 +30,37 @@ from rangedb.errors import (
     Unavailable,
     VersionTooOld,
 )
-from rangedb.transaction import Isolation, Transaction
+from rangedb.lock import AsyncLock, Lock
+from rangedb.transaction import AsyncTransaction, Isolation, Transaction
 
 __all__ = [
+    "AsyncClient",
+    "AsyncElection",
+    "AsyncEntries",
+    "AsyncLeaders",
+    "AsyncLeadership",
+    "AsyncLock",
+    "AsyncTransaction",
+    "AsyncWatch",
     "Change",
     "Client",
     "ConditionFailed",
     "Conflict",
+    "Election",
     "Entry",
     "InvalidArgument",
     "Isolation",
     "KeyspaceFull",
+    "Leader",
+    "Leadership",
+    "Lock",
+    "LockLost",
+    "LockTimeout",
+    "NotANumber",
     "NotAuthenticated",
     "NotSupported",
     "OutcomeUnknown",
+    "Overflow",
     "Overloaded",
     "PermissionDenied",
     "QuotaExceeded",

@@ -9,12 +9,14 @@ from __future__ import annotations
 import os
 import random
 import re
+import threading
 import time
-from collections.abc import Sequence
-from typing import Callable, Optional, TypeVar, Union
+from collections.abc import Awaitable, Sequence
+from typing import Any, Callable, Optional, TypeVar, Union
 
 import grpc
 
+from rangedb._runtime import Runtime
 from rangedb.errors import Failure, InvalidArgument, Overloaded, RangeDBError, classify
 from rangedb.v1.key_value_pb2_grpc import KeyValueStub
 from rangedb.v1.transactions_pb2 import CommitRequest, CommitResponse
@@ -62,12 +64,9 @@ _OPTIONS = (
 class Gateway:
     """A gateway. The channel connects on first use and reconnects after failures."""
 
-    def __init__(self, address: str, credentials: Optional[grpc.ChannelCredentials]) -> None:
+    def __init__(self, runtime: Runtime, address: str, credentials: Optional[grpc.ChannelCredentials]) -> None:
         self.address = address
-        if credentials is None:
-            self.channel = grpc.insecure_channel(address, options=_OPTIONS)
-        else:
-            self.channel = grpc.secure_channel(address, credentials, options=_OPTIONS)
+        self.channel = runtime.channel(address, credentials, _OPTIONS)
         self.key_value = KeyValueStub(self.channel)
         self.transactions = TransactionsStub(self.channel)
         # A Commit with only one message is identical to a unary call on the wire. Unary calls are faster, because gRPC
@@ -83,24 +82,42 @@ class Gateways:
     """All gateways that the client was given."""
 
     def __init__(
-        self, endpoints: Union[str, Sequence[str], None], credentials: Optional[grpc.ChannelCredentials]
+        self,
+        runtime: Runtime,
+        endpoints: Union[str, Sequence[str], None],
+        credentials: Optional[grpc.ChannelCredentials],
     ) -> None:
-        self._gateways = [Gateway(address, credentials) for address in addresses(endpoints)]
+        self.runtime = runtime
+        self._addresses = addresses(endpoints)
+        self._credentials = credentials
+        # Empty until the first call: a channel of asyncio belongs to the event loop in which it is created.
+        self._gateways: list[Gateway] = []
+        self._creating = threading.Lock()
         # Random, which distributes clients over all gateways.
-        self._current = random.randrange(len(self._gateways))
+        self._current = random.randrange(len(self._addresses))
         self._reached = False
         self._process: Optional[int] = os.getpid()
 
-    def close(self) -> None:
-        self._process = None
-        for gateway in self._gateways:
-            gateway.channel.close()
+    @property
+    def closed(self) -> bool:
+        return self._process is None
 
-    def call(
+    async def close(self) -> None:
+        with self._creating:
+            self._process = None
+        await self.runtime.close([gateway.channel for gateway in self._gateways])
+
+    async def unary(self, method: Callable[[Gateway], Any], request: object, timeout: float) -> Any:
+        """Runs a call that has one response, and that may be repeated even if an attempt was applied."""
+        return await self.call(
+            lambda gateway, seconds, _: self.runtime.response(method(gateway)(request, timeout=seconds)), timeout
+        )
+
+    async def call(
         self,
-        attempt: Callable[[Gateway, float, bool], Response],
+        attempt: Callable[[Gateway, float, bool], Awaitable[Response]],
         timeout: float,
-        resolve_outcome: Optional[Callable[[RangeDBError], Response]] = None,
+        resolve_outcome: Optional[Callable[[RangeDBError], Awaitable[Response]]] = None,
         long: bool = False,
     ) -> Response:
         """Runs a call with retries and failover until it succeeds or `timeout` seconds have passed.
@@ -115,30 +132,43 @@ class Gateways:
         while True:
             self._check_usable()
             position = self._current
-            gateway = self._gateways[position]
+            gateway = (self._gateways or self._create_gateways())[position]
             try:
-                response = attempt(gateway, self._attempt_time(began + timeout, long), maybe_applied)
+                response = await attempt(gateway, self._attempt_time(began + timeout, long), maybe_applied)
                 self._reached = True
                 return response
             except grpc.RpcError as error:
                 failure, cause = classify(error), error
+            except ValueError:
+                # The error of gRPC if another thread has just closed the channel.
+                self._check_usable()
+                raise
             maybe_applied |= failure.maybe_applied
             refusals = refusals + 1 if failure.refused else 0
             wait = pause * random.uniform(0.5, 1.0)
             if isinstance(failure.error, Overloaded):
                 wait = max(wait, min(failure.error.retry_after, _RETRY_AFTER_LONGEST) * random.uniform(1.0, 1.5))
+            if not failure.final:
+                # Also after the last attempt, or calls with a short timeout would never leave a gateway that hangs.
+                self._switch_from(position)
             if self._is_final(failure, refusals) or time.monotonic() + wait >= last_attempt:
                 break
-            self._switch_from(position)
-            time.sleep(wait)
+            await self.runtime.sleep(wait)
             pause = min(pause * 2, _PAUSE_LONGEST)
         if maybe_applied and resolve_outcome is not None:
-            return resolve_outcome(failure.error)
+            return await resolve_outcome(failure.error)
         raise failure.error from cause
 
     def leave(self, gateway: Gateway) -> None:
         """Switches to another gateway after a stream of this one has ended."""
         self._switch_from(self._gateways.index(gateway))
+
+    def _create_gateways(self) -> list[Gateway]:
+        with self._creating:
+            self._check_usable()
+            if not self._gateways:
+                self._gateways = [Gateway(self.runtime, address, self._credentials) for address in self._addresses]
+            return self._gateways
 
     def _is_final(self, failure: Failure, refusals: int) -> bool:
         """True if a retry cannot help: the error is final, or all gateways refuse the first connection."""
@@ -162,6 +192,7 @@ class Gateways:
         if self._process != os.getpid():
             # The threads of gRPC do not exist after a fork, so a call would hang.
             raise RangeDBError("the client was created before the process forked; create one in each process")
+        self.runtime.check_usable()
 
 
 def addresses(endpoints: Union[str, Sequence[str], None]) -> list[str]:

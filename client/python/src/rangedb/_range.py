@@ -6,15 +6,86 @@ the same read version and are in order, without gaps or duplicates, even if seve
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Any, Optional
+from collections import deque
+from collections.abc import AsyncIterator, Iterator
+from typing import Optional
 
 import grpc
 
+from rangedb._blocking import block_on
 from rangedb._data import Entry, Span, key_after, to_seconds
 from rangedb._gateways import Gateway, Gateways
+from rangedb._runtime import Stream
 from rangedb.errors import InvalidArgument, classify
 from rangedb.v1.key_value_pb2 import RangeRequest, RangeResponse, RequestContext
+
+
+class AsyncEntries(AsyncIterator[Entry]):
+    """The entries of a span. Pages are fetched on demand. After a cancellation the iteration can go on."""
+
+    def __init__(self, gateways: Gateways, timeout: float, request: RangeRequest, finished: bool) -> None:
+        self._gateways = gateways
+        self._timeout = timeout
+        # Asks for the entries that have not arrived yet.
+        self._request = request
+        self._finished = finished
+        self._stream: Optional[Stream] = None
+        self._ready: deque[Entry] = deque()
+
+    async def __anext__(self) -> Entry:
+        while not self._ready:
+            if self._finished:
+                raise StopAsyncIteration
+            self._ready.extend(await self._next_page())
+        return self._ready.popleft()
+
+    async def aclose(self) -> None:
+        """Ends the read before its last entry."""
+        self._ready.clear()
+        self._finish()
+
+    def _blocking(self) -> Iterator[Entry]:
+        try:
+            while not self._finished:
+                yield from block_on(self._next_page())
+        finally:
+            self._finish()
+
+    async def _next_page(self) -> list[Entry]:
+        page = await self._receive()
+        if page is None:
+            self._finish()
+            return []
+        request = self._request
+        limited = request.limit > 0
+        _advance(request, page)
+        if (limited and request.limit == 0) or (request.end and request.start >= request.end):
+            self._finish()
+        return [Entry(entry.key, entry.value, entry.version, to_seconds(entry.ttl_ms)) for entry in page.entries]
+
+    async def _receive(self) -> Optional[RangeResponse]:
+        # A stream breaks if its gateway fails or its timeout expires. The next stream continues after the last entry,
+        # at the same version. If its first page is empty, there are no more entries.
+        if self._stream is not None:
+            try:
+                page: Optional[RangeResponse] = await self._stream.read()
+                return page
+            except grpc.RpcError as error:
+                failure = classify(error)
+                if failure.final:
+                    raise failure.error from error
+        return None if self._finished else await self._gateways.call(self._open, self._timeout)
+
+    async def _open(self, gateway: Gateway, seconds: float, _repeated: bool) -> Optional[RangeResponse]:
+        stream = self._gateways.runtime.stream(gateway.key_value.Range(self._request, timeout=seconds))
+        first: Optional[RangeResponse] = await stream.read()
+        self._stream = stream
+        return first
+
+    def _finish(self) -> None:
+        self._finished = True
+        if self._stream is not None:
+            self._stream.cancel()
 
 
 def read_range(
@@ -25,7 +96,7 @@ def read_range(
     reverse: bool = False,
     keys_only: bool = False,
     transaction: bytes = b"",
-) -> Iterator[Entry]:
+) -> AsyncEntries:
     """Reads the entries of a span. Pages are fetched on demand, each within `timeout` seconds."""
     if limit is not None and limit < 0:
         raise InvalidArgument(f"the limit {limit} is negative; omit it to read all entries", "limit")
@@ -37,38 +108,22 @@ def read_range(
         keys_only=keys_only,
         context=RequestContext(transaction=transaction),
     )
-    return iter(()) if limit == 0 else _entries(gateways, timeout, request)
+    return AsyncEntries(gateways, timeout, request, finished=limit == 0)
 
 
-def count_range(gateways: Gateways, timeout: float, span: Span) -> int:
+async def count_range(gateways: Gateways, timeout: float, span: Span) -> int:
     """Counts the keys of a span at one version. Nothing but the number is transferred."""
     request = RangeRequest(start=span.start, end=span.end, count_only=True)
 
-    def attempt(gateway: Gateway, seconds: float, _repeated: bool) -> int:
-        responses: Iterator[RangeResponse] = gateway.key_value.Range(request, timeout=seconds)
-        return sum(response.count for response in responses)
+    async def attempt(gateway: Gateway, seconds: float, _repeated: bool) -> int:
+        stream = gateways.runtime.stream(gateway.key_value.Range(request, timeout=seconds))
+        count = 0
+        while (response := await stream.read()) is not None:
+            count += response.count
+        return count
 
     # An attempt that is interrupted begins to count again.
-    return gateways.call(attempt, timeout, long=True)
-
-
-def _entries(gateways: Gateways, timeout: float, request: RangeRequest) -> Iterator[Entry]:
-    # A stream breaks if its gateway fails or its timeout expires. The next stream continues after the last entry, at
-    # the same version. If its first page is empty, there are no more entries.
-    limited = request.limit > 0
-    while True:
-        pages = _Pages(gateways, timeout, request)
-        try:
-            for page in pages:
-                for entry in page.entries:
-                    yield Entry(entry.key, entry.value, entry.version, to_seconds(entry.ttl_ms))
-                _advance(request, page)
-                if limited and request.limit == 0:
-                    return
-        finally:
-            pages.cancel()
-        if not pages.broken or (request.end and request.start >= request.end):
-            return
+    return await gateways.call(attempt, timeout, long=True)
 
 
 def _advance(request: RangeRequest, page: RangeResponse) -> None:
@@ -83,31 +138,3 @@ def _advance(request: RangeRequest, page: RangeResponse) -> None:
     request.limit = max(request.limit - len(page.entries), 0)
     if not request.context.transaction:
         request.context.at_version = page.version
-
-
-class _Pages:
-    """The pages of one stream. `broken` is true if the stream ended before the read was complete."""
-
-    def __init__(self, gateways: Gateways, timeout: float, request: RangeRequest) -> None:
-        self.broken = False
-        # A grpc.Call that is also an iterator; gRPC has no public type for it.
-        self._stream: Any = None
-        self._first: RangeResponse = gateways.call(lambda *attempt: self._open(request, *attempt), timeout)
-
-    def _open(self, request: RangeRequest, gateway: Gateway, seconds: float, _repeated: bool) -> RangeResponse:
-        self._stream = gateway.key_value.Range(request, timeout=seconds)
-        first: RangeResponse = next(self._stream)
-        return first
-
-    def __iter__(self) -> Iterator[RangeResponse]:
-        yield self._first
-        try:
-            yield from self._stream
-        except grpc.RpcError as error:
-            failure = classify(error)
-            if failure.final:
-                raise failure.error from error
-            self.broken = True
-
-    def cancel(self) -> None:
-        self._stream.cancel()

@@ -8,16 +8,17 @@ after all changes of its transaction have arrived.
 from __future__ import annotations
 
 import random
-import threading
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Generator, Iterator
 from types import TracebackType
 from typing import Any, Literal, NamedTuple, Optional
 
 import grpc
 
+from rangedb._blocking import block_on
 from rangedb._data import Entry, Span, to_seconds
 from rangedb._gateways import Gateway, Gateways
+from rangedb._runtime import Stream
 from rangedb.errors import InvalidArgument, Overloaded, RangeDBError, classify
 from rangedb.v1 import key_value_pb2 as wire
 
@@ -63,22 +64,13 @@ class Watch(Iterator[Change]):
     called by other threads.
     """
 
-    def __init__(self, gateways: Gateways, timeout: float, request: wire.WatchRequest) -> None:
-        self._gateways = gateways
-        self._timeout = timeout
-        # `after_version` is the version up to which all changes have arrived.
-        self._request = request
-        # Changes that `next` returns, all of complete versions.
-        self._ready: deque[Change] = deque()
-        # Changes of a transaction whose other changes have not arrived yet.
-        self._incomplete: deque[Change] = deque()
-        self._closed = threading.Event()
-        # A grpc.Call that is also an iterator; gRPC has no public type for it.
-        self._stream: Any = None
-        # Another cluster refuses to continue the watch, whatever its versions are.
-        self._cluster_id: list[tuple[str, str]] = []
-        self.version = request.after_version
-        self._open()
+    def __init__(self, watch: AsyncWatch) -> None:
+        self._watch = watch
+        block_on(watch._begin())
+
+    @property
+    def version(self) -> int:
+        return self._watch.version
 
     def __enter__(self) -> Watch:
         return self
@@ -90,67 +82,138 @@ class Watch(Iterator[Change]):
 
     def close(self) -> None:
         """Ends the watch. An iteration in another thread ends, too."""
+        self._watch._close()
+
+    def __next__(self) -> Change:
+        change = block_on(self._watch._next())
+        if change is None:
+            raise StopIteration
+        return change
+
+
+class AsyncWatch(AsyncIterator[Change]):
+    """A `Watch` for asyncio. It begins when it is entered with `async with`, awaited, or first iterated.
+
+    A task that is cancelled while it waits for a change loses none: the next iteration returns it.
+    """
+
+    def __init__(self, gateways: Gateways, timeout: float, request: wire.WatchRequest) -> None:
+        self._gateways = gateways
+        self._timeout = timeout
+        # `after_version` is the version up to which all changes have arrived.
+        self._request = request
+        # Changes that `next` returns, all of complete versions.
+        self._ready: deque[Change] = deque()
+        # Changes of a transaction whose other changes have not arrived yet.
+        self._incomplete: deque[Change] = deque()
+        self._closed = gateways.runtime.event()
+        # A caller that waits with short timeouts must not restart a reconnection each time.
+        self._receiving = gateways.runtime.resumable()
+        # `None` until the watch has begun.
+        self._stream: Optional[Stream] = None
+        # Another cluster refuses to continue the watch, whatever its versions are.
+        self._cluster_id: list[tuple[str, str]] = []
+        self._version = request.after_version
+
+    @property
+    def version(self) -> int:
+        return self._version
+
+    def __await__(self) -> Generator[Any, None, AsyncWatch]:
+        return self._begin().__await__()
+
+    async def __aenter__(self) -> AsyncWatch:
+        return await self._begin()
+
+    async def __aexit__(self, *_exception: object) -> None:
+        self._close()
+
+    async def close(self) -> None:
+        """Ends the watch. An iteration in another task ends, too."""
+        self._close()
+
+    async def __anext__(self) -> Change:
+        change = await self._next()
+        if change is None:
+            raise StopAsyncIteration
+        return change
+
+    async def _begin(self) -> AsyncWatch:
+        try:
+            await self._wait_until_begun()
+        except BaseException:
+            self._close()
+            raise
+        return self
+
+    async def _wait_until_begun(self) -> None:
+        if self._stream is None and not self._closed.is_set():
+            await self._receiving.run(self._receive)
+
+    def _close(self) -> None:
         self._closed.set()
         if self._stream is not None:
             self._stream.cancel()
 
-    def __next__(self) -> Change:
+    async def _next(self) -> Optional[Change]:
+        """Returns `None` if the watch is closed."""
         while not self._ready:
             if self._closed.is_set():
-                raise StopIteration
-            self._receive()
+                return None
+            await self._receiving.run(self._receive)
         change = self._ready.popleft()
         if not self._ready:
-            self.version = self._request.after_version
+            self._version = self._request.after_version
         elif self._ready[0].version > change.version:
-            self.version = change.version
+            self._version = change.version
         return change
 
-    def _receive(self) -> None:
+    async def _receive(self) -> None:
         """Waits for a response. If the stream breaks, opens another one."""
-        try:
-            self._accept(next(self._stream))
+        if self._stream is None:
+            await self._open()
             return
-        except StopIteration:
-            pass
+        try:
+            if (response := await self._stream.read()) is not None:
+                self._accept(response)
+                return
         except grpc.RpcError as error:
             failure = classify(error)
             if failure.final and not self._closed.is_set():
                 raise failure.error from error
         if not self._closed.is_set():
             self._gateways.leave(self._gateway)
-            self._reopen()
+            await self._reopen()
 
-    def _reopen(self) -> None:
+    async def _reopen(self) -> None:
         """Waits for a gateway without a limit, as the watch does for changes. `close` ends the wait."""
         pause = random.uniform(_PAUSE_SHORTEST, _PAUSE_LONGEST)
-        while not self._closed.wait(pause):
+        while not await self._closed.wait(pause):
             try:
-                self._open()
+                await self._open()
                 return
             except RangeDBError as error:
                 if not error.retryable:
                     raise
                 pause = max(_PAUSE_LONGEST, error.retry_after if isinstance(error, Overloaded) else 0)
 
-    def _open(self) -> None:
+    async def _open(self) -> None:
         """Opens a stream that begins after the last complete version."""
         self._incomplete.clear()
-        self._accept(self._gateways.call(self._first_response, self._timeout))
+        self._accept(await self._gateways.call(self._first_response, self._timeout))
 
-    def _first_response(self, gateway: Gateway, seconds: float, _repeated: bool) -> wire.WatchResponse:
+    async def _first_response(self, gateway: Gateway, seconds: float, _repeated: bool) -> wire.WatchResponse:
+        runtime = self._gateways.runtime
         # Without a timeout of gRPC, which would end the watch. The first response comes at once.
-        stream = gateway.key_value.Watch(self._request, metadata=self._cluster_id)
-        timer = threading.Timer(seconds, stream.cancel)
-        timer.daemon = True
-        timer.start()
+        stream = runtime.stream(gateway.key_value.Watch(self._request, metadata=tuple(self._cluster_id)))
+        timer = runtime.timer(seconds, stream.cancel)
         try:
-            first: Optional[wire.WatchResponse] = next(stream, None)
+            first: Optional[wire.WatchResponse] = await stream.read()
         finally:
             timer.cancel()
         if first is None:
             raise RangeDBError("the gateway ended the watch without a response")
-        named = [(name, value) for name, value in stream.initial_metadata() if name == _CLUSTER_ID_METADATA]
+        named = [(name, value) for name, value in await stream.metadata() if name == _CLUSTER_ID_METADATA]
         self._cluster_id = named or self._cluster_id
         self._gateway, self._stream = gateway, stream
         if self._closed.is_set():
@@ -167,7 +230,7 @@ class Watch(Iterator[Change]):
             self._ready.append(self._incomplete.popleft())
         self._request.after_version = max(self._request.after_version, reached)
         if not self._ready:
-            self.version = self._request.after_version
+            self._version = self._request.after_version
 
 
 def _to_change(change: wire.Change) -> Change:
@@ -185,8 +248,8 @@ def _to_change(change: wire.Change) -> Change:
 
 def watch(
     gateways: Gateways, timeout: float, span: Span, after_version: int, previous: bool, keys_only: bool
-) -> Watch:
-    """Begins a watch within `timeout` seconds."""
+) -> AsyncWatch:
+    """Returns a watch that has not begun yet. Its begin takes at most `timeout` seconds."""
     if after_version < 0:
         raise InvalidArgument(f"the version {after_version} is negative", "after_version")
     request = wire.WatchRequest(
@@ -196,4 +259,4 @@ def watch(
         previous_values=previous,
         keys_only=keys_only,
     )
-    return Watch(gateways, timeout, request)
+    return AsyncWatch(gateways, timeout, request)

@@ -106,6 +106,38 @@ class VersionTooOld(RangeDBError):
         return str(self.args[0])
 
 
+class NotANumber(RangeDBError):
+    """The value of an incremented key is not a signed 64-bit integer in decimal. Nothing was applied."""
+
+
+class Overflow(RangeDBError):
+    """The sum of an increment does not fit into a signed 64-bit integer. Nothing was applied."""
+
+
+class _LockError(RangeDBError):
+    _text: str
+
+    def __init__(self, name: bytes) -> None:
+        super().__init__(name)
+        self.name = name
+
+    def __str__(self) -> str:
+        return self._text.format(repr(self.name.decode(errors="replace")))
+
+
+class LockLost(_LockError):
+    """The lock `name` is no longer held: it has expired or was released. The guarded write was not applied."""
+
+    _text = "the lock {} is no longer held; nothing was written"
+
+
+class LockTimeout(_LockError):
+    """Another holder had the lock `name` until the timeout."""
+
+    retryable = True
+    _text = "another holder had the lock {} until the timeout"
+
+
 class OutcomeUnknown(RangeDBError):
     """A write may or may not have been applied, and its outcome could not be determined yet.
 
@@ -181,6 +213,9 @@ def _classify_detail(detail: wire.ErrorDetail, code: grpc.StatusCode, message: s
     if kind == "condition_failed":
         failed = detail.condition_failed
         return Failure(ConditionFailed(failed.value if failed.found else None, failed.version), final=True)
+    if kind == "increment_refused":
+        overflow = detail.increment_refused.reason == wire.IncrementRefused.REASON_OVERFLOW
+        return Failure(Overflow(message) if overflow else NotANumber(message), final=True)
     if kind in ("range_unavailable", "placement_unavailable"):
         return Failure(Unavailable(message))
     if kind == "overloaded":

@@ -6,9 +6,11 @@ Invariant: Commit sends every key and span whose content the function could obse
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Literal, Optional
+import inspect
+from collections.abc import Awaitable, Iterator
+from typing import Callable, Literal, Optional
 
+from rangedb._blocking import EscapedStop, block_on
 from rangedb._data import (
     TRANSACTION_BYTES_MAX,
     Data,
@@ -23,6 +25,7 @@ from rangedb._data import (
 )
 from rangedb._gateways import Gateways
 from rangedb._range import read_range
+from rangedb._runtime import Result
 from rangedb.errors import InvalidArgument
 from rangedb.v1 import transactions_pb2 as wire
 from rangedb.v1.key_value_pb2 import GetRequest, GetResponse, RequestContext
@@ -47,32 +50,12 @@ class Transaction:
     function raises. Reads include the transaction's own writes. Not thread-safe.
     """
 
-    def __init__(self, gateways: Gateways, timeout: float, begun: wire.BeginResponse, serializable: bool) -> None:
-        self._gateways = gateways
-        self._timeout = timeout
-        self._token = begun.token
-        self._id = begun.id
-        self._serializable = serializable
-        # `None` is a delete.
-        self._writes: dict[bytes, Optional[bytes]] = {}
-        # The times to live of the written keys in milliseconds; 0 means none.
-        self._ttls: dict[bytes, int] = {}
-        self._keys_read: set[bytes] = set()
-        self._spans_read: list[Span] = []
-        self._closed = False
+    def __init__(self, transaction: AsyncTransaction) -> None:
+        self._transaction = transaction
 
     def get(self, key: Data) -> Optional[bytes]:
         """Returns the value of a key, or `None`."""
-        self._check_open()
-        name = to_key(key)
-        if name in self._writes:
-            return self._writes[name]
-        request = GetRequest(key=name, context=RequestContext(transaction=self._token))
-        response: GetResponse = self._gateways.call(
-            lambda gateway, seconds, _: gateway.key_value.Get(request, timeout=seconds), self._timeout
-        )
-        self._keys_read.add(name)
-        return response.value if response.found else None
+        return block_on(self._transaction.get(key))
 
     def range(
         self,
@@ -88,13 +71,60 @@ class Transaction:
 
         The transaction's own writes have version 0.
         """
+        return block_on(
+            self._transaction.range(start, end, prefix=prefix, limit=limit, reverse=reverse, keys_only=keys_only)
+        )
+
+    def put(self, key: Data, value: Data, *, ttl: Optional[float] = None) -> None:
+        """Writes a key when the transaction commits. The key expires `ttl` seconds later."""
+        self._transaction.put(key, value, ttl=ttl)
+
+    def delete(self, key: Data) -> None:
+        """Deletes a key when the transaction commits."""
+        self._transaction.delete(key)
+
+
+class AsyncTransaction:
+    """A `Transaction` for asyncio.
+
+    Reads are awaited, and may run concurrently. `put` and `delete` are not awaited: the commit sends them.
+    """
+
+    def __init__(self, gateways: Gateways, timeout: float, begun: wire.BeginResponse, serializable: bool) -> None:
+        self._gateways = gateways
+        self._timeout = timeout
+        self._token = begun.token
+        self._id = begun.id
+        self._serializable = serializable
+        # `None` is a delete.
+        self._writes: dict[bytes, Optional[bytes]] = {}
+        # The times to live of the written keys in milliseconds; 0 means none.
+        self._ttls: dict[bytes, int] = {}
+        self._keys_read: set[bytes] = set()
+        self._spans_read: list[Span] = []
+        self._closed = False
+
+    async def get(self, key: Data) -> Optional[bytes]:
+        """Returns the value of a key, or `None`."""
+        self._check_open()
+        name = to_key(key)
+        if name in self._writes:
+            return self._writes[name]
+        response = await self._read(name)
+        return response.value if response.found else None
+
+    async def range(
+        self, start: Data = b"", end: Data = b"", *, prefix: Optional[Data] = None,
+        limit: Optional[int] = None, reverse: bool = False, keys_only: bool = False,
+    ) -> list[Entry]:
+        """See `Transaction.range`."""
         self._check_open()
         span = to_span(start, end, prefix)
         own = {key: self._own_entry(key, keys_only) for key in self._writes if key in span}
         # Each own write can hide one stored entry.
         asked = limit + len(own) if limit else limit
         found = read_range(self._gateways, self._timeout, span, asked, reverse, keys_only, self._token)
-        entries = _overlay({entry.key: entry for entry in found}, own)
+        entries = _overlay({entry.key: entry async for entry in found}, own)
         result = sorted(entries.values(), reverse=reverse)[:limit]
         if limit != 0:
             self._spans_read.append(_read_span(span, result, limit, reverse))
@@ -111,6 +141,12 @@ class Transaction:
         self._check_open()
         name = to_key(key)
         self._writes[name], self._ttls[name] = None, 0
+
+    async def _read(self, key: bytes) -> GetResponse:
+        request = GetRequest(key=key, context=RequestContext(transaction=self._token))
+        response: GetResponse = await self._gateways.unary(lambda it: it.key_value.Get, request, self._timeout)
+        self._keys_read.add(key)
+        return response
 
     def _own_entry(self, key: bytes, keys_only: bool) -> Optional[Entry]:
         value = self._writes[key]
@@ -157,6 +193,33 @@ class Transaction:
             yield wire.CommitRequest(reads=wire.TransactionReads(spans=[read])), len(span.start) + len(span.end)
         for key in self._keys_read:
             yield wire.CommitRequest(reads=wire.TransactionReads(keys=[key])), len(key)
+
+
+def _from_plain(run: Callable[[Transaction], Result]) -> Callable[[AsyncTransaction], Awaitable[Result]]:
+    """Adapts the function of a blocking transaction."""
+
+    async def adapted(inner: AsyncTransaction) -> Result:
+        transaction = Transaction(inner)
+        try:
+            result = run(transaction)
+        except StopIteration as stop:
+            raise EscapedStop(stop) from None
+        _check_finished(run, result, transaction)
+        return result
+
+    return adapted
+
+
+def _check_finished(run: object, result: object, transaction: Transaction) -> None:
+    """Refuses a coroutine or generator in the place of a result. Its writes have not happened, and never will."""
+    frame = getattr(result, "cr_frame", None) or getattr(result, "gi_frame", None) or getattr(result, "ag_frame", None)
+    if frame is None:
+        return
+    is_deferred = inspect.iscoroutinefunction(run) or inspect.isgeneratorfunction(run) or inspect.isasyncgenfunction(run)
+    if is_deferred or any(value is transaction for value in frame.f_locals.values()):
+        if inspect.iscoroutine(result):
+            result.close()
+        raise InvalidArgument("transact needs a plain function, not `async def` or a generator; nothing was written", "run")
 
 
 def _overlay(entries: dict[bytes, Entry], own: dict[bytes, Optional[Entry]]) -> dict[bytes, Entry]:

@@ -1,0 +1,174 @@
+"""The runtime of `AsyncClient`.
+
+Owns: the calls of `grpc.aio`, and the tasks of a client. Must not know: what a call does. Invariant: a task gets
+`CancelledError` only if it was cancelled itself, and then it always gets it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from typing import Any
+
+import grpc
+from google.protobuf.message import Message
+from grpc import aio
+
+from rangedb._runtime import ChannelOptions, Work
+from rangedb.errors import RangeDBError
+
+
+def _ignore_error(future: asyncio.Future[Any]) -> None:
+    """The caller may have been cancelled; asyncio would log the error that it did not retrieve."""
+    if not future.cancelled():
+        future.exception()
+
+
+def _cancelled_call() -> aio.AioRpcError:
+    return aio.AioRpcError(grpc.StatusCode.CANCELLED, aio.Metadata(), aio.Metadata(), "the call was cancelled", None)
+
+
+async def _wait_for_call(call: Any, step: Awaitable[Any]) -> Any:
+    """gRPC raises `CancelledError` both for a cancelled call and for a cancelled task. Another task separates them."""
+    future = asyncio.ensure_future(step)
+    try:
+        await asyncio.wait([future])
+    except asyncio.CancelledError:
+        future.add_done_callback(_ignore_error)
+        call.cancel()
+        raise
+    if future.cancelled():
+        raise _cancelled_call()
+    return future.result()
+
+
+class AsyncioStream:
+    def __init__(self, call: Any) -> None:
+        self._call = call
+        # A cancelled read may have taken the last response of a call that has ended without an error.
+        self._interrupted = False
+
+    async def read(self) -> Any:
+        if self._interrupted:
+            raise _cancelled_call()
+        try:
+            response = await _wait_for_call(self._call, self._call.read())
+        except asyncio.CancelledError:
+            self._interrupted = True
+            raise
+        # Otherwise it is the marker `aio.EOF`, which has no type annotation.
+        return response if isinstance(response, Message) else None
+
+    async def metadata(self) -> Iterable[tuple[str, Any]]:
+        return await self._call.initial_metadata() or ()
+
+    def cancel(self) -> None:
+        self._call.cancel()
+
+
+class AsyncioEvent:
+    def __init__(self) -> None:
+        self._event = asyncio.Event()
+
+    def set(self) -> None:
+        self._event.set()
+
+    def clear(self) -> None:
+        self._event.clear()
+
+    def is_set(self) -> bool:
+        return self._event.is_set()
+
+    async def wait(self, seconds: float | None) -> bool:
+        if not self.is_set():
+            # Before Python 3.12, `wait_for` can swallow a cancellation.
+            waiter = asyncio.ensure_future(self._event.wait())
+            try:
+                await asyncio.wait([waiter], timeout=seconds)
+            finally:
+                waiter.cancel()
+        return self.is_set()
+
+
+class ResumableTask:
+    def __init__(self, start: Callable[[Work[None]], asyncio.Task[None]]) -> None:
+        self._start = start
+        self._task: asyncio.Task[None] | None = None
+
+    async def run(self, work: Callable[[], Work[None]]) -> None:
+        task = self._task = self._task or self._start(work())
+        await asyncio.wait([task])
+        if self._task is task:
+            self._task = None
+        if task.cancelled():
+            raise RangeDBError("the client is closed")
+        task.result()
+
+
+class AsyncioRuntime:
+    def __init__(self) -> None:
+        self._loop: asyncio.AbstractEventLoop | None = None
+        # Tasks that `close` cancels, and tasks that `drain` waits for.
+        self._background: set[asyncio.Task[None]] = set()
+        self._completing: set[asyncio.Task[None]] = set()
+
+    def check_usable(self) -> None:
+        loop = asyncio.get_running_loop()
+        self._loop = self._loop or loop
+        if self._loop is not loop:
+            raise RangeDBError("the client was first used in another event loop; create one for each loop")
+
+    def channel(self, address: str, credentials: grpc.ChannelCredentials | None, options: ChannelOptions) -> Any:
+        if credentials is None:
+            return aio.insecure_channel(address, options=options)
+        return aio.secure_channel(address, credentials, options=options)
+
+    async def response(self, call: Any) -> Any:
+        return await _wait_for_call(call, call)
+
+    def stream(self, call: Any) -> AsyncioStream:
+        return AsyncioStream(call)
+
+    async def sleep(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    def event(self) -> AsyncioEvent:
+        return AsyncioEvent()
+
+    def timer(self, seconds: float, action: Callable[[], None]) -> asyncio.TimerHandle:
+        return asyncio.get_running_loop().call_later(seconds, action)
+
+    def resumable(self) -> ResumableTask:
+        return ResumableTask(lambda work: _start(work, "rangedb-watch", self._background))
+
+    def spawn(self, work: Work[None], name: str) -> None:
+        _start(work, name, self._background)
+
+    async def complete(self, work: Work[None]) -> None:
+        task = _start(work, "rangedb-complete", self._completing)
+        await asyncio.wait([task])
+        task.result()
+
+    def clean_up(self, work: Work[None]) -> None:
+        _start(work, "rangedb-clean-up", self._completing)
+
+    async def drain(self) -> None:
+        if self._completing:
+            await asyncio.wait(self._completing)
+
+    async def close(self, channels: Sequence[Any]) -> None:
+        tasks = self._background | self._completing
+        for task in tasks:
+            task.cancel()
+        for channel in channels:
+            await channel.close()
+        if tasks:
+            await asyncio.wait(tasks)
+
+
+def _start(work: Work[None], name: str, owner: set[asyncio.Task[None]]) -> asyncio.Task[None]:
+    task = asyncio.create_task(work, name=name)
+    owner.add(task)
+    task.add_done_callback(owner.discard)
+    task.add_done_callback(_ignore_error)
+    return task

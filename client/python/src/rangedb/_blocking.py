@@ -1,0 +1,110 @@
+"""The runtime of `Client`.
+
+Owns: blocking calls of gRPC, threads, and running a coroutine without an event loop. Must not know: what a call does.
+Invariant: no coroutine of this runtime suspends, so one `send` runs it to its end.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, cast
+
+import grpc
+
+from rangedb._runtime import ChannelOptions, Result, Work
+
+
+class EscapedStop(Exception):
+    """Carries a `StopIteration` of the application through coroutines, which would turn it into a `RuntimeError`."""
+
+
+def block_on(work: Work[Result]) -> Result:
+    """Runs a coroutine that waits only through a `BlockingRuntime`."""
+    try:
+        work.send(None)
+    except StopIteration as finished:
+        return cast(Result, finished.value)
+    except EscapedStop as escaped:
+        error: BaseException = escaped.args[0]
+    else:
+        error = AssertionError("a coroutine of the blocking client has suspended")
+    raise error
+
+
+class BlockingStream:
+    def __init__(self, call: Any) -> None:
+        self._call = call
+
+    async def read(self) -> Any:
+        return next(self._call, None)
+
+    async def metadata(self) -> Iterable[tuple[str, Any]]:
+        return self._call.initial_metadata() or ()
+
+    def cancel(self) -> None:
+        self._call.cancel()
+
+
+class BlockingEvent:
+    def __init__(self) -> None:
+        self._event = threading.Event()
+        self.set, self.clear, self.is_set = self._event.set, self._event.clear, self._event.is_set
+
+    async def wait(self, seconds: float | None) -> bool:
+        return self._event.wait(None if seconds is None else min(seconds, threading.TIMEOUT_MAX))
+
+
+class Inline:
+    """A thread is never cancelled, so there is nothing to resume."""
+
+    async def run(self, work: Callable[[], Work[None]]) -> None:
+        await work()
+
+
+class BlockingRuntime:
+    def check_usable(self) -> None:
+        pass
+
+    def channel(self, address: str, credentials: grpc.ChannelCredentials | None, options: ChannelOptions) -> Any:
+        if credentials is None:
+            return grpc.insecure_channel(address, options=options)
+        return grpc.secure_channel(address, credentials, options=options)
+
+    async def response(self, call: Any) -> Any:
+        return call
+
+    def stream(self, call: Any) -> BlockingStream:
+        return BlockingStream(call)
+
+    async def sleep(self, seconds: float) -> None:
+        time.sleep(seconds)
+
+    def event(self) -> BlockingEvent:
+        return BlockingEvent()
+
+    def timer(self, seconds: float, action: Callable[[], None]) -> threading.Timer:
+        timer = threading.Timer(seconds, action)
+        timer.daemon = True
+        timer.start()
+        return timer
+
+    def resumable(self) -> Inline:
+        return Inline()
+
+    def spawn(self, work: Work[None], name: str) -> None:
+        threading.Thread(target=block_on, args=(work,), name=name, daemon=True).start()
+
+    async def complete(self, work: Work[None]) -> None:
+        await work
+
+    def clean_up(self, work: Work[None]) -> None:
+        self.spawn(work, "rangedb-clean-up")
+
+    async def drain(self) -> None:
+        pass
+
+    async def close(self, channels: Sequence[Any]) -> None:
+        for channel in channels:
+            channel.close()

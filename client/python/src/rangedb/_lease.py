@@ -1,0 +1,258 @@
+"""The protocol of locks, which all clients share (`docs/locks.md`).
+
+Owns: the two keys of a lock, and its acquisition, renewal and release. Must not know: what the lock guards. Invariant:
+the token key is written only by an acquisition, so its version is the fencing token; a lease that has ended stays so.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import random
+import secrets
+import time
+from typing import NamedTuple
+
+from rangedb._data import KEY_BYTES_MAX, Data, key_after, to_bytes, to_ttl_ms, to_value
+from rangedb._runtime import Event
+from rangedb._watch import AsyncWatch
+from rangedb._writer import Writer
+from rangedb.errors import ConditionFailed, InvalidArgument, LockTimeout, RangeDBError, Unavailable
+from rangedb.v1 import key_value_pb2 as wire
+from rangedb.v1.transactions_pb2 import TransactionWrite
+
+# In seconds.
+TTL_DEFAULT = 10.0
+_TTL_MIN = 1.0
+_RENEWAL_PAUSE = 0.1
+# Bounds of random pauses in seconds: after an attempt that failed, and after the expiry of another holder.
+_ERROR_PAUSE = (0.1, 0.3)
+_EXPIRY_PAUSE = (0.01, 0.05)
+# The number of acquisitions in a row that may each take longer than the lease lives.
+_LATE_ACQUISITIONS_MAX = 3
+_REMOVALS = (wire.CHANGE_KIND_DELETE, wire.CHANGE_KIND_EXPIRE, wire.CHANGE_KIND_DELETE_RANGE)
+
+
+class LockKeys(NamedTuple):
+    name: bytes
+    prefix: bytes
+    # Has the holder's value, and expires unless it is renewed.
+    lease: bytes
+    # Has the random id of the acquisition.
+    token: bytes
+
+
+def lock_keys(name: Data) -> LockKeys:
+    encoded = to_bytes(name, "name")
+    prefix = encoded + b"/.lock/"
+    keys = LockKeys(encoded, prefix, prefix + b"lease", prefix + b"token")
+    longest = KEY_BYTES_MAX - (len(keys.lease) - len(encoded))
+    if not 0 < len(encoded) <= longest:
+        raise InvalidArgument(f"the name has {len(encoded)} bytes; a name has 1 to {longest} bytes", "name")
+    return keys
+
+
+class Leases:
+    """The leases that a client renews."""
+
+    def __init__(self, writer: Writer) -> None:
+        self.writer = writer
+        self.renewed: set[Lease] = set()
+
+    def end_all(self) -> None:
+        for lease in self.renewed.copy():
+            lease.ended.set()
+
+    async def read(self, keys: LockKeys, timeout: float) -> tuple[wire.GetResponse, wire.GetResponse]:
+        """Returns the lease key and the token key at one version."""
+        request = wire.BatchGetRequest(keys=[keys.lease, keys.token])
+        lease, token = (await self.writer.gateways.unary(lambda it: it.key_value.BatchGet, request, timeout)).values
+        return lease, token
+
+
+class Lease:
+    """One acquisition of a lock."""
+
+    def __init__(self, leases: Leases, name: Data, ttl: float, value: Data) -> None:
+        if not ttl >= _TTL_MIN:
+            raise InvalidArgument(f"the time to live is {ttl} s; that of a lock is at least {_TTL_MIN:g} s", "ttl")
+        self.keys = lock_keys(name)
+        self.writer = leases.writer
+        self.token = 0
+        self._leases = leases
+        self._gateways = leases.writer.gateways
+        self._runtime = self._gateways.runtime
+        self._ttl, self._ttl_ms, self._value = ttl, to_ttl_ms(ttl), to_value(value)
+        self._id = secrets.token_hex(16).encode()
+        self._lease_version = 0
+        # On the monotonic clock, counted from before a request was sent: the lease key lives at least this long.
+        self._valid_until = 0.0
+        self._released = False
+        self.ended = self._runtime.event()
+
+    @property
+    def held(self) -> bool:
+        if time.monotonic() >= self._valid_until:
+            self.ended.set()
+        return not self.ended.is_set()
+
+    async def try_acquire(self) -> bool:
+        return await self._attempt() is None
+
+    async def acquire(self, timeout: float | None) -> None:
+        if timeout is not None and not timeout >= 0:
+            raise InvalidArgument(f"the timeout is {timeout} s; it must not be negative", "timeout")
+        deadline = time.monotonic() + (float("inf") if timeout is None else timeout)
+        removals = _Removals(self.writer, self.keys.lease)
+        try:
+            while True:
+                removals.seen.clear()
+                failure: RangeDBError = LockTimeout(self.keys.name)
+                try:
+                    wait = await self._attempt()
+                except RangeDBError as error:
+                    if not error.retryable:
+                        raise
+                    failure, wait = error, random.uniform(*_ERROR_PAUSE)
+                if wait is None:
+                    return
+                left = deadline - time.monotonic()
+                if left <= 0:
+                    raise failure
+                if isinstance(failure, LockTimeout):
+                    removals.start()
+                await removals.seen.wait(min(wait, left))
+        finally:
+            removals.stop()
+
+    async def release(self) -> None:
+        self.ended.set()
+        if not self._released:
+            await self._runtime.complete(self._delete(wire.KeyCondition(key=self.keys.token, version_is=self.token)))
+            self._released = True
+
+    async def _attempt(self) -> float | None:
+        """Returns `None` if the lock is held now, or else the seconds until another attempt is due."""
+        for _ in range(_LATE_ACQUISITIONS_MAX):
+            if (wait := await self._write_keys()) is not None:
+                return wait
+            if time.monotonic() < self._valid_until:
+                self._leases.renewed.add(self)
+                self._runtime.spawn(self._keep_renewed(), "rangedb-lock-renewal")
+                return None
+        raise Unavailable("acquiring the lock takes longer than its time to live")
+
+    async def _write_keys(self) -> float | None:
+        """Returns the seconds until the lease of another holder has expired, if there is one."""
+        lease = TransactionWrite(key=self.keys.lease, put=self._value, ttl_ms=self._ttl_ms)
+        token = TransactionWrite(key=self.keys.token, put=self._id)
+        request = wire.ConditionalRequest(
+            conditions=[wire.KeyCondition(key=self.keys.lease, absent=wire.KeyCondition.Absent())],
+            then=[wire.ConditionalOperation(write=lease), wire.ConditionalOperation(write=token)],
+            otherwise=[wire.ConditionalOperation(get=self.keys.token)],
+        )
+        sent = time.monotonic()
+        try:
+            response = await self._conditional(request)
+        except (RangeDBError, GeneratorExit):
+            raise
+        except BaseException:
+            # The caller was cancelled or interrupted. Others need not wait for a lease that it may have written.
+            self._runtime.clean_up(self._abandon())
+            raise
+        if response.succeeded:
+            self.token = self._lease_version = response.version
+            self._valid_until = sent + self._ttl
+        else:
+            current, holder = response.current[0], response.values[0]
+            expires_in = current.ttl_ms / 1000 or self._ttl
+            if holder.value != self._id:
+                return expires_in + random.uniform(*_EXPIRY_PAUSE)
+            # An earlier attempt was applied, and its response was lost.
+            self.token, self._lease_version = holder.version, current.version
+            self._valid_until = sent + expires_in
+        return None
+
+    async def _keep_renewed(self) -> None:
+        try:
+            while self.held:
+                if await self.ended.wait(max(self._valid_until - self._ttl * 2 / 3 - time.monotonic(), 0)):
+                    return
+                try:
+                    await self._renew()
+                except RangeDBError:
+                    await self.ended.wait(_RENEWAL_PAUSE)
+        finally:
+            self.ended.set()
+            self._leases.renewed.discard(self)
+
+    async def _renew(self) -> None:
+        condition = wire.Condition(version_is=self._lease_version)
+        request = wire.PutRequest(key=self.keys.lease, keep_value=True, condition=condition, ttl_ms=self._ttl_ms)
+        sent = time.monotonic()
+        if not self.held:
+            return
+        try:
+            response = await self._gateways.unary(lambda it: it.key_value.Put, request, self._renewal_timeout())
+        except ConditionFailed:
+            # An earlier renewal whose response was lost may have changed the version.
+            lease, token = await self._leases.read(self.keys, self._renewal_timeout())
+            if lease.found and token.version == self.token:
+                self._lease_version = lease.version
+            else:
+                self.ended.set()
+            return
+        if self.held:
+            self._lease_version, self._valid_until = response.version, sent + self._ttl
+
+    def _renewal_timeout(self) -> float:
+        return min(self._ttl / 3, self._valid_until - time.monotonic(), self.writer.timeout)
+
+    async def _abandon(self) -> None:
+        with contextlib.suppress(RangeDBError):
+            await self._delete(wire.KeyCondition(key=self.keys.token, value_is=self._id))
+
+    async def _delete(self, is_own: wire.KeyCondition) -> None:
+        deletes = [
+            wire.ConditionalOperation(write=TransactionWrite(key=key, delete=TransactionWrite.Delete()))
+            for key in (self.keys.lease, self.keys.token)
+        ]
+        await self._conditional(wire.ConditionalRequest(conditions=[is_own], then=deletes))
+
+    async def _conditional(self, request: wire.ConditionalRequest) -> wire.ConditionalResponse:
+        response: wire.ConditionalResponse
+        response = await self._gateways.unary(lambda it: it.key_value.Conditional, request, self.writer.timeout)
+        return response
+
+
+class _Removals:
+    """Wakes a caller that waits for a lock when the lease key is removed. If it fails, the expiry still does."""
+
+    def __init__(self, writer: Writer, key: bytes) -> None:
+        self._writer = writer
+        self._key = key
+        self._watch: AsyncWatch | None = None
+        self.seen: Event = writer.gateways.runtime.event()
+
+    def start(self) -> None:
+        if self._watch is None:
+            request = wire.WatchRequest(start=self._key, end=key_after(self._key), kinds=_REMOVALS)
+            self._watch = AsyncWatch(self._writer.gateways, self._writer.timeout, request)
+            self._writer.gateways.runtime.spawn(self._follow(self._watch), "rangedb-lock-wait")
+
+    def stop(self) -> None:
+        if watch := self._watch:
+            watch._close()
+
+    async def _follow(self, watch: AsyncWatch) -> None:
+        try:
+            async with watch:
+                # The key may have been removed before the watch began.
+                self.seen.set()
+                async for _ in watch:
+                    self.seen.set()
+        except RangeDBError:
+            pass
+        finally:
+            self._watch = None
+            if self._writer.gateways.closed:
+                self.seen.set()

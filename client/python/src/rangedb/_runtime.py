@@ -1,0 +1,85 @@
+"""The interface between the logic of the clients and their way of waiting.
+
+The logic exists once, as coroutines that wait only through a `Runtime`. `AsyncClient` runs them on an event loop
+(`_asyncio.py`). `Client` runs them in the calling thread, with a runtime that blocks and never suspends
+(`_blocking.py`). Must not know: what a call does.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Iterable, Sequence
+from typing import Any, Protocol, TypeVar
+
+import grpc
+
+Result = TypeVar("Result")
+Work = Coroutine[Any, Any, Result]
+ChannelOptions = Sequence[tuple[str, Any]]
+
+
+class Stream(Protocol):
+    """The responses of a call."""
+
+    async def read(self) -> Any:
+        """Returns the next response, or `None` at the end. Raises `grpc.RpcError`, also after `cancel`."""
+
+    async def metadata(self) -> Iterable[tuple[str, Any]]:
+        """Returns the metadata that precedes the first response."""
+
+    def cancel(self) -> None: ...
+
+
+class Event(Protocol):
+    def set(self) -> None: ...
+
+    def clear(self) -> None: ...
+
+    def is_set(self) -> bool: ...
+
+    async def wait(self, seconds: float | None) -> bool:
+        """Returns whether the event was set in time."""
+
+
+class Timer(Protocol):
+    def cancel(self) -> None: ...
+
+
+class Resumable(Protocol):
+    """Work that continues if its caller is cancelled."""
+
+    async def run(self, work: Callable[[], Work[None]]) -> None:
+        """Waits for the work that a cancelled call has left, or else for `work`."""
+
+
+class Runtime(Protocol):
+    def check_usable(self) -> None:
+        """Raises if the caller cannot use the channels of this runtime."""
+
+    def channel(self, address: str, credentials: grpc.ChannelCredentials | None, options: ChannelOptions) -> Any:
+        """Returns a channel for the generated stubs. What their methods return goes to `response` or `stream`."""
+
+    async def response(self, call: Any) -> Any: ...
+
+    def stream(self, call: Any) -> Stream: ...
+
+    async def sleep(self, seconds: float) -> None: ...
+
+    def event(self) -> Event: ...
+
+    def timer(self, seconds: float, action: Callable[[], None]) -> Timer: ...
+
+    def resumable(self) -> Resumable: ...
+
+    def spawn(self, work: Work[None], name: str) -> None:
+        """Runs work in the background. It must end after the channels are closed."""
+
+    async def complete(self, work: Work[None]) -> None:
+        """Runs work to its end, also if the caller is cancelled. `drain` waits for it."""
+
+    def clean_up(self, work: Work[None]) -> None:
+        """Like `complete`, for a caller that is cancelled already and must not wait."""
+
+    async def drain(self) -> None: ...
+
+    async def close(self, channels: Sequence[Any]) -> None:
+        """Closes the channels, and ends the work in the background."""

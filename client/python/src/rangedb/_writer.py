@@ -1,0 +1,199 @@
+"""Writes and transactions.
+
+Owns: the outcome of writes after a lost response, and the retries of transactions. Must not know: connections.
+`docs/life-of-a-write.md` describes how a retried write is applied only once.
+"""
+
+from __future__ import annotations
+
+import inspect
+import random
+import secrets
+import threading
+import time
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any, Union
+
+from rangedb._data import Data
+from rangedb._gateways import Gateway, Gateways
+from rangedb._runtime import Result
+from rangedb.errors import Conflict, InvalidArgument, OutcomeUnknown, RangeDBError
+from rangedb.transaction import LEVELS, AsyncTransaction, Isolation
+from rangedb.v1 import key_value_pb2 as wire
+from rangedb.v1 import transactions_pb2 as transactions
+
+WriteRequest = Union[wire.PutRequest, wire.DeleteRequest, wire.IncrementRequest]
+Function = Callable[[AsyncTransaction], Awaitable[Result]]
+
+# Before a write, a seen version older than this many seconds is renewed: a cache may keep versions for five only.
+_SEEN_AGE_MAX = 2.0
+# Minimum and maximum pause in seconds before a transaction is run again.
+_RETRY_PAUSE_FIRST = 0.002
+_RETRY_PAUSE_LONGEST = 0.2
+# Minimum and maximum lifetime of a transaction in seconds; between them it is the timeout of `transact`.
+_LIFETIME = 60.0
+_LIFETIME_MAX = 600.0
+# Assumed minimum throughput of a Commit. The time for its data is added to the timeout.
+_COMMIT_BYTES_PER_SECOND = 2 << 20
+
+
+class Writer:
+    def __init__(self, gateways: Gateways, timeout: float) -> None:
+        self.gateways = gateways
+        self.timeout = timeout
+        # The newest version that is older than any write that starts now, and when it was seen.
+        self._seen = (0, 0.0)
+        self._recording = threading.Lock()
+
+    @property
+    def newest_version(self) -> int:
+        """At least the version of every write that this client has completed."""
+        return self._seen[0]
+
+    async def write(self, request: WriteRequest, method: Callable[[Gateway], Any]) -> int:
+        """Writes one key, and returns the version."""
+        outcome = await self._write(request, method)
+        return outcome if isinstance(outcome, int) else outcome.version
+
+    async def increment(self, request: wire.IncrementRequest) -> int:
+        """Returns the sum."""
+        outcome = await self._write(request, lambda it: it.key_value.Increment)
+        if isinstance(outcome, int):
+            # The status has only the version. A repeated request counts nothing, and returns the sum.
+            request.context.retry = True
+            try:
+                outcome = await self.gateways.unary(lambda it: it.key_value.Increment, request, self.timeout)
+            except RangeDBError as failed:
+                raise OutcomeUnknown(_status_request(request).SerializeToString()) from failed
+        value: int = outcome.value
+        return value
+
+    async def transact(self, run: Function[Result], isolation: Isolation, timeout: float) -> tuple[Result, int]:
+        """Runs a transaction until it commits. Returns its result and its version."""
+        if isolation not in LEVELS:
+            raise InvalidArgument(f"unknown isolation level `{isolation}`; use one of {', '.join(LEVELS)}", "isolation")
+        deadline = time.monotonic() + timeout
+        lifetime = min(max(timeout, _LIFETIME), _LIFETIME_MAX)
+        pause = _RETRY_PAUSE_FIRST
+        while True:
+            try:
+                begun = await self._begin(isolation, lifetime)
+                transaction = AsyncTransaction(self.gateways, self.timeout, begun, isolation == "serializable")
+                try:
+                    result = await call_function(run, transaction)
+                finally:
+                    transaction._close()
+                return result, await self._commit(transaction)
+            except Conflict:
+                wait = pause * random.uniform(0.5, 1.0)
+                if time.monotonic() + wait >= deadline:
+                    raise
+            await self.gateways.runtime.sleep(wait)
+            pause = min(pause * 2, _RETRY_PAUSE_LONGEST)
+
+    async def commit_status(self, unknown: OutcomeUnknown) -> int | None:
+        request = wire.CommitStatusRequest.FromString(unknown.status_request)
+        status: wire.CommitStatusResponse
+        status = await self.gateways.unary(lambda it: it.key_value.CommitStatus, request, self.timeout)
+        return status.version if status.committed else None
+
+    async def _write(self, request: WriteRequest, method: Callable[[Gateway], Any]) -> Any:
+        """Returns the response, or the version if all responses were lost.
+
+        All attempts have the same request id and seen version, so that servers recognize retries.
+        """
+        request.context.request_id = secrets.token_bytes(16)
+        request.context.seen_version = await self._seen_version()
+
+        def attempt(gateway: Gateway, seconds: float, repeated: bool) -> Awaitable[Any]:
+            request.context.retry = repeated
+            return self.gateways.runtime.response(method(gateway)(request, timeout=seconds))
+
+        outcome = await self.gateways.call(
+            attempt, self.timeout, lambda error: self._resolve_outcome(_status_request(request), error)
+        )
+        self._record_version(outcome if isinstance(outcome, int) else outcome.version)
+        return outcome
+
+    async def _resolve_outcome(self, status_request: wire.CommitStatusRequest, error: RangeDBError) -> int:
+        """Returns the version of a write that failed with `error` but may have been applied. Raises if it was not."""
+        unknown = OutcomeUnknown(status_request.SerializeToString())
+        try:
+            version = await self.commit_status(unknown)
+        except RangeDBError as failed:
+            raise unknown from failed
+        if version is None:
+            raise error
+        return version
+
+    async def _seen_version(self) -> int:
+        """Returns a version that is older than any write that starts later."""
+        version, seen_at = self._seen
+        if not version or time.monotonic() - seen_at > _SEEN_AGE_MAX:
+            # The id of a new transaction is a current timestamp. An open transaction uses no resources on servers.
+            version = (await self._begin("read_committed", _LIFETIME)).id
+        return version
+
+    def _record_version(self, version: int) -> int:
+        with self._recording:
+            if version > self._seen[0]:
+                self._seen = (version, time.monotonic())
+        return version
+
+    async def _begin(self, isolation: Isolation, lifetime: float) -> transactions.BeginResponse:
+        request = transactions.BeginRequest(isolation=LEVELS[isolation], timeout_ms=int(lifetime * 1000))
+        begun: transactions.BeginResponse
+        begun = await self.gateways.unary(lambda it: it.transactions.Begin, request, self.timeout)
+        self._record_version(begun.id)
+        return begun
+
+    async def _commit(self, transaction: AsyncTransaction) -> int:
+        if not transaction._writes:
+            # All reads used one version, so a transaction without writes needs no commit.
+            return transaction._id
+        messages = list(transaction._messages())
+        # All attempts have the same token and writes, so a repeated Commit is idempotent.
+        status_request = wire.CommitStatusRequest(key=min(transaction._writes), transaction_id=transaction._id)
+        timeout = self.timeout + transaction._written_bytes() / _COMMIT_BYTES_PER_SECOND
+
+        async def attempt(gateway: Gateway, seconds: float, _repeated: bool) -> int:
+            if len(messages) == 1:
+                call = gateway.commit_unary(messages[0], timeout=seconds)
+            else:
+                call = gateway.transactions.Commit(iter(messages), timeout=seconds)
+            response: transactions.CommitResponse = await self.gateways.runtime.response(call)
+            return response.version
+
+        def resolve_outcome(error: RangeDBError) -> Awaitable[int]:
+            # If it was not committed, the transaction has ended and must run again.
+            return self._resolve_outcome(status_request, Conflict(str(error)) if error.retryable else error)
+
+        return self._record_version(await self.gateways.call(attempt, timeout, resolve_outcome, long=len(messages) > 1))
+
+
+def call_function(run: Function[Result], transaction: AsyncTransaction) -> Awaitable[Result]:
+    """Refuses a plain function: it cannot await its reads, so its writes would depend on nothing."""
+    work = run(transaction)
+    if not inspect.isawaitable(work):
+        raise InvalidArgument("transact needs an `async def` function; nothing was written", "run")
+    return work
+
+
+def write_all(writes: Mapping[Data, Data | None], ttl: float | None) -> Function[None]:
+    """Returns the function of a transaction that applies a batch."""
+    if not writes:
+        raise InvalidArgument("the batch is empty", "writes")
+
+    async def run(transaction: AsyncTransaction) -> None:
+        for key, value in writes.items():
+            if value is None:
+                transaction.delete(key)
+            else:
+                transaction.put(key, value, ttl=ttl)
+
+    return run
+
+
+def _status_request(request: WriteRequest) -> wire.CommitStatusRequest:
+    context = request.context
+    return wire.CommitStatusRequest(key=request.key, request_id=context.request_id, seen_version=context.seen_version)

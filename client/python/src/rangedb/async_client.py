@@ -1,0 +1,215 @@
+"""The client for asyncio, which also does the work of `Client`.
+
+Owns: the requests of all operations. Must not know: connections, and how a lost response is resolved.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Any
+
+from rangedb._asyncio import AsyncioRuntime
+from rangedb._credentials import Folder, channel_credentials
+from rangedb._data import TTL_SECONDS_MAX, Data, Entry, to_key, to_seconds, to_span, to_ttl_ms, to_value
+from rangedb._gateways import Gateway, Gateways
+from rangedb._lease import TTL_DEFAULT, Lease, Leases
+from rangedb._range import AsyncEntries, count_range, read_range
+from rangedb._runtime import Result, Runtime
+from rangedb._watch import AsyncWatch, watch
+from rangedb._writer import Writer, WriteRequest, write_all
+from rangedb.election import AsyncElection
+from rangedb.errors import ConditionFailed, InvalidArgument, OutcomeUnknown
+from rangedb.lock import Acquisition, AsyncLock
+from rangedb.transaction import AsyncTransaction, Isolation
+from rangedb.v1 import key_value_pb2 as wire
+
+
+class AsyncClient:
+    """A `Client` for asyncio, with the same arguments and methods.
+
+    It can be created anywhere, and belongs to the event loop of its first call. Any number of tasks may share it.
+    Every call can be cancelled. A cancelled write may still be applied, as a whole.
+    """
+
+    def __init__(
+        self,
+        endpoints: str | Sequence[str] | None = None,
+        *,
+        timeout: float = 10.0,
+        api_key: str | None = None,
+        certs_dir: Folder | None = None,
+    ) -> None:
+        if timeout <= 0:
+            raise InvalidArgument("the timeout must be positive", "timeout")
+        self._gateways = Gateways(self._create_runtime(), endpoints, channel_credentials(api_key, certs_dir))
+        self._timeout = timeout
+        self._writer = Writer(self._gateways, timeout)
+        self._leases = Leases(self._writer)
+
+    async def __aenter__(self) -> AsyncClient:
+        return self
+
+    async def __aexit__(self, *_exception: object) -> None:
+        await self.close()
+
+    async def close(self) -> None:
+        """Closes the connections. Calls in progress in other tasks fail, and locks are no longer renewed."""
+        self._leases.end_all()
+        try:
+            await self._gateways.runtime.drain()
+        finally:
+            await self._gateways.close()
+
+    async def get(self, key: Data, *, at: int | None = None, max_age: float | None = None) -> bytes | None:
+        """Returns the value of a key, or `None`: the latest, the one `at` a version, or one up to `max_age` s old."""
+        entry = await self.get_entry(key, at=at, max_age=max_age)
+        return entry and entry.value
+
+    async def get_entry(self, key: Data, *, at: int | None = None, max_age: float | None = None) -> Entry | None:
+        """Like `get`, with the version and the remaining time to live."""
+        request = wire.GetRequest(key=to_key(key), context=self._read_context(at, max_age))
+        response: wire.GetResponse = await self._gateways.unary(lambda it: it.key_value.Get, request, self._timeout)
+        if not response.found:
+            return None
+        return Entry(request.key, response.value, response.version, to_seconds(response.ttl_ms))
+
+    def range(
+        self,
+        start: Data = b"",
+        end: Data = b"",
+        *,
+        prefix: Data | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+        keys_only: bool = False,
+    ) -> AsyncEntries:
+        """For `async for`: the entries from `start` to `end` (exclusive), or with `prefix`, all at one version."""
+        return read_range(self._gateways, self._timeout, to_span(start, end, prefix), limit, reverse, keys_only)
+
+    async def count(self, start: Data = b"", end: Data = b"", *, prefix: Data | None = None) -> int:
+        """Returns the number of keys from `start` to `end` (exclusive), or with `prefix`."""
+        return await count_range(self._gateways, self._timeout, to_span(start, end, prefix))
+
+    def watch(
+        self,
+        prefix: Data | None = None,
+        *,
+        start: Data = b"",
+        end: Data = b"",
+        after_version: int = 0,
+        previous: bool = False,
+        keys_only: bool = False,
+    ) -> AsyncWatch:
+        """For `async with` and `async for`: the changes after the begin of the watch, or above `after_version`."""
+        return watch(self._gateways, self._timeout, to_span(start, end, prefix), after_version, previous, keys_only)
+
+    async def put(
+        self,
+        key: Data,
+        value: Data,
+        *,
+        ttl: float | None = None,
+        if_absent: bool = False,
+        if_version: int | None = None,
+    ) -> int:
+        """Writes a key that expires after `ttl` seconds, and returns the version. May raise `ConditionFailed`."""
+        condition = _condition(if_absent, if_version)
+        request = wire.PutRequest(key=to_key(key), value=to_value(value), condition=condition, ttl_ms=to_ttl_ms(ttl))
+        return await self._write(request, lambda it: it.key_value.Put)
+
+    async def set_ttl(self, key: Data, ttl: float | None, *, if_version: int | None = None) -> int:
+        """Lets an existing key expire `ttl` seconds from now, or never, and returns the version of this write."""
+        condition = _condition(False, if_version)
+        request = wire.PutRequest(key=to_key(key), keep_value=True, condition=condition, ttl_ms=to_ttl_ms(ttl))
+        return await self._write(request, lambda it: it.key_value.Put)
+
+    async def delete(self, key: Data, *, if_version: int | None = None) -> int:
+        """Deletes a key, if it exists, and returns the version of the write."""
+        request = wire.DeleteRequest(key=to_key(key), condition=_condition(False, if_version))
+        return await self._write(request, lambda it: it.key_value.Delete)
+
+    async def increment(self, key: Data, by: int = 1, *, ttl: float | None = None) -> int:
+        """Adds to the decimal number in a key, and returns the sum. `ttl` applies if the call creates the key."""
+        if not isinstance(by, int) or not -(1 << 63) <= by < 1 << 63:
+            raise InvalidArgument(f"cannot add {by!r}; it must be a signed 64-bit integer", "by")
+        return await self._writer.increment(
+            wire.IncrementRequest(key=to_key(key), delta=int(by), ttl_ms=to_ttl_ms(ttl))
+        )
+
+    async def batch(
+        self, writes: Mapping[Data, Data | None], *, ttl: float | None = None, timeout: float = 30.0
+    ) -> int:
+        """Writes several keys atomically, and returns their version. `None` deletes a key."""
+        return (await self._writer.transact(write_all(writes, ttl), "read_committed", timeout))[1]
+
+    async def transact(
+        self,
+        run: Callable[[AsyncTransaction], Awaitable[Result]],
+        *,
+        isolation: Isolation = "serializable",
+        timeout: float = 30.0,
+    ) -> Result:
+        """Runs an `async def` function in a transaction, commits, and returns the result of the function.
+
+        After a conflict the function runs again, until `timeout` seconds have passed. Any other exception, and a
+        cancellation before the function has returned, roll the transaction back.
+        """
+        return (await self._writer.transact(run, isolation, timeout))[0]
+
+    def lock(
+        self, name: Data, *, ttl: float = TTL_DEFAULT, timeout: float | None = None, value: Data = b""
+    ) -> Acquisition[AsyncLock]:
+        """For `async with` or `await`: waits until it holds the lock with this name. See `Client.lock`.
+
+        A task renews the lock, so code that blocks the event loop for most of `ttl` loses it.
+        """
+        return Acquisition(AsyncLock._acquire(Lease(self._leases, name, ttl, value), timeout))
+
+    async def try_lock(self, name: Data, *, ttl: float = TTL_DEFAULT, value: Data = b"") -> AsyncLock | None:
+        """Like `lock`, but returns `None` at once if another holder has the lock."""
+        lease = Lease(self._leases, name, ttl, value)
+        return AsyncLock(lease) if await lease.try_acquire() else None
+
+    def elect(self, name: Data) -> AsyncElection:
+        """Returns the election with this name, to campaign in it or to observe its leader."""
+        return AsyncElection(self._leases, name)
+
+    async def commit_status(self, unknown: OutcomeUnknown) -> int | None:
+        """Returns the version of a write after `OutcomeUnknown`, or `None` if it was not applied and never will be."""
+        return await self._writer.commit_status(unknown)
+
+    def _create_runtime(self) -> Runtime:
+        return AsyncioRuntime()
+
+    def _read_context(self, at: int | None, max_age: float | None) -> wire.RequestContext | None:
+        if at is not None and max_age is not None:
+            raise InvalidArgument("use either at or max_age", "at")
+        if at is not None:
+            if not 0 < at < 1 << 64:
+                raise InvalidArgument(f"{at} is not a version", "at")
+            return wire.RequestContext(at_version=at)
+        if max_age is None:
+            return None
+        if not 0 < max_age <= TTL_SECONDS_MAX:
+            raise InvalidArgument(f"the age is {max_age} s; it must be positive and at most ten years", "max_age")
+        stale = wire.Consistency(stale=wire.Consistency.Stale(max_age_ms=math.ceil(max_age * 1000)))
+        return wire.RequestContext(consistency=stale, session_version=self._writer.newest_version)
+
+    async def _write(self, request: WriteRequest, method: Callable[[Gateway], Any]) -> int:
+        try:
+            return await self._writer.write(request, method)
+        except ConditionFailed as failed:
+            if failed.value != b"":
+                raise
+        # Error responses do not contain large values.
+        entry = await self.get_entry(request.key)
+        raise ConditionFailed(entry.value, entry.version) if entry else ConditionFailed(None, 0)
+
+
+def _condition(if_absent: bool, if_version: int | None) -> wire.Condition | None:
+    if if_absent and if_version is not None:
+        raise InvalidArgument("use either if_absent or if_version", "condition")
+    if if_absent:
+        return wire.Condition(absent=wire.Condition.Absent())
+    return None if if_version is None else wire.Condition(version_is=if_version)

@@ -1,0 +1,117 @@
+"""Elections: a lock whose holder is the leader, and publishes a value.
+
+Owns: their interface, and observing the leader. Must not know: how a lock is acquired and renewed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Generator
+from typing import NamedTuple
+
+from rangedb._blocking import block_on
+from rangedb._data import Data, to_span
+from rangedb._lease import TTL_DEFAULT, Lease, Leases, lock_keys
+from rangedb._watch import watch
+from rangedb.lock import Acquisition, AsyncLock, Lock
+
+
+class Leader(NamedTuple):
+    """The value with which the leader has campaigned, and its fencing token."""
+
+    value: bytes
+    token: int
+
+
+class Leadership(Lock):
+    """The lock of an election."""
+
+    def resign(self) -> None:
+        """The same as `release`."""
+        self.release()
+
+
+class AsyncLeadership(AsyncLock):
+    """A `Leadership` for asyncio."""
+
+    async def resign(self) -> None:
+        """The same as `release`."""
+        await self.release()
+
+
+class Election:
+    """An election of one leader among the callers of `campaign`. Thread-safe."""
+
+    def __init__(self, election: AsyncElection) -> None:
+        self._election = election
+
+    def campaign(self, value: Data, *, ttl: float = TTL_DEFAULT, timeout: float | None = None) -> Leadership:
+        """Waits until this caller is the leader. Others see `value`. `ttl` and `timeout` are those of `Client.lock`."""
+        return Leadership(block_on(self._election.campaign(value, ttl=ttl, timeout=timeout)))
+
+    def leader(self) -> Leader | None:
+        """Returns the current leader, or `None` if there is none."""
+        return block_on(self._election.leader())
+
+    def observe(self) -> Generator[Leader | None, None, None]:
+        """Yields the current leader or `None`, and then each change, without an end. A short term may be skipped."""
+        leaders = self._election.observe()
+        try:
+            while True:
+                yield block_on(leaders.__anext__())
+        finally:
+            block_on(leaders.aclose())
+
+
+class AsyncElection:
+    """An `Election` for asyncio."""
+
+    def __init__(self, leases: Leases, name: Data) -> None:
+        self._leases = leases
+        self._keys = lock_keys(name)
+
+    def campaign(
+        self, value: Data, *, ttl: float = TTL_DEFAULT, timeout: float | None = None
+    ) -> Acquisition[AsyncLeadership]:
+        """For `async with` or `await`: waits until this caller is the leader. Others see `value`."""
+        return Acquisition(AsyncLeadership._acquire(Lease(self._leases, self._keys.name, ttl, value), timeout))
+
+    async def leader(self) -> Leader | None:
+        """Returns the current leader, or `None` if there is none."""
+        lease, token = await self._leases.read(self._keys, self._leases.writer.timeout)
+        return Leader(lease.value, token.version) if lease.found and token.found else None
+
+    def observe(self) -> AsyncLeaders:
+        """For `async for`: the current leader or `None`, and then each change. A short term may be skipped."""
+        return AsyncLeaders(self)
+
+
+class AsyncLeaders(AsyncIterator["Leader | None"]):
+    """The leaders of an election. After a cancellation the iteration can go on."""
+
+    def __init__(self, election: AsyncElection) -> None:
+        self._election = election
+        writer, span = election._leases.writer, to_span(b"", b"", election._keys.prefix)
+        self._watch = watch(writer.gateways, writer.timeout, span, after_version=0, previous=False, keys_only=True)
+        # Whether the leader may have changed since it was read.
+        self._stale = True
+        # The token that was returned last; 0 for no leader, and `None` before the first result.
+        self._token: int | None = None
+
+    async def __anext__(self) -> Leader | None:
+        await self._watch._wait_until_begun()
+        while not self._watch._closed.is_set():
+            if not self._stale:
+                change = await self._watch.__anext__()
+                self._stale = change.kind != "put" or change.key != self._election._keys.lease
+                continue
+            leader = await self._election.leader()
+            token = leader.token if leader else 0
+            self._stale = False
+            if token != self._token:
+                self._token = token
+                return leader
+        raise StopAsyncIteration
+
+    async def aclose(self) -> None:
+        """Ends the observation. An iteration in another task ends, too."""
+        await self._watch.close()

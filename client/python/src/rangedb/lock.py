@@ -1,0 +1,171 @@
+"""Locks, and the writes that they guard.
+
+Owns: their interface, and the guard of a transaction. Must not know: how a lock is acquired and renewed. Invariant:
+every guarded transaction has the token key among its reads, so it cannot commit after another holder's acquisition.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping
+from typing import Any, TypeVar
+
+from rangedb._blocking import block_on
+from rangedb._data import Data, to_key, to_value
+from rangedb._lease import Lease
+from rangedb._runtime import Result, Work
+from rangedb._writer import Function, call_function, write_all
+from rangedb.errors import LockLost, RangeDBError
+from rangedb.transaction import AsyncTransaction, Transaction, _from_plain
+
+Held = TypeVar("Held", bound="AsyncLock")
+BlockingHeld = TypeVar("BlockingHeld", bound="Lock")
+
+
+class _State:
+    _lease: Lease
+
+    @property
+    def name(self) -> bytes:
+        return self._lease.keys.name
+
+    @property
+    def token(self) -> int:
+        """The fencing token. It is greater than that of every earlier holder, so other systems can refuse those."""
+        return self._lease.token
+
+    @property
+    def held(self) -> bool:
+        """False, for good, once the lock is released or may have expired. Only guarded writes are safe from a pause."""
+        return self._lease.held
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.name!r} token={self.token} held={self.held}>"
+
+
+class Lock(_State):
+    """A lock that was acquired, and is renewed until it is released. Thread-safe.
+
+    Its writes are guarded: they are applied only if no other holder has acquired the lock since, and raise `LockLost`
+    otherwise. The end of a `with` statement releases it.
+    """
+
+    def __init__(self, lock: AsyncLock) -> None:
+        self._lock, self._lease = lock, lock._lease
+
+    def __enter__(self: BlockingHeld) -> BlockingHeld:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        block_on(self._lock.__aexit__(*exception))
+
+    def release(self) -> None:
+        """Lets another caller have the lock. If the call fails, the lock expires. A second release does nothing."""
+        block_on(self._lock.release())
+
+    def wait_lost(self, timeout: float | None = None) -> bool:
+        """Waits until the lock is lost or released. Returns `False` if it is still held after `timeout` seconds."""
+        return block_on(self._lock.wait_lost(timeout))
+
+    def put(self, key: Data, value: Data, *, ttl: float | None = None) -> int:
+        """A guarded `Client.put`."""
+        return block_on(self._lock.put(key, value, ttl=ttl))
+
+    def delete(self, key: Data) -> int:
+        """A guarded `Client.delete`."""
+        return block_on(self._lock.delete(key))
+
+    def batch(self, writes: Mapping[Data, Data | None], *, ttl: float | None = None, timeout: float = 30.0) -> int:
+        """A guarded `Client.batch`."""
+        return block_on(self._lock.batch(writes, ttl=ttl, timeout=timeout))
+
+    def transact(self, run: Callable[[Transaction], Result], *, timeout: float = 30.0) -> Result:
+        """A guarded `Client.transact`. It is always serializable."""
+        return block_on(self._lock.transact(_from_plain(run), timeout=timeout))
+
+
+class AsyncLock(_State):
+    """A `Lock` for asyncio. A release is completed also if its task is cancelled."""
+
+    def __init__(self, lease: Lease) -> None:
+        self._lease = lease
+
+    @classmethod
+    async def _acquire(cls: type[Held], lease: Lease, timeout: float | None) -> Held:
+        await lease.acquire(timeout)
+        return cls(lease)
+
+    async def __aenter__(self: Held) -> Held:
+        return self
+
+    async def __aexit__(self, *exception: object) -> None:
+        try:
+            await self.release()
+        except RangeDBError:
+            # The lock expires by itself, and the exception of the block says more.
+            if exception[0] is None:
+                raise
+
+    async def release(self) -> None:
+        """See `Lock.release`."""
+        await self._lease.release()
+
+    async def wait_lost(self, timeout: float | None = None) -> bool:
+        """See `Lock.wait_lost`."""
+        return not self.held or await self._lease.ended.wait(timeout)
+
+    async def put(self, key: Data, value: Data, *, ttl: float | None = None) -> int:
+        """A guarded `AsyncClient.put`."""
+        return await self.batch({to_key(key): to_value(value)}, ttl=ttl)
+
+    async def delete(self, key: Data) -> int:
+        """A guarded `AsyncClient.delete`."""
+        return await self.batch({to_key(key): None})
+
+    async def batch(
+        self, writes: Mapping[Data, Data | None], *, ttl: float | None = None, timeout: float = 30.0
+    ) -> int:
+        """A guarded `AsyncClient.batch`."""
+        return (await self._guarded(write_all(writes, ttl), timeout))[1]
+
+    async def transact(self, run: Callable[[AsyncTransaction], Awaitable[Result]], *, timeout: float = 30.0) -> Result:
+        """A guarded `AsyncClient.transact`. It is always serializable."""
+        return (await self._guarded(run, timeout))[0]
+
+    async def _guarded(self, run: Function[Result], timeout: float) -> tuple[Result, int]:
+        lease = self._lease
+
+        async def guarded(transaction: AsyncTransaction) -> Result:
+            if not lease.held or (await transaction._read(lease.keys.token)).version != lease.token:
+                lease.ended.set()
+                raise LockLost(self.name)
+            return await call_function(run, transaction)
+
+        if not lease.held:
+            raise LockLost(self.name)
+        return await lease.writer.transact(guarded, "serializable", timeout)
+
+
+class Acquisition(Coroutine[Any, Any, Held]):
+    """A coroutine that returns a lock. In `async with` it also releases the lock."""
+
+    def __init__(self, acquire: Work[Held]) -> None:
+        self._acquire = acquire
+
+    async def __aenter__(self) -> Held:
+        self._lock = await self._acquire
+        return self._lock
+
+    async def __aexit__(self, *exception: object) -> None:
+        await self._lock.__aexit__(*exception)
+
+    def __await__(self) -> Generator[Any, None, Held]:
+        return self._acquire.__await__()
+
+    def send(self, value: Any) -> Any:
+        return self._acquire.send(value)
+
+    def throw(self, *exception: Any) -> Any:
+        return self._acquire.throw(*exception)
+
+    def close(self) -> None:
+        self._acquire.close()

@@ -1,0 +1,219 @@
+"""Runs the steps of `tests/scenarios` with `Client` or `AsyncClient`.
+
+Owns: the translation of steps into calls. A step is the method of its name, and its members are the arguments, so an
+unknown step or member fails. With `Client` no coroutine here suspends.
+"""
+
+import asyncio
+import inspect
+import json
+import uuid
+from collections.abc import AsyncIterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+import rangedb
+
+SCENARIOS = json.loads((Path(__file__).parent.parent / "scenarios/scenarios.json").read_text(encoding="utf-8"))
+UNCHECKED = object()
+
+
+class ApplicationError(Exception):
+    pass
+
+
+ERRORS = {
+    "condition_failed": rangedb.ConditionFailed,
+    "invalid_argument": rangedb.InvalidArgument,
+    "permission_denied": rangedb.PermissionDenied,
+    "not_a_number": rangedb.NotANumber,
+    "overflow": rangedb.Overflow,
+    "lock_timeout": rangedb.LockTimeout,
+    "lock_lost": rangedb.LockLost,
+    "application": ApplicationError,
+}
+
+
+def to_bytes(data):
+    if isinstance(data, dict):
+        return (lambda hex, times=1: bytes.fromhex(hex) * times)(**data)
+    return None if data is None else data.encode()
+
+
+def seconds(**milliseconds):
+    return {name: value / 1000 for name, value in milliseconds.items() if value is not None}
+
+
+async def result_of(result):
+    return await result if inspect.isawaitable(result) else result
+
+
+def run_blocking(coroutine):
+    try:
+        coroutine.send(None)
+    except StopIteration as finished:
+        return finished.value
+    raise AssertionError("the blocking client has suspended")
+
+
+class Scenario:
+    def __init__(self, client):
+        self.client = client
+        self.is_async = isinstance(client, rangedb.AsyncClient)
+        self.prefix = f"{uuid.uuid4()}/".encode()
+        self.versions, self.watches, self.locks = {}, {}, {}
+
+    async def run(self, steps):
+        try:
+            await ClientSteps(self, self.client).run(steps)
+        finally:
+            for watch in self.watches.values():
+                await result_of(watch.close())
+            for lock in self.locks.values():
+                await result_of(lock.release())
+
+
+class Steps:
+    """The steps that a client and a transaction share."""
+
+    def __init__(self, scenario, target):
+        self.scenario, self.target, self.versions = scenario, target, scenario.versions
+        self.prefix = scenario.prefix
+
+    async def run(self, steps):
+        for step in steps:
+            try:
+                await self.run_step(**step)
+            except AssertionError as failed:
+                raise AssertionError(f"step {json.dumps(step)}: {failed}") from failed
+
+    async def run_step(self, do, save=None, error=None, absolute=False, **members):
+        self.prefix = b"" if absolute else self.scenario.prefix
+        method = getattr(self, f"do_{do}")
+        if error is not None:
+            current = members.pop("version", None)
+            with pytest.raises(ERRORS[error]) as raised:
+                await method(**members)
+            assert current is None or raised.value.version == self.versions[current]
+            return
+        version = await method(**members)
+        if save is not None:
+            assert version > max(self.versions.values(), default=0)
+            self.versions[save] = version
+
+    def key(self, data):
+        return self.prefix + to_bytes(data)
+
+    def conditions(self, if_version=None, **others):
+        return others if if_version is None else {**others, "if_version": self.versions[if_version]}
+
+    async def do_put(self, key, value, ttl_ms=None, **conditions):
+        options = {**seconds(ttl=ttl_ms), **self.conditions(**conditions)}
+        return await result_of(self.target.put(self.key(key), to_bytes(value), **options))
+
+    async def do_delete(self, key, if_version=None):
+        return await result_of(self.target.delete(self.key(key), **self.conditions(if_version)))
+
+    async def do_get(self, key, value):
+        assert await result_of(self.target.get(self.key(key))) == to_bytes(value)
+
+    async def do_range(self, entries, limit=None, reverse=False, keys_only=False, **bounds):
+        span = {name: self.key(bound) for name, bound in bounds.items()}
+        found = await result_of(self.target.range(**span, limit=limit, reverse=reverse, keys_only=keys_only))
+        found = [entry async for entry in found] if isinstance(found, AsyncIterator) else list(found)
+        assert [entry[:2] for entry in found] == [(self.key(key), to_bytes(value)) for key, value in entries]
+
+
+class TransactionSteps(Steps):
+    async def do_outside(self, steps):
+        await ClientSteps(self.scenario, self.scenario.client).run(steps)
+
+    async def do_fail(self):
+        raise ApplicationError
+
+
+class ClientSteps(Steps):
+    async def do_get(self, key, value, version=None, expires=None):
+        await super().do_get(key, value)
+        entry = await result_of(self.target.get_entry(self.key(key)))
+        assert version is None or entry.version == self.versions[version]
+        assert expires is None or (entry.ttl is not None) == expires
+
+    async def do_set_ttl(self, key, ttl_ms):
+        return await result_of(self.target.set_ttl(self.key(key), ttl_ms / 1000))
+
+    async def do_batch(self, writes):
+        return await result_of(self.target.batch({self.key(key): to_bytes(value) for key, value in writes}))
+
+    async def do_increment(self, key, by, ttl_ms=None, value=None):
+        total = await result_of(self.target.increment(self.key(key), int(by), **seconds(ttl=ttl_ms)))
+        assert value is None or total == int(value)
+
+    async def do_count(self, prefix, count):
+        assert await result_of(self.target.count(prefix=self.key(prefix))) == count
+
+    async def do_transact(self, runs, guard=None, **options):
+        began = []
+
+        async def run(transaction):
+            assert len(began) < len(runs), "the function runs too often"
+            began.append(transaction)
+            await TransactionSteps(self.scenario, transaction).run(runs[len(began) - 1])
+
+        owner = self.target if guard is None else self.scenario.locks[guard]
+        function = run if self.scenario.is_async else lambda transaction: run_blocking(run(transaction))
+        try:
+            await result_of(owner.transact(function, **options))
+        except (rangedb.LockLost, ApplicationError):
+            assert len(began) == len(runs)
+            raise
+        assert len(began) == len(runs)
+
+    async def do_watch(self, handle, prefix, after=None, previous=False):
+        version = 0 if after is None else self.versions[after]
+        watch = self.target.watch(self.key(prefix), after_version=version, previous=previous)
+        self.scenario.watches[handle] = await result_of(watch)
+
+    async def do_changes(self, handle, changes):
+        watch = self.scenario.watches[handle]
+        for expected in changes:
+            self.check_change(await watch.__anext__() if self.scenario.is_async else next(watch), **expected)
+
+    def check_change(self, change, kind, key, value=UNCHECKED, version=None, previous=UNCHECKED):
+        assert (change.kind, change.key) == (kind, self.key(key))
+        assert value is UNCHECKED or change.value == to_bytes(value)
+        assert version is None or change.version == self.versions[version]
+        assert previous is UNCHECKED or (change.previous and change.previous.value) == to_bytes(previous)
+
+    async def keep(self, handle, acquisition):
+        if lock := await result_of(acquisition):
+            self.scenario.locks[handle] = lock
+        return lock and lock.token
+
+    async def do_lock(self, handle, name, ttl_ms=None, timeout_ms=None):
+        return await self.keep(handle, self.target.lock(self.key(name), **seconds(ttl=ttl_ms, timeout=timeout_ms)))
+
+    async def do_try_lock(self, handle, name, acquired):
+        token = await self.keep(handle, self.target.try_lock(self.key(name)))
+        assert (token is not None) == acquired
+        return token
+
+    async def do_elect(self, handle, name, value):
+        return await self.keep(handle, self.target.elect(self.key(name)).campaign(to_bytes(value)))
+
+    async def do_leader(self, name, value):
+        leader = await result_of(self.target.elect(self.key(name)).leader())
+        assert (leader and leader.value) == to_bytes(value)
+
+    async def do_release(self, handle):
+        lock = self.scenario.locks[handle]
+        await result_of(getattr(lock, "resign", lock.release)())
+
+    async def do_together(self, branches):
+        work = [ClientSteps(self.scenario, self.target).run(steps) for steps in branches]
+        if self.scenario.is_async:
+            await asyncio.gather(*work)
+        else:
+            with ThreadPoolExecutor(len(work)) as threads:
+                list(threads.map(run_blocking, work))
