@@ -22,7 +22,7 @@ async function openPage(test) {
         .writeHead(200, { "Content-Type": "text/javascript" })
         .end(readFileSync(`node_modules/rangedb/dist${url}`));
   }).listen(0, "127.0.0.1");
-  test.after(() => server.close().closeAllConnections());
+  test.after(() => server.close());
   await once(server, "listening");
   const executablePath = process.env.PATH.split(delimiter)
     .map((folder) => join(folder, "chromium"))

@@ -231,7 +231,7 @@ describe("client", { concurrency: true }, () => {
     const server = createServer((request, response) => {
       response.writeHead(Number(request.url.split("/")[1]), { Location: "/200/" }).end("<html>");
     }).listen(0, "127.0.0.1");
-    test.after(() => server.close().closeAllConnections());
+    test.after(() => server.close());
     await once(server, "listening");
     for (const status of [200, 302, 404]) {
       const db = new Client(`http://127.0.0.1:${server.address().port}/${status}/`);

@@ -3,10 +3,12 @@
 import { type LockOptions, waitForLock } from "./acquire.js";
 import { checkOptions, compare, type Data, toSpan, toValue } from "./data.js";
 import { type Entry, record, type WithValue } from "./entry.js";
+import { RangeDBError } from "./errors.js";
 import { CALL_OPTIONS, type CallOptions, type Gateways } from "./gateways.js";
 import type { LockKeys } from "./lease.js";
 import type { Leadership } from "./lock.js";
 import { entriesOf, readRange } from "./reads.js";
+import { pause } from "./waiting.js";
 import { ResumingWatch } from "./watch.js";
 
 /** The value with which the leader has campaigned, and its fencing token. */
@@ -23,6 +25,8 @@ export interface Election {
   observe(options?: CallOptions): AsyncIterableIterator<Leader | undefined>;
 }
 
+const RETRY_PAUSE_MS = 200;
+
 export function electionOf(gateways: Gateways, keys: LockKeys): Election {
   async function campaign(value: Data, options: Omit<LockOptions, "value"> = {}): Promise<Leadership> {
     checkOptions(options, ["ttlMs", ...CALL_OPTIONS]);
@@ -37,6 +41,18 @@ export function electionOf(gateways: Gateways, keys: LockKeys): Election {
     return lease && token && record<Leader>({ value: lease.valueBytes }, { token: token.version });
   }
 
+  /** Waits for the cluster without a limit, as the watch does. */
+  async function leaderAfterChange(options: CallOptions): Promise<Leader | undefined> {
+    for (;;) {
+      try {
+        return await leader(options);
+      } catch (error) {
+        if (!(error instanceof RangeDBError && error.retryable)) throw error;
+        await pause(RETRY_PAUSE_MS, [options.signal, gateways.closed]);
+      }
+    }
+  }
+
   async function* observe(options: CallOptions = {}): AsyncGenerator<Leader | undefined> {
     checkOptions(options, CALL_OPTIONS);
     const watch = await ResumingWatch.open(gateways, { ...options, prefix: keys.prefix, keysOnly: true });
@@ -45,7 +61,7 @@ export function electionOf(gateways: Gateways, keys: LockKeys): Election {
       yield last;
       for await (const change of watch) {
         const isRenewal = change.kind === "put" && compare(change.keyBytes, keys.lease) === 0;
-        const current = isRenewal ? last : await leader(options);
+        const current = isRenewal ? last : await leaderAfterChange(options);
         if (current?.token === last?.token) continue;
         last = current;
         yield current;

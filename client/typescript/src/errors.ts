@@ -124,7 +124,7 @@ export class OutcomeUnknownError<Result = unknown> extends RangeDBError {
     this.#repeat = repeat;
   }
 
-  /** Sends the same write again. It is applied once in all, and ends as the original call would have. */
+  /** Sends the same write again. It is applied once in all, and has the result of the original call. */
   resolve(): Promise<Result> {
     return this.#repeat();
   }
