@@ -204,6 +204,17 @@ async def test_a_cancelled_acquisition_leaves_no_lock(lossy, client, prefix):
 
 
 @in_event_loop
+async def test_a_break_leaves_no_call_open(database, prefix):
+    async with AsyncClient(database.address) as client:
+        before = asyncio.all_tasks()
+        async for _ in client.elect(prefix).observe():
+            break
+        gc.collect()
+        # gRPC has a task for each open call.
+        await asyncio.gather(*(asyncio.all_tasks() - before))
+
+
+@in_event_loop
 async def test_leaders_are_observed(database, prefix):
     async with AsyncClient(database.address) as client:
         election = client.elect(prefix)

@@ -48,6 +48,10 @@ class AsyncioStream:
         # A cancelled read may have taken the last response of a call that has ended without an error.
         self._interrupted = False
 
+    def __del__(self) -> None:
+        # A `break` drops an iterator without closing it, and gRPC would keep its call open.
+        self._call.cancel()
+
     async def read(self) -> Any:
         if self._interrupted:
             raise _cancelled_call()
