@@ -138,4 +138,5 @@ export class LockLostError extends RangeDBError {
 /** Another holder had the lock until the timeout. */
 export class LockTimeoutError extends RangeDBError {
   override readonly name = "LockTimeoutError";
+  override readonly retryable = true;
 }
