@@ -77,7 +77,13 @@ export class Chart {
         drawLine(context, points, color(line.color), this.#lines.length <= 4 ? bottom : null);
       }
     }
-    const shown = pointerX === null ? times.length - 1 : Math.max(0, xs.findLastIndex((x) => x <= pointerX + 2));
+    const shown =
+      pointerX === null
+        ? times.length - 1
+        : Math.max(
+            0,
+            xs.findLastIndex((x) => x <= pointerX + 2),
+          );
     if (pointerX !== null) {
       context.fillStyle = color("muted");
       context.fillRect(xs[shown], MARGIN.top, 1, bottom - MARGIN.top);

@@ -30,17 +30,25 @@ export function make(selector, ...children) {
 }
 
 /**
- * Replaces the content of an element, unless it is the same: a selection of its text then survives.
+ * Sets the content of an element. What has not changed stays, so that selections and clicks survive an update.
  * @param {HTMLElement} parent
  * @param {...Child} children
  */
 export function fill(parent, ...children) {
-  const [next, present] = [children.flatMap(toNodes), parent.childNodes];
-  if (next.length === present.length && next.every((node, index) => node.isEqualNode(present[index]))) return;
   const focused = parent.contains(document.activeElement) && document.activeElement?.getAttribute("data-item");
-  parent.replaceChildren();
-  for (const node of next) parent.append(node);
+  patch(parent, children.flatMap(toNodes));
   if (focused) findItem(parent, focused)?.focus({ preventScroll: true });
+}
+
+/** @param {Node} parent @param {Node[]} children */
+function patch(parent, children) {
+  const present = [...parent.childNodes];
+  for (const surplus of present.slice(children.length)) surplus.remove();
+  for (const [at, child] of children.entries()) {
+    if (!present[at]) parent.appendChild(child);
+    else if (present[at].cloneNode().isEqualNode(child.cloneNode())) patch(present[at], [...child.childNodes]);
+    else present[at].replaceWith(child);
+  }
 }
 
 /**

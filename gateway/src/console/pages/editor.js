@@ -25,6 +25,8 @@ export class Editor {
   #original = null;
   /** The version that a refused write has met; undefined if the key did not exist. @type {string | undefined} */
   #newerVersion;
+  /** The draft before it was edited. */
+  #opened = "";
   #onWritten;
 
   /** @param {(key: string) => Promise<void>} onWritten Also called when a delete has failed. */
@@ -37,6 +39,8 @@ export class Editor {
     dialog.addEventListener("keydown", (event) => {
       if (event.key === "Enter" && (event.ctrlKey || event.metaKey)) saveButton.click();
     });
+    // Escape does not discard a draft; Cancel does.
+    dialog.addEventListener("cancel", (event) => valueInput.value === this.#opened || event.preventDefault());
     overwriteButton.addEventListener("click", () => this.#save(this.#newerVersion));
     keyInput.addEventListener("input", () => showRefusal("", false));
     encoding.addEventListener("change", convertDraft);
@@ -80,7 +84,8 @@ export class Editor {
     fill(find("editor-title"), original ? `Edit the version of ${versionMoment(original.version)}` : "New key");
     Object.assign(keyInput, { value: keyText(key), readOnly: original !== null });
     choose(encoding, text === null ? "hex" : "text");
-    valueInput.value = text ?? hexText(value);
+    this.#opened = text ?? hexText(value);
+    valueInput.value = this.#opened;
     ttlInput.value = original?.expiresAt ? "keep" : "";
     showRefusal("", false);
     dialog.showModal();

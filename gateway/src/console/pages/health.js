@@ -18,7 +18,8 @@ const OUTAGES = {
 export function showHealth({ overview, node }) {
   const { findings, cluster, processes } = overview;
   const [worst] = findings;
-  if (worst?.severity === "critical") showVerdict("bad", "Critical", OUTAGES[worst.rule] ?? "Operations are about to fail");
+  if (worst?.severity === "critical")
+    showVerdict("bad", "Critical", OUTAGES[worst.rule] ?? "Operations are about to fail");
   else if (worst?.severity === "warning") showVerdict("warn", "Warning", "The cluster needs attention");
   else showVerdict("good", "Healthy", "Everything is available");
 

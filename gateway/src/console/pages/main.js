@@ -58,7 +58,8 @@ function start(who) {
     }
     const section = find(link.hash.slice(1));
     section.scrollIntoView();
-    if (!section.contains(document.activeElement)) find(showsKeys ? "prefix" : section.id).focus({ preventScroll: true });
+    if (!section.contains(document.activeElement))
+      find(showsKeys ? "prefix" : section.id).focus({ preventScroll: true });
   }
   addEventListener("hashchange", navigate);
   navigate();
@@ -87,7 +88,10 @@ function startCluster() {
   const isWanted = () => !find("cluster").hidden;
   /** @returns {Promise<Backups>} */
   const load = () => getJson("console/api/backups");
-  return [startRanges(isWanted), poll({ sections: ["backups"], pauseMs: BACKUPS_PAUSE_MS, load, show: showBackups, isWanted })];
+  return [
+    startRanges(isWanted),
+    poll({ sections: ["backups"], pauseMs: BACKUPS_PAUSE_MS, load, show: showBackups, isWanted }),
+  ];
 }
 
 /** After an expired login the same caller continues, with an open draft. @param {Event} event */

@@ -14,7 +14,7 @@ export function showMoves(cluster) {
   fill(summary, `${count(move_count)} running, ${count(blocked_count)} waiting`);
   const running = moves.map(({ range_id, description, reason }) => {
     const text = make("div", make("p", make("b", `Range ${range_id}: `), description), make("p.muted", reason));
-    return make("li", badge("info", "running"), text);
+    return make("li", badge("busy", "running"), text);
   });
   const waiting = blocked.map((reason) => make("li", badge("warn", "waiting"), make("p", ...sentence(reason))));
   const unlisted = move_count + blocked_count - moves.length - blocked.length;

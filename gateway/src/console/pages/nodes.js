@@ -44,8 +44,14 @@ export function nodePanel(history) {
     /** @param {(sample: Sample, node: Process) => number | undefined} value */
     const perNode = (value) =>
       nodes.map((node, at) => line(serverName(node), `series-${at % SERIES_COLORS}`, (it) => value(it, node)));
-    processors.show(times, perNode((it, node) => it.servers.get(serverName(node))?.cpu));
-    disks.show(times, perNode((it, node) => statusOf(it.overview, node)?.used_bytes));
+    processors.show(
+      times,
+      perNode((it, node) => it.servers.get(serverName(node))?.cpu),
+    );
+    disks.show(
+      times,
+      perNode((it, node) => statusOf(it.overview, node)?.used_bytes),
+    );
 
     const order = ["node", "placement", "gateway"];
     const processes = newest.overview.processes.toSorted((a, b) => order.indexOf(a.kind) - order.indexOf(b.kind));

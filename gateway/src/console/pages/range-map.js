@@ -10,7 +10,7 @@ import { duration, size } from "./format.js";
 /** The colour and the words for each condition. @type {Record<RangeGroup["condition"], [string, string]>} */
 export const CONDITIONS = {
   healthy: ["good", "healthy"],
-  moving: ["info", "moving"],
+  moving: ["busy", "moving"],
   replica_lags: ["warn", "replica lags"],
   replica_lost: ["warn", "replica down"],
   no_leader: ["bad", "no leader"],
@@ -93,7 +93,7 @@ function drawKeys(surface, groups, edge, y) {
   for (const [column, group] of groups.entries()) {
     if (edge(column) < free) continue;
     const whole = [...(keyText(atob(group.start_base64)) || "first key")];
-    const text = whole.length > 18 ? `${whole.slice(0, 17).join("")}…` : whole.join("");
+    const text = whole.length > 18 ? `${whole.slice(0, 8).join("")}…${whole.slice(-8).join("")}` : whole.join("");
     const end = edge(column) + surface.context.measureText(text).width + 4;
     if (end > surface.width) continue;
     label(surface, text, edge(column) + 4, y + 12, "left");
@@ -143,7 +143,8 @@ export function project(sample, present) {
   return present.starts.map((start, column) => {
     const end = present.starts[column + 1] ?? present.end;
     // Bounds that were cut may be equal; then the columns are matched by their order.
-    if (sample.starts[column] === start && (sample.starts[column + 1] ?? sample.end) === end) return sample.loads[column];
+    if (sample.starts[column] === start && (sample.starts[column + 1] ?? sample.end) === end)
+      return sample.loads[column];
     if (sample.end && sample.end <= start) return -1;
     while (first + 1 < sample.starts.length && sample.starts[first + 1] <= start) first++;
     let load = -1;

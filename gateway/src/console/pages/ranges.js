@@ -82,7 +82,8 @@ function selection() {
 }
 
 /** @param {number} position */
-const columnOf = (position) => map?.groups.findIndex((it) => position >= it.first && position < it.first + it.count) ?? -1;
+const columnOf = (position) =>
+  map?.groups.findIndex((it) => position >= it.first && position < it.first + it.count) ?? -1;
 
 function showSelection() {
   const [group, cursor] = [pointed ?? selection(), find("range-cursor")];
@@ -164,7 +165,9 @@ function details(group, lost) {
 /** @param {RangeGroup} range */
 function notableRow(range) {
   const isHealthy = range.condition === "healthy";
-  const state = isHealthy ? make("span", `${rate(range.reads + range.writes)}/s`) : badge(...CONDITIONS[range.condition]);
+  const state = isHealthy
+    ? make("span", `${rate(range.reads + range.writes)}/s`)
+    : badge(...CONDITIONS[range.condition]);
   const start = make("span.data.cut", keyText(atob(range.start_base64)) || "the first key");
   return make("li", item(`${range.id}`, make("span.muted", `#${range.id}`), start, state));
 }

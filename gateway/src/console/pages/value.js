@@ -70,7 +70,8 @@ export class ValueView {
     const text = entry && decode(entry.value);
     const views = ["hex", ...(text === null ? [] : ["text"]), ...(isJson(text) ? ["json"] : [])];
     for (const input of find("view").querySelectorAll("input")) input.disabled = !entry || !views.includes(input.value);
-    if (entry && (isNewKey || !views.includes(chosen(find("view")) ?? ""))) choose(find("view"), views[views.length - 1]);
+    if (entry && (isNewKey || !views.includes(chosen(find("view")) ?? "")))
+      choose(find("view"), views[views.length - 1]);
     this.#showValue();
   }
 
