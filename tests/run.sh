@@ -109,6 +109,11 @@ case $part in
         build_tests dev
         tests/openapi/run.sh "$programs"
         ;;
+    console)
+        deploy/setup.sh browser
+        build_tests dev
+        tests/console/run.sh "$programs"
+        ;;
     model)
         deploy/setup.sh model
         tests/models/run.sh

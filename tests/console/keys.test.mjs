@@ -1,0 +1,197 @@
+// The key browser against a server with TLS and logins.
+
+import assert from "node:assert/strict";
+import { spawn } from "node:child_process";
+import { once } from "node:events";
+import { existsSync, mkdtempSync, readFileSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { after, test } from "node:test";
+import { CLI, cli, GRPC, HTTP, open, PEER, PLAIN_ENVIRONMENT, shows, startBrowser, until } from "./harness.mjs";
+
+const folder = mkdtempSync(`${tmpdir()}/secured-`);
+await cli(["cert", "create-ca", "--certs-dir", `${folder}/ca`]);
+await cli(["cert", "create-node", "--certs-dir", `${folder}/ca`, "--out", `${folder}/certs`]);
+const addresses = ["--peer-address", PEER, "--client-address", GRPC, "--http-listen", HTTP];
+const words = ["server", "--cluster-init", "--certs-dir", `${folder}/certs`, "--data-dir", `${folder}/data`];
+const server = spawn(CLI, [...words, ...addresses], { env: PLAIN_ENVIRONMENT });
+process.on("exit", () => server.kill("SIGKILL"));
+after(() => server.kill() && once(server, "exit"));
+let log = "";
+for (const stream of [server.stdout, server.stderr]) {
+  stream.on("data", (text) => {
+    log += text;
+  });
+}
+const keyFile = `${folder}/data/placement/first-admin-key`;
+await until("the server is ready", () => log.includes("ready grpc=") && existsSync(keyFile));
+const adminKey = readFileSync(keyFile, "utf8").trim();
+
+const browser = await startBrowser();
+// The browser does not know the authority of this test.
+const TRUSTING = { ignoreHTTPSErrors: true };
+const extraHTTPHeaders = { Authorization: `Bearer ${adminKey}` };
+const { request: admin } = await browser.newContext({ ...TRUSTING, baseURL: `https://${HTTP}`, extraHTTPHeaders });
+const path = (key) => `/keys/${Buffer.from(key).toString("base64url")}?encoding=base64url`;
+const get = async (key) => (await admin.get(path(key))).body();
+async function send(url, data) {
+  const answer = await admin.put(url, { data });
+  assert.ok(answer.ok(), await answer.text());
+}
+const put = (key, value, query = "") => send(path(key) + query, Buffer.from(value));
+
+async function logIn(t, username, password) {
+  const page = await open(t, browser, `https://${HTTP}/console/#keys`, TRUSTING);
+  await page.fill("#username", username);
+  await page.fill("#password", password);
+  await page.keyboard.press("Enter");
+  await page.locator("#prefix").waitFor();
+  return page;
+}
+
+const listed = (page) => page.locator("#key-list .data").allTextContents();
+
+async function browse(t, prefix, count) {
+  const page = await logIn(t, "", adminKey);
+  await page.fill("#prefix", prefix);
+  const answered = page.waitForResponse((it) =>
+    it.url().includes(`start=${Buffer.from(prefix).toString("base64url")}`),
+  );
+  await page.keyboard.press("Enter");
+  await answered;
+  await page.locator("#key-list:not([aria-busy])").waitFor();
+  assert.equal((await listed(page)).length, count);
+  return page;
+}
+
+test("the log names the console", () => {
+  assert.ok(log.includes(`https://${HTTP}/console/`), log);
+});
+
+test("keys and values with markup, scripts and control characters stay text", async (t) => {
+  const markup = `<img src=x onerror=alert(1)><script>alert(2)</script>"'&amp;`;
+  // The bytes of a key and of its value, and how both are shown, in key order.
+  const cases = [
+    ["text/\x1b[2J\n\0", "a\x1b[31m\r\n\0b", "text/\\x1b[2J\\x0a\\x00", "a\\x1b[31m\\x0d\n\\x00b"],
+    ["text/../..", "\ufeffmarked", "text/../..", "\\u{feff}marked"],
+    [`text/${markup}`, markup, `text/${markup}`, markup],
+    ["text/json", '{"<b>":[12345678901234567890]}', "text/json", '{\n  "<b>": [\n    12345678901234567890\n  ]\n}'],
+    ["text/\u202egnp.exe", "\u202egnp.exe", "text/\\xe2\\x80\\xaegnp.exe", "\\u{202e}gnp.exe"],
+    [Buffer.from("text/\xff", "latin1"), [0xff, 0x3c], "text/\\xff", `000000  ${"ff 3c".padEnd(47)}  ·<`],
+  ];
+  for (const [key, value] of cases) await put(key, value);
+  const page = await browse(t, "text/", cases.length);
+  for (const [, , key, value] of cases) {
+    await page.keyboard.press("ArrowDown");
+    await page.locator("#edit:enabled").waitFor();
+    assert.deepEqual([await page.textContent("#entry-key"), await page.textContent("#value")], [key, value]);
+    assert.equal(await page.locator("#keys :is(img, script, b)").count(), 0);
+  }
+  assert.deepEqual(
+    await listed(page),
+    cases.map(([, , key]) => key),
+  );
+});
+
+test("an edit replaces only the version that was shown", async (t) => {
+  await put("edit/a", "one", "&ttl=1h");
+  const page = await browse(t, "edit/", 1);
+  await page.click("#key-list button");
+  await page.click("#edit");
+  await page.fill("#editor-value", "mine");
+  await put("edit/a", "theirs");
+  await page.click("#editor-save");
+  await shows(page, "#editor-problem", "another version");
+  assert.deepEqual([`${await get("edit/a")}`, await page.inputValue("#editor-value")], ["theirs", "mine"]);
+  await page.click("#editor-overwrite");
+  await shows(page, "#value", "mine");
+  await shows(page, "#entry-facts", "expires in");
+
+  await put("edit/a", "newer");
+  await page.click("#delete");
+  await page.click("#confirm-delete");
+  await shows(page, "#entry-problem", "Not deleted");
+  await page.click("#delete");
+  await page.click("#confirm-delete");
+  await shows(page, "#key-list", "No key has this prefix");
+
+  await page.click("#new-key");
+  await page.fill("#editor-key", "edit/\\x00é");
+  await page.fill("#editor-value", "new");
+  await page.keyboard.press("Control+Enter");
+  await shows(page, "#value", "new");
+  assert.equal(`${await get("edit/\0é")}`, "new");
+});
+
+test("saving keeps the bytes that a text area would change", async (t) => {
+  const value = "\ufeffone\r\ntwo\r";
+  await put("crlf/a", value);
+  const page = await browse(t, "crlf/", 1);
+  await page.click("#key-list button");
+  await page.click("#edit");
+  await page.fill("#editor-value", `${await page.inputValue("#editor-value")} 21`);
+  await page.click("#editor-save");
+  await shows(page, "#value", "!");
+  assert.deepEqual(await get("crlf/a"), Buffer.from(`${value}!`));
+});
+
+test("pages list every key once", async (t) => {
+  const keys = Array.from({ length: 130 }, (_, number) => `page/${1000 + number}`);
+  await admin.post("/batch", { data: { writes: keys.map((key) => ({ op: "put", key, value: "" })) } });
+  const page = await browse(t, "page/", 100);
+  const first = await listed(page);
+  await page.click("#next-page");
+  await shows(page, "#page-summary", "30 keys on page 2");
+  assert.deepEqual([...first, ...(await listed(page))], keys);
+});
+
+test("the list and the value follow changes", async (t) => {
+  await put("live/a", "first");
+  const page = await browse(t, "live/", 1);
+  await page.click("#key-list button");
+  await page.check("#follow");
+  await shows(page, "#follow-state", "live");
+  await put("live/b", "added");
+  await put("live/a", "second");
+  await shows(page, "#value", "second");
+  assert.deepEqual(await listed(page), ["live/a", "live/b"]);
+  await admin.delete("/keys?prefix=live/");
+  await shows(page, "#entry-problem", "does not exist");
+  assert.deepEqual(await listed(page), []);
+  await shows(page, "#change-list", "delete range");
+});
+
+test("a role sees only its prefixes, and nothing of the cluster", async (t) => {
+  for (const key of ["orders/1", "prices/1", "secret/1"]) await put(key, `value of ${key}`);
+  await send("/auth/roles/orders", { grants: ["write:orders/", "read:prices/"] });
+  await send("/auth/users/ann", { password: "correct horse", roles: ["orders"] });
+  const page = await logIn(t, "ann", "correct horse");
+  await shows(page, "#key-list", "orders/1");
+  assert.deepEqual(await listed(page), ["orders/1"]);
+  await page.click("#scopes >> text=prices/");
+  await page.click("#key-list >> text=prices/1");
+  await shows(page, "#value", "value of prices/1");
+  await page.fill("#prefix", "");
+  await shows(page, "#list-problem", "cannot read this prefix");
+  await page.evaluate(() => location.assign("#nodes"));
+  for (const hidden of ["#cluster", "#navigation", "#edit"]) assert.equal(await page.isVisible(hidden), false, hidden);
+  assert.doesNotMatch(await page.content(), /secret/);
+
+  // The gateway refuses what the page does not offer.
+  const headers = { Authorization: `Bearer ${await page.evaluate(() => sessionStorage["rangedb-token"])}` };
+  for (const url of [
+    "/keys",
+    "/keys/secret/1",
+    "/console/api/overview",
+    "/console/api/ranges",
+    "/console/api/backups",
+  ]) {
+    assert.equal((await admin.get(url, { headers })).status(), 403, url);
+  }
+
+  await send("/auth/users/ann", { password: "another password" });
+  await until("the login has ended", async () => (await admin.get("/auth/whoami", { headers })).status() === 401);
+  await page.click("#scopes >> text=orders/");
+  await page.fill("#password", "correct horse");
+  await page.keyboard.press("Enter");
+  await shows(page, "#login-problem", "Not logged in");
+});
