@@ -29,6 +29,8 @@ pub(super) struct ApplyProgress {
     pub queue: ApplyQueue,
     /// On a follower: entries are deferred until then, and applied together.
     pub paused_until: Option<MonotonicTime>,
+    /// The last message was a heartbeat that did not commit the whole log, so the next one begins no pause.
+    pub awaits_commit: bool,
     /// The next entry cannot be applied here, because the state that it needs is missing. Only a snapshot helps.
     pub needs_snapshot: bool,
     /// The number of ticks since the last request for that snapshot was made.
@@ -45,6 +47,7 @@ impl ApplyProgress {
             committed: applied.index,
             queue: ApplyQueue::new(budget),
             paused_until: None,
+            awaits_commit: false,
             needs_snapshot: false,
             snapshot_request_ticks: 0,
             halted: false,

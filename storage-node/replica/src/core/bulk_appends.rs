@@ -123,7 +123,11 @@ impl Replica {
     /// appends: most intents are resolved within that time, and the engine then does not store them. A leader that needs
     /// them applied, for a read or a change of the range, sends a heartbeat.
     pub(super) fn plan_bulk_apply(&mut self, message: &Message, now: MonotonicTime) {
-        if !is_small_append(message, 0) || self.options.batch_delay.is_zero() {
+        // The commit index of a heartbeat ends at what this follower has acknowledged. The next append brings the rest.
+        let may_lack_commit = message.get_msg_type() == MessageType::MsgHeartbeat
+            && message.commit < self.last_index();
+        let is_awaited = std::mem::replace(&mut self.apply.awaits_commit, may_lack_commit);
+        if is_awaited || !is_small_append(message, 0) || self.options.batch_delay.is_zero() {
             self.apply.paused_until = None;
         } else if self.apply.paused_until.is_none() && !self.has_deferred_entries() {
             self.apply.paused_until = Some(now + self.options.tick);

@@ -110,6 +110,20 @@ fn a_heartbeat_makes_all_followers_apply_everything() {
 }
 
 #[test]
+fn a_follower_that_was_behind_at_a_heartbeat_does_not_pause_at_the_next_append() {
+    let (mut cluster, leader, _, slow) = cluster();
+    cluster.propose(leader, 3);
+    cluster.deliver_all();
+    cluster.replica(leader).broadcast_commit();
+    cluster.deliver_all();
+    cluster.propose(leader, 4);
+    cluster.deliver_all();
+    advance(&mut cluster, DELAY);
+    cluster.deliver_all();
+    assert!(cluster.nodes[&slow].applied.starts_with(&[1, 2, 3]));
+}
+
+#[test]
 fn after_a_tick_all_followers_compete_for_the_quorum() {
     let (mut cluster, leader, ..) = cluster();
     cluster.tick();
