@@ -141,8 +141,14 @@ async fn a_script_stops_at_its_first_failure_and_commits_no_part_of_a_transactio
         (None, "BEGIN\nINCR x\n", 2, "line 2: INCR does not run in a transaction"),
         (None, "COMMIT\n", 2, "line 1: no transaction is open"),
         (None, "put x --value-file -\nPUT y 1\n", 2, "line 1: stdin is the script"),
-        (Some("--keep-going"), "GTE x\nPUT b 1\nBEGIN\nPUT x 1\nPUT y\nCOMMIT\n", 2, "line 5: "),
-        (Some("--keep-going"), "BEGIN --isolation none\nPUT x 1\nROLLBACK\n", 2, "line 1: "),
+        (
+            Some("--keep-going"),
+            "COMMIT\nPUT b 1\nBEGIN\nPUT x 1\nCOMMIT y\nCOMMIT\n",
+            2,
+            "line 5: ",
+        ),
+        (Some("--keep-going"), "BEGIN;\nPUT x 1\nROLLBACK\n", 2, "line 1: "),
+        (Some("--keep-going"), "BEGIN --timeout 1h\nPUT x 1\nROLLBACK\n", 2, "line 1: "),
     ] {
         let output = piped(&cluster, flag.as_slice(), script).await?;
         ensure!(output.code == Some(code) && output.stderr.contains(words), "{script}: {output:?}");

@@ -4,7 +4,7 @@
 //! no candidate has a control character.
 
 use super::arranged::Arranged;
-use super::grammar::Grammar;
+use super::grammar::{Grammar, is_operation};
 use super::words::{self, Quoting, Word};
 use bytes::Bytes;
 use futures::TryStreamExt as _;
@@ -125,8 +125,7 @@ fn expected(grammar: &Grammar, line: &str, before: &[Word], typed: &Word) -> Exp
             commands.flat_map(|it| [it.get_name()].into_iter().chain(it.get_visible_aliases()));
         return Expected::Names(names.map(str::to_owned).collect());
     }
-    let follows_operation =
-        before.last().is_some_and(|word| ["put", "delete", "del"].iter().any(|it| word.is(it)));
+    let follows_operation = before.last().is_some_and(is_operation);
     let path = arranged.path.strip_prefix(&["txn"]).unwrap_or(&arranged.path);
     match (path, arranged.positionals.len()) {
         (["put" | "get" | "delete" | "watch" | "incr"], 0) | (["range"], 0 | 1) => Expected::Key,

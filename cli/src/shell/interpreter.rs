@@ -176,8 +176,14 @@ impl Interpreter {
             return Ok(Outcome::Done);
         }
         let transaction = self.transactions.current()?;
-        for Write { key, value, ttl } in writes {
-            transaction.write(key, value, ttl).await?;
+        for (taken, Write { key, value, ttl }) in writes.into_iter().enumerate() {
+            // Only a pessimistic transaction can fail here.
+            let Err(error) = transaction.write(key, value, ttl).await else { continue };
+            let mut failure = Failure::from(error);
+            if taken > 0 {
+                failure.message += "; the transaction has the earlier writes of the batch, and ROLLBACK discards them";
+            }
+            return Err(failure);
         }
         Ok(AT_COMMIT)
     }

@@ -29,7 +29,7 @@ pub struct ShellArguments {
     /// Run the lines of this file [default: those of stdin]
     #[arg(value_name = "SCRIPT")]
     script: Option<PathBuf>,
-    /// Continue a script after a line that has failed, unless later lines would miss their transaction
+    /// Continue a script after a valid command that has failed, unless later lines would miss their transaction
     #[arg(long)]
     keep_going: bool,
     /// Neither read nor write the history file

@@ -3,10 +3,11 @@
 //! Owns: when a script stops, and its exit code. Invariants: every message names its line; no line runs outside the
 //! transaction that it was written for, and no transaction is committed after one of its lines has failed.
 
+use super::grammar::{Action, Builtin, Statement};
 use super::interpreter::{Interpreter, Outcome, interrupted};
 use super::interrupt::Interrupt;
 use super::script_lines::ScriptLines;
-use super::words;
+use crate::command::Command;
 use crate::exit::{Exit, Failure};
 use crate::options::Options;
 use crate::output::duration_text;
@@ -64,15 +65,24 @@ impl Script {
             let Some(line) = next.unwrap_or_else(|| Err(interrupted())).map_err(at_line)? else {
                 break;
             };
+            // Also with --keep-going: the line may have been meant to begin a transaction.
+            let Some(statement) = self.parse(&line).map_err(at_line)? else { continue };
+            let is_watch = matches!(&statement.action, Action::Command(it) if matches!(**it, Command::Watch(_)));
+            let selects_transaction = matches!(
+                statement.action,
+                Action::Builtin(Builtin::Begin { .. } | Builtin::Use { .. })
+            );
             let open_before = self.interpreter.transactions.names().len();
-            match self.run_line(&line, number).await {
+            match self.run_statement(statement, number).await {
                 Ok(Outcome::Quit) => break,
                 // Ctrl-C is the normal end of a watch. After any other command it ends the script.
-                Ok(_) if self.interrupt.token.is_cancelled() && begins_with(&line, &["watch"]) => {
+                Ok(_) if is_watch && self.interrupt.token.is_cancelled() => {
                     self.interrupt = Interrupt::new()?;
                 }
                 Ok(_) => {}
-                Err(failure) if self.may_continue(&line, &failure, open_before) => {
+                Err(failure)
+                    if !selects_transaction && self.may_continue(&failure, open_before) =>
+                {
                     self.report(&at_line(failure));
                 }
                 Err(failure) => return Err(at_line(failure)),
@@ -81,21 +91,29 @@ impl Script {
         Ok(())
     }
 
-    fn may_continue(&self, line: &str, failure: &Failure, open_before: usize) -> bool {
+    fn parse(&self, line: &str) -> Result<Option<Statement>, Failure> {
+        match self.interpreter.parse(line)? {
+            Some(statement) if statement.reads_stdin && !self.has_stdin => {
+                Err(Failure::usage("stdin is the script; name a file, or run `shell SCRIPT`"))
+            }
+            statement => Ok(statement),
+        }
+    }
+
+    fn may_continue(&self, failure: &Failure, open_before: usize) -> bool {
         let transactions = &self.interpreter.transactions;
         let has_ended_one = transactions.names().len() < open_before;
         self.keep_going
             && failure.exit != Exit::Done
             && !self.interrupt.token.is_cancelled()
-            && !begins_with(line, &["begin", "use"])
             && (has_ended_one || !transactions.has_current())
     }
 
-    async fn run_line(&mut self, line: &str, number: u64) -> Result<Outcome, Failure> {
-        let Some(mut statement) = self.interpreter.parse(line)? else { return Ok(Outcome::Done) };
-        if !self.has_stdin && statement.reads_stdin {
-            return Err(Failure::usage("stdin is the script; name a file, or run `shell SCRIPT`"));
-        }
+    async fn run_statement(
+        &mut self,
+        mut statement: Statement,
+        number: u64,
+    ) -> Result<Outcome, Failure> {
         let note = statement.note.take();
         let (outcome, duration) = self.interpreter.run(statement, &self.interrupt.token).await;
         let missing = (outcome == Ok(Outcome::Missing)).then(|| "not found".to_owned());
@@ -105,10 +123,4 @@ impl Script {
         }
         outcome
     }
-}
-
-fn begins_with(line: &str, commands: &[&str]) -> bool {
-    let words = words::split(line);
-    let first = words.iter().find(|word| !word.is("rangedb-cli"));
-    first.is_some_and(|word| commands.iter().any(|command| word.is(command)))
 }

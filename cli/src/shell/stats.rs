@@ -8,6 +8,7 @@ use crate::connect;
 use crate::exit::Failure;
 use crate::options::Options;
 use crate::output::{self, duration_text};
+use crate::progress::Progress;
 use indicatif::HumanBytes;
 use rangedb_client::RangeQuery;
 use rangedb_diagnosis::{ServerKind, Survey, SurveyedProcess};
@@ -66,11 +67,13 @@ struct RequestsJson {
 pub async fn run(options: &Options) -> Result<(), Failure> {
     let client = connect::client(options).await?;
     let limit = options.timeout.unwrap_or(COUNT_LIMIT);
+    let progress = Progress::spinner("counting keys");
     // Before the surveys, so that the rates do not show it.
     let keys = match tokio::time::timeout(limit, client.count(RangeQuery::all())).await {
         Ok(count) => count.map_err(Failure::from),
         Err(_) => Err(Failure::other(format!("it takes more than {limit:?}; raise --timeout"))),
     };
+    progress.set("measuring rates");
     let surveys = async {
         let before = Collector::new(options, Scope::Summary)?.survey().await?;
         require_gateway(&before)?;
@@ -89,6 +92,7 @@ pub async fn run(options: &Options) -> Result<(), Failure> {
         Ok(keys) => stats.keys = Some(keys),
         Err(failure) => stats.warnings.push(format!("the keys were not counted: {failure}")),
     }
+    drop(progress);
     output::print(options.output, &stats, Stats::text)
 }
 

@@ -149,12 +149,26 @@ impl Grammar {
             Err(error) => return Err(refusal(&error)),
         };
         let reads_stdin = reads_stdin(&arranged);
-        let note = arranged.doubtful.map(|word| {
-            let word = excerpt(&word.bytes);
-            format!("`{word}` was taken as a part of the value; `HELP PUT` lists the options")
-        });
+        let note = note(&arranged, &action);
         Ok(Some(Statement { action, options, note, reads_stdin }))
     }
+}
+
+fn note(arranged: &Arranged<'_>, action: &Action) -> Option<String> {
+    if let Action::Batch(writes) = action
+        && writes.len() > 1
+        && !arranged.positionals.iter().any(is_operation)
+    {
+        let (count, second) = (writes.len(), excerpt(&writes[1].key));
+        return Some(format!("the batch has {count} keys; the second is `{second}`"));
+    }
+    let word = excerpt(&arranged.doubtful.as_ref()?.bytes);
+    Some(format!("`{word}` was taken as a part of the value; `HELP PUT` lists the options"))
+}
+
+/// True for a word that begins a write of a batch.
+pub fn is_operation(word: &Word) -> bool {
+    word.is("put") || word.is("delete") || word.is("del")
 }
 
 fn reads_stdin(arranged: &Arranged<'_>) -> bool {
@@ -169,6 +183,8 @@ fn unknown(word: &Word) -> Failure {
     let name = excerpt(&word.bytes);
     Failure::usage(if OUTSIDE.iter().any(|outside| word.is(outside)) {
         format!("`{name}` runs only outside the shell")
+    } else if word.bytes.ends_with(b";") {
+        format!("`{name}` is not a command; lines end without a semicolon")
     } else {
         format!("`{name}` is not a command; HELP lists them")
     })
@@ -236,7 +252,7 @@ fn writes(
 ) -> Result<Vec<Write>, Failure> {
     let mut groups = vec![(is_put, Vec::new())];
     for word in words {
-        if word.is("put") || word.is("delete") || word.is("del") {
+        if is_operation(word) {
             groups.push((word.is("put"), Vec::new()));
         } else if let Some((_, group)) = groups.last_mut() {
             group.push(encoding.bytes(word.argument())?);

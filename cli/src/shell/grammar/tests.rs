@@ -87,6 +87,8 @@ fn a_batch_has_the_form_of_the_shell_or_of_the_cli() {
         };
         assert_eq!(writes.iter().map(text).collect::<Vec<_>>().join(" "), expected);
     }
+    let note = parsed(&grammar, "BATCH PUT k hello big world", false).unwrap().note.unwrap();
+    assert!(note.contains("`big`"), "{note}");
 }
 
 #[test]
