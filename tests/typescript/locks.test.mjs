@@ -92,6 +92,18 @@ describe("locks", { concurrency: true }, () => {
     await db.lock(p, { timeoutMs: 60_000 });
   });
 
+  it("notices a release without a watch", async (test) => {
+    let watches = 0;
+    const refusing = (url, init) =>
+      url.includes("/watch") && ++watches ? new Response("", { status: 404 }) : fetch(url, init);
+    const [db, p] = await connect(test, { fetch: refusing });
+    const first = await db.lock(p, { ttlMs: 600_000 });
+    const second = db.lock(p, { timeoutMs: 60_000 });
+    await waitUntil("the refusal of the watch", () => watches > 0);
+    await first.release();
+    ok((await second).token > first.token);
+  });
+
   it("shows each leader of an election", async (test) => {
     const [db, p] = await connect(test);
     const election = db.elect(p);

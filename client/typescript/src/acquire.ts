@@ -18,13 +18,14 @@ export interface TryLockOptions {
 }
 
 export interface LockOptions extends TryLockOptions {
-  /** The longest wait, after which the call throws `LockTimeoutError`; unlimited by default. */
+  /** The longest wait for another holder; unlimited by default. A request has the time limit of the client. */
   timeoutMs?: number | undefined;
 }
 
 const TRY_OPTIONS = ["ttlMs", "value", "signal"];
 const DEFAULT_TTL_MS = 10_000;
 const TTL_MS_MIN = 1000;
+const WATCH_PAUSE_MS = 1000;
 
 /** The attempts of one call. */
 class Claim {
@@ -56,9 +57,9 @@ class Claim {
     return typeof grant === "number" ? grant : new HeldLock(this.#lease, grant);
   }
 
-  /** A lock that an aborted attempt has taken would block others until it expires. */
+  /** A lock that a failed attempt has taken would block others until it expires. */
   finish(): void {
-    if (this.#isUnsure && this.#signal?.aborted) this.#lease.release().catch(() => {});
+    if (this.#isUnsure) this.#lease.release().catch(() => {});
   }
 }
 
@@ -84,8 +85,11 @@ class Removals {
   start(): void {
     if (this.#isWatching) return;
     this.#isWatching = true;
-    this.#watch().catch(() => {
+    this.#watch().catch(async () => {
+      // The caller attempts again, and then starts another watch.
+      await pause(WATCH_PAUSE_MS, [this.#closing.signal]);
       this.#isWatching = false;
+      this.#next.abort();
     });
   }
 

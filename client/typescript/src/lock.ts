@@ -38,6 +38,8 @@ export interface Leadership extends Lock {
 
 /** The lease is renewed after this share of its time. It is also the time limit of one renewal. */
 const RENEWAL_SHARE = 1 / 3;
+/** With less time, every renewal at a slow gateway would be cut off. */
+const RENEWAL_MS_MIN = 3000;
 const RETRY_PAUSE_MS = 100;
 
 export class HeldLock implements Leadership {
@@ -128,7 +130,7 @@ export class HeldLock implements Leadership {
       await pause(Math.max(leftMs - this.#lease.ttlMs + intervalMs, Math.min(leastMs, leftMs)), [signal], true);
       if (!this.held) return;
       try {
-        const limitMs = Math.min(intervalMs, this.#lease.gateways.timeoutMs);
+        const limitMs = Math.min(Math.max(intervalMs, RENEWAL_MS_MIN), this.#lease.gateways.timeoutMs);
         const deadline = Math.min(now() + limitMs, this.#grant.validUntil);
         const renewed = await this.#lease.renew(this.#grant, { deadline, signal });
         if (!renewed) this.#end("it has expired, or was deleted");

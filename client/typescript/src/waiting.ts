@@ -101,7 +101,7 @@ export class Slots {
     });
     this.#waiting.add(wake);
     try {
-      await within(turn, limit, "earlier calls of this client");
+      await within(turn, limit, "earlier calls of this client; make fewer at once, or use batch");
     } catch (error) {
       // The turn may have come together with the end of the wait.
       if (!this.#waiting.delete(wake)) this.release();
