@@ -93,6 +93,18 @@ test("frozen nodes, which refuse no connection, appear within 10 s", async (t) =
   }
 });
 
+test("a watch that makes no progress does not claim to be live, and goes on later", async (t) => {
+  const page = await open(t, browser, `http://${HTTP}/console/#keys`);
+  await page.check("#follow");
+  await shows(page, "#follow-state", "live");
+  const gateway = Number((await cluster("pids", "gateway")).split("\n")[0]);
+  process.kill(gateway, "SIGSTOP");
+  await shows(page, "#follow-state", "no progress").finally(() => process.kill(gateway, "SIGCONT"));
+  await cli(["put", "later", "value", "--timeout", "60s"]);
+  await shows(page, "#key-list", "later");
+  await shows(page, "#follow-state", "live");
+});
+
 test("without placement, and then without its gateway, the page says what it no longer knows", async (t) => {
   const page = await openHealthy(t);
   for (const member of ["placement-1", "placement-2"]) await cluster("kill", member);

@@ -134,6 +134,21 @@ test("saving keeps the bytes that a text area would change", async (t) => {
   assert.deepEqual(await get("crlf/a"), Buffer.from(`${value}!`));
 });
 
+test("a save whose answer was lost can be repeated", async (t) => {
+  await put("lost/a", "old");
+  const page = await browse(t, "lost/", 1);
+  await page.click("#key-list button");
+  await page.click("#edit");
+  await page.fill("#editor-value", "new");
+  const loseAnswer = (route) => route.fetch().then(() => route.abort());
+  await page.route(/\/keys\//, loseAnswer, { times: 1 });
+  await page.click("#editor-save");
+  await shows(page, "#editor-problem", "not known");
+  assert.equal(`${await get("lost/a")}`, "new");
+  await page.click("#editor-save");
+  await shows(page, "#value", "new");
+});
+
 test("pages list every key once", async (t) => {
   const keys = Array.from({ length: 130 }, (_, number) => `page/${1000 + number}`);
   await admin.post("/batch", { data: { writes: keys.map((key) => ({ op: "put", key, value: "" })) } });

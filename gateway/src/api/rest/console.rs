@@ -19,7 +19,7 @@ use std::sync::Arc;
 use tonic::Status;
 
 /// The memory that is reserved for a document, and in addition for each process in it.
-const DOCUMENT_BYTES: usize = 128 << 10;
+const DOCUMENT_BYTES: usize = 192 << 10;
 const PROCESS_BYTES: usize = 4 << 10;
 
 pub fn routes() -> Router<Arc<Rest>> {

@@ -36,7 +36,7 @@ export const explain = (error) => (error instanceof Error ? error.message : `${e
  * @property {Record<string, string>} [headers]
  * @property {BodyInit} [body]
  * @property {AbortSignal} [signal] Ends the request earlier.
- * @property {number} [timeoutMs] 0 for a stream, which has no time limit.
+ * @property {number} [timeoutMs] 0 for a stream, whose reader limits the time with `signal`.
  */
 
 /**
@@ -56,7 +56,8 @@ export async function request(path, { signal, timeoutMs = TIMEOUT_MS, ...options
     throw new Problem(0, { detail: `the gateway ${detail}` });
   });
   if (response.ok) return response;
-  if (response.status === 401) {
+  // The answer to a request from before the present login says nothing about it.
+  if (response.status === 401 && token === sessionStorage.getItem(TOKEN)) {
     isExpired = true;
     sessionStorage.removeItem(TOKEN);
     session.dispatchEvent(new Event("expired"));

@@ -27,6 +27,8 @@ export class Editor {
   #newerVersion;
   /** The draft before it was edited. */
   #opened = "";
+  /** The last write, if its outcome is unknown. Sent again with its id, it returns its first result. */
+  #unsettled = { draft: "", id: "" };
   #onWritten;
 
   /** @param {(key: string) => Promise<void>} onWritten Also called when a delete has failed. */
@@ -94,6 +96,10 @@ export class Editor {
   /** @param {string | undefined} version Undefined: the key must not exist. */
   async #save(version) {
     saveButton.disabled = overwriteButton.disabled = true;
+    const draft = JSON.stringify([version, keyInput.value, chosen(encoding), valueInput.value, ttlInput.value]);
+    const id =
+      draft === this.#unsettled.draft ? this.#unsettled.id : crypto.getRandomValues(new Uint32Array(4)).join("-");
+    this.#unsettled = { draft: "", id: "" };
     try {
       const key = this.#original?.key ?? parseKey(keyInput.value);
       const body = chosen(encoding) === "hex" ? parseHex(valueInput.value) : encode(valueInput.value);
@@ -101,10 +107,12 @@ export class Editor {
       const ttl = given === "keep" && expiresAt ? `${Math.max(TTL_MS_MIN, expiresAt - Date.now())}ms` : given;
       /** @type {Record<string, string>} */
       const headers = version ? { "If-Match": `"${version}"` } : { "If-None-Match": "*" };
+      headers["Idempotency-Key"] = id;
       await request(keyPath(key) + (ttl && `&ttl=${encodeURIComponent(ttl)}`), { method: "PUT", headers, body });
       dialog.close();
       this.#onWritten(key);
     } catch (error) {
+      if (error instanceof Problem && error.isOutcomeUnknown) this.#unsettled = { draft, id };
       const isConflict = error instanceof Problem && error.status === 412;
       if (isConflict) this.#newerVersion = error.currentVersion;
       fill(overwriteButton, this.#newerVersion ? "Replace that version" : "Create it again");

@@ -2,8 +2,11 @@
 
 import { explain, Problem, request } from "./api.js";
 import { base64url } from "./bytes.js";
+import { versionMoment } from "./format.js";
 
 const RETRY_PAUSE_MS = 1000;
+/** A watch of quiet keys reports its progress every 5 s. */
+const SILENCE_MS_MAX = 12_000;
 
 /**
  * @typedef {object} Follower
@@ -21,18 +24,26 @@ const RETRY_PAUSE_MS = 1000;
  */
 export async function watch(prefix, version, signal, { onChanges, onState, onGap }) {
   let from = version;
-  while (!signal.aborted) {
+  for (let isFirst = true; !signal.aborted; isFirst = false) {
+    const silence = new AbortController();
+    let timer = setTimeout(() => silence.abort(), SILENCE_MS_MAX);
     try {
       const query = `keys_only&encoding=base64url&from=${from}${prefix && `&prefix=${base64url(prefix)}`}`;
-      const response = await request(`watch?${query}`, { signal, timeoutMs: 0 });
-      onState("");
+      const response = await request(`watch?${query}`, {
+        signal: AbortSignal.any([signal, silence.signal]),
+        timeoutMs: 0,
+      });
+      if (isFirst) onState("");
       /** @type {KeyChange[]} */
       let transaction = [];
       for await (const { event, id, data } of events(response)) {
         if (signal.aborted) return;
         if (event === "error") throw new Problem(JSON.parse(data).status, JSON.parse(data));
         if (data && event !== "progress") transaction.push(JSON.parse(data));
-        if (!id) continue;
+        if (!id || id === from) continue;
+        clearTimeout(timer);
+        timer = setTimeout(() => silence.abort(), SILENCE_MS_MAX);
+        onState("");
         if (transaction.length > 0) onChanges(transaction);
         [from, transaction] = [id, []];
       }
@@ -40,8 +51,10 @@ export async function watch(prefix, version, signal, { onChanges, onState, onGap
     } catch (error) {
       if (signal.aborted) return;
       if (error instanceof Problem && error.status === 410) return onGap();
-      onState(explain(error));
+      onState(silence.signal.aborted ? `no progress since ${versionMoment(from)}` : explain(error));
       if (error instanceof Problem && error.status === 403) return;
+    } finally {
+      clearTimeout(timer);
     }
     await new Promise((resume) => setTimeout(resume, RETRY_PAUSE_MS));
   }
