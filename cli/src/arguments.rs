@@ -273,6 +273,7 @@ mod tests {
             "x delete --range a b --if-version 3",
             "x delete --range a",
             "x delete k --prefix a",
+            "x delete --prefix --yes",
             "x delete --prefix a --range a b",
             "x delete --prefix a --if-version 3",
             "x get k --at 0",

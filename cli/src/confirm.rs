@@ -47,17 +47,18 @@ fn is_part_of_script() -> bool {
 /// Asks on the terminal. The caller has checked [`Confirmation::is_needed`].
 ///
 /// # Errors
-/// `NotMet` unless the answer is yes.
-pub async fn ask(question: &str) -> Result<(), Failure> {
+/// `NotMet` unless the answer is yes; also after Ctrl-C in the shell.
+pub async fn ask(options: &Options, question: &str) -> Result<(), Failure> {
     eprint!("{question} [y/N] ");
     // Unlike a thread that reads, this takes no later input from the shell if the command is cancelled. Unchecked,
     // because the terminal stays blocking: it is read only once it has a line.
     let terminal = io::stdin().as_fd().try_clone_to_owned();
     let mut terminal = terminal.and_then(pipe::Receiver::from_owned_fd_unchecked)?;
     let mut answer = vec![0; ANSWER_BYTES_MAX];
-    let length = terminal.read(&mut answer).await?;
+    let cancel = options.session.as_ref().map(|session| session.cancel.clone()).unwrap_or_default();
+    let length = cancel.run_until_cancelled(terminal.read(&mut answer)).await.unwrap_or(Ok(0))?;
     answer.truncate(length);
-    if !answer.ends_with(b"\n") {
+    if !answer.ends_with(b"\n") && !cancel.is_cancelled() {
         eprintln!();
     }
     if is_yes(&answer) {

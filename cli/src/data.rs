@@ -88,7 +88,7 @@ pub struct DeleteArguments {
     #[arg(long, num_args = 2, value_names = ["START", "END"])]
     range: Vec<OsString>,
     /// Delete all keys with this prefix
-    #[arg(long, value_name = "PREFIX", allow_hyphen_values = true, conflicts_with = "range")]
+    #[arg(long, value_name = "PREFIX", allow_negative_numbers = true, conflicts_with = "range")]
     prefix: Option<OsString>,
     /// Delete only if the key has this version
     #[arg(
@@ -137,7 +137,7 @@ pub struct RangeArguments {
 /// The keys of a range read.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Span {
-    /// First key [default: unbounded]
+    /// First key; for the keys that begin with a text, use --prefix [default: unbounded]
     #[arg(allow_negative_numbers = true, conflicts_with = "prefix")]
     start: Option<OsString>,
     /// Key after the last one (exclusive end); empty means unbounded [default: unbounded]
@@ -383,7 +383,7 @@ async fn delete_many(arguments: DeleteArguments, options: &Options) -> Result<()
     if arguments.confirmation.is_needed(options)
         && let Some(keys) = confirm::counted_keys(&client, query).await
     {
-        confirm::ask(&format!("Delete {keys} {place}?")).await?;
+        confirm::ask(options, &format!("Delete {keys} {place}?")).await?;
     }
     let version = progress::during("deleting keys", client.delete_range(start, end)).await?;
     print_version(options, version)

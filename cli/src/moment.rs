@@ -6,6 +6,7 @@ use crate::exit::Failure;
 use rangedb_client::{Client, TransactionOptions, Version};
 use rangedb_service::Period;
 use rangedb_types::timestamp::LOGICAL_BITS;
+use std::io::IsTerminal as _;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// A smaller number is a Unix time or a mistake: as a version it would lie before the year 2001.
@@ -55,7 +56,12 @@ impl Moment {
     /// The cluster does not respond, or the moment is too long ago.
     pub async fn version(self, client: &Client) -> Result<Version, Failure> {
         match self {
-            Self::At(version) => Ok(version),
+            Self::At(version) => {
+                if version < VERSION_MIN && std::io::stderr().is_terminal() {
+                    eprintln!("rangedb-cli: {version} is taken as a version; otherwise write {TIME_FORMS}");
+                }
+                Ok(version)
+            }
             Self::Ago(age) => before(now(client).await?, age)
                 .ok_or_else(|| Failure::usage("no cluster has versions of so long ago")),
         }

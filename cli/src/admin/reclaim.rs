@@ -81,7 +81,7 @@ pub async fn run(arguments: Arguments, mut admin: Admin) -> Result<(), Failure> 
         let question = format!(
             "Remove the old versions of all keys {place}, so that no rewind can bring them back?"
         );
-        confirm::ask(&question).await?;
+        confirm::ask(&admin.options, &question).await?;
     }
     let message = ReclaimRequest { prefix: arguments.prefix.into_bytes().into() };
     let request = connect::request(message, admin.options.timeout.unwrap_or(LIMIT));

@@ -135,7 +135,7 @@ async fn check_apply(confirmation: Confirmation, admin: &mut Admin) -> Result<()
         return Ok(());
     }
     let lost = &status.lost_node_ids;
-    confirm::ask(&format!(
+    confirm::ask(&admin.options, &format!(
         "Give up the nodes {lost:?} for good, with all writes that only they have?"
     ))
     .await

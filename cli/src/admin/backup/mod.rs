@@ -97,7 +97,7 @@ pub async fn run(command: Command, options: &Options) -> Result<(), Failure> {
                 DeleteBackupRequest { location: Some(source.location()?), version: backup };
             if confirmation.is_needed(options) {
                 let time = time_of(Version(backup));
-                confirm::ask(&format!("Delete the backup of {time} for good?")).await?;
+                confirm::ask(options, &format!("Delete the backup of {time} for good?")).await?;
             }
             let deleting = rpc.delete_backup(request(options, message));
             return written(during("deleting the backup", deleting).await).map(drop);
@@ -116,14 +116,15 @@ pub async fn rewind(arguments: RewindArguments, options: &Options) -> Result<(),
         return output::print(options.output, &plan, RewindPlan::text);
     }
     if arguments.confirmation.is_needed(options) {
-        confirm_rewind(&backups.database, &prefix, to).await?;
+        confirm_rewind(&backups, &prefix, to).await?;
     }
     let message = RewindRequest { prefix: prefix.into(), version: to.0 };
     let job = written(during(STARTING, backups.rpc.rewind(request(options, message))).await)?;
     backups.follow(job, arguments.waiting.waits()).await
 }
 
-async fn confirm_rewind(database: &Client, prefix: &[u8], to: Version) -> Result<(), Failure> {
+async fn confirm_rewind(backups: &Backups<'_>, prefix: &[u8], to: Version) -> Result<(), Failure> {
+    let Backups { database, options, .. } = backups;
     let effect = match timeout(FIGURES_TIMEOUT, RewindPlan::read(database, prefix, to)).await {
         Ok(Ok(plan)) if plan.differences() == 0 => return Ok(()),
         Ok(Ok(plan)) => plan.summary(),
@@ -132,7 +133,7 @@ async fn confirm_rewind(database: &Client, prefix: &[u8], to: Version) -> Result
         _ => "undo every later write; --dry-run counts them".to_owned(),
     };
     let (place, time) = (confirm::under(prefix), time_of(to));
-    confirm::ask(&format!("Rewind the keys {place} to {time}? This would {effect}.")).await
+    confirm::ask(options, &format!("Rewind the keys {place} to {time}? This would {effect}.")).await
 }
 
 async fn restore_request(
