@@ -25,7 +25,8 @@ impl Cli {
     }
 
     async fn start() -> Result<(Self, InProcessCluster, Client)> {
-        let (cluster, client) = InProcessCluster::start_split_at(1, &["k/m"]).await?;
+        let cluster = InProcessCluster::start(1, 1, 1).await?;
+        let client = cluster.client().await?;
         Ok((Self::new(cluster.endpoints().join(","))?, cluster, client.with_timeout(LIMIT)))
     }
 
