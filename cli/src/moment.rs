@@ -58,7 +58,9 @@ impl Moment {
         match self {
             Self::At(version) => {
                 if version < VERSION_MIN && std::io::stderr().is_terminal() {
-                    eprintln!("rangedb-cli: {version} is taken as a version; otherwise write {TIME_FORMS}");
+                    eprintln!(
+                        "rangedb-cli: {version} is taken as a version; otherwise write {TIME_FORMS}"
+                    );
                 }
                 Ok(version)
             }

@@ -13,13 +13,16 @@ pub const DEFAULT_ENDPOINT: &str = "127.0.0.1:8081";
 /// The default timeout of a call.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// In help and man pages, the options of a command come first.
+const HEADING: &str = "Global options";
+
 /// Options of all commands that use a gateway.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct Options {
     /// Gateway addresses, tried in order [default: 127.0.0.1:8081]
     #[arg(
         long,
-        global = true,
+        global = true, help_heading = HEADING,
         env = "RANGEDB_ENDPOINTS",
         value_name = "HOST:PORT,…",
         value_delimiter = ','
@@ -29,7 +32,7 @@ pub struct Options {
     /// Output format
     #[arg(
         long,
-        global = true,
+        global = true, help_heading = HEADING,
         env = "RANGEDB_OUTPUT",
         value_enum,
         value_name = "FORMAT",
@@ -38,11 +41,11 @@ pub struct Options {
     pub output: OutputFormat,
 
     /// Timeout of a call, for example 500ms or 10s [default: 10s]
-    #[arg(long, global = true, value_name = "TIME", value_parser = timeout)]
+    #[arg(long, global = true, help_heading = HEADING, value_name = "TIME", value_parser = timeout)]
     pub timeout: Option<Duration>,
 
     /// Use TLS with the certificates in this folder: ca.crt, and client.crt and client.key if they exist
-    #[arg(long, global = true, env = "RANGEDB_CERTS_DIR", value_name = "FOLDER")]
+    #[arg(long, global = true, help_heading = HEADING, env = "RANGEDB_CERTS_DIR", value_name = "FOLDER")]
     pub certs_dir: Option<OsString>,
 
     /// Set for the commands of the shell.

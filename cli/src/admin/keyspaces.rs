@@ -147,7 +147,11 @@ async fn confirm_eviction(new: &Keyspace, admin: &mut Admin) -> Result<(), Failu
     let query = RangeQuery::prefix(new.prefix.clone());
     let Some(keys) = confirm::counted_keys(&admin.database, query).await else { return Ok(()) };
     let (place, limit) = (confirm::under(&new.prefix), indicatif::BinaryBytes(new.bytes_max));
-    confirm::ask(&admin.options, &format!("Make {keys} {place} a cache, and evict what exceeds {limit}?")).await
+    confirm::ask(
+        &admin.options,
+        &format!("Make {keys} {place} a cache, and evict what exceeds {limit}?"),
+    )
+    .await
 }
 
 fn millis(time: Duration) -> u64 {

@@ -135,9 +135,10 @@ async fn check_apply(confirmation: Confirmation, admin: &mut Admin) -> Result<()
         return Ok(());
     }
     let lost = &status.lost_node_ids;
-    confirm::ask(&admin.options, &format!(
-        "Give up the nodes {lost:?} for good, with all writes that only they have?"
-    ))
+    confirm::ask(
+        &admin.options,
+        &format!("Give up the nodes {lost:?} for good, with all writes that only they have?"),
+    )
     .await
 }
 
