@@ -71,7 +71,9 @@ async fn a_broken_lock_refuses_every_write(client: &Client) -> Result<()> {
         ensure!(matches!(refused, Err(LockError::Lost { .. })) && !lock.is_held(), "{refused:?}");
         let kept = client.get(write).await?.context("it was not deleted")?;
         ensure!(kept.version == version && kept.expires_in.is_some(), "{kept:?}");
-        ensure!(client.get_with(write, GetOptions::new().at(version.prev())).await?.is_none());
+        ensure!(
+            client.get_with_options(write, GetOptions::new().at(version.prev())).await?.is_none()
+        );
     }
     Ok(())
 }

@@ -12,7 +12,7 @@ const READ_VERSION_METADATA: &str = "rangedb-read-version";
 /// How long a stale read waits for a version that completes its session.
 const SESSION_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// How [`Client::get_with`] reads. By default the latest value, linearizably. A [`Consistency`] converts into it.
+/// How [`Client::get_with_options`] reads. By default the latest value, linearizably.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct GetOptions {
     at: Version,
@@ -41,19 +41,13 @@ impl GetOptions {
     }
 }
 
-impl From<Consistency> for GetOptions {
-    fn from(consistency: Consistency) -> Self {
-        Self::new().consistency(consistency)
-    }
-}
-
 impl Client {
     /// Reads a key. The read is linearizable: it returns every write that was acknowledged before the call started.
     ///
     /// # Errors
     /// See [`Error`]. A missing key is not an error.
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Value>, Error> {
-        self.get_with(key, GetOptions::new()).await
+        self.get_with_options(key, GetOptions::new()).await
     }
 
     /// Reads a key at an earlier version. Versions are readable for the time set by `gc_retention`.
@@ -65,10 +59,22 @@ impl Client {
         key: impl Into<Bytes>,
         version: Version,
     ) -> Result<Option<Value>, Error> {
-        self.get_with(key, GetOptions::new().at(version)).await
+        self.get_with_options(key, GetOptions::new().at(version)).await
     }
 
-    /// Reads a key with options, or with a [`Consistency`].
+    /// Reads a key with this consistency.
+    ///
+    /// # Errors
+    /// See [`Error`]. A missing key is not an error.
+    pub async fn get_with(
+        &self,
+        key: impl Into<Bytes>,
+        consistency: Consistency,
+    ) -> Result<Option<Value>, Error> {
+        self.get_with_options(key, GetOptions::new().consistency(consistency)).await
+    }
+
+    /// Reads a key with options.
     ///
     /// ```no_run
     /// # async fn run(client: rangedb_client::Client) -> Result<(), rangedb_client::Error> {
@@ -76,20 +82,21 @@ impl Client {
     /// use std::time::Duration;
     ///
     /// let written = client.put("page/1", "text").await?;
-    /// let then = client.get_with("page/1", GetOptions::new().at(written)).await?;
-    /// let recent = client.get_with("page/1", Consistency::Stale(Duration::from_secs(10))).await?;
+    /// let then = client.get_with_options("page/1", GetOptions::new().at(written)).await?;
+    /// let stale = GetOptions::new().consistency(Consistency::Stale(Duration::from_secs(10)));
+    /// let recent = client.get_with_options("page/1", stale).await?;
     /// # let _ = (then, recent); Ok(()) }
     /// ```
     ///
     /// # Errors
     /// `Invalid` if the version is too old or in the future, or the read is also stale. See [`Error`]. A missing key is
     /// not an error.
-    pub async fn get_with(
+    pub async fn get_with_options(
         &self,
         key: impl Into<Bytes>,
-        options: impl Into<GetOptions>,
+        options: GetOptions,
     ) -> Result<Option<Value>, Error> {
-        let (key, GetOptions { at, consistency }) = (key.into(), options.into());
+        let (key, GetOptions { at, consistency }) = (key.into(), options);
         let consistency = match consistency {
             // Boxed, because the future of every get would otherwise have room for a second read.
             Consistency::Stale(_) => Box::pin(self.complete_session(consistency)).await,
