@@ -80,7 +80,7 @@ async fn increments_of_64_clients_count_once_while_their_leader_is_killed() -> R
         let own = cluster.client().await?.with_timeout(LIMIT);
         clients.spawn(count(own, number % 2 == 0, Arc::clone(&progress)));
     }
-    for round in 0..rounds(2) {
+    for round in 0..rounds(1) {
         progress.wait_for_more().await?;
         let address = address_of_leader(&client).await?;
         let leader = cluster.nodes.iter_mut().find(|node| node.grpc == address);

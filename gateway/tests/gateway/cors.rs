@@ -15,7 +15,7 @@ async fn from(origin: &str, server: &Server, request: &str, more: &[(&str, &str)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_listed_origin_reads_values_errors_and_events() {
+async fn a_listed_origin_reads_values_errors_and_streams() {
     let fake = Fake::start(1).await;
     let cors_origins = vec!["http://localhost:5173".to_owned(), format!("{LISTED}/")];
     let server = fake.gateway(Settings { cors_origins, ..fake.settings() }).await;
@@ -29,13 +29,14 @@ async fn a_listed_origin_reads_values_errors_and_events() {
         assert_eq!(preflight.header("access-control-allow-headers"), Some(asked[1].1));
         assert!(preflight.header("access-control-allow-methods").unwrap().contains("PUT"));
     }
-    let (events, rebound) = (("Accept", "text/event-stream"), ("Host", "evil.example"));
+    let (lines, rebound) = (("Accept", "application/x-ndjson"), ("Host", "evil.example"));
     for (request, headers, status) in [
         ("PUT /keys/a", vec![], 200),
         ("GET /keys/a", vec![], 200),
         ("GET /keys/none", vec![], 404),
         ("POST /keys/a", vec![], 405),
-        ("GET /watch?timeout_ms=500", vec![events], 200),
+        ("GET /keys", vec![lines], 200),
+        ("GET /watch?kinds=none", vec![], 400),
         ("GET /keys/a", vec![rebound], 421),
     ] {
         let answer = from(LISTED, &server, request, &headers).await;
