@@ -243,7 +243,7 @@ async fn tab_completes_and_the_history_lasts_without_secrets() -> Result<()> {
     client.put("a key", "found").await?;
     let terminal = &mut open(&cluster, home.path()).await?;
     has(&enter(terminal, "GE\ta\t").await?, &["found"])?;
-    terminal.send("GET m\t")?;
+    terminal.send("GET m\t\t")?;
     let listed = terminal.expect("many/199").await? + &terminal.expect("GET many/").await?;
     ensure!(listed.contains("many/049") && !listed.contains("many/050"), "{listed}");
     has(&enter(terminal, "150").await?, &["v\n"])?;

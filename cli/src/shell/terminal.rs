@@ -45,7 +45,6 @@ fn editor() -> Result<Editor, ReadlineError> {
     let config = Config::builder()
         .max_history_size(LINES_MAX)?
         .completion_type(CompletionType::List)
-        .completion_show_all_if_ambiguous(true)
         .behavior(behavior);
     Editor::with_config(config.build())
 }
