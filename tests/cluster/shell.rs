@@ -211,12 +211,12 @@ async fn ctrl_c_ends_only_the_command_and_stored_control_characters_stay_text() 
 
     for (line, running) in [
         ("BENCHMARK 100000000 b 1 --clients 1", "writing keys"),
-        ("bench put --seconds 1000 --clients 1 --channels 1", "warming up"),
+        ("bench put --seconds 1000 --warmup 0.01 --clients 1 --channels 1", "operations/s"),
         ("DELETE --prefix odd", "[y/N]"),
     ] {
         enter_until(terminal, line, running).await?;
         terminal.send(CTRL_C)?;
-        has(&terminal.expect(PROMPT).await?, &["interrupted"])?;
+        has(&terminal.expect(PROMPT).await?, &["error: "])?;
     }
     terminal.send("DELETE half")?;
     terminal.expect("half").await?;

@@ -146,7 +146,7 @@ impl Stats {
             (
                 "leaders",
                 self.placement_leader
-                    .map(|id| format!("{leaders} of ranges; member {id} of placement")),
+                    .map(|id| format!("{leaders} on storage nodes; member {id} leads placement")),
             ),
         ];
         let figures =
