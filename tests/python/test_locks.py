@@ -85,10 +85,15 @@ def test_a_failed_release_does_not_hide_the_exception_of_the_block(lossy, prefix
             lock.release()
 
 
-def test_leaders_are_observed_in_a_thread(client, prefix):
+def test_leaders_are_observed_although_a_read_fails(client, prefix, monkeypatch):
+    def fail_once():
+        monkeypatch.undo()
+        raise Unavailable("an outage")
+
     election = client.elect(prefix)
     with closing(election.observe()) as leaders:
         assert next(leaders) is None
+        monkeypatch.setattr(election._election, "leader", fail_once)
         with election.campaign("ann") as ann:
             assert next(leaders) == (b"ann", ann.token)
             assert not ann.wait_lost(0)

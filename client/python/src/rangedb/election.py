@@ -12,7 +12,11 @@ from rangedb._blocking import block_on
 from rangedb._data import Data, to_span
 from rangedb._lease import TTL_DEFAULT, Lease, Leases, lock_keys
 from rangedb._watch import watch
+from rangedb.errors import RangeDBError
 from rangedb.lock import Acquisition, AsyncLock, Lock
+
+# The pause in seconds before an observer repeats a read that failed.
+_READ_PAUSE = 0.2
 
 
 class Leader(NamedTuple):
@@ -104,7 +108,14 @@ class AsyncLeaders(AsyncIterator["Leader | None"]):
                 change = await self._watch.__anext__()
                 self._stale = change.kind != "put" or change.key != self._election._keys.lease
                 continue
-            leader = await self._election.leader()
+            try:
+                leader = await self._election.leader()
+            except RangeDBError as error:
+                # Like a watch, an observation that has begun waits for the end of an outage.
+                if not error.retryable or self._token is None:
+                    raise
+                await self._watch._closed.wait(_READ_PAUSE)
+                continue
             token = leader.token if leader else 0
             self._stale = False
             if token != self._token:
