@@ -40,6 +40,9 @@ test("the console stays usable with many ranges, and shows their faults within 1
   const began = Date.now();
   await splitRanges();
   t.diagnostic(`${RANGES} ranges after ${Date.now() - began} ms`);
+  const asked = Date.now();
+  await fetch(`http://${HTTP}/console/api/overview`);
+  t.diagnostic(`a survey took ${Date.now() - asked} ms`);
   await cli(["put", key(RANGES - 1), "last"]);
   const page = await open(t, await startBrowser(), `http://${HTTP}/`);
   await shows(page, "#range-window", `${RANGES.toLocaleString("en")} ranges`);

@@ -109,7 +109,8 @@ function drawKeys(surface, groups, edge, y) {
  * @param {number} top
  * @param {number} bottom
  */
-function drawHeat({ context, color }, history, edge, top, bottom) {
+function drawHeat(surface, history, edge, top, bottom) {
+  const { context, color } = surface;
   const [newest, span] = [history[history.length - 1], timeSpan(history.map((sample) => sample.time))];
   const y = (/** @type {number} */ time) => Math.round(top + Math.min(1, (newest.time - time) / span) * (bottom - top));
   const rows = history.map((sample, at) => {
@@ -128,6 +129,9 @@ function drawHeat({ context, color }, history, edge, top, bottom) {
       context.fillStyle = scale[Math.ceil(Math.sqrt(load / hottest) * HEAT_LEVELS)];
       context.fillRect(edge(column), row.y, edge(column + 1) - edge(column), row.tall);
     }
+  }
+  if (shown.every((row) => row.loads.every((load) => load <= 0))) {
+    label(surface, "No load has been reported yet.", (GUTTER + surface.width) / 2, (top + bottom) / 2, "center");
   }
   return hottest;
 }

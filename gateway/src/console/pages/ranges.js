@@ -54,7 +54,7 @@ function show(loaded) {
   const { total, first, groups, notable } = map;
   const shown = map.count < total ? `${count(first + 1)} to ${count(first + map.count)} of ` : "";
   const width = groups[0]?.count > 1 ? `, ${groups[0].count} in a column` : "";
-  fill(find("range-window"), `${shown}${counted(total, "range")} in key order${width}`);
+  fill(find("range-window"), `${shown}${counted(total, "range")}${total > 1 ? " in key order" : ""}${width}`);
   find("zoom-in", HTMLButtonElement).disabled = map.count <= WINDOW_MIN;
   find("zoom-out", HTMLButtonElement).disabled = map.count === total;
   fill(find("notable"), ...notable.map(notableRow));
@@ -87,7 +87,7 @@ const columnOf = (position) =>
 
 function showSelection() {
   const [group, cursor] = [pointed ?? selection(), find("range-cursor")];
-  cursor.hidden = !group;
+  cursor.hidden = !group || map?.groups.length === 1;
   if (!map || !group) return;
   const step = (canvas.clientWidth - GUTTER) / map.groups.length;
   cursor.style.left = `${GUTTER + columnOf(group.first) * step}px`;
