@@ -5,7 +5,7 @@
 
 use crate::admin::{Collector, Scope, require_gateway};
 use crate::connect;
-use crate::exit::Failure;
+use crate::exit::{Exit, Failure};
 use crate::options::Options;
 use crate::output::{self, duration_text};
 use crate::progress::Progress;
@@ -82,6 +82,10 @@ pub async fn run(options: &Options) -> Result<(), Failure> {
     };
     let mut stats = match surveys.await {
         Ok((before, after)) => Stats::new(&before, &after),
+        Err(failure) if keys.is_ok() && failure.exit == Exit::Refused => Stats {
+            warnings: vec!["only administrators get the other figures".to_owned()],
+            ..Stats::default()
+        },
         Err(failure) if keys.is_ok() => Stats {
             warnings: vec![format!("only the keys are known: {failure}")],
             ..Stats::default()
