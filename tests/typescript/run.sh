@@ -19,6 +19,13 @@ echo '{"private": true, "type": "module"}' >package.json
 npm install --loglevel error --offline --no-audit --no-fund "$package" >/dev/null
 
 [ $# -gt 0 ] || set -- ./*.test.mjs
-# All files run in one process, so that they share one database. Their files are removed with the folder.
-printf 'import "./%s";\n' "$@" >all.mjs
-TMPDIR=$folder timeout --kill-after 30 600 node --test-reporter spec all.mjs
+# All files run in one process, so that they share one database; two at a time, because many tests wait for an expiry.
+cat >all.mjs <<'NODE'
+import { describe } from "node:test";
+
+describe("rangedb", { concurrency: 2 }, async () => {
+  for (const file of process.argv.slice(2)) await import(`./${file}`);
+});
+NODE
+# The files of the servers are removed with the folder.
+TMPDIR=$folder timeout --kill-after 30 600 node --test-reporter spec all.mjs "$@"
