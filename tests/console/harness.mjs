@@ -20,7 +20,7 @@ export const [HTTP, GRPC, PEER] = [8080, 8081, 8281].map((port) => `127.0.0.1:${
 export const NOTICE_MS = 10_000;
 /** For everything else that is awaited. */
 export const LIMIT_MS = 120_000;
-/** Servers refuse variables that are none of their settings. */
+/** Without the variables of the tests, and those that would redirect the command line. */
 export const PLAIN_ENVIRONMENT = Object.fromEntries(
   Object.entries(process.env).filter(([name]) => !name.startsWith("RANGEDB_")),
 );

@@ -7,6 +7,8 @@ import { cli, cluster, GRPC, HTTP, notices, open, shows, startBrowser, startClus
 
 const RANGES = Number(process.env.RANGEDB_TEST_ROUNDS ?? 10_000);
 const CONCURRENT_SPLITS = 32;
+/** With thousands of split jobs at once, many are refused, and the nodes fall behind. */
+const SPLITS_OF_ROUND_MAX = 200;
 const SPLITS_LIMIT_MS = 20 * 60_000;
 const key = (number) => `key-${`${number}`.padStart(6, "0")}`;
 
@@ -18,14 +20,14 @@ function requestSplit(connection, at) {
   return new Promise((done, failed) => call.on("close", done).on("error", failed).resume());
 }
 
-/** Halves all ranges at once, again and again. A split that was refused is requested again. */
+/** Halves ranges, again and again. A split that was refused is requested again. */
 async function splitRanges() {
   const connection = connect(`http://${GRPC}`);
   const isDone = async () => {
     const listed = JSON.parse(await cli(["admin", "ranges", "list", "--output", "json"]));
     const starts = listed.map((range) => Number(range.start?.slice(4) || 0));
     const middles = starts.map((start, at) => (start + (starts[at + 1] ?? RANGES)) >> 1);
-    const wanted = middles.filter((middle, at) => middle > starts[at]);
+    const wanted = middles.filter((middle, at) => middle > starts[at]).slice(0, SPLITS_OF_ROUND_MAX);
     const split = async () => {
       while (wanted.length > 0) await requestSplit(connection, key(wanted.pop()));
     };
