@@ -42,6 +42,11 @@ impl Target {
         if file.is_terminal() && self.compression.is_some() {
             return Err(Failure::usage("compressed output is not written to a terminal"));
         }
+        if file.is_terminal() && self.format == Format::Deb822 {
+            return Err(Failure::usage(
+                "deb822 cannot escape control characters; write it to a file",
+            ));
+        }
         Ok((Opened { target: self, file, is_file: partial.is_some() }, partial))
     }
 }
