@@ -194,8 +194,12 @@ fn csv_row(record: &Record) -> [String; 4] {
         let is_plain = |text: &&str| {
             let is_hidden =
                 |it: char| it == '\u{feff}' || (it.is_control() && !"\t\r\n".contains(it));
+            // A spreadsheet with another separator would begin cells here, without the apostrophe.
+            let mut inner_cells = text.trim_start().split([';', '\t']).skip(1);
+            let has_formula = inner_cells.any(|it| it.trim_start().starts_with(FORMULA_STARTS));
             // A row of spaces would be skipped.
-            !text.contains(is_hidden) && (name == "value" || !text.trim().is_empty())
+            let is_skipped = name != "value" && text.trim().is_empty();
+            !(text.contains(is_hidden) || has_formula || is_skipped)
         };
         let mut text = match std::str::from_utf8(bytes).ok().filter(is_plain) {
             Some(text) => text.to_owned(),
@@ -213,4 +217,19 @@ fn csv_row(record: &Record) -> [String; 4] {
     let (key, value) = (cell("key", &record.key), cell("value", &record.value));
     let ttl = record.ttl.map(|ttl| milliseconds(ttl).to_string());
     [key, value, ttl.unwrap_or_default(), marks.join(" ")]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_formula_behind_the_separator_of_another_language_is_encoded() {
+        let marks = |value: &'static str| {
+            let [.., marks] = csv_row(&Record { key: "k".into(), value: value.into(), ttl: None });
+            marks
+        };
+        assert_eq!(["a;=1+1", "a\t @b"].map(marks), ["value:base64"; 2]);
+        assert_eq!(["a;b=1", "\t=1"].map(marks), ["", "value:apostrophe"]);
+    }
 }
