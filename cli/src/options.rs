@@ -19,7 +19,7 @@ const HEADING: &str = "Global options";
 /// Options of all commands that use a gateway.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct Options {
-    /// Gateway addresses, tried in order [default: 127.0.0.1:8081]
+    /// Gateway addresses; if one fails, another is used [default: 127.0.0.1:8081]
     #[arg(
         long,
         global = true, help_heading = HEADING,

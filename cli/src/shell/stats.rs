@@ -251,7 +251,9 @@ fn requests(before: &Survey, gateways: &[&ProcessReport]) -> Vec<RequestsJson> {
         for counts in report.requests.iter().filter(|counts| counts.server == "gateway") {
             let sums = kinds.entry(&counts.kind).or_default();
             sums.total.add(counts, None);
-            let failed = counts.results.iter().filter(|(result, _)| *result != "ok");
+            // A watch ends by being cancelled.
+            let is_failure = |result: &str| !["ok", "cancelled"].contains(&result);
+            let failed = counts.results.iter().filter(|(result, _)| is_failure(result));
             sums.errors += failed.map(|(_, count)| count).sum::<u64>();
             if let Some(earlier) = earlier {
                 let same = earlier
