@@ -93,7 +93,7 @@ async fn wrong_commands_say_what_to_do_and_change_nothing() -> Result<()> {
         (format!("backup restore {place} --into b/ --cluster 7"), 1, "choose one"),
         (format!("backup delete {place} {early}"), 1, "there is no backup"),
         ("backup cancel 999".to_owned(), 1, "there is no job"),
-        ("rewind a/ --to yesterday".to_owned(), 2, "2026-01-31T12:00:00Z"),
+        ("rewind a/ --to yesterday".to_owned(), 2, "2026-01-31T12:00:30Z"),
         ("rewind a/ --to 2999-01-01T00:00:00Z".to_owned(), 2, "in the past"),
         ("rewind a/ --to 2020-01-01T00:00:00Z".to_owned(), 1, "older than"),
     ] {

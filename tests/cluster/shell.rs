@@ -91,7 +91,7 @@ async fn the_lines_of_the_manual_work_on_a_terminal() -> Result<()> {
     ensure!(!stats.contains("not known"), "{stats}");
 
     has(&enter(terminal, "HELP").await?, &["BATCH PUT", "admin"])?;
-    has(&enter(terminal, "Admin Nodes List").await?, &["leaders"])?;
+    has(&enter(terminal, "Admin Nodes List").await?, &["LEADERS"])?;
     has(&enter(terminal, "GTE k").await?, &["error: `GTE` is not a command"])?;
     terminal.send("QUIT\r")?;
     ensure!(terminal.exit_code().await? == Some(0));
