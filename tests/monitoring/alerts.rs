@@ -1,10 +1,12 @@
 //! Every alert is quiet in a healthy cluster, and fires when its fault is injected.
 
-use crate::drill::{Drill, PREFIX, load};
+use crate::drill::{Drill, PREFIX};
 use crate::prometheus::RULES;
 use crate::{LIMIT, dashboards};
 use anyhow::{Result, bail, ensure};
 use rand::RngCore as _;
+use rangedb_client::Client;
+use rangedb_client::proto::PutRequest;
 use rangedb_engine::{EngineKind, EngineSettings};
 use rangedb_tests::certificates::write_pair;
 use rangedb_tests::logs::UNDER_FAULTS;
@@ -12,6 +14,7 @@ use rangedb_tests::network::Link;
 use rangedb_tests::{ProcessCluster, ServerProcess, Topology, admin, child, http, wait};
 use std::path::Path;
 use std::time::{Duration, SystemTime};
+use tokio_util::task::AbortOnDropHandle;
 
 const RUNBOOK: &str = include_str!("../../docs/alerts.md");
 
@@ -162,7 +165,7 @@ async fn exhausted_resources_raise_their_alerts() -> Result<()> {
     std::fs::create_dir(&audit)?;
     let gateway = &mut cluster.gateways[0];
     set_variable(gateway, "RANGEDB_AUDIT_LOG", &audit.join("log").display().to_string());
-    set_variable(gateway, "RANGEDB_LINK_REQUESTS_MAX", "4");
+    set_variable(gateway, "RANGEDB_MEMORY_LIMIT", "160MiB");
     set_variable(&mut cluster.nodes[0], "RANGEDB_DISK_CAPACITY", "160MiB");
     let mut cluster = cluster.start_all().await?;
     let mut drill = Drill::start(&cluster).await?;
@@ -170,7 +173,8 @@ async fn exhausted_resources_raise_their_alerts() -> Result<()> {
 
     expire_certificate_tomorrow(&cluster)?;
     break_audit_log(&drill, &audit).await?;
-    let applications: Vec<_> = (0..32).map(|_| load(&drill.client)).collect();
+    let sender = cluster.client().await?;
+    let applications: Vec<_> = (0..32).map(|_| send_large_requests(&sender)).collect();
     for name in ["ErrorsLogged", "AuditLogFailing", "Overloaded"] {
         drill.expect_firing(name, Some(&cluster.gateways[0])).await?;
     }
@@ -223,7 +227,7 @@ async fn break_audit_log(drill: &Drill, folder: &Path) -> Result<()> {
 }
 
 /// Writes for ever, because the disk has space again when the Raft log is cut.
-async fn fill_disk(client: rangedb_client::Client) {
+async fn fill_disk(client: Client) {
     for number in 0_u64.. {
         let mut value = vec![0; 1 << 20];
         rand::rng().fill_bytes(&mut value);
@@ -310,4 +314,16 @@ async fn flip_bit_in_table_file(drill: &Drill, node: &mut ServerProcess) -> Resu
         }
     }
     bail!("no table file holds the value")
+}
+
+/// Competes for the gateway's memory. The values are too long, so nothing is written.
+fn send_large_requests(client: &Client) -> AbortOnDropHandle<()> {
+    let mut calls = client.key_value();
+    let put = PutRequest { key: "k".into(), value: vec![0; 20 << 20].into(), ..Default::default() };
+    AbortOnDropHandle::new(tokio::spawn(async move {
+        loop {
+            let _refused = calls.put(put.clone()).await;
+            wait::pause().await;
+        }
+    }))
 }
