@@ -40,6 +40,6 @@ pub use api::grpc::SEEN_VERSION_METADATA;
 #[doc(hidden)]
 pub use api::rest::parse_rest_input;
 pub use server::{Server, ShutdownError, StartError, start, start_at, start_within};
-pub use settings::{InvalidSetting, Settings};
+pub use settings::{EtcdArgs, InvalidSetting, Settings};
 #[doc(hidden)]
 pub use transaction::sign_token_again;

@@ -32,6 +32,10 @@ struct Args {
     #[arg(long, value_name = "ORIGIN,…", value_delimiter = ',')]
     cors_origins: Vec<String>,
 
+    #[command(flatten)]
+    #[serde(flatten)]
+    etcd: rangedb_gateway::EtcdArgs,
+
     /// File for the audit log [default: the log of the process]
     #[arg(long, value_name = "FILE")]
     audit_log: Option<PathBuf>,

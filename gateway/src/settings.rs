@@ -6,6 +6,7 @@ use rangedb_service::server::ProcessSettings;
 use rangedb_service::settings::{Bytes, Period, comma_list};
 use serde::{Deserialize, Serialize};
 use std::net::{Ipv6Addr, SocketAddr};
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -13,6 +14,24 @@ use std::time::Duration;
 const DRAIN_DELAY: Duration = Duration::from_secs(5);
 /// Longer delays are refused: service managers kill a process that does not stop.
 const DRAIN_DELAY_MAX: Duration = Duration::from_secs(600);
+/// The bounds of `etcd_request_bytes_max`. A value must fit into a native one together with its revisions.
+const ETCD_REQUEST_BYTES: RangeInclusive<u64> = (1 << 10)..=(7 << 20);
+
+/// The flags of the etcd port, for every program that has a gateway.
+#[derive(Clone, Debug, Default, clap::Args, Serialize)]
+pub struct EtcdArgs {
+    /// Also serve etcd's v3 API at this address, for example 127.0.0.1:2379 [default: off]
+    #[arg(long, value_name = "HOST:PORT")]
+    pub etcd_listen: Option<String>,
+
+    /// Prefix of the store that --etcd-listen serves [default: etcd/]
+    #[arg(long, value_name = "PREFIX")]
+    pub etcd_store: Option<String>,
+
+    /// Address that etcd clients connect to, if it differs from --etcd-listen
+    #[arg(long, value_name = "HOST:PORT")]
+    pub etcd_advertise: Option<String>,
+}
 
 /// The settings of a gateway. Flags override environment variables (`RANGEDB_…`), these override the file, and the
 /// file overrides the defaults.
@@ -32,6 +51,22 @@ pub struct Settings {
     /// Origins whose pages may use REST from a browser, such as `https://app.example`. Those of all others are refused.
     #[serde(deserialize_with = "comma_list")]
     pub cors_origins: Vec<String>,
+    /// Address at which etcd's v3 API is served, with gRPC and JSON. Without it, the other `etcd_` settings have no
+    /// effect.
+    pub etcd_listen: Option<String>,
+    /// Prefix of the store that is served.
+    pub etcd_store: String,
+    /// Address that etcd clients connect to, if it differs from `etcd_listen`: `HOST:PORT`, or a URL.
+    pub etcd_advertise: Option<String>,
+    /// Creates the store if it is missing. The default is true for `dev` and `server`, otherwise false.
+    pub etcd_create_store: Option<bool>,
+    /// The version of etcd that the port reports. Clients choose features by it: Kubernetes serves consistent lists
+    /// from its cache from 3.5.13 on, and kubeadm demands 3.5.24.
+    pub etcd_version: String,
+    /// Operations in one Txn, like etcd's `--max-txn-ops`.
+    pub etcd_txn_operations_max: usize,
+    /// Size of a request that writes, like etcd's `--max-request-bytes`.
+    pub etcd_request_bytes_max: Bytes,
     /// Addresses of placement members, `HOST:PORT`.
     #[serde(deserialize_with = "comma_list")]
     pub placement: Vec<String>,
@@ -80,6 +115,13 @@ impl Default for Settings {
             certs_dir: None,
             insecure: false,
             cors_origins: Vec::new(),
+            etcd_listen: None,
+            etcd_store: "etcd/".to_owned(),
+            etcd_advertise: None,
+            etcd_create_store: None,
+            etcd_version: "3.5.24".to_owned(),
+            etcd_txn_operations_max: 128,
+            etcd_request_bytes_max: Bytes(1536 << 10),
             placement: vec!["127.0.0.1:8281".to_owned()],
             request_timeout: Period(Duration::from_secs(5)),
             attempt_timeout: Period(Duration::from_secs(2)),
@@ -191,7 +233,38 @@ impl Settings {
             return refuse("page_bytes", "at most 4MiB");
         }
         self.cors_origins()?;
+        self.check_etcd()?;
         self.memory_limit().map(|_| ())
+    }
+
+    fn check_etcd(&self) -> Result<(), InvalidSetting> {
+        let refuse =
+            |name, problem: &str| Err(InvalidSetting { name, problem: problem.to_owned() });
+        if let Some(address) = &self.etcd_advertise
+            && let Err(error) = rangedb_service::grpc::endpoint(address)
+        {
+            return refuse("etcd_advertise", &error.to_string());
+        }
+        if self.etcd_listen.is_none() && self.etcd_store != Self::default().etcd_store {
+            return refuse(
+                "etcd_store",
+                "no port serves the store; add --etcd-listen 127.0.0.1:2379",
+            );
+        }
+        if self.etcd_store.is_empty() || self.etcd_store.starts_with("_/") {
+            return refuse("etcd_store", "give a prefix outside `_/`, for example etcd/");
+        }
+        let numbers: Vec<_> = self.etcd_version.split('.').map(str::parse::<u16>).collect();
+        if !matches!(numbers[..], [Ok(3), Ok(_), Ok(_)]) {
+            return refuse("etcd_version", "write 3.MINOR.PATCH, for example 3.5.24");
+        }
+        if self.etcd_txn_operations_max == 0 {
+            return refuse("etcd_txn_operations_max", "must be at least 1");
+        }
+        if !ETCD_REQUEST_BYTES.contains(&self.etcd_request_bytes_max.get()) {
+            return refuse("etcd_request_bytes_max", "at least 1KiB and at most 7MiB");
+        }
+        Ok(())
     }
 
     /// Logs the retired settings that differ from their defaults.
@@ -255,6 +328,24 @@ mod tests {
         assert_eq!(page.check().unwrap_err().name, "page_bytes");
         let small = Settings { memory_limit: Some(Bytes(1 << 20)), ..Settings::default() };
         assert_eq!(small.check().unwrap_err().name, "memory_limit");
+    }
+
+    #[test]
+    fn wrong_settings_of_the_etcd_port_are_named() {
+        for (name, value) in [
+            ("etcd_store", r#""""#),
+            ("etcd_store", r#""_/etcd/""#),
+            ("etcd_advertise", r#""nowhere""#),
+            ("etcd_version", r#""3.5""#),
+            ("etcd_txn_operations_max", "0"),
+            ("etcd_request_bytes_max", r#""8MiB""#),
+        ] {
+            let given = format!(r#"{{"etcd_listen": "127.0.0.1:0", "{name}": {value}}}"#);
+            let settings: Settings = serde_json::from_str(&given).unwrap();
+            assert_eq!(settings.check().unwrap_err().name, name, "{value}");
+        }
+        let unserved = Settings { etcd_store: "k8s/".to_owned(), ..Settings::default() };
+        assert!(unserved.check().unwrap_err().problem.contains("--etcd-listen"));
     }
 
     #[test]

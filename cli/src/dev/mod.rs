@@ -129,6 +129,7 @@ fn compose(settings: &Settings, ports: &Addresses) -> Result<Composition, Failur
         advertise: None,
         // A development database has no load balancer that must be drained.
         drain_delay: settings.gateway.drain_delay.or(Some(Duration::ZERO.into())),
+        etcd_create_store: settings.gateway.etcd_create_store.or(Some(true)),
         ..settings.gateway.clone()
     };
     Ok(Composition {

@@ -62,7 +62,12 @@ impl Listeners {
         let http = bind_http(settings.http_listen.as_deref())?.into_std()?;
         let addresses = [peer.local_addr()?, client.local_addr()?, http.local_addr()?];
         let (certs_dir, insecure) = (settings.certs_dir.as_deref(), settings.insecure);
-        let security = security::open(certs_dir, insecure, ProcessKind::Gateway, &addresses)?;
+        let mut all = addresses.to_vec();
+        if let Some(address) = &settings.gateway.etcd_listen {
+            // Only a trial: the gateway opens this port itself.
+            all.push(bind_for(address, "--etcd-listen")?.local_addr()?);
+        }
+        let security = security::open(certs_dir, insecure, ProcessKind::Gateway, &all)?;
         let [peer_address, grpc_address, http_address] = addresses;
         let early_http = TcpListener::from_std(http.try_clone()?)?;
         let (grpc, http) = (GrpcPort::Own(client), Some(TcpListener::from_std(http)?));

@@ -103,6 +103,10 @@ pub struct GatewayArguments {
     /// Let pages from these origins use REST, for example http://localhost:5173 [default: none]
     #[arg(long, value_name = "ORIGIN,…", value_delimiter = ',')]
     cors_origins: Vec<String>,
+
+    #[command(flatten)]
+    #[serde(flatten)]
+    etcd: rangedb_gateway::EtcdArgs,
 }
 
 /// Serves until a signal arrives.

@@ -227,6 +227,8 @@ fn compose(
         advertise: settings.gateway.advertise.clone().or(client_address(settings, &gateway_ports)),
         placement: node.placement.clone(),
         certs_dir: certs_dir.clone(),
+        insecure: settings.insecure,
+        etcd_create_store: settings.gateway.etcd_create_store.or(Some(true)),
         ..settings.gateway.clone()
     };
     Ok(Composition {
