@@ -5,17 +5,11 @@ use crate::connect::{RESPONSE_BYTES_MAX, request};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use rangedb_client::AuthenticatedChannel;
+use rangedb_etcd::wire::compare::{CompareTarget, TargetUnion};
+use rangedb_etcd::wire::kv_client::KvClient;
+use rangedb_etcd::wire::watch_client::WatchClient;
+use rangedb_etcd::wire::{self, request_op, watch_request};
 use std::time::Duration;
-use wire::kv_client::KvClient;
-use wire::watch_client::WatchClient;
-
-#[allow(clippy::all, reason = "generated code")]
-mod wire {
-    tonic::include_proto!("etcdserverpb");
-}
-
-/// Compares the revision of the last change of a key.
-const COMPARE_TARGET_MOD: i32 = 2;
 
 pub struct Etcd {
     rpc: KvClient<AuthenticatedChannel>,
@@ -31,15 +25,16 @@ impl Etcd {
     }
 
     pub async fn put(&self, key: Bytes, value: Bytes) -> Answer<u64> {
-        let put = request(wire::PutRequest { key, value }, self.timeout);
+        let put = request(wire::PutRequest { key, value, ..Default::default() }, self.timeout);
         Ok(revision(self.rpc.clone().put(put).await?.into_inner().header))
     }
 
     pub async fn put_if(&self, key: Bytes, value: Bytes, version: u64) -> Answer<bool> {
         let unchanged = wire::Compare {
-            target: COMPARE_TARGET_MOD,
+            target: CompareTarget::Mod.into(),
             key: key.clone(),
-            mod_revision: version.cast_signed(),
+            target_union: Some(TargetUnion::ModRevision(version.cast_signed())),
+            ..Default::default()
         };
         Ok(self.txn(vec![unchanged], vec![(key, value)]).await?.succeeded)
     }
@@ -55,9 +50,14 @@ impl Etcd {
         writes: Vec<(Bytes, Bytes)>,
     ) -> Answer<wire::TxnResponse> {
         let puts = writes.into_iter().map(|(key, value)| wire::RequestOp {
-            request_put: Some(wire::PutRequest { key, value }),
+            request: Some(request_op::Request::RequestPut(wire::PutRequest {
+                key,
+                value,
+                ..Default::default()
+            })),
         });
-        let txn = request(wire::TxnRequest { compare, success: puts.collect() }, self.timeout);
+        let txn = wire::TxnRequest { compare, success: puts.collect(), failure: Vec::new() };
+        let txn = request(txn, self.timeout);
         Ok(self.rpc.clone().txn(txn).await?.into_inner())
     }
 
@@ -76,13 +76,17 @@ impl Etcd {
         Ok(scanned)
     }
 
-    async fn range(&self, key: Bytes, range_end: Bytes) -> Answer<Vec<wire::EtcdKeyValue>> {
-        let range = request(wire::RangeRequest { key, range_end }, self.timeout);
+    async fn range(&self, key: Bytes, range_end: Bytes) -> Answer<Vec<wire::KeyValue>> {
+        let range =
+            request(wire::RangeRequest { key, range_end, ..Default::default() }, self.timeout);
         Ok(self.rpc.clone().range(range).await?.into_inner().kvs)
     }
 
     pub async fn watch(&self, key: Bytes) -> Answer<WatchedVersions> {
-        let create = wire::WatchRequest { create_request: Some(wire::WatchCreateRequest { key }) };
+        let create = wire::WatchCreateRequest { key, ..Default::default() };
+        let create = wire::WatchRequest {
+            request_union: Some(watch_request::RequestUnion::CreateRequest(create)),
+        };
         // etcd's own client also keeps its side of the stream open.
         let requests = stream::iter([create]).chain(stream::pending());
         let mut watches = self.watches.as_ref().clone();

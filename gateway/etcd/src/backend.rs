@@ -1,0 +1,129 @@
+//! What this crate needs of a gateway. All keys here are native keys.
+
+use crate::call::Call;
+use crate::error::Error;
+use crate::keys::KeySpan;
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use rangedb_service::calls::CallMemory;
+use rangedb_types::Timestamp;
+
+/// A native key with its value.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Record {
+    pub key: Bytes,
+    pub value: Bytes,
+    /// The commit timestamp of the value.
+    pub version: Timestamp,
+}
+
+/// A read of a span, in the order of keys.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Scan {
+    /// Not empty.
+    pub span: KeySpan,
+    pub version: Timestamp,
+    /// Not 0. `None`: unlimited.
+    pub limit: Option<u64>,
+    pub reverse: bool,
+    /// Only so many bytes of each value are kept. `None`: all.
+    pub value_bytes_max: Option<usize>,
+}
+
+impl Scan {
+    /// Reads all records of the span, in ascending order.
+    #[must_use]
+    pub const fn all(span: KeySpan, version: Timestamp) -> Self {
+        Self { span, version, limit: None, reverse: false, value_bytes_max: None }
+    }
+}
+
+/// What a transaction does to a key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Write {
+    pub key: Bytes,
+    /// `None` deletes the key.
+    pub value: Option<Bytes>,
+}
+
+impl Write {
+    #[must_use]
+    pub const fn put(key: Bytes, value: Bytes) -> Self {
+        Self { key, value: Some(value) }
+    }
+
+    #[must_use]
+    pub const fn delete(key: Bytes) -> Self {
+        Self { key, value: None }
+    }
+}
+
+/// A serializable transaction. It commits only if no key that it writes or has read has changed after `snapshot`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Commit {
+    /// A timestamp that was fetched for this attempt alone.
+    pub id: Timestamp,
+    /// The version of the reads. At most `id`.
+    pub snapshot: Timestamp,
+    /// In any order, not empty, and no key twice.
+    pub writes: Vec<Write>,
+    /// In any order. Keys that are written may be left out.
+    pub read_keys: Vec<Bytes>,
+    /// None is empty.
+    pub read_spans: Vec<KeySpan>,
+    /// How many earlier attempts of the call have ended with a conflict.
+    pub conflicts: usize,
+}
+
+impl Commit {
+    /// A first attempt without reads of other keys, whose id is also its snapshot.
+    #[must_use]
+    pub fn at(snapshot: Timestamp, writes: Vec<Write>) -> Self {
+        Self { id: snapshot, snapshot, writes, ..Self::default() }
+    }
+}
+
+/// Timestamps, reads and commits. Each ends by the deadline of its call, and checks no permission. Reads leave the
+/// memory of their results reserved in the call, and fail with `VersionTooOld` below the safe point.
+pub trait Backend: Send + Sync {
+    /// A number that changes when the store is created again or restored. Cheap.
+    ///
+    /// # Errors
+    /// `NoStore`; others while the store is closed, or not known yet.
+    fn store_id(&self) -> Result<u64, Error>;
+
+    /// A new timestamp of the oracle.
+    fn timestamp<'a>(&'a self, call: &'a Call) -> BoxFuture<'a, Result<Timestamp, Error>>;
+
+    /// The newest timestamp that this gateway has got from the oracle; zero before the first.
+    fn newest_timestamp(&self) -> Timestamp;
+
+    /// The records of the keys, in their order. A `version` of zero reads the latest state.
+    fn get<'a>(
+        &'a self,
+        call: &'a Call,
+        keys: &'a [Bytes],
+        version: Timestamp,
+    ) -> BoxFuture<'a, Result<Vec<Option<Record>>, Error>>;
+
+    fn scan<'a>(&'a self, call: &'a Call, scan: Scan) -> BoxFuture<'a, Result<Vec<Record>, Error>>;
+
+    /// The number of keys in a span that is not empty.
+    fn count<'a>(
+        &'a self,
+        call: &'a Call,
+        span: KeySpan,
+        version: Timestamp,
+    ) -> BoxFuture<'a, Result<u64, Error>>;
+
+    /// Makes one attempt to commit at the version of a revision, and returns that version. After `Timeout` the outcome
+    /// is unknown; after `Conflict` and all other errors nothing was written.
+    fn commit<'a>(
+        &'a self,
+        call: &'a Call,
+        commit: Commit,
+    ) -> BoxFuture<'a, Result<Timestamp, Error>>;
+
+    /// The gateway's memory for calls.
+    fn memory(&self) -> &CallMemory;
+}

@@ -1,0 +1,76 @@
+//! What belongs to one call besides its request: the caller, the deadline and the reserved memory.
+
+use crate::error::Error;
+use crate::keys::KeySpan;
+use parking_lot::Mutex;
+use rangedb_service::calls::CallReservation;
+use std::sync::Arc;
+use tokio::time::Instant;
+
+/// What a call does with keys. The permission to write includes that to read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Access {
+    Read,
+    Write,
+}
+
+/// A recognised client. Its permissions are those for the native keys.
+pub trait Caller: Send + Sync {
+    /// Checks the credentials again, and takes over changed permissions. Streams do this before each step.
+    ///
+    /// # Errors
+    /// `InvalidToken` if the credentials have expired or were revoked.
+    fn renew(&self) -> Result<(), Error>;
+
+    /// # Errors
+    /// `PermissionDenied` unless the access is allowed for the whole span; others if the keys are closed.
+    fn may(&self, access: Access, span: &KeySpan) -> Result<(), Error>;
+
+    /// # Errors
+    /// `PermissionDenied` unless the caller may write at least one key of the span.
+    fn may_write_some(&self, span: &KeySpan) -> Result<(), Error>;
+}
+
+/// The context of one call.
+pub struct Call {
+    /// `None`: the gateway itself, which may do everything.
+    pub caller: Option<Arc<dyn Caller>>,
+    pub deadline: Instant,
+    /// For what the call has read.
+    memory: Mutex<CallReservation>,
+}
+
+impl Call {
+    #[must_use]
+    pub fn new(caller: Option<Arc<dyn Caller>>, deadline: Instant) -> Self {
+        Self { caller, deadline, memory: Mutex::default() }
+    }
+
+    /// # Errors
+    /// As [`Caller::may`].
+    pub fn may(&self, access: Access, span: &KeySpan) -> Result<(), Error> {
+        self.caller.as_ref().map_or(Ok(()), |caller| caller.may(access, span))
+    }
+
+    /// # Errors
+    /// As [`Caller::may_write_some`].
+    pub fn may_write_some(&self, span: &KeySpan) -> Result<(), Error> {
+        self.caller.as_ref().map_or(Ok(()), |caller| caller.may_write_some(span))
+    }
+
+    /// Keeps memory reserved until [`Self::take_memory`], or the end of the call.
+    pub fn hold(&self, reservation: CallReservation) {
+        self.memory.lock().merge(reservation);
+    }
+
+    #[must_use]
+    pub fn held_bytes(&self) -> u64 {
+        self.memory.lock().bytes()
+    }
+
+    /// The memory of the answer, to be kept until the answer is sent.
+    #[must_use]
+    pub fn take_memory(&self) -> CallReservation {
+        std::mem::take(&mut *self.memory.lock())
+    }
+}

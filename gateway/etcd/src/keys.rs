@@ -1,0 +1,198 @@
+//! The native keys of a store with the prefix *P*.
+//!
+//! | key | record |
+//! |---|---|
+//! | *P* `a` lease key | empty; the key is attached to the lease |
+//! | *P* `k` key | [`crate::Envelope`] |
+//! | *P* `l` lease | [`crate::LeaseRecord`] |
+//! | *P* `m` | [`crate::Metadata`] |
+//!
+//! A lease is written as 8 bytes, big-endian.
+
+use bytes::Bytes;
+use rangedb_types::key::prefix_end;
+use rangedb_types::limits::KEY_BYTES_MAX;
+
+const LEASE_ID_BYTES: usize = 8;
+
+/// The id of a lease. Clients may choose any but 0, which means "no lease".
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct LeaseId(pub i64);
+
+impl LeaseId {
+    pub const NONE: Self = Self(0);
+
+    #[must_use]
+    pub const fn is_none(self) -> bool {
+        self.0 == 0
+    }
+}
+
+/// Native keys from `start` to before `end`. Unlike in [`rangedb_types::Span`], there is always an end.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct KeySpan {
+    pub start: Bytes,
+    pub end: Bytes,
+}
+
+impl KeySpan {
+    /// The span that contains only this key.
+    #[must_use]
+    pub fn of_key(key: &[u8]) -> Self {
+        let end = Bytes::from([key, &[0]].concat());
+        Self { start: end.slice(..key.len()), end }
+    }
+
+    /// `prefix` has a byte below 0xFF, as all prefixes within a store have.
+    fn of_prefix(prefix: Bytes) -> Self {
+        Self { end: prefix_end(&prefix).into(), start: prefix }
+    }
+
+    /// True if the span can contain no key.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.start >= self.end
+    }
+
+    /// True if the span can contain `start` and no other key.
+    #[must_use]
+    pub fn is_one_key(&self) -> bool {
+        self.end.split_last() == Some((&0, &self.start[..]))
+    }
+
+    #[must_use]
+    pub fn contains(&self, key: &[u8]) -> bool {
+        &self.start[..] <= key && key < &self.end[..]
+    }
+}
+
+/// Builds and takes apart the native keys of one store.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Keys {
+    prefix: Bytes,
+}
+
+impl Keys {
+    #[must_use]
+    pub const fn new(prefix: Bytes) -> Self {
+        Self { prefix }
+    }
+
+    #[must_use]
+    pub const fn prefix(&self) -> &Bytes {
+        &self.prefix
+    }
+
+    /// The longest key of a client: its attachment must fit into a native key.
+    #[must_use]
+    pub fn key_bytes_max(&self) -> usize {
+        KEY_BYTES_MAX.saturating_sub(self.prefix.len() + 1 + LEASE_ID_BYTES)
+    }
+
+    /// The native key of a client's key.
+    #[must_use]
+    pub fn key(&self, key: &[u8]) -> Bytes {
+        self.join(b'k', key, &[])
+    }
+
+    /// The client's key in a native key from [`Self::key`] or [`Self::span`].
+    #[must_use]
+    pub fn client_key(&self, native: &Bytes) -> Bytes {
+        native.slice(self.prefix.len() + 1..)
+    }
+
+    /// The native keys for `key` and `range_end` of a request. The span may be empty.
+    #[must_use]
+    pub fn span(&self, key: &[u8], range_end: &[u8]) -> KeySpan {
+        match range_end {
+            [] => {
+                let end = self.join(b'k', key, &[0]);
+                KeySpan { start: end.slice(..end.len() - 1), end }
+            }
+            [0] => KeySpan { start: self.key(key), end: self.join(b'k' + 1, &[], &[]) },
+            end => KeySpan { start: self.key(key), end: self.key(end) },
+        }
+    }
+
+    /// The native keys of all keys of clients.
+    #[must_use]
+    pub fn all_keys(&self) -> KeySpan {
+        self.span(&[], &[0])
+    }
+
+    #[must_use]
+    pub fn lease(&self, lease: LeaseId) -> Bytes {
+        self.join(b'l', &lease.0.to_be_bytes(), &[])
+    }
+
+    #[must_use]
+    pub fn all_leases(&self) -> KeySpan {
+        KeySpan::of_prefix(self.join(b'l', &[], &[]))
+    }
+
+    /// The lease whose record has this native key.
+    #[must_use]
+    pub fn lease_of(&self, native: &[u8]) -> Option<LeaseId> {
+        let id = native.strip_prefix(&self.prefix[..])?.strip_prefix(b"l")?;
+        Some(LeaseId(i64::from_be_bytes(id.try_into().ok()?)))
+    }
+
+    /// The native key that attaches a client's key to a lease.
+    #[must_use]
+    pub fn attachment(&self, lease: LeaseId, key: &[u8]) -> Bytes {
+        self.join(b'a', &lease.0.to_be_bytes(), key)
+    }
+
+    #[must_use]
+    pub fn attachments(&self, lease: LeaseId) -> KeySpan {
+        KeySpan::of_prefix(self.attachment(lease, &[]))
+    }
+
+    /// The client's key in a native key from [`Self::attachments`].
+    #[must_use]
+    pub fn attached_key(&self, native: &Bytes) -> Bytes {
+        native.slice(self.prefix.len() + 1 + LEASE_ID_BYTES..)
+    }
+
+    #[must_use]
+    pub fn metadata(&self) -> Bytes {
+        self.join(b'm', &[], &[])
+    }
+
+    fn join(&self, kind: u8, first: &[u8], second: &[u8]) -> Bytes {
+        [&self.prefix[..], &[kind], first, second].concat().into()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn spans_of_requests_stay_among_the_keys_of_clients() {
+        let keys = Keys::new("e/".into());
+        let span = |start: &'static str, end: &'static str| KeySpan {
+            start: start.into(),
+            end: end.into(),
+        };
+        assert_eq!(keys.span(b"a", b""), span("e/ka", "e/ka\0"));
+        assert_eq!(keys.span(b"a", b"\0"), span("e/ka", "e/l"));
+        assert_eq!(keys.span(b"a", b"c"), span("e/ka", "e/kc"));
+        assert!(keys.span(b"a", b"").is_one_key() && !keys.span(b"a", b"b").is_one_key());
+        assert!(keys.span(b"c", b"a").is_empty());
+        assert_eq!(keys.client_key(&keys.key(b"a")), "a");
+    }
+
+    #[test]
+    fn leases_and_their_keys_come_back() {
+        let keys = Keys::new("e/".into());
+        for lease in [LeaseId(7), LeaseId(-1)] {
+            assert_eq!(keys.lease_of(&keys.lease(lease)), Some(lease));
+            assert!(keys.all_leases().contains(&keys.lease(lease)));
+            let attachment = keys.attachment(lease, b"\xffa");
+            assert!(keys.attachments(lease).contains(&attachment));
+            assert!(!keys.attachments(LeaseId(6)).contains(&attachment));
+            assert_eq!(keys.attached_key(&attachment), &b"\xffa"[..]);
+        }
+    }
+}

@@ -1,0 +1,24 @@
+//! etcd's v3 API on the transactions, versions and watches of RangeDB (`docs/etcd.md`).
+//!
+//! Owns: the messages, the records of a store, and the meaning of every call. Must not know: the gateway, which it
+//! reaches through [`Backend`] and [`Caller`]; ports and encodings. Invariant: every write is a transaction that commits
+//! at a revision of its own.
+//!
+//! The calls are methods of [`Store`].
+
+mod backend;
+mod call;
+mod error;
+mod keys;
+mod records;
+mod revision;
+mod store;
+pub mod wire;
+
+pub use backend::{Backend, Commit, Record, Scan, Write};
+pub use call::{Access, Call, Caller};
+pub use error::Error;
+pub use keys::{KeySpan, Keys, LeaseId};
+pub use records::{Envelope, LeaseRecord, Metadata};
+pub use revision::{REVISION_SHIFT, Revisions};
+pub use store::{Limits, Store};

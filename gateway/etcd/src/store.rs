@@ -1,0 +1,161 @@
+//! One store, as a gateway serves it.
+//!
+//! Owns: what all services share: the backend, the numbering of revisions, headers, and the repetition of attempts
+//! after conflicts. The services add their calls to [`Store`] in their own modules.
+
+use crate::backend::{Backend, Record};
+use crate::call::Call;
+use crate::error::Error;
+use crate::keys::Keys;
+use crate::records::{Envelope, Metadata};
+use crate::revision::Revisions;
+use crate::wire::{KeyValue, ResponseHeader};
+use bytes::Bytes;
+use parking_lot::RwLock;
+use rangedb_types::{Backoff, Timestamp};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Pauses after a conflict.
+const RETRY_PAUSE_FIRST: Duration = Duration::from_millis(1);
+const RETRY_PAUSE_MAX: Duration = Duration::from_millis(100);
+
+/// Limits of a request. The defaults are etcd's.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Limits {
+    /// Of the comparisons, and of each branch of a Txn.
+    pub operations_max: usize,
+    /// Of an encoded request that writes.
+    pub request_bytes_max: usize,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Self { operations_max: 128, request_bytes_max: 1536 << 10 }
+    }
+}
+
+/// The calls of etcd's API on one store.
+pub struct Store {
+    pub(crate) backend: Arc<dyn Backend>,
+    pub(crate) keys: Keys,
+    pub(crate) limits: Limits,
+    /// From the metadata as it was last read, with the id that the store had before that read.
+    revisions: RwLock<Option<(u64, Revisions)>>,
+    cluster_id: AtomicU64,
+    member_id: AtomicU64,
+}
+
+impl Store {
+    /// Reads nothing: the store need not exist yet. Until it does, calls fail with `NoStore`.
+    #[must_use]
+    pub fn new(backend: Arc<dyn Backend>, prefix: Bytes, limits: Limits) -> Self {
+        Self {
+            backend,
+            keys: Keys::new(prefix),
+            limits,
+            revisions: RwLock::default(),
+            cluster_id: AtomicU64::default(),
+            member_id: AtomicU64::default(),
+        }
+    }
+
+    #[must_use]
+    pub const fn keys(&self) -> &Keys {
+        &self.keys
+    }
+
+    /// Sets the ids that headers name.
+    pub fn set_ids(&self, cluster_id: u64, member_id: u64) {
+        self.cluster_id.store(cluster_id, Ordering::Relaxed);
+        self.member_id.store(member_id, Ordering::Relaxed);
+    }
+
+    #[must_use]
+    pub fn header(&self, revision: i64) -> ResponseHeader {
+        ResponseHeader {
+            cluster_id: self.cluster_id.load(Ordering::Relaxed),
+            member_id: self.member_id.load(Ordering::Relaxed),
+            revision,
+            raft_term: 1,
+        }
+    }
+
+    /// Reads the latest metadata.
+    ///
+    /// # Errors
+    /// `NoStore`, and those of the read.
+    pub async fn metadata(&self, call: &Call) -> Result<Metadata, Error> {
+        let id = self.backend.store_id()?;
+        let record = self.record(call, self.keys.metadata(), Timestamp::ZERO).await?;
+        let metadata = record.map(|record| Metadata::decode(&record.value)).transpose()?;
+        *self.revisions.write() = metadata.map(|metadata| (id, metadata.revisions));
+        metadata.ok_or(Error::NoStore)
+    }
+
+    /// Checks that the store serves, and returns its numbering of revisions. Only the first call reads it.
+    ///
+    /// # Errors
+    /// As [`Self::metadata`].
+    pub async fn revisions(&self, call: &Call) -> Result<Revisions, Error> {
+        let known = *self.revisions.read();
+        let id = self.backend.store_id()?;
+        match known {
+            Some((known, revisions)) if known == id => Ok(revisions),
+            _ => Ok(Box::pin(self.metadata(call)).await?.revisions),
+        }
+    }
+
+    /// The revision of a new timestamp: acknowledged writes are at or below it, and later ones above.
+    ///
+    /// # Errors
+    /// `NoLeader`, and those of [`Self::revisions`].
+    pub async fn present_revision(&self, call: &Call) -> Result<i64, Error> {
+        let revisions = self.revisions(call).await?;
+        Ok(revisions.revision(self.backend.timestamp(call).await?))
+    }
+
+    /// Reads one native key. A `version` of zero reads the latest state.
+    pub(crate) async fn record(
+        &self,
+        call: &Call,
+        key: Bytes,
+        version: Timestamp,
+    ) -> Result<Option<Record>, Error> {
+        Ok(self.backend.get(call, &[key], version).await?.pop().flatten())
+    }
+
+    /// What a client sees of the record of one of its keys.
+    pub(crate) fn key_value(
+        &self,
+        revisions: Revisions,
+        record: Record,
+    ) -> Result<KeyValue, Error> {
+        let key = self.keys.client_key(&record.key);
+        Ok(Envelope::decode(record.value)?.into_key_value(key, revisions.revision(record.version)))
+    }
+}
+
+/// Repeats an attempt while it ends with `Conflict`, until the deadline of the call. The attempt gets the number of
+/// earlier conflicts. What a failed attempt has read is released.
+pub(crate) async fn until_no_conflict<T, F: Future<Output = Result<T, Error>>>(
+    call: &Call,
+    mut attempt: impl FnMut(usize) -> F,
+) -> Result<T, Error> {
+    let mut backoff = Backoff::new(RETRY_PAUSE_FIRST, RETRY_PAUSE_MAX);
+    let mut conflicts = 0;
+    loop {
+        match attempt(conflicts).await {
+            Err(Error::Conflict) => conflicts += 1,
+            done => return done,
+        }
+        drop(call.take_memory());
+        let resume = Instant::now() + backoff.pause();
+        if resume >= call.deadline {
+            return Err(Error::Conflict);
+        }
+        tokio::time::sleep_until(resume).await;
+    }
+}
