@@ -296,12 +296,19 @@ impl FakeOracle {
 }
 
 impl TimestampSource for FakeOracle {
-    fn get(&self, deadline: Instant) -> BoxFuture<'_, Result<Timestamp, RequestError>> {
+    fn request(
+        &self,
+        is_aligned: bool,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Timestamp, RequestError>> {
         async move {
             if self.is_unavailable.load(Ordering::SeqCst) {
                 // tidy: an unavailable oracle does not answer before the deadline.
                 tokio::time::sleep_until(deadline).await;
                 return Err(RequestError::NoTimestamp("away".to_owned()));
+            }
+            if is_aligned {
+                self.jump_to(self.now().align_up().prev());
             }
             let planned = self.next.lock().pop();
             Ok(planned.unwrap_or_else(|| self.now()))

@@ -6,6 +6,11 @@ use std::time::Duration;
 
 /// The number of bits of the logical counter.
 pub const LOGICAL_BITS: u32 = 18;
+/// The low bits that are zero in an aligned timestamp. Commits of the etcd API have such timestamps, and their revisions
+/// leave these bits out.
+pub const ALIGNMENT_BITS: u32 = 12;
+/// Aligned timestamps are multiples of this number.
+pub const ALIGNMENT: u64 = 1 << ALIGNMENT_BITS;
 
 /// A timestamp of the oracle: `physical milliseconds << 18 | counter`. The commit timestamp of a value is its version.
 /// 0 means "none", and reading at `MAX` returns the latest version.
@@ -54,6 +59,24 @@ impl Timestamp {
     #[must_use]
     pub const fn since(self, earlier: Self) -> Duration {
         Duration::from_millis(self.physical_ms().saturating_sub(earlier.physical_ms()))
+    }
+
+    /// True for a multiple of [`ALIGNMENT`].
+    #[must_use]
+    pub const fn is_aligned(self) -> bool {
+        self.0.is_multiple_of(ALIGNMENT)
+    }
+
+    /// The greatest aligned timestamp at or below this one.
+    #[must_use]
+    pub const fn align_down(self) -> Self {
+        Self(self.0 & !(ALIGNMENT - 1))
+    }
+
+    /// The smallest aligned timestamp at or above this one; the greatest one if there is none.
+    #[must_use]
+    pub const fn align_up(self) -> Self {
+        Self(self.0.saturating_add(ALIGNMENT - 1)).align_down()
     }
 
     #[must_use]

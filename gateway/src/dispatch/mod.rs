@@ -112,6 +112,13 @@ pub fn value_bytes(answer: &Answer) -> u64 {
     bytes as u64
 }
 
+fn timestamp_failure(error: PlacementError) -> Failure {
+    match error {
+        PlacementError::Overloaded => Failure::Overloaded,
+        error => Failure::PlacementUnavailable { why: error.to_string() },
+    }
+}
+
 impl Dispatcher {
     #[must_use]
     pub fn new(
@@ -162,10 +169,15 @@ impl Dispatcher {
     /// # Errors
     /// `PlacementUnavailable` at the deadline; `Overloaded` if too many requests are waiting.
     pub async fn timestamp(&self, deadline: Instant) -> Result<Timestamp, Failure> {
-        self.timestamps.get(deadline).await.map_err(|error| match error {
-            PlacementError::Overloaded => Failure::Overloaded,
-            error => Failure::PlacementUnavailable { why: error.to_string() },
-        })
+        self.timestamps.get(deadline).await.map_err(timestamp_failure)
+    }
+
+    /// A new timestamp that is aligned.
+    ///
+    /// # Errors
+    /// As [`Self::timestamp`].
+    pub async fn aligned_timestamp(&self, deadline: Instant) -> Result<Timestamp, Failure> {
+        self.timestamps.get_aligned(deadline).await.map_err(timestamp_failure)
     }
 
     /// The resolver for the intents that one operation encounters until its deadline.

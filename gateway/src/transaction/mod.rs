@@ -30,7 +30,7 @@ mod write;
 
 pub use abandoned::resolve_abandoned;
 pub use batch::{Batches, write_all};
-pub use commit::{CommitInput, commit, commit_at_snapshot};
+pub use commit::{CommitInput, commit, commit_aligned, commit_at_snapshot};
 pub use conditional::{Branch, Conditional, ConditionalResult, Predicate};
 pub use delete_range::delete_range;
 pub use digest::digest;

@@ -136,6 +136,7 @@ fn wire(token: &Token, now: Timestamp) -> transaction_step::Transaction {
         primary: state.primary,
         lifetime_ms: lifetime_ms(token, now),
         sequence: state.calls,
+        aligned: false,
     }
 }
 

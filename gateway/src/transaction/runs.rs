@@ -93,6 +93,7 @@ async fn commit_run<'a>(
         // A run leaves no intents.
         lifetime_ms: 1,
         sequence: 1,
+        aligned: false,
     };
     let kind = Kind::OnePhaseCommit(transaction_step::OnePhaseCommit {
         transaction: Some(transaction),

@@ -14,9 +14,11 @@ mod feed;
 mod history;
 mod hub;
 mod notifier;
+mod progress;
 mod subscriber;
 mod watcher;
 
 pub use history::{HistoryFilter, HistoryReader};
 pub use hub::Hub;
+pub use progress::WatchProgress;
 pub use watcher::{WatchOptions, Watcher};

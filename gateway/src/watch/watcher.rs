@@ -6,6 +6,7 @@
 use super::feed::FeedHandle;
 use super::history::{HistoryFilter, HistoryReader, order_changes};
 use super::hub::Hub;
+use super::progress::WatchProgress;
 use super::subscriber::{Batch, Interruption, Subscriber};
 use crate::backoff::Backoff;
 use crate::dispatch::ReadPolicy;
@@ -21,7 +22,6 @@ use rangedb_types::{RangeId, Span, Timestamp};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 /// A response has at most this size, unless a single change is larger.
@@ -134,7 +134,7 @@ pub struct Watcher {
     is_live: bool,
     /// The metric of open watches includes this one.
     is_counted: bool,
-    wake: Arc<Notify>,
+    progress: WatchProgress,
     asked_at: Instant,
 }
 
@@ -168,7 +168,7 @@ impl Watcher {
             memory: CallReservation::default(),
             is_live: false,
             is_counted: false,
-            wake: Arc::new(Notify::new()),
+            progress: WatchProgress::default(),
             asked_at: begun,
         };
         watcher.subscribe(deadline).await?;
@@ -182,9 +182,15 @@ impl Watcher {
         Ok(watcher)
     }
 
+    /// The handle that asks this watch for progress while [`Self::next`] waits.
+    #[must_use]
+    pub fn progress(&self) -> WatchProgress {
+        self.progress.clone()
+    }
+
     /// Connects to the feeds. What they have passed already is read from the history.
     async fn subscribe(&mut self, deadline: Instant) -> Result<(), Failure> {
-        let Self { hub, options, wake, .. } = self;
+        let Self { hub, options, progress: WatchProgress { wake, .. }, .. } = self;
         let subscriptions =
             hub.subscribe(&options.span, options.previous_values, wake, deadline).await?;
         let reached = subscriptions.iter().map(|(_, (_, reached))| *reached).max();
@@ -382,7 +388,9 @@ impl Watcher {
                 return Ok(());
             }
         }
-        if self.sent_at.elapsed() >= PROGRESS_INTERVAL {
+        let requested = self.progress.requested();
+        let is_requested = self.sent < requested.0 && requested <= self.version;
+        if is_requested || self.sent_at.elapsed() >= PROGRESS_INTERVAL {
             self.sent_at = Instant::now();
             if self.version.0 > self.sent {
                 let version = self.version.0;
@@ -399,9 +407,11 @@ impl Watcher {
         self.parts.iter().map(|part| part.reached).min().unwrap_or_default()
     }
 
-    /// Waits for the feeds. Those that are behind the changes of others are asked to follow.
+    /// Waits for the feeds. Those that are behind the changes of others, or behind a requested version, are asked to follow.
     async fn wait(&mut self) {
-        if let Some(newest) = self.parts.iter().filter_map(|part| part.waiting.newest()).max() {
+        let requested = Some(self.progress.requested()).filter(|it| *it > self.version);
+        let waiting = self.parts.iter().filter_map(|part| part.waiting.newest());
+        if let Some(newest) = waiting.chain(requested).max() {
             let feeds = u32::try_from(self.parts.len()).unwrap_or(u32::MAX);
             if feeds > FEW_FEEDS {
                 sleep_until(self.asked_at + PAUSE_PER_FEED * feeds).await;
@@ -414,7 +424,7 @@ impl Watcher {
         }
         let progress_at = self.sent_at + PROGRESS_INTERVAL;
         tokio::select! {
-            () = self.wake.notified() => {}
+            () = self.progress.wake.notified() => {}
             () = sleep_until(progress_at) => {}
         }
     }

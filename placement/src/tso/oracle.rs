@@ -3,10 +3,12 @@
 use super::clock::{ClockReading, ms};
 pub use crate::state::WINDOW_MS;
 use rangedb_types::Timestamp;
-use rangedb_types::timestamp::LOGICAL_BITS;
+use rangedb_types::timestamp::{ALIGNMENT, LOGICAL_BITS};
 
 /// Maximum number of timestamps in one batch.
-pub const BATCH_MAX: u32 = 1 << 16;
+pub const BATCH_MAX: u32 = 1 << 20;
+/// How far large batches may take the timestamps ahead of the oracle's time. Locks and values expire that much early.
+const LEAD_MS_MAX: u64 = 50;
 /// An oracle that is ahead of the clock advances by one millisecond in this many. That is slow enough for the clock to
 /// catch up, and fast enough for everything that expires by the oracle's time, such as the locks of a client that
 /// failed.
@@ -63,6 +65,15 @@ impl Oracle {
         }
         self.next = end;
         Ok(first)
+    }
+
+    /// True if a batch must wait, because aligned timestamps are requested faster than the time provides them. Small
+    /// batches never wait.
+    #[must_use]
+    pub fn must_wait(&self, count: u32, now: ClockReading) -> bool {
+        let end = Timestamp(self.next.0.saturating_add(count.into()));
+        u64::from(count) >= ALIGNMENT
+            && end.physical_ms() > self.time_ms(now).saturating_add(LEAD_MS_MAX)
     }
 
     /// Skips all timestamps up to this one. The time advances from there as after a term that began ahead of the clock.
@@ -160,6 +171,23 @@ mod tests {
             committed(&mut oracle, BATCH_MAX, back);
         }
         assert!(committed(&mut oracle, 1, back) > many);
+    }
+
+    #[test]
+    fn aligned_timestamps_do_not_take_the_time_ahead() {
+        let mut oracle = Oracle::new_term(Timestamp::ZERO, at(5_000));
+        let mut batches = 0;
+        while !oracle.must_wait(4096, at(5_000)) {
+            let first = committed(&mut oracle, 4096, at(5_000));
+            assert!(first.physical_ms() <= 5_000 + LEAD_MS_MAX);
+            batches += 1;
+        }
+        assert!(batches >= 64 * LEAD_MS_MAX, "{batches}");
+        assert!(!oracle.must_wait(100, at(5_000)), "other requests go on");
+        assert!(!oracle.must_wait(BATCH_MAX, at(5_005)));
+        // A term that begins ahead of the clock has its own time.
+        let ahead = Oracle::new_term(Timestamp::new(9_000, 0), at(5_000));
+        assert!(!ahead.must_wait(BATCH_MAX, at(5_000)));
     }
 
     const HOUR: u64 = 3_600_000;

@@ -23,6 +23,8 @@ use tokio_util::task::TaskTracker;
 
 /// How long one extension of the window may take.
 const EXTENSION_TIMEOUT: Duration = Duration::from_secs(2);
+/// The pause of a batch that would take the timestamps too far ahead.
+const LEAD_PAUSE: Duration = Duration::from_millis(2);
 
 /// How often the clock is compared with the other members' clocks.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(10);
@@ -79,6 +81,8 @@ enum Attempt {
     NeedsWindow,
     /// Leadership was confirmed for another caller in a later term.
     LaterTerm,
+    /// The timestamps are too far ahead of the time for a batch of this size.
+    TooEarly,
 }
 
 impl TimestampService {
@@ -124,7 +128,7 @@ impl TimestampService {
         }
         match self.attempt(term, count) {
             Attempt::Allocated(first) => Some(first),
-            Attempt::NeedsWindow | Attempt::LaterTerm => None,
+            Attempt::NeedsWindow | Attempt::LaterTerm | Attempt::TooEarly => None,
         }
     }
 
@@ -146,6 +150,13 @@ impl TimestampService {
             match self.attempt(term, count) {
                 Attempt::Allocated(first) => return Ok((first, count)),
                 Attempt::LaterTerm => continue,
+                Attempt::TooEarly if Instant::now() >= deadline => {
+                    return Err(self.deadline_error());
+                }
+                Attempt::TooEarly => {
+                    tokio::time::sleep(LEAD_PAUSE).await;
+                    continue;
+                }
                 Attempt::NeedsWindow => {}
             }
             match tokio::time::timeout_at(deadline, extended.changed()).await {
@@ -212,6 +223,9 @@ impl TimestampService {
                 &mut slot.insert((term, Oracle::new_term(window_end, now))).1
             }
         };
+        if oracle.must_wait(count, now) {
+            return Attempt::TooEarly;
+        }
         let allocated = oracle.allocate(count, now);
         if let Ok(first) = allocated {
             self.clock.check_ahead(first, now);

@@ -255,6 +255,7 @@ fn transactions_find_an_expiry_between_snapshot_and_commit() {
                 primary: key.name.to_vec(),
                 lifetime_ms: 3_000,
                 sequence: 1,
+                is_aligned: false,
             };
             let check = |commit_ts, keys: &[Bytes], spans: &[Span]| {
                 let times = (snapshot_ts, commit_ts);

@@ -238,6 +238,7 @@ fn transaction(start_ts: Timestamp, primary: &[u8]) -> Transaction {
         primary: primary.to_vec(),
         lifetime_ms: 3_000,
         sequence: 1,
+        is_aligned: false,
     }
 }
 

@@ -14,7 +14,16 @@ const TIMESTAMP_TIME_MIN: Duration = Duration::from_millis(10);
 /// The timestamp oracle, as request execution sees it.
 pub trait TimestampSource: Send + Sync {
     /// A timestamp that the oracle allocated after this call began.
-    fn get(&self, deadline: Instant) -> BoxFuture<'_, Result<Timestamp, RequestError>>;
+    fn get(&self, deadline: Instant) -> BoxFuture<'_, Result<Timestamp, RequestError>> {
+        self.request(false, deadline)
+    }
+
+    /// As [`Self::get`], and aligned if that is demanded: see [`TimestampClient::get_aligned`].
+    fn request(
+        &self,
+        is_aligned: bool,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Timestamp, RequestError>>;
 
     /// The largest timestamp that this process has received.
     fn latest_seen(&self) -> Timestamp;
@@ -24,18 +33,24 @@ pub trait TimestampSource: Send + Sync {
 }
 
 impl TimestampSource for TimestampClient {
-    fn get(&self, deadline: Instant) -> BoxFuture<'_, Result<Timestamp, RequestError>> {
+    fn request(
+        &self,
+        is_aligned: bool,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Timestamp, RequestError>> {
         async move {
             let had_time = deadline > Instant::now() + TIMESTAMP_TIME_MIN;
-            TimestampClient::get(self, deadline).await.map_err(|error| match error {
-                PlacementError::Overloaded => {
-                    RequestError::Overloaded("too many requests wait for a timestamp")
-                }
-                _ if !had_time => RequestError::NotReady(
-                    "the deadline passed before the request could get a timestamp",
-                ),
-                error => RequestError::NoTimestamp(error.to_string()),
-            })
+            TimestampClient::request(self, is_aligned, deadline).await.map_err(
+                |error| match error {
+                    PlacementError::Overloaded => {
+                        RequestError::Overloaded("too many requests wait for a timestamp")
+                    }
+                    _ if !had_time => RequestError::NotReady(
+                        "the deadline passed before the request could get a timestamp",
+                    ),
+                    error => RequestError::NoTimestamp(error.to_string()),
+                },
+            )
         }
         .boxed()
     }

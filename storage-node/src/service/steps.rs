@@ -186,6 +186,7 @@ fn transaction(
         primary: key(transaction.primary)?.to_vec(),
         lifetime_ms: transaction.lifetime_ms,
         sequence: transaction.sequence,
+        is_aligned: transaction.aligned,
     })
 }
 

@@ -3,7 +3,7 @@
 //! The task of HTTP/2 that writes the stream takes each fetch from the queue itself.
 
 use super::TimestampClient;
-use super::queue::{LocalOracle, Waiter};
+use super::queue::{Batch, LocalOracle, Waiter};
 use crate::client::{Leader, PlacementClient, placement_client};
 use rangedb_proto::internal::v1::TimestampBatch;
 use rangedb_types::{Backoff, Timestamp};
@@ -124,7 +124,8 @@ impl Fetcher {
     fn refresh(&self) {
         let mut queue = self.client.queue.lock();
         if queue.waiters.is_empty() {
-            queue.waiters.push(Waiter { sender: oneshot::channel().0, trace: None });
+            let sender = oneshot::channel().0;
+            queue.waiters.push(Waiter { sender, trace: None, is_aligned: false });
         }
         TimestampClient::wake_writer(queue);
     }
@@ -132,7 +133,7 @@ impl Fetcher {
     /// Distributes a batch to the waiters of its fetch. Remaining timestamps are discarded: they must not serve
     /// requests that arrived after the fetch was sent.
     fn distribute(&self, batch: TimestampBatch) {
-        let Some(mut fetch) = self.client.queue.lock().take_fetch(batch.tag) else {
+        let Some(fetch) = self.client.queue.lock().take_fetch(batch.tag) else {
             warn!(tag = batch.tag, "discarded an unexpected batch of timestamps");
             return;
         };
@@ -140,11 +141,8 @@ impl Fetcher {
             let last = Timestamp(batch.first + u64::from(batch.count) - 1);
             self.client.fetched(last, fetch.sent);
         }
-        let unserved = fetch.waiters.split_off(fetch.waiters.len().min(batch.count as usize));
-        for (timestamp, waiter) in (batch.first..).zip(fetch.waiters) {
-            // The timestamp of a cancelled request is lost.
-            let _ = waiter.sender.send(Timestamp(timestamp));
-        }
+        let mut batch = Batch::new(Timestamp(batch.first), batch.count);
+        let unserved: Vec<_> = fetch.waiters.into_iter().filter_map(|it| batch.serve(it)).collect();
         let mut queue = self.client.queue.lock();
         if !unserved.is_empty() {
             queue.requeue(unserved);

@@ -9,7 +9,7 @@ use crate::client::PlacementClient;
 use crate::error::PlacementError;
 use fetcher::Fetcher;
 use parking_lot::{Mutex, MutexGuard};
-use queue::{Queue, Waiter};
+use queue::{Batch, Queue, Waiter};
 use rangedb_service::traces::TraceSpan;
 use rangedb_types::{MonotonicClock, MonotonicTime, SystemClock, Timestamp};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -79,9 +79,9 @@ impl TimestampClient {
         })
     }
 
-    /// Takes the waiting requests, in the order of their arrival.
-    pub fn take_requests(&self) -> Vec<oneshot::Sender<Timestamp>> {
-        self.queue.lock().waiters.drain(..).map(|waiter| waiter.sender).collect()
+    /// Takes the waiting requests, in the order of their arrival. True: it needs an aligned timestamp.
+    pub fn take_requests(&self) -> Vec<(oneshot::Sender<Timestamp>, bool)> {
+        self.queue.lock().waiters.drain(..).map(|it| (it.sender, it.is_aligned)).collect()
     }
 
     /// Returns a timestamp that the oracle allocated after this call began. Concurrent calls get ascending timestamps in
@@ -89,11 +89,38 @@ impl TimestampClient {
     ///
     /// # Errors
     /// `NoLeader` at the deadline, `Overloaded` if too many requests are waiting, `Stopped` after shutdown.
-    pub async fn get(&self, deadline: Instant) -> Result<Timestamp, PlacementError> {
+    pub fn get(
+        &self,
+        deadline: Instant,
+    ) -> impl Future<Output = Result<Timestamp, PlacementError>> + Send {
+        self.request(false, deadline)
+    }
+
+    /// As [`Self::get`], but a multiple of [`rangedb_types::timestamp::ALIGNMENT`]. The oracle has 64 of them in a
+    /// millisecond.
+    ///
+    /// # Errors
+    /// As [`Self::get`].
+    pub fn get_aligned(
+        &self,
+        deadline: Instant,
+    ) -> impl Future<Output = Result<Timestamp, PlacementError>> + Send {
+        self.request(true, deadline)
+    }
+
+    /// [`Self::get`] or [`Self::get_aligned`].
+    ///
+    /// # Errors
+    /// As [`Self::get`].
+    pub async fn request(
+        &self,
+        is_aligned: bool,
+        deadline: Instant,
+    ) -> Result<Timestamp, PlacementError> {
         let span = TraceSpan::client("timestamp");
         let answer = {
             let mut queue = self.queue.lock();
-            if let Some(timestamp) = self.allocate_locally(&mut queue) {
+            if let Some(timestamp) = self.allocate_locally(&mut queue, is_aligned) {
                 return Ok(timestamp);
             }
             if queue.is_stopped {
@@ -103,7 +130,7 @@ impl TimestampClient {
                 return Err(PlacementError::Overloaded);
             }
             let (sender, answer) = oneshot::channel();
-            queue.waiters.push(Waiter { sender, trace: span.context() });
+            queue.waiters.push(Waiter { sender, trace: span.context(), is_aligned });
             Self::wake_writer(queue);
             answer
         };
@@ -118,17 +145,16 @@ impl TimestampClient {
 
     /// Serves the earlier requests, too, so that none is overtaken. The queue is locked, so that the stream does not
     /// close before the timestamps count in [`Self::latest_seen`].
-    fn allocate_locally(&self, queue: &mut Queue) -> Option<Timestamp> {
+    fn allocate_locally(&self, queue: &mut Queue, is_aligned: bool) -> Option<Timestamp> {
         let local = queue.local.as_ref()?.upgrade()?;
-        let (count, sent) = (queue.count_with_one_more()?, self.clock.now());
-        let first = local.allocate(count)?.0;
-        let last = Timestamp(first + u64::from(count) - 1);
-        self.fetched(last, sent);
-        for (timestamp, waiter) in (first..).zip(queue.drain()) {
-            // The timestamp of a cancelled request is lost.
-            let _ = waiter.sender.send(Timestamp(timestamp));
+        let (count, sent) = (queue.count_with_one_more(is_aligned)?, self.clock.now());
+        let first = local.allocate(count)?;
+        self.fetched(Timestamp(first.0 + u64::from(count) - 1), sent);
+        let mut batch = Batch::new(first, count);
+        for waiter in queue.drain() {
+            assert!(batch.serve(waiter).is_none(), "the batch is large enough for all requests");
         }
-        Some(last)
+        batch.take(is_aligned)
     }
 
     /// Releases the queue, and wakes the writer of the stream if it has a fetch to send.

@@ -5,13 +5,16 @@
 
 use rangedb_proto::internal::v1::TimestampRequest;
 use rangedb_service::traces::TraceContext;
+use rangedb_types::timestamp::ALIGNMENT;
 use rangedb_types::{ClusterId, MonotonicTime, Timestamp};
 use std::sync::Weak;
 use std::task::{Poll, Waker};
 use tokio::sync::oneshot;
 
-/// Maximum number of timestamps in one fetch.
-const BATCH_MAX: usize = 10_000;
+/// Maximum number of requests in one fetch.
+const WAITERS_MAX: usize = 10_000;
+/// Maximum number of timestamps in one fetch. Only aligned requests reach it.
+const TIMESTAMPS_MAX: u64 = 1 << 20;
 /// Maximum number of traces that continue in placement with one fetch.
 const TRACES_MAX: usize = 64;
 
@@ -29,6 +32,39 @@ pub trait LocalOracle: Send + Sync {
 pub(crate) struct Waiter {
     pub(crate) sender: oneshot::Sender<Timestamp>,
     pub(crate) trace: Option<TraceContext>,
+    pub(crate) is_aligned: bool,
+}
+
+/// The consecutive timestamps among which a request certainly finds one.
+const fn needed_timestamps(is_aligned: bool) -> u64 {
+    if is_aligned { ALIGNMENT } else { 1 }
+}
+
+/// The timestamps of a batch that no request has got yet. Requests take them in ascending order.
+pub(crate) struct Batch {
+    next: Timestamp,
+    end: Timestamp,
+}
+
+impl Batch {
+    pub(crate) const fn new(first: Timestamp, count: u32) -> Self {
+        Self { next: first, end: Timestamp(first.0 + count as u64) }
+    }
+
+    /// An aligned request skips the timestamps before its own.
+    pub(crate) fn take(&mut self, is_aligned: bool) -> Option<Timestamp> {
+        let timestamp = if is_aligned { self.next.align_up() } else { self.next };
+        self.next = timestamp.next();
+        (timestamp < self.end).then_some(timestamp)
+    }
+
+    /// Answers a request, or returns it if the batch is used up.
+    pub(crate) fn serve(&mut self, waiter: Waiter) -> Option<Waiter> {
+        let Some(timestamp) = self.take(waiter.is_aligned) else { return Some(waiter) };
+        // The timestamp of a cancelled request is lost.
+        let _ = waiter.sender.send(timestamp);
+        None
+    }
 }
 
 /// A request to placement that has no response yet. There is one at a time, so batches grow with the load.
@@ -102,9 +138,17 @@ impl Queue {
             self.writer = Some(writer.clone());
             return Poll::Pending;
         }
-        let rest = self.waiters.split_off(self.waiters.len().min(BATCH_MAX));
+        let (mut served, mut count) = (0, 0);
+        for waiter in self.waiters.iter().take(WAITERS_MAX) {
+            let with_this = count + needed_timestamps(waiter.is_aligned);
+            if with_this > TIMESTAMPS_MAX {
+                break;
+            }
+            (served, count) = (served + 1, with_this);
+        }
+        let rest = self.waiters.split_off(served);
         let waiters = std::mem::replace(&mut self.waiters, rest);
-        let count = u32::try_from(waiters.len()).expect("a batch has at most BATCH_MAX waiters");
+        let count = u32::try_from(count).expect("a batch has at most TIMESTAMPS_MAX timestamps");
         let traces = waiters.iter().filter_map(|waiter| waiter.trace);
         let traces = traces.take(TRACES_MAX).map(TraceContext::encode).collect();
         self.last_tag += 1;
@@ -114,10 +158,14 @@ impl Queue {
     }
 
     /// The number of timestamps for all waiters and one further request, if they fit into one batch.
-    pub(crate) fn count_with_one_more(&self) -> Option<u32> {
-        let in_flight = self.fetch.as_ref().map_or(0, |fetch| fetch.waiters.len());
-        let count = in_flight + self.waiters.len() + 1;
-        u32::try_from(count).ok().filter(|_| count <= BATCH_MAX)
+    pub(crate) fn count_with_one_more(&self, is_aligned: bool) -> Option<u32> {
+        let in_flight = self.fetch.as_ref().map_or(&[][..], |fetch| &fetch.waiters);
+        if in_flight.len() + self.waiters.len() >= WAITERS_MAX {
+            return None;
+        }
+        let earlier = in_flight.iter().chain(&self.waiters).map(|waiter| waiter.is_aligned);
+        let count: u64 = earlier.chain([is_aligned]).map(needed_timestamps).sum();
+        u32::try_from(count).ok().filter(|_| count <= TIMESTAMPS_MAX)
     }
 
     /// Takes all waiters, oldest first. The response to the fetch in flight then serves none.
@@ -134,5 +182,48 @@ impl Queue {
     /// Takes the fetch in flight, if it has this tag.
     pub(crate) fn take_fetch(&mut self, tag: u64) -> Option<Fetch> {
         self.fetch.take_if(|fetch| fetch.tag == tag)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::time::Duration;
+
+    /// The next fetch of a queue with these requests, and how many of them it serves.
+    fn fetch_for(requests: &[bool]) -> (u32, usize) {
+        let mut queue = Queue::default();
+        queue.open(None);
+        let waiter = |is_aligned| Waiter { sender: oneshot::channel().0, trace: None, is_aligned };
+        queue.waiters.extend(requests.iter().copied().map(waiter));
+        let polled = queue.poll_fetch(0, Waker::noop(), || MonotonicTime(Duration::ZERO));
+        let Poll::Ready(Some(request)) = polled else { panic!("a fetch is due") };
+        (request.count, requests.len() - queue.waiters.len())
+    }
+
+    #[test]
+    fn a_batch_has_a_distinct_timestamp_for_every_request_wherever_it_begins() {
+        for pattern in 0..64_u32 {
+            let requests: Vec<bool> = (0..6).map(|bit| (pattern >> bit) & 1 == 1).collect();
+            let (count, served) = fetch_for(&requests);
+            assert_eq!(served, requests.len());
+            for first in [1, 2, 4090, 4095, 4096, 4097] {
+                let (mut batch, mut last) = (Batch::new(Timestamp(first), count), first - 1);
+                for is_aligned in &requests {
+                    let timestamp = batch.take(*is_aligned).unwrap();
+                    assert!(timestamp.0 > last && (timestamp.is_aligned() || !is_aligned));
+                    last = timestamp.0;
+                }
+                assert!(last < first + u64::from(count), "{requests:?} from {first}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_fetch_is_bounded_and_a_short_batch_gives_nothing_beyond_its_end() {
+        assert_eq!(fetch_for(&[true; 300]), (1 << 20, 256));
+        assert_eq!(fetch_for(&[false; 10_001]), (10_000, 10_000));
+        let mut batch = Batch::new(Timestamp(4097), 4095);
+        assert_eq!((batch.take(true), batch.take(false)), (None, None));
     }
 }

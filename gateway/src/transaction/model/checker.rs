@@ -5,6 +5,7 @@
 use super::client::{CommitMode, Event, Keys, Script, SeenValue};
 use super::store::Version;
 use crate::errors::Failure;
+use crate::transaction::Isolation;
 use rangedb_mvcc::record::WriteKind;
 use rangedb_types::Timestamp;
 use std::collections::BTreeSet;
@@ -42,6 +43,24 @@ impl Checker<'_> {
         }
         for (number, event) in self.events {
             self.check_event(*number, event)?;
+        }
+        self.check_alignment()
+    }
+
+    /// Aligned commits have aligned versions that no other transaction has, whoever completed them.
+    fn check_alignment(&self) -> CheckResult {
+        let scripts = self.scripts.iter().enumerate();
+        let aligned = scripts.filter(|(_, script)| {
+            matches!(script, Script::Update { how: CommitMode::Aligned, .. })
+        });
+        for value in aligned.map(|(number, script)| script.value(number)) {
+            for own in self.versions.iter().filter(|version| version.value == value.as_bytes()) {
+                ensure(own.at.is_aligned(), || format!("{own:?} is not aligned"))?;
+                let is_shared =
+                    |it: &&Version| it.kind == WriteKind::Put && it.at == own.at && it.id != own.id;
+                let other = self.versions.iter().find(is_shared);
+                ensure(other.is_none(), || format!("{own:?} shares its version with {other:?}"))?;
+            }
         }
         Ok(())
     }
@@ -165,7 +184,7 @@ impl Checker<'_> {
         let snapshot = snapshot.max().filter(|_| how != CommitMode::ReadCommitted);
         let Some(snapshot) = snapshot else { return Ok(()) };
         for written in own {
-            let checked = if how == CommitMode::Serializable { reads } else { &[] };
+            let checked = if how.isolation() == Isolation::Serializable { reads } else { &[] };
             let mut names: BTreeSet<&[u8]> = checked.iter().map(|name| name.as_bytes()).collect();
             names.insert(&written.key);
             let between = self.versions.iter().find(|other| {

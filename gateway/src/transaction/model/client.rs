@@ -8,8 +8,8 @@ use crate::errors::Failure;
 use crate::operations::batch_get;
 use crate::transaction::commit::commit_two_phase;
 use crate::transaction::{
-    CommitInput, Isolation, ReadSet, Token, Write, WriteOp, commit, decide_outcome, digest,
-    outcome, write_all,
+    CommitInput, Isolation, ReadSet, Token, Write, WriteOp, commit, commit_aligned, decide_outcome,
+    digest, outcome, write_all,
 };
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -29,6 +29,8 @@ pub(super) enum CommitMode {
     /// As `Snapshot`, but always in two phases, as if it had too many keys for an async commit.
     TwoPhase,
     Serializable,
+    /// Serializable, at an aligned timestamp, as the etcd API commits.
+    Aligned,
 }
 
 impl CommitMode {
@@ -36,7 +38,7 @@ impl CommitMode {
         match self {
             Self::ReadCommitted => Isolation::ReadCommitted,
             Self::Snapshot | Self::TwoPhase => Isolation::Snapshot,
-            Self::Serializable => Isolation::Serializable,
+            Self::Serializable | Self::Aligned => Isolation::Serializable,
         }
     }
 }
@@ -200,6 +202,12 @@ impl Client {
             Script::Update { reads, writes, how, end } => {
                 let Some(id) = self.begin(deadline).await else { return };
                 match self.read(reads, Some(id), deadline).await {
+                    Ok(()) if how == CommitMode::Aligned => {
+                        let reads = ReadSet { keys: keys(reads), spans: Vec::new() };
+                        let (dispatcher, writes) = (&self.dispatcher, puts(writes, &own));
+                        let done = commit_aligned(dispatcher, id, writes, reads, 0, deadline);
+                        Event::Committed(done.await)
+                    }
                     Ok(()) => {
                         let reads = if how == CommitMode::Serializable { reads } else { &[] };
                         let writes = puts(writes, &own);

@@ -49,7 +49,8 @@ pub(super) struct Gateway {
     pub(super) tasks: TaskTracker,
     pub(super) end: CancellationToken,
     pub(super) client: Option<JoinHandle<()>>,
-    pub(super) timestamp_requests: Vec<oneshot::Sender<Timestamp>>,
+    /// True: the timestamp must be aligned.
+    pub(super) timestamp_requests: Vec<(oneshot::Sender<Timestamp>, bool)>,
     pub(super) crashed: bool,
     /// One of its messages has been executed.
     pub(super) begun: bool,

@@ -56,6 +56,8 @@ pub(super) enum InjectedBug {
     CommitIgnoresSecondaries,
     /// The version of a primary lacks the last span of its intents.
     IntentSpanLost,
+    /// Prewrites take any timestamp, also for an aligned transaction.
+    PrewriteIgnoresAlignment,
 }
 
 /// An answer, and the changes that it requires.
@@ -137,6 +139,9 @@ impl Node<'_> {
             }
             (InjectedBug::NoWriteConflicts, Some(Kind::OnePhaseCommit(commit))) => {
                 commit.transaction.iter_mut().for_each(|it| it.snapshot_version = 0);
+            }
+            (InjectedBug::PrewriteIgnoresAlignment, Some(Kind::Prewrite(prewrite))) => {
+                prewrite.transaction.iter_mut().for_each(|it| it.aligned = false);
             }
             (InjectedBug::IgnoresMinCommitTs, Some(Kind::Commit(_))) => {
                 store = store

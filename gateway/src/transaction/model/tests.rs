@@ -33,6 +33,14 @@ const TWO_PHASE: Script = update(A, AB, CommitMode::TwoPhase);
 const UNCHECKED: Script = update(&[], AB, CommitMode::ReadCommitted);
 const SKEW_A: Script = update(AB, A, CommitMode::Serializable);
 const SKEW_B: Script = update(AB, B, CommitMode::Serializable);
+/// Over two ranges, an async commit.
+const ALIGNED: Script = update(A, AB, CommitMode::Aligned);
+/// Over two ranges, two-phase commits.
+const ALIGNED_SKEW_A: Script = update(AB, A, CommitMode::Aligned);
+const ALIGNED_SKEW_B: Script = update(AB, B, CommitMode::Aligned);
+/// One-phase commits that do not conflict.
+const ALIGNED_A: Script = update(A, A, CommitMode::Aligned);
+const ALIGNED_B: Script = update(B, B, CommitMode::Aligned);
 const BATCH: Script = Script::WriteAll(AB);
 /// Its second key is committed together with the primary.
 const BATCH_OF_THREE: Script = Script::WriteAll(&["a", "aa", "b"]);
@@ -81,13 +89,17 @@ const PESSIMISTIC_SKEW_B: Script = pessimistic(
 );
 
 /// The clients that run together.
-const PAIRS: [(&str, &[Script]); 31] = [
+const PAIRS: [(&str, &[Script]); 35] = [
     ("two async commits", &[ASYNC, ASYNC]),
     ("an async and a two-phase commit", &[TWO_PHASE, ASYNC]),
     ("two two-phase commits", &[TWO_PHASE, TWO_PHASE]),
     ("two read-committed transactions", &[UNCHECKED, UNCHECKED]),
     ("a write skew", &[SKEW_A, SKEW_B]),
     ("a serializable transaction and an async commit", &[SKEW_A, ASYNC]),
+    ("aligned commits of different keys", &[ALIGNED_A, ALIGNED_B]),
+    ("a write skew of aligned commits", &[ALIGNED_SKEW_A, ALIGNED_SKEW_B]),
+    ("a reader and an aligned async commit", &[READ, ALIGNED]),
+    ("a reader and an aligned two-phase commit", &[READ, ALIGNED_SKEW_A]),
     ("two batches", &[BATCH, BATCH]),
     ("a batch and an async commit", &[BATCH, ASYNC]),
     ("a reader and an async commit", &[READ, ASYNC]),
@@ -231,7 +243,7 @@ fn guarantees_hold_in_an_exact_search() {
 }
 
 /// Each with clients that expose it.
-const INJECTED_BUGS: [(InjectedBug, Ranges, Bounds, &[Script]); 17] = [
+const INJECTED_BUGS: [(InjectedBug, Ranges, Bounds, &[Script]); 18] = [
     (InjectedBug::NoRollbackRecords, Ranges::One, NO_FAULTS, &[SHARED, ROLL_BACK]),
     (InjectedBug::OnePhaseIgnoresRollback, Ranges::One, NO_FAULTS, &[SHARED, OUTCOME]),
     (InjectedBug::NoWriteConflicts, Ranges::Two, NO_FAULTS, &[ASYNC, ASYNC]),
@@ -249,6 +261,7 @@ const INJECTED_BUGS: [(InjectedBug, Ranges, Bounds, &[Script]); 17] = [
     (InjectedBug::UnconfirmedAnswers, Ranges::Two, CHANGE, &[PESSIMISTIC]),
     (InjectedBug::CommitIgnoresSecondaries, Ranges::Two, NO_FAULTS, &[BATCH_OF_THREE]),
     (InjectedBug::IntentSpanLost, Ranges::Two, CRASH, &[BATCH]),
+    (InjectedBug::PrewriteIgnoresAlignment, Ranges::Two, NO_FAULTS, &[ALIGNED]),
 ];
 
 #[test]

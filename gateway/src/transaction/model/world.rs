@@ -162,6 +162,11 @@ impl World {
         self.last
     }
 
+    fn aligned_oracle(&mut self) -> Timestamp {
+        self.last = self.oracle().align_up();
+        self.last
+    }
+
     /// Runs all tasks until every one of them is waiting.
     pub(super) async fn run_until_idle(&mut self) {
         loop {
@@ -180,15 +185,15 @@ impl World {
         let (mut sent, now, last) = (Vec::new(), Instant::now(), self.last);
         let mut anything = false;
         for (number, gateway) in self.gateways.iter_mut().enumerate() {
-            for waiter in gateway.timestamps.take_requests() {
+            for (waiter, is_aligned) in gateway.timestamps.take_requests() {
                 anything = true;
-                if gateway.state.only_time.swap(false, Ordering::Relaxed) {
+                if !is_aligned && gateway.state.only_time.swap(false, Ordering::Relaxed) {
                     let _ = waiter.send(Timestamp::new(time(self.start), 0));
                 } else {
-                    gateway.timestamp_requests.push(waiter);
+                    gateway.timestamp_requests.push((waiter, is_aligned));
                 }
             }
-            gateway.timestamp_requests.retain(|waiter| !waiter.is_closed());
+            gateway.timestamp_requests.retain(|(waiter, _)| !waiter.is_closed());
             for (link, request) in gateway.take_sent() {
                 let bytes = DataRequest { tag: 0, ..request.clone() }.encode_to_vec();
                 let expires = now + Duration::from_millis(request.timeout_ms.into());
@@ -327,9 +332,9 @@ impl World {
         let name = self.trace.is_some().then(|| self.name(step));
         let result = match step {
             Step::GrantTimestamp(number) => {
-                let timestamp = self.oracle();
+                let (waiter, is_aligned) = self.gateways[number].timestamp_requests.remove(0);
+                let timestamp = if is_aligned { self.aligned_oracle() } else { self.oracle() };
                 let gateway = &mut self.gateways[number];
-                let waiter = gateway.timestamp_requests.remove(0);
                 gateway.begin(&self.log);
                 gateway.record(("timestamp", timestamp, self.start.elapsed()));
                 let reads_latest = std::mem::take(&mut gateway.reads_latest);

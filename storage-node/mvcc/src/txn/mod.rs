@@ -50,6 +50,8 @@ pub struct Transaction {
     pub lifetime_ms: u64,
     /// The number of the call within the transaction.
     pub sequence: u32,
+    /// Its one-phase commit and its prewrites get aligned timestamps ([`Timestamp::is_aligned`]).
+    pub is_aligned: bool,
 }
 
 /// Why an action was refused. Nothing was written.

@@ -39,6 +39,7 @@ fn transaction(words: &Words<'_>) -> Transaction {
         primary: primary.unwrap_or_else(|| first.to_vec()),
         lifetime_ms: words.number("lifetime").unwrap_or(3_000),
         sequence: u32::try_from(words.number("sequence").unwrap_or(1)).expect("small"),
+        is_aligned: false,
     }
 }
 

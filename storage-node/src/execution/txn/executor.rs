@@ -286,7 +286,7 @@ impl TransactionExecutor {
     ) -> Result<StepResult, RequestError> {
         let mut in_flight = None;
         if evaluation.needs_timestamp() {
-            in_flight = Some(self.begin_write(&target, deadline).await?);
+            in_flight = Some(self.begin_write(&target, step.is_aligned(), deadline).await?);
         }
         let version = in_flight.as_ref().map_or(Timestamp::ZERO, InFlightWrite::version);
         let StepDecision::Propose { mutations, version, result } =
@@ -317,7 +317,7 @@ impl TransactionExecutor {
                 self.evaluate(&target, &step, now, must_confirm, deadline).await?;
             let in_flight = match &evaluation {
                 Ok(evaluation) if evaluation.needs_timestamp() => {
-                    Some(self.begin_write(&target, deadline).await?)
+                    Some(self.begin_write(&target, step.is_aligned(), deadline).await?)
                 }
                 _ => None,
             };
@@ -387,10 +387,11 @@ impl TransactionExecutor {
     async fn begin_write(
         &self,
         target: &Target,
+        is_aligned: bool,
         deadline: Instant,
     ) -> Result<InFlightWrite, RequestError> {
         for _ in 0..TIMESTAMP_ATTEMPTS_MAX {
-            let version = self.timestamps.get(deadline).await?;
+            let version = self.timestamps.request(is_aligned, deadline).await?;
             target.state().recent_transactions.init_floor(target.leadership, version);
             match target.state().timestamp_gate.begin_write(target.term(), version) {
                 Ok(in_flight) => return Ok(in_flight),

@@ -28,7 +28,10 @@ pub fn execute(
     };
     let evaluation = step.evaluate(view, now);
     let needs_timestamp = evaluation.as_ref().is_ok_and(Evaluation::needs_timestamp);
-    let version = if needs_timestamp { oracle() } else { Timestamp::ZERO };
+    let mut version = if needs_timestamp { oracle() } else { Timestamp::ZERO };
+    while step.is_aligned() && !version.is_aligned() {
+        version = oracle();
+    }
     match step.decide(evaluation, version) {
         StepDecision::Answer(answer) => {
             confirm()?;

@@ -178,6 +178,16 @@ impl TransactionStep {
         }
     }
 
+    /// True if the timestamp of the step must be aligned.
+    pub(super) const fn is_aligned(&self) -> bool {
+        match self {
+            Self::Prewrite { transaction, .. } | Self::OnePhaseCommit { transaction, .. } => {
+                transaction.is_aligned
+            }
+            _ => false,
+        }
+    }
+
     /// The keys that must not be written until the step is applied.
     fn reads(&self) -> Option<&ReadSet> {
         match self {

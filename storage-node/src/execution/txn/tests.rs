@@ -29,6 +29,7 @@ fn transaction(start_ts: Timestamp, primary: &str) -> Transaction {
         primary: primary.into(),
         lifetime_ms: 3_000,
         sequence: 1,
+        is_aligned: false,
     }
 }
 

@@ -3,18 +3,15 @@
 //! Owns: the choice between them, and resolving intents after the client has its answer. Must not know: how steps are
 //! executed.
 
+mod resolution;
+
 use super::batch::Batches;
 use super::commit_window::CommitWindow;
 use super::condensed_spans::CondensedSpans;
 use super::outcome::resolve_failed_commit;
-use super::range_batches::{Keyed, first_batch, for_each_batch, for_each_range, is_large};
+use super::range_batches::{first_batch, for_each_batch, for_each_range, is_large};
 use super::read_set::{ReadCheck, ReadSet};
-use super::resolved_primaries::ResolvedPrimary;
-use super::status_check::{RollbackPolicy, StatusCheck, TransactionOutcome};
-use super::steps::{
-    commit_primary, commit_primary_with, execute_step, mark_resolved, resolve, resolve_span,
-    single_key_step,
-};
+use super::steps::{commit_primary, execute_step, single_key_step};
 use super::token::Token;
 use super::write::{Write, WriteOp};
 use crate::dispatch::{Dispatcher, KeyBound, TransactionStep, WriteIdentity};
@@ -22,6 +19,7 @@ use crate::errors::Failure;
 use bytes::Bytes;
 use rangedb_proto::internal::v1::transaction_step::{self, Kind};
 use rangedb_types::{Timestamp, TransactionId};
+use resolution::CommitState;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -39,20 +37,6 @@ pub(super) const CLEAN_UP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Up to about this size, a value is written again when its intent is resolved.
 pub(super) const INLINE_BYTES_MAX: usize = 1 << 10;
 
-/// A write whose intent is to be resolved. A long value is not written again, so only its key counts.
-struct ResolvedWrite<'a>(&'a Write);
-
-impl Keyed for ResolvedWrite<'_> {
-    fn key(&self) -> &Bytes {
-        &self.0.key
-    }
-
-    fn byte_size(&self) -> usize {
-        let bytes = self.0.byte_size();
-        if bytes > INLINE_BYTES_MAX { self.0.key.len() } else { bytes }
-    }
-}
-
 /// Commits writes that depend on nothing, as the transaction `id`. Makes a single attempt. `writes` must be sorted by
 /// key, without duplicates, and not empty. `yields`: how many earlier attempts have yielded to other transactions.
 ///
@@ -67,16 +51,9 @@ pub(super) async fn commit_batch(
     deadline: Instant,
 ) -> Result<Timestamp, Failure> {
     let committer = Committer {
-        dispatcher: Arc::clone(dispatcher),
-        id: TransactionId::new(id),
-        snapshot: Timestamp::ZERO,
-        lifetime: INTENT_LIFETIME,
-        reads: None,
-        writes,
-        deletion: None,
         batches: Some(Arc::clone(batches)),
         waits_for_older: yields < YIELDS_MAX,
-        deadline,
+        ..Committer::blind(dispatcher, id, writes, deadline)
     };
     committer.run().await
 }
@@ -94,16 +71,38 @@ pub async fn commit_at_snapshot(
     deadline: Instant,
 ) -> Result<Timestamp, Failure> {
     let committer = Committer {
-        dispatcher: Arc::clone(dispatcher),
-        id: TransactionId::new(id),
         snapshot: id,
-        lifetime: INTENT_LIFETIME,
-        reads: None,
-        writes: Arc::new(writes),
-        deletion: None,
-        batches: None,
         waits_for_older: yields < YIELDS_MAX,
-        deadline,
+        ..Committer::blind(dispatcher, id, Arc::new(writes), deadline)
+    };
+    committer.run().await
+}
+
+/// As [`commit_at_snapshot`], but serializable over `reads`, and at an aligned timestamp that no other commit has. Needs
+/// feature level 2.
+///
+/// Whichever way it commits, the timestamp was fetched for it alone: by the leader for a one-phase commit, by one of the
+/// leaders for the prewrites of an async commit, which no reader pushes, and here for a two-phase commit.
+///
+/// # Errors
+/// As [`commit_at_snapshot`].
+pub async fn commit_aligned(
+    dispatcher: &Arc<Dispatcher>,
+    id: Timestamp,
+    writes: Vec<Write>,
+    reads: ReadSet,
+    yields: usize,
+    deadline: Instant,
+) -> Result<Timestamp, Failure> {
+    let reads = reads.without_written(&writes);
+    let committer = Committer {
+        snapshot: id,
+        // The reads may have taken long.
+        lifetime: dispatcher.timestamps.latest_seen().since(id) + INTENT_LIFETIME,
+        reads: (!reads.is_empty()).then(|| Arc::new(reads)),
+        waits_for_older: yields < YIELDS_MAX,
+        is_aligned: true,
+        ..Committer::blind(dispatcher, id, Arc::new(writes), deadline)
     };
     committer.run().await
 }
@@ -121,17 +120,10 @@ pub async fn delete_span(
     let id = dispatcher.timestamp(deadline).await?;
     // The primary must be a key: the smallest one, if the span begins before all keys.
     let key = if start.is_empty() { Bytes::from_static(&[0]) } else { start.clone() };
+    let writes = Arc::new(vec![Write { key, write_op: WriteOp::Check, ttl_ms: 0 }]);
     let committer = Committer {
-        dispatcher: Arc::clone(dispatcher),
-        id: TransactionId::new(id),
-        snapshot: Timestamp::ZERO,
-        lifetime: INTENT_LIFETIME,
-        reads: None,
-        writes: Arc::new(vec![Write { key, write_op: WriteOp::Check, ttl_ms: 0 }]),
         deletion: Some(Arc::new(SpanDeletion { span: (start, end), identity: identity.clone() })),
-        batches: None,
-        waits_for_older: false,
-        deadline,
+        ..Committer::blind(dispatcher, id, writes, deadline)
     };
     committer.two_phase().await.map_err(|failure| match failure {
         Failure::TransactionOutcomeUnknown { .. } => {
@@ -209,10 +201,34 @@ struct Committer {
     batches: Option<Arc<Batches>>,
     /// An async commit waits for older transactions on the nodes, and therefore never for a younger one.
     waits_for_older: bool,
+    /// The commit timestamp is aligned.
+    is_aligned: bool,
     deadline: Instant,
 }
 
 impl Committer {
+    /// For writes that depend on nothing.
+    fn blind(
+        dispatcher: &Arc<Dispatcher>,
+        id: Timestamp,
+        writes: Arc<Vec<Write>>,
+        deadline: Instant,
+    ) -> Self {
+        Self {
+            dispatcher: Arc::clone(dispatcher),
+            id: TransactionId::new(id),
+            snapshot: Timestamp::ZERO,
+            lifetime: INTENT_LIFETIME,
+            reads: None,
+            writes,
+            deletion: None,
+            batches: None,
+            waits_for_older: false,
+            is_aligned: false,
+            deadline,
+        }
+    }
+
     fn new(
         dispatcher: &Arc<Dispatcher>,
         token: &Token,
@@ -225,16 +241,11 @@ impl Committer {
         let reads =
             reads.map(|reads| reads.without_written(&writes)).filter(|reads| !reads.is_empty());
         Self {
-            dispatcher: Arc::clone(dispatcher),
             id: TransactionId { start_ts: token.id, writes_digest: digest },
             snapshot: token.read_version(),
             lifetime: now.since(token.id) + INTENT_LIFETIME,
             reads: reads.map(Arc::new),
-            writes: Arc::new(writes),
-            deletion: None,
-            batches: None,
-            waits_for_older: false,
-            deadline,
+            ..Self::blind(dispatcher, token.id, Arc::new(writes), deadline)
         }
     }
 
@@ -295,13 +306,15 @@ impl Committer {
         }
     }
 
-    fn transaction(&self) -> transaction_step::Transaction {
+    /// `decides_version`: the timestamp that the leader fetches for the step may become the commit timestamp.
+    fn transaction(&self, decides_version: bool) -> transaction_step::Transaction {
         transaction_step::Transaction {
             id: Some(self.id.into()),
             snapshot_version: self.snapshot.0,
             primary: self.primary().clone(),
             lifetime_ms: u64::try_from(self.lifetime.as_millis()).unwrap_or(u64::MAX),
             sequence: 1,
+            aligned: self.is_aligned && decides_version,
         }
     }
 
@@ -312,7 +325,7 @@ impl Committer {
     /// One-phase commit: a single request, without intents.
     async fn one_phase(&self) -> Result<Timestamp, Failure> {
         let kind = Kind::OnePhaseCommit(transaction_step::OnePhaseCommit {
-            transaction: Some(self.transaction()),
+            transaction: Some(self.transaction(true)),
             writes: self.writes_to_wire(&self.all_writes()),
             reads: self.reads.as_ref().map(|reads| reads.to_wire()),
         });
@@ -373,7 +386,7 @@ impl Committer {
             let commit_before = window.end().map_or(0, |end| end.0);
             let step = |part: &[usize]| {
                 Kind::Prewrite(transaction_step::Prewrite {
-                    transaction: Some(self.transaction()),
+                    transaction: Some(self.transaction(secondaries.is_some())),
                     writes: self.writes_to_wire(part),
                     secondaries: secondaries.filter(|_| part[0] == 0).cloned(),
                     commit_before,
@@ -433,7 +446,11 @@ impl Committer {
         self.prewrite(rest, None, &mut window).await.map_err(undecided)?;
         self.prewrite_deletion().await.map_err(undecided)?;
         loop {
-            let version = self.dispatcher.timestamp(self.deadline).await?;
+            let version = if self.is_aligned {
+                self.dispatcher.aligned_timestamp(self.deadline).await?
+            } else {
+                self.dispatcher.timestamp(self.deadline).await?
+            };
             window.check(version)?;
             if let Some(reads) = &self.reads {
                 let check = ReadCheck {
@@ -463,7 +480,7 @@ impl Committer {
         let identity = deletion.identity.clone().into_wire(false);
         let step = |start: &Bytes, end: &Bytes| {
             Kind::DeleteSpan(transaction_step::DeleteSpan {
-                transaction: Some(self.transaction()),
+                transaction: Some(self.transaction(false)),
                 start: start.clone(),
                 end: end.clone(),
                 identity: Some(identity.clone()),
@@ -496,93 +513,4 @@ impl Committer {
             }
         }
     }
-
-    /// Resolves the intents after the client has its answer.
-    fn resolve_in_background(&self, state: CommitState) {
-        let committer = Self { deadline: Instant::now() + CLEAN_UP_TIMEOUT, ..self.clone() };
-        self.dispatcher.spawn_background(async move {
-            if let Err(error) = committer.resolve_intents(state).await {
-                tracing::debug!(%error, id = %committer.id, "some intents of a transaction were not resolved");
-            }
-        });
-    }
-
-    async fn resolve_intents(&self, state: CommitState) -> Result<(), Failure> {
-        let Self { dispatcher, id, deadline, .. } = self;
-        match state {
-            // The primary must be resolved first. Garbage collection may remove the committed version of another key,
-            // and then only the primary shows that the transaction was committed.
-            CommitState::AllPrewritten(version) => {
-                let in_range = first_batch(dispatcher, &self.writes, *deadline).await?;
-                let others = self.writes[1..in_range].iter().map(|write| write.key.clone());
-                let (keys, spans) = ((self.primary(), others.collect()), self.intent_spans());
-                let with =
-                    commit_primary_with(dispatcher, *id, keys, version, &spans, *deadline).await?;
-                self.resolve_committed(1 + with, version).await
-            }
-            CommitState::PrimaryCommitted(version) => self.resolve_committed(1, version).await,
-            CommitState::Unknown => {
-                let check = StatusCheck {
-                    dispatcher,
-                    id: *id,
-                    primary: self.primary(),
-                    push_above: Timestamp::ZERO,
-                    rollback: RollbackPolicy::Always,
-                    without_intent: false,
-                    deadline: *deadline,
-                };
-                match Box::pin(check.run()).await? {
-                    TransactionOutcome::Committed(version) => {
-                        self.resolve_committed(1, version).await
-                    }
-                    TransactionOutcome::RolledBack => self.resolve_secondaries(1, None).await,
-                    TransactionOutcome::Pending { .. } => Ok(()),
-                }
-            }
-        }
-    }
-
-    /// Resolves the other keys of a committed primary, and then marks it as resolved. Until then garbage collection
-    /// keeps its version. The writes before the index `from` are resolved already.
-    async fn resolve_committed(&self, from: usize, version: Timestamp) -> Result<(), Failure> {
-        self.resolve_secondaries(from, Some(version)).await?;
-        let Self { dispatcher, id, deadline, .. } = self;
-        let Some(batches) = &self.batches else {
-            return mark_resolved(dispatcher, *id, self.primary(), version, *deadline).await;
-        };
-        // A copy does not keep the whole request in memory.
-        let key = Bytes::copy_from_slice(self.primary());
-        batches
-            .resolved
-            .mark(dispatcher, ResolvedPrimary { key, id: *id, version }, *deadline)
-            .await
-    }
-
-    async fn resolve_secondaries(
-        &self,
-        from: usize,
-        version: Option<Timestamp>,
-    ) -> Result<(), Failure> {
-        let others: Vec<_> = self.writes[from..].iter().map(ResolvedWrite).collect();
-        let step = |part: &[usize]| {
-            let keys = part.iter().map(|at| others[*at].key().clone()).collect();
-            resolve(self.id, keys, version)
-        };
-        let all = (0..others.len()).collect();
-        let done = for_each_batch(&self.dispatcher, &others, all, self.deadline, &step).await;
-        if let Some(deletion) = &self.deletion {
-            let span = deletion.span.clone();
-            Box::pin(resolve_span(&self.dispatcher, self.id, span, version, self.deadline)).await?;
-        }
-        done.failure.map_or(Ok(()), Err)
-    }
-}
-
-/// The state of the transaction, as far as it is known when the client gets its answer.
-#[derive(Clone, Copy, Debug)]
-enum CommitState {
-    /// All intents are written, and the primary lists them.
-    AllPrewritten(Timestamp),
-    PrimaryCommitted(Timestamp),
-    Unknown,
 }

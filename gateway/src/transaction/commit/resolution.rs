@@ -1,0 +1,117 @@
+//! Resolves the intents of a commit after the client has its answer.
+
+use super::{CLEAN_UP_TIMEOUT, Committer, INLINE_BYTES_MAX};
+use crate::errors::Failure;
+use crate::transaction::range_batches::{Keyed, first_batch, for_each_batch};
+use crate::transaction::resolved_primaries::ResolvedPrimary;
+use crate::transaction::status_check::{RollbackPolicy, StatusCheck, TransactionOutcome};
+use crate::transaction::steps::{commit_primary_with, mark_resolved, resolve, resolve_span};
+use crate::transaction::write::Write;
+use bytes::Bytes;
+use rangedb_types::Timestamp;
+use tokio::time::Instant;
+
+/// A write whose intent is to be resolved. A long value is not written again, so only its key counts.
+struct ResolvedWrite<'a>(&'a Write);
+
+impl Keyed for ResolvedWrite<'_> {
+    fn key(&self) -> &Bytes {
+        &self.0.key
+    }
+
+    fn byte_size(&self) -> usize {
+        let bytes = self.0.byte_size();
+        if bytes > INLINE_BYTES_MAX { self.0.key.len() } else { bytes }
+    }
+}
+
+impl Committer {
+    /// Resolves the intents after the client has its answer.
+    pub(super) fn resolve_in_background(&self, state: CommitState) {
+        let committer = Self { deadline: Instant::now() + CLEAN_UP_TIMEOUT, ..self.clone() };
+        self.dispatcher.spawn_background(async move {
+            if let Err(error) = committer.resolve_intents(state).await {
+                tracing::debug!(%error, id = %committer.id, "some intents of a transaction were not resolved");
+            }
+        });
+    }
+
+    async fn resolve_intents(&self, state: CommitState) -> Result<(), Failure> {
+        let Self { dispatcher, id, deadline, .. } = self;
+        match state {
+            // The primary must be resolved first. Garbage collection may remove the committed version of another key,
+            // and then only the primary shows that the transaction was committed.
+            CommitState::AllPrewritten(version) => {
+                let in_range = first_batch(dispatcher, &self.writes, *deadline).await?;
+                let others = self.writes[1..in_range].iter().map(|write| write.key.clone());
+                let (keys, spans) = ((self.primary(), others.collect()), self.intent_spans());
+                let with =
+                    commit_primary_with(dispatcher, *id, keys, version, &spans, *deadline).await?;
+                self.resolve_committed(1 + with, version).await
+            }
+            CommitState::PrimaryCommitted(version) => self.resolve_committed(1, version).await,
+            CommitState::Unknown => {
+                let check = StatusCheck {
+                    dispatcher,
+                    id: *id,
+                    primary: self.primary(),
+                    push_above: Timestamp::ZERO,
+                    rollback: RollbackPolicy::Always,
+                    without_intent: false,
+                    deadline: *deadline,
+                };
+                match Box::pin(check.run()).await? {
+                    TransactionOutcome::Committed(version) => {
+                        self.resolve_committed(1, version).await
+                    }
+                    TransactionOutcome::RolledBack => self.resolve_secondaries(1, None).await,
+                    TransactionOutcome::Pending { .. } => Ok(()),
+                }
+            }
+        }
+    }
+
+    /// Resolves the other keys of a committed primary, and then marks it as resolved. Until then garbage collection
+    /// keeps its version. The writes before the index `from` are resolved already.
+    async fn resolve_committed(&self, from: usize, version: Timestamp) -> Result<(), Failure> {
+        self.resolve_secondaries(from, Some(version)).await?;
+        let Self { dispatcher, id, deadline, .. } = self;
+        let Some(batches) = &self.batches else {
+            return mark_resolved(dispatcher, *id, self.primary(), version, *deadline).await;
+        };
+        // A copy does not keep the whole request in memory.
+        let key = Bytes::copy_from_slice(self.primary());
+        batches
+            .resolved
+            .mark(dispatcher, ResolvedPrimary { key, id: *id, version }, *deadline)
+            .await
+    }
+
+    async fn resolve_secondaries(
+        &self,
+        from: usize,
+        version: Option<Timestamp>,
+    ) -> Result<(), Failure> {
+        let others: Vec<_> = self.writes[from..].iter().map(ResolvedWrite).collect();
+        let step = |part: &[usize]| {
+            let keys = part.iter().map(|at| others[*at].key().clone()).collect();
+            resolve(self.id, keys, version)
+        };
+        let all = (0..others.len()).collect();
+        let done = for_each_batch(&self.dispatcher, &others, all, self.deadline, &step).await;
+        if let Some(deletion) = &self.deletion {
+            let span = deletion.span.clone();
+            Box::pin(resolve_span(&self.dispatcher, self.id, span, version, self.deadline)).await?;
+        }
+        done.failure.map_or(Ok(()), Err)
+    }
+}
+
+/// The state of the transaction, as far as it is known when the client gets its answer.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum CommitState {
+    /// All intents are written, and the primary lists them.
+    AllPrewritten(Timestamp),
+    PrimaryCommitted(Timestamp),
+    Unknown,
+}
