@@ -131,6 +131,7 @@ impl InProcessCluster {
             http_listen: "127.0.0.1:0".to_owned(),
             placement: self.placement_addresses(),
             disk_capacity: DISK_CAPACITY,
+            engine: crate::engine(),
             ..Default::default()
         };
         let mut node = Node { settings, disk: FaultFileSystem::new(), server: None };

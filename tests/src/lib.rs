@@ -52,6 +52,12 @@ pub fn seconds(default: u64) -> Duration {
     Duration::from_secs(given.and_then(|text| text.parse().ok()).unwrap_or(default))
 }
 
+/// The engine of the storage nodes, unless a test chooses one: `RANGEDB_TEST_ENGINE`, or RocksDB.
+#[must_use]
+pub fn engine() -> String {
+    std::env::var("RANGEDB_TEST_ENGINE").unwrap_or_else(|_| "rocksdb".to_owned())
+}
+
 /// True for a full-size run.
 #[must_use]
 pub fn full() -> bool {

@@ -286,7 +286,8 @@ impl ProcessCluster {
     fn prepare_with(topology: &Topology, network: Option<Network>) -> Result<Self> {
         let folder = tempfile::Builder::new().prefix("rangedb-test-").tempdir()?;
         let node_settings = folder.path().join("node.toml");
-        let settings = format!("{DISK_CAPACITY}\n{}", topology.node_settings);
+        let engine = crate::engine();
+        let settings = format!("{DISK_CAPACITY}\nengine = {engine:?}\n{}", topology.node_settings);
         std::fs::write(&node_settings, settings)?;
         let secured = topology.secure.then(|| Secured::prepare(folder.path())).transpose()?;
         let mut cluster = Self {
