@@ -7,13 +7,11 @@ use rangedb_engine::Engine;
 use rangedb_multiraft::transport::known_addresses::{self, KnownAddresses};
 use rangedb_raft_log::{CachedLog, RaftLog};
 use rangedb_service::DataDir;
-use rangedb_service::data_dir::{DataDirError, IDENTITY_FILE, is_half_migrated};
+use rangedb_service::data_dir::{DataDirError, IDENTITY_FILE, StorageFormat, is_half_migrated};
 use rangedb_service::disk::DiskGuard;
 use rangedb_types::SupportedLevels;
 use std::sync::Arc;
 
-/// The latest format of a data folder that this program reads and writes.
-const FORMAT_VERSION: u32 = 1;
 /// The kind of the data folder.
 const KIND: &str = "storage-node";
 /// The folders inside the data folder.
@@ -55,6 +53,9 @@ fn open_blocking(
 ) -> Result<Opened, StartError> {
     let kind = settings.engine_kind()?;
     let folder = &settings.data_dir;
+    let storage =
+        StorageFormat { engine: kind.to_string(), is_encrypted: false, has_interval_sync: false };
+    storage.check_folder(folder, KIND)?;
     if is_half_migrated(folder) || rangedb_engine::has_old_format(&folder.join(ENGINE_DIR)) {
         return Err(DataDirError::NeedsMigration { path: folder.clone() }.into());
     }
@@ -62,7 +63,7 @@ fn open_blocking(
     if settings.data_dir.join(IDENTITY_FILE).exists() {
         drop(disk_monitor::release_reserve(&settings.data_dir));
     }
-    let data_dir = Arc::new(DataDir::open_at(&settings.data_dir, KIND, FORMAT_VERSION, supported)?);
+    let data_dir = Arc::new(DataDir::open_for(folder, KIND, &storage, supported)?);
     let path = data_dir.private_dir(ENGINE_DIR)?;
     let memory = settings.memory()?;
     let engine =

@@ -41,6 +41,26 @@ pub enum DataDirError {
         path = path.display()
     )]
     NeedsMigration { path: PathBuf },
+    #[error(
+        "data folder {} was created with the engine `{found}`, not `{wanted}`; start with --engine {found}, or choose an empty folder with --data-dir",
+        path.display()
+    )]
+    OtherEngine { path: PathBuf, found: String, wanted: String },
+    #[error(
+        "data folder {} {}, or choose an empty folder with --data-dir",
+        path.display(),
+        if *is_encrypted {
+            "is encrypted; set encryption.key_file or encryption.key_command"
+        } else {
+            "is not encrypted and cannot be encrypted in place; start without an encryption key"
+        }
+    )]
+    OtherEncryption { path: PathBuf, is_encrypted: bool },
+    #[error(
+        "data folder {} belongs to a cluster at feature level 1, and interval sync needs level 2; start with sync = always, and run `rangedb-cli admin upgrade finalise` first",
+        path.display()
+    )]
+    NeedsSecondLevel { path: PathBuf },
     #[error("data folder {} was written by a newer or older release: {source}", path.display())]
     Level { path: PathBuf, source: UnsupportedLevel },
     #[error(

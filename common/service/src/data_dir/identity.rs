@@ -22,7 +22,7 @@ pub const HALF_MIGRATED: &str = " whose `rangedb-cli migrate` is unfinished";
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Identity {
-    kind: String,
+    pub(super) kind: String,
     pub(super) format_version: u32,
     /// A random id, chosen when the folder was created.
     #[serde(with = "hexadecimal")]
@@ -32,6 +32,11 @@ pub(super) struct Identity {
     /// The feature levels of the cluster, as this process has acknowledged them.
     #[serde(default)]
     pub(super) levels: ClusterLevels,
+    /// `None`: RocksDB. This field and the next exist only in format 2.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) engine: Option<String>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) encrypted: bool,
 }
 
 /// The fields that every format version has. They are read first, so that a newer format is recognized even if the rest
@@ -53,6 +58,8 @@ impl Identity {
             cluster_id: None,
             node_id: None,
             levels: ClusterLevels::default(),
+            engine: None,
+            encrypted: false,
         }
     }
 }

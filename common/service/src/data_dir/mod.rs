@@ -5,16 +5,18 @@
 //!
 //! Invariants:
 //! * Only one process at a time uses a folder.
-//! * The kind and the store id never change, nor do the cluster id and the node id once they are set.
+//! * The kind, the store id and the engine never change, nor do the cluster id and the node id once they are set.
 //! * The identity file is synced and replaced atomically, so that a crash leaves the old or the new one.
 //! * Other users of the machine cannot read the folder.
 
 mod error;
 mod identity;
 mod permissions;
+mod storage;
 
 pub use error::DataDirError;
 pub use identity::{HALF_MIGRATED, is_half_migrated, replace_json};
+pub use storage::{FORMAT_VERSION, StorageFormat};
 
 use identity::Identity;
 use parking_lot::Mutex;
@@ -63,7 +65,36 @@ impl DataDir {
         format_version: u32,
         supported: SupportedLevels,
     ) -> Result<Self, DataDirError> {
-        let path = path.as_ref().to_owned();
+        Self::open_with(path.as_ref(), supported, |path| {
+            let found = identity::read(path, kind, format_version, supported)?;
+            Ok(found.unwrap_or_else(|| Identity::new(kind, format_version)))
+        })
+    }
+
+    /// Opens the folder of a server that stores its data in this way. A new folder records it.
+    ///
+    /// # Errors
+    /// As for [`Self::open_at`] and [`StorageFormat::check_folder`].
+    pub fn open_for(
+        path: impl AsRef<Path>,
+        kind: &str,
+        storage: &StorageFormat,
+        supported: SupportedLevels,
+    ) -> Result<Self, DataDirError> {
+        Self::open_with(path.as_ref(), supported, |path| {
+            match identity::read(path, kind, FORMAT_VERSION, supported)? {
+                Some(mut identity) => storage.apply(path, &mut identity).map(|()| identity),
+                None => Ok(storage.new_identity(kind)),
+            }
+        })
+    }
+
+    fn open_with(
+        path: &Path,
+        supported: SupportedLevels,
+        load_identity: impl FnOnce(&Path) -> Result<Identity, DataDirError>,
+    ) -> Result<Self, DataDirError> {
+        let path = path.to_owned();
         permissions::create(&path).map_err(|error| DataDirError::from_io(&path, error))?;
         // Checked before the lock file is created, so that a folder with other files is not changed.
         if !path.join(IDENTITY_FILE).exists() && identity::foreign_content(&path)? {
@@ -71,10 +102,7 @@ impl DataDir {
         }
         let lock = lock(&path)?;
         permissions::restrict(&path);
-        let identity = match identity::read(&path, kind, format_version, supported)? {
-            Some(identity) => identity,
-            None => Identity::new(kind, format_version),
-        };
+        let identity = load_identity(&path)?;
         // The identity is written at every start, even if it is unchanged: a full or read-only disk is then detected
         // before the process serves requests.
         identity::write(&path, &identity)?;
@@ -112,7 +140,19 @@ impl DataDir {
         self.identity.lock().store_id
     }
 
-    /// The format version that the folder was created with.
+    /// The engine and the encryption that the folder has recorded.
+    #[must_use]
+    pub fn storage(&self) -> StorageFormat {
+        StorageFormat::of(&self.identity.lock())
+    }
+
+    /// True if the folder may only join a cluster whose feature level 2 is active.
+    #[must_use]
+    pub fn needs_second_level(&self) -> bool {
+        self.format_version() >= FORMAT_VERSION
+    }
+
+    /// The format version of the folder.
     #[must_use]
     pub fn format_version(&self) -> u32 {
         self.identity.lock().format_version

@@ -11,7 +11,7 @@ use rangedb_proto::internal::v1::{
 };
 use rangedb_service::DataDir;
 use rangedb_service::data_dir::DataDirError;
-use rangedb_types::{ClusterId, ClusterLevels, NodeId};
+use rangedb_types::{ClusterId, ClusterLevels, FeatureLevel, NodeId, SupportedLevels};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -24,6 +24,7 @@ use tonic::{Code, Request, Status, Streaming};
 const OPEN_LIMIT: Duration = Duration::from_secs(3);
 /// Maximum number of reports that wait to be sent.
 const REPORTS_QUEUED_MAX: usize = 16;
+const NEEDS_SECOND_LEVEL: &str = "the cluster is at feature level 1, and another engine than rocksdb, encryption and interval sync need level 2; run `rangedb-cli admin upgrade finalise` first, or start with the default settings and an empty data folder";
 
 /// What a node reports about itself when it registers.
 #[derive(Clone, Debug, Default)]
@@ -112,7 +113,7 @@ impl PlacementLink {
             Ok(Ok(opened)) => opened,
             Ok(Err(OpenError::Status(status))) => {
                 self.client.invalidate(&leader, Some(&status));
-                return Err(PlacementLinkError::of_status(&status));
+                return Err(self.registration_error(&status));
             }
             Ok(Err(OpenError::PlacementLink(error))) => return Err(error),
             Err(_) => {
@@ -132,6 +133,24 @@ impl PlacementLink {
                 "it belongs to cluster {own}, and the addresses in --placement belong to others ({owners}); correct --placement, or give the node an empty data folder"
             )),
             _ => PlacementLinkError::Unreachable(error.to_string()),
+        }
+    }
+
+    /// The levels that this node names to placement, which refuses it if the cluster has others.
+    fn supported_levels(&self) -> SupportedLevels {
+        let supported = self.data_dir.levels().supported();
+        let min = self.data_dir.needs_second_level().then_some(FeatureLevel::SECOND);
+        SupportedLevels { min: min.unwrap_or(supported.min), ..supported }
+    }
+
+    /// Placement of every release refuses a level with the same sentence, which advises another release. For a folder
+    /// that needs level 2 that advice is wrong.
+    fn registration_error(&self, status: &Status) -> PlacementLinkError {
+        match self.supported_levels().check(FeatureLevel::FIRST) {
+            Err(refusal) if status.message().contains(&refusal.to_string()) => {
+                PlacementLinkError::Refused(NEEDS_SECOND_LEVEL.to_owned())
+            }
+            _ => PlacementLinkError::of_status(status),
         }
     }
 
@@ -174,7 +193,7 @@ impl PlacementLink {
             zone,
             rack,
             software_version: env!("CARGO_PKG_VERSION").to_owned(),
-            levels: Some(self.data_dir.levels().supported().into()),
+            levels: Some(self.supported_levels().into()),
         }
     }
 
