@@ -27,6 +27,7 @@ struct StatusJson {
     operators: Vec<OperatorJson>,
     pending: Vec<PendingJson>,
     damage: Vec<String>,
+    power_failures: Vec<String>,
 }
 
 #[derive(Debug, Serialize)]
@@ -64,6 +65,7 @@ impl StatusJson {
             ranges: status.ranges,
             under_replicated: status.under_replicated,
             damage: status.damage.clone(),
+            power_failures: status.power_failures.clone(),
             operators: status.operators.iter().map(operator).collect(),
             pending: status
                 .pending
@@ -109,6 +111,9 @@ fn text(json: &StatusJson, status: &ClusterStatusResponse) -> String {
     if !json.damage.is_empty() {
         parts.push(format!("\nDAMAGE\n{}", json.damage.join("\n")));
     }
+    if !json.power_failures.is_empty() {
+        parts.push(format!("\nPOWER FAILURES\n{}", json.power_failures.join("\n")));
+    }
     if !json.pending.is_empty() {
         parts.push("\nBLOCKED CHANGES".to_owned());
         parts.extend(json.pending.iter().map(|work| work.reason.clone()));
@@ -142,6 +147,7 @@ mod tests {
             }],
             pending: vec![PendingWork { reason: "too few nodes".into() }],
             damage: vec!["d".into()],
+            power_failures: vec!["p".into()],
         };
         let json = StatusJson::new(&status);
         assert_eq!(
@@ -151,7 +157,8 @@ mod tests {
                 r#""last_contact_ms":null,"lag_entries":null}],"#,
                 r#""nodes":1,"nodes_up":1,"ranges":1,"under_replicated":1,"#,
                 r#""operators":[{"range_id":1,"description":"w","reason":"y","what":"w","why":"y"}],"#,
-                r#""pending":[{"reason":"too few nodes","why":"too few nodes"}],"damage":["d"]}"#
+                r#""pending":[{"reason":"too few nodes","why":"too few nodes"}],"damage":["d"],"#,
+                r#""power_failures":["p"]}"#
             )
         );
         let text = text(&json, &status);

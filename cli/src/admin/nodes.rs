@@ -54,6 +54,10 @@ pub struct NodeJson {
     disk: String,
     /// A problem of the node, as a predicate whose subject is the node; empty if there is none.
     problem: String,
+    /// How long acknowledged writes may stay unsynced; 0 if the node syncs every write.
+    sync_interval_ms: u64,
+    /// Replicas that do not vote after a power failure.
+    rejoining_replicas: u64,
 }
 
 impl NodeJson {
@@ -72,6 +76,8 @@ impl NodeJson {
             software_version: node.software_version.clone(),
             disk: node.disk.clone(),
             problem: node.problem.clone(),
+            sync_interval_ms: node.sync_interval_ms,
+            rejoining_replicas: node.rejoining_replicas,
         }
     }
 }
@@ -138,6 +144,16 @@ pub fn text(nodes: &[NodeJson]) -> String {
     let mut text = output::table(&head, nodes.iter().map(row));
     for node in nodes.iter().filter(|node| !node.problem.is_empty()) {
         text.push_str(&format!("\nnode {} {}", node.node_id, node.problem));
+    }
+    for NodeJson { node_id, sync_interval_ms, rejoining_replicas, .. } in nodes {
+        if *sync_interval_ms > 0 {
+            text.push_str(&format!("\nnode {node_id} syncs writes every {sync_interval_ms} ms"));
+        }
+        if *rejoining_replicas > 0 {
+            text.push_str(&format!(
+                "\nnode {node_id} has had a power failure; replicas that do not vote yet: {rejoining_replicas}"
+            ));
+        }
     }
     text
 }

@@ -32,6 +32,8 @@ pub(super) fn nodes(leader: &LeaderState) -> Vec<wire::NodeStatus> {
                     software_version: node.software_version.clone(),
                     disk: stats.disk.label().to_owned(),
                     problem: view.problem(node, now, dead_after),
+                    sync_interval_ms: stats.sync_interval_ms,
+                    rejoining_replicas: stats.rejoining_replicas,
                 }
             })
             .collect()

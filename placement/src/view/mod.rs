@@ -51,6 +51,9 @@ pub struct NodeStats {
     /// How long the node's disk takes to sync a write; zero if unknown.
     pub disk_sync: Duration,
     pub disk: DiskState,
+    /// Zero if the node syncs every write.
+    pub sync_interval_ms: u64,
+    pub rejoining_replicas: u64,
 }
 
 #[derive(Clone, Debug)]
@@ -232,6 +235,8 @@ impl View {
             leaders: heartbeat.leaders,
             disk_sync: Duration::from_micros(heartbeat.disk_sync_micros),
             disk: disk_state(heartbeat.disk),
+            sync_interval_ms: heartbeat.sync_interval_ms,
+            rejoining_replicas: heartbeat.rejoining_replicas,
         };
         let halted: Vec<_> = heartbeat.halted.iter().map(halted_replica).collect();
         let halted_changed = node.halted != halted;

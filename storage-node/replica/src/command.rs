@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use prost::Message as _;
+use rangedb_engine::Family;
 use rangedb_proto::internal::v1::{
     ConsistencyCheck, RaftCommand, RaiseVersion, RangeFreeze, RangeMerge, RangeSplit, RangeThaw,
     ReplicaChangeContext, WriteCommand,
@@ -13,6 +14,19 @@ use rangedb_types::{Epoch, FeatureLevel, RangeDescriptor, RangeId, Replica, Repl
 /// The context of entries that change the bounds of the range. Earlier entries are written to the engine before such an
 /// entry is applied.
 pub const BOUNDARY: &[u8] = b"b";
+
+/// The context of entries whose sync may wait (`docs/durability.md`). Feature level 2.
+pub const DEFERRABLE: &[u8] = b"d";
+
+/// True if the write only adds committed versions of single keys: a plain write, an increment, or a one-phase commit
+/// without locks. Other ranges do not depend on it, so its loss leaves no transaction applied in part. Every other
+/// step of a transaction writes or removes an intent, or has no commit version; so do fences and safe points.
+#[must_use]
+pub fn is_deferrable(write: &WriteCommand) -> bool {
+    let families = [Family::Write.number(), Family::Data.number()];
+    write.commit_version != 0
+        && write.mutations.iter().all(|it| it.value.is_some() && families.contains(&it.family))
+}
 
 /// The parameters of a split.
 #[derive(Clone, Debug, PartialEq, Eq)]

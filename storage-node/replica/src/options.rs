@@ -19,6 +19,8 @@ pub struct ReplicaOptions {
     /// How long writes, and appends to followers outside the quorum, may wait in order to be handled together. Zero:
     /// they do not wait, and neither do committed entries on followers.
     pub batch_delay: Duration,
+    /// How long entries with only plain writes may stay unsynced (`docs/durability.md`). `None`: not at all.
+    pub sync_interval: Option<Duration>,
     pub log_budget: LogBudget,
     /// A peer is reported as down after this time without a message.
     pub peer_down_after: Duration,
@@ -33,6 +35,7 @@ impl Default for ReplicaOptions {
             lease_renewal_ticks: 2,
             quiesce_ticks: 30,
             batch_delay: Duration::from_millis(10),
+            sync_interval: None,
             log_budget: LogBudget { retain_bytes: 16 << 20, retain_entries: 50_000 },
             peer_down_after: Duration::from_secs(10),
         }

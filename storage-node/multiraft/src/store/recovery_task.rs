@@ -29,6 +29,7 @@ pub struct RaftSurvey {
     pub applied_index: u64,
     pub leads: bool,
     pub sealed: bool,
+    pub rejoining: bool,
     pub all_applied: bool,
 }
 

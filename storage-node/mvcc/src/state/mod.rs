@@ -17,10 +17,12 @@
 //! | `04` id | [`PendingInstall`] |
 //! | `06` id | [`DamageMark`] |
 //! | `08` id | [`SealedReplica`] |
+//! | `09` id | [`RejoiningReplica`] |
 
 mod damage_mark;
 mod gc;
 mod range;
+mod rejoining;
 mod sealed;
 mod store;
 
@@ -30,6 +32,7 @@ pub use range::{
     AppliedState, FreezeState, HistoryFloor, LevelState, PendingInstall, RangeState,
     ReplicaTombstone,
 };
+pub use rejoining::RejoiningReplica;
 pub use sealed::SealedReplica;
 pub use store::StoreRecord;
 
@@ -48,6 +51,7 @@ const REPLICA_TOMBSTONE: u8 = 3;
 const PENDING_INSTALL: u8 = 4;
 const DAMAGE_MARK: u8 = 6;
 const SEALED_REPLICA: u8 = 8;
+const REJOINING_REPLICA: u8 = 9;
 
 const RANGE_STATE: u8 = 1;
 const APPLIED_STATE: u8 = 2;

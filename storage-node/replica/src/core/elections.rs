@@ -1,6 +1,7 @@
 //! Votes and campaigns: when this replica must not vote for a candidate, and when it must not campaign.
 
 use super::Replica;
+use super::rejoining::Rejoining;
 use crate::lease_promise::{LEASE_PROMISE_MAX, LeasePromise};
 use raft::CAMPAIGN_TRANSFER;
 use raft::eraftpb::{Message, MessageType};
@@ -27,6 +28,8 @@ pub(super) struct ElectionState {
     pub last_leader_contact: MonotonicTime,
     /// The end of the entries that this replica had acknowledged, while its log lacks some of them.
     pub lost_entries: Option<LogPosition>,
+    /// Set while a power failure may have cost the replica entries that it had acknowledged without a sync.
+    pub rejoining: Option<Rejoining>,
 }
 
 impl ElectionState {
@@ -38,6 +41,7 @@ impl ElectionState {
             promise: LeasePromise::default(),
             last_leader_contact: now,
             lost_entries: None,
+            rejoining: None,
         }
     }
 }
@@ -70,6 +74,7 @@ impl Replica {
         let is_silent = self.is_in_start_up_silence(now) && !self.elections.has_no_earlier_promises;
         let cannot_lead = !self.is_initialised() || self.is_apply_blocked();
         is_silent
+            || self.is_rejoining()
             || (is_timeout_now && cannot_lead)
             || self.may_lack_lost_entries(message)
             || self.would_break_promise(message, now)

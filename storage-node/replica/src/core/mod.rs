@@ -21,6 +21,7 @@ mod propose;
 mod quiescence;
 mod ready;
 mod recovery;
+mod rejoining;
 mod snapshot_request;
 
 pub use apply_progress::UNAPPLIED_BYTES_MAX;
@@ -225,7 +226,8 @@ impl Replica {
             return;
         }
         self.quiescence.idle_ticks = self.quiescence.idle_ticks.saturating_add(1);
-        if self.is_apply_blocked() || self.elections.lost_entries.is_some() {
+        self.tick_rejoining(now);
+        if self.is_apply_blocked() || self.elections.lost_entries.is_some() || self.is_rejoining() {
             self.tick_without_campaign();
             return;
         }
@@ -263,6 +265,10 @@ impl Replica {
 
     fn step_message(&mut self, mut message: Message, now: MonotonicTime) {
         use MessageType as T;
+        if rejoining::is_about_rejoining(&message) {
+            return self.step_rejoining(&message);
+        }
+        self.distrust_commit_index(&mut message);
         self.detect_lost_entries(&mut message);
         if let Err(reason) = self.check_message(&message) {
             reason.count();

@@ -2,14 +2,16 @@
 
 use super::Replica;
 use crate::command::{
-    BOUNDARY, BoundaryChange, encode_boundary, encode_change_context, encode_check, encode_writes,
+    BOUNDARY, BoundaryChange, DEFERRABLE, encode_boundary, encode_change_context, encode_check,
+    encode_writes, is_deferrable,
 };
 use crate::error::ProposeError;
 use crate::membership::{self, MembershipError, ReplicaChangeKind};
 use crate::merge::merge;
 use crate::proposals::{ProposeReply, WriteProposal, reject};
 use crate::split::split;
-use rangedb_types::{Epoch, MonotonicTime, Replica as Member, ReplicaRole};
+use rangedb_proto::internal::v1::WriteCommand;
+use rangedb_types::{Epoch, FeatureLevel, MonotonicTime, Replica as Member, ReplicaRole};
 
 /// The maximum size of the writes in one entry, unless a single write is larger.
 const ENTRY_BYTES_MAX: usize = 1 << 20;
@@ -29,8 +31,6 @@ impl Replica {
         if writes.is_empty() {
             return;
         }
-        let version = self.descriptor.epoch.version;
-        let level = self.feature_gate.active();
         let is_overloaded = self.is_overloaded();
         let mut batch = Vec::new();
         let (mut replies, mut bytes) = (Vec::new(), 0);
@@ -42,8 +42,7 @@ impl Replica {
             let is_full =
                 bytes + write.size_bytes > ENTRY_BYTES_MAX || batch.len() >= ENTRY_WRITES_MAX;
             if is_full && !batch.is_empty() {
-                let data = encode_writes(level, version, std::mem::take(&mut batch));
-                self.propose(&[], data, std::mem::take(&mut replies));
+                self.propose_batch(std::mem::take(&mut batch), std::mem::take(&mut replies));
                 bytes = 0;
             }
             bytes += write.size_bytes;
@@ -51,9 +50,19 @@ impl Replica {
             replies.push(write.reply);
         }
         if !batch.is_empty() {
-            self.propose(&[], encode_writes(level, version, batch), replies);
+            self.propose_batch(batch, replies);
         }
         self.group_commit.record_proposed(self.last_index(), now, self.options.batch_delay);
+    }
+
+    /// Proposes writes as one entry. A leader that syncs every write lets no follower defer its sync.
+    fn propose_batch(&mut self, writes: Vec<WriteCommand>, replies: Vec<ProposeReply>) {
+        let level = self.feature_gate.active();
+        let may_defer = self.options.sync_interval.is_some()
+            && level >= FeatureLevel::SECOND
+            && writes.iter().all(is_deferrable);
+        let data = encode_writes(level, self.descriptor.epoch.version, writes);
+        self.propose(if may_defer { DEFERRABLE } else { &[] }, data, replies);
     }
 
     /// True if too much of the log is not applied yet.

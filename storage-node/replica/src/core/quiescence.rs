@@ -11,6 +11,7 @@
 //! heartbeats, the follower keeps its promise not to vote.
 
 use super::Replica;
+use super::rejoining::is_about_rejoining;
 use crate::input::{Input, QuiescePoint};
 use raft::eraftpb::MessageType;
 use rangedb_types::{FeatureLevel, MonotonicTime, NodeId, ReplicaId, ReplicaRole};
@@ -155,6 +156,7 @@ impl Replica {
         now: MonotonicTime,
     ) {
         let agrees = !self.is_leader()
+            && !self.is_rejoining()
             && self.leader_id() == Some(from)
             && self.term() == point.term
             && self.last_index() == point.index
@@ -170,10 +172,11 @@ impl Replica {
     /// True if the input does not wake a quiescent replica.
     pub(super) fn is_ignored_while_quiescent(&self, input: &Input) -> bool {
         match input {
-            // The last answers to the leader's heartbeats.
+            // The last answers to the leader's heartbeats, and a request to rejoin that has reached a follower.
             Input::Message(message) => {
                 message.get_msg_type() == MessageType::MsgHeartbeatResponse
                     && message.term == self.term()
+                    && !(self.is_leader() && is_about_rejoining(message))
             }
             Input::Unreachable(_) | Input::Quiesce { .. } => true,
             _ => false,
@@ -183,6 +186,7 @@ impl Replica {
     /// Restarts the idle time if the input shows that the range is used.
     pub(super) fn record_activity(&mut self, input: &Input) {
         let is_idle = match input {
+            Input::Message(message) if is_about_rejoining(message) => false,
             Input::Message(message) => matches!(
                 message.get_msg_type(),
                 MessageType::MsgHeartbeat | MessageType::MsgHeartbeatResponse

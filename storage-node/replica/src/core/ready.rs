@@ -2,6 +2,7 @@
 
 use super::Replica;
 use crate::apply::CommittedEntry;
+use crate::command::DEFERRABLE;
 use crate::membership;
 use raft::Ready;
 use raft::eraftpb::{Entry, HardState, Message, MessageType};
@@ -17,6 +18,8 @@ const ENTRY_OVERHEAD_BYTES: u64 = 32;
 pub struct Effects {
     pub log: Vec<LogChange>,
     pub must_sync: bool,
+    /// Instead of `must_sync`: the log changes have to be synced within [`crate::ReplicaOptions::sync_interval`].
+    pub must_sync_later: bool,
     /// These messages may be sent before the log is written.
     pub send_now: Vec<Message>,
     pub apply: Vec<CommittedEntry>,
@@ -109,10 +112,20 @@ impl Replica {
                 in_flight.hard_state.as_ref().unwrap_or_else(|| self.node.store().hard_state());
             let is_changed = *state != self.persistence.stored_hard_state;
             let state = (effects.must_sync && is_changed).then(|| state.clone());
+            if effects.must_sync && !has_new_vote && self.may_defer_sync(&entries) {
+                (effects.must_sync, effects.must_sync_later) = (false, true);
+            }
             self.write_log(entries, state, &mut effects.log);
         }
         self.persistence.in_flight = Some(in_flight);
         Some(effects)
+    }
+
+    /// A rejoining replica syncs everything, because it votes again as soon as its entries count as persisted.
+    fn may_defer_sync(&self, entries: &[Entry]) -> bool {
+        self.options.sync_interval.is_some()
+            && !self.is_rejoining()
+            && entries.iter().all(|entry| &*entry.context == DEFERRABLE)
     }
 
     /// Adds the log changes for new entries and a new hard state.

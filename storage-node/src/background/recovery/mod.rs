@@ -134,6 +134,7 @@ impl RecoveryExecutor {
                 all_applied: raft.all_applied && raft.applied_index == index,
                 complete_version: complete.unwrap_or_default().0,
                 damaged: complete.is_none(),
+                rejoining: raft.rejoining,
             });
         }
         Ok(survey)

@@ -42,9 +42,11 @@ impl RaftThread {
             if !core.is_initialised() || is_installing {
                 continue;
             }
-            // The commit index is not synced, and no leader may be left to send it again after a restart.
+            // The commit index is not synced, and no leader may be left to send it again after a restart. The log of a
+            // rejoining replica may have entries at that index which the committed ones had replaced.
             if let Some(point) = self.shared.recovery_points.get(*range_id)
                 && point.index > core.applied().index
+                && !core.is_rejoining()
             {
                 core.restore_commit_index(point.index);
                 self.check_ready.insert(*range_id);
@@ -54,6 +56,7 @@ impl RaftThread {
                 applied_index: core.applied().index,
                 leads: core.leadership_established(),
                 sealed: core.is_sealed(),
+                rejoining: core.is_rejoining(),
                 all_applied: core.has_applied_commit_index(),
             };
             replicas.push((core.replica_id, survey));
