@@ -2,6 +2,7 @@
 
 use crate::rocks::RocksEngine;
 use crate::{Engine, EngineError, Result};
+use rangedb_encryption::Keyring;
 use std::fmt;
 use std::path::Path;
 use std::str::FromStr;
@@ -44,7 +45,7 @@ impl FromStr for EngineKind {
     }
 }
 
-/// The settings of an engine. None of them changes the format on disk.
+/// The settings of an engine. Only `keyring` changes the format on disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EngineSettings {
     /// The size of the caches: a quarter for the newest versions of keys, the rest for blocks, indexes and filters.
@@ -60,6 +61,8 @@ pub struct EngineSettings {
     pub background_jobs: u32,
     /// The maximum number of open files.
     pub open_files_max: u32,
+    /// Encrypts the files. An engine must always be opened with the data keys that it was created with.
+    pub keyring: Option<Keyring>,
 }
 
 impl EngineSettings {
@@ -77,6 +80,7 @@ impl Default for EngineSettings {
             wal: true,
             background_jobs: 2,
             open_files_max: 1024,
+            keyring: None,
         }
     }
 }

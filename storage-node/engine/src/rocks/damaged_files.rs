@@ -110,9 +110,10 @@ impl RocksEngine {
             }
         }
         self.close()?;
-        let folder = self.path.clone();
+        let (folder, env) = (self.path.clone(), self.tuning.env().cloned());
         drop(self);
-        manifest::remove_tables(&folder, &tables).map_err(|error| from_io(&folder, &error))
+        manifest::remove_tables(&folder, env.as_ref(), &tables)
+            .map_err(|error| from_io(&folder, &error))
     }
 }
 

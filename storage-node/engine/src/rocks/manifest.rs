@@ -4,6 +4,7 @@
 //! Owns: the part of the manifest's format that is needed to append a version edit. Invariant: the manifest is replaced
 //! atomically.
 
+use rangedb_rocksdb_env::EncryptedEnv;
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::Path;
@@ -24,11 +25,22 @@ pub(super) struct TableFile {
     pub number: u64,
 }
 
-pub(super) fn remove_tables(folder: &Path, tables: &[TableFile]) -> io::Result<()> {
-    let path = folder.join(fs::read_to_string(folder.join("CURRENT"))?.trim_end());
-    let mut manifest = fs::read(&path)?;
+pub(super) fn remove_tables(
+    folder: &Path,
+    env: Option<&EncryptedEnv>,
+    tables: &[TableFile],
+) -> io::Result<()> {
+    let read = |path: &Path| match env {
+        Some(env) => env.decrypt(fs::read(path)?),
+        None => fs::read(path),
+    };
+    let path = folder.join(String::from_utf8_lossy(&read(&folder.join("CURRENT"))?).trim_end());
+    let mut manifest = read(&path)?;
     for table in tables {
         append_record(&mut manifest, &version_edit(table));
+    }
+    if let Some(env) = env {
+        manifest = env.encrypt(&manifest);
     }
     let mut edited = File::create(folder.join(EDITED))?;
     edited.write_all(&manifest)?;
@@ -106,7 +118,8 @@ mod tests {
             }
             assert_eq!(manifest.len(), BLOCK_BYTES - free);
             fs::write(path, manifest).unwrap();
-            remove_tables(folder.path(), &[TableFile { family_id: 0, level: 0, number }]).unwrap();
+            remove_tables(folder.path(), None, &[TableFile { family_id: 0, level: 0, number }])
+                .unwrap();
             assert_eq!(DB::open_default(folder.path()).unwrap().get("key").unwrap(), None);
         }
     }

@@ -5,6 +5,7 @@ use super::options::Tuning;
 use super::synced_sequence::SyncedSequence;
 use super::{Database, Handles, Instance, damaged_files, stats};
 use crate::{EngineError, Family, Result};
+use rangedb_rocksdb_env::{empty_logs_without_header, trim_torn_files};
 use rocksdb::{ColumnFamilyDescriptor, DB, DEFAULT_COLUMN_FAMILY_NAME, Options, WriteOptions};
 use std::io;
 use std::path::Path;
@@ -24,8 +25,13 @@ pub(super) struct Opened {
 
 pub(super) fn open(path: &Path, tuning: &Tuning) -> Result<Opened> {
     let contents = inspect_folder(path)?;
+    if tuning.env().is_some() {
+        // `SyncedSequence` notices if a log had synced writes.
+        let trimmed = empty_logs_without_header(path).and_then(|()| trim_torn_files(path));
+        trimmed.map_err(|error| from_io(path, &error))?;
+    }
     if contents != FolderContents::Nothing {
-        check_families(path, &tuning.database())?;
+        check_families(path, tuning)?;
     }
     let mut options = match contents {
         FolderContents::UnfinishedDatabase => tuning.unfinished_database(),
@@ -100,8 +106,8 @@ fn inspect_folder(path: &Path) -> Result<FolderContents> {
 
 /// Refuses a database that lacks a family or has an unknown one. Families may be missing if the creation of the
 /// database was interrupted: then all families are empty, and the missing ones are created now.
-fn check_families(path: &Path, options: &Options) -> Result<()> {
-    let found = DB::list_cf(options, path).map_err(|error| convert_open(path, error))?;
+fn check_families(path: &Path, tuning: &Tuning) -> Result<()> {
+    let found = DB::list_cf(&tuning.database(), path).map_err(|error| convert_open(path, error))?;
     let known = |name: &String| {
         name == DEFAULT_COLUMN_FAMILY_NAME || Family::ALL.iter().any(|family| family.name() == name)
     };
@@ -116,6 +122,9 @@ fn check_families(path: &Path, options: &Options) -> Result<()> {
     let Some(family) = missing else { return Ok(()) };
     let mut options = Options::default();
     options.create_if_missing(false);
+    if let Some(env) = tuning.env() {
+        env.apply(&mut options);
+    }
     let db = DB::open_cf_for_read_only(&options, path, &found, false)
         .map_err(|error| convert_open(path, error))?;
     match db.get(FORMAT_KEY).map_err(convert)? {

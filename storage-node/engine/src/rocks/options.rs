@@ -3,6 +3,7 @@
 use super::compaction_size::level0_files_max;
 use crate::newest::VersionCache;
 use crate::{EngineSettings, Family, VERSION_BYTES, without_version};
+use rangedb_rocksdb_env::EncryptedEnv;
 use rocksdb::{
     BlockBasedOptions, Cache, DBCompressionType, DBRecoveryMode, LogLevel, Options, SliceTransform,
     WriteBufferManager,
@@ -59,6 +60,7 @@ pub(super) struct Tuning {
     cache: Cache,
     write_buffers: WriteBufferManager,
     has_direct_io: bool,
+    env: Option<EncryptedEnv>,
 }
 
 impl Tuning {
@@ -66,6 +68,7 @@ impl Tuning {
     pub(super) fn new(settings: &EngineSettings, folder: &Path) -> Self {
         Self {
             has_direct_io: has_direct_io(folder),
+            env: settings.keyring.as_ref().map(EncryptedEnv::new),
             settings: settings.clone(),
             // Hits take no lock. An estimated entry size of 0 lets the cache adapt to the actual sizes.
             cache: Cache::new_hyper_clock_cache(
@@ -87,6 +90,11 @@ impl Tuning {
         &self.settings
     }
 
+    /// `None` if the files are not encrypted.
+    pub(super) const fn env(&self) -> Option<&EncryptedEnv> {
+        self.env.as_ref()
+    }
+
     /// The options of the database.
     pub(super) fn database(&self) -> Options {
         self.database_with(MORE_OPTIONS)
@@ -103,6 +111,9 @@ impl Tuning {
         let mut options = Options::default()
             .get_options_from_string(format!("{more}{direct_io}"))
             .expect("RocksDB knows its own options");
+        if let Some(env) = &self.env {
+            env.apply(&mut options);
+        }
         options.create_if_missing(true);
         options.create_missing_column_families(true);
         options.set_paranoid_checks(true);

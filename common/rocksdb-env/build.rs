@@ -1,0 +1,24 @@
+//! Compiles `src/provider.cc` against the headers that `librocksdb-sys` bundles. A prebuilt RocksDB has the same
+//! version, and so the same headers.
+
+use std::env::var_os;
+use std::path::PathBuf;
+
+fn main() {
+    println!("cargo:rerun-if-changed=src/provider.cc");
+    println!("cargo:rerun-if-env-changed=ROCKSDB_INCLUDE_DIR");
+    let bundled = var_os("DEP_ROCKSDB_CARGO_MANIFEST_DIR").expect("librocksdb-sys sets it");
+    let headers = var_os("ROCKSDB_INCLUDE_DIR")
+        .map_or_else(|| PathBuf::from(bundled).join("rocksdb/include"), PathBuf::from);
+    cc::Build::new()
+        .cpp(true)
+        .std("c++20")
+        // As RocksDB itself is built: its classes have further members without it.
+        .define("NDEBUG", None)
+        .opt_level(1)
+        .debug(false)
+        .flag("-isystem")
+        .flag(headers)
+        .file("src/provider.cc")
+        .compile("rangedb_provider");
+}

@@ -1,0 +1,61 @@
+//! Makes RocksDB encrypt its files (`docs/encryption.md`).
+//!
+//! Owns: the connection of [`FileCipher`] to RocksDB, and files that a power failure has torn. Must not know: what a
+//! database holds. Invariant: every file names its key in its own header, so there is no registry of files, and
+//! renaming, linking and ingesting need nothing.
+
+mod ffi;
+mod torn_files;
+
+pub use torn_files::{empty_logs_without_header, trim_torn_files};
+
+use rangedb_encryption::{FileCipher, HEADER_BYTES, Keyring};
+use rocksdb::{Env, InfoLogger, LogLevel, Options};
+use std::io::{self, ErrorKind};
+
+/// The environment of an encrypted database. Clones share it.
+#[derive(Clone)]
+pub struct EncryptedEnv {
+    env: Env,
+    keyring: Keyring,
+}
+
+impl EncryptedEnv {
+    #[must_use]
+    pub fn new(keyring: &Keyring) -> Self {
+        Self { env: ffi::encrypted_env(keyring.clone()), keyring: keyring.clone() }
+    }
+
+    /// Must be applied to all options with which a database is opened or a table file is written.
+    pub fn apply(&self, options: &mut Options) {
+        options.set_env(&self.env);
+        // RocksDB's file `LOG` would bypass the cipher, and its messages may quote keys.
+        options.set_info_logger(InfoLogger::new_callback_logger(LogLevel::Warn, |_, line| {
+            tracing::trace!(line, "message of RocksDB");
+        }));
+    }
+
+    /// The content of a whole file.
+    ///
+    /// # Errors
+    /// `InvalidData` if its header is damaged.
+    pub fn decrypt(&self, mut file: Vec<u8>) -> io::Result<Vec<u8>> {
+        let cipher = FileCipher::from_header(&self.keyring, &file)
+            .map_err(|error| io::Error::new(ErrorKind::InvalidData, error))?;
+        let mut content = file.split_off(HEADER_BYTES);
+        cipher.apply(HEADER_BYTES as u64, &mut content);
+        Ok(content)
+    }
+
+    /// A whole file with this content, under a new salt.
+    #[must_use]
+    pub fn encrypt(&self, content: &[u8]) -> Vec<u8> {
+        let mut file = [&FileCipher::new_header(&self.keyring)[..], content].concat();
+        let cipher = FileCipher::from_header(&self.keyring, &file).expect("the header is new");
+        cipher.apply(HEADER_BYTES as u64, &mut file[HEADER_BYTES..]);
+        file
+    }
+}
+
+#[cfg(test)]
+mod tests;
