@@ -52,6 +52,7 @@ pub struct Acceptor {
     incoming: TcpIncoming,
     connections: ConnectionLimiter,
     clients: ClientKind,
+    port: Port,
     security: Security,
     stop: CancellationToken,
     handshakes: JoinSet<Option<AcceptedConnection>>,
@@ -75,7 +76,16 @@ impl Acceptor {
             Evictable::Unestablished,
         );
         let (handshakes, begun) = (JoinSet::new(), Vec::new());
-        Self { incoming, connections, clients, security, stop, handshakes, begun }
+        let port = match clients {
+            ClientKind::Applications => Port::Applications,
+            ClientKind::Servers => Port::Internal,
+        };
+        Self { incoming, connections, clients, port, security, stop, handshakes, begun }
+    }
+
+    /// Lets clients choose HTTP/1 in the handshake.
+    pub fn with_http1(self) -> Self {
+        Self { port: Port::Http, ..self }
     }
 
     /// Passes connections to a server until cancelled, which loses none. The number in the queue is limited by that of
@@ -111,12 +121,8 @@ impl Acceptor {
             return Some(connection(Stream::plain(io), slot, clients));
         }
         make_room(&mut self.begun);
-        let security = self.security.clone();
+        let (security, port) = (self.security.clone(), self.port);
         self.begun.push(self.handshakes.spawn(async move {
-            let port = match clients {
-                ClientKind::Applications => Port::Applications,
-                ClientKind::Servers => Port::Internal,
-            };
             let io = security.accept(io, &slot, port).await?;
             Some(connection(io, slot, clients))
         }));

@@ -37,16 +37,28 @@ pub async fn serve_applications<S, F, B>(
     F: Future<Output = Response<B>> + Send + 'static,
     B: Body<Data = Bytes, Error: Into<StdError>> + Send + 'static,
 {
-    let mut removals = security.removals();
-    let mut acceptor =
+    let acceptor =
         Acceptor::new(listener, ClientKind::Applications, security.clone(), stop.clone());
+    let serve = move |io, end| serve_connection(io, serve.clone(), end);
+    serve_connections(acceptor, serve, security, stop).await;
+}
+
+/// Serves each connection in a task, until `stop` is cancelled and all have ended. The token of a connection is
+/// cancelled when its client shall leave.
+pub async fn serve_connections<F: Future<Output = ()> + Send + 'static>(
+    mut acceptor: Acceptor,
+    mut serve: impl FnMut(AcceptedConnection, CancellationToken) -> F,
+    security: Security,
+    stop: CancellationToken,
+) {
+    let mut removals = security.removals();
     let (accepted, mut incoming) = mpsc::unbounded_channel();
     let connections = TaskTracker::new();
     while !stop.is_cancelled() {
         let end = stop.child_token();
         let start_connections = async {
             while let Some(io) = incoming.recv().await {
-                connections.spawn(serve_connection(io, serve.clone(), end.clone()));
+                connections.spawn(serve(io, end.clone()));
             }
         };
         tokio::select! {

@@ -16,6 +16,8 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, ReadBuf};
 
+/// RFC 9113, section 3.4.
+const PREFACE: &[u8; PREFACE_BYTES] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// RFC 9113, section 4.1.
 const FRAME_HEADER_BYTES: usize = 9;
 const HEADERS: u8 = 1;
@@ -32,7 +34,9 @@ const AUTHORITY_CODED: &[u8] = &[0xb8, 0x3b, 0x53, 0x39, 0xec, 0x32, 0x7d, 0x7f]
 /// Bytes that were read from one connection and not passed on yet.
 #[derive(Debug)]
 pub struct AuthorityRewriter {
-    /// The number of bytes to pass on unchanged: the preface, or the rest of a frame.
+    /// What has not arrived of the preface.
+    preface: &'static [u8],
+    /// The number of bytes to pass on unchanged: the preface, the rest of a frame, or all bytes of HTTP/1.
     passing: usize,
     /// The beginning of a frame that must be complete before it is passed on.
     held: Vec<u8>,
@@ -43,7 +47,7 @@ pub struct AuthorityRewriter {
 
 impl Default for AuthorityRewriter {
     fn default() -> Self {
-        Self { passing: PREFACE_BYTES, held: Vec::new(), ready: Vec::new(), passed: 0 }
+        Self { preface: PREFACE, passing: PREFACE_BYTES, held: Vec::new(), ready: Vec::new(), passed: 0 }
     }
 }
 
@@ -91,6 +95,13 @@ impl AuthorityRewriter {
 
     /// Replaces the authorities in these bytes and returns how many bytes can be passed on.
     fn scan(&mut self, bytes: &mut [u8]) -> usize {
+        if !self.preface.is_empty() {
+            let (expected, rest) = self.preface.split_at(bytes.len().min(self.preface.len()));
+            self.preface = rest;
+            if !bytes.starts_with(expected) {
+                self.passing = usize::MAX;
+            }
+        }
         let mut at = self.passing.min(bytes.len());
         self.passing -= at;
         while let Some(&[high, middle, low, kind, flags, ..]) = bytes.get(at..) {
@@ -299,6 +310,14 @@ mod tests {
         assert_eq!(replace_in_block(&mut cut), None);
     }
 
+    #[test]
+    fn nothing_of_http_1_is_held_back() {
+        let mut rewriter = AuthorityRewriter::default();
+        for part in ["P", "OST /v3/kv/range HTTP/1.1\r\n", "\r\n"] {
+            assert_eq!(rewriter.scan(&mut part.as_bytes().to_vec()), part.len());
+        }
+    }
+
     #[tokio::test]
     async fn bytes_are_passed_on_in_order() {
         let frame = |kind: u8, flags: u8, payload: &[u8]| {
@@ -310,7 +329,7 @@ mod tests {
             headers.extend_from_slice(authority);
             headers.extend_from_slice(&[0, 0]);
             let frames = [
-                vec![7; PREFACE_BYTES],
+                PREFACE.to_vec(),
                 frame(4, 0, b""),
                 frame(HEADERS, PADDED, &headers),
                 frame(0, 0, b"some data"),

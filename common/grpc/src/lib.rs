@@ -22,6 +22,8 @@ mod connection;
 pub mod connections;
 mod connector;
 mod corked;
+#[cfg(feature = "server")]
+mod mixed;
 mod security;
 #[cfg(feature = "server")]
 mod server;
@@ -33,6 +35,8 @@ pub use accept::{ACCEPT_RETRY_INTERVAL, ClientKind, is_connection_error};
 pub use applications::serve_applications;
 #[cfg(feature = "server")]
 pub use connection::Connection;
+#[cfg(feature = "server")]
+pub use mixed::{MixedService, serve_mixed};
 pub use security::{
     CertificateError, ConnectionInfo, PeerIdentity, ProcessKind, ProcessKinds, SUPPORTED_KEYS,
     Security, Stream, unsupported_key_kind,
