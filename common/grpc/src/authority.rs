@@ -47,7 +47,13 @@ pub struct AuthorityRewriter {
 
 impl Default for AuthorityRewriter {
     fn default() -> Self {
-        Self { preface: PREFACE, passing: PREFACE_BYTES, held: Vec::new(), ready: Vec::new(), passed: 0 }
+        Self {
+            preface: PREFACE,
+            passing: PREFACE_BYTES,
+            held: Vec::new(),
+            ready: Vec::new(),
+            passed: 0,
+        }
     }
 }
 

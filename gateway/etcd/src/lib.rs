@@ -1,7 +1,7 @@
 //! etcd's v3 API on the transactions, versions and watches of RangeDB (`docs/etcd.md`).
 //!
 //! Owns: the messages, the records of a store, and the meaning of every call. Must not know: the gateway, which it
-//! reaches through [`Backend`] and [`Caller`]; ports and encodings. Invariant: every write is a transaction that commits
+//! reaches through [`Backend`] and [`Caller`]; connections. Invariant: every write is a transaction that commits
 //! at a revision of its own.
 //!
 //! The calls are methods of [`Store`].
@@ -10,6 +10,7 @@ mod backend;
 mod call;
 mod error;
 mod keys;
+pub mod port;
 mod records;
 mod revision;
 mod store;

@@ -1,0 +1,109 @@
+//! Divides the body of a request into messages, and frames responses for gRPC.
+//!
+//! Invariant: a message above the limit is refused before it is buffered.
+
+use crate::error::Error;
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
+use prost::Message;
+use tonic::Code;
+
+/// Before each message of gRPC: a flag for compression, and the length.
+pub const PREFIX_BYTES: usize = 5;
+
+/// The parts of a body, or encoded messages. Nothing is read after an error.
+pub type Chunks = BoxStream<'static, Result<Bytes, Error>>;
+
+/// A message with its prefix. `length` is its `encoded_len`.
+///
+/// # Errors
+/// The message is larger than clients can receive.
+pub fn framed(message: &impl Message, length: usize) -> Result<Bytes, Error> {
+    let advice = "an answer has at most 2 GiB; ask for fewer keys at a time";
+    let prefix =
+        i32::try_from(length).map_err(|_| Error::other(Code::ResourceExhausted, advice))?;
+    let mut frame = Vec::with_capacity(PREFIX_BYTES + length);
+    frame.put_u8(0);
+    frame.put_i32(prefix);
+    message.encode_raw(&mut frame);
+    Ok(frame.into())
+}
+
+/// The messages in the body of a gRPC call.
+#[must_use]
+pub fn read_messages(body: Chunks, message_bytes_max: usize) -> Chunks {
+    let reader = Reader { body, received: Bytes::new() };
+    let next = move |mut reader: Reader| async move {
+        let message = reader.next_message(message_bytes_max).await?;
+        Ok::<_, Error>(message.map(|message| (message, reader)))
+    };
+    stream::try_unfold(reader, next).boxed()
+}
+
+/// A whole body.
+///
+/// # Errors
+/// It is longer than `bytes_max`, or was not received.
+pub async fn read_body(mut body: Chunks, bytes_max: usize) -> Result<Bytes, Error> {
+    let mut all = BytesMut::new();
+    while let Some(chunk) = body.try_next().await? {
+        if all.len() + chunk.len() > bytes_max {
+            return Err(Error::RequestTooLarge);
+        }
+        all.extend_from_slice(&chunk);
+    }
+    Ok(all.freeze())
+}
+
+struct Reader {
+    body: Chunks,
+    /// The rest of the last chunk.
+    received: Bytes,
+}
+
+impl Reader {
+    async fn next_message(&mut self, bytes_max: usize) -> Result<Option<Bytes>, Error> {
+        if !self.receive().await? {
+            return Ok(None);
+        }
+        let mut prefix = self.take(PREFIX_BYTES).await?;
+        if prefix.get_u8() != 0 {
+            return Err(Error::other(Code::Unimplemented, "compressed messages are not accepted"));
+        }
+        let length = prefix.get_u32() as usize;
+        if length > bytes_max {
+            // The text of etcd's gRPC library, which Kubernetes recognises.
+            let message =
+                format!("grpc: received message larger than max ({length} vs. {bytes_max})");
+            return Err(Error::Other { code: Code::ResourceExhausted, message });
+        }
+        self.take(length).await.map(Some)
+    }
+
+    /// Waits until some bytes are there. False at the end of the body.
+    async fn receive(&mut self) -> Result<bool, Error> {
+        while self.received.is_empty() {
+            let Some(chunk) = self.body.try_next().await? else { return Ok(false) };
+            self.received = chunk;
+        }
+        Ok(true)
+    }
+
+    async fn take(&mut self, length: usize) -> Result<Bytes, Error> {
+        if self.received.len() >= length {
+            return Ok(self.received.split_to(length));
+        }
+        let mut all = BytesMut::with_capacity(length);
+        while all.len() < length {
+            if !self.receive().await? {
+                return Err(Error::other(
+                    Code::InvalidArgument,
+                    "the request ends within a message",
+                ));
+            }
+            let part = self.received.len().min(length - all.len());
+            all.extend_from_slice(&self.received.split_to(part));
+        }
+        Ok(all.freeze())
+    }
+}

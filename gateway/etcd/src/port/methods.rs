@@ -1,0 +1,159 @@
+//! The calls that are offered, with their paths, and the answers to all others.
+
+use crate::error::Error;
+use tonic::Code;
+
+/// A call that is offered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Method {
+    Range,
+    Put,
+    DeleteRange,
+    Txn,
+    Compact,
+    Watch,
+    LeaseGrant,
+    LeaseRevoke,
+    LeaseKeepAlive,
+    LeaseTimeToLive,
+    LeaseLeases,
+    Lock,
+    Unlock,
+    Campaign,
+    Proclaim,
+    Leader,
+    Observe,
+    Resign,
+    MemberList,
+    Status,
+    Alarm,
+    Defragment,
+    Authenticate,
+    AuthStatus,
+}
+
+/// The names of a call.
+#[derive(Debug)]
+pub struct Route {
+    pub method: Method,
+    pub grpc_path: &'static str,
+    /// Follows `/v3/`.
+    pub json_path: &'static str,
+    /// The value of the label `method` in metrics.
+    pub label: &'static str,
+}
+
+macro_rules! routes {
+    ($($service:literal $method:ident $json_path:literal $label:literal;)*) => {
+        [$(Route {
+            method: Method::$method,
+            grpc_path: concat!("/", $service, "/", stringify!($method)),
+            json_path: $json_path,
+            label: concat!("etcd_", $label),
+        }),*]
+    };
+}
+
+/// In the order of [`Method`].
+pub static ROUTES: [Route; 24] = routes! {
+    "etcdserverpb.KV" Range "kv/range" "range";
+    "etcdserverpb.KV" Put "kv/put" "put";
+    "etcdserverpb.KV" DeleteRange "kv/deleterange" "delete_range";
+    "etcdserverpb.KV" Txn "kv/txn" "txn";
+    "etcdserverpb.KV" Compact "kv/compaction" "compact";
+    "etcdserverpb.Watch" Watch "watch" "watch";
+    "etcdserverpb.Lease" LeaseGrant "lease/grant" "lease_grant";
+    "etcdserverpb.Lease" LeaseRevoke "lease/revoke" "lease_revoke";
+    "etcdserverpb.Lease" LeaseKeepAlive "lease/keepalive" "lease_keep_alive";
+    "etcdserverpb.Lease" LeaseTimeToLive "lease/timetolive" "lease_time_to_live";
+    "etcdserverpb.Lease" LeaseLeases "lease/leases" "lease_leases";
+    "v3lockpb.Lock" Lock "lock/lock" "lock";
+    "v3lockpb.Lock" Unlock "lock/unlock" "unlock";
+    "v3electionpb.Election" Campaign "election/campaign" "campaign";
+    "v3electionpb.Election" Proclaim "election/proclaim" "proclaim";
+    "v3electionpb.Election" Leader "election/leader" "leader";
+    "v3electionpb.Election" Observe "election/observe" "observe";
+    "v3electionpb.Election" Resign "election/resign" "resign";
+    "etcdserverpb.Cluster" MemberList "cluster/member/list" "member_list";
+    "etcdserverpb.Maintenance" Status "maintenance/status" "status";
+    "etcdserverpb.Maintenance" Alarm "maintenance/alarm" "alarm";
+    "etcdserverpb.Maintenance" Defragment "maintenance/defragment" "defragment";
+    "etcdserverpb.Auth" Authenticate "auth/authenticate" "authenticate";
+    "etcdserverpb.Auth" AuthStatus "auth/status" "auth_status";
+};
+
+impl Method {
+    #[must_use]
+    pub fn of_grpc_path(path: &str) -> Option<Self> {
+        ROUTES.iter().find(|route| route.grpc_path == path).map(|route| route.method)
+    }
+
+    /// Also accepts the paths of etcd 3.3, which many clients still use.
+    #[must_use]
+    pub fn of_json_path(path: &str) -> Option<Self> {
+        let path = path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"))?;
+        let path = path.strip_prefix("kv/").filter(|it| it.starts_with("lease/")).unwrap_or(path);
+        ROUTES.iter().find(|route| route.json_path == path).map(|route| route.method)
+    }
+
+    /// True if the client may send any number of requests.
+    #[must_use]
+    pub const fn streams_requests(self) -> bool {
+        matches!(self, Self::Watch | Self::LeaseKeepAlive)
+    }
+
+    #[must_use]
+    pub const fn streams_responses(self) -> bool {
+        self.streams_requests() || matches!(self, Self::Observe)
+    }
+
+    /// True if the call may change the store.
+    #[must_use]
+    pub const fn writes(self) -> bool {
+        matches!(
+            self,
+            Self::Put
+                | Self::DeleteRange
+                | Self::Txn
+                | Self::Compact
+                | Self::LeaseGrant
+                | Self::LeaseRevoke
+                | Self::LeaseKeepAlive
+                | Self::Lock
+                | Self::Unlock
+                | Self::Campaign
+                | Self::Proclaim
+                | Self::Resign
+        )
+    }
+}
+
+/// A word in the path of a refused call, over gRPC or JSON, and what to use instead. The first match applies.
+const ADVICE: [(&str, &str); 8] = [
+    ("user", "users are RangeDB's own: use `rangedb-cli auth user`"),
+    ("role", "roles are RangeDB's own: use `rangedb-cli auth role`"),
+    ("auth", "logins are required if and only if the cluster runs with --certs-dir"),
+    (
+        "member",
+        "the members are the gateways with --etcd-listen: start or stop one. For storage nodes use `rangedb-cli admin nodes`",
+    ),
+    ("snapshot", "use `rangedb-cli admin backup create`"),
+    ("hash", "`rangedb-cli admin ranges verify` compares replicas"),
+    (
+        "leader",
+        "each range has a leader of its own: use `rangedb-cli admin ranges transfer-leader`",
+    ),
+    ("downgrade", "use `rangedb-cli admin upgrade`"),
+];
+
+/// The answer to a call of etcd that is not offered. `None` if the path belongs to no such call.
+#[must_use]
+pub fn refusal(path: &str) -> Option<Error> {
+    let json = path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"));
+    let services = ["auth/", "cluster/", "maintenance/"];
+    let is_etcd = crate::wire::REFUSED_PATHS.contains(&path)
+        || json.is_some_and(|path| services.iter().any(|service| path.starts_with(service)));
+    let path = is_etcd.then(|| path.to_ascii_lowercase())?;
+    let (_, advice) = ADVICE.iter().find(|(word, _)| path.contains(word))?;
+    Some(Error::other(Code::Unimplemented, format_args!("this call is not offered; {advice}")))
+}
