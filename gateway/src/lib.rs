@@ -9,6 +9,7 @@
 //! * `api` translates public messages, and serves them over gRPC and HTTP;
 //! * `console` has the pages for browsers, and surveys the cluster for them; `inspection` asks single processes;
 //! * `backup` executes backups, restores and rewinds;
+//! * `stores` creates and removes the stores of the etcd API;
 //! * `auth` recognises callers, and checks what they may do;
 //! * `watch` follows the changes of keys for all clients that watch them;
 //! * `transaction` coordinates transactions;
@@ -33,6 +34,7 @@ mod placement_watch;
 mod routing;
 mod server;
 mod settings;
+mod stores;
 mod transaction;
 mod watch;
 

@@ -3,6 +3,7 @@
 //! | key | record |
 //! |---|---|
 //! | *P* `a` lease key | empty; the key is attached to the lease |
+//! | *P* `i` | only before the store exists: the progress of `admin etcd import` |
 //! | *P* `k` key | [`crate::Envelope`] |
 //! | *P* `l` lease | [`crate::LeaseRecord`] |
 //! | *P* `m` | [`crate::Metadata`] |
@@ -157,6 +158,11 @@ impl Keys {
     #[must_use]
     pub fn metadata(&self) -> Bytes {
         self.join(b'm', &[], &[])
+    }
+
+    #[must_use]
+    pub fn import_progress(&self) -> Bytes {
+        self.join(b'i', &[], &[])
     }
 
     fn join(&self, kind: u8, first: &[u8], second: &[u8]) -> Bytes {

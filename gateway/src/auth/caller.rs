@@ -21,6 +21,8 @@ pub struct Caller {
     session: Arc<Session>,
     /// The generation of the records by which the session was made.
     generation: u64,
+    /// The request came through the etcd port, which alone writes the keys of stores.
+    is_of_etcd_port: bool,
 }
 
 impl fmt::Debug for Caller {
@@ -66,7 +68,7 @@ impl Caller {
         let auth = Arc::clone(auth);
         let Some(records) = &auth.records else {
             let session = Arc::clone(&auth.anonymous);
-            return Ok(Self { auth, session, generation: 0 });
+            return Ok(Self { auth, session, generation: 0, is_of_etcd_port: false });
         };
         let (principals, generation) = records.current()?;
         let session = match (bearer(headers), connection.and_then(|it| it.peer.as_ref())) {
@@ -81,7 +83,13 @@ impl Caller {
             }
         };
         let session = Arc::new(session.map_err(refused)?);
-        Ok(Self { auth, session, generation })
+        Ok(Self { auth, session, generation, is_of_etcd_port: false })
+    }
+
+    /// The same caller for a request of the etcd API, which may write the keys of a store.
+    #[must_use]
+    pub fn of_etcd_port(self) -> Self {
+        Self { is_of_etcd_port: true, ..self }
     }
 
     /// Checks the caller again. Calls that last long do this before each step.
@@ -144,7 +152,8 @@ impl Caller {
     /// # Errors
     /// `PermissionDenied`.
     pub fn check<T: Protected>(&self, request: &T) -> Result<(), Failure> {
-        if matches!(self.session.identity(), Identity::Anonymous) && self.auth.closed.is_empty() {
+        let is_anonymous = matches!(self.session.identity(), Identity::Anonymous);
+        if is_anonymous && self.auth.closed.is_empty() && self.auth.closed.stores.is_empty() {
             return Ok(());
         }
         request.check(self).inspect_err(|failure| {
@@ -194,10 +203,18 @@ impl Caller {
     }
 
     /// # Errors
-    /// `PermissionDenied` if the action is not allowed for the key; `PrefixClosed`.
+    /// `PermissionDenied` if the action is not allowed for the key; `PrefixClosed`; `SystemKey` for a native write
+    /// to a store of the etcd API.
     pub fn may(&self, action: Action, key: &[u8]) -> Result<(), Failure> {
         self.may_even_if_closed(action, key)?;
+        if self.writes_natively(action) {
+            self.auth.closed.stores.check_key_write(key)?;
+        }
         self.auth.closed.check_key(key)
+    }
+
+    const fn writes_natively(&self, action: Action) -> bool {
+        matches!(action, Action::Write) && !self.is_of_etcd_port
     }
 
     /// For calls that only end an earlier write, which a restore or rewind may be waiting for.
@@ -221,7 +238,12 @@ impl Caller {
         match action {
             _ if !allowed => Err(denied(action, start)),
             Action::Admin => Ok(()),
-            Action::Read | Action::Write => self.auth.closed.check_span(start, end),
+            Action::Read | Action::Write => {
+                if self.writes_natively(action) {
+                    self.auth.closed.stores.check_span_write(start, end)?;
+                }
+                self.auth.closed.check_span(start, end)
+            }
         }
     }
 

@@ -2,11 +2,15 @@
 //!
 //! Invariant: all keys are closed until placement has reported the jobs once.
 
+use super::stores::KnownStores;
 use crate::errors::Failure;
 use parking_lot::RwLock;
 use rangedb_auth::End;
+use rangedb_proto::v1::EtcdStore;
 use rangedb_types::Span;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 /// The closed prefixes, as placement last reported them.
 #[derive(Default)]
@@ -15,6 +19,8 @@ pub struct ClosedPrefixes {
     spans: RwLock<Option<Vec<(u64, Span)>>>,
     /// True if `spans` is known and has none, so that requests usually take no lock.
     all_open: AtomicBool,
+    /// Closed to native writes. They are replaced before `spans`, so they are known when those are.
+    pub stores: KnownStores,
 }
 
 impl ClosedPrefixes {
@@ -30,6 +36,21 @@ impl ClosedPrefixes {
         self.spans.read().is_some()
     }
 
+    /// The store of the etcd API with this prefix, if there is one.
+    ///
+    /// # Errors
+    /// `PrefixClosed`; `PlacementUnavailable` before the first report.
+    pub fn store(&self, prefix: &[u8]) -> Result<Option<Arc<EtcdStore>>, Failure> {
+        self.check(|closed| closed.overlaps(&Span::of_prefix(prefix)))?;
+        Ok(self.stores.get(prefix))
+    }
+
+    /// The time since the last report; `None` before the first one. Placement reports once a second.
+    #[must_use]
+    pub fn list_age(&self) -> Option<Duration> {
+        self.stores.age()
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.all_open.load(Ordering::Acquire)
     }
@@ -39,10 +60,7 @@ impl ClosedPrefixes {
     }
 
     pub(super) fn check_span(&self, start: &[u8], end: End<'_>) -> Result<(), Failure> {
-        self.check(|closed| {
-            let ends_before = matches!(end, End::Before(end) if *end <= closed.start[..]);
-            !ends_before && (closed.end.is_empty() || *start < closed.end[..])
-        })
+        self.check(|closed| overlaps(closed, start, end))
     }
 
     fn check(&self, overlaps: impl Fn(&Span) -> bool) -> Result<(), Failure> {
@@ -60,4 +78,9 @@ impl ClosedPrefixes {
             None => Ok(()),
         }
     }
+}
+
+pub(super) fn overlaps(span: &Span, start: &[u8], end: End<'_>) -> bool {
+    let ends_before = matches!(end, End::Before(end) if *end <= span.start[..]);
+    !ends_before && (span.end.is_empty() || *start < span.end[..])
 }

@@ -9,7 +9,7 @@ use rangedb_placement_client::{AdminRpc, MemberChannel, PlacementClient, Placeme
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::placement_backups_client::PlacementBackupsClient;
 use rangedb_proto::v1::{
-    Eviction, Keyspace, ListKeyspacesRequest, ListRangesRequest, SetKeyspaceRequest,
+    EtcdStore, Eviction, Keyspace, ListKeyspacesRequest, ListRangesRequest, SetKeyspaceRequest,
 };
 use rangedb_types::{Span, Timestamp};
 use std::sync::Arc;
@@ -32,6 +32,13 @@ pub(super) fn deadline() -> Instant {
 pub struct Jobs {
     pub placement: Arc<PlacementClient>,
     pub dispatcher: Arc<Dispatcher>,
+}
+
+/// What closes keys to applications, at one revision of the metadata.
+pub(super) struct Listed {
+    pub revision: u64,
+    pub jobs: Vec<Job>,
+    pub stores: Vec<EtcdStore>,
 }
 
 /// How jobs name an archive.
@@ -70,11 +77,11 @@ impl Jobs {
     /// # Errors
     /// Placement is unavailable.
     pub async fn all(&self) -> Result<Vec<Job>, JobError> {
-        Ok(self.all_after(0).await?.1)
+        Ok(self.all_after(0).await?.jobs)
     }
 
-    /// The revision of the metadata and all jobs, as soon as one has changed after this revision or a second has passed.
-    pub(super) async fn all_after(&self, after_revision: u64) -> Result<(u64, Vec<Job>), JobError> {
+    /// All jobs and stores, as soon as one has changed after this revision or a second has passed.
+    pub(super) async fn all_after(&self, after_revision: u64) -> Result<Listed, JobError> {
         let request = wire::ListJobsRequest { after_revision };
         let listed =
             self.call(request, |mut rpc, it| async move { rpc.list_jobs(it).await }).await?;
@@ -83,7 +90,7 @@ impl Jobs {
         let mut jobs =
             listed.jobs.iter().map(|json| decode(json)).collect::<Result<Vec<_>, _>>()?;
         jobs.sort_by_key(|job| job.id);
-        Ok((listed.revision, jobs))
+        Ok(Listed { revision: listed.revision, jobs, stores: listed.etcd_stores })
     }
 
     /// Returns the job after the change and, for a claim, its encryption key.
@@ -176,6 +183,21 @@ impl Jobs {
             rpc.max_decoding_message_size(usize::MAX).import_metadata(it).await
         });
         Ok(imported.await?)
+    }
+
+    /// The stores of the etcd API in a portable snapshot. None if placement is too old to read it.
+    pub(super) async fn read_etcd_stores(
+        &self,
+        snapshot: bytes::Bytes,
+    ) -> Result<Vec<EtcdStore>, JobError> {
+        let request = wire::MetadataBytes { snapshot };
+        match self.call(request, |mut rpc, it| async move { rpc.read_etcd_stores(it).await }).await
+        {
+            Err(error) if error.refusal().is_some_and(|it| it.code() == Code::Unimplemented) => {
+                Ok(Vec::new())
+            }
+            read => Ok(read?.stores),
+        }
     }
 
     /// Returns when every storage node that is up follows the rules.

@@ -6,6 +6,7 @@ use super::error::JobError;
 use super::jobs::capacity_bytes;
 use super::run::Run;
 use super::scan;
+use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use rangedb_backup::{Archive, Catalog, MetadataChange, MetadataFile, read_metadata};
 use rangedb_backup_jobs::Restore;
@@ -44,6 +45,18 @@ fn difference(
     })
 }
 
+/// The portable metadata of the moment. `logged` is the result of [`last_change`].
+pub(super) async fn snapshot(
+    task: &Restore,
+    archive: &Archive,
+    logged: Option<&MetadataChange>,
+) -> Result<Bytes, JobError> {
+    Ok(match logged {
+        Some(change) => change.snapshot.clone(),
+        None => read_metadata(archive, task.backup, MetadataFile::Portable).await?.into(),
+    })
+}
+
 /// Returns what the administrator must know, as sentences.
 pub(super) async fn restore(
     run: &Run,
@@ -52,10 +65,7 @@ pub(super) async fn restore(
     logged: Option<MetadataChange>,
 ) -> Result<Vec<String>, JobError> {
     let difference = difference(task, catalog, logged.as_ref());
-    let snapshot = match logged {
-        Some(change) => change.snapshot,
-        None => read_metadata(archive, task.backup, MetadataFile::Portable).await?.into(),
-    };
+    let snapshot = snapshot(task, archive, logged.as_ref()).await?;
     // Write access to the store is enough to forge a backup that is not encrypted.
     let imported = run.jobs.import_metadata(snapshot, archive.is_encrypted()).await?;
     let is_unchanged = difference.is_none() && task.prefix == task.into;

@@ -6,6 +6,7 @@
 
 mod create;
 mod error;
+mod etcd_stores;
 mod jobs;
 mod metadata_log;
 mod metadata_restore;

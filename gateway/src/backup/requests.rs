@@ -1,6 +1,7 @@
 //! The requests of administrators. Owns: what is checked before a job is stored.
 
 use super::error::JobError;
+use super::etcd_stores;
 use super::jobs::{Jobs, location_of};
 use super::restore::{check_empty, is_empty};
 use crate::errors::Failure;
@@ -138,6 +139,7 @@ impl Jobs {
                 "version {to} lies in a gap of the change log; restore a version up to {end}, or from {next} on"
             )));
         }
+        etcd_stores::check_restore_target(self, &into).await?;
         check_empty(self, &into).await?;
         // Only in an empty cluster: a jump of the time would let the keys of a live one expire early.
         let (newest, now) = (catalog.newest_version(), self.now().await?);
@@ -161,6 +163,7 @@ impl Jobs {
         if to.is_zero() || to > self.now().await? {
             return Err(Failure::invalid("version", "the moment must lie in the past").into());
         }
+        etcd_stores::rewound(self, &request.prefix).await?;
         self.start(Task::Rewind { prefix: request.prefix.into(), to }, 0, &[]).await
     }
 

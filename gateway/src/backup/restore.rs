@@ -7,7 +7,7 @@ use super::error::JobError;
 use super::jobs::Jobs;
 use super::run::Run;
 use super::target::{self, WhenFull};
-use super::{metadata_restore, scan};
+use super::{etcd_stores, metadata_restore, scan};
 use crate::errors::Failure;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
@@ -74,6 +74,8 @@ pub(super) async fn restore(run: &Run, task: &Restore) -> Result<String, JobErro
             "the target has key spaces that evict; they may have removed restored keys".into(),
         );
     }
+    let snapshot = metadata_restore::snapshot(task, &restorer.archive, logged.as_ref()).await?;
+    lines.extend(etcd_stores::add_restored(&run.jobs, task, snapshot).await?);
     if task.metadata {
         let source = (&restorer.archive, &catalog);
         lines.extend(metadata_restore::restore(run, task, source, logged).await?);
@@ -174,15 +176,14 @@ impl Restorer<'_> {
         Ok(number)
     }
 
-    /// Returns the last change of the metadata, if the task needs it.
+    /// Returns the last change of the metadata.
     async fn replay_log(&self) -> Result<Option<MetadataChange>, JobError> {
         let Some((files, log)) = &self.log else { return Ok(None) };
         let (mut reached, to) =
             (self.run.progress().replayed_until.max(self.task.backup), self.task.to);
         let read = |file: LogFile| async move { log.read(file).await.map(|read| (file, read)) };
-        // Files that were replayed before may have the metadata.
-        let is_skipped = |file: &LogFile| file.until <= reached && !self.task.metadata;
-        let files = stream::iter(files[files.partition_point(is_skipped)..].to_vec());
+        // Also the files that were replayed before, because they may have the metadata.
+        let files = stream::iter(files.clone());
         let mut files = files.map(read).buffered(CONCURRENT_FILES_MAX).boxed();
         let (mut changes, mut bytes) = (ChangeSet::default(), 0);
         let mut logged = None;

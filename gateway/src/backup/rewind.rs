@@ -3,6 +3,7 @@
 //! Invariant: a rewind succeeds only after a comparison of all its keys has found no difference.
 
 use super::error::JobError;
+use super::etcd_stores;
 use super::jobs::capacity_bytes;
 use super::run::Run;
 use super::scan::{self, Entries};
@@ -22,6 +23,11 @@ pub(super) async fn rewind(run: &Run, prefix: &[u8], to: Timestamp) -> Result<St
     if spans.is_empty() {
         return Err(JobError::Refused("a key space that evicts cannot be rewound".to_owned()));
     }
+    let has_caches = spans != [Span::of_prefix(prefix)];
+    // A store keeps the record that numbers its revisions, because they never go back.
+    let stores = etcd_stores::rewound(&run.jobs, prefix).await?;
+    let kept: Vec<_> = stores.iter().map(|store| Span::of_key(&store.metadata())).collect();
+    let spans: Vec<_> = spans.into_iter().flat_map(|span| span.without(&kept)).collect();
     if !run.progress().has_written {
         run.begin_phase("checking that the version is kept", 0);
         for span in &spans {
@@ -51,11 +57,11 @@ pub(super) async fn rewind(run: &Run, prefix: &[u8], to: Timestamp) -> Result<St
             };
         }
         if changed == changed_before {
-            let caches = if spans == [Span::of_prefix(prefix)] {
-                ""
-            } else {
-                "; key spaces that evict were left as they are"
-            };
+            for store in &stores {
+                etcd_stores::restart_history(&run.jobs, store, (to, to)).await?;
+            }
+            let caches =
+                if has_caches { "; key spaces that evict were left as they are" } else { "" };
             return Ok(format!("rewound to version {to}: {changed} keys were changed{caches}"));
         }
     }

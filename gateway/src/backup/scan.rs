@@ -1,6 +1,7 @@
 //! Reads the keys of the cluster for jobs.
 
 use super::error::{JobError, Retries};
+use super::etcd_stores::Numberings;
 use super::jobs::Jobs;
 use super::run::Run;
 use crate::dispatch::{ReadOptions, ReadPolicy};
@@ -74,8 +75,22 @@ pub(super) fn stream_of(entries: Vec<Entry>) -> Entries<'static> {
     stream::iter(entries).map(Ok).boxed()
 }
 
-/// The keys and values of a span at a version, within the bandwidth of the job.
+/// The keys and values of a span at a version, within the bandwidth of the job. Records of etcd stores have explicit
+/// revisions.
 pub(super) fn entries<'a>(run: &'a Run, span: &Span, version: Timestamp) -> Entries<'a> {
+    let span = span.clone();
+    let entries = async move {
+        let mut stores = Numberings::default();
+        stores.add_stores(&run.jobs, &span, version).await?;
+        Ok::<_, JobError>(stored_entries(run, &span, version).map_ok(move |mut entry| {
+            stores.fill(&mut entry);
+            entry
+        }))
+    };
+    stream::once(entries).try_flatten().boxed()
+}
+
+fn stored_entries<'a>(run: &'a Run, span: &Span, version: Timestamp) -> Entries<'a> {
     let pages = pages(&run.jobs, query(span), version).and_then(move |page| async move {
         let bytes = page.iter().map(Entry::size_bytes).sum();
         run.throttle(bytes).await;

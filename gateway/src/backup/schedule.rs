@@ -5,6 +5,7 @@
 
 use super::create::back_up;
 use super::error::{JobError, Retries};
+use super::etcd_stores::Numberings;
 use super::metadata_log::MetadataLog;
 use super::run::{Activity, Run};
 use crate::admission::Priority;
@@ -151,11 +152,14 @@ async fn write_log(
     let dispatcher = Arc::clone(&run.jobs.dispatcher);
     let mut history =
         HistoryReader::new(dispatcher, Span::all(), position.until, HISTORY_PAGE_BYTES, true);
+    let mut stores = Numberings::default();
     loop {
         let next_round = Instant::now() + LOG_INTERVAL;
         let until = before(run.jobs.now().await?, LOG_DELAY).min(metadata.known_until().await);
         while position.until < until {
-            let entries = read_changes(&mut history, until).await?;
+            stores.add_stores(&run.jobs, &Span::all(), position.until).await?;
+            let mut entries = read_changes(&mut history, until).await?;
+            entries.iter_mut().for_each(|change| stores.follow(change));
             let changes = metadata.changes(position.until, history.reached());
             position.until = history.reached();
             let stored = check_log(run, &archive, &log, position).await?;

@@ -1,7 +1,7 @@
 //! Follows the jobs in placement: applies their closed prefixes, and executes those that no gateway holds.
 
 use super::error::JobError;
-use super::jobs::Jobs;
+use super::jobs::{Jobs, Listed};
 use super::run::{Activity, Run};
 use super::{create, restore, rewind, schedule};
 use crate::admission::Priority;
@@ -33,8 +33,9 @@ pub async fn execute_jobs(
     let mut running: HashMap<u64, AbortOnDropHandle<()>> = HashMap::new();
     let mut revision = 0;
     while let Some(listed) = cancel.run_until_cancelled(next_list(&jobs, &auth, revision)).await {
-        let mut all;
-        (revision, all) = listed;
+        let mut all = listed.jobs;
+        revision = listed.revision;
+        auth.closed.stores.replace(listed.stores);
         auth.closed.replace(all.iter().filter_map(|job| Some((job.id, job.closed_prefix()?))));
         all.retain(Job::is_running);
         running.retain(|id, task| !task.is_finished() && all.iter().any(|job| job.id == *id));
@@ -49,7 +50,7 @@ pub async fn execute_jobs(
 }
 
 /// Asks placement until it answers.
-async fn next_list(jobs: &Jobs, auth: &Auth, revision: u64) -> (u64, Vec<Job>) {
+async fn next_list(jobs: &Jobs, auth: &Auth, revision: u64) -> Listed {
     let mut backoff = Backoff::new(RETRY_PAUSE_FIRST, RETRY_PAUSE_MAX);
     loop {
         match jobs.all_after(revision).await {

@@ -5,6 +5,7 @@
 //! an error; any other failure is retried.
 
 use crate::backoff::Backoff;
+use bytes::Bytes;
 use rangedb_placement_client::{PlacementClient, is_misdirected, placement_client};
 use rangedb_proto::internal::v1::GatewayLevels;
 use rangedb_types::{ClusterLevels, FeatureGate};
@@ -34,15 +35,20 @@ pub struct FeatureLevelSync {
     pub levels: FeatureGate,
     /// Address that clients connect to.
     pub address: String,
+    /// With an etcd port: the prefix of its store, and the URL that clients connect to.
+    pub etcd: Option<(Bytes, String)>,
 }
 
 impl FeatureLevelSync {
     fn report(&self) -> GatewayLevels {
+        let (etcd_store, etcd_url) = self.etcd.clone().unwrap_or_default();
         GatewayLevels {
             supported: Some(self.levels.supported().into()),
             acknowledged: self.levels.cluster().target.get().into(),
             address: self.address.clone(),
             software_version: env!("CARGO_PKG_VERSION").to_owned(),
+            etcd_store,
+            etcd_url,
         }
     }
 

@@ -22,6 +22,7 @@ use crate::nodes::Nodes;
 use crate::placement_watch;
 use crate::routing::Routes;
 use crate::settings::{InvalidSetting, Settings};
+use crate::stores::Stores;
 use crate::transaction::{TokenSigner, intent_resolver, resolve_abandoned};
 use crate::watch::Hub;
 use feature_levels::FeatureLevelSync;
@@ -192,6 +193,7 @@ async fn start_server(
     background
         .spawn(|_| readiness::watch(serving, Arc::clone(&auth), health.clone(), reporter, left));
     let jobs = Jobs { placement: Arc::clone(&placement), dispatcher: Arc::clone(&dispatcher) };
+    let stores = Stores::new(Arc::clone(&placement), Arc::clone(&dispatcher), Arc::clone(&auth));
 
     let request_timeout = settings.request_timeout.get();
     let tokens = Arc::new(TokenSigner::new(Arc::clone(&placement)));
@@ -228,8 +230,13 @@ async fn start_server(
         ),
         memory: memory.clone(),
     };
-    let admin =
-        AdminService::new(Arc::clone(&placement), dispatcher, request_timeout, stop.clone());
+    let admin = AdminService::new(
+        Arc::clone(&placement),
+        dispatcher,
+        stores.clone(),
+        request_timeout,
+        stop.clone(),
+    );
     let services = TonicRoutes::default()
         .add_service(
             TransactionsServer::from_arc(transactions).max_decoding_message_size(MESSAGE_BYTES_MAX),
@@ -254,7 +261,7 @@ async fn start_server(
         background.tracker.clone(),
         stop.clone(),
     ));
-    let follower = FeatureLevelSync { levels, address };
+    let follower = FeatureLevelSync { levels, address, etcd: None };
     background.spawn(|stop| async move { follower.run(&placement, failed, stop).await });
     let serve = move |request| services.serve(request);
     let grpc =

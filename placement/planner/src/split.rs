@@ -25,7 +25,9 @@ pub(crate) fn split(plan: &mut PlanBuilder<'_>) {
         let why = match at {
             SplitAt::Size => format!("its size is {percent} % of the limit"),
             SplitAt::Load => format!("its load is {percent} % of the limit"),
-            SplitAt::Key(_) => "a key space with a byte limit begins or ends there".to_owned(),
+            SplitAt::Key(_) => {
+                "an etcd store or a key space with a byte limit begins or ends there".to_owned()
+            }
         };
         plan.add_operator(index, Step::Split { at }, why);
     }

@@ -15,6 +15,9 @@ const GATEWAYS_MAX: usize = 10_000;
 pub struct Gateway {
     pub address: String,
     pub release: Release,
+    /// The prefix of the store that it serves by the etcd API, and the URL of that port. Empty without such a port.
+    pub etcd_store: Vec<u8>,
+    pub etcd_url: String,
 }
 
 /// The connected gateways, by the number of their stream.

@@ -143,6 +143,12 @@ impl LeaderState {
         self.wake.notify_one();
     }
 
+    /// The connected gateways that serve the etcd API.
+    #[must_use]
+    pub fn etcd_gateways(&self) -> Vec<Gateway> {
+        self.gateways.lock().all().filter(|it| !it.etcd_store.is_empty()).cloned().collect()
+    }
+
     pub fn remove_gateway(&self, stream: u64) {
         self.gateways.lock().remove(stream);
         self.wake.notify_one();

@@ -5,8 +5,8 @@ use super::levels;
 use super::namespace::{self, Namespace, setting_name};
 use super::status::membership_status;
 use super::{
-    CALL_TIMEOUT, MEMBERSHIP_TIMEOUT, ResponseStream, Services, auth, convert, keyspaces,
-    meta_watch, node_requests, range_requests, unexpected,
+    CALL_TIMEOUT, MEMBERSHIP_TIMEOUT, ResponseStream, Services, auth, convert, etcd_stores,
+    keyspaces, meta_watch, node_requests, range_requests, unexpected,
 };
 use crate::leader::LeaderState;
 use crate::metrics::OpenStream;
@@ -364,6 +364,29 @@ impl PlacementAdmin for Services {
         let prefix = StoredKey(request.into_inner().prefix.into());
         self.propose(Command::RemoveKeyspace { prefix }).await?;
         Ok(Response::new(wire::RemoveKeyspaceResponse {}))
+    }
+
+    async fn add_etcd_store(
+        &self,
+        request: Request<wire::CreateEtcdStoreRequest>,
+    ) -> Result<Response<wire::EtcdStore>, Status> {
+        etcd_stores::add(self, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn list_etcd_stores(
+        &self,
+        _request: Request<wire::ListEtcdStoresRequest>,
+    ) -> Result<Response<wire::ListEtcdStoresResponse>, Status> {
+        let leader = self.confirmed_leader_state().await?;
+        Ok(Response::new(wire::ListEtcdStoresResponse { stores: etcd_stores::list(&leader) }))
+    }
+
+    async fn remove_etcd_store(
+        &self,
+        request: Request<wire::RemoveEtcdStoreRequest>,
+    ) -> Result<Response<wire::RemoveEtcdStoreResponse>, Status> {
+        etcd_stores::remove(self, &request.into_inner().prefix).await?;
+        Ok(Response::new(wire::RemoveEtcdStoreResponse {}))
     }
 
     async fn get_meta(

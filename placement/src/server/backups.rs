@@ -2,14 +2,15 @@
 
 use super::holds::now;
 use super::status::timestamp_status;
-use super::{CALL_TIMEOUT, ResponseStream, Services, not_leader, unexpected};
+use super::{CALL_TIMEOUT, ResponseStream, Services, etcd_stores, not_leader, unexpected};
 use crate::leader::LeaderState;
 use crate::state::{
-    BACKUP_JOBS, Command, HISTORY_START, Response as CommandResponse, State, settings,
+    BACKUP_JOBS, Command, ETCD_STORES, HISTORY_START, Response as CommandResponse, State, settings,
 };
 use rangedb_backup_jobs::Change;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::placement_backups_server::PlacementBackups;
+use rangedb_proto::v1::ListEtcdStoresResponse;
 use rangedb_types::{FeatureLevel, SupportedLevels, Timestamp};
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
@@ -32,17 +33,21 @@ impl PlacementBackups for Services {
         let after = request.into_inner().after_revision;
         let is_unchanged = |state: &State| {
             after > 0
-                && [BACKUP_JOBS, HISTORY_START].into_iter().all(|prefix| {
+                && [BACKUP_JOBS, HISTORY_START, ETCD_STORES].into_iter().all(|prefix| {
                     let events = state.meta_events(prefix, after.saturating_add(1));
                     events.is_ok_and(|events| events.is_empty())
                 })
         };
         self.wait_while(&leader, is_unchanged).await?;
-        Ok(Response::new(self.consensus.read(|state| wire::ListJobsResponse {
+        let mut listed = self.consensus.read(|state| wire::ListJobsResponse {
             revision: state.revision(),
             jobs: state.meta_list(BACKUP_JOBS, "").map(|entry| entry.value).collect(),
             history_start: state.history_start().0,
-        })))
+            etcd_stores: Vec::new(),
+        });
+        // Read later, so that they are at least as new as the revision and the jobs.
+        listed.etcd_stores = etcd_stores::list(&leader);
+        Ok(Response::new(listed))
     }
 
     async fn change_job(
@@ -124,6 +129,17 @@ impl PlacementBackups for Services {
             }
         }
         Ok(Response::new(wire::ImportMetadataResponse { skipped, keyspaces }))
+    }
+
+    async fn read_etcd_stores(
+        &self,
+        request: Request<wire::MetadataBytes>,
+    ) -> Result<Response<ListEtcdStoresResponse>, Status> {
+        let source =
+            State::from_snapshot(&request.get_ref().snapshot, SupportedLevels::THIS_RELEASE)
+                .map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let stores = source.etcd_stores().into_iter().map(etcd_stores::to_wire).collect();
+        Ok(Response::new(ListEtcdStoresResponse { stores }))
     }
 
     async fn raise_timestamps(

@@ -24,9 +24,18 @@ const TTL_MIN: Duration = Duration::from_secs(1);
 pub(super) async fn safe_point(services: &Services) -> Result<internal::SafePointResponse, Status> {
     // The timestamp comes first: a hold that is granted later is checked against a later timestamp.
     let now = now(services).await?;
-    Ok(services.consensus.read(|state| internal::SafePointResponse {
-        version: state.safe_point(now).0,
-        unheld_version: state.unheld_version(now).0,
+    Ok(services.consensus.read(|state| {
+        let version = state.safe_point(now).0;
+        let prefixes = state.etcd_stores().into_iter().map(|store| internal::PrefixSafePoint {
+            version: store.retention_start(now).0,
+            prefix: store.prefix.0.into(),
+        });
+        let prefixes = prefixes.filter(|own| own.version < version).collect();
+        internal::SafePointResponse {
+            version,
+            unheld_version: state.unheld_version(now).0,
+            prefixes,
+        }
     }))
 }
 

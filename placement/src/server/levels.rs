@@ -55,7 +55,12 @@ pub(super) async fn serve(
         })
     };
     check_levels()?;
-    let stream = leader.add_gateway(Gateway { address: first.address.clone(), release });
+    let stream = leader.add_gateway(Gateway {
+        address: first.address.clone(),
+        release,
+        etcd_store: first.etcd_store.to_vec(),
+        etcd_url: first.etcd_url.clone(),
+    });
     let stream = stream.ok_or_else(|| Status::resource_exhausted("too many gateways"))?;
     let _connected = ConnectedGateway { leader: Arc::clone(&leader), stream };
     // The target may have been raised before the gateway was registered, and then did not wait for it.

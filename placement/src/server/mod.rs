@@ -11,6 +11,7 @@ mod auth;
 mod auth_watch;
 mod backups;
 mod convert;
+mod etcd_stores;
 mod holds;
 mod keyspaces;
 mod levels;

@@ -80,6 +80,7 @@ pub(super) fn rejection_status(rejection: &Rejection) -> Status {
         Rejection::Auth(rejection) => auth_code(rejection),
         Rejection::UnknownNode { .. }
         | Rejection::KeyspacesOverlap { .. }
+        | Rejection::EtcdStore { .. }
         | Rejection::Backup(_)
         | Rejection::Level(_)
         | Rejection::NodeTooOld { .. }

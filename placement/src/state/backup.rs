@@ -6,7 +6,8 @@ use super::command::{Rejection, Response};
 use super::hold::{HOLD_TTL_MAX, Hold};
 use super::meta::{Change, put};
 use super::{
-    BACKUP_JOBS, CONFIG, HOLDS, KEYSPACES, META_PREFIX, NEXT_ID, SECRETS, State, is_secret,
+    BACKUP_JOBS, CONFIG, ETCD_STORES, HOLDS, KEYSPACES, META_PREFIX, NEXT_ID, SECRETS, State,
+    is_secret,
 };
 use rangedb_backup_jobs::{
     Change as JobChange, Job, JobState, Rejection as JobRejection, StoredEncryptionKey, Task,
@@ -15,7 +16,7 @@ use rangedb_backup_jobs::{
 use rangedb_types::Timestamp;
 
 /// The metadata that another cluster can import.
-const PORTABLE: [&str; 3] = [CONFIG, KEYSPACES, rangedb_auth::AUTH_PREFIX];
+const PORTABLE: [&str; 4] = [CONFIG, KEYSPACES, ETCD_STORES, rangedb_auth::AUTH_PREFIX];
 
 fn key_of(job_id: impl std::fmt::Display) -> String {
     format!("{SECRETS}backup_keys/{job_id}")
@@ -134,10 +135,10 @@ impl State {
     pub fn export(&self, with_secrets: bool, portable: bool) -> Vec<u8> {
         let job_keys = key_of("");
         let is_exported = |key: &str| {
-            let is_in = |prefixes: [&str; 3]| prefixes.iter().any(|it| key.starts_with(it));
+            let is_in = |prefixes: &[&str]| prefixes.iter().any(|it| key.starts_with(it));
             (with_secrets || !is_secret(key))
-                && !is_in([BACKUP_JOBS, HOLDS, &job_keys])
-                && (!portable || is_in(PORTABLE))
+                && !is_in(&[BACKUP_JOBS, HOLDS, &job_keys])
+                && (!portable || is_in(&PORTABLE))
         };
         let entries = self.meta_list(META_PREFIX, "").filter(|entry| is_exported(&entry.key));
         let exported = Self::restore(self.revision(), entries);

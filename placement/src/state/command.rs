@@ -133,6 +133,10 @@ pub enum Command {
     SetKeyspace(Keyspace),
     /// Removes the rules of a key space. Its keys stay.
     RemoveKeyspace { prefix: StoredKey },
+    /// Adds a store of the etcd API, or changes its retention, unless that is 0. Feature level 2.
+    AddEtcdStore { prefix: StoredKey, retention_ms: u64 },
+    /// Removes a store of the etcd API, if it exists. Feature level 2.
+    RemoveEtcdStore { prefix: StoredKey },
     /// Changes a backup job, with its hold and its encryption key. `now` is a timestamp of the oracle.
     ChangeBackupJob { change: Box<rangedb_backup_jobs::Change>, now: Timestamp },
     /// Removes range jobs that have ended. Jobs that no longer exist are ignored.
@@ -232,6 +236,8 @@ pub enum Rejection {
     UnknownKeyspace { prefix: String },
     #[error("there are too many key spaces; at most {} are allowed", super::KEYSPACES_MAX)]
     TooManyKeyspaces,
+    #[error("{why}")]
+    EtcdStore { why: String },
     #[error("at most {IDS_PER_CALL_MAX} ids can be allocated at once")]
     TooManyIds,
     #[error("at most {RANGES_PER_REPORT_MAX} ranges can be reported at once")]

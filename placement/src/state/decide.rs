@@ -102,6 +102,12 @@ impl State {
                     rejected(Rejection::UnknownKeyspace { prefix })
                 }
             },
+            Command::AddEtcdStore { prefix, retention_ms } => self
+                .add_etcd_store(prefix, *retention_ms)
+                .map_or_else(rejected, |change| (DONE, vec![change])),
+            Command::RemoveEtcdStore { prefix } => {
+                (DONE, vec![(super::etcd_store::meta_key(&prefix.0), None)])
+            }
             Command::ChangeBackupJob { change, now } => self.change_backup_job(change, *now),
             Command::AddRangeJobs(jobs) => self.add_range_jobs(jobs),
             Command::RemoveRangeJobs(jobs) => {

@@ -58,12 +58,13 @@ impl State {
     }
 
     /// The keys at which ranges must begin, so that no range holds keys of a key space with a byte limit together with
-    /// others. Such a key space has a retention of its own, and ranges have one each.
+    /// others. Such a key space has a retention of its own, and ranges have one each. So has a store of the etcd API.
     #[must_use]
     pub fn keyspace_bounds(&self) -> BTreeSet<Vec<u8>> {
         let limited = self.keyspaces().filter(|keyspace| keyspace.bytes_max > 0);
         let spans = limited.map(|keyspace| Span::of_prefix(&keyspace.prefix.0));
-        let bounds = spans.flat_map(|span| [span.start, span.end]);
+        let stores = self.etcd_stores().into_iter().map(|store| Span::of_prefix(&store.prefix.0));
+        let bounds = spans.chain(stores).flat_map(|span| [span.start, span.end]);
         bounds.filter(|bound| !bound.is_empty()).collect()
     }
 
@@ -71,6 +72,7 @@ impl State {
         if let Some(why) = validation_error(keyspace) {
             return Err(Rejection::InvalidKeyspace { why });
         }
+        self.check_beside_etcd_stores(keyspace)?;
         let prefix = &keyspace.prefix.0;
         let is_other = |other: &&Vec<u8>| *other != prefix;
         let mut others = self.keyspaces.keys().filter(is_other);

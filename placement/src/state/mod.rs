@@ -9,6 +9,7 @@
 mod backup;
 mod command;
 mod decide;
+mod etcd_store;
 mod generation;
 mod history;
 mod hold;
@@ -25,6 +26,7 @@ pub use command::{
     Command, CommandBody, IDS_PER_CALL_MAX, LoggedCommand, RANGES_PER_REPORT_MAX, Rejection,
     Response, UnsupportedCommand,
 };
+pub use etcd_store::{ETCD_STORES, EtcdStore};
 pub use generation::Generation;
 pub use history::{HISTORY_START, WINDOW_MS};
 pub use hold::{HOLD_PURPOSE_BYTES_MAX, HOLD_TTL_MAX, HOLDS_MAX, Hold};
@@ -437,6 +439,9 @@ impl State {
                 }
                 None => self.keyspaces.retain(|prefix, _| keyspace::meta_key(prefix) != key),
             },
+            (_, Some(json)) if key.starts_with(ETCD_STORES) => {
+                read::<EtcdStore>(key, json)?;
+            }
             _ if key.starts_with(CONFIG) => {
                 if let Some(json) = value {
                     read::<String>(key, json)?;

@@ -1,6 +1,6 @@
 //! The public `Admin` service: forwards calls to placement.
 //!
-//! Owns: finding placement's leader. Must not know: what the calls mean, except VerifyRange and Reclaim, which use
+//! Owns: finding placement's leader. Must not know: what the calls mean, except those that use
 //! storage nodes. Invariant: a call that changes something is executed at most once; if its answer is lost, the
 //! caller receives an unknown outcome.
 
@@ -9,6 +9,7 @@ use crate::auth::{Authorized, OpenCall, Protected, caller_of};
 use crate::dispatch::Dispatcher;
 use crate::errors::Failure;
 use crate::operations::{reclaim, verify_range};
+use crate::stores::Stores;
 use futures::stream::{self, BoxStream, StreamExt as _};
 use rangedb_placement_client::{
     AdminRpc, PlacementClient, PlacementError, admin_client, is_misdirected,
@@ -27,6 +28,10 @@ use rangedb_proto::v1::{
     ScatterPlan, ScatterRangesRequest, SetConfigRequest, SetKeyspaceRequest, SplitRangeRequest,
     TransferLeaderRequest, UndrainNodeRequest, UpgradeStatus, VerifyRangeRequest,
     VerifyRangeResponse, VersionHold, WatchMetaRequest,
+};
+use rangedb_proto::v1::{
+    CreateEtcdStoreRequest, EtcdStore, ListEtcdStoresRequest, ListEtcdStoresResponse,
+    RemoveEtcdStoreRequest, RemoveEtcdStoreResponse,
 };
 use rangedb_proto::v1::{GetRecoveryRequest, RecoverRequest, RecoveryStatus};
 use rangedb_types::RangeId;
@@ -49,6 +54,7 @@ const LEADERS_TRIED_MAX: u32 = 8;
 pub struct AdminService {
     placement: Arc<PlacementClient>,
     dispatcher: Arc<Dispatcher>,
+    stores: Stores,
     request_timeout: Duration,
     /// Cancelled when the gateway stops; ends open watches.
     stop: CancellationToken,
@@ -59,10 +65,11 @@ impl AdminService {
     pub const fn new(
         placement: Arc<PlacementClient>,
         dispatcher: Arc<Dispatcher>,
+        stores: Stores,
         request_timeout: Duration,
         stop: CancellationToken,
     ) -> Self {
-        Self { placement, dispatcher, request_timeout, stop }
+        Self { placement, dispatcher, stores, request_timeout, stop }
     }
 
     fn deadline(&self, metadata: &MetadataMap) -> Result<Instant, Failure> {
@@ -317,6 +324,36 @@ impl Admin for AdminService {
         request: Request<RemoveKeyspaceRequest>,
     ) -> Result<Response<RemoveKeyspaceResponse>, Status> {
         pass_on!(self.change(request) => remove_keyspace)
+    }
+
+    async fn create_etcd_store(
+        &self,
+        request: Request<CreateEtcdStoreRequest>,
+    ) -> Result<Response<EtcdStore>, Status> {
+        let request = Authorized::check(request)?;
+        let deadline = self.deadline(request.metadata())?;
+        let (caller, request) = request.into_parts();
+        caller.record_change("CreateEtcdStore", &format!("{request:?}")).await?;
+        Ok(Response::new(self.stores.create(request, deadline).await?))
+    }
+
+    async fn list_etcd_stores(
+        &self,
+        request: Request<ListEtcdStoresRequest>,
+    ) -> Result<Response<ListEtcdStoresResponse>, Status> {
+        pass_on!(self.read(request) => list_etcd_stores)
+    }
+
+    async fn remove_etcd_store(
+        &self,
+        request: Request<RemoveEtcdStoreRequest>,
+    ) -> Result<Response<RemoveEtcdStoreResponse>, Status> {
+        let request = Authorized::check(request)?;
+        let deadline = self.deadline(request.metadata())?;
+        let (caller, RemoveEtcdStoreRequest { prefix }) = request.into_parts();
+        caller.record_change("RemoveEtcdStore", &prefix.escape_ascii().to_string()).await?;
+        self.stores.remove(&prefix, deadline).await?;
+        Ok(Response::new(RemoveEtcdStoreResponse {}))
     }
 
     async fn get_meta(

@@ -30,7 +30,7 @@ use rangedb_engine::Engine;
 use rangedb_multiraft::store::{Leadership, ReplicaHandle, Store};
 use rangedb_placement_client::{PlacementClient, PlacementRpc};
 use rangedb_proto::internal::v1::{SafePointRequest, SafePointResponse};
-use rangedb_types::{FeatureLevel, RangeId, Timestamp};
+use rangedb_types::{FeatureLevel, RangeId, Span, Timestamp};
 use schedule::{RangeProgress, Work};
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -119,7 +119,7 @@ impl GarbageCollector {
     /// Collects the led ranges that may have garbage.
     async fn round(&self, last_passes: &mut HashMap<RangeId, LastPass>) {
         let Some(response) = self.safe_point().await else { return };
-        let safe_point = Timestamp(response.version);
+        let ended_until = Timestamp(response.version);
         let mut current = HashMap::new();
         for status in self.store.statuses() {
             if self.states.keyspaces.cache_around(&status.descriptor.span).is_some() {
@@ -141,7 +141,8 @@ impl GarbageCollector {
                 continue;
             }
             let state = self.states.get_or_create(range_id, handle.replica_id());
-            let pass = self.new_pass(&handle, &state, leadership, safe_point, safe_point);
+            let safe_point = safe_point_of(&response, &handle.descriptor().span);
+            let pass = self.new_pass(&handle, &state, leadership, safe_point, ended_until);
             let done = if work == Work::Pass {
                 pass.run().await.map(Some)
             } else {
@@ -213,6 +214,12 @@ impl GarbageCollector {
             tracing::warn!(%error, "could not flush the engine");
         }
     }
+}
+
+/// The safe point of a range: that of the cluster, or an older one of an etcd store of which it has keys.
+fn safe_point_of(response: &SafePointResponse, range: &Span) -> Timestamp {
+    let own = response.prefixes.iter().filter(|it| Span::of_prefix(&it.prefix).overlaps(range));
+    Timestamp(own.map(|it| it.version).fold(response.version, u64::min))
 }
 
 /// Parses a duration of the runtime settings, such as `90s`, `10m` or `1h`.

@@ -1,0 +1,67 @@
+//! The list of stores in placement. Every call can be repeated.
+
+use crate::errors::Failure;
+use bytes::Bytes;
+use rangedb_placement_client::{AdminRpc, PlacementClient, PlacementError};
+use rangedb_proto::v1::{
+    CreateEtcdStoreRequest, EtcdStore, ListEtcdStoresRequest, RemoveEtcdStoreRequest,
+};
+use tokio::time::Instant;
+use tonic::Code;
+
+fn failure(error: PlacementError) -> Failure {
+    match error.refusal() {
+        Some(status) if status.code() == Code::Unimplemented => super::refused(
+            "etcd stores need feature level 2; finish the upgrade of the cluster first".to_owned(),
+        ),
+        Some(status) => {
+            Failure::ChangeRefused { code: status.code(), message: status.message().to_owned() }
+        }
+        None => Failure::PlacementUnavailable { why: error.to_string() },
+    }
+}
+
+/// All stores that were added before this call, ordered by prefix.
+///
+/// # Errors
+/// `PlacementUnavailable`.
+pub async fn list(
+    placement: &PlacementClient,
+    deadline: Instant,
+) -> Result<Vec<EtcdStore>, Failure> {
+    let list =
+        |mut rpc: AdminRpc| async move { rpc.list_etcd_stores(ListEtcdStoresRequest {}).await };
+    match placement.call_admin(list, deadline).await {
+        Ok(listed) => Ok(listed.stores),
+        // A member of an older release has none.
+        Err(error) if error.refusal().is_some_and(|it| it.code() == Code::Unimplemented) => {
+            Ok(Vec::new())
+        }
+        Err(error) => Err(Failure::PlacementUnavailable { why: error.to_string() }),
+    }
+}
+
+/// Adds a store, or changes its retention unless that is 0.
+///
+/// # Errors
+/// `ChangeRefused`, `PlacementUnavailable`.
+pub async fn add(
+    placement: &PlacementClient,
+    prefix: Bytes,
+    retention_ms: u64,
+    deadline: Instant,
+) -> Result<EtcdStore, Failure> {
+    let request = &CreateEtcdStoreRequest { prefix, retention_ms, imported_revision: 0 };
+    let add = |mut rpc: AdminRpc| async move { rpc.add_etcd_store(request.clone()).await };
+    placement.call_admin(add, deadline).await.map_err(failure)
+}
+
+pub(super) async fn remove(
+    placement: &PlacementClient,
+    prefix: Bytes,
+    deadline: Instant,
+) -> Result<(), Failure> {
+    let request = &RemoveEtcdStoreRequest { prefix };
+    let remove = |mut rpc: AdminRpc| async move { rpc.remove_etcd_store(request.clone()).await };
+    placement.call_admin(remove, deadline).await.map(drop).map_err(failure)
+}

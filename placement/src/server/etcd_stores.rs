@@ -1,0 +1,74 @@
+//! The stores of the etcd API as gateways and administrators see them.
+//!
+//! Invariant: no command about a store is proposed below feature level 2, where a member may not know it.
+
+use super::Services;
+use crate::leader::LeaderState;
+use crate::state::{Command, EtcdStore, StoredKey};
+use rangedb_proto::v1 as wire;
+use rangedb_types::{FeatureLevel, Span};
+use tonic::Status;
+
+/// A store without what the leader knows about its use.
+pub(super) fn to_wire(store: EtcdStore) -> wire::EtcdStore {
+    let EtcdStore { prefix, retention_ms, id } = store;
+    wire::EtcdStore { prefix: prefix.0.into(), retention_ms, id, ..Default::default() }
+}
+
+/// All stores with their sizes and gateways, ordered by prefix.
+pub(super) fn list(leader: &LeaderState) -> Vec<wire::EtcdStore> {
+    let mut stores: Vec<_> = leader.with_state(|state, view, _| {
+        let with_size = |store: EtcdStore| {
+            let span = Span::of_prefix(&store.prefix.0);
+            let ranges = state.ranges_overlapping(&span);
+            let size_bytes = ranges.filter_map(|it| view.range(it.range_id)?.size_bytes).sum();
+            wire::EtcdStore { size_bytes, ..to_wire(store) }
+        };
+        state.etcd_stores().into_iter().map(with_size).collect()
+    });
+    let mut gateways = leader.etcd_gateways();
+    // A gateway that has connected again may still have its old stream.
+    gateways.sort_by(|a, b| a.etcd_url.cmp(&b.etcd_url));
+    gateways.dedup_by(|a, b| (&a.etcd_url, &a.etcd_store) == (&b.etcd_url, &b.etcd_store));
+    for gateway in gateways {
+        if let Some(store) = stores.iter_mut().find(|store| store.prefix == gateway.etcd_store) {
+            let (address, url) = (gateway.address, gateway.etcd_url);
+            store.gateways.push(wire::EtcdGateway { address, url });
+        }
+    }
+    stores
+}
+
+fn find(leader: &LeaderState, prefix: &[u8]) -> Result<wire::EtcdStore, Status> {
+    list(leader).into_iter().find(|store| store.prefix == prefix).ok_or_else(|| {
+        let prefix = prefix.escape_ascii();
+        Status::not_found(format!(
+            "there is no etcd store `{prefix}`; `admin etcd list` shows them"
+        ))
+    })
+}
+
+pub(super) async fn add(
+    services: &Services,
+    request: wire::CreateEtcdStoreRequest,
+) -> Result<wire::EtcdStore, Status> {
+    let leader = services.confirmed_leader_state().await?;
+    let active = services.consensus.read(|state| state.levels().active);
+    if active < FeatureLevel::SECOND {
+        return Err(Status::failed_precondition(format!(
+            "etcd stores need feature level 2, and the cluster's is {active}; finish the upgrade with `admin upgrade finalise` first"
+        )));
+    }
+    let (prefix, retention_ms) = (StoredKey(request.prefix.to_vec()), request.retention_ms);
+    services.propose(Command::AddEtcdStore { prefix, retention_ms }).await?;
+    find(&leader, &request.prefix)
+}
+
+/// Also succeeds if there is no such store, so that the call can be repeated.
+pub(super) async fn remove(services: &Services, prefix: &[u8]) -> Result<(), Status> {
+    let leader = services.confirmed_leader_state().await?;
+    if find(&leader, prefix).is_ok() {
+        services.propose(Command::RemoveEtcdStore { prefix: StoredKey(prefix.to_vec()) }).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,189 @@
+//! The stores of the etcd API, stored under `_/cluster/etcd_stores/<prefix>`. Feature level 2.
+//!
+//! Owns: their record, and where one may lie. Must not know: the keys of a store. Invariant: a store overlaps no other
+//! store, and no key space whose rules refuse, evict or expire keys.
+
+use super::meta::{Change, put};
+use super::{Keyspace, Rejection, State, StoredKey};
+use rangedb_types::Timestamp;
+use rangedb_types::key::SYSTEM_PREFIX;
+use serde::{Deserialize, Serialize};
+use std::ops::RangeInclusive;
+
+/// The stores, by their escaped prefixes.
+pub const ETCD_STORES: &str = "_/cluster/etcd_stores/";
+const STORES_MAX: usize = 100;
+const PREFIX_BYTES_MAX: usize = 256;
+/// Kubernetes expects from five to ten minutes of history.
+const RETENTION_MS_DEFAULT: u64 = 15 * 60_000;
+const RETENTION_MS: RangeInclusive<u64> = 1_000..=30 * 86_400_000;
+
+/// The keys with a prefix that gateways serve by the etcd API.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EtcdStore {
+    pub prefix: StoredKey,
+    /// Replaced versions are kept at least this long.
+    pub retention_ms: u64,
+    /// The revision of the metadata at which it was added.
+    pub id: u64,
+}
+
+impl EtcdStore {
+    /// Its versions are kept from here on, when the oracle's time is `now`.
+    #[must_use]
+    pub const fn retention_start(&self, now: Timestamp) -> Timestamp {
+        Timestamp::new(now.physical_ms().saturating_sub(self.retention_ms), 0)
+    }
+}
+
+pub(super) fn meta_key(prefix: &[u8]) -> String {
+    format!("{ETCD_STORES}{}", prefix.escape_ascii())
+}
+
+fn overlaps(a: &[u8], b: &[u8]) -> bool {
+    a.starts_with(b) || b.starts_with(a)
+}
+
+const fn removes_or_refuses_keys(keyspace: &Keyspace) -> bool {
+    keyspace.bytes_max > 0 || keyspace.ttl_default_ms > 0
+}
+
+impl State {
+    /// All stores, ordered by prefix.
+    #[must_use]
+    pub fn etcd_stores(&self) -> Vec<EtcdStore> {
+        let read = |json: &str| serde_json::from_str(json).expect("stored records were checked");
+        let mut stores: Vec<EtcdStore> =
+            self.meta_list(ETCD_STORES, "").map(|entry| read(&entry.value)).collect();
+        stores.sort_by(|a, b| a.prefix.0.cmp(&b.prefix.0));
+        stores
+    }
+
+    /// Adds a store, or changes its retention. `retention_ms` 0 is the default, or what the store has.
+    pub(super) fn add_etcd_store(
+        &self,
+        prefix: &StoredKey,
+        retention_ms: u64,
+    ) -> Result<Change, Rejection> {
+        let (own, others): (Vec<_>, Vec<_>) =
+            self.etcd_stores().into_iter().partition(|store| store.prefix == *prefix);
+        if let Some(why) = self.store_refusal(&prefix.0, retention_ms, &others) {
+            return Err(Rejection::EtcdStore { why });
+        }
+        let mut store = own.into_iter().next().unwrap_or_else(|| EtcdStore {
+            prefix: prefix.clone(),
+            retention_ms: RETENTION_MS_DEFAULT,
+            id: self.revision() + 1,
+        });
+        if retention_ms > 0 {
+            store.retention_ms = retention_ms;
+        }
+        Ok(put(meta_key(&prefix.0), &store))
+    }
+
+    /// Why there can be no such store; `None` if there can.
+    fn store_refusal(
+        &self,
+        prefix: &[u8],
+        retention_ms: u64,
+        others: &[EtcdStore],
+    ) -> Option<String> {
+        let mut limiting = self.keyspaces().filter(|keyspace| removes_or_refuses_keys(keyspace));
+        Some(if !(1..=PREFIX_BYTES_MAX).contains(&prefix.len()) {
+            format!("the prefix of an etcd store has from 1 to {PREFIX_BYTES_MAX} bytes")
+        } else if overlaps(prefix, SYSTEM_PREFIX) {
+            "keys that begin with `_/` belong to the system; choose a prefix that excludes them"
+                .to_owned()
+        } else if retention_ms != 0 && !RETENTION_MS.contains(&retention_ms) {
+            "the retention of an etcd store is from 1 second to 30 days".to_owned()
+        } else if let Some(other) = others.iter().find(|it| overlaps(prefix, &it.prefix.0)) {
+            let other = other.prefix.0.escape_ascii();
+            format!("the prefix overlaps the etcd store `{other}`; choose another one")
+        } else if let Some(keyspace) = limiting.find(|it| overlaps(prefix, &it.prefix.0)) {
+            format!(
+                "the prefix overlaps the key space `{}`, and an etcd store can have no byte limit or default time to live; choose another prefix",
+                keyspace.prefix.0.escape_ascii()
+            )
+        } else if others.len() >= STORES_MAX {
+            format!("there are too many etcd stores; at most {STORES_MAX} are allowed")
+        } else {
+            return None;
+        })
+    }
+
+    /// Refuses rules that would apply a byte limit or a time to live to a store.
+    pub(super) fn check_beside_etcd_stores(&self, keyspace: &Keyspace) -> Result<(), Rejection> {
+        let stores = self.etcd_stores();
+        match stores.iter().find(|store| overlaps(&store.prefix.0, &keyspace.prefix.0)) {
+            Some(store) if removes_or_refuses_keys(keyspace) => Err(Rejection::EtcdStore {
+                why: format!(
+                    "the prefix overlaps the etcd store `{}`, which can have no byte limit or default time to live",
+                    store.prefix.0.escape_ascii()
+                ),
+            }),
+            _ => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::{Command, Response};
+
+    fn apply(state: &mut State, command: &Command) -> String {
+        match state.apply(command).0 {
+            Response::Rejected(rejection) => rejection.to_string(),
+            _ => "done".to_owned(),
+        }
+    }
+
+    fn add(state: &mut State, prefix: &str, retention_ms: u64) -> String {
+        apply(state, &Command::AddEtcdStore { prefix: StoredKey(prefix.into()), retention_ms })
+    }
+
+    fn expiring(prefix: &str) -> Command {
+        let rules = serde_json::json!({
+            "prefix": StoredKey(prefix.into()), "bytes_max": 0, "eviction": "none", "ttl_default_ms": 5_000
+        });
+        Command::SetKeyspace(serde_json::from_value(rules).unwrap())
+    }
+
+    #[test]
+    fn a_store_keeps_its_id_and_retention_until_it_is_removed() {
+        let mut state = State::default();
+        assert_eq!(add(&mut state, "e/", 0), "done");
+        let first = state.etcd_stores().remove(0);
+        assert_eq!(first.retention_ms, RETENTION_MS_DEFAULT);
+        add(&mut state, "e/", 5_000);
+        add(&mut state, "e/", 0);
+        assert_eq!(state.etcd_stores(), [EtcdStore { retention_ms: 5_000, ..first.clone() }]);
+        assert_eq!(Vec::from_iter(state.keyspace_bounds()), [b"e/", b"e0"]);
+        apply(&mut state, &Command::RemoveEtcdStore { prefix: first.prefix.clone() });
+        assert!(state.etcd_stores().is_empty() && state.keyspace_bounds().is_empty());
+        add(&mut state, "e/", 0);
+        assert_ne!(state.etcd_stores()[0].id, first.id);
+    }
+
+    #[test]
+    fn a_store_overlaps_nothing_that_would_remove_its_keys() {
+        let mut state = State::default();
+        add(&mut state, "e/1/", 0);
+        apply(&mut state, &expiring("sessions/"));
+        for (prefix, retention_ms, words) in [
+            ("", 0, "from 1 to 256"),
+            ("_", 0, "system"),
+            ("f/", 999, "1 second"),
+            ("e/", 0, "`e/1/`"),
+            ("e/1/x", 0, "`e/1/`"),
+            ("sessions/e/", 0, "`sessions/`"),
+        ] {
+            let why = add(&mut state, prefix, retention_ms);
+            assert!(why.contains(words), "{prefix}: {why}");
+        }
+        for prefix in ["e", "e/1/", "e/1/k"] {
+            assert!(apply(&mut state, &expiring(prefix)).contains("etcd store `e/1/`"));
+        }
+        assert_eq!(state.etcd_stores().len(), 1);
+    }
+}
