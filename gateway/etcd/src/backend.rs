@@ -1,12 +1,14 @@
 //! What this crate needs of a gateway. All keys here are native keys.
 
 use crate::call::Call;
+use crate::changes::{ChangeStream, Follow};
 use crate::error::Error;
 use crate::keys::KeySpan;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use rangedb_service::calls::CallMemory;
 use rangedb_types::Timestamp;
+use std::time::Duration;
 
 /// A native key with its value.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -123,6 +125,12 @@ pub trait Backend: Send + Sync {
         call: &'a Call,
         commit: Commit,
     ) -> BoxFuture<'a, Result<Timestamp, Error>>;
+
+    /// The changes of a span, which are read while the stream is polled.
+    fn follow(&self, follow: Follow) -> ChangeStream;
+
+    /// The time since placement last answered this gateway. It does so every second.
+    fn placement_silence(&self) -> Duration;
 
     /// The gateway's memory for calls.
     fn memory(&self) -> &CallMemory;

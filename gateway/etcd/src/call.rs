@@ -29,6 +29,9 @@ pub trait Caller: Send + Sync {
     /// # Errors
     /// `PermissionDenied` unless the caller may write at least one key of the span.
     fn may_write_some(&self, span: &KeySpan) -> Result<(), Error>;
+
+    /// True if the caller may write every key of the span. False is no refusal, and is not audited.
+    fn writes_all(&self, span: &KeySpan) -> bool;
 }
 
 /// The context of one call.

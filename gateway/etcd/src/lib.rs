@@ -8,18 +8,25 @@
 
 mod backend;
 mod call;
+mod changes;
+mod concurrency;
 mod error;
 mod keys;
+mod lease;
+mod open_call;
 pub mod port;
 mod records;
 mod revision;
 mod store;
+mod watch;
 pub mod wire;
 
 pub use backend::{Backend, Commit, Record, Scan, Write};
 pub use call::{Access, Call, Caller};
+pub use changes::{Change, ChangeBatch, ChangeKind, ChangeStream, Follow};
 pub use error::Error;
 pub use keys::{KeySpan, Keys, LeaseId};
+pub use open_call::StreamOptions;
 pub use records::{Envelope, LeaseRecord, Metadata};
 pub use revision::{REVISION_SHIFT, Revisions};
 pub use store::{Limits, Store};

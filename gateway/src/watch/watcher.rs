@@ -460,7 +460,7 @@ fn check_origin(hub: &Hub, options: &WatchOptions, now: Timestamp) -> Result<(),
 }
 
 /// True if the same read may succeed later.
-const fn is_temporary(failure: &Failure) -> bool {
+pub const fn is_temporary(failure: &Failure) -> bool {
     matches!(
         failure,
         Failure::RangeUnavailable { .. }

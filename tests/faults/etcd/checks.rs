@@ -95,7 +95,10 @@ fn place<'a>(calls: &'a [Call], events: &[Event]) -> Result<Vec<Placed<'a>>> {
         let applied = written.remove(call.value.as_str());
         match call.outcome {
             Outcome::Answered { ended, revision, holds } => {
-                ensure!(holds || applied.is_none(), "applied though its comparison failed: {call:?}");
+                ensure!(
+                    holds || applied.is_none(),
+                    "applied though its comparison failed: {call:?}"
+                );
                 placed.push(Placed { call, ended: Some(ended), revision, holds });
             }
             Outcome::Unknown => {
@@ -132,7 +135,8 @@ fn check_revisions_are_distinct(calls: &[Placed<'_>], replay: &Replay<'_>) -> Re
         ensure!(used.insert(placed.revision), "a revision is used twice: {placed:?}");
     }
     for (_, events) in replay.by_revision.iter().filter(|(revision, _)| !used.contains(*revision)) {
-        let step = |it: &&Event| (it.previous.as_ref().unwrap_or(&it.entry).lease, it.entry.version);
+        let step =
+            |it: &&Event| (it.previous.as_ref().unwrap_or(&it.entry).lease, it.entry.version);
         let steps: HashSet<(i64, i64)> = events.iter().map(step).collect();
         let is_one_step = steps.len() == 1 && steps.iter().all(|(lease, _)| *lease != 0);
         ensure!(is_one_step, "no single call has made {events:?}");

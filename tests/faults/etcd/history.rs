@@ -26,7 +26,11 @@ pub struct Event {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// With the revision of its header. `holds`: its comparison succeeded, or it had none.
-    Answered { ended: Instant, revision: i64, holds: bool },
+    Answered {
+        ended: Instant,
+        revision: i64,
+        holds: bool,
+    },
     Unknown,
 }
 

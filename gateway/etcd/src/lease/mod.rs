@@ -1,0 +1,212 @@
+//! The Lease service.
+//!
+//! A lease is a record, which each renewal writes again. `revocation` deletes it with its keys, for a client or for the
+//! `reaper`. Invariant: a client is told that a lease does not exist only when its keys are gone.
+
+mod deadlines;
+mod reaper;
+mod revocation;
+
+use crate::backend::{Commit, Record, Scan, Write};
+use crate::call::{Access, Call};
+use crate::error::Error;
+use crate::keys::LeaseId;
+use crate::open_call::{OpenCall, StreamOptions};
+use crate::records::LeaseRecord;
+use crate::store::{Store, until_no_conflict};
+use crate::wire::{
+    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
+    LeaseLeasesRequest, LeaseLeasesResponse, LeaseStatus, LeaseTimeToLiveRequest,
+    LeaseTimeToLiveResponse,
+};
+use bytes::Bytes;
+use futures::stream::{BoxStream, StreamExt as _};
+use rangedb_types::Timestamp;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// etcd's bounds of a time to live. A shorter one is raised.
+const TTL_SECONDS_MIN: i64 = 2;
+const TTL_SECONDS_MAX: i64 = 9_000_000_000;
+/// Renewals of one stream that are written at the same time.
+const RENEWALS_MAX: usize = 64;
+
+/// A lease as it is stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Lease {
+    id: LeaseId,
+    record: LeaseRecord,
+    /// Of the grant or of the last renewal.
+    version: Timestamp,
+}
+
+impl Lease {
+    fn ttl(&self) -> Duration {
+        Duration::from_secs(self.record.ttl_seconds.clamp(0, TTL_SECONDS_MAX).cast_unsigned())
+    }
+
+    /// By the time of the oracle.
+    fn time_left(&self, now: Timestamp) -> Duration {
+        self.ttl().saturating_sub(now.since(self.version))
+    }
+}
+
+impl Store {
+    /// # Errors
+    /// `LeaseTtlTooLarge`, `LeaseExists`, `PermissionDenied`, and those of a commit.
+    pub async fn lease_grant(
+        &self,
+        call: &Call,
+        request: LeaseGrantRequest,
+    ) -> Result<LeaseGrantResponse, Error> {
+        let revisions = self.revisions(call).await?;
+        call.may_write_some(&self.keys.all_keys())?;
+        if request.ttl > TTL_SECONDS_MAX {
+            return Err(Error::LeaseTtlTooLarge);
+        }
+        let id = if request.id == 0 { rand::random_range(1..=i64::MAX) } else { request.id };
+        let record = LeaseRecord { ttl_seconds: request.ttl.max(TTL_SECONDS_MIN), revoking: false };
+        let granted = until_no_conflict(call, |conflicts| async move {
+            match self.live_lease(call, LeaseId(id)).await? {
+                (_, Some(_)) => Err(Error::LeaseExists),
+                (now, None) => self.write_lease(call, LeaseId(id), record, now, conflicts).await,
+            }
+        });
+        let header = Some(self.header(revisions.revision(granted.await?)));
+        Ok(LeaseGrantResponse { header, id, ttl: record.ttl_seconds, error: String::new() })
+    }
+
+    /// Renews leases, and answers in the order of the requests. A lease that does not exist gets a time to live of 0.
+    #[must_use]
+    pub fn lease_keep_alive(
+        self: &Arc<Self>,
+        call: &Call,
+        requests: BoxStream<'static, LeaseKeepAliveRequest>,
+        options: StreamOptions,
+    ) -> BoxStream<'static, Result<LeaseKeepAliveResponse, Error>> {
+        let open = OpenCall::new(self, call, options.requires_leader);
+        let renewing = open.clone();
+        let renewals = requests.map(move |request| {
+            let open = renewing.clone();
+            async move { open.store.renew_lease(&open.step()?, LeaseId(request.id)).await }
+        });
+        open.guard(renewals.buffered(RENEWALS_MAX), None)
+    }
+
+    async fn renew_lease(&self, call: &Call, id: LeaseId) -> Result<LeaseKeepAliveResponse, Error> {
+        let revisions = self.revisions(call).await?;
+        call.may_write_some(&self.keys.all_keys())?;
+        let renewed = until_no_conflict(call, |conflicts| async move {
+            let (now, lease) = self.live_lease(call, id).await?;
+            let Some(Lease { record, .. }) = lease else { return Ok((now, 0)) };
+            Ok((self.write_lease(call, id, record, now, conflicts).await?, record.ttl_seconds))
+        });
+        let (version, ttl) = renewed.await?;
+        let header = Some(self.header(revisions.revision(version)));
+        Ok(LeaseKeepAliveResponse { header, id: id.0, ttl })
+    }
+
+    /// A lease that does not exist has a time to live of -1.
+    ///
+    /// # Errors
+    /// `PermissionDenied` if the keys are asked for and the caller may not read one of them; those of a read.
+    pub async fn lease_time_to_live(
+        &self,
+        call: &Call,
+        request: LeaseTimeToLiveRequest,
+    ) -> Result<LeaseTimeToLiveResponse, Error> {
+        let revisions = self.revisions(call).await?;
+        let (now, lease) = self.live_lease(call, LeaseId(request.id)).await?;
+        let header = Some(self.header(revisions.revision(now)));
+        let mut response =
+            LeaseTimeToLiveResponse { header, id: request.id, ttl: -1, ..Default::default() };
+        let Some(lease) = lease else { return Ok(response) };
+        // Some time has always passed since the renewal, also within the same millisecond.
+        let left = lease.time_left(now).saturating_sub(Duration::from_micros(1));
+        response.ttl = left.as_secs().cast_signed();
+        response.granted_ttl = lease.record.ttl_seconds;
+        if request.keys {
+            response.keys = self.permitted_keys(call, lease.id, now, Access::Read).await?;
+        }
+        Ok(response)
+    }
+
+    /// Lists the leases in the order in which they end.
+    ///
+    /// # Errors
+    /// Those of a read.
+    pub async fn lease_leases(
+        &self,
+        call: &Call,
+        _request: LeaseLeasesRequest,
+    ) -> Result<LeaseLeasesResponse, Error> {
+        let revisions = self.revisions(call).await?;
+        let now = self.backend.timestamp(call).await?;
+        let records = self.backend.scan(call, Scan::all(self.keys.all_leases(), now)).await?;
+        let mut leases: Vec<Lease> =
+            records.iter().map(|it| self.decode_lease(it)).collect::<Result<_, _>>()?;
+        leases.sort_by_key(|lease| (lease.time_left(now), lease.version));
+        let leases = leases.iter().map(|lease| LeaseStatus { id: lease.id.0 }).collect();
+        Ok(LeaseLeasesResponse { header: Some(self.header(revisions.revision(now))), leases })
+    }
+
+    /// A new timestamp, and the lease at that time. A revocation that has begun is completed first.
+    async fn live_lease(
+        &self,
+        call: &Call,
+        id: LeaseId,
+    ) -> Result<(Timestamp, Option<Lease>), Error> {
+        loop {
+            match self.read_lease(call, id).await? {
+                (_, Some(lease)) if lease.record.revoking => {
+                    Box::pin(self.finish_revocation(call, id)).await?;
+                }
+                found => return Ok(found),
+            }
+        }
+    }
+
+    /// A new timestamp, and the lease at that time.
+    async fn read_lease(
+        &self,
+        call: &Call,
+        id: LeaseId,
+    ) -> Result<(Timestamp, Option<Lease>), Error> {
+        let now = self.backend.timestamp(call).await?;
+        let record = self.record(call, self.keys.lease(id), now).await?;
+        Ok((now, record.map(|record| self.decode_lease(&record)).transpose()?))
+    }
+
+    /// Commits unless the lease has changed after `now`.
+    async fn write_lease(
+        &self,
+        call: &Call,
+        id: LeaseId,
+        record: LeaseRecord,
+        now: Timestamp,
+        conflicts: usize,
+    ) -> Result<Timestamp, Error> {
+        let writes = vec![Write::put(self.keys.lease(id), record.encode())];
+        self.backend.commit(call, Commit { conflicts, ..Commit::at(now, writes) }).await
+    }
+
+    fn decode_lease(&self, stored: &Record) -> Result<Lease, Error> {
+        let id = self.keys.lease_of(&stored.key).ok_or(Error::Corrupt { of: "a lease" })?;
+        Ok(Lease { id, record: LeaseRecord::decode(&stored.value)?, version: stored.version })
+    }
+
+    /// The client's keys that are attached to a lease, if the caller has the access to each of them.
+    async fn permitted_keys(
+        &self,
+        call: &Call,
+        id: LeaseId,
+        version: Timestamp,
+        access: Access,
+    ) -> Result<Vec<Bytes>, Error> {
+        let records =
+            self.backend.scan(call, Scan::all(self.keys.attachments(id), version)).await?;
+        let keys: Vec<_> = records.iter().map(|it| self.keys.attached_key(&it.key)).collect();
+        keys.iter().try_for_each(|key| call.may(access, &self.keys.span(key, &[])))?;
+        Ok(keys)
+    }
+}
