@@ -56,6 +56,13 @@ pub(crate) static BACKUP_RESTORABLE_AGE: LazyLock<IntGauge> = LazyLock::new(|| {
     )
 });
 
+pub(crate) static POSSIBLE_LOSS: LazyLock<IntGauge> = LazyLock::new(|| {
+    gauge(
+        "rangedb_placement_possible_loss",
+        "1 for a day after ranges were recovered from a power failure that may have lost writes.",
+    )
+});
+
 pub(crate) static LEADER_TERMS: LazyLock<IntCounter> = LazyLock::new(|| {
     counter("rangedb_placement_leader_terms_total", "Leadership terms that this member began.")
 });
@@ -156,6 +163,7 @@ pub(crate) fn show_all() {
         &BACKUP_OVERDUE,
         &BACKUP_RESTORABLE_AGE,
         &IS_LEADER,
+        &POSSIBLE_LOSS,
         &RANGES,
         &RANGES_WITHOUT_LEADER,
         &RANGES_UNDER_REPLICATED,

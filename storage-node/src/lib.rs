@@ -7,6 +7,7 @@ pub mod memory;
 pub mod server;
 pub mod service;
 pub mod settings;
+mod sync_mode;
 #[cfg(test)]
 mod testing;
 
@@ -14,3 +15,4 @@ pub use server::{
     OpenLog, Server, ShutdownError, StartError, start, start_at, start_with, start_within,
 };
 pub use settings::Settings;
+pub use sync_mode::{SyncArgs, SyncMode};

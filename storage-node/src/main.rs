@@ -42,6 +42,10 @@ struct Args {
 
     #[command(flatten)]
     #[serde(flatten)]
+    sync: rangedb_storage_node::SyncArgs,
+
+    #[command(flatten)]
+    #[serde(flatten)]
     common: CommonArgs,
 
     #[command(flatten)]

@@ -9,6 +9,7 @@ mod metrics;
 mod open;
 mod readiness;
 mod running;
+mod unsynced;
 
 use crate::background::heartbeat::{NodeInfo, PlacementLink, register_first};
 use crate::background::recovery::generation;
@@ -63,6 +64,12 @@ pub enum StartError {
     Snapshot(#[from] RecoverError),
     #[error("could not load the replicas in {path}: {source}")]
     Store { path: String, source: StoreError },
+    #[error(
+        "--sync interval needs the boot id of the machine to notice power failures, and {path} cannot be read: {source}; correct the setting `boot_id_file`, or use --sync always"
+    )]
+    BootId { path: String, source: std::io::Error },
+    #[error("could not use {path}: {source}; check that the disk works")]
+    Unsynced { path: String, source: std::io::Error },
     #[error("could not start a thread: {0}")]
     Thread(#[source] std::io::Error),
 }

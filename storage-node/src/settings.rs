@@ -1,6 +1,7 @@
 //! The settings of a storage node.
 
 use crate::memory::{MemoryPlan, MemoryPlanError, MemorySettings};
+use crate::sync_mode::SyncMode;
 use rangedb_engine::{EngineKind, EngineSettings};
 use rangedb_multiraft::snapshot::{SnapshotSettings, SnapshotSettingsError};
 use rangedb_multiraft::store::StoreSettings;
@@ -46,6 +47,12 @@ pub struct Settings {
     pub locality: String,
     /// `rocksdb`, `btree` or `memory`.
     pub engine: String,
+    /// `always`, or `interval`: plain writes are acknowledged before they are synced (`docs/durability.md`).
+    pub sync: SyncMode,
+    /// With `sync = "interval"`: how long a write may stay unsynced.
+    pub sync_interval: Period,
+    /// A file whose content changes whenever the machine may have lost unsynced writes.
+    pub boot_id_file: PathBuf,
     /// The node's share of a disk that others use too; 0: the whole disk. The disk's state is computed as if the share
     /// were the whole disk, so new data may be refused when the share is nearly used up (`docs/disk-states.md`).
     pub disk_capacity: Bytes,
@@ -105,6 +112,9 @@ impl Default for Settings {
             placement: vec!["127.0.0.1:8281".to_owned()],
             locality: String::new(),
             engine: EngineKind::default().to_string(),
+            sync: SyncMode::Always,
+            sync_interval: Period(Duration::from_millis(100)),
+            boot_id_file: PathBuf::from("/proc/sys/kernel/random/boot_id"),
             disk_capacity: Bytes(0),
             memory_limit: None,
             process_memory_limit: None,
@@ -213,6 +223,11 @@ impl Settings {
                 (Duration::from_millis(5)..=Duration::from_secs(10)).contains(&self.raft_tick.0),
                 "from 5ms to 10s",
             ),
+            (
+                "sync_interval",
+                (Duration::from_millis(1)..=Duration::from_secs(1)).contains(&self.sync_interval.0),
+                "from 1ms to 1s",
+            ),
             ("raft_retain_entries", self.raft_retain_entries > 0, "at least 1"),
             (
                 "comparison_interval",
@@ -303,9 +318,15 @@ impl Settings {
         };
         settings.retain_total_bytes = self.retain_total_bytes();
         settings.replica.tick = self.raft_tick.0;
+        settings.replica.sync_interval = self.deferred_sync_interval();
         settings.replica.log_budget.retain_bytes = self.raft_retain.0;
         settings.replica.log_budget.retain_entries = self.raft_retain_entries;
         settings
+    }
+
+    /// How long acknowledged writes may stay unsynced; `None`: not at all.
+    pub(crate) fn deferred_sync_interval(&self) -> Option<Duration> {
+        (self.sync == SyncMode::Interval).then_some(self.sync_interval.0)
     }
 
     fn retain_total_bytes(&self) -> u64 {
@@ -344,6 +365,8 @@ mod tests {
         refused(Settings { placement: vec!["nowhere".into()], ..good.clone() }, "--placement");
         refused(Settings { engine: "redb".into(), ..good.clone() }, "rocksdb");
         refused(Settings { locality: "planet=mars".into(), ..good.clone() }, "region");
+        let sync_interval = Period(Duration::from_millis(1001));
+        refused(Settings { sync_interval, ..good.clone() }, "sync_interval");
         refused(Settings { raft_threads: 0, ..good.clone() }, "raft_threads");
         refused(Settings { write_buffer: Some(Bytes(1)), ..good.clone() }, "write_buffer");
         let anywhere: SocketAddr = "0.0.0.0:1".parse().unwrap();

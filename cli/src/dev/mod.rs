@@ -54,6 +54,9 @@ pub struct DevArguments {
     insecure: bool,
 
     #[command(flatten)]
+    storage_node: rangedb_storage_node::SyncArgs,
+
+    #[command(flatten)]
     gateway: GatewayArguments,
 }
 

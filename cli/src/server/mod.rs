@@ -90,6 +90,9 @@ pub struct ServerArguments {
     insecure: bool,
 
     #[command(flatten)]
+    storage_node: rangedb_storage_node::SyncArgs,
+
+    #[command(flatten)]
     gateway: GatewayArguments,
 
     #[command(flatten)]

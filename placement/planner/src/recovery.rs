@@ -4,7 +4,9 @@
 //! Invariant: a replica is replaced only while all replicas of unavailable keys are sealed and have applied what is
 //! committed, and one that is no source only after all keys are available again.
 
-use rangedb_types::{NodeId, RangeDescriptor, RangeId, ReplicaId, ReplicaRole, Span, Timestamp};
+use rangedb_types::{
+    NodeId, RangeDescriptor, RangeId, Replica, ReplicaId, ReplicaRole, Span, Timestamp,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
@@ -19,6 +21,8 @@ pub struct Survivor {
     pub last_index: u64,
     pub leads: bool,
     pub sealed: bool,
+    /// It does not vote, because a power failure may have cost it log entries (docs/durability.md).
+    pub rejoining: bool,
     /// Parts of its data are missing or wrong: it is a source only of keys that no other replica has.
     pub damaged: bool,
     pub all_applied: bool,
@@ -52,11 +56,27 @@ pub enum RecoveryStep<'a> {
 pub struct Assessment<'a> {
     /// In key order.
     pub unavailable: Vec<UnavailableSpan<'a>>,
-    /// A range that counts as unavailable, but whose descriptor has a surviving majority: it may yet elect a leader.
+    /// The replicas that have unavailable keys.
+    pub affected: Vec<&'a Survivor>,
+    /// The nodes that may have unavailable keys, according to any descriptor.
+    pub affected_nodes: BTreeSet<NodeId>,
+    /// A range that counts as unavailable, but most of whose voters survive and vote: it may yet elect a leader.
     pub electing: Option<RangeId>,
     /// The greatest `epoch.version` of any descriptor.
     pub version_max: u64,
     pub step: RecoveryStep<'a>,
+}
+
+impl Assessment<'_> {
+    /// True if the sources have every synced write and no damage, provided that all affected nodes have answered.
+    #[must_use]
+    pub fn has_sound_sources(&self) -> bool {
+        let damaged = self.affected.iter().filter(|it| it.damaged);
+        let damaged: BTreeSet<_> = damaged.map(|it| it.replica_id).collect();
+        let is_sound = |member: &Replica| !damaged.contains(&member.replica_id);
+        self.unavailable.iter().all(|span| span.source.is_some_and(|it| !it.damaged))
+            && self.affected.iter().all(|it| is_majority(&it.range, is_sound))
+    }
 }
 
 /// All keys, cut at every bound of any descriptor.
@@ -101,7 +121,7 @@ pub fn assess<'a>(
     let sealed: Vec<_> = survivors.iter().filter(|it| it.sealed).collect();
     let sealed_ids: BTreeSet<_> = sealed.iter().map(|it| it.replica_id).collect();
     let may_work = |range: &RangeDescriptor| {
-        keeps_majority(range, lost)
+        is_majority(range, |member| !lost.contains(&member.node_id))
             && !range.replicas.iter().any(|it| sealed_ids.contains(&it.replica_id))
     };
 
@@ -113,10 +133,10 @@ pub fn assess<'a>(
             is_available[segments.of(range)].fill(true);
         }
     }
-    let affected: Vec<_> = survivors
-        .iter()
-        .filter(|it| is_available[segments.of(&it.range)].contains(&false))
-        .collect();
+    let is_affected = |range: &RangeDescriptor| is_available[segments.of(range)].contains(&false);
+    let affected: Vec<_> = survivors.iter().filter(|it| is_affected(&it.range)).collect();
+    let members = known().filter(|range| is_affected(range)).flat_map(|range| &range.replicas);
+    let affected_nodes = members.map(|member| member.node_id).collect();
     let unavailable = choose_sources(&segments, &is_available, &affected);
 
     // Sealing a follower of a working range could cost that range its majority.
@@ -124,7 +144,12 @@ pub fn assess<'a>(
         working.get(&it.range.range_id).is_some_and(|range| range.replica(it.replica_id).is_some())
     };
     let unsealed: Vec<_> = affected.iter().copied().filter(|it| !it.sealed).collect();
-    let electing = unsealed.iter().find(|it| may_work(&it.range)).map(|it| it.range.range_id);
+    // Rejoining replicas acknowledge the entries of a leader, but elect none.
+    let rejoining: BTreeSet<_> =
+        affected.iter().filter(|it| it.rejoining).map(|it| it.replica_id).collect();
+    let votes = |it: &Replica| !lost.contains(&it.node_id) && !rejoining.contains(&it.replica_id);
+    let may_elect = |range: &&RangeDescriptor| may_work(range) && is_majority(range, votes);
+    let electing = unsealed.iter().map(|it| &it.range).find(may_elect).map(|it| it.range_id);
     // A range that is sealed in part may go on committing until the rest is sealed.
     let is_sealing = !sealed.is_empty() && !unsealed.is_empty();
     let step = match affected.iter().find(|it| follows(it) || !(it.all_applied || is_sealing)) {
@@ -134,14 +159,15 @@ pub fn assess<'a>(
         None if !sealed.is_empty() => RecoveryStep::Discard(sealed),
         None => RecoveryStep::Finish,
     };
-    Assessment { unavailable, electing, version_max: newest.into_iter().max().unwrap_or(0), step }
+    let version_max = newest.into_iter().max().unwrap_or(0);
+    Assessment { unavailable, affected, affected_nodes, electing, version_max, step }
 }
 
-/// True if most voters survive; in a joint configuration, most of both sets.
-fn keeps_majority(range: &RangeDescriptor, lost: &BTreeSet<NodeId>) -> bool {
+/// True if most voters count; in a joint configuration, most of both sets.
+fn is_majority(range: &RangeDescriptor, counts: impl Fn(&Replica) -> bool) -> bool {
     [ReplicaRole::IncomingVoter, ReplicaRole::DemotingVoter].into_iter().all(|role| {
         let voters = || range.with_role(ReplicaRole::Voter).chain(range.with_role(role));
-        2 * voters().filter(|it| !lost.contains(&it.node_id)).count() > voters().count()
+        2 * voters().filter(|it| counts(it)).count() > voters().count()
     })
 }
 
@@ -186,7 +212,7 @@ fn choose_sources<'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use rangedb_types::{Epoch, Replica};
+    use rangedb_types::Epoch;
 
     /// The replica on the first of `nodes`. Nodes 8 and 9 are lost.
     fn replica(range_id: u64, keys: &str, version: u64, nodes: &[u64]) -> Survivor {
@@ -211,6 +237,7 @@ mod tests {
             last_index: 1,
             leads: false,
             sealed: false,
+            rejoining: false,
             damaged: false,
             all_applied: true,
             complete_version: Timestamp(1),
@@ -251,6 +278,34 @@ mod tests {
             Survivor { last_term: 2, last_index: 5, ..replica(1, "-", 1, &[1, 8, 9]) };
         learner.range.replicas[0].role = ReplicaRole::Learner;
         assert_eq!(describe(&[long, learner, short], &[]), "-:11 seal [13, 11, 12]");
+    }
+
+    #[test]
+    fn rejoining_replicas_keep_a_leader_and_elect_none() {
+        let rejoining = |nodes| Survivor { rejoining: true, ..replica(1, "-", 1, nodes) };
+        let (second, third) = (rejoining(&[2, 1, 3]), rejoining(&[3, 1, 2]));
+        let first = Survivor { last_index: 2, ..replica(1, "-", 1, &[1, 2, 3]) };
+        let led = [leader(1, "-", 1, &[1, 2, 3]), second.clone(), third.clone()];
+        assert_eq!(describe(&led, &[]), "Finish");
+        assert_eq!(
+            describe(&[first.clone(), second.clone(), third], &[]),
+            "-:11 seal [11, 12, 13]"
+        );
+        let minority = [first, second, replica(1, "-", 1, &[3, 1, 2])];
+        assert_eq!(describe(&minority, &[]), "-:11 electing 1 seal [11, 12, 13]");
+    }
+
+    #[test]
+    fn every_node_with_unavailable_keys_is_affected_and_most_voters_must_be_undamaged() {
+        let damaged = |nodes| Survivor { damaged: true, ..replica(1, "-m", 1, nodes) };
+        let mut all = vec![replica(1, "-m", 1, &[1, 2, 3]), damaged(&[2, 1, 3])];
+        all.push(leader(2, "m-", 1, &[5, 6, 7]));
+        let map = [replica(3, "c-m", 2, &[2, 3, 4]).range];
+        let found = assess(&all, &map, &BTreeSet::new());
+        assert_eq!(found.affected_nodes, [1, 2, 3, 4].map(NodeId).into());
+        assert!(found.has_sound_sources());
+        all.push(damaged(&[3, 1, 2]));
+        assert!(!assess(&all, &map, &BTreeSet::new()).has_sound_sources());
     }
 
     #[test]

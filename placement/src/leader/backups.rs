@@ -8,7 +8,7 @@ use rangedb_types::Timestamp;
 use std::time::Duration;
 
 /// The oracle's time when it last extended its window.
-fn recent_time(state: &State) -> Timestamp {
+pub(super) fn recent_time(state: &State) -> Timestamp {
     Timestamp::new(state.timestamps_until().physical_ms().saturating_sub(WINDOW_MS), 0)
 }
 

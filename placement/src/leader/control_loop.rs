@@ -97,6 +97,7 @@ impl ControlLoop<'_> {
     async fn run_round(&mut self) -> Result<(), LeadershipLost> {
         self.confirm_leadership().await?;
         self.leader.consensus.read(super::backups::update_metrics);
+        self.leader.consensus.read(super::power_failure::update_metrics);
         self.leader.publish_changes();
         self.store_reported_ranges().await?;
         self.create_first_range().await?;

@@ -10,6 +10,7 @@ mod backups;
 mod control_loop;
 mod gateways;
 mod idle_plan;
+mod power_failure;
 mod recovery;
 mod recovery_progress;
 mod sessions;
@@ -18,6 +19,7 @@ mod upgrade;
 
 pub(crate) use backups::backup_warnings;
 pub use gateways::Gateway;
+pub(crate) use power_failure::power_failures;
 pub use sessions::Session;
 pub use state::LeaderState;
 pub use upgrade::{Process, Upgrade};
@@ -87,6 +89,7 @@ pub(crate) async fn run(
             () = recovery::run(&leader) => {}
         }
         backups::reset_metrics();
+        power_failure::reset_metrics();
         ended.cancel();
         current.send_replace(None);
         IS_LEADER.set(0);

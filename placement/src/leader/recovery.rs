@@ -4,6 +4,7 @@
 //! Invariant: commands follow from the stored record and from surveys of all surviving nodes alone, so that a new
 //! leader of placement continues where the last one stopped.
 
+use super::power_failure;
 use super::recovery_progress::RoundResult;
 use super::state::LeaderState;
 use crate::state::{
@@ -18,10 +19,12 @@ use rangedb_types::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 /// Pause between two rounds, unless there are commands to send.
 const ROUND_PAUSE: Duration = Duration::from_millis(500);
+/// Pause between two surveys while replicas are rejoining, and their ranges have leaders.
+const REJOINING_PAUSE: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a connected node may take for a round.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(30);
@@ -46,9 +49,12 @@ struct RecoveryDriver<'a> {
     commands: BTreeMap<NodeId, wire::RecoveryRound>,
     electing_since: Option<Instant>,
     first_survey_at: Option<Instant>,
+    /// The last round has found that ranges must be recovered after a power failure. Nodes answer one after the other,
+    /// so a single round may miss a leader.
+    is_power_failure_found: bool,
 }
 
-/// Runs rounds whenever a recovery is unfinished. Returns only if the member stops.
+/// Runs rounds whenever a recovery is unfinished, or replicas are rejoining. Returns only if the member stops.
 pub(super) async fn run(leader: &LeaderState) {
     let mut driver = RecoveryDriver {
         leader,
@@ -56,17 +62,25 @@ pub(super) async fn run(leader: &LeaderState) {
         commands: BTreeMap::new(),
         electing_since: None,
         first_survey_at: None,
+        is_power_failure_found: false,
     };
     let mut revisions = leader.consensus.revisions();
     loop {
-        while !leader.consensus.read(State::is_recovering) {
-            driver.electing_since = None;
-            if revisions.changed().await.is_err() {
+        if leader.consensus.read(State::is_recovering) {
+            driver.run_round().await;
+            sleep(if driver.commands.is_empty() { ROUND_PAUSE } else { POLL_INTERVAL }).await;
+        } else if power_failure::has_rejoining_replicas(leader) {
+            let blocker = driver.recover_rejoining().await.err();
+            let pause = if blocker.is_some() { ROUND_PAUSE } else { REJOINING_PAUSE };
+            *leader.recovery.rejoining_wait_for.lock() = blocker;
+            sleep(pause).await;
+        } else {
+            (driver.electing_since, driver.is_power_failure_found) = (None, false);
+            *leader.recovery.rejoining_wait_for.lock() = None;
+            if let Ok(Err(_)) = timeout(ROUND_PAUSE, revisions.changed()).await {
                 return;
             }
         }
-        driver.run_round().await;
-        sleep(if driver.commands.is_empty() { ROUND_PAUSE } else { POLL_INTERVAL }).await;
     }
 }
 
@@ -87,12 +101,10 @@ impl RecoveryDriver<'_> {
         };
         let advanced = async {
             let survivors =
-                survivors(&surveys, &nodes, &lost).inspect_err(|_| self.electing_since = None)?;
-            let map: Vec<_> = self
-                .leader
-                .consensus
-                .read(|state| state.ranges_overlapping(&Span::all()).cloned().collect());
-            let found = assess(&survivors, &map, &lost);
+                survivors(&surveys, &lost).inspect_err(|_| self.electing_since = None)?;
+            let found = assess(&survivors, &self.range_map(), &lost);
+            let awaited = self.awaited_nodes(&recovery, &nodes, &survivors, &found);
+            check_answers(&surveys, &awaited, &lost).inspect_err(|_| self.electing_since = None)?;
             self.wait_for_replicas(&found)?;
             if recovery.phase == RecoveryPhase::Planned {
                 return Ok(found.unavailable.iter().map(to_record).collect());
@@ -108,6 +120,60 @@ impl RecoveryDriver<'_> {
             Err(blocker) => result.waiting_for = blocker,
         }
         *self.leader.recovery.last.lock() = Some((recovery, result));
+    }
+
+    fn range_map(&self) -> Vec<RangeDescriptor> {
+        self.leader.consensus.read(|it| it.ranges_overlapping(&Span::all()).cloned().collect())
+    }
+
+    /// The nodes that must answer before a step is taken, unless they are lost.
+    fn awaited_nodes(
+        &self,
+        recovery: &Recovery,
+        nodes: &BTreeSet<NodeId>,
+        survivors: &[Survivor],
+        found: &Assessment<'_>,
+    ) -> BTreeSet<NodeId> {
+        if recovery.lost.is_empty() {
+            let absent =
+                self.leader.consensus.read(State::power_failure).unwrap_or_default().absent;
+            return nodes.difference(&absent).chain(&found.affected_nodes).copied().collect();
+        }
+        // A recovered placement may not know all nodes.
+        let named = survivors.iter().flat_map(|it| &it.range.replicas).map(|it| &it.node_id);
+        nodes.iter().chain(named).copied().collect()
+    }
+
+    /// Begins a recovery if keys are unavailable because their replicas are rejoining (docs/durability.md). `Ok` if no
+    /// key is.
+    async fn recover_rejoining(&mut self) -> Result<(), Blocker> {
+        let was_found = std::mem::take(&mut self.is_power_failure_found);
+        let (lost, nodes) = self.leader.consensus.read(lost_and_other_nodes);
+        let surveys = self.exchange(&nodes).await;
+        let electing_since = self.electing_since.take();
+        let survivors = survivors(&surveys, &lost)?;
+        let found = assess(&survivors, &self.range_map(), &lost);
+        let absent = nodes.into_iter().filter(|id| !surveys.contains_key(id)).collect();
+        let Some(failure) = power_failure::record(self.leader, &found, absent) else {
+            return Ok(());
+        };
+        check_answers(&surveys, &found.affected_nodes, &lost)?;
+        self.electing_since = electing_since;
+        self.wait_for_replicas(&found)?;
+        if !found.has_sound_sources() {
+            return Err("`admin recover`, because replicas are damaged or missing".to_owned());
+        }
+        self.is_power_failure_found = !was_found;
+        if was_found {
+            let (nodes, ranges) = (failure.nodes.clone(), failure.ranges);
+            self.propose(Command::Recover(RecoveryChange::AfterPowerFailure(failure))).await?;
+            tracing::warn!(
+                ?nodes,
+                ranges,
+                "recovering ranges after a power failure of most of their replicas; their last writes may be lost"
+            );
+        }
+        Err("their recovery, which placement is beginning".to_owned())
     }
 
     /// Sends the pending commands, and returns the surveys of the nodes that answer.
@@ -281,12 +347,8 @@ fn lost_and_other_nodes(state: &State) -> (BTreeSet<NodeId>, BTreeSet<NodeId>) {
     (lost, others)
 }
 
-/// The replicas of all surveys, if every node that is not lost has answered, and none has contact with a lost one.
-fn survivors(
-    surveys: &Surveys,
-    nodes: &BTreeSet<NodeId>,
-    lost: &BTreeSet<NodeId>,
-) -> Result<Vec<Survivor>, Blocker> {
+/// The replicas of all surveys, if no node has contact with a lost one.
+fn survivors(surveys: &Surveys, lost: &BTreeSet<NodeId>) -> Result<Vec<Survivor>, Blocker> {
     let mut survivors = Vec::new();
     for (node_id, survey) in surveys {
         if !survey.failure.is_empty() {
@@ -301,19 +363,24 @@ fn survivors(
             );
         }
     }
-    // A recovered placement may not know all nodes.
-    let named = survivors.iter().flat_map(|it| &it.range.replicas).map(|it| &it.node_id);
-    if let Some(silent) =
-        nodes.iter().chain(named).find(|id| !lost.contains(id) && !surveys.contains_key(id))
-    {
+    Ok(survivors)
+}
+
+/// Succeeds if every awaited node that is not lost has answered.
+fn check_answers(
+    surveys: &Surveys,
+    awaited: &BTreeSet<NodeId>,
+    lost: &BTreeSet<NodeId>,
+) -> Result<(), Blocker> {
+    if let Some(silent) = awaited.difference(lost).find(|id| !surveys.contains_key(id)) {
         return Err(format!(
             "node {silent}, which does not answer: start it, or name it in `admin recover plan --lost`"
         ));
     }
-    if nodes.is_empty() {
+    if surveys.is_empty() {
         return Err("a storage node: none is left, start a new one".to_owned());
     }
-    Ok(survivors)
+    Ok(())
 }
 
 fn survivor(node_id: NodeId, replica: &wire::ReplicaSurvey) -> Result<Survivor, Malformed> {
@@ -325,6 +392,7 @@ fn survivor(node_id: NodeId, replica: &wire::ReplicaSurvey) -> Result<Survivor, 
         last_index: replica.last_index,
         leads: replica.leads,
         sealed: replica.sealed,
+        rejoining: replica.rejoining,
         damaged: replica.damaged,
         all_applied: replica.all_applied,
         complete_version: Timestamp(replica.complete_version),

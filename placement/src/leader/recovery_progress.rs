@@ -24,6 +24,8 @@ pub struct RecoveryProgress {
     pub(super) surveys: Mutex<BTreeMap<NodeId, wire::NodeSurvey>>,
     /// The last result, and the record for which it was computed.
     pub(super) last: Mutex<Option<(Recovery, RoundResult)>>,
+    /// While keys are unavailable because their replicas are rejoining: why no recovery has begun.
+    pub(super) rejoining_wait_for: Mutex<Option<String>>,
 }
 
 impl RecoveryProgress {

@@ -134,7 +134,7 @@ impl PlacementAdmin for Services {
             pending,
             under_replicated: leader.under_replicated() as u64,
             damage: convert::damage(&leader),
-            power_failures: Vec::new(),
+            power_failures: crate::leader::power_failures(&leader),
         }))
     }
 

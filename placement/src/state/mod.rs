@@ -36,7 +36,9 @@ pub use range_job::{
     Goal, RANGE_JOBS_MAX, RANGE_JOBS_PER_CALL_MAX, RangeJob, SplitMethod, StoredKey,
 };
 pub use records::{InvalidStoreId, Locality, MemberRecord, NodeRecord, NodeState, StoreId};
-pub use recovery::{RecoveredSpan, Recovery, RecoveryChange, RecoveryPhase, rewind_version};
+pub use recovery::{
+    PowerFailure, RecoveredSpan, Recovery, RecoveryChange, RecoveryPhase, rewind_version,
+};
 pub use settings::SettingView;
 pub use snapshot::SnapshotError;
 

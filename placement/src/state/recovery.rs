@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
 const RECOVERY: &str = "_/cluster/recovery";
+const POWER_FAILURE: &str = "_/cluster/power_failure";
 const SPANS: &str = "_/cluster/recovered/";
 /// A hold of this version stops garbage collection.
 pub(super) const ALL_VERSIONS: Timestamp = Timestamp(1);
@@ -33,6 +34,7 @@ pub enum RecoveryPhase {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Recovery {
     pub phase: RecoveryPhase,
+    /// Empty if placement has begun the recovery itself, after a [`PowerFailure`].
     pub lost: BTreeSet<NodeId>,
     /// Replicas may be sealed. It stays set if the recovery is planned again with more nodes.
     pub is_irreversible: bool,
@@ -43,6 +45,19 @@ pub struct Recovery {
     pub oldest_version: Timestamp,
     /// The recovery before this one, if its spans were kept. `Cancel` returns to it.
     pub previous: Option<Box<Self>>,
+}
+
+/// `_/cluster/power_failure`: the last recovery of ranges whose replicas were rejoining (docs/durability.md).
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PowerFailure {
+    /// When the recovery began.
+    pub recovered_at: Timestamp,
+    /// The nodes of the rejoining replicas.
+    pub nodes: BTreeSet<NodeId>,
+    /// The number of their ranges.
+    pub ranges: u64,
+    /// Nodes that did not answer then, and had none of the keys. The rounds do not wait for them.
+    pub absent: BTreeSet<NodeId>,
 }
 
 /// `_/cluster/recovered/<range id>/<start>`: keys, and the replica from which they are recovered.
@@ -67,6 +82,8 @@ pub enum RecoveryChange {
         create_empty: bool,
     },
     Cancel,
+    /// Begins and applies a recovery without lost nodes, unless one is under way. Feature level 2.
+    AfterPowerFailure(PowerFailure),
     /// Stored before the sources are replaced.
     AddSpans(Vec<RecoveredSpan>),
     /// Ignored unless these are the lost nodes.
@@ -98,6 +115,11 @@ impl State {
         self.recovery().filter(|recovery| recovery.phase != RecoveryPhase::Done)
     }
 
+    #[must_use]
+    pub fn power_failure(&self) -> Option<PowerFailure> {
+        self.record(POWER_FAILURE)
+    }
+
     /// True during a recovery of ranges or of placement: nothing is scheduled then.
     #[must_use]
     pub fn is_recovering(&self) -> bool {
@@ -115,6 +137,10 @@ impl State {
     ) -> Result<Vec<Change>, Rejection> {
         match (change, self.unfinished_recovery()) {
             (RecoveryChange::Plan { lost }, known) => self.plan_recovery(lost, known),
+            (RecoveryChange::AfterPowerFailure(_), Some(_)) => Ok(Vec::new()),
+            (RecoveryChange::AfterPowerFailure(failure), None) => {
+                Ok(self.recover_after_power_failure(failure))
+            }
             (RecoveryChange::Apply { .. }, None) if self.recovery().is_some() => Ok(Vec::new()),
             (_, None) => {
                 Err(refused("no recovery is planned; begin with `admin recover plan --lost NODES`"))
@@ -137,10 +163,13 @@ impl State {
             (RecoveryChange::Cancel, Some(known)) if known.is_irreversible => Err(refused(
                 "the recovery was applied in part; finish it with `admin recover apply`",
             )),
-            (RecoveryChange::Cancel, Some(known)) => {
-                let previous =
-                    known.previous.map_or((RECOVERY.to_owned(), None), |it| put(RECOVERY, &it));
-                Ok(vec![previous, self.recovery_hold(known.hold_id, None)])
+            (RecoveryChange::Cancel, Some(known)) => Ok(self.return_to_previous(known)),
+            // With all replicas present no transaction is applied in part, so there is nothing to rewind.
+            (RecoveryChange::AddSpans(_), Some(known)) if known.lost.is_empty() => Ok(Vec::new()),
+            (RecoveryChange::Finish { lost, .. }, Some(known))
+                if lost.is_empty() && known.lost.is_empty() =>
+            {
+                Ok(self.return_to_previous(known))
             }
             (RecoveryChange::AddSpans(spans), Some(_)) => {
                 Ok(spans.iter().filter_map(|span| self.add_span(span)).collect())
@@ -183,16 +212,7 @@ impl State {
             ));
         }
         let mut changes = Vec::new();
-        let mut recovery = known.unwrap_or_else(|| {
-            let hold_id = self.next_id.max(1);
-            changes.push(put(NEXT_ID, &(hold_id + 1)));
-            // Until its rewind, the transactions that the last recovery has torn are in every later version.
-            let previous = done.filter(|done| self.awaits_rewind(done)).map(Box::new);
-            if previous.is_none() {
-                changes.extend(self.meta_list(SPANS, "").map(|entry| (entry.key, None)));
-            }
-            Recovery { hold_id, previous, ..Recovery::default() }
-        });
+        let mut recovery = known.unwrap_or_else(|| self.new_recovery(&mut changes));
         if !lost.is_subset(&recovery.lost) {
             // The administrator has not seen yet what the loss of these nodes means.
             (recovery.phase, recovery.create_empty) = (RecoveryPhase::Planned, false);
@@ -203,6 +223,32 @@ impl State {
             self.recovery_hold(recovery.hold_id, Some(ALL_VERSIONS)),
         ]);
         Ok(changes)
+    }
+
+    /// The record that follows that of a finished recovery, if there is one.
+    fn new_recovery(&self, changes: &mut Vec<Change>) -> Recovery {
+        let hold_id = self.next_id.max(1);
+        changes.push(put(NEXT_ID, &(hold_id + 1)));
+        // Until its rewind, the transactions that the last recovery has torn are in every later version.
+        let previous = self.recovery().filter(|done| self.awaits_rewind(done)).map(Box::new);
+        if previous.is_none() {
+            changes.extend(self.meta_list(SPANS, "").map(|entry| (entry.key, None)));
+        }
+        Recovery { hold_id, previous, ..Recovery::default() }
+    }
+
+    fn recover_after_power_failure(&self, failure: &PowerFailure) -> Vec<Change> {
+        // A backup or the change log may have writes that are lost.
+        let mut changes = self.interrupt_backup_jobs();
+        let (phase, new) = (RecoveryPhase::Applying, self.new_recovery(&mut changes));
+        changes.push(put(RECOVERY, &Recovery { phase, is_irreversible: true, ..new }));
+        changes.push(put(POWER_FAILURE, failure));
+        changes
+    }
+
+    fn return_to_previous(&self, known: Recovery) -> Vec<Change> {
+        let previous = known.previous.map_or((RECOVERY.to_owned(), None), |it| put(RECOVERY, &it));
+        vec![previous, self.recovery_hold(known.hold_id, None)]
     }
 
     fn awaits_rewind(&self, done: &Recovery) -> bool {
@@ -299,6 +345,24 @@ mod tests {
             JobChange::Report { id, holder, sequence: 1, state: JobState::Succeeded, progress },
         );
         assert_eq!(recover(&mut state, 4, Timestamp(30)), Some(Timestamp(30)));
+    }
+
+    #[test]
+    fn a_recovery_after_a_power_failure_leaves_only_its_report() {
+        let mut state = state_with_nodes();
+        recover(&mut state, 2, Timestamp(10));
+        let before = (state.recovery(), state.recovered_spans());
+        let failure = PowerFailure { ranges: 1, ..PowerFailure::default() };
+        state.apply(&Command::Recover(RecoveryChange::AfterPowerFailure(failure.clone())));
+        let running = state.unfinished_recovery().unwrap();
+        assert!(state.decide_recovery(&RecoveryChange::Cancel).is_err());
+        let span = RecoveredSpan { source: Some((RangeId(9), NodeId(1))), ..before.1[0].clone() };
+        let (lost, oldest_version) = (BTreeSet::new(), Timestamp::ZERO);
+        state.apply(&Command::Recover(RecoveryChange::AddSpans(vec![span])));
+        state.apply(&Command::Recover(RecoveryChange::Finish { lost, oldest_version }));
+        assert_eq!((state.recovery(), state.recovered_spans()), before);
+        assert_eq!(state.power_failure(), Some(failure));
+        assert!(state.hold(running.hold_id).is_none());
     }
 
     #[test]

@@ -11,6 +11,7 @@
 //!
 //! A write that finds the disk full waits for free space (`docs/disk-states.md`).
 
+use super::broken::Broken;
 use super::metrics::Metrics;
 use super::records::{
     HARD_STATE_KEY, LAST_KEY, TRUNCATED_KEY, decode_hard_state, encode_hard_state, encode_index,
@@ -84,8 +85,7 @@ pub struct EngineLog<F: FileSystem = DefaultFileSystem> {
     /// The bounds of all stored logs. They are updated after the write that changes them.
     bounds: Mutex<HashMap<ReplicaId, LogBounds>>,
     gate: PurgeGate,
-    /// A write has failed: all further writes are refused.
-    broken: AtomicBool,
+    broken: Broken,
     fatal: FatalHook,
     /// The total duration and the number of synced writes since the last `take_mean_sync_time`.
     sync_time: Mutex<(Duration, u32)>,
@@ -143,7 +143,7 @@ impl<F: FileSystem> EngineLog<F> {
             engine: Some(engine),
             bounds: Mutex::new(bounds),
             gate: PurgeGate::default(),
-            broken: AtomicBool::new(false),
+            broken: Broken::new(path),
             sync_time: Mutex::default(),
             spare,
             waiting: AtomicUsize::new(0),
@@ -160,7 +160,8 @@ impl<F: FileSystem> EngineLog<F> {
     /// Builds the batch for some changes.
     fn build_batch(&self, changes: &[LogChange]) -> Result<BatchBuilder, LogError> {
         let bounds = self.bounds.lock();
-        let batch = LogBatch::with_capacity(changes.len() * 3);
+        let batch =
+            if changes.is_empty() { barrier() } else { LogBatch::with_capacity(changes.len() * 3) };
         let mut builder = BatchBuilder { batch, after: HashMap::new() };
         for change in changes {
             builder.add(change, &bounds)?;
@@ -204,7 +205,7 @@ impl<F: FileSystem> EngineLog<F> {
                 return Ok(WriteAttempt::DiskFull);
             }
             Ok(Err(error)) => {
-                self.broken.store(true, Ordering::Release);
+                self.broken.set();
                 error.to_string()
             }
             Err(panic) => self.fail(panic_text(panic.as_ref())),
@@ -227,16 +228,13 @@ impl<F: FileSystem> EngineLog<F> {
         if !self.gate.unsynced.swap(false, Ordering::SeqCst) {
             return Ok(());
         }
-        // raft-engine does not sync an empty batch, so this one truncates a log that does not exist.
-        let mut batch = LogBatch::with_capacity(1);
-        batch.add_command(NO_GROUP, Command::Compact { index: 0 });
-        let synced = self.engine().write(&mut batch, true).map(|_| ());
+        let synced = self.engine().write(&mut barrier(), true).map(|_| ());
         synced.inspect_err(|_| self.gate.unsynced.store(true, Ordering::SeqCst))
     }
 
     /// Handles a panic of raft-engine: the state of the files is unknown.
     fn fail(&self, reason: String) -> String {
-        self.broken.store(true, Ordering::Release);
+        self.broken.set();
         (self.fatal)(&format!("the raft log failed: {reason}"));
         reason
     }
@@ -287,10 +285,10 @@ impl<F: FileSystem> EngineLog<F> {
 
 impl<F: FileSystem> RaftLog for EngineLog<F> {
     fn write(&self, batch: LogWrite, sync: bool) -> Result<(), LogError> {
-        if self.broken.load(Ordering::Acquire) {
+        if self.broken.is_set() {
             return Err(LogError::Io("an earlier write failed".to_owned()));
         }
-        if batch.is_empty() {
+        if batch.is_empty() && !sync {
             return Ok(());
         }
         let timer = sync.then(|| self.metrics.write_seconds.start_timer());
@@ -372,7 +370,7 @@ impl<F: FileSystem> RaftLog for EngineLog<F> {
             // The old files remain until there is space to rewrite their live entries.
             Ok(Err(raft_engine::Error::Io(error))) if is_full(&error) => Ok(Vec::new()),
             Ok(Err(raft_engine::Error::Io(error))) => {
-                self.broken.store(true, Ordering::Release);
+                self.broken.set();
                 Err(LogError::Io(error.to_string()))
             }
             // An old entry cannot be read, so it cannot be rewritten. It is not needed any more once its replica
@@ -420,6 +418,13 @@ impl<F: FileSystem> Drop for EngineLog<F> {
             tracing::error!(reason, "cannot close the raft log");
         }
     }
+}
+
+/// A batch without effect. raft-engine does not sync an empty one, so this one truncates a log that does not exist.
+fn barrier() -> LogBatch {
+    let mut batch = LogBatch::with_capacity(1);
+    batch.add_command(NO_GROUP, Command::Compact { index: 0 });
+    batch
 }
 
 /// Counts a write as waiting until the guard is dropped.

@@ -4,6 +4,7 @@
 //! the network. Invariants: when `write(.., sync: true)` has returned, its changes are on disk; the entries of a
 //! replica have no gaps; a failed sync ends the process and is never retried.
 
+mod broken;
 mod cache;
 mod engine;
 #[cfg(any(test, feature = "fault-injection"))]
@@ -25,6 +26,10 @@ pub use settings::{RaftLogSettings, RaftLogSettingsError};
 use raft::eraftpb::{Entry, HardState};
 use rangedb_types::ReplicaId;
 use std::time::Duration;
+
+/// A file in the log's folder that exists while the log may have acknowledged writes that are not synced
+/// (`docs/durability.md`). A log that fails empties it: the kernel may have dropped those writes.
+pub const UNSYNCED_FILE: &str = "UNSYNCED";
 
 /// A position in a replica's log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -105,8 +110,8 @@ impl LogWrite {
 /// A store of Raft logs. Implementations are safe to call from several threads; the changes of one
 /// replica come from one thread at a time.
 pub trait RaftLog: Send + Sync {
-    /// Writes the batch atomically. With `sync`, it returns only when the batch is on disk. If the disk is full, it
-    /// waits for free space.
+    /// Writes the batch atomically. With `sync`, it returns only when the batch, which may be empty, and all earlier
+    /// ones are on disk. If the disk is full, it waits for free space.
     ///
     /// # Errors
     /// `LogError::Io`: the caller must end the process.

@@ -1,6 +1,6 @@
 //! Opens the data on disk, before any part of the node runs.
 
-use super::{OpenLog, StartError};
+use super::{OpenLog, StartError, unsynced};
 use crate::background::{damage, disk_monitor};
 use crate::settings::Settings;
 use rangedb_engine::Engine;
@@ -53,8 +53,9 @@ fn open_blocking(
 ) -> Result<Opened, StartError> {
     let kind = settings.engine_kind()?;
     let folder = &settings.data_dir;
+    let has_interval_sync = unsynced::boot_id_to_record(settings)?.is_some();
     let storage =
-        StorageFormat { engine: kind.to_string(), is_encrypted: false, has_interval_sync: false };
+        StorageFormat { engine: kind.to_string(), is_encrypted: false, has_interval_sync };
     storage.check_folder(folder, KIND)?;
     if is_half_migrated(folder) || rangedb_engine::has_old_format(&folder.join(ENGINE_DIR)) {
         return Err(DataDirError::NeedsMigration { path: folder.clone() }.into());
@@ -83,6 +84,15 @@ fn open_blocking(
 }
 
 impl Opened {
+    /// Syncs what was deferred. Call after the store has stopped.
+    pub(super) async fn sync_log(&self) {
+        let (data_dir, log) = (Arc::clone(&self.data_dir), Arc::clone(&self.log));
+        let syncing = tokio::task::spawn_blocking(move || unsynced::end(data_dir.path(), &*log));
+        if let Err(error) = syncing.await {
+            tracing::error!(%error, "syncing the raft log panicked");
+        }
+    }
+
     /// Closes the engine. The other parts close when they are dropped.
     pub(super) async fn close(self) {
         let closing = tokio::task::spawn_blocking(move || self.engine.close());

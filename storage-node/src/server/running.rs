@@ -2,7 +2,7 @@
 
 use super::open::{ENGINE_DIR, LOG_DIR, Opened, SNAPSHOT_DIR};
 use super::readiness::{self, LocalReplicaProgress};
-use super::{Context, StartError, folder_check, inspection, metrics};
+use super::{Context, StartError, folder_check, inspection, metrics, unsynced};
 use crate::background::closed_timestamps::ClosedTimestampSender;
 use crate::background::damage::DamageTasks;
 use crate::background::deadlock::{Detector, DetectorClient, WaitForReporter};
@@ -438,8 +438,10 @@ async fn start_store(
     let settings = context.settings.store_settings(&context.settings.memory()?);
     let node_id = connections.identity.node_id;
     let levels = opened.data_dir.levels().clone();
+    let node_settings = context.settings.clone();
     let starting = tokio::task::spawn_blocking(move || {
         let installed = snapshot::recover(&*engine, &staged)?;
+        unsynced::begin(&node_settings, &*engine, &*log)?;
         let recovered: Vec<_> = installed.keys().copied().collect();
         let store = Store::start(StoreOptions {
             node_id,
@@ -515,6 +517,7 @@ impl RunningNode {
         self.heartbeat_stop.cancel();
         finish("the connection to placement", self.heartbeat).await;
         store.stop().await;
+        opened.sync_log().await;
         drop(self.direct);
         self.grpc_stop.cancel();
         finish("the gRPC server", self.grpc).await;

@@ -6,10 +6,14 @@
 //! missing, or has a term and no entries. Second, the installation of a snapshot was interrupted: the log may end
 //! before the snapshot's index. It may also still be the old log and extend beyond the snapshot, with entries that
 //! another leader replaced, unless it was already truncated to the snapshot.
+//!
+//! A node that syncs on an interval applies entries before they are durable, so the log of a rejoining replica may be
+//! in any state between its last sync and the power failure (docs/durability.md).
 
 use super::range_state;
 use raft::eraftpb::HardState;
 use rangedb_engine::Engine;
+use rangedb_mvcc::state::{RangeRecord as _, RejoiningReplica};
 use rangedb_raft_log::{LogChange, LogError, LogPosition, LogState, LogWrite, RaftLog};
 use rangedb_replica::INITIAL_POSITION;
 use rangedb_replica::apply::Applier;
@@ -23,6 +27,8 @@ const CHECK_PAGE_BYTES: u64 = 4 << 20;
 pub struct LoadedReplica {
     pub applier: Applier,
     pub state: LogState,
+    /// Set if the replica has to rejoin its group.
+    pub rejoining_nonce: Option<u64>,
 }
 
 /// Loads all replicas. Logs without a replica are removed, except for the votes of uninitialised replicas. `installed`
@@ -45,10 +51,14 @@ pub fn load_all(
     }
     let known: HashSet<ReplicaId> = appliers.iter().map(|applier| applier.replica_id).collect();
     remove_unknown_logs(log, &known)?;
+    let rejoining = RejoiningReplica::load_all(&*engine.snapshot());
+    let rejoining = rejoining.map_err(|error| error.to_string())?.into_iter();
+    let nonces: HashMap<_, _> = rejoining.map(|(_, it)| (it.replica_id, it.nonce)).collect();
     let mut loaded = Vec::with_capacity(appliers.len());
     for applier in appliers {
         let stored = log.load(applier.replica_id).map_err(|error| error.to_string())?;
         let snapshot = installed.get(&applier.descriptor.range_id).copied();
+        let rejoining_nonce = nonces.get(&applier.replica_id).copied();
         let state = match (snapshot, stored) {
             (Some(snapshot), stored) if !starts_at_snapshot(stored.as_ref(), snapshot) => {
                 reset(log, &applier, stored)?
@@ -59,11 +69,14 @@ pub fn load_all(
             (_, Some(state)) if applier.applied == INITIAL_POSITION && state.last_index == 0 => {
                 reset(log, &applier, Some(state))?
             }
+            (_, Some(state)) if rejoining_nonce.is_some() && is_behind(log, &applier, &state) => {
+                reset(log, &applier, Some(state))?
+            }
             (_, Some(state)) => {
                 check_entries(log, &applier, repair_commit_index(&applier, state)?)?
             }
         };
-        loaded.push(LoadedReplica { applier, state });
+        loaded.push(LoadedReplica { applier, state, rejoining_nonce });
     }
     Ok(loaded)
 }
@@ -73,6 +86,17 @@ pub fn load_all(
 /// compacted after they are applied, and a snapshot is only installed beyond the applied index.
 fn starts_at_snapshot(log: Option<&LogState>, snapshot: LogPosition) -> bool {
     log.is_some_and(|log| log.truncated.index >= snapshot.index)
+}
+
+/// True if the log lacks the last applied entry: it ends before it, or has an entry there that a leader had replaced.
+/// Applied entries are committed, so such a log has nothing of use. `check_entries` handles entries that are damaged.
+fn is_behind(log: &dyn RaftLog, applier: &Applier, state: &LogState) -> bool {
+    let LogPosition { index, term } = applier.applied;
+    let has_other_term = || {
+        let entries = log.entries(applier.replica_id, index, index + 1, CHECK_PAGE_BYTES);
+        entries.is_ok_and(|entries| entries.first().is_some_and(|entry| entry.term != term))
+    };
+    state.last_index < index || (state.truncated.index < index && has_other_term())
 }
 
 fn remove_unknown_logs(log: &dyn RaftLog, known: &HashSet<ReplicaId>) -> Result<(), String> {

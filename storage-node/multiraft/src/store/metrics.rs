@@ -42,6 +42,7 @@ pub struct Metrics {
     pub replicas: IntGauge,
     pub active: IntGauge,
     pub halted: IntGauge,
+    pub rejoining: IntGauge,
     pub inbox_drained: Histogram,
     pub inbox_dropped: IntCounter,
     pub log_write_seconds: Histogram,
@@ -73,6 +74,7 @@ impl Metrics {
         &METRICS
     }
 
+    // tidy: long because it is one list: an entry for every metric.
     fn register() -> Self {
         let registered = "the name is used once";
         Self {
@@ -89,6 +91,11 @@ impl Metrics {
             halted: prometheus::register_int_gauge!(
                 "rangedb_store_halted_replicas_count",
                 "Replicas on this node that stopped at a log entry which this release cannot apply"
+            )
+            .expect(registered),
+            rejoining: prometheus::register_int_gauge!(
+                "rangedb_store_rejoining_replicas_count",
+                "Replicas on this node that do not vote, because a power failure may have cost them log entries"
             )
             .expect(registered),
             inbox_drained: prometheus::register_histogram!(

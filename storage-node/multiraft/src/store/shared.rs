@@ -64,6 +64,8 @@ pub struct Shared {
     pub damaged: DamagedReplicas,
     pub checksums: broadcast::Sender<ComputedChecksum>,
     pub recovery_points: RecoveryPoints,
+    /// The number of replicas that do not vote after a power failure.
+    pub rejoining: AtomicU64,
     /// Estimate of the bytes that garbage collection has freed on this node.
     pub freed_bytes: AtomicU64,
     /// The reason why the process must end; `None` while the store works.

@@ -55,6 +55,11 @@ impl SimStore {
         self.pairs[pair].0.tick(self.shared.clock.now());
     }
 
+    /// Removes the records of replicas that have rejoined, as a Raft thread does after each tick.
+    pub fn remove_rejoined(&mut self, pair: usize) -> Result<(), String> {
+        self.pairs[pair].0.remove_rejoined()
+    }
+
     /// An apply thread handles up to `tasks_max` tasks as one batch. False if there was nothing to do.
     pub fn run_apply_thread(&mut self, pair: usize, tasks_max: u64) -> Result<bool, String> {
         let thread = &mut self.pairs[pair].1;

@@ -106,6 +106,7 @@ pub(super) fn assemble(options: StoreOptions) -> Result<StoreParts, StoreError> 
         damaged: DamagedReplicas::default(),
         checksums: broadcast::Sender::new(UNCOMPARED_MAX),
         recovery_points: RecoveryPoints::default(),
+        rejoining: AtomicU64::new(0),
         freed_bytes: AtomicU64::new(0),
         failed: watch::Sender::new(None),
         panicked: AtomicBool::new(false),
@@ -169,9 +170,12 @@ fn pair(
     let sender = raft_threads[index].clone();
     let mut raft_thread = RaftThread::new(Arc::clone(shared), inbox, sender.clone(), apply_thread);
     let now = shared.clock.now();
-    for LoadedReplica { applier, state } in loaded {
+    for LoadedReplica { applier, state, rejoining_nonce } in loaded {
         let range_id = applier.descriptor.range_id;
         raft_thread.adopt(applier, state, now).map_err(StoreError::Load)?;
+        if let Some(nonce) = rejoining_nonce {
+            raft_thread.start_rejoining(range_id, nonce);
+        }
         raft_thread.start_quiescent(range_id, now);
     }
     Ok((raft_thread, ApplyThread::new(Arc::clone(shared), apply_tasks, sender)))

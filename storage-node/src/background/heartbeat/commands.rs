@@ -20,6 +20,7 @@ use rangedb_replica::membership::ReplicaChangeKind;
 use rangedb_types::{DiskState, Epoch, NodeId, RangeDescriptor, RangeId, Replica, ReplicaId};
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
 /// The replicas of this node, as placement manages them.
@@ -76,6 +77,14 @@ impl ReplicaStatuses for ReplicaManager {
 
     fn disk(&self) -> DiskState {
         self.store.own_disk().state()
+    }
+
+    fn sync_interval(&self) -> Duration {
+        self.store.sync_interval().unwrap_or_default()
+    }
+
+    fn rejoining_count(&self) -> u64 {
+        self.store.rejoining_count()
     }
 }
 

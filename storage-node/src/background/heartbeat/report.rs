@@ -25,6 +25,14 @@ pub trait ReplicaStatuses {
     fn disk(&self) -> DiskState {
         DiskState::Normal
     }
+    /// How long acknowledged writes may stay unsynced; zero if not at all.
+    fn sync_interval(&self) -> Duration {
+        Duration::ZERO
+    }
+    /// The number of replicas that do not vote after a power failure.
+    fn rejoining_count(&self) -> u64 {
+        0
+    }
 }
 
 /// What was reported in this session, and what may have to be reported next.
@@ -81,6 +89,8 @@ impl HeartbeatBuilder {
             lost_leaderships: lost,
             disk_sync_micros: micros(measured.disk_sync),
             disk: wire::DiskState::from(replicas.disk()).into(),
+            sync_interval_ms: micros(replicas.sync_interval()).div_ceil(1_000),
+            rejoining_replicas: replicas.rejoining_count(),
             ..Heartbeat::default()
         }
     }

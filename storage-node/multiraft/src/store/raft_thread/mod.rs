@@ -1,12 +1,13 @@
 //! The Raft threads. One thread drives many replicas. In each pass it handles the waiting tasks, collects the effects
 //! of all replicas that are ready, sends the messages that need not wait for the log, writes the log of all replicas
-//! with one fsync, and sends the remaining messages.
+//! with one fsync, and sends the remaining messages. The fsync may be deferred (docs/durability.md).
 
 mod active_replicas;
 mod inbound;
 mod lifecycle;
 mod merges;
 mod recovery;
+mod rejoining;
 mod replica_driver;
 mod snapshots;
 mod splits;
@@ -57,6 +58,10 @@ pub struct RaftThread {
     outbound: Vec<Outbound>,
     /// The last pass with new entries had them from several tasks.
     is_concurrent: bool,
+    /// When the log must be synced, because a sync was deferred.
+    sync_due: Option<MonotonicTime>,
+    /// Ranges with the record of a rejoining replica.
+    rejoining: IdSet<RangeId>,
     pub(super) steps: StepCounter,
 }
 
@@ -81,6 +86,8 @@ impl RaftThread {
             active_replicas: ActiveReplicas::default(),
             outbound: Vec::new(),
             is_concurrent: false,
+            sync_due: None,
+            rejoining: IdSet::default(),
             steps: StepCounter::default(),
         }
     }
@@ -95,7 +102,8 @@ impl RaftThread {
         loop {
             self.steps.step();
             let now = self.shared.clock.now();
-            let wake_at = self.deadlines.values().copied().fold(next_tick, MonotonicTime::min);
+            let deadlines = self.deadlines.values().copied().chain(self.sync_due);
+            let wake_at = deadlines.fold(next_tick, MonotonicTime::min);
             if !self.drain(wake_at.since(now).min(IDLE_STEP))? {
                 self.stop();
                 return Ok(());
@@ -104,6 +112,7 @@ impl RaftThread {
             if now >= next_tick {
                 self.report_pause(now.since(next_tick));
                 self.tick(now);
+                self.remove_rejoined()?;
                 // Missed ticks are not made up for: a burst of ticks would shorten leases.
                 next_tick = now + tick;
             }
@@ -255,7 +264,7 @@ impl RaftThread {
         let mut check_ready = std::mem::take(&mut self.check_ready);
         check_ready.extend(self.deadlines.extract_if(|_, at| *at <= now).map(|(id, _)| id));
         let mut log = LogWrite::default();
-        let mut sync = false;
+        let mut sync = self.sync_due.is_some_and(|due| due <= now);
         let mut written = Vec::with_capacity(check_ready.len());
         for range_id in check_ready {
             self.steps.step();
@@ -275,6 +284,9 @@ impl RaftThread {
                 continue;
             };
             sync |= effects.must_sync;
+            if effects.must_sync_later && self.sync_due.is_none() {
+                self.sync_due = self.shared.settings.replica.sync_interval.map(|it| now + it);
+            }
             driver.send(effects.send_now, &self.shared, &self.sender, &mut self.outbound);
             Self::send_entries(&self.apply_thread, range_id, effects.apply);
             log.changes.extend(effects.log);
@@ -286,6 +298,8 @@ impl RaftThread {
             }
         }
         self.flush_outbound();
+        // A snapshot that is being installed asks for a sync, but has nothing to write yet.
+        let sync = sync && (self.sync_due.take().is_some() || !log.is_empty());
         self.write_log(log, sync)?;
         for range_id in written {
             self.handle_persisted(range_id, now);
@@ -317,7 +331,7 @@ impl RaftThread {
     }
 
     fn write_log(&self, log: LogWrite, sync: bool) -> Result<(), String> {
-        if log.is_empty() {
+        if log.is_empty() && !sync {
             return Ok(());
         }
         let timer = self.shared.metrics.log_write_seconds.start_timer();

@@ -1,0 +1,39 @@
+//! The store's interface for replicas whose logs may have lost entries in a power failure. See docs/durability.md.
+
+use super::{Store, StoreError};
+use rangedb_engine::{Durability, Engine, WriteBatch};
+use rangedb_mvcc::MvccError;
+use rangedb_mvcc::state::{RangeRecord as _, RangeState, RejoiningReplica};
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+/// Records durably that every replica has to rejoin its group, and returns their number. Call before the store starts.
+/// `nonce` is a new random number. Uninitialised replicas have acknowledged no entries.
+///
+/// # Errors
+/// `Load`.
+pub fn mark_rejoining(engine: &dyn Engine, nonce: u64) -> Result<usize, StoreError> {
+    let mark = || -> Result<usize, MvccError> {
+        let (replicas, mut batch) = (RangeState::load_all(&*engine.snapshot())?, WriteBatch::new());
+        for (range_id, state) in &replicas {
+            RejoiningReplica { replica_id: state.replica_id, nonce }.put(&mut batch, *range_id);
+        }
+        engine.write(&batch, Durability::Synced)?;
+        Ok(replicas.len())
+    };
+    mark().map_err(|error| StoreError::Load(error.to_string()))
+}
+
+impl Store {
+    /// The number of replicas that do not vote, because a power failure may have cost them log entries.
+    #[must_use]
+    pub fn rejoining_count(&self) -> u64 {
+        self.shared.rejoining.load(Ordering::Relaxed)
+    }
+
+    /// How long acknowledged writes may stay unsynced; `None`: not at all.
+    #[must_use]
+    pub fn sync_interval(&self) -> Option<Duration> {
+        self.shared.settings.replica.sync_interval
+    }
+}
