@@ -7,6 +7,7 @@
 //! The layers, from the client to the storage nodes. Each uses only those below it:
 //! * `server` starts and stops everything, and reports readiness;
 //! * `api` translates public messages, and serves them over gRPC and HTTP;
+//! * `etcd` gives the calls of etcd's API their reads, commits and watches;
 //! * `console` has the pages for browsers, and surveys the cluster for them; `inspection` asks single processes;
 //! * `backup` executes backups, restores and rewinds;
 //! * `stores` creates and removes the stores of the etcd API;
@@ -26,6 +27,7 @@ mod backup;
 mod console;
 mod dispatch;
 mod errors;
+mod etcd;
 mod inspection;
 mod metrics;
 mod nodes;

@@ -94,6 +94,13 @@ impl Permissions {
         self.around(action, start).is_some_and(|span| span.reaches(end))
     }
 
+    /// True if the action is allowed for at least one key from `start` to before `end`.
+    #[must_use]
+    pub fn allows_some(&self, action: Action, start: &[u8], end: &[u8]) -> bool {
+        let begins_inside = |span: &Allowed| (start..end).contains(&span.start.as_slice());
+        self.allows_key(action, start) || self.0[action as usize].iter().any(begins_inside)
+    }
+
     /// True if the action is allowed for all keys.
     #[must_use]
     pub fn allows_all(&self, action: Action) -> bool {
@@ -128,6 +135,14 @@ mod tests {
         assert!(!span(Action::Admin, b"a/", End::Before(b"a/x")));
         assert!(span(Action::Read, b"\xff\xff", End::Unbounded));
         assert!(!own.allows_key(Action::Write, b"\xff\xff\x01"));
+        assert!(
+            own.allows_some(Action::Write, b"a", b"b")
+                && own.allows_some(Action::Write, b"a/x", b"a/y")
+        );
+        assert!(
+            !own.allows_some(Action::Write, b"", b"a/")
+                && !own.allows_some(Action::Write, b"a0", b"z")
+        );
         assert!(!own.allows_all(Action::Read) && !own.allows_key(Action::Read, b""));
         assert!(permissions(&[("admin", b"")]).allows_all(Action::Write));
     }

@@ -28,7 +28,7 @@ pub struct Scan {
     /// Not 0. `None`: unlimited.
     pub limit: Option<u64>,
     pub reverse: bool,
-    /// Only so many bytes of each value are kept. `None`: all.
+    /// Only so many bytes of each value are kept. `None`: all. With 0, nodes send no values.
     pub value_bytes_max: Option<usize>,
 }
 
@@ -63,9 +63,7 @@ impl Write {
 /// A serializable transaction. It commits only if no key that it writes or has read has changed after `snapshot`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Commit {
-    /// A timestamp that was fetched for this attempt alone.
-    pub id: Timestamp,
-    /// The version of the reads. At most `id`.
+    /// The version of the reads, and the id of the transaction: a timestamp that was fetched for this attempt alone.
     pub snapshot: Timestamp,
     /// In any order, not empty, and no key twice.
     pub writes: Vec<Write>,
@@ -78,10 +76,10 @@ pub struct Commit {
 }
 
 impl Commit {
-    /// A first attempt without reads of other keys, whose id is also its snapshot.
+    /// A first attempt without reads of other keys.
     #[must_use]
     pub fn at(snapshot: Timestamp, writes: Vec<Write>) -> Self {
-        Self { id: snapshot, snapshot, writes, ..Self::default() }
+        Self { snapshot, writes, ..Self::default() }
     }
 }
 

@@ -3,7 +3,7 @@
 use crate::error::Error;
 use crate::keys::KeySpan;
 use parking_lot::Mutex;
-use rangedb_service::calls::CallReservation;
+use rangedb_service::calls::{CallMemory, CallReservation, RESERVATION_TIMEOUT};
 use std::sync::Arc;
 use tokio::time::Instant;
 
@@ -64,6 +64,21 @@ impl Call {
     /// Keeps memory reserved until [`Self::take_memory`], or the end of the call.
     pub fn hold(&self, reservation: CallReservation) {
         self.memory.lock().merge(reservation);
+    }
+
+    /// Reserves further memory. The wait is short, because the call keeps what it has.
+    ///
+    /// # Errors
+    /// `RESOURCE_EXHAUSTED` if the memory does not become free, or the call needs more than all calls may use.
+    pub async fn reserve(&self, memory: &CallMemory, bytes: u64) -> Result<(), Error> {
+        let held = self.held_bytes();
+        let grown = memory.try_grow(&mut self.memory.lock(), held + bytes);
+        if grown.is_ok() {
+            return Ok(());
+        }
+        let deadline = self.deadline.min(Instant::now() + RESERVATION_TIMEOUT);
+        self.hold(memory.wait_for(held + bytes, held, deadline).await?);
+        Ok(())
     }
 
     #[must_use]

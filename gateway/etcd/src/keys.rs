@@ -30,7 +30,7 @@ impl LeaseId {
 }
 
 /// Native keys from `start` to before `end`. Unlike in [`rangedb_types::Span`], there is always an end.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeySpan {
     pub start: Bytes,
     pub end: Bytes,
@@ -105,13 +105,20 @@ impl Keys {
     /// The native keys for `key` and `range_end` of a request. The span may be empty.
     #[must_use]
     pub fn span(&self, key: &[u8], range_end: &[u8]) -> KeySpan {
+        // A bound above the longest key is replaced by a short one with the same keys before it.
+        let max = self.key_bytes_max();
+        let bound = |key: &[u8]| match key.split_at_checked(max) {
+            Some((kept, [_, ..])) => self.join(b'k', kept, &[0]),
+            _ => self.key(key),
+        };
         match range_end {
+            [] if key.len() > max => KeySpan { start: bound(key), end: bound(key) },
             [] => {
                 let end = self.join(b'k', key, &[0]);
                 KeySpan { start: end.slice(..end.len() - 1), end }
             }
-            [0] => KeySpan { start: self.key(key), end: self.join(b'k' + 1, &[], &[]) },
-            end => KeySpan { start: self.key(key), end: self.key(end) },
+            [0] => KeySpan { start: bound(key), end: self.join(b'k' + 1, &[], &[]) },
+            end => KeySpan { start: bound(key), end: bound(end) },
         }
     }
 
@@ -186,6 +193,9 @@ mod tests {
         assert_eq!(keys.span(b"a", b"c"), span("e/ka", "e/kc"));
         assert!(keys.span(b"a", b"").is_one_key() && !keys.span(b"a", b"b").is_one_key());
         assert!(keys.span(b"c", b"a").is_empty());
+        let (longest, longer) = (vec![7; keys.key_bytes_max()], vec![7; 1 << 20]);
+        assert!(keys.span(&longer, b"").is_empty());
+        assert_eq!(keys.span(&longest, &longer), keys.span(&longest, b""));
         assert_eq!(keys.client_key(&keys.key(b"a")), "a");
     }
 

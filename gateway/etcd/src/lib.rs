@@ -10,8 +10,10 @@ mod backend;
 mod call;
 mod changes;
 mod concurrency;
+mod counts;
 mod error;
 mod keys;
+mod kv;
 mod lease;
 mod open_call;
 pub mod port;
@@ -20,6 +22,7 @@ mod revision;
 mod store;
 mod watch;
 pub mod wire;
+mod write_queues;
 
 pub use backend::{Backend, Commit, Record, Scan, Write};
 pub use call::{Access, Call, Caller};

@@ -69,6 +69,13 @@ impl Envelope {
     }
 }
 
+impl From<KeyValue> for Envelope {
+    fn from(key: KeyValue) -> Self {
+        let KeyValue { create_revision, mod_revision, version, lease, value, .. } = key;
+        Self { create_revision, mod_revision, version, lease: LeaseId(lease), value }
+    }
+}
+
 /// A lease. It was last renewed at the version of the record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseRecord {

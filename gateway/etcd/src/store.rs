@@ -5,11 +5,13 @@
 
 use crate::backend::{Backend, Record};
 use crate::call::Call;
+use crate::counts::Counts;
 use crate::error::Error;
 use crate::keys::Keys;
 use crate::records::{Envelope, Metadata};
 use crate::revision::Revisions;
 use crate::wire::{KeyValue, ResponseHeader};
+use crate::write_queues::WriteQueues;
 use bytes::Bytes;
 use parking_lot::RwLock;
 use rangedb_types::{Backoff, Timestamp};
@@ -42,6 +44,8 @@ pub struct Store {
     pub(crate) backend: Arc<dyn Backend>,
     pub(crate) keys: Keys,
     pub(crate) limits: Limits,
+    pub(crate) counts: Counts,
+    pub(crate) write_queues: WriteQueues,
     /// From the metadata as it was last read, with the id that the store had before that read.
     revisions: RwLock<Option<(u64, Revisions)>>,
     cluster_id: AtomicU64,
@@ -56,6 +60,8 @@ impl Store {
             backend,
             keys: Keys::new(prefix),
             limits,
+            counts: Counts::default(),
+            write_queues: WriteQueues::default(),
             revisions: RwLock::default(),
             cluster_id: AtomicU64::default(),
             member_id: AtomicU64::default(),

@@ -163,9 +163,13 @@ impl Caller {
             ) {
                 return;
             }
-            let call = T::NAME.trim_end_matches("Request");
-            self.auth.audit.record(self.event(call, Outcome::Refused, &failure.to_string()));
+            self.record_refusal(T::NAME.trim_end_matches("Request"), failure);
         })
+    }
+
+    /// Writes a refusal to the audit log.
+    pub fn record_refusal(&self, call: &str, failure: &Failure) {
+        self.auth.audit.record(self.event(call, Outcome::Refused, &failure.to_string()));
     }
 
     /// Like [`Self::authorize`], but waits while the rate limit is used up. For the parts of a call that has begun.

@@ -126,6 +126,13 @@ impl RangeReader {
         }
     }
 
+    /// Makes the first page larger, for a caller that needs all entries before it answers.
+    #[must_use]
+    pub fn with_first_page(mut self, bytes: u64) -> Self {
+        self.next_page_bytes = self.next_page_bytes.max(bytes).min(self.remaining.page_bytes);
+        self
+    }
+
     /// The first page. A read whose version is only a lower bound begins again if that version is no longer kept.
     ///
     /// # Errors

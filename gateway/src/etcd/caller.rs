@@ -1,0 +1,60 @@
+//! The permissions of a client of the etcd port: those of its roles for the native keys.
+
+use super::errors::to_error;
+use crate::auth::Caller;
+use crate::errors::Failure;
+use parking_lot::RwLock;
+use rangedb_auth::{Action, End};
+use rangedb_etcd::{Access, Call, Error, KeySpan};
+use std::sync::Arc;
+use tokio::time::Instant;
+
+/// The name of the call in the audit log's record of a missing permission.
+const AUDITED_CALL: &str = "etcd";
+
+/// The context of a call of a recognised client.
+#[must_use]
+pub fn new_call(caller: Caller, deadline: Instant) -> Call {
+    Call::new(Some(Arc::new(EtcdCaller(RwLock::new(caller.of_etcd_port())))), deadline)
+}
+
+struct EtcdCaller(RwLock<Caller>);
+
+impl EtcdCaller {
+    fn refuse(&self, failure: Failure) -> Error {
+        if matches!(failure, Failure::PermissionDenied { .. }) {
+            self.0.read().record_refusal(AUDITED_CALL, &failure);
+        }
+        to_error(failure)
+    }
+}
+
+impl rangedb_etcd::Caller for EtcdCaller {
+    fn renew(&self) -> Result<(), Error> {
+        self.0.write().renew().map_err(to_error)
+    }
+
+    fn may(&self, access: Access, span: &KeySpan) -> Result<(), Error> {
+        let action = match access {
+            Access::Read => Action::Read,
+            Access::Write => Action::Write,
+        };
+        let allowed = self.0.read().may_in_span(action, &span.start, End::Before(&span.end));
+        allowed.map_err(|failure| self.refuse(failure))
+    }
+
+    fn writes_all(&self, span: &KeySpan) -> bool {
+        let caller = self.0.read();
+        caller.session().permissions().allows_span(
+            Action::Write,
+            &span.start,
+            End::Before(&span.end),
+        )
+    }
+
+    fn may_write_some(&self, span: &KeySpan) -> Result<(), Error> {
+        let (action, key) = (Action::Write, span.start.clone());
+        let allowed = self.0.read().session().permissions().allows_some(action, &key, &span.end);
+        if allowed { Ok(()) } else { Err(self.refuse(Failure::PermissionDenied { action, key })) }
+    }
+}
