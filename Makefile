@@ -7,6 +7,8 @@ SHELL := /bin/bash
 
 CARGO ?= cargo
 DATA_DIR ?= ./data
+# Of `make run`. With btree or memory the program is built without RocksDB.
+ENGINE ?= rocksdb
 TARGET_DIR := $(or $(CARGO_TARGET_DIR),$(CARGO_BUILD_TARGET_DIR),target)
 
 # A compiler cache, only where it is installed and nothing else was chosen. Recursive on purpose:
@@ -19,7 +21,7 @@ RUN_TESTS = $(WITH_CACHE) tests/run.sh
 # A script that cannot run on this machine says so and exits with 77. That fails only in continuous integration.
 OR_SKIPPED = || { code=$$?; [[ $$code -eq 77 && $${CI:-} != true ]] || exit $$code; }
 
-.PHONY: help setup setup-test setup-compose run demo check test test-long chaos sim python-test typescript-test verify fix bench \
+.PHONY: help setup setup-test setup-compose run build-quick demo check test test-long chaos sim python-test typescript-test verify fix bench \
 	cluster clean deny blackbox image up down compose-test systemd-test load-test upgrade-test package package-test
 # The steps of `test` share the processors and one build.
 .NOTPARALLEL:
@@ -36,9 +38,15 @@ setup-test:
 setup-compose:
 	@deploy/setup.sh compose
 
-run: setup ## Build and serve the whole database in one process, data in ./data
-	@$(WITH_CACHE) deploy/build.sh quick
-	@exec $(TARGET_DIR)/quick/rangedb-cli dev --data-dir $(DATA_DIR)
+run: ## Build and serve the whole database in one process, data in ./data; ENGINE=btree builds without RocksDB
+	@[[ "$(ENGINE)" =~ ^(rocksdb|btree|memory)$$ ]] || { echo "ENGINE must be rocksdb, btree or memory" >&2; exit 2; }
+	@deploy/setup.sh $(if $(filter rocksdb,$(ENGINE)),build,without-rocksdb)
+	@$(MAKE) --no-print-directory build-quick
+	@exec $(TARGET_DIR)/quick/rangedb-cli dev --data-dir $(DATA_DIR) $(if $(filter-out rocksdb,$(ENGINE)),--engine $(ENGINE))
+
+# A target of its own, so that a compiler cache which was just installed is found.
+build-quick:
+	@$(WITH_CACHE) deploy/build.sh $(if $(filter rocksdb,$(ENGINE)),quick,without-rocksdb)
 
 cluster: setup ## Start 3 placement, 3 storage-node and 2 gateway processes on loopback
 	@exec $(WITH_CACHE) deploy/cluster.sh
@@ -79,7 +87,7 @@ test: verify ## Those, and the tests of whole clusters and of the Python and Typ
 	@$(RUN_TESTS) typescript $(OR_SKIPPED)
 
 LONG_PARTS := remaining chaos-transactions chaos-keys rounds load blackbox openapi console model sim fuzz upgrade packages install \
-	typescript-long compose systemd
+	without-rocksdb typescript-long compose systemd
 test-long: setup-test ## The remaining tests and the long forms; PART=name runs one part of at most 30 minutes
 	@for part in $(or $(PART),$(LONG_PARTS)); do $(RUN_TESTS) "$$part" $(OR_SKIPPED); done
 

@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Builds the release binaries for `make cluster`, `make package` and the other scripts: always the same packages with
 # the same features, so that nothing is compiled twice. With the argument `quick` it builds the one program of
-# `make run` instead. Every half minute it says what is being compiled.
+# `make run` instead, and with `without-rocksdb` that of `make run ENGINE=btree`. Every half minute it says what is being
+# compiled.
 set -euo pipefail
 # shellcheck source=deploy/lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib.sh"
@@ -10,6 +11,10 @@ if [ "${1:-}" = quick ]; then
     binaries=$target_dir/quick
     command=(deploy/cargo.sh build --profile quick -p rangedb-cli)
     first_build="some 350 libraries: about eight minutes on two cores, and twice that without micromamba"
+elif [ "${1:-}" = without-rocksdb ]; then
+    binaries=$target_dir/quick
+    command=(env RANGEDB_ROCKSDB=bundled deploy/cargo.sh build --profile quick -p rangedb-cli --no-default-features)
+    first_build="some 350 libraries, which takes some minutes"
 else
     command=("${CARGO:-cargo}" build --release -p rangedb-cli -p rangedb-placement -p rangedb-storage-node -p rangedb-gateway)
     first_build="some 350 libraries and RocksDB: about half an hour on two cores"

@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # Installs missing packages for a build (with "test" or "python" for a test run, with "package" for packages, with
 # "compose" for container images, with "model" for the model checker, with "bench" for benchmarks, with "browser"
-# for tests in Chromium, with "etcd" or "patroni" for tests of the etcd API).
+# for tests in Chromium, with "etcd" or "patroni" for tests of the etcd API, with "without-rocksdb" for a build that
+# needs neither C++ nor libclang).
 # Prints nothing and takes a moment if nothing is missing. Supports apt (Debian, Ubuntu); on
 # other systems it names the packages to install.
 set -euo pipefail
@@ -32,7 +33,11 @@ as_root=()
 apt() { "${as_root[@]}" env DEBIAN_FRONTEND=noninteractive apt-get "$@" </dev/null; }
 
 missing=()
-command -v g++ >/dev/null 2>&1 || missing+=(g++)
+if [ "$purpose" = without-rocksdb ]; then
+    command -v cc >/dev/null 2>&1 || missing+=(gcc libc6-dev)
+else
+    command -v g++ >/dev/null 2>&1 || missing+=(g++)
+fi
 command -v git >/dev/null 2>&1 || missing+=(git)
 case $purpose in test | python | package | bench | etcd)
     python3 -c 'import ensurepip, venv' 2>/dev/null || missing+=(python3-venv) ;;
@@ -80,7 +85,7 @@ if [ "$purpose" = test ] && ! command -v prometheus >/dev/null 2>&1; then
     missing+=(prometheus)
 fi
 need_clang=no
-have_libclang && have_clang_headers || need_clang=yes
+[ "$purpose" = without-rocksdb ] || { have_libclang && have_clang_headers; } || need_clang=yes
 
 if [ ${#missing[@]} -gt 0 ] || [ "$need_clang" = yes ]; then
     command -v apt-get >/dev/null 2>&1 ||

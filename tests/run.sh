@@ -137,6 +137,7 @@ case $part in
         deploy/package.sh
         tests/packages/run.sh packages
         ;;
+    without-rocksdb) tests/packages/without-rocksdb.sh ;;
     install) tests/packages/run.sh install ;;
     compose) deploy/compose/test.sh ;;
     systemd) deploy/systemd/test.sh ;;

@@ -5,8 +5,6 @@ use crate::exit::Failure;
 use crate::options::Options;
 use crate::output;
 use crate::progress::Progress;
-use rangedb_migrate::MigrateError;
-use rangedb_service::data_dir::DataDirError;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 
@@ -34,10 +32,7 @@ struct MigratedJson {
 pub fn run(arguments: &MigrateArguments, options: &Options) -> Result<(), Failure> {
     let folder = &arguments.folder;
     let progress = Progress::spinner(&format!("migrating {}", folder.display()));
-    let migrated = rangedb_migrate::migrate(folder).map_err(|error| match error {
-        MigrateError::NotADataFolder { .. } => Failure::usage(error.to_string()),
-        _ => Failure::other(error.to_string()),
-    })?;
+    let migrated = convert(folder)?;
     drop(progress);
     let migrated = migrated.iter().map(|path| path.display().to_string()).collect();
     output::print(options.output, &MigratedJson { migrated }, |json| {
@@ -49,13 +44,29 @@ pub fn run(arguments: &MigrateArguments, options: &Options) -> Result<(), Failur
     })
 }
 
+#[cfg(feature = "rocksdb")]
+fn convert(folder: &Path) -> Result<Vec<PathBuf>, Failure> {
+    rangedb_migrate::migrate(folder).map_err(|error| match error {
+        rangedb_migrate::MigrateError::NotADataFolder { .. } => Failure::usage(error.to_string()),
+        _ => Failure::other(error.to_string()),
+    })
+}
+
+#[cfg(not(feature = "rocksdb"))]
+fn convert(_folder: &Path) -> Result<Vec<PathBuf>, Failure> {
+    Err(Failure::usage(
+        "this program was built without RocksDB, which old data folders use; build it with the feature `rocksdb`",
+    ))
+}
+
 /// Refuses the folder of `dev` as a whole, before any of its components changes a file. Blocks on the disk.
 ///
 /// # Errors
 /// The folder needs a migration.
+#[cfg(feature = "rocksdb")]
 pub fn check_not_needed(folder: &Path) -> Result<(), Failure> {
     if rangedb_migrate::needs_migration(folder) {
-        let error = DataDirError::NeedsMigration { path: folder.to_owned() };
+        let error = rangedb_service::data_dir::DataDirError::NeedsMigration { path: folder.to_owned() };
         return Err(Failure::other(error.to_string()));
     }
     Ok(())

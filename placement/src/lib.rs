@@ -9,6 +9,7 @@
 mod auth;
 pub mod consensus;
 mod disk;
+mod engine;
 mod inspection;
 mod leader;
 mod metrics;
@@ -24,5 +25,6 @@ pub mod state;
 pub mod tso;
 mod view;
 
+pub use engine::Engine;
 pub use process::{Server, ShutdownError, StartError, start, start_at, start_with, start_within};
 pub use settings::{Deployment, Settings};

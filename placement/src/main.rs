@@ -19,6 +19,10 @@ struct Args {
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
 
+    /// Engine of the database; a data folder keeps its first one [default: rocksdb]
+    #[arg(long, value_name = "ENGINE")]
+    engine: Option<rangedb_placement::Engine>,
+
     /// gRPC address [default: 127.0.0.1:8281]
     #[arg(long, value_name = "HOST:PORT")]
     listen: Option<String>,

@@ -37,7 +37,6 @@ const STREAMS: [&str; 3] = [
     "/rangedb.internal.v1.Placement/SyncLevels",
 ];
 pub(crate) const DATA_DIR_KIND: &str = "placement";
-pub(crate) const DATA_DIR_FORMAT: u32 = 1;
 /// How long connections and streams may take to end at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the whole shutdown may take.
@@ -135,14 +134,15 @@ async fn start_member(
     let limit = settings.memory_limit()?;
     let id = settings.member_id()?;
     let mut peers = settings.peer_map()?;
-    let path = settings.data_dir.clone();
+    let (path, storage) = (settings.data_dir.clone(), settings.storage_format()?);
     let open = move || {
         old_format::check(&path)?;
+        storage.check_folder(&path, DATA_DIR_KIND)?;
         // Opening writes to the disk, so the reserve must be released first.
         if path.join(IDENTITY_FILE).exists() {
             drop(Disk::released(&path));
         }
-        DataDir::open_at(&path, DATA_DIR_KIND, DATA_DIR_FORMAT, supported)
+        DataDir::open_for(&path, DATA_DIR_KIND, &storage, supported)
     };
     let data_dir = Arc::new(tokio::task::spawn_blocking(open).await??);
     let disk = Disk::released(data_dir.path());

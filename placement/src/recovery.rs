@@ -3,14 +3,15 @@
 //!
 //! Invariants: the source keeps its content; the new folder belongs to the cluster only once it is complete.
 
-use crate::consensus::StartError;
+use crate::consensus::{StartError, StoreError, StoreOptions};
 use crate::consensus::recovery::{read_member, write_member};
+use crate::engine::Engine;
 use crate::old_format;
-use crate::process::{DATA_DIR_FORMAT, DATA_DIR_KIND};
+use crate::process::DATA_DIR_KIND;
 use crate::state::{SnapshotError, State};
-use rangedb_service::data_dir::{DataDir, DataDirError, IDENTITY_FILE};
+use rangedb_service::data_dir::{DataDir, DataDirError, FORMAT_VERSION, IDENTITY_FILE};
 use rangedb_service::grpc::{self, InvalidAddress};
-use rangedb_types::{ClusterId, PlacementId, SupportedLevels, SystemClock, WallClock as _};
+use rangedb_types::{ClusterId, FeatureLevel, PlacementId, SupportedLevels, SystemClock, WallClock as _};
 use std::net::{TcpStream, ToSocketAddrs as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -32,6 +33,8 @@ pub enum RecoveryError {
     FolderUsed(PathBuf),
     #[error("the new member needs an id that no member has had, such as {0}")]
     IdUsed(PlacementId),
+    #[error("--engine btree needs feature level 2, and the state is of a cluster at level 1; use --engine rocksdb")]
+    EngineNeedsLevel,
     #[error(transparent)]
     Address(#[from] InvalidAddress),
     #[error(transparent)]
@@ -48,6 +51,8 @@ pub struct SurvivingState {
     pub state: State,
     /// Term and index of the member's last log entry; `None` for a backup.
     pub last_entry: Option<(u64, u64)>,
+    /// The engine of the new member: at first that of the source, or the default for a backup.
+    pub engine: Engine,
 }
 
 impl SurvivingState {
@@ -57,9 +62,12 @@ impl SurvivingState {
     /// The source is in use or damaged, or enough members run to form a quorum with it.
     pub fn read(path: &Path) -> Result<Self, RecoveryError> {
         let no_state = || RecoveryError::NoState(path.to_owned());
+        let mut engine = Engine::default();
         let (state, last_entry) = if path.join(IDENTITY_FILE).exists() {
             old_format::check(path)?;
-            read_member(&DataDir::open(path, DATA_DIR_KIND, DATA_DIR_FORMAT)?)?
+            let data_dir = DataDir::open(path, DATA_DIR_KIND, FORMAT_VERSION)?;
+            engine = StoreOptions::of(&data_dir).engine;
+            read_member(&data_dir)?
         } else if path.is_dir() {
             return Err(no_state());
         } else {
@@ -73,7 +81,7 @@ impl SurvivingState {
         if !running.is_empty() && 2 * left > state.members().count() {
             return Err(RecoveryError::QuorumAlive(running.join(", ")));
         }
-        Ok(Self { cluster_id: state.cluster_id().ok_or_else(no_state)?, state, last_entry })
+        Ok(Self { cluster_id: state.cluster_id().ok_or_else(no_state)?, state, last_entry, engine })
     }
 
     /// An id above those of all known members.
@@ -99,9 +107,16 @@ impl SurvivingState {
         if folder.join(IDENTITY_FILE).exists() {
             return Err(RecoveryError::FolderUsed(folder.to_owned()));
         }
+        if !self.engine.is_built_in() {
+            return Err(StartError::from(StoreError::NoRocksDb).into());
+        }
+        if self.engine == Engine::BTree && self.state.levels().active < FeatureLevel::SECOND {
+            return Err(RecoveryError::EngineNeedsLevel);
+        }
         let state =
             self.state.next_generation(SystemClock::new().now_ms()).map_err(SnapshotError::from)?;
-        let data_dir = DataDir::open(folder, DATA_DIR_KIND, DATA_DIR_FORMAT)?;
+        let (storage, supported) = (self.engine.format(), SupportedLevels::THIS_RELEASE);
+        let data_dir = DataDir::open_for(folder, DATA_DIR_KIND, &storage, supported)?;
         write_member(&data_dir, id, address, &state)?;
         Ok(data_dir.set_cluster_id(self.cluster_id)?)
     }

@@ -1,6 +1,8 @@
 //! The settings of a placement member.
 
 use crate::consensus::Tuning;
+use crate::engine::{Engine, NO_ROCKSDB};
+use rangedb_service::data_dir::StorageFormat;
 use rangedb_service::logging::LogSettings;
 use rangedb_service::server::ProcessSettings;
 use rangedb_service::settings::comma_list;
@@ -19,6 +21,8 @@ pub struct Settings {
     /// This member's id; every member has its own.
     pub id: u64,
     pub data_dir: PathBuf,
+    /// The engine of the database. A data folder keeps the one with which it was created.
+    pub engine: Engine,
     /// The gRPC address for the other members, nodes and gateways.
     pub listen: String,
     /// The address of metrics and health.
@@ -64,6 +68,7 @@ impl Default for Settings {
         Self {
             id: 1,
             data_dir: PathBuf::from("data/placement"),
+            engine: Engine::default(),
             listen: "127.0.0.1:8281".to_owned(),
             http_listen: "127.0.0.1:8280".to_owned(),
             peers: Vec::new(),
@@ -86,6 +91,8 @@ impl Default for Settings {
 pub enum InvalidSettings {
     #[error("--id must be at least 1")]
     NoId,
+    #[error("{}", NO_ROCKSDB)]
+    NoRocksDb,
     #[error("`{0}` in --peers is not ID=HOST:PORT; write for example 1=127.0.0.1:8281,2=…,3=…")]
     Peer(String),
     #[error("--peers names member {0} twice; every member has its own id")]
@@ -120,6 +127,13 @@ impl Settings {
 
     pub(crate) fn member_id(&self) -> Result<PlacementId, InvalidSettings> {
         if self.id == 0 { Err(InvalidSettings::NoId) } else { Ok(PlacementId(self.id)) }
+    }
+
+    pub(crate) fn storage_format(&self) -> Result<StorageFormat, InvalidSettings> {
+        if !self.engine.is_built_in() {
+            return Err(InvalidSettings::NoRocksDb);
+        }
+        Ok(self.engine.format())
     }
 
     pub(crate) fn tuning(&self) -> Tuning {

@@ -377,6 +377,9 @@ impl ProcessCluster {
             std::fs::write(&settings, format!("memory_limit = \"{MEMORY_LIMIT_BYTES}\"\n"))?;
             arguments.extend(["--config".to_owned(), settings.display().to_string()]);
         }
+        if kind == Kind::Placement && crate::engine() != "rocksdb" {
+            arguments.extend(["--engine", "btree"].map(str::to_owned));
+        }
         let mut http_client = HttpClient::default();
         if let Some(secured) = &self.secured {
             let certificates = secured.certificates.folder_of(kind.certified_name());

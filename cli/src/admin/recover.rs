@@ -50,6 +50,9 @@ pub enum Command {
         /// The new member's id [default: the next unused one]
         #[arg(long, value_name = "ID", requires = "placement_from")]
         id: Option<u64>,
+        /// The new member's engine [default: that of the old folder; rocksdb for a backup]
+        #[arg(long, value_name = "ENGINE", requires = "placement_from")]
+        engine: Option<rangedb_placement::Engine>,
         #[command(flatten)]
         confirmation: Confirmation,
     },
@@ -71,8 +74,9 @@ impl Command {
                 data_dir: Some(folder),
                 advertise: Some(address),
                 id,
+                engine,
                 ..
-            } => Some(recover_placement::apply(from, folder, *id, address, format)),
+            } => Some(recover_placement::apply(from, folder, (*id, *engine), address, format)),
             _ => None,
         }
     }

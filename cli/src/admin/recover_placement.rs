@@ -5,6 +5,7 @@ use crate::clock;
 use crate::exit::Failure;
 use crate::output::{self, OutputFormat};
 use crate::progress::Progress;
+use rangedb_placement::Engine;
 use rangedb_placement::recovery::{RecoveryError, SurvivingState};
 use rangedb_types::PlacementId;
 use serde::Serialize;
@@ -44,17 +45,21 @@ pub fn plan(from: &Path, format: OutputFormat) -> Result<(), Failure> {
 pub fn apply(
     from: &Path,
     folder: &Path,
-    id: Option<u64>,
+    (id, engine): (Option<u64>, Option<Engine>),
     address: &str,
     format: OutputFormat,
 ) -> Result<(), Failure> {
-    let source = read(from)?;
+    let mut source = read(from)?;
+    source.engine = engine.unwrap_or(source.engine);
     let id = id.map_or_else(|| source.unused_id(), PlacementId);
     source.create_member(folder, id, address).map_err(failure)?;
-    let next = format!(
+    let mut next = format!(
         "rangedb-placement --id {id} --data-dir {} --listen {address} --advertise {address}",
         folder.display()
     );
+    if source.engine != Engine::default() {
+        next += &format!(" --engine {}", source.engine);
+    }
     print(&source, next, format)
 }
 

@@ -8,7 +8,7 @@ mod settings;
 
 use crate::exit::Failure;
 use crate::options::Options;
-use crate::server::{Composition, GatewayArguments, MemoryShares, Parts};
+use crate::server::{Composition, GatewayArguments, MemoryShares, Parts, SharedEngine};
 use data_folder::{Addresses, DataFolder};
 use rangedb_placement::Deployment;
 use rangedb_service::CommonArgs;
@@ -35,6 +35,10 @@ pub struct DevArguments {
     /// Data folder [default: data]
     #[arg(long, value_name = "FOLDER")]
     data_dir: Option<PathBuf>,
+
+    /// Storage engine; a data folder keeps its first one [default: rocksdb]
+    #[arg(long, value_name = "ENGINE")]
+    engine: Option<SharedEngine>,
 
     /// Number of storage nodes [default: as many as the data folder has, initially 1]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=9))]
@@ -69,8 +73,11 @@ pub fn run(arguments: &DevArguments, options: &Options) -> Result<(), Failure> {
         let message = "`dev` has no TLS and no users; leave out --certs-dir and RANGEDB_CERTS_DIR";
         return Err(Failure::usage(message));
     }
-    let settings = rangedb_service::settings::load(arguments.common.config.as_deref(), arguments)
+    let mut settings: Settings = rangedb_service::settings::load(arguments.common.config.as_deref(), arguments)
         .map_err(|error| Failure::usage(error.to_string()))?;
+    if let Some(engine) = settings.engine {
+        engine.apply(&mut settings.placement, &mut settings.storage_node);
+    }
     Ok(server::run(settings, start)?)
 }
 
@@ -95,6 +102,7 @@ impl Running for DevProcess {
 }
 
 async fn start(settings: Settings) -> Result<DevProcess, Failure> {
+    #[cfg(feature = "rocksdb")]
     crate::migrate::check_not_needed(&settings.data_dir)?;
     let mut folder = DataFolder::open(&settings.data_dir)?;
     let addresses = folder.addresses(settings.nodes)?;

@@ -12,6 +12,8 @@ use std::path::PathBuf;
 #[serde(default, deny_unknown_fields)]
 pub struct Settings {
     pub data_dir: PathBuf,
+    /// Overrides `placement.engine` and `storage_node.engine`.
+    pub engine: Option<crate::server::SharedEngine>,
     pub nodes: Option<u32>,
     pub listen: String,
     pub http_listen: String,
@@ -40,6 +42,7 @@ impl Default for Settings {
     fn default() -> Self {
         Self {
             data_dir: PathBuf::from("data"),
+            engine: None,
             nodes: None,
             listen: "127.0.0.1:8081".to_owned(),
             http_listen: "127.0.0.1:8080".to_owned(),

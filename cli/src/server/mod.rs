@@ -4,6 +4,7 @@
 //! the internals of the parts.
 
 mod discovery;
+mod engine;
 mod folder;
 mod listeners;
 mod memory_shares;
@@ -12,6 +13,7 @@ mod process;
 mod role;
 mod settings;
 
+pub use engine::SharedEngine;
 pub use folder::lock as lock_folder;
 pub use memory_shares::MemoryShares;
 pub use parts::{Composition, Parts};
@@ -76,6 +78,10 @@ pub struct ServerArguments {
     #[arg(long, value_name = "FOLDER")]
     data_dir: Option<PathBuf>,
 
+    /// Storage engine; a data folder keeps its first one [default: rocksdb]
+    #[arg(long, value_name = "ENGINE")]
+    engine: Option<SharedEngine>,
+
     /// With --join: also run a new placement member, for `admin placement add ID PEER_ADDRESS`
     #[arg(long, value_name = "ID")]
     member_id: Option<u64>,
@@ -123,6 +129,9 @@ pub fn run(arguments: &ServerArguments, options: &Options) -> Result<(), Failure
     // An empty variable means that there is none, as for the other commands.
     let configured = settings.certs_dir.take().filter(|it| !it.as_os_str().is_empty());
     settings.certs_dir = options.certs_dir().map(PathBuf::from).or(configured);
+    if let Some(engine) = settings.engine {
+        engine.apply(&mut settings.placement, &mut settings.storage_node);
+    }
     settings.check()?;
     if !settings.cluster_init
         && settings.join.is_empty()

@@ -28,6 +28,8 @@ pub struct Settings {
     pub client_address: String,
     pub http_listen: Option<String>,
     pub data_dir: Option<PathBuf>,
+    /// Overrides `placement.engine` and `storage_node.engine`.
+    pub engine: Option<super::SharedEngine>,
     pub locality: Option<String>,
     pub certs_dir: Option<PathBuf>,
     pub insecure: bool,
@@ -54,6 +56,7 @@ impl Default for Settings {
             client_address: crate::options::DEFAULT_ENDPOINT.to_owned(),
             http_listen: None,
             data_dir: None,
+            engine: None,
             locality: None,
             certs_dir: None,
             insecure: false,

@@ -8,7 +8,7 @@ use super::types::Member;
 use crate::state::StoreId;
 use openraft::error::{InitializeError, RaftError};
 use rangedb_proto::internal::v1 as wire;
-use rangedb_types::{ClusterId, PlacementId, Random as _, SystemRandom};
+use rangedb_types::{ClusterId, PlacementId, Random as _, SupportedLevels, SystemRandom};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -29,6 +29,8 @@ struct PeerAnswer {
     /// The store id under which the peer knows this member.
     known_store_id: Option<StoreId>,
     peer_ids: BTreeSet<PlacementId>,
+    /// The levels of the clusters that the peer can join.
+    levels: SupportedLevels,
 }
 
 impl PeerAnswer {
@@ -43,6 +45,7 @@ impl PeerAnswer {
                 .transpose()
                 .ok()?,
             peer_ids: answer.peer_ids.iter().copied().map(PlacementId).collect(),
+            levels: answer.levels.unwrap_or_default().into(),
         })
     }
 }
@@ -55,6 +58,8 @@ struct OwnState<'a> {
     peers: &'a BTreeMap<PlacementId, String>,
     /// True if the member has the quorum's membership in its log.
     formed: bool,
+    /// The levels of the clusters that it can join.
+    levels: SupportedLevels,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -128,6 +133,12 @@ fn decide_among_members(
     if own.formed {
         return Decision::Done;
     }
+    if let Some(old) = answers.values().find(|peer| peer.levels.max < own.levels.min) {
+        return refuse(format!(
+            "the engine or the encryption of this member needs feature level {}, and placement member {} supports {}; upgrade that one first",
+            own.levels.min, old.id, old.levels
+        ));
+    }
     if clusters.iter().any(|cluster| Some(*cluster) != own.cluster_id) {
         return Decision::Wait(format!(
             "the cluster to add this member (`rangedb-cli admin placement add {} HOST:PORT` if it is a new one)",
@@ -190,6 +201,7 @@ pub(super) async fn run(core: &Core, cancel: &CancellationToken) {
             cluster_id: own.cluster_id(),
             peers: &own.peers,
             formed: core.is_formed(),
+            levels: own.joinable_levels(),
         };
         match decide(&state, &answers) {
             Decision::Done => return warn_of_other_clusters(&state, &answers),
@@ -256,6 +268,7 @@ async fn initialize(core: &Core, members: BTreeMap<PlacementId, Member>) -> Resu
 #[cfg(test)]
 mod tests {
     use super::*;
+    use rangedb_types::FeatureLevel;
 
     fn peers() -> BTreeMap<PlacementId, String> {
         (1..=3).map(|id| (PlacementId(id), format!("host{id}:1"))).collect()
@@ -268,6 +281,7 @@ mod tests {
             cluster_id: None,
             known_store_id: None,
             peer_ids: peers().keys().copied().collect(),
+            levels: SupportedLevels::THIS_RELEASE,
         }
     }
 
@@ -287,6 +301,7 @@ mod tests {
             cluster_id: cluster.map(ClusterId),
             peers: &peers,
             formed,
+            levels: SupportedLevels { min: FeatureLevel::SECOND, max: FeatureLevel::SECOND },
         };
         let expected = (1..=3).map(PlacementId).filter(|peer| peer.get() != id);
         let answers: BTreeMap<_, _> = answers
@@ -361,6 +376,13 @@ mod tests {
         assert_eq!(decision(1, Some(7), true, &[in_cluster(9, 8, None)]), Decision::Done);
         // A member without a quorum cannot tell which of the two is wrong.
         assert!(matches!(decision(1, None, false, &[in_cluster(9, 8, None)]), Decision::Refuse(_)));
+    }
+
+    #[test]
+    fn a_member_that_needs_the_second_level_forms_no_quorum_with_an_older_release() {
+        let levels = SupportedLevels { min: FeatureLevel::FIRST, max: FeatureLevel::FIRST };
+        let text = refusal(decision(1, None, false, &[fresh(2), PeerAnswer { levels, ..fresh(3) }]));
+        assert!(text.contains("member 3 supports feature level 1"), "{text}");
     }
 
     #[test]

@@ -15,19 +15,26 @@ const PROBE_PAUSE: Duration = Duration::from_millis(100);
 
 /// The commands that raise a new cluster to the newest level that all its members support.
 pub(super) async fn level_commands(core: &Core) -> Vec<Command> {
+    // Such a member forms a quorum only with members that support the second level.
+    let needs_second_level = core.own.needs_second_level();
     for _ in 0..PROBES_MAX {
         match common_level(&member_levels(core).await) {
             Some(FeatureLevel::FIRST) => return Vec::new(),
-            Some(level) => {
-                return vec![Command::SetTargetLevel { level }, Command::ActivateLevel { level }];
-            }
+            Some(level) => return raise_to(level),
             None => tokio::time::sleep(PROBE_PAUSE).await,
         }
+    }
+    if needs_second_level {
+        return raise_to(FeatureLevel::SECOND);
     }
     tracing::info!(
         "a member does not answer, so the cluster is founded at the first feature level; `rangedb-cli admin upgrade finalise` raises it"
     );
     Vec::new()
+}
+
+fn raise_to(level: FeatureLevel) -> Vec<Command> {
+    vec![Command::SetTargetLevel { level }, Command::ActivateLevel { level }]
 }
 
 /// `None` if the release of a member is not known.

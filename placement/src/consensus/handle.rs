@@ -11,7 +11,7 @@ use super::newest_vote::NewestVote;
 use super::propose::propose;
 use super::service::Service;
 use super::state_machine::{OpenError, StateMachine};
-use super::store::Store;
+use super::store::{Store, StoreOptions};
 use super::tuning::{MEMBERS_MAX, Tuning};
 use super::types::Raft;
 use super::{folder_check, formation, levels, metadata_sync, pre_vote};
@@ -96,8 +96,9 @@ impl Consensus {
         let own = Arc::new(Identity::new(id, peers, Arc::clone(&data_dir)));
         let store_id = own.store_id;
         let supported = own.levels().supported();
+        let store = StoreOptions::of(&data_dir);
         let opened = tokio::task::spawn_blocking(move || {
-            open(&path, (id, store_id), had_cluster, supported)
+            open(&path, &store, (id, store_id), had_cluster, supported)
         });
         let (store, machine) =
             opened.await.map_err(|error| StartError::Raft(error.to_string()))??;
@@ -359,11 +360,12 @@ fn check_peers(id: PlacementId, peers: &BTreeMap<PlacementId, String>) -> Result
 
 fn open(
     path: &std::path::Path,
+    options: &StoreOptions,
     (id, store_id): (PlacementId, StoreId),
     had_cluster: bool,
     supported: SupportedLevels,
 ) -> Result<(Store, StateMachine), StartError> {
-    let store = Store::open(path, id, store_id, had_cluster).map_err(|error| error.at(path))?;
+    let store = Store::open(path, options, id, store_id, had_cluster).map_err(|error| error.at(path))?;
     let machine = StateMachine::open(store.clone(), supported).map_err(|error| match error {
         OpenError::Store(error) => StartError::Store(error.at(path)),
         OpenError::Snapshot(error) => StartError::Snapshot(error),

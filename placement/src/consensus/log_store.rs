@@ -5,7 +5,7 @@
 //! election: a leader that resumed without one could miss acknowledged writes.
 
 use super::newest_vote::NewestVote;
-use super::store::{self, PURGED, Store, StoreError, Table, VOTE};
+use super::store::{self, Batch, PURGED, Store, StoreError, Table, VOTE};
 use super::types::{Entry, LogId, StorageError, TypeConfig, Vote};
 use openraft::storage::{LogFlushed, RaftLogStorage};
 use openraft::{LogState, OptionalSend, RaftLogId as _, RaftLogReader};
@@ -62,7 +62,7 @@ fn last_log_id(store: &Store) -> Result<Option<LogId>, StoreError> {
 
 fn append(store: &Store, entries: &[Entry]) -> Result<(), StoreError> {
     let mut last = last_log_id(store)?.map(|log_id| log_id.index);
-    let mut batch = store.batch();
+    let mut batch = Batch::default();
     for (at, entry) in entries.iter().enumerate() {
         let next = entry.log_id.index;
         // The first entry may replace one that openraft truncated; each other one must follow its predecessor.
@@ -126,7 +126,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         // Recorded before any other process can learn of the vote, even if the write fails.
         self.newest_vote.set(vote);
         let saved = self.store.blocking(move |store| {
-            let mut batch = store.batch();
+            let mut batch = Batch::default();
             batch.put(VOTE, &vote);
             store.write(batch)
         });
@@ -161,7 +161,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
         let cut = self.store.blocking(move |store| {
-            let mut batch = store.batch();
+            let mut batch = Batch::default();
             batch.delete_entries(log_id.index, u64::MAX);
             store.write(batch)
         });
@@ -170,7 +170,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
         let purged = self.store.blocking(move |store| {
-            let mut batch = store.batch();
+            let mut batch = Batch::default();
             batch.put(PURGED, log_id.get_log_id());
             batch.delete_entries(0, log_id.index + 1);
             store.write(batch)

@@ -4,11 +4,12 @@ use super::error::{MembershipError, ProposeError};
 use super::handle::Consensus;
 use super::tuning::MEMBERS_MAX;
 use super::types::{Member, TypeConfig};
+use crate::state::State;
 use openraft::error::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::raft::ClientWriteResponse;
 use openraft::{ChangeMembers, ServerState};
 use rangedb_service::grpc;
-use rangedb_types::PlacementId;
+use rangedb_types::{FeatureLevel, PlacementId, SupportedLevels};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -210,7 +211,12 @@ impl Consensus {
                 "the member at {address} belongs to another cluster; give it an empty data folder"
             )));
         }
-        let supported = answer.levels.unwrap_or_default().into();
+        let supported: SupportedLevels = answer.levels.unwrap_or_default().into();
+        if supported.min == FeatureLevel::SECOND && self.read(State::levels).active < supported.min {
+            return Err(refused(format!(
+                "the engine or the encryption of the member at {address} needs feature level 2; run `rangedb-cli admin upgrade finalise` first"
+            )));
+        }
         self.read(|state| state.check_process_levels(supported))
             .map_err(|error| refused(format!("the member at {address} cannot join: {error}")))?;
         Ok(store_id)

@@ -49,6 +49,6 @@ pub use self::members::{MemberRole, QuorumMember};
 pub use self::releases::{MemberLevels, Release};
 pub use self::service::Service;
 pub use self::store::StoreError;
-pub(crate) use self::store::{DATABASE_DIR, WRITE_BUFFER_BYTES};
+pub(crate) use self::store::{DATABASE_DIR, StoreOptions, WRITE_BUFFER_BYTES};
 pub use self::tuning::{MEMBERS_MAX, Tuning};
 pub use self::types::{Member, TypeConfig};

@@ -4,7 +4,7 @@
 use super::error::{Failure, StartError};
 use super::handle::Consensus;
 use super::state_machine::{OpenError, replay_log, stage};
-use super::store::{DATABASE_DIR, Store, VOTE};
+use super::store::{Batch, DATABASE_DIR, Store, StoreOptions, VOTE};
 use super::types::{LogId, Member, Membership, SnapshotMeta, StoredMembership, Vote};
 use crate::state::{State, StoreId};
 use openraft::CommittedLeaderId;
@@ -31,7 +31,7 @@ impl Consensus {
 fn open(data_dir: &DataDir) -> Result<Store, StartError> {
     let id = PlacementId(data_dir.node_id().map_or(0, NodeId::get));
     let (path, store_id) = (data_dir.private_dir(DATABASE_DIR)?, StoreId(data_dir.store_id()));
-    Ok(Store::open(&path, id, store_id, data_dir.cluster_id().is_some())?)
+    Ok(Store::open(&path, &StoreOptions::of(data_dir), id, store_id, data_dir.cluster_id().is_some())?)
 }
 
 fn start_error(error: OpenError) -> StartError {
@@ -63,7 +63,7 @@ pub(crate) fn write_member(
     let last_log_id = Some(LogId::new(CommittedLeaderId::new(1, id), 1));
     let last_membership = StoredMembership::new(last_log_id, membership);
     let meta = SnapshotMeta { last_log_id, last_membership, snapshot_id: "recovered".to_owned() };
-    let mut batch = store.batch();
+    let mut batch = Batch::default();
     batch.put(VOTE, &Vote::new(1, id));
     store.write(batch)?;
     stage(&store, data_dir.levels().supported(), &meta, &state.to_snapshot()).map_err(start_error)

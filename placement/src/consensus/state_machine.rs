@@ -6,7 +6,7 @@
 //! cannot apply stops the member: openraft ends after an error here, and a member that does not apply can neither lead
 //! nor serve. All entries before it are on disk, and the next start continues with it.
 
-use super::store::{self, APPLIED, PURGED, STAGED_DATA, STAGED_META, Store, StoreError, Table};
+use super::store::{self, APPLIED, Batch, PURGED, STAGED_DATA, STAGED_META, Store, StoreError, Table};
 use super::types::{
     Entry, LogId, Snapshot, SnapshotMeta, StorageError, StoredMembership, TypeConfig,
 };
@@ -167,7 +167,7 @@ pub(super) fn stage(
     data: &[u8],
 ) -> Result<(), OpenError> {
     State::from_snapshot(data, supported)?;
-    let mut batch = store.batch();
+    let mut batch = Batch::default();
     batch.put(STAGED_META, meta);
     batch.put_raw(STAGED_DATA, data);
     Ok(store.write(batch)?)
@@ -178,7 +178,7 @@ pub(super) fn unstage(store: &Store) -> Result<(), StoreError> {
     if store.get_raw(STAGED_META)?.is_none() {
         return Ok(());
     }
-    let mut batch = store.batch();
+    let mut batch = Batch::default();
     batch.delete(STAGED_META);
     batch.delete(STAGED_DATA);
     store.write(batch)
@@ -195,7 +195,7 @@ fn finish_staged(store: &Store, supported: SupportedLevels) -> Result<(), OpenEr
     let data = store.get_raw(STAGED_DATA)?.unwrap_or_default();
     let state = State::from_snapshot(&data, supported)?;
     tracing::info!(%last, "completing the install of a snapshot that a restart interrupted");
-    Ok(store.write(install_batch(store, &meta, &state))?)
+    Ok(store.write(install_batch(&meta, &state))?)
 }
 
 /// Removes a log that does not hold the last applied entry although it should. Such a log ends before an installed
@@ -215,14 +215,14 @@ fn reconcile_log(store: &Store) -> Result<(), StoreError> {
     if store::has_entry(store, &applied)? {
         return Ok(());
     }
-    let mut batch = store.batch();
+    let mut batch = Batch::default();
     batch.delete_entries(0, u64::MAX);
     batch.put(PURGED, &applied);
     store.write(batch)
 }
 
-fn install_batch<'a>(store: &'a Store, meta: &SnapshotMeta, state: &State) -> store::Batch<'a> {
-    let mut batch = store.batch();
+fn install_batch(meta: &SnapshotMeta, state: &State) -> Batch {
+    let mut batch = Batch::default();
     batch.clear_metadata();
     for entry in state.meta_list("", "") {
         batch.put_metadata(&entry.key, &entry.value, entry.revision);
@@ -318,7 +318,7 @@ fn apply_readable(
         };
         (responses, row)
     };
-    let mut batch = store.batch();
+    let mut batch = Batch::default();
     for event in &events {
         match &event.value {
             Some(value) => batch.put_metadata(&event.key, value, event.revision),
@@ -409,7 +409,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         })?;
         let shared = self.shared.clone();
         let installed = self.store.blocking(move |store| {
-            store.write(install_batch(store, &meta, &state))?;
+            store.write(install_batch(&meta, &state))?;
             let revision = state.revision();
             *shared.applied.write() =
                 Applied { state, last_applied: meta.last_log_id, membership: meta.last_membership };

@@ -259,7 +259,7 @@ async fn a_storage_error_stops_the_member_with_a_reason() {
     let consensus = quorum.consensus(1);
     let store = consensus.core.store().unwrap();
     let damage = store.blocking(|store| {
-        let mut batch = store.batch();
+        let mut batch = crate::consensus::store::Batch::default();
         batch.put_entry(u64::MAX - 1, &"no entry");
         store.write(batch)
     });

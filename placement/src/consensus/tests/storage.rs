@@ -3,10 +3,11 @@
 use crate::consensus::log_store::LogStore;
 use crate::consensus::newest_vote::NewestVote;
 use crate::consensus::state_machine::{self, StateMachine};
-use crate::consensus::store::{self, Store, StoreError};
+use crate::consensus::store::{self, Batch, Store, StoreError, StoreOptions};
 use crate::consensus::types::{
     Entry, LogId, Member, SnapshotMeta, StorageError, StoredMembership, TypeConfig, Vote,
 };
+use crate::engine::Engine;
 use crate::state::{Command, LoggedCommand, Response, State, StoreId};
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
 use openraft::testing::{StoreBuilder, Suite, blank_ent, log_id};
@@ -18,12 +19,25 @@ use std::path::Path;
 
 const OWN: PlacementId = PlacementId(1);
 
+/// The engines of this build, the default one first.
+fn engines() -> Vec<Engine> {
+    [Engine::RocksDb, Engine::BTree].into_iter().filter(|it| it.is_built_in()).collect()
+}
+
+fn options(engine: Engine) -> StoreOptions {
+    StoreOptions { engine }
+}
+
 fn open_store(path: &Path, had_cluster: bool) -> Result<Store, StoreError> {
-    Store::open(path, OWN, StoreId(11), had_cluster)
+    Store::open(path, &options(engines()[0]), OWN, StoreId(11), had_cluster)
 }
 
 fn reopen(path: &Path) -> (LogStore, StateMachine, Store) {
-    let store = open_store(path, false).unwrap();
+    reopen_with(path, engines()[0])
+}
+
+fn reopen_with(path: &Path, engine: Engine) -> (LogStore, StateMachine, Store) {
+    let store = Store::open(path, &options(engine), OWN, StoreId(11), false).unwrap();
     let machine = StateMachine::open(store.clone(), SupportedLevels::THIS_RELEASE).unwrap();
     (LogStore::new(store.clone(), OWN, NewestVote::default()), machine, store)
 }
@@ -64,13 +78,13 @@ fn snapshot(last: LogId, commands: u64) -> (SnapshotMeta, Vec<u8>, State) {
     (meta, state.to_snapshot(), state)
 }
 
-struct Builder;
+struct Builder(Engine);
 
 impl StoreBuilder<TypeConfig, LogStore, StateMachine, tempfile::TempDir> for Builder {
     async fn build(&self) -> Result<(tempfile::TempDir, LogStore, StateMachine), StorageError> {
         let folder = tempfile::tempdir().unwrap();
         // The suite uses member 0.
-        let store = Store::open(&folder.path().join("db"), PlacementId(0), StoreId(1), false)?;
+        let store = Store::open(&folder.path().join("db"), &options(self.0), PlacementId(0), StoreId(1), false)?;
         let machine = StateMachine::open(store.clone(), SupportedLevels::THIS_RELEASE).unwrap();
         Ok((folder, LogStore::new(store, PlacementId(0), NewestVote::default()), machine))
     }
@@ -78,7 +92,9 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, tempfile::TempDir> for Bui
 
 #[test]
 fn openraft_suite_for_stores() {
-    Suite::test_all(Builder).unwrap();
+    for engine in engines() {
+        Suite::test_all(Builder(engine)).unwrap();
+    }
 }
 
 #[tokio::test]
@@ -220,16 +236,44 @@ async fn snapshots_carry_everything_and_survive_an_install() {
 
 #[test]
 fn an_emptied_database_in_a_known_folder_is_refused() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("consensus");
-    drop(open_store(&path, false).unwrap());
-    drop(open_store(&path, true).unwrap());
-    assert!(matches!(
-        Store::open(&path, OWN, StoreId(12), true),
-        Err(StoreError::Foreign { found: StoreId(11), .. })
-    ));
-    std::fs::remove_dir_all(&path).unwrap();
-    assert!(matches!(open_store(&path, true), Err(StoreError::Lost { .. })));
+    for engine in engines() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("consensus");
+        let open = |store, had_cluster| Store::open(&path, &options(engine), OWN, StoreId(store), had_cluster);
+        drop(open(11, false).unwrap());
+        drop(open(11, true).unwrap());
+        assert!(matches!(open(12, true), Err(StoreError::Foreign { found: StoreId(11), .. })));
+        std::fs::remove_dir_all(&path).unwrap();
+        assert!(matches!(open(11, true), Err(StoreError::Lost { .. })));
+    }
+}
+
+#[test]
+fn a_flipped_bit_in_the_btree_file_never_gives_an_older_or_a_wrong_row() {
+    let (folder, options) = (tempfile::tempdir().unwrap(), options(Engine::BTree));
+    let open = || Store::open(folder.path(), &options, OWN, StoreId(11), false);
+    let store = open().unwrap();
+    for term in 1..=3 {
+        let mut batch = Batch::default();
+        batch.put(store::VOTE, &Vote::new(term, OWN));
+        store.write(batch).unwrap();
+    }
+    // As a crash leaves it.
+    let file = folder.path().join(Engine::BTree.marker_file());
+    let bytes = std::fs::read(&file).unwrap();
+    drop(store);
+    let mut refused = 0;
+    let pages = bytes.chunks(2_000).enumerate().filter(|(_, page)| page.iter().any(|it| *it != 0));
+    for at in pages.map(|(page, _)| page * 2_000 + 9).take(40) {
+        let mut damaged = bytes.clone();
+        damaged[at] ^= 1;
+        std::fs::write(&file, damaged).unwrap();
+        match open().and_then(|store| store.get::<Vote>(store::VOTE)) {
+            Ok(vote) => assert_eq!(vote, Some(Vote::new(3, OWN)), "byte {at}"),
+            Err(_) => refused += 1,
+        }
+    }
+    assert!(refused > 0);
 }
 
 /// The operations of openraft on a log.
@@ -257,11 +301,11 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(12))]
 
     #[test]
-    fn the_log_store_matches_a_model(steps in steps()) {
+    fn the_log_store_matches_a_model(steps in steps(), engine in prop::sample::select(engines())) {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         runtime.block_on(async {
             let folder = tempfile::tempdir().unwrap();
-            let (mut log, mut machine, mut store) = reopen(folder.path());
+            let (mut log, mut machine, mut store) = reopen_with(folder.path(), engine);
             let mut model: BTreeMap<u64, u64> = BTreeMap::new();
             let (mut purged, mut term, mut voted) = (None::<LogId>, 1u64, None);
             for step in steps {
@@ -295,7 +339,7 @@ proptest! {
                     }
                     Step::Restart => {
                         drop((log, machine, store));
-                        (log, machine, store) = reopen(folder.path());
+                        (log, machine, store) = reopen_with(folder.path(), engine);
                     }
                 }
                 let entries = log.try_get_log_entries(..).await.unwrap();

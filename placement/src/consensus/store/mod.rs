@@ -1,5 +1,5 @@
-//! The member's database: log, vote, state machine and received snapshots in one RocksDB, so that one synced batch can
-//! change several of them atomically.
+//! The member's database: log, vote, state machine and received snapshots in one RocksDB or B+tree file, so that one
+//! synced batch can change several of them atomically.
 //!
 //! Owns: files, tables, keys, and the encoding of rows. Must not know: the meaning of entries.
 //! Invariants: every write is synced before it is reported as done; the log has no gaps; the `applied` row and the
@@ -8,19 +8,20 @@
 //! Tables: `log` (index, 8 bytes big-endian → entry as JSON), `raft` (the rows named below, JSON), and `metadata` (key
 //! → revision, 8 bytes big-endian, then the value).
 
+mod btree;
+#[cfg(feature = "rocksdb")]
+mod rocks;
+
 use super::types::{LogId, StorageError};
+use crate::engine::Engine;
 use crate::state::{StoreId, UnsupportedCommand};
 use openraft::{AnyError, StorageIOError};
+use rangedb_service::DataDir;
 use rangedb_types::PlacementId;
-use rocksdb::{
-    ColumnFamily, ColumnFamilyDescriptor, DB, DBRecoveryMode, DEFAULT_COLUMN_FAMILY_NAME, Options,
-    WriteBatch, WriteOptions,
-};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 pub(super) const VOTE: &str = "vote";
 pub(super) const PURGED: &str = "purged";
@@ -34,20 +35,16 @@ pub const DATABASE_DIR: &str = "consensus";
 /// The size of a write buffer, and of the write-ahead log. After a full disk RocksDB waits for this much free space,
 /// which is also enough to flush what the log holds.
 pub const WRITE_BUFFER_BYTES: usize = 8 << 20;
-/// RocksDB's default is 4 MiB, more than the manifest of so few files ever needs.
-const MANIFEST_PREALLOCATION_BYTES: usize = 64 << 10;
-/// Pause between two attempts to write while the disk is full. RocksDB recovers by itself.
-const DISK_FULL_PAUSE: Duration = Duration::from_millis(50);
 
 /// The database cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     #[error("the database of this member failed: {0}")]
-    Database(#[from] rocksdb::Error),
+    Database(#[from] DatabaseError),
     #[error(
         "the database in {path} cannot be opened: {source}; if another process has it, stop that one; if it is damaged, remove this member with `rangedb-cli admin placement remove` and add it again under a new id with an empty folder, or restore a backup if it is the only one"
     )]
-    Open { path: String, source: rocksdb::Error },
+    Open { path: String, source: DatabaseError },
     #[error(
         "the database in {path} is damaged: {source}; remove this member with `rangedb-cli admin placement remove` and add it again under a new id with an empty folder, or restore a backup if it is the only one"
     )]
@@ -70,6 +67,25 @@ pub enum StoreError {
     Hole { last: u64, next: u64 },
     #[error("the database is closed")]
     Closed,
+    #[error("{}", crate::engine::NO_ROCKSDB)]
+    NoRocksDb,
+}
+
+/// An error of RocksDB or redb.
+pub type DatabaseError = Box<dyn std::error::Error + Send + Sync>;
+
+/// How the database is stored.
+#[derive(Clone, Default)]
+pub(crate) struct StoreOptions {
+    pub(crate) engine: Engine,
+}
+
+impl StoreOptions {
+    /// Those with which a data folder was created.
+    pub(crate) fn of(data_dir: &DataDir) -> Self {
+        let is_btree = data_dir.storage().engine == Engine::BTree.to_string();
+        Self { engine: if is_btree { Engine::BTree } else { Engine::RocksDb } }
+    }
 }
 
 impl StoreError {
@@ -100,7 +116,7 @@ struct Owner {
 
 const FORMAT: u32 = 1;
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Table {
     Log,
     Raft,
@@ -119,10 +135,37 @@ impl Table {
     }
 }
 
+/// A key and its value.
+type Row = (Vec<u8>, Vec<u8>);
+
+enum Change {
+    Put { key: Vec<u8>, value: Vec<u8> },
+    Delete { key: Vec<u8> },
+    DeleteSpan { start: Vec<u8>, end: Vec<u8> },
+}
+
+/// The tables in the files of one engine. All calls block on the disk.
+trait Database: Send + Sync {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, DatabaseError>;
+
+    /// Makes the changes durable atomically, in their order. Waits while the disk is full.
+    fn write(&self, changes: &[(Table, Change)]) -> Result<(), DatabaseError>;
+
+    /// Visits the rows from a key on, in key order, until `visit` returns false.
+    fn scan(
+        &self,
+        table: Table,
+        from: &[u8],
+        visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
+    ) -> Result<(), DatabaseError>;
+
+    fn last(&self, table: Table) -> Result<Option<Row>, DatabaseError>;
+}
+
 /// An open database; clones share it.
 #[derive(Clone)]
 pub(super) struct Store {
-    db: Arc<DB>,
+    db: Arc<dyn Database>,
 }
 
 impl Store {
@@ -132,20 +175,23 @@ impl Store {
     /// missing then the data is lost.
     pub(super) fn open(
         path: &Path,
+        options: &StoreOptions,
         id: PlacementId,
         store_id: StoreId,
         had_cluster: bool,
     ) -> Result<Self, StoreError> {
-        if had_cluster && !path.join("CURRENT").exists() {
+        if had_cluster && !path.join(options.engine.marker_file()).exists() {
             return Err(StoreError::Lost { path: path.display().to_string() });
         }
-        // The unused default table is named too: the largest write buffer of all tables decides how much is
-        // preallocated for the log, and how much space RocksDB waits for after a full disk.
-        let names = Table::ALL.map(Table::name).into_iter().chain([DEFAULT_COLUMN_FAMILY_NAME]);
-        let tables = names.map(|name| ColumnFamilyDescriptor::new(name, table_options()));
-        let db = DB::open_cf_descriptors(&database_options(), path, tables)
-            .map_err(|source| StoreError::Open { path: path.display().to_string(), source })?;
-        let store = Self { db: Arc::new(db) };
+        let failed = |source| StoreError::Open { path: path.display().to_string(), source };
+        let db: Arc<dyn Database> = match options.engine {
+            #[cfg(feature = "rocksdb")]
+            Engine::RocksDb => Arc::new(rocks::Rocks::open(path).map_err(failed)?),
+            #[cfg(not(feature = "rocksdb"))]
+            Engine::RocksDb => return Err(StoreError::NoRocksDb),
+            Engine::BTree => Arc::new(btree::BTree::open(path).map_err(failed)?),
+        };
+        let store = Self { db };
         match store.get::<Owner>(OWNER)? {
             Some(owner) if owner.store_id != store_id => {
                 Err(StoreError::Foreign { path: path.display().to_string(), found: owner.store_id })
@@ -153,16 +199,12 @@ impl Store {
             Some(_) => Ok(store),
             None if had_cluster => Err(StoreError::Lost { path: path.display().to_string() }),
             None => {
-                let mut batch = store.batch();
+                let mut batch = Batch::default();
                 batch.put(OWNER, &Owner { format: FORMAT, id, store_id });
                 store.write(batch)?;
                 Ok(store)
             }
         }
-    }
-
-    fn table(&self, table: Table) -> &ColumnFamily {
-        self.db.cf_handle(table.name()).expect("all tables are created when the database is opened")
     }
 
     /// A row of the `raft` table.
@@ -174,33 +216,13 @@ impl Store {
     }
 
     pub(super) fn get_raw(&self, row: &str) -> Result<Option<Vec<u8>>, StoreError> {
-        Ok(self.db.get_cf(self.table(Table::Raft), row)?)
-    }
-
-    pub(super) fn batch(&self) -> Batch<'_> {
-        Batch { store: self, batch: WriteBatch::default() }
+        Ok(self.db.get(Table::Raft, row.as_bytes())?)
     }
 
     /// Writes a batch and syncs it. Blocks on the disk; while that is full, it waits for free space
     /// (`docs/disk-states.md`).
-    pub(super) fn write(&self, batch: Batch<'_>) -> Result<(), StoreError> {
-        let mut options = WriteOptions::default();
-        options.set_sync(true);
-        let changes = batch.batch.data().to_vec();
-        let mut next = batch.batch;
-        let mut waits = false;
-        loop {
-            match self.db.write_opt(next, &options) {
-                Err(error) if is_full(error.as_ref()) => {
-                    if !std::mem::replace(&mut waits, true) {
-                        tracing::warn!(%error, "the database waits for free disk space");
-                    }
-                    std::thread::sleep(DISK_FULL_PAUSE);
-                    next = WriteBatch::from_data(&changes);
-                }
-                written => return Ok(written?),
-            }
-        }
+    pub(super) fn write(&self, batch: Batch) -> Result<(), StoreError> {
+        Ok(self.db.write(&batch.changes)?)
     }
 
     /// Rows of a table from a key on, in key order, until `visit` returns false.
@@ -210,15 +232,12 @@ impl Store {
         from: &[u8],
         mut visit: impl FnMut(&[u8], &[u8]) -> Result<bool, StoreError>,
     ) -> Result<(), StoreError> {
-        let mut rows = self.db.raw_iterator_cf(self.table(table));
-        rows.seek(from);
-        while let Some((key, value)) = rows.item() {
-            if !visit(key, value)? {
-                return Ok(());
-            }
-            rows.next();
-        }
-        Ok(rows.status()?)
+        let mut visited = Ok(true);
+        self.db.scan(table, from, &mut |key: &[u8], value: &[u8]| {
+            visited = visit(key, value);
+            matches!(visited, Ok(true))
+        })?;
+        visited.map(drop)
     }
 
     /// The last row of a table.
@@ -227,12 +246,7 @@ impl Store {
         table: Table,
         read: impl FnOnce(&[u8], &[u8]) -> Result<T, StoreError>,
     ) -> Result<Option<T>, StoreError> {
-        let mut rows = self.db.raw_iterator_cf(self.table(table));
-        rows.seek_to_last();
-        match rows.item() {
-            Some((key, value)) => read(key, value).map(Some),
-            None => Ok(rows.status().map(|()| None)?),
-        }
+        self.db.last(table)?.map(|(key, value)| read(&key, &value)).transpose()
     }
 
     /// Runs work that blocks on the disk on a thread for blocking tasks.
@@ -257,48 +271,48 @@ impl Store {
 }
 
 /// Changes that become durable atomically.
-pub(super) struct Batch<'a> {
-    store: &'a Store,
-    batch: WriteBatch,
+#[derive(Default)]
+pub(super) struct Batch {
+    changes: Vec<(Table, Change)>,
 }
 
-impl Batch<'_> {
+impl Batch {
     pub(super) fn put(&mut self, row: &str, value: &impl Serialize) {
-        self.put_raw(row, &to_json(value));
+        self.changes.push((Table::Raft, Change::Put { key: row.into(), value: to_json(value) }));
     }
 
     pub(super) fn put_raw(&mut self, row: &str, value: &[u8]) {
-        self.batch.put_cf(self.store.table(Table::Raft), row, value);
+        self.changes.push((Table::Raft, Change::Put { key: row.into(), value: value.to_vec() }));
     }
 
     pub(super) fn delete(&mut self, row: &str) {
-        self.batch.delete_cf(self.store.table(Table::Raft), row);
+        self.changes.push((Table::Raft, Change::Delete { key: row.into() }));
     }
 
     pub(super) fn put_entry(&mut self, index: u64, entry: &impl Serialize) {
-        self.batch.put_cf(self.store.table(Table::Log), index.to_be_bytes(), to_json(entry));
+        let key = index.to_be_bytes().to_vec();
+        self.changes.push((Table::Log, Change::Put { key, value: to_json(entry) }));
     }
 
     /// Removes the entries from `start` (inclusive) to `end` (exclusive).
     pub(super) fn delete_entries(&mut self, start: u64, end: u64) {
-        let table = self.store.table(Table::Log);
-        self.batch.delete_range_cf(table, start.to_be_bytes(), end.to_be_bytes());
+        let (start, end) = (start.to_be_bytes().to_vec(), end.to_be_bytes().to_vec());
+        self.changes.push((Table::Log, Change::DeleteSpan { start, end }));
     }
 
     pub(super) fn put_metadata(&mut self, key: &str, value: &str, revision: u64) {
-        let mut row = Vec::with_capacity(8 + value.len());
-        row.extend_from_slice(&revision.to_be_bytes());
-        row.extend_from_slice(value.as_bytes());
-        self.batch.put_cf(self.store.table(Table::Metadata), key, row);
+        let value = [revision.to_be_bytes().as_slice(), value.as_bytes()].concat();
+        self.changes.push((Table::Metadata, Change::Put { key: key.into(), value }));
     }
 
     pub(super) fn delete_metadata(&mut self, key: &str) {
-        self.batch.delete_cf(self.store.table(Table::Metadata), key);
+        self.changes.push((Table::Metadata, Change::Delete { key: key.into() }));
     }
 
     pub(super) fn clear_metadata(&mut self) {
         // All keys are UTF-8, which never contains this byte.
-        self.batch.delete_range_cf(self.store.table(Table::Metadata), b"".as_slice(), &[0xff]);
+        let everything = Change::DeleteSpan { start: Vec::new(), end: vec![0xff] };
+        self.changes.push((Table::Metadata, everything));
     }
 }
 
@@ -329,45 +343,4 @@ pub(super) fn has_entry(store: &Store, log_id: &LogId) -> Result<bool, StoreErro
         Ok(false)
     })?;
     Ok(found)
-}
-
-/// True if nothing was written because the disk is full. After a failed sync the contents of the disk are unknown.
-/// A used-up quota does not count: RocksDB never recovers from it.
-fn is_full(words: &str) -> bool {
-    let is_sync = words.contains("While fsync") || words.contains("While fdatasync");
-    words.contains("No space left on device") && !is_sync
-}
-
-fn database_options() -> Options {
-    let mut options = Options::default();
-    options.create_if_missing(true);
-    options.create_missing_column_families(true);
-    // Only a torn tail, as a crash leaves it, may be dropped; other damage must be detected. This is strict only as
-    // long as WAL files are not recycled, which is the default.
-    options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
-    options.set_paranoid_checks(true);
-    options.set_max_total_wal_size(WRITE_BUFFER_BYTES as u64);
-    options.set_manifest_preallocation_size(MANIFEST_PREALLOCATION_BYTES);
-    options.set_keep_log_file_num(4);
-    options.set_max_background_jobs(2);
-    options
-}
-
-fn table_options() -> Options {
-    let mut options = Options::default();
-    options.set_write_buffer_size(WRITE_BUFFER_BYTES);
-    options.set_compression_type(rocksdb::DBCompressionType::Lz4);
-    options
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_errors_from_which_rocksdb_recovers_are_waited_out() {
-        assert!(is_full("IO error: No space left on device: While appending to file: /d/4.log"));
-        assert!(!is_full("IO error: No space left on device: While fdatasync: /d/4.log"));
-        assert!(!is_full("IO error: While appending to file: /d/4.log: Disk quota exceeded"));
-    }
 }

@@ -1,28 +1,14 @@
-//! Recognises a data folder of the release before feature levels. It has the same format numbers as today's, so only
-//! its records tell. Must not know: how they are converted.
+//! Looks for old records in the RocksDB of a member, the only engine of that release.
 
-use rangedb_service::data_dir::{DataDirError, is_half_migrated};
+use super::old_snapshot_body;
 use rocksdb::{DB, IteratorMode, Options};
 use serde_json::Value;
 use std::path::Path;
 
 const NODES: &[u8] = b"_/cluster/nodes/";
 
-/// True if `rangedb-cli migrate` must run before a member can use this data folder. Changes no file, and blocks on the
-/// disk. False also if the folder cannot be read: opening it then names the cause.
-#[must_use]
-pub fn needs_migration(folder: &Path) -> bool {
-    is_half_migrated(folder) || has_old_records(&folder.join("consensus")).unwrap_or(false)
-}
-
-pub(crate) fn check(folder: &Path) -> Result<(), DataDirError> {
-    if needs_migration(folder) {
-        return Err(DataDirError::NeedsMigration { path: folder.to_owned() });
-    }
-    Ok(())
-}
-
-fn has_old_records(path: &Path) -> Option<bool> {
+/// `None` if the database cannot be read.
+pub(super) fn has_old_records(path: &Path) -> Option<bool> {
     // RocksDB creates a missing folder even if it only reads, and the data folder would no longer be empty.
     if !path.join("CURRENT").exists() {
         return Some(false);
@@ -38,13 +24,6 @@ fn has_old_records(path: &Path) -> Option<bool> {
             || rows("metadata")?.any(|(key, row)| key.starts_with(NODES) && is_old_node(&row))
             || rows("log")?.any(|(_, entry)| is_old_entry(&entry)),
     )
-}
-
-/// The body of a snapshot whose header has no feature level: magic, format, CRC-32 of the body.
-#[must_use]
-pub fn old_snapshot_body(snapshot: &[u8]) -> Option<&[u8]> {
-    let (checksum, body) = snapshot.strip_prefix(b"RDPS\0\0\0\x01")?.split_first_chunk()?;
-    (crc32fast::hash(body) == u32::from_be_bytes(*checksum)).then_some(body)
 }
 
 /// True for the record of a node without feature levels. The row begins with its revision.

@@ -1,0 +1,60 @@
+#!/usr/bin/env bash
+# Checks the program of `make run ENGINE=btree`: it has no RocksDB, builds without a C++ compiler and without warnings,
+# serves with the other engines, and refuses what needs RocksDB. With the path of such a program, only runs that.
+set -euo pipefail
+# shellcheck source=deploy/lib.sh
+. "$(dirname "${BASH_SOURCE[0]}")/../../deploy/lib.sh"
+program=${1:+$(realpath "$1")}
+cd "$repository"
+
+packages=(-p rangedb-cli -p rangedb-placement -p rangedb-storage-node -p rangedb-gateway --no-default-features --locked)
+crates=$("${CARGO:-cargo}" tree "${packages[@]}" -e normal,build --prefix none --format '{p}')
+if grep -E '^(librocksdb-sys|rocksdb|rangedb-rocksdb-env|bindgen|clang-sys) ' <<<"$crates"; then
+    die "these crates are built although the feature rocksdb is off"
+fi
+if [ -z "$program" ]; then
+    CXX=false deploy/build.sh without-rocksdb
+    CXX=false RANGEDB_ROCKSDB=bundled deploy/cargo.sh clippy --profile quick "${packages[@]}" -- -D warnings
+    program=$(realpath "$target_dir/quick/rangedb-cli")
+fi
+
+scratch=$(mktemp -d)
+server=
+trap '[ -z "$server" ] || kill "$server"; rm -rf "$scratch"' EXIT
+dev=("$program" dev --listen 127.0.0.1:0 --http-listen 127.0.0.1:0)
+
+start() { # ENGINE
+    : >"$scratch/out"
+    "${dev[@]}" --engine "$1" --data-dir "$scratch/$1" >"$scratch/out" 2>"$scratch/log" &
+    server=$!
+    for _ in $(seq 600); do
+        endpoint=$(sed -n 's/^ready grpc=\([^ ]*\).*/\1/p' "$scratch/out")
+        [ -z "$endpoint" ] || return 0
+        sleep 0.1
+    done
+    die "dev with $1 is not ready: $(tail -n 3 "$scratch/log")"
+}
+
+stop() { # SIGNAL
+    kill "-$1" "$server"
+    wait "$server" 2>/dev/null || true
+    server=
+}
+
+refused() { # COMMAND…
+    local message
+    if message=$(timeout 60 "$@" 2>&1); then die "not refused: $*"; fi
+    [[ $(tail -n 1 <<<"$message") == *"built without RocksDB"* ]] || die "$*: $message"
+}
+
+for engine in btree memory; do
+    start "$engine"
+    "$program" --endpoints "$endpoint" put greeting "hello $engine" >/dev/null
+    stop KILL
+    start "$engine"
+    [ "$("$program" --endpoints "$endpoint" get greeting)" = "hello $engine" ] || die "$engine has lost a write"
+    stop TERM
+done
+refused "${dev[@]}" --data-dir "$scratch/rocksdb"
+refused "$program" migrate "$scratch/btree"
+say "the program without RocksDB serves with btree and memory"
