@@ -66,7 +66,8 @@ fn convert(_folder: &Path) -> Result<Vec<PathBuf>, Failure> {
 #[cfg(feature = "rocksdb")]
 pub fn check_not_needed(folder: &Path) -> Result<(), Failure> {
     if rangedb_migrate::needs_migration(folder) {
-        let error = rangedb_service::data_dir::DataDirError::NeedsMigration { path: folder.to_owned() };
+        let error =
+            rangedb_service::data_dir::DataDirError::NeedsMigration { path: folder.to_owned() };
         return Err(Failure::other(error.to_string()));
     }
     Ok(())

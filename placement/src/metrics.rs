@@ -79,6 +79,17 @@ pub(crate) static RANGES_WITHOUT_LEADER: LazyLock<IntGauge> = LazyLock::new(|| {
     gauge("rangedb_placement_ranges_without_leader", "Ranges whose leader is not known.")
 });
 
+pub(crate) static RANGES_MISPLACED: LazyLock<IntGauge> = LazyLock::new(|| {
+    gauge("rangedb_placement_ranges_misplaced", "Ranges with a replica outside their tier.")
+});
+
+pub(crate) static RANGES_MISPLACED_BLOCKED: LazyLock<IntGauge> = LazyLock::new(|| {
+    gauge(
+        "rangedb_placement_ranges_misplaced_blocked",
+        "Ranges with a replica outside their tier for which no node of that tier is available.",
+    )
+});
+
 pub(crate) static RANGES_UNDER_REPLICATED: LazyLock<IntGauge> = LazyLock::new(|| {
     gauge(
         "rangedb_placement_ranges_under_replicated",
@@ -167,6 +178,8 @@ pub(crate) fn show_all() {
         &RANGES,
         &RANGES_WITHOUT_LEADER,
         &RANGES_UNDER_REPLICATED,
+        &RANGES_MISPLACED,
+        &RANGES_MISPLACED_BLOCKED,
         &NODES_UNREACHABLE,
         &OPERATORS,
         &PENDING,

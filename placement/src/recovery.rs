@@ -3,15 +3,17 @@
 //!
 //! Invariants: the source keeps its content; the new folder belongs to the cluster only once it is complete.
 
-use crate::consensus::{StartError, StoreError, StoreOptions};
 use crate::consensus::recovery::{read_member, write_member};
+use crate::consensus::{StartError, StoreError, StoreOptions};
 use crate::engine::Engine;
 use crate::old_format;
 use crate::process::DATA_DIR_KIND;
 use crate::state::{SnapshotError, State};
 use rangedb_service::data_dir::{DataDir, DataDirError, FORMAT_VERSION, IDENTITY_FILE};
 use rangedb_service::grpc::{self, InvalidAddress};
-use rangedb_types::{ClusterId, FeatureLevel, PlacementId, SupportedLevels, SystemClock, WallClock as _};
+use rangedb_types::{
+    ClusterId, FeatureLevel, PlacementId, SupportedLevels, SystemClock, WallClock as _,
+};
 use std::net::{TcpStream, ToSocketAddrs as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -33,7 +35,9 @@ pub enum RecoveryError {
     FolderUsed(PathBuf),
     #[error("the new member needs an id that no member has had, such as {0}")]
     IdUsed(PlacementId),
-    #[error("--engine btree needs feature level 2, and the state is of a cluster at level 1; use --engine rocksdb")]
+    #[error(
+        "--engine btree needs feature level 2, and the state is of a cluster at level 1; use --engine rocksdb"
+    )]
     EngineNeedsLevel,
     #[error(transparent)]
     Address(#[from] InvalidAddress),

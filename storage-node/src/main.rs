@@ -36,6 +36,10 @@ struct Args {
     #[arg(long, value_name = "region=R,zone=Z,rack=K")]
     locality: Option<String>,
 
+    /// A cold node holds data that is rarely used, and compresses it more [default: hot]
+    #[arg(long, value_name = "TIER", value_parser = ["hot", "cold"])]
+    tier: Option<String>,
+
     /// Storage engine: rocksdb, btree or memory [default: rocksdb]
     #[arg(long, value_name = "ENGINE")]
     engine: Option<String>,

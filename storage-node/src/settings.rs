@@ -45,6 +45,8 @@ pub struct Settings {
     /// Location of the node: `region=R,zone=Z,rack=K`, each optional. The replicas of a range are placed at different
     /// locations.
     pub locality: String,
+    /// A cold node holds data that is rarely used, and compresses it more (`docs/cold-data.md`).
+    pub tier: rangedb_types::Tier,
     /// `rocksdb`, `btree` or `memory`.
     pub engine: String,
     /// `always`, or `interval`: plain writes are acknowledged before they are synced (`docs/durability.md`).
@@ -111,6 +113,7 @@ impl Default for Settings {
             insecure: false,
             placement: vec!["127.0.0.1:8281".to_owned()],
             locality: String::new(),
+            tier: rangedb_types::Tier::Hot,
             engine: EngineKind::default().to_string(),
             sync: SyncMode::Always,
             sync_interval: Period(Duration::from_millis(100)),
@@ -305,6 +308,7 @@ impl Settings {
             write_buffer_total_bytes: memory.write_buffer_total,
             background_jobs: self.background_jobs,
             open_files_max: self.open_files_max,
+            is_cold: !self.tier.is_hot(),
             ..EngineSettings::default()
         }
     }

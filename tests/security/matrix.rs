@@ -78,6 +78,7 @@ const METHODS: &[(&str, Needs)] = &[
     ("Admin/ListHolds", Admin),
     ("Admin/Reclaim", Admin),
     ("Admin/SetKeyspace", Admin),
+    ("Admin/SetKeyspaceTier", Admin),
     ("Admin/ListKeyspaces", Admin),
     ("Admin/RemoveKeyspace", Admin),
     ("Admin/CreateEtcdStore", Admin),

@@ -8,7 +8,7 @@ use crate::output::{self, escape, text_or_base64};
 use rangedb_client::RangeQuery;
 use rangedb_proto::v1::{
     Eviction, Keyspace, KeyspaceStatus, ListKeyspacesRequest, RemoveKeyspaceRequest,
-    SetKeyspaceRequest,
+    SetKeyspaceRequest, SetKeyspaceTierRequest,
 };
 use rangedb_service::{Bytes, Period};
 use serde::Serialize;
@@ -26,12 +26,16 @@ pub enum Command {
         #[arg(long, value_name = "SIZE")]
         bytes_max: Option<Bytes>,
         /// What to remove at the limit: the least recently used keys, those that expire first, or nothing, so that new
-        /// data is refused
-        #[arg(long, value_enum, value_name = "lru|ttl|none", default_value = "none")]
-        evict: Evict,
+        /// data is refused [default: none]
+        #[arg(long, value_enum, value_name = "lru|ttl|none")]
+        evict: Option<Evict>,
         /// Time to live of keys that are written without one [default: they do not expire]
         #[arg(long, value_name = "TIME", value_parser = timeout)]
         ttl_default: Option<Duration>,
+        /// Keep the keys on hot or on cold nodes, or with `auto` let `cold_after` decide. Alone, it leaves the other
+        /// rules as they are [default: unchanged]
+        #[arg(long, value_name = "TIER", value_parser = ["hot", "cold", "auto"])]
+        tier: Option<String>,
         #[command(flatten)]
         confirmation: Confirmation,
     },
@@ -75,6 +79,9 @@ struct KeyspaceJson {
     eviction: &'static str,
     /// 0 if keys do not expire by default.
     ttl_default_ms: u64,
+    /// Absent if the key space is not pinned to a tier.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    tier: String,
 }
 
 impl KeyspaceJson {
@@ -94,6 +101,7 @@ impl KeyspaceJson {
                 Eviction::Ttl => "ttl",
             },
             ttl_default_ms: keyspace.ttl_default_ms,
+            tier: status.tier.clone(),
         }
     }
 }
@@ -110,18 +118,26 @@ pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
             written(admin.client.remove_keyspace(request).await)?;
             return Ok(());
         }
-        Command::Set { prefix, bytes_max, evict, ttl_default, confirmation } => {
+        Command::Set { prefix, bytes_max, evict, ttl_default, tier, confirmation } => {
             let keyspace = Keyspace {
                 prefix: prefix.into_vec().into(),
                 bytes_max: bytes_max.unwrap_or_default().get(),
-                eviction: Eviction::from(evict).into(),
+                eviction: evict.map_or(Eviction::None, Eviction::from).into(),
                 ttl_default_ms: ttl_default.map_or(0, millis),
             };
-            if confirmation.is_needed(&admin.options) {
-                confirm_eviction(&keyspace, &mut admin).await?;
+            let (prefix, mut stored) = (keyspace.prefix.clone(), KeyspaceStatus::default());
+            if tier.is_none() || bytes_max.is_some() || evict.is_some() || ttl_default.is_some() {
+                if confirmation.is_needed(&admin.options) {
+                    confirm_eviction(&keyspace, &mut admin).await?;
+                }
+                let request = admin.request(SetKeyspaceRequest { keyspace: Some(keyspace) });
+                stored = written(admin.client.set_keyspace(request).await)?;
             }
-            let request = admin.request(SetKeyspaceRequest { keyspace: Some(keyspace) });
-            let stored = written(admin.client.set_keyspace(request).await)?;
+            if let Some(tier) = tier {
+                let tier = if tier == "auto" { String::new() } else { tier };
+                let request = admin.request(SetKeyspaceTierRequest { prefix, tier });
+                stored = written(admin.client.set_keyspace_tier(request).await)?;
+            }
             return output::print(admin.output, &KeyspaceJson::new(&stored), |_| {
                 table(std::slice::from_ref(&stored))
             });
@@ -174,9 +190,10 @@ fn table(keyspaces: &[KeyspaceStatus]) -> String {
             size(shown.disk_bytes),
             shown.eviction.to_owned(),
             if ttl.is_zero() { "-".to_owned() } else { Period(ttl).to_string() },
+            if shown.tier.is_empty() { "auto".to_owned() } else { shown.tier },
         ]
     };
-    let head = ["PREFIX", "LIMIT", "LIVE", "DISK", "EVICTION", "DEFAULT TTL"];
+    let head = ["PREFIX", "LIMIT", "LIVE", "DISK", "EVICTION", "DEFAULT TTL", "TIER"];
     output::table(&head, keyspaces.iter().map(row))
 }
 
@@ -187,7 +204,8 @@ mod tests {
     fn status(prefix: &'static [u8], bytes_max: u64, eviction: Eviction) -> KeyspaceStatus {
         let (prefix, eviction) = (prefix.into(), eviction.into());
         let keyspace = Keyspace { prefix, bytes_max, eviction, ttl_default_ms: 3_600_000 };
-        KeyspaceStatus { keyspace: Some(keyspace), live_bytes: 2_048, disk_bytes: 4_096 }
+        let tier = String::new();
+        KeyspaceStatus { keyspace: Some(keyspace), live_bytes: 2_048, disk_bytes: 4_096, tier }
     }
 
     #[test]
@@ -211,7 +229,10 @@ mod tests {
         ]);
         let lines: Vec<Vec<_>> =
             table.lines().map(|line| line.split_whitespace().collect()).collect();
-        assert_eq!(lines[1], ["cache/", "1.00", "GiB", "2.00", "KiB", "4.00", "KiB", "ttl", "1h"]);
-        assert_eq!(lines[2], ["sessions/", "-", "-", "-", "none", "1h"]);
+        assert_eq!(
+            lines[1],
+            ["cache/", "1.00", "GiB", "2.00", "KiB", "4.00", "KiB", "ttl", "1h", "auto"]
+        );
+        assert_eq!(lines[2], ["sessions/", "-", "-", "-", "none", "1h", "auto"]);
     }
 }

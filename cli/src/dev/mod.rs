@@ -73,8 +73,9 @@ pub fn run(arguments: &DevArguments, options: &Options) -> Result<(), Failure> {
         let message = "`dev` has no TLS and no users; leave out --certs-dir and RANGEDB_CERTS_DIR";
         return Err(Failure::usage(message));
     }
-    let mut settings: Settings = rangedb_service::settings::load(arguments.common.config.as_deref(), arguments)
-        .map_err(|error| Failure::usage(error.to_string()))?;
+    let mut settings: Settings =
+        rangedb_service::settings::load(arguments.common.config.as_deref(), arguments)
+            .map_err(|error| Failure::usage(error.to_string()))?;
     if let Some(engine) = settings.engine {
         engine.apply(&mut settings.placement, &mut settings.storage_node);
     }

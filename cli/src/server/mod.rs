@@ -90,6 +90,10 @@ pub struct ServerArguments {
     #[arg(long, value_name = "region=R,zone=Z,rack=K")]
     locality: Option<String>,
 
+    /// A cold server holds data that is rarely used, and compresses it more [default: hot]
+    #[arg(long, value_name = "TIER", value_parser = ["hot", "cold"])]
+    tier: Option<String>,
+
     /// Permit addresses that other machines can reach without certificates: everybody there can change all data
     #[arg(long)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]

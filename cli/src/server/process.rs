@@ -218,6 +218,7 @@ fn compose(
         advertise: Some(address.clone()),
         placement: members.values().cloned().collect(),
         locality: settings.locality.clone().unwrap_or(settings.storage_node.locality.clone()),
+        tier: settings.tier.unwrap_or(settings.storage_node.tier),
         certs_dir: certs_dir.clone(),
         ..settings.storage_node.clone()
     };

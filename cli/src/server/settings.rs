@@ -31,6 +31,7 @@ pub struct Settings {
     /// Overrides `placement.engine` and `storage_node.engine`.
     pub engine: Option<super::SharedEngine>,
     pub locality: Option<String>,
+    pub tier: Option<rangedb_types::Tier>,
     pub certs_dir: Option<PathBuf>,
     pub insecure: bool,
     /// Maximum resident memory of the process with all parts. The default is half of the memory of the machine or its
@@ -58,6 +59,7 @@ impl Default for Settings {
             data_dir: None,
             engine: None,
             locality: None,
+            tier: None,
             certs_dir: None,
             insecure: false,
             memory_limit: None,

@@ -16,6 +16,7 @@ pub mod pacer;
 pub mod random;
 pub mod range;
 pub mod text;
+pub mod tier;
 pub mod timestamp;
 pub mod transaction_id;
 
@@ -31,5 +32,6 @@ pub use key::{KeyError, Span};
 pub use pacer::Pacer;
 pub use random::{Random, SeededRandom, SystemRandom};
 pub use range::{RangeDescriptor, Replica, ReplicaRole};
+pub use tier::Tier;
 pub use timestamp::Timestamp;
 pub use transaction_id::TransactionId;

@@ -273,6 +273,7 @@ needs_admin!(
     ListBackupsRequest,
     DeleteBackupRequest,
     SetKeyspaceRequest,
+    SetKeyspaceTierRequest,
     ListKeyspacesRequest,
     RemoveKeyspaceRequest,
     CreateEtcdStoreRequest,

@@ -47,7 +47,12 @@ fn pages(
     query: RangeQuery,
     version: Timestamp,
 ) -> BoxStream<'static, Result<Vec<Entry>, JobError>> {
-    let at = ReadOptions { version, policy: ReadPolicy::StaleRead, ..ReadOptions::default() };
+    let at = ReadOptions {
+        version,
+        policy: ReadPolicy::StaleRead,
+        background: true,
+        ..ReadOptions::default()
+    };
     let deadline = PageDeadline::PerPage(PAGE_TIMEOUT);
     let reader = RangeReader::new(Arc::clone(&jobs.dispatcher), query, at, deadline);
     let pages = stream::try_unfold(reader, |mut reader| async move {

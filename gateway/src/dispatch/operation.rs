@@ -111,6 +111,8 @@ pub struct ReadOptions {
     pub accepts_newer: bool,
     /// Each key of a get is a read of its own, so the values need not show one version.
     pub independent: bool,
+    /// A scan of a backup job, which does not count as use of the range.
+    pub background: bool,
 }
 
 /// Which replicas may answer a read.
@@ -356,6 +358,7 @@ impl Operation {
                 read_version: scan.at.version.0,
                 bypass: scan.at.bypass.into_iter().map(Into::into).collect(),
                 reader: scan.at.reader.0,
+                background: scan.at.background,
             }),
             Self::CloseTimestamp { version, .. } => {
                 WireOperation::CloseTimestamp(wire::NodeCloseTimestamp { version: version.0 })

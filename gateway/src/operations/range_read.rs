@@ -90,6 +90,8 @@ pub struct RangeReader {
     reader: Timestamp,
     /// See [`ReadOptions::accepts_newer`].
     accepts_newer: bool,
+    /// See [`ReadOptions::background`].
+    background: bool,
     finished: bool,
     sent_any: bool,
     counted: u64,
@@ -106,7 +108,7 @@ impl RangeReader {
         at: ReadOptions,
         page_deadline: PageDeadline,
     ) -> Self {
-        let ReadOptions { version, policy, reader, accepts_newer, .. } = at;
+        let ReadOptions { version, policy, reader, accepts_newer, background, .. } = at;
         let entries = query.limit.filter(|limit| *limit <= SMALL_LIMIT_MAX && !query.keys_only);
         let first_page_bytes = FIRST_PAGE_BYTES.max(entries.unwrap_or(0) * ENTRY_BYTES);
         let next_page_bytes = first_page_bytes.min(query.page_bytes);
@@ -118,6 +120,7 @@ impl RangeReader {
             policy,
             reader,
             accepts_newer,
+            background,
             finished: false,
             sent_any: false,
             counted: 0,
@@ -270,6 +273,7 @@ impl RangeReader {
                 version: self.version,
                 policy: self.policy,
                 reader: self.reader,
+                background: self.background,
                 ..ReadOptions::default()
             },
         };

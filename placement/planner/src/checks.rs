@@ -2,7 +2,7 @@
 
 use crate::cluster::Cluster;
 use crate::{ClusterView, Policy, RangeView};
-use rangedb_types::{DiskSpace, DiskState, NodeId, RangeId, ReplicaRole};
+use rangedb_types::{DiskSpace, DiskState, NodeId, RangeId, ReplicaRole, Tier};
 
 /// Why a node cannot be drained.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -36,6 +36,8 @@ pub enum MoveRefusal {
     NotAccepting(NodeId),
     #[error("the disk of node {0} is nearly full")]
     NearlyFull(NodeId),
+    #[error("range {range_id} belongs on {tier} nodes, and would leave node {node_id} again")]
+    OtherTier { range_id: RangeId, tier: Tier, node_id: NodeId },
     #[error("range {0} is changing; try again when it has settled")]
     Changing(RangeId),
 }
@@ -133,6 +135,10 @@ pub fn can_move(
     }
     if !target.can_receive_replicas() {
         return Err(MoveRefusal::NearlyFull(to));
+    }
+    let tier = cluster.tier_of(range);
+    if target.view.tier != tier && cluster.is_in_tier(from, tier) {
+        return Err(MoveRefusal::OtherTier { range_id, tier, node_id: to });
     }
     if range.descriptor.is_joint() || range.merging.is_some() {
         return Err(MoveRefusal::Changing(range_id));

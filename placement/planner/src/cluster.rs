@@ -1,7 +1,7 @@
 //! The nodes with their replica, leader and load counts, which are kept up to date while a plan is built.
 
 use crate::{ClusterView, Liveness, NodeView, RangeView};
-use rangedb_types::{DiskSpace, DiskState, NodeId, Replica};
+use rangedb_types::{DiskSpace, DiskState, NodeId, Replica, ReplicaRole, Tier};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -46,7 +46,7 @@ pub(crate) struct Node<'a> {
     pub(crate) leaders: usize,
     pub(crate) requests: u64,
     pub(crate) incoming_bytes: u64,
-    /// Its disk is much slower than the median disk.
+    /// Its disk is much slower than the median disk of its tier.
     pub(crate) is_slow: bool,
     /// Its disk is full, while some other node's disk is not.
     pub(crate) is_full: bool,
@@ -124,13 +124,14 @@ const SLOW_SYNC: Duration = Duration::from_millis(100);
 /// How much slower than the median disk a slow one is. If all disks are slow, moving leaders does not help.
 const SLOW_FACTOR: u32 = 4;
 
-fn mark_slow(nodes: &mut [Node<'_>]) {
-    let known = nodes.iter().filter(|node| node.is_up() && !node.view.disk_sync.is_zero());
+fn mark_slow(nodes: &mut [Node<'_>], tier: Tier) {
+    let of_tier = nodes.iter().filter(|node| node.view.tier == tier);
+    let known = of_tier.filter(|node| node.is_up() && !node.view.disk_sync.is_zero());
     let mut times: Vec<_> = known.map(|node| node.view.disk_sync).collect();
     times.sort_unstable();
     // Of two disks, the faster one is the median.
     let Some(middle) = times.len().checked_sub(1).map(|last| times[last / 2]) else { return };
-    for node in nodes {
+    for node in nodes.iter_mut().filter(|node| node.view.tier == tier) {
         let time = node.view.disk_sync;
         node.is_slow = time >= SLOW_SYNC && time >= middle * SLOW_FACTOR;
     }
@@ -149,6 +150,8 @@ pub(crate) struct Cluster<'a> {
     pub(crate) nodes: Vec<Node<'a>>,
     /// True if the nodes are not all in the same locality.
     pub(crate) has_localities: bool,
+    has_hot_nodes: bool,
+    pub(crate) has_cold_nodes: bool,
 }
 
 impl<'a> Cluster<'a> {
@@ -170,11 +173,15 @@ impl<'a> Cluster<'a> {
                 is_full: false,
             })
             .collect();
-        mark_slow(&mut nodes);
+        for tier in Tier::ALL {
+            mark_slow(&mut nodes, tier);
+        }
         mark_full(&mut nodes);
         nodes.sort_unstable_by_key(|node| node.view.node_id);
         let has_localities = nodes.windows(2).any(|pair| pair[0].locality != pair[1].locality);
-        let mut cluster = Self { nodes, has_localities };
+        let [has_hot_nodes, has_cold_nodes] =
+            Tier::ALL.map(|tier| nodes.iter().any(|node| node.view.tier == tier));
+        let mut cluster = Self { nodes, has_localities, has_hot_nodes, has_cold_nodes };
         for range in &view.ranges {
             if let Some(leader) = range.leader.and_then(|node_id| cluster.get_mut(node_id)) {
                 leader.leaders += 1;
@@ -194,6 +201,39 @@ impl<'a> Cluster<'a> {
 
     pub(crate) fn get_mut(&mut self, node_id: NodeId) -> Option<&mut Node<'a>> {
         self.index(node_id).map(|index| &mut self.nodes[index])
+    }
+
+    pub(crate) fn in_tier(&self, tier: Tier) -> impl Iterator<Item = &Node<'a>> {
+        self.nodes.iter().filter(move |node| node.view.tier == tier)
+    }
+
+    /// The tier that the replicas of a range belong on.
+    pub(crate) fn tier_of(&self, range: &RangeView) -> Tier {
+        if self.has_cold_nodes && !self.has_hot_nodes {
+            return Tier::Cold;
+        }
+        range.tier.unwrap_or_else(|| {
+            let replicas = range.descriptor.replicas.iter();
+            let voters = replicas
+                .filter(|it| matches!(it.role, ReplicaRole::Voter | ReplicaRole::IncomingVoter));
+            let hot = voters.clone().filter(|it| !self.is_in_tier(it.node_id, Tier::Cold));
+            if 2 * hot.count() < voters.count() { Tier::Cold } else { Tier::Hot }
+        })
+    }
+
+    pub(crate) fn is_in_tier(&self, node_id: NodeId, tier: Tier) -> bool {
+        self.get(node_id).is_some_and(|node| node.view.tier == tier)
+    }
+
+    /// True if the node is not in the tier of the range.
+    pub(crate) fn is_misplaced(&self, range: &RangeView, node: &Node<'_>) -> bool {
+        node.view.tier != self.tier_of(range)
+    }
+
+    pub(crate) fn has_misplaced_replica(&self, range: &RangeView) -> bool {
+        let tier = self.tier_of(range);
+        let mut nodes = range.descriptor.replicas.iter().filter_map(|it| self.get(it.node_id));
+        nodes.any(|node| node.view.tier != tier)
     }
 
     /// True if the node is down for good, or unknown.

@@ -9,6 +9,15 @@ pub struct Explanation {
     pending: Vec<String>,
     omitted: usize,
     pub(crate) under_replicated: usize,
+    pub(crate) misplaced: Misplaced,
+}
+
+/// Numbers of ranges with a replica outside their tier.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Misplaced {
+    pub ranges: usize,
+    /// Those for which no node of the tier is available.
+    pub blocked: usize,
 }
 
 impl Explanation {
@@ -24,6 +33,11 @@ impl Explanation {
     #[must_use]
     pub const fn under_replicated(&self) -> usize {
         self.under_replicated
+    }
+
+    #[must_use]
+    pub const fn misplaced(&self) -> Misplaced {
+        self.misplaced
     }
 
     /// One sentence for each pending change; the last one counts those left out.

@@ -8,8 +8,8 @@
 //! placement leader continues where the previous one stopped.
 //!
 //! Urgent work comes first and uses the budget for moves first: joint configurations are left, replicas repaired,
-//! nodes drained, started merges completed, ranges split and merged, replicas spread over zones and racks, and last
-//! the load is balanced.
+//! nodes drained, started merges completed, ranges split and merged, replicas spread over zones and racks and
+//! moved to their tier, and last the load is balanced within each tier.
 
 mod balance;
 mod budget;
@@ -27,11 +27,12 @@ mod replica_checker;
 mod split;
 mod spread;
 mod target;
+mod tiers;
 mod under_replication;
 mod view;
 
 pub use checks::{DrainRefusal, MoveRefusal, TransferRefusal, can_drain, can_move, can_transfer};
-pub use explanation::{Explanation, PENDING_MAX};
+pub use explanation::{Explanation, Misplaced, PENDING_MAX};
 pub use operator::{Operator, SplitAt, Step};
 pub use view::{
     BUSY_REQUESTS_MIN, ClusterView, Liveness, NodeView, PendingMerge, Policy, RangeView,
@@ -54,6 +55,7 @@ pub fn plan(view: &ClusterView, policy: &Policy, seed: u64) -> (Vec<Operator>, E
     split::split(&mut plan);
     merge::start_merges(&mut plan);
     spread::spread(&mut plan);
+    tiers::move_misplaced(&mut plan);
     balance::balance(&mut plan);
     under_replication::explain(&mut plan);
     (plan.operators, plan.explanation)

@@ -56,6 +56,8 @@ struct RemovalScore {
     /// Not on a node of the range that this one is to be merged into.
     outside_merge_target: bool,
     overlap: LocalityOverlap,
+    /// Not in the tier of the range.
+    misplaced: bool,
     disk_low: bool,
     /// False for the newest replica of a busy range: it may have been added for load, whatever the counts are.
     is_counted: bool,
@@ -102,6 +104,7 @@ fn removal_score(
         outside_merge_target: merge_target
             .is_some_and(|left| left.replica_on(member.node_id).is_none()),
         overlap: locality_overlap(cluster, members, member.node_id, Some(index)),
+        misplaced: node.is_some_and(|node| cluster.is_misplaced(range, node)),
         disk_low: !is_newest && node.is_some_and(Node::is_low_on_space),
         is_counted: !(is_newest && is_busy),
         replicas_on_node: node

@@ -81,7 +81,15 @@ fn should_merge(
         && left.descriptor.span.end == right.descriptor.span.start
         && !left.descriptor.span.end.is_empty()
         && have_low_load(left, right, policy)
+        && share_tier(left, right, cluster)
         && can_be_colocated(left, right, cluster)
+}
+
+/// True if both belong on one tier, and the merge would move no replica off it.
+fn share_tier(left: &RangeView, right: &RangeView, cluster: &Cluster<'_>) -> bool {
+    !cluster.has_cold_nodes
+        || (cluster.tier_of(left) == cluster.tier_of(right)
+            && (are_colocated(left, right) || !cluster.has_misplaced_replica(left)))
 }
 
 /// True if a bound must exist between the two ranges or inside them: the result would be split again.

@@ -26,7 +26,8 @@ pub(crate) fn split(plan: &mut PlanBuilder<'_>) {
             SplitAt::Size => format!("its size is {percent} % of the limit"),
             SplitAt::Load => format!("its load is {percent} % of the limit"),
             SplitAt::Key(_) => {
-                "an etcd store or a key space with a byte limit begins or ends there".to_owned()
+                "an etcd store or a key space with a byte limit or a tier begins or ends there"
+                    .to_owned()
             }
         };
         plan.add_operator(index, Step::Split { at }, why);

@@ -78,10 +78,11 @@ fn move_apart(plan: &mut PlanBuilder<'_>, index: usize) {
             let member = replicas.iter().position(|replica| *replica == removed)?;
             let before = locality_overlap(cluster, replicas, removed.node_id, Some(member));
             let after = locality_overlap(cluster, replicas, node_id, Some(member));
-            (after < before).then_some((after, node.replicas, node.tie_breaker, node_id))
+            let misplaced = cluster.is_misplaced(range, node);
+            (after < before).then_some((after, misplaced, node.replicas, node.tie_breaker, node_id))
         })
         .min();
-    if let Some((_, _, _, node_id)) = better {
+    if let Some((.., node_id)) = better {
         let why = "two replicas are in the same region, zone or rack although another one has room"
             .to_owned();
         plan.add_learner(index, node_id, why);

@@ -3,33 +3,42 @@
 use crate::RangeView;
 use crate::cluster::{Cluster, LocalityOverlap, Node};
 use crate::membership::locality_overlap;
-use rangedb_types::{NodeId, Replica, ReplicaRole};
+use rangedb_types::{NodeId, Replica, ReplicaRole, Tier};
 
-/// Ranks nodes for a new replica; the smallest wins. Locality comes before even counts: the loss of a zone must not
-/// cost a majority.
+/// Ranks nodes for a new replica; the smallest wins. Locality comes before the tier and even counts: the loss of a
+/// zone must not cost a majority.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Score {
     overlap: LocalityOverlap,
+    misplaced: bool,
     replicas_on_node: usize,
     tie_breaker: u64,
     node_id: NodeId,
 }
 
-/// The best node for a new replica among those that `allowed` accepts, as far apart from `stay` as possible.
+/// The best node for a new replica among those that `allowed` accepts, as far apart from `stay` as possible. It
+/// is in the tier of the best node of all: a copy to the other tier would have to be repeated.
 pub(crate) fn best_node(
     cluster: &Cluster<'_>,
     range: &RangeView,
     stay: &[Replica],
     allowed: impl Fn(&Node<'_>) -> bool,
 ) -> Option<NodeId> {
+    let score = |node: &&Node<'_>| Score {
+        overlap: locality_overlap(cluster, stay, node.view.node_id, None),
+        misplaced: cluster.is_misplaced(range, node),
+        replicas_on_node: node.replicas,
+        tie_breaker: node.tie_breaker,
+        node_id: node.view.node_id,
+    };
+    let tier = if cluster.has_cold_nodes {
+        repair_candidates(cluster, range).min_by_key(score)?.view.tier
+    } else {
+        Tier::Hot
+    };
     repair_candidates(cluster, range)
-        .filter(|node| allowed(node))
-        .min_by_key(|node| Score {
-            overlap: locality_overlap(cluster, stay, node.view.node_id, None),
-            replicas_on_node: node.replicas,
-            tie_breaker: node.tie_breaker,
-            node_id: node.view.node_id,
-        })
+        .filter(|node| node.view.tier == tier && allowed(node))
+        .min_by_key(score)
         .map(|node| node.view.node_id)
 }
 
@@ -77,7 +86,8 @@ pub(crate) fn best_leader(
         .filter(|voter| cluster.could_lead(range, voter))
         .min_by_key(|voter| {
             let node = cluster.get(voter.node_id).expect("only a known node could lead");
-            (node.leaders, node.requests, node.tie_breaker, voter.node_id)
+            let misplaced = cluster.is_misplaced(range, node);
+            (misplaced, node.leaders, node.requests, node.tie_breaker, voter.node_id)
         })
         .copied()
 }

@@ -1,6 +1,6 @@
 //! The planner's input: the state of nodes and ranges, and the policy.
 
-use rangedb_types::{DiskState, NodeId, RangeDescriptor, RangeId, ReplicaId};
+use rangedb_types::{DiskState, NodeId, RangeDescriptor, RangeId, ReplicaId, Tier};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -31,6 +31,7 @@ pub struct NodeView {
     pub region: String,
     pub zone: String,
     pub rack: String,
+    pub tier: Tier,
     /// Size of the disk; 0 if unknown.
     pub capacity_bytes: u64,
     /// Free space; meaningless while the capacity is unknown.
@@ -57,6 +58,7 @@ impl NodeView {
             region: String::new(),
             zone: String::new(),
             rack: String::new(),
+            tier: Tier::Hot,
             capacity_bytes: 0,
             available_bytes: 0,
             disk_sync: Duration::ZERO,
@@ -109,11 +111,13 @@ pub struct RangeView {
     pub leader_cooldown: bool,
     /// An administrator chose the leader recently: it is not moved for balancing.
     pub leader_pinned: bool,
-    /// A key inside the range at which it must be split, whatever its size: a key space with a byte limit begins or
-    /// ends there.
+    /// A key inside the range at which it must be split, whatever its size: a key space with a byte limit or a tier
+    /// begins or ends there.
     pub required_split: Option<Vec<u8>>,
     /// The range begins at such a key: it is not merged into its left neighbour.
     pub start_pinned: bool,
+    /// The tier that its replicas belong on; `None`: that of most of its voters.
+    pub tier: Option<Tier>,
 }
 
 impl RangeView {
@@ -140,6 +144,7 @@ impl RangeView {
             leader_pinned: false,
             required_split: None,
             start_pinned: false,
+            tier: None,
         }
     }
 

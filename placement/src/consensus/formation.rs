@@ -381,7 +381,8 @@ mod tests {
     #[test]
     fn a_member_that_needs_the_second_level_forms_no_quorum_with_an_older_release() {
         let levels = SupportedLevels { min: FeatureLevel::FIRST, max: FeatureLevel::FIRST };
-        let text = refusal(decision(1, None, false, &[fresh(2), PeerAnswer { levels, ..fresh(3) }]));
+        let text =
+            refusal(decision(1, None, false, &[fresh(2), PeerAnswer { levels, ..fresh(3) }]));
         assert!(text.contains("member 3 supports feature level 1"), "{text}");
     }
 

@@ -365,7 +365,8 @@ fn open(
     had_cluster: bool,
     supported: SupportedLevels,
 ) -> Result<(Store, StateMachine), StartError> {
-    let store = Store::open(path, options, id, store_id, had_cluster).map_err(|error| error.at(path))?;
+    let store =
+        Store::open(path, options, id, store_id, had_cluster).map_err(|error| error.at(path))?;
     let machine = StateMachine::open(store.clone(), supported).map_err(|error| match error {
         OpenError::Store(error) => StartError::Store(error.at(path)),
         OpenError::Snapshot(error) => StartError::Snapshot(error),

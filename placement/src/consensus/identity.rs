@@ -7,7 +7,9 @@ use super::error::Failure;
 use crate::state::StoreId;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_service::DataDir;
-use rangedb_types::{ClusterId, ClusterLevels, FeatureGate, FeatureLevel, PlacementId, SupportedLevels};
+use rangedb_types::{
+    ClusterId, ClusterLevels, FeatureGate, FeatureLevel, PlacementId, SupportedLevels,
+};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

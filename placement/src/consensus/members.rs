@@ -212,7 +212,8 @@ impl Consensus {
             )));
         }
         let supported: SupportedLevels = answer.levels.unwrap_or_default().into();
-        if supported.min == FeatureLevel::SECOND && self.read(State::levels).active < supported.min {
+        if supported.min == FeatureLevel::SECOND && self.read(State::levels).active < supported.min
+        {
             return Err(refused(format!(
                 "the engine or the encryption of the member at {address} needs feature level 2; run `rangedb-cli admin upgrade finalise` first"
             )));

@@ -31,7 +31,13 @@ impl Consensus {
 fn open(data_dir: &DataDir) -> Result<Store, StartError> {
     let id = PlacementId(data_dir.node_id().map_or(0, NodeId::get));
     let (path, store_id) = (data_dir.private_dir(DATABASE_DIR)?, StoreId(data_dir.store_id()));
-    Ok(Store::open(&path, &StoreOptions::of(data_dir), id, store_id, data_dir.cluster_id().is_some())?)
+    Ok(Store::open(
+        &path,
+        &StoreOptions::of(data_dir),
+        id,
+        store_id,
+        data_dir.cluster_id().is_some(),
+    )?)
 }
 
 fn start_error(error: OpenError) -> StartError {

@@ -6,7 +6,9 @@
 //! cannot apply stops the member: openraft ends after an error here, and a member that does not apply can neither lead
 //! nor serve. All entries before it are on disk, and the next start continues with it.
 
-use super::store::{self, APPLIED, Batch, PURGED, STAGED_DATA, STAGED_META, Store, StoreError, Table};
+use super::store::{
+    self, APPLIED, Batch, PURGED, STAGED_DATA, STAGED_META, Store, StoreError, Table,
+};
 use super::types::{
     Entry, LogId, Snapshot, SnapshotMeta, StorageError, StoredMembership, TypeConfig,
 };

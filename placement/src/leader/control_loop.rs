@@ -244,6 +244,8 @@ impl ControlLoop<'_> {
         let started = Instant::now();
         let dead_after = leader.consensus.read(State::node_dead_after);
         leader.view.lock().update_learners(dead_after, leader.now());
+        let cold_after = leader.consensus.read(State::cold_after);
+        leader.view.lock().set_cold_after(cold_after);
         let (policy, seed, jobs) = leader.consensus.read(|state| {
             let policy = match leader.deployment {
                 Deployment::Cluster => policy(state),
@@ -370,6 +372,8 @@ impl ControlLoop<'_> {
         metrics::RANGES_WITHOUT_LEADER.set(number(without_leader));
         metrics::OPERATORS.set(number(operators));
         metrics::RANGES_UNDER_REPLICATED.set(number(explanation.under_replicated()));
+        metrics::RANGES_MISPLACED.set(number(explanation.misplaced().ranges));
+        metrics::RANGES_MISPLACED_BLOCKED.set(number(explanation.misplaced().blocked));
         metrics::PENDING.set(number(explanation.pending().len()));
         let revision = self.leader.with_state(|state, view, _| {
             metrics::NODES_UNREACHABLE.set(number(view.unreachable_count()));

@@ -202,6 +202,12 @@ impl LeaderState {
         self.explanation.lock().under_replicated()
     }
 
+    /// The ranges outside their tier, as of the last plan.
+    #[must_use]
+    pub fn misplaced(&self) -> rangedb_planner::Misplaced {
+        self.explanation.lock().misplaced()
+    }
+
     /// The running operators, and the reasons why other changes cannot start.
     #[must_use]
     pub fn operators_and_pending(&self) -> (Vec<Operator>, Vec<String>) {

@@ -123,7 +123,7 @@ impl PlacementAdmin for Services {
     ) -> Result<Response<wire::ClusterStatusResponse>, Status> {
         let leader = self.confirmed_leader_state().await?;
         let (operators, pending) = convert::operators(&leader);
-        let cluster_id = self.consensus.cluster_id();
+        let (cluster_id, misplaced) = (self.consensus.cluster_id(), leader.misplaced());
         Ok(Response::new(wire::ClusterStatusResponse {
             cluster_id: cluster_id.map(|id| id.to_string()).unwrap_or_default(),
             placement: self.members(),
@@ -133,6 +133,8 @@ impl PlacementAdmin for Services {
             operators,
             pending,
             under_replicated: leader.under_replicated() as u64,
+            misplaced_ranges: misplaced.ranges as u64,
+            misplaced_ranges_blocked: misplaced.blocked as u64,
             damage: convert::damage(&leader),
             power_failures: crate::leader::power_failures(&leader),
         }))
@@ -346,6 +348,17 @@ impl PlacementAdmin for Services {
             }
             other => Err(unexpected(&other)),
         }
+    }
+
+    async fn set_keyspace_tier(
+        &self,
+        request: Request<wire::SetKeyspaceTierRequest>,
+    ) -> Result<Response<wire::KeyspaceStatus>, Status> {
+        let (leader, request) = (self.leader_state()?, request.into_inner());
+        let (prefix, tier) = (StoredKey(request.prefix.into()), keyspaces::tier(&request.tier)?);
+        self.propose(Command::SetKeyspaceTier { prefix: prefix.clone(), tier }).await?;
+        tracing::info!(?tier, "the tier of a key space was set");
+        Ok(Response::new(keyspaces::current(&leader, &crate::state::Keyspace::new(prefix))))
     }
 
     async fn list_keyspaces(

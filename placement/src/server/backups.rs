@@ -5,7 +5,8 @@ use super::status::timestamp_status;
 use super::{CALL_TIMEOUT, ResponseStream, Services, etcd_stores, not_leader, unexpected};
 use crate::leader::LeaderState;
 use crate::state::{
-    BACKUP_JOBS, Command, ETCD_STORES, HISTORY_START, Response as CommandResponse, State, settings,
+    BACKUP_JOBS, Command, ETCD_STORES, HISTORY_START, Keyspace, Response as CommandResponse, State,
+    settings,
 };
 use rangedb_backup_jobs::Change;
 use rangedb_proto::internal::v1 as wire;
@@ -194,10 +195,17 @@ fn imports(state: &State, source: &State, with_secrets: bool) -> Vec<Command> {
         value: it.value,
         expected_version: 0,
     });
-    let keyspaces = source.keyspaces().filter(|it| state.keyspace(&it.prefix.0).is_none());
+    // An earlier attempt may have set the tier, and not the other rules.
+    let is_new = |it: &&Keyspace| state.keyspace(&it.prefix.0).is_none_or(Keyspace::has_only_tier);
+    let keyspaces = source.keyspaces().filter(is_new).filter(|it| !it.has_only_tier());
+    let pinned = source.keyspaces().filter(|it| it.tier.is_some());
+    let tiers = pinned.filter(|it| state.keyspace(&it.prefix.0).is_none());
     let auth = state.auth().imports(source.auth()).into_iter().map(Command::ChangeAuth);
     changed
         .chain(keyspaces.cloned().map(Command::SetKeyspace))
+        .chain(
+            tiers.map(|it| Command::SetKeyspaceTier { prefix: it.prefix.clone(), tier: it.tier }),
+        )
         .chain(auth.filter(|_| with_secrets))
         .collect()
 }

@@ -29,6 +29,7 @@ pub(super) fn nodes(leader: &LeaderState) -> Vec<wire::NodeStatus> {
                     capacity_bytes: stats.capacity_bytes,
                     region: node.locality.region.clone(),
                     rack: node.locality.rack.clone(),
+                    tier: node.tier.to_string(),
                     software_version: node.software_version.clone(),
                     disk: stats.disk.label().to_owned(),
                     problem: view.problem(node, now, dead_after),

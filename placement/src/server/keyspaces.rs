@@ -8,6 +8,7 @@ use crate::state::{Eviction, Keyspace, StoredKey};
 use crate::view::{KeyspaceShares, KeyspaceUse, SessionId, View};
 use rangedb_proto::internal::v1 as internal;
 use rangedb_proto::v1 as wire;
+use rangedb_types::Tier;
 use std::time::Duration;
 use tokio::sync::watch;
 use tonic::Status;
@@ -41,7 +42,21 @@ pub(super) fn rules(request: wire::SetKeyspaceRequest) -> Result<Keyspace, Statu
         Ok(wire::Eviction::Ttl) => Eviction::Ttl,
         Err(_) => return Err(Status::invalid_argument("`eviction` is none, lru or ttl")),
     };
-    Ok(Keyspace { prefix: StoredKey(prefix.into()), bytes_max, eviction, ttl_default_ms })
+    Ok(Keyspace {
+        prefix: StoredKey(prefix.into()),
+        bytes_max,
+        eviction,
+        ttl_default_ms,
+        tier: None,
+    })
+}
+
+/// The tier of a request; `None` if the key space is not to be pinned.
+pub(super) fn tier(name: &str) -> Result<Option<Tier>, Status> {
+    match Tier::ALL.into_iter().find(|tier| tier.label() == name) {
+        None if !name.is_empty() => Err(Status::invalid_argument("`tier` is hot, cold or empty")),
+        tier => Ok(tier),
+    }
 }
 
 pub(super) fn to_wire(keyspace: &Keyspace) -> wire::Keyspace {
@@ -60,12 +75,15 @@ pub(super) fn to_wire(keyspace: &Keyspace) -> wire::Keyspace {
 
 fn status(keyspace: &Keyspace, view: &View) -> wire::KeyspaceStatus {
     let KeyspaceUse { live_bytes, disk_bytes } = view.keyspace_use(&keyspace.prefix.0);
-    wire::KeyspaceStatus { keyspace: Some(to_wire(keyspace)), live_bytes, disk_bytes }
+    let tier = keyspace.tier.map(|tier| tier.to_string()).unwrap_or_default();
+    wire::KeyspaceStatus { keyspace: Some(to_wire(keyspace)), live_bytes, disk_bytes, tier }
 }
 
 /// A key space that was set, and how much it holds.
 pub(super) fn current(leader: &LeaderState, keyspace: &Keyspace) -> wire::KeyspaceStatus {
-    leader.with_state(|_, view, _| status(keyspace, view))
+    leader.with_state(|state, view, _| {
+        status(state.keyspace(&keyspace.prefix.0).unwrap_or(keyspace), view)
+    })
 }
 
 /// All key spaces, ordered by prefix.

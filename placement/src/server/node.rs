@@ -9,7 +9,7 @@ use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::node_command::Command as NodeCommand;
 use rangedb_proto::internal::v1::node_report::Report;
 use rangedb_service::grpc;
-use rangedb_types::{FeatureLevel, NodeId};
+use rangedb_types::{FeatureLevel, NodeId, Tier};
 use std::time::Duration;
 use tokio::sync::watch;
 use tonic::{Code, Status, Streaming};
@@ -166,15 +166,28 @@ async fn register(
     };
     let command = command(services, &request)?;
     super::recovery::check_not_lost(leader, NodeId(request.node_id))?;
+    let tier = if request.cold { Tier::Cold } else { Tier::Hot };
+    if request.cold && services.consensus.read(|it| it.levels().active) < FeatureLevel::SECOND {
+        return Err(Status::failed_precondition(
+            "--tier cold needs feature level 2; run `rangedb-cli admin upgrade finalise` first",
+        ));
+    }
     // A node that registers again without changes needs no log entry.
-    if let Some(known) = unchanged(services, &command) {
-        return Ok(Some(known));
+    let node = match unchanged(services, &command) {
+        Some(known) => known,
+        None => {
+            check_address(leader, &command)?;
+            match services.propose(command).await? {
+                Response::Node(node) => node,
+                other => return Err(unexpected(&other)),
+            }
+        }
+    };
+    // The node gets no replicas before its session is open.
+    if node.tier != tier {
+        services.propose(Command::SetNodeTier { node_id: node.node_id, tier }).await?;
     }
-    check_address(leader, &command)?;
-    match services.propose(command).await? {
-        Response::Node(node) => Ok(Some(node)),
-        other => Err(unexpected(&other)),
-    }
+    Ok(Some(node))
 }
 
 fn command(services: &Services, request: &wire::RegisterNode) -> Result<Command, Status> {

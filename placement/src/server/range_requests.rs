@@ -240,7 +240,7 @@ pub(super) fn merge(
         check_settled(right)?;
         if right.start_pinned {
             return Err(Status::failed_precondition(format!(
-                "range {right_id} begins where an etcd store or a key space with a byte limit begins or ends, and would be split off again; remove the limit first"
+                "range {right_id} begins where an etcd store or a key space with a byte limit or a tier begins or ends, and would be split off again; remove that first"
             )));
         }
         Ok(checked(left, Some(goal), merge_steps(left, right)))
@@ -307,6 +307,9 @@ fn move_status(refusal: &MoveRefusal) -> Status {
         | MoveRefusal::NodeUnavailable { .. }
         | MoveRefusal::NotAccepting(_)
         | MoveRefusal::NearlyFull(_) => "name another node (`admin nodes list`)",
+        MoveRefusal::OtherTier { .. } => {
+            "name another node, or pin the keys with `admin keyspaces set --tier`"
+        }
         MoveRefusal::Changing(_) => return Status::failed_precondition(refusal.to_string()),
     };
     Status::failed_precondition(format!("{refusal}; {advice}"))

@@ -10,7 +10,7 @@ use super::range_job::{RangeJob, StoredKey};
 use super::records::{Locality, NodeRecord, NodeState, StoreId};
 use super::recovery::RecoveryChange;
 use rangedb_types::{
-    ClusterId, FeatureLevel, NodeId, PlacementId, RangeDescriptor, RangeId, SupportedLevels,
+    ClusterId, FeatureLevel, NodeId, PlacementId, RangeDescriptor, RangeId, SupportedLevels, Tier,
     Timestamp, UnsupportedLevel,
 };
 use serde::{Deserialize, Serialize};
@@ -91,6 +91,8 @@ pub enum Command {
         software_version: String,
         levels: SupportedLevels,
     },
+    /// Sets the tier of a node. Feature level 2.
+    SetNodeTier { node_id: NodeId, tier: Tier },
     /// Allocates ids that were never used before.
     AllocateIds { count: u32 },
     /// Creates the descriptor of the first range, with one voter on this node. If the range exists, nothing changes and
@@ -129,8 +131,11 @@ pub enum Command {
     /// Allows the removal of the versions of a prefix that no hold keeps at the oracle's time `now`. From then on these
     /// keys cannot be rewound to an older version. Feature level 2.
     ReclaimPrefix { prefix: StoredKey, now: Timestamp },
-    /// Sets the rules of a key space, or replaces them. Refused if its prefix overlaps that of another one.
+    /// Sets the rules of a key space, or replaces them, except for its tier. Refused if its prefix overlaps that of
+    /// another one.
     SetKeyspace(Keyspace),
+    /// Pins a key space to a tier, or ends that. A key space without other rules is created or removed. Feature level 2.
+    SetKeyspaceTier { prefix: StoredKey, tier: Option<Tier> },
     /// Removes the rules of a key space. Its keys stay.
     RemoveKeyspace { prefix: StoredKey },
     /// Adds a store of the etcd API, or changes its retention, unless that is 0. Feature level 2.

@@ -27,6 +27,10 @@ fn rejected(rejection: Rejection) -> Decision {
     (Response::Rejected(rejection), Vec::new())
 }
 
+fn changed(change: Result<Change, Rejection>) -> Decision {
+    change.map_or_else(rejected, |change| (DONE, vec![change]))
+}
+
 /// The response with the revision after the command, which `apply` sets.
 const DONE: Response = Response::Done { revision: 0 };
 
@@ -50,6 +54,7 @@ impl State {
                 software_version,
                 levels,
             } => self.register(*node_id, *store_id, address, locality, software_version, *levels),
+            Command::SetNodeTier { node_id, tier } => self.set_node_tier(*node_id, *tier),
             Command::AllocateIds { count } => self.allocate(*count),
             Command::BootstrapFirstRange { node_id } => self.bootstrap(*node_id),
             Command::ReportRanges(ranges) => self.report(ranges),
@@ -91,10 +96,10 @@ impl State {
                 (DONE, raised.into_iter().collect())
             }
             Command::ReclaimPrefix { prefix, now } => (DONE, self.reclaim_prefix(prefix, *now)),
-            Command::SetKeyspace(keyspace) => match self.check_keyspace(keyspace) {
-                Ok(()) => (DONE, vec![put(keyspace::meta_key(&keyspace.prefix.0), keyspace)]),
-                Err(rejection) => rejected(rejection),
-            },
+            Command::SetKeyspace(keyspace) => changed(self.set_keyspace(keyspace)),
+            Command::SetKeyspaceTier { prefix, tier } => {
+                changed(self.set_keyspace_tier(prefix, *tier))
+            }
             Command::RemoveKeyspace { prefix } => match self.keyspace(&prefix.0) {
                 Some(_) => (DONE, vec![(keyspace::meta_key(&prefix.0), None)]),
                 None => {
@@ -152,6 +157,13 @@ impl State {
         }
         let node = NodeRecord { state, ..node.clone() };
         (DONE, vec![put(format!("{NODES}{node_id}"), &node)])
+    }
+
+    fn set_node_tier(&self, node_id: NodeId, tier: rangedb_types::Tier) -> Decision {
+        let Some(node) = self.node(node_id) else {
+            return rejected(Rejection::UnknownNode { node_id });
+        };
+        (DONE, vec![put(format!("{NODES}{node_id}"), &NodeRecord { tier, ..node.clone() })])
     }
 
     fn put_hold(&self, hold: &Hold, now: Timestamp) -> Decision {
@@ -280,6 +292,7 @@ impl State {
             software_version: software_version.to_owned(),
             levels,
             state,
+            tier: known.map(|node| node.tier).unwrap_or_default(),
         };
         changes.push(put(format!("{NODES}{node_id}"), &node));
         (Response::Node(node), changes)

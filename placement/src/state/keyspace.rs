@@ -3,12 +3,14 @@
 //! Owns: their record, and which rules are allowed. Must not know: how much data a key space holds. Invariant: no key
 //! belongs to two key spaces.
 
+use super::meta::{Change, put};
 use super::{KEYSPACES, Rejection, State, StoredKey};
-use rangedb_types::Span;
 use rangedb_types::key::SYSTEM_PREFIX;
 use rangedb_types::limits::{KEY_BYTES_MAX, TTL_MS_MAX};
+use rangedb_types::{Span, Tier};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
+use std::ops::Bound;
 
 /// Maximum number of key spaces.
 pub const KEYSPACES_MAX: usize = 1_000;
@@ -38,6 +40,23 @@ pub struct Keyspace {
     pub eviction: Eviction,
     /// The time to live of puts without one; 0 if they do not expire.
     pub ttl_default_ms: u64,
+    /// The tier to which its ranges are pinned. Feature level 2.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tier: Option<Tier>,
+}
+
+impl Keyspace {
+    /// A key space without any rule.
+    #[must_use]
+    pub const fn new(prefix: StoredKey) -> Self {
+        Self { prefix, bytes_max: 0, eviction: Eviction::None, ttl_default_ms: 0, tier: None }
+    }
+
+    /// True if it is pinned to a tier, and has no other rule.
+    #[must_use]
+    pub const fn has_only_tier(&self) -> bool {
+        self.tier.is_some() && self.bytes_max == 0 && self.ttl_default_ms == 0
+    }
 }
 
 /// The key of the metadata. Escaped, because a prefix may have any bytes.
@@ -57,15 +76,51 @@ impl State {
         self.keyspaces.get(prefix)
     }
 
-    /// The keys at which ranges must begin, so that no range holds keys of a key space with a byte limit together with
-    /// others. Such a key space has a retention of its own, and ranges have one each. So has a store of the etcd API.
+    /// The keys at which ranges must begin, because a range has one retention and one tier: the bounds of key spaces
+    /// with a byte limit or a tier, and of stores of the etcd API.
     #[must_use]
     pub fn keyspace_bounds(&self) -> BTreeSet<Vec<u8>> {
-        let limited = self.keyspaces().filter(|keyspace| keyspace.bytes_max > 0);
+        let limited = self.keyspaces().filter(|it| it.bytes_max > 0 || it.tier.is_some());
         let spans = limited.map(|keyspace| Span::of_prefix(&keyspace.prefix.0));
         let stores = self.etcd_stores().into_iter().map(|store| Span::of_prefix(&store.prefix.0));
         let bounds = spans.chain(stores).flat_map(|span| [span.start, span.end]);
         bounds.filter(|bound| !bound.is_empty()).collect()
+    }
+
+    /// The tier of the key space that contains the whole span, if that is pinned to one.
+    #[must_use]
+    pub fn pinned_tier(&self, span: &Span) -> Option<Tier> {
+        let up_to_start = (Bound::Unbounded, Bound::Included(span.start.as_slice()));
+        let (prefix, keyspace) = self.keyspaces.range::<[u8], _>(up_to_start).next_back()?;
+        keyspace.tier.filter(|_| Span::of_prefix(prefix).covers(span))
+    }
+
+    pub(super) fn set_keyspace(&self, rules: &Keyspace) -> Result<Change, Rejection> {
+        self.check_keyspace(rules)?;
+        let tier = self.keyspace(&rules.prefix.0).and_then(|known| known.tier);
+        Ok(put(meta_key(&rules.prefix.0), &Keyspace { tier, ..rules.clone() }))
+    }
+
+    pub(super) fn set_keyspace_tier(
+        &self,
+        prefix: &StoredKey,
+        tier: Option<Tier>,
+    ) -> Result<Change, Rejection> {
+        if self.levels.active < rangedb_types::FeatureLevel::SECOND {
+            let why = "tiers need feature level 2; run `rangedb-cli admin upgrade finalise` first";
+            return Err(Rejection::InvalidKeyspace { why: why.to_owned() });
+        }
+        let rules = match (self.keyspace(&prefix.0), tier) {
+            (Some(known), None) if known.has_only_tier() => return Ok((meta_key(&prefix.0), None)),
+            (Some(known), _) => known.clone(),
+            (None, Some(_)) => Keyspace::new(prefix.clone()),
+            (None, None) => {
+                let prefix = prefix.0.escape_ascii().to_string();
+                return Err(Rejection::UnknownKeyspace { prefix });
+            }
+        };
+        self.check_keyspace(&rules)?;
+        Ok(put(meta_key(&prefix.0), &Keyspace { tier, ..rules }))
     }
 
     pub(super) fn check_keyspace(&self, keyspace: &Keyspace) -> Result<(), Rejection> {
@@ -93,7 +148,7 @@ impl State {
 
 /// Why the rules are not allowed, whatever other key spaces there are; `None` if they are.
 fn validation_error(keyspace: &Keyspace) -> Option<String> {
-    let Keyspace { prefix: StoredKey(prefix), bytes_max, eviction, ttl_default_ms } = keyspace;
+    let Keyspace { prefix: StoredKey(prefix), bytes_max, eviction, ttl_default_ms, .. } = keyspace;
     if prefix.is_empty() || prefix.len() > KEY_BYTES_MAX {
         return Some(format!(
             "the prefix of a key space has from 1 to {KEY_BYTES_MAX} bytes; this one has {}",
@@ -127,6 +182,7 @@ mod tests {
             bytes_max: MIB,
             eviction: Eviction::Lru,
             ttl_default_ms: 0,
+            tier: None,
         }
     }
 
@@ -208,6 +264,39 @@ mod tests {
         set(&mut state, unlimited).unwrap();
         let bounds: Vec<_> = state.keyspace_bounds().into_iter().collect();
         assert_eq!(bounds, [b"c/".to_vec(), b"c0".to_vec(), b"c1".to_vec(), b"\xff".to_vec()]);
+    }
+
+    #[test]
+    fn a_tier_and_the_other_rules_are_set_independently() {
+        let mut state = State::default();
+        let pin = |state: &mut State, prefix: &[u8], tier| {
+            let prefix = StoredKey(prefix.to_vec());
+            match state.apply(&Command::SetKeyspaceTier { prefix, tier }).0 {
+                Response::Rejected(rejection) => rejection.to_string(),
+                _ => String::new(),
+            }
+        };
+        assert!(pin(&mut state, b"c/", Some(Tier::Cold)).contains("finalise"));
+        let level = rangedb_types::FeatureLevel::SECOND;
+        state.apply(&Command::SetTargetLevel { level });
+        state.apply(&Command::ActivateLevel { level });
+        assert_eq!(pin(&mut state, b"c/", Some(Tier::Cold)), "");
+        assert_eq!(state.keyspace_bounds(), BTreeSet::from([b"c/".to_vec(), b"c0".to_vec()]));
+        let tier = |start: &str, end: &str| {
+            state.pinned_tier(&Span { start: start.into(), end: end.into() })
+        };
+        assert_eq!([tier("c/", "c0"), tier("c/5", "c/7")], [Some(Tier::Cold); 2]);
+        assert_eq!([tier("", "c/5"), tier("c/5", ""), tier("c0", "d")], [None; 3]);
+        assert!(pin(&mut state, b"c/old/", Some(Tier::Hot)).contains("`c/`"));
+        set(&mut state, cache(b"c/")).unwrap();
+        let both = Keyspace { tier: Some(Tier::Cold), ..cache(b"c/") };
+        assert_eq!(state.keyspace(b"c/"), Some(&both));
+        assert_eq!(pin(&mut state, b"c/", None), "");
+        assert_eq!(state.keyspace(b"c/"), Some(&cache(b"c/")));
+        assert!(!state.meta(&meta_key(b"c/")).unwrap().value.contains("tier"));
+        assert_eq!(pin(&mut state, b"d/", Some(Tier::Hot)), "");
+        assert_eq!(pin(&mut state, b"d/", None), "");
+        assert_eq!(state.keyspace(b"d/"), None);
     }
 
     #[test]

@@ -304,6 +304,12 @@ impl State {
             .expect("stored settings were checked")
     }
 
+    /// The setting `cold_after`; `None` if idle ranges stay hot.
+    #[must_use]
+    pub fn cold_after(&self) -> Option<Duration> {
+        settings::parse_period(&self.setting_text(settings::COLD_AFTER)).filter(|it| !it.is_zero())
+    }
+
     /// One entry of the metadata.
     #[must_use]
     pub fn meta(&self, key: &str) -> Option<MetaEntry> {

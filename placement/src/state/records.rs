@@ -4,7 +4,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use rangedb_types::{
     Epoch, NodeId, PlacementId, RangeDescriptor, RangeId, Replica, ReplicaId, ReplicaRole, Span,
-    SupportedLevels,
+    SupportedLevels, Tier,
 };
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -88,6 +88,9 @@ pub struct NodeRecord {
     /// The feature levels that its release supports.
     pub levels: SupportedLevels,
     pub state: NodeState,
+    /// Feature level 2.
+    #[serde(default, skip_serializing_if = "Tier::is_hot")]
+    pub tier: Tier,
 }
 
 /// `_/cluster/placement/<id>`

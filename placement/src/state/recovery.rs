@@ -286,6 +286,7 @@ impl State {
             software_version: String::new(),
             levels: SupportedLevels { min: self.levels.active, max: self.levels.target },
             state,
+            tier: rangedb_types::Tier::Hot,
         });
         put(format!("{NODES}{node_id}"), &NodeRecord { state, ..node })
     }

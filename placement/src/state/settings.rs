@@ -23,6 +23,9 @@ pub const RANGE_SPLIT_BYTES: &str = "range_split_bytes_per_second";
 /// Maximum number of new replicas that one node sends or receives at the same time.
 pub const REPLICA_MOVES: &str = "replica_moves_per_node";
 
+/// How long a range must be idle before it moves to the cold tier; zero: never.
+pub const COLD_AFTER: &str = "cold_after";
+
 /// How long versions are kept after they were replaced.
 pub const GC_RETENTION: &str = "gc_retention";
 /// The longest duration of a transaction.
@@ -42,6 +45,13 @@ struct Setting {
 }
 
 const SETTINGS: &[Setting] = &[
+    Setting {
+        name: COLD_AFTER,
+        default: "0s",
+        // A range with a new leader reports no load for ten seconds.
+        kind: Kind::Period { min: Duration::from_secs(30), max: Duration::from_secs(365 * 86_400) },
+        description: "how long a range must be idle before it moves to cold nodes; 0s (never), or 30s to 365d",
+    },
     Setting {
         name: GC_RETENTION,
         default: "10m",
@@ -100,7 +110,7 @@ const SETTINGS: &[Setting] = &[
 
 /// Settings that need a feature level above the first. They keep their defaults, which match the behaviour of earlier
 /// releases, until that level is active.
-const LEVEL_GATED: &[(&str, FeatureLevel)] = &[];
+const LEVEL_GATED: &[(&str, FeatureLevel)] = &[(COLD_AFTER, FeatureLevel::SECOND)];
 
 /// Checks whether a setting may be changed while this feature level is active.
 ///
@@ -169,7 +179,8 @@ pub(super) fn validation_error(name: &str, value: &str) -> Option<String> {
             parse_integer(value).map(|number| (min..=max).contains(&number))
         }
         Kind::Period { min, max } => {
-            parse_period(value).map(|period| (min..=max).contains(&period))
+            let is_never = |period: Duration| name == COLD_AFTER && period.is_zero();
+            parse_period(value).map(|period| (min..=max).contains(&period) || is_never(period))
         }
         Kind::Bytes { min, max } => parse_bytes(value).map(|bytes| (min..=max).contains(&bytes)),
     };
@@ -278,6 +289,7 @@ mod tests {
         assert!(validation_error(NODE_DEAD_AFTER, "999ms").unwrap().contains("out of bounds"));
         assert!(validation_error(REPLICA_MOVES, "0").unwrap().contains("1 to 64"));
         assert!(validation_error(RANGE_SPLIT_SIZE, "99999999999GiB").unwrap().contains("size"));
+        assert!(validation_error(COLD_AFTER, "29s").unwrap().contains("0s (never)"));
         assert_eq!(validation_error(RANGE_SPLIT_REQUESTS, "0"), None);
         assert_eq!(validation_error(RANGE_SPLIT_BYTES, "0B"), None);
     }

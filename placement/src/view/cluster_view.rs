@@ -3,7 +3,7 @@
 use super::{ReportedRange, View};
 use crate::state::{NodeState, State, settings};
 use rangedb_planner::{ClusterView, Liveness, NodeView, Policy, RangeView};
-use rangedb_types::{MonotonicTime, RangeDescriptor, ReplicaId, Span};
+use rangedb_types::{MonotonicTime, RangeDescriptor, ReplicaId, Span, Tier};
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
@@ -60,7 +60,10 @@ impl View {
         while ranges.pop_if(|last| last.descriptor.span.start >= first.span.start).is_some() {}
         let bounds = state.keyspace_bounds();
         let page = stored.by_ref().take(count_max);
-        ranges.extend(page.map(|stored| with_bounds(self.range_view(stored, now), &bounds)));
+        ranges.extend(page.map(|stored| {
+            let range = with_bounds(self.range_view(stored, now), &bounds);
+            RangeView { tier: self.tier(state, &range.descriptor, now), ..range }
+        }));
         stored.next().map(|next| Span { start: next.span.start.clone(), end: span.end.clone() })
     }
 
@@ -87,6 +90,7 @@ impl View {
                     available_bytes: stats.available_bytes,
                     disk_sync: stats.disk_sync,
                     disk: stats.disk,
+                    tier: node.tier,
                     region: node.locality.region.clone(),
                     zone: node.locality.zone.clone(),
                     rack: node.locality.rack.clone(),
@@ -108,6 +112,14 @@ impl View {
         };
         let caught_up = reported.caught_up.iter().copied().chain(own.map(|own| own.replica_id));
         caught_up.filter(|replica_id| !has_stopped(replica_id)).collect()
+    }
+
+    /// The tier to which a range is pinned, or which follows from its use.
+    fn tier(&self, state: &State, range: &RangeDescriptor, now: MonotonicTime) -> Option<Tier> {
+        state.pinned_tier(&range.span).or_else(|| match self.cold_after {
+            Some(cold_after) => self.range(range.range_id)?.usage.tier(cold_after, now),
+            None => Some(Tier::Hot),
+        })
     }
 
     fn range_view(&self, stored: &RangeDescriptor, now: MonotonicTime) -> RangeView {

@@ -215,6 +215,7 @@ mod tests {
             bytes_max: 100 * MIB,
             eviction: Eviction::Lru,
             ttl_default_ms: 0,
+            tier: None,
         }));
         assert_eq!(state.keyspaces().count(), 1);
         state

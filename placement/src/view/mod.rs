@@ -11,6 +11,7 @@ mod health;
 mod keyspaces;
 mod learners;
 mod reachability;
+mod usage;
 
 pub use cluster_view::{dev_policy, policy};
 pub use keyspaces::{KeyspaceShares, KeyspaceUse};
@@ -27,6 +28,7 @@ use rangedb_types::{
 use reachability::Reachability;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
+use usage::Usage;
 
 /// A node without a heartbeat for this long is suspect: it gets no new replicas or leaderships.
 pub const SUSPECT_AFTER: Duration = Duration::from_secs(3);
@@ -108,6 +110,7 @@ pub struct ReportedRange {
     pub frozen_since: Option<MonotonicTime>,
     /// Since when all reports of its present leader have shown it busy.
     busy_since: Option<MonotonicTime>,
+    usage: Usage,
     /// The node that led last, and when leadership moved to it; `None` if no change was observed.
     last_leader: Option<NodeId>,
     leader_since: Option<MonotonicTime>,
@@ -132,6 +135,7 @@ impl ReportedRange {
             reported_at: MonotonicTime::default(),
             frozen_since: None,
             busy_since: None,
+            usage: Usage::default(),
             last_leader: None,
             leader_since: None,
         }
@@ -152,6 +156,7 @@ pub struct View {
     /// By prefix: the last use of each key space in which every range was counted exactly once.
     complete_uses: BTreeMap<Vec<u8>, KeyspaceUse>,
     changes: u64,
+    cold_after: Option<Duration>,
 }
 
 impl View {
@@ -166,6 +171,7 @@ impl View {
             learners: Learners::default(),
             complete_uses: BTreeMap::new(),
             changes: 0,
+            cold_after: None,
         }
     }
 
@@ -173,6 +179,11 @@ impl View {
     #[must_use]
     pub const fn changes(&self) -> u64 {
         self.changes
+    }
+
+    /// Follows the setting `cold_after`.
+    pub const fn set_cold_after(&mut self, cold_after: Option<Duration>) {
+        self.cold_after = cold_after;
     }
 
     /// Registers a node's new stream. Reports of its earlier streams are ignored from now on.
@@ -313,6 +324,8 @@ impl View {
         report.reported_at = now;
         let requests = report.reads_per_second.saturating_add(report.writes_per_second);
         report.busy_since = (requests >= BUSY_REQUESTS_MIN).then_some(now);
+        let usage = self.ranges.get(&range_id).map(|known| known.usage).unwrap_or_default();
+        report.usage = usage.after(requests, self.cold_after, now);
         if let Some(known) = self.ranges.get(&range_id) {
             let same_leader = known.last_leader == report.last_leader;
             report.leader_since = if same_leader { known.leader_since } else { Some(now) };
@@ -449,6 +462,7 @@ fn reported_range(node_id: NodeId, report: &wire::RangeReport) -> Result<Reporte
         reported_at: MonotonicTime::default(),
         frozen_since: None,
         busy_since: None,
+        usage: Usage::default(),
         last_leader: Some(node_id),
         leader_since: None,
     })

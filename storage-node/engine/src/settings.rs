@@ -61,6 +61,8 @@ pub struct EngineSettings {
     pub background_jobs: u32,
     /// The maximum number of open files.
     pub open_files_max: u32,
+    /// RocksDB saves space at the cost of slower reads and compactions.
+    pub is_cold: bool,
     /// Encrypts the files. An engine must always be opened with the data keys that it was created with.
     pub keyring: Option<Keyring>,
 }
@@ -80,6 +82,7 @@ impl Default for EngineSettings {
             wal: true,
             background_jobs: 2,
             open_files_max: 1024,
+            is_cold: false,
             keyring: None,
         }
     }

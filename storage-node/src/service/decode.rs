@@ -191,7 +191,10 @@ pub(super) fn decode(request: wire::DataRequest) -> Result<DecodedRequest, Reque
         Operation::Scan(scan) => DataOperation::Scan {
             span: span(&scan.start, &scan.end)?,
             options: scan_options(&scan),
-            at: read_at(scan.read_version, scan.bypass, scan.reader),
+            at: ReadAt {
+                background: scan.background,
+                ..read_at(scan.read_version, scan.bypass, scan.reader)
+            },
         },
         Operation::CommitStatus(status) => DataOperation::CommitStatus {
             request_id: request_id(&status.request_id)?,
@@ -265,7 +268,7 @@ fn decode_history(history: wire::NodeHistory) -> Result<DataOperation, RequestEr
 
 fn read_at(version: u64, bypass: Vec<wire::TransactionId>, reader: u64) -> ReadAt {
     let bypass = bypass.into_iter().map(Into::into).collect();
-    ReadAt { version: Timestamp(version), bypass, reader: Timestamp(reader), independent: false }
+    ReadAt { version: Timestamp(version), bypass, reader: Timestamp(reader), ..ReadAt::default() }
 }
 
 fn timeout(timeout_ms: u32) -> Duration {

@@ -343,7 +343,9 @@ impl RequestDispatcher {
             DataOperation::Scan { span, options, at } => {
                 let inside = target.span().intersect(&span);
                 let span = inside.ok_or_else(|| target.epoch_mismatch(&span))?;
-                target.state().traffic.record_read(&Bytes::copy_from_slice(&span.start));
+                if !at.background {
+                    target.state().traffic.record_read(&Bytes::copy_from_slice(&span.start));
+                }
                 let scan = Scan { target, span, options, at, deadline };
                 self.read(tag, kind, message, move |reader| async move {
                     let (page, version) = reader.scan(scan).await?;

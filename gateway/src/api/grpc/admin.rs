@@ -25,9 +25,9 @@ use rangedb_proto::v1::{
     MergeRangeRequest, MetaEntry, MetaEvent, MoveReplicaRequest, NodePlan, RangePlan,
     ReclaimRequest, ReclaimResponse, ReleaseVersionRequest, ReleaseVersionResponse,
     RemoveKeyspaceRequest, RemoveKeyspaceResponse, RemoveNodeRequest, RemovePlacementRequest,
-    ScatterPlan, ScatterRangesRequest, SetConfigRequest, SetKeyspaceRequest, SplitRangeRequest,
-    TransferLeaderRequest, UndrainNodeRequest, UpgradeStatus, VerifyRangeRequest,
-    VerifyRangeResponse, VersionHold, WatchMetaRequest,
+    ScatterPlan, ScatterRangesRequest, SetConfigRequest, SetKeyspaceRequest,
+    SetKeyspaceTierRequest, SplitRangeRequest, TransferLeaderRequest, UndrainNodeRequest,
+    UpgradeStatus, VerifyRangeRequest, VerifyRangeResponse, VersionHold, WatchMetaRequest,
 };
 use rangedb_proto::v1::{
     CreateEtcdStoreRequest, EtcdStore, ListEtcdStoresRequest, ListEtcdStoresResponse,
@@ -310,6 +310,13 @@ impl Admin for AdminService {
         request: Request<SetKeyspaceRequest>,
     ) -> Result<Response<KeyspaceStatus>, Status> {
         pass_on!(self.change(request) => set_keyspace)
+    }
+
+    async fn set_keyspace_tier(
+        &self,
+        request: Request<SetKeyspaceTierRequest>,
+    ) -> Result<Response<KeyspaceStatus>, Status> {
+        pass_on!(self.change(request) => set_keyspace_tier)
     }
 
     async fn list_keyspaces(

@@ -26,8 +26,8 @@ const TARGETS_MAX: usize = 16;
 impl LoadBalancer<'_, '_> {
     /// Starts at most one move for each of these nodes.
     pub(super) fn move_busy_replicas(&mut self, sources: &[usize]) {
-        let nodes = &self.plan.cluster.nodes;
-        let members = nodes.iter().filter(|node| node.takes_part_in_balancing());
+        let members =
+            self.plan.cluster.in_tier(self.tier).filter(|node| node.takes_part_in_balancing());
         let counts = EvenSpread::of(members.map(|node| node.replicas as u64));
         let overloaded = self.percent_of_mean(OVERLOADED_PERCENT);
         // The load of a copy does not count on its node yet.
@@ -133,6 +133,7 @@ impl LoadBalancer<'_, '_> {
     ) -> impl Iterator<Item = usize> + use<> {
         let cluster = &self.plan.cluster;
         let mut nodes: Vec<usize> = candidates(cluster, self.plan.range(index))
+            .filter(|node| node.view.tier == self.tier)
             .filter(|node| node.may_lead() && node.has_room_for_balancing())
             .filter_map(|node| cluster.index(node.view.node_id))
             .filter(|to| !taken.contains(to) && self.is_worth(index, from, *to))
@@ -153,6 +154,7 @@ impl LoadBalancer<'_, '_> {
         let left = removed.first().and_then(|removed| cluster.get(removed.node_id));
         left.is_some_and(|left| {
             left.view.node_id != to.view.node_id
+                && left.view.tier == self.tier
                 && !counts.is_under(left.replicas.saturating_sub(1))
                 && !counts.is_over(to.replicas + 1)
         })

@@ -3,15 +3,15 @@
 
 use super::{EvenSpread, TRANSFERS_PER_NODE_MAX};
 use crate::plan_builder::PlanBuilder;
-use rangedb_types::{Replica, ReplicaRole};
+use rangedb_types::{Replica, ReplicaRole, Tier};
 use std::cmp::Reverse;
 use std::collections::VecDeque;
 
 /// Maximum number of nodes for which a path is searched: each search scans all ranges.
 const PATH_SEARCHES_MAX: usize = 3;
 
-pub(super) fn balance(plan: &mut PlanBuilder<'_>) {
-    let leaders = || plan.cluster.nodes.iter().filter(|node| node.may_lead());
+pub(super) fn balance(plan: &mut PlanBuilder<'_>, tier: Tier) {
+    let leaders = || plan.cluster.in_tier(tier).filter(|node| node.may_lead());
     let even = EvenSpread::of(leaders().map(|node| node.leaders as u64));
     if !leaders().any(|node| even.is_over(node.leaders) || even.is_under(node.leaders)) {
         return;
@@ -21,7 +21,8 @@ pub(super) fn balance(plan: &mut PlanBuilder<'_>) {
         ranges.sort_by_cached_key(|index| (plan.range(*index).requests(), *index));
     }
     let nodes = &plan.cluster.nodes;
-    let mut sources: Vec<_> = (0..led.len()).collect();
+    let mut sources: Vec<_> =
+        (0..led.len()).filter(|node| nodes[*node].view.tier == tier).collect();
     sources.sort_unstable_by_key(|node| (Reverse(nodes[*node].leaders), nodes[*node].tie_breaker));
     let mut received = vec![0; led.len()];
     let mut any = false;
@@ -78,9 +79,9 @@ pub(super) fn led_ranges(plan: &PlanBuilder<'_>) -> Vec<Vec<usize>> {
 
 /// True if some node has few enough leaders to receive one from this node.
 fn has_target(plan: &PlanBuilder<'_>, even: EvenSpread, from: usize) -> bool {
-    let nodes = &plan.cluster.nodes;
-    let count = nodes[from].leaders;
-    nodes.iter().any(|node| node.may_lead() && should_move(even, count, node.leaders))
+    let from = &plan.cluster.nodes[from];
+    let mut nodes = plan.cluster.in_tier(from.view.tier);
+    nodes.any(|node| node.may_lead() && should_move(even, from.leaders, node.leaders))
 }
 
 fn should_move(even: EvenSpread, from: usize, to: usize) -> bool {
@@ -150,8 +151,8 @@ fn transfer_each_on_path(
     }
 }
 
-/// Voters that could lead instead, with the indices of their nodes; none if the range must not change its leader
-/// now.
+/// Voters in the leader's tier that could lead instead, with the indices of their nodes; none if the range must not
+/// change its leader now.
 pub(super) fn possible_leaders(plan: &PlanBuilder<'_>, index: usize) -> Vec<(Replica, usize)> {
     let range = plan.range(index);
     let is_fixed = plan.is_busy(index)
@@ -162,6 +163,8 @@ pub(super) fn possible_leaders(plan: &PlanBuilder<'_>, index: usize) -> Vec<(Rep
     if is_fixed {
         return Vec::new();
     }
+    let leader = range.leader.and_then(|node_id| plan.cluster.get(node_id));
+    let tier = leader.map(|node| node.view.tier).unwrap_or_default();
     range
         .descriptor
         .with_role(ReplicaRole::Voter)
@@ -169,5 +172,6 @@ pub(super) fn possible_leaders(plan: &PlanBuilder<'_>, index: usize) -> Vec<(Rep
             Some(voter.node_id) != range.leader && plan.cluster.could_lead(range, voter)
         })
         .filter_map(|voter| plan.cluster.index(voter.node_id).map(|node| (*voter, node)))
+        .filter(|(_, node)| plan.cluster.nodes[*node].view.tier == tier)
         .collect()
 }

@@ -1,4 +1,4 @@
-//! Balances healthy ranges: the counts of replicas and of leaders, then the load.
+//! Balances healthy ranges within each tier: the counts of replicas and of leaders, then the load.
 
 mod busy_replicas;
 mod leaders;
@@ -6,6 +6,7 @@ mod load;
 mod replicas;
 
 use crate::plan_builder::PlanBuilder;
+use rangedb_types::Tier;
 
 /// Half of the tolerated difference, so that small changes do not start moves everywhere.
 const TOLERANCE_DIVISOR: u64 = 20;
@@ -53,7 +54,9 @@ impl EvenSpread {
 }
 
 pub(crate) fn balance(plan: &mut PlanBuilder<'_>) {
-    replicas::balance(plan);
-    leaders::balance(plan);
-    load::balance(plan);
+    for tier in Tier::ALL {
+        replicas::balance(plan, tier);
+        leaders::balance(plan, tier);
+        load::balance(plan, tier);
+    }
 }

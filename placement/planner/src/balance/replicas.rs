@@ -9,18 +9,18 @@ use crate::cluster::{Locality, Node};
 use crate::membership::select_removals;
 use crate::plan_builder::PlanBuilder;
 use crate::spread::hypothetical_learner;
-use rangedb_types::NodeId;
+use rangedb_types::{NodeId, Tier};
 use std::cmp::Reverse;
 
-pub(super) fn balance(plan: &mut PlanBuilder<'_>) {
-    let members = || plan.cluster.nodes.iter().filter(|node| node.takes_part_in_balancing());
+pub(super) fn balance(plan: &mut PlanBuilder<'_>, tier: Tier) {
+    let members = || plan.cluster.in_tier(tier).filter(|node| node.takes_part_in_balancing());
     let even = EvenSpread::of(members().map(|node| node.replicas as u64));
     let low = members().any(Node::is_low_on_space);
     let uneven = members().any(|node| even.is_over(node.replicas) || even.is_under(node.replicas));
     if !low && !uneven {
         return;
     }
-    let mut balancer = ReplicaBalancer::of(plan, even);
+    let mut balancer = ReplicaBalancer::of(plan, tier, even);
     if low {
         balancer.relieve_low_disks();
     }
@@ -35,6 +35,7 @@ fn is_idle(plan: &PlanBuilder<'_>) -> bool {
 
 struct ReplicaBalancer<'a, 'p> {
     plan: &'p mut PlanBuilder<'a>,
+    tier: Tier,
     even: EvenSpread,
     /// Ranges by node index. Those that the node does not lead come first, because they move without a leadership
     /// transfer.
@@ -44,7 +45,7 @@ struct ReplicaBalancer<'a, 'p> {
 }
 
 impl<'a, 'p> ReplicaBalancer<'a, 'p> {
-    fn of(plan: &'p mut PlanBuilder<'a>, even: EvenSpread) -> Self {
+    fn of(plan: &'p mut PlanBuilder<'a>, tier: Tier, even: EvenSpread) -> Self {
         let cluster = &plan.cluster;
         let mut ranges = vec![Vec::new(); cluster.nodes.len()];
         let mut led = ranges.clone();
@@ -63,20 +64,24 @@ impl<'a, 'p> ReplicaBalancer<'a, 'p> {
         let mut targets: Vec<_> = (0..cluster.nodes.len())
             .filter(|node| {
                 let node = &cluster.nodes[*node];
-                node.can_receive_replicas() && node.has_room_for_balancing()
+                node.view.tier == tier
+                    && node.can_receive_replicas()
+                    && node.has_room_for_balancing()
             })
             .collect();
         targets.sort_unstable_by_key(|node| {
             let node = &cluster.nodes[*node];
             (node.replicas, node.tie_breaker)
         });
-        Self { plan, even, ranges, targets }
+        Self { plan, tier, even, ranges, targets }
     }
 
     fn sources(&self) -> Vec<usize> {
         let nodes = &self.plan.cluster.nodes;
+        let is_member =
+            |node: &Node<'_>| node.view.tier == self.tier && node.takes_part_in_balancing();
         let mut sources: Vec<_> =
-            (0..nodes.len()).filter(|node| nodes[*node].takes_part_in_balancing()).collect();
+            (0..nodes.len()).filter(|node| is_member(&nodes[*node])).collect();
         sources.sort_unstable_by_key(|node| {
             (Reverse(nodes[*node].replicas), nodes[*node].tie_breaker)
         });

@@ -98,7 +98,8 @@ impl Database for BTree {
 
     fn last(&self, table: Table) -> Result<Option<Row>, DatabaseError> {
         self.read(table, |rows| {
-            let row = rows.last()?.map(|(key, value)| (key.value().to_vec(), value.value().to_vec()));
+            let row =
+                rows.last()?.map(|(key, value)| (key.value().to_vec(), value.value().to_vec()));
             Ok(row)
         })
     }

@@ -84,7 +84,13 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, tempfile::TempDir> for Bui
     async fn build(&self) -> Result<(tempfile::TempDir, LogStore, StateMachine), StorageError> {
         let folder = tempfile::tempdir().unwrap();
         // The suite uses member 0.
-        let store = Store::open(&folder.path().join("db"), &options(self.0), PlacementId(0), StoreId(1), false)?;
+        let store = Store::open(
+            &folder.path().join("db"),
+            &options(self.0),
+            PlacementId(0),
+            StoreId(1),
+            false,
+        )?;
         let machine = StateMachine::open(store.clone(), SupportedLevels::THIS_RELEASE).unwrap();
         Ok((folder, LogStore::new(store, PlacementId(0), NewestVote::default()), machine))
     }
@@ -239,7 +245,9 @@ fn an_emptied_database_in_a_known_folder_is_refused() {
     for engine in engines() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("consensus");
-        let open = |store, had_cluster| Store::open(&path, &options(engine), OWN, StoreId(store), had_cluster);
+        let open = |store, had_cluster| {
+            Store::open(&path, &options(engine), OWN, StoreId(store), had_cluster)
+        };
         drop(open(11, false).unwrap());
         drop(open(11, true).unwrap());
         assert!(matches!(open(12, true), Err(StoreError::Foreign { found: StoreId(11), .. })));

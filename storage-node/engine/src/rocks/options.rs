@@ -44,6 +44,11 @@ const DELETIONS_TRIGGER: usize = 5_000;
 const DELETIONS_RATIO: f64 = 0.5;
 /// A small database compacts every flushed file into the bottommost level, so the speed of this level counts for writes.
 const ZSTD_LEVEL: i32 = 1;
+/// On a cold node: larger blocks, and in the bottommost level a dictionary for each file, trained on a sample of it.
+const COLD_BLOCK_BYTES: usize = 64 << 10;
+const COLD_ZSTD_LEVEL: i32 = 9;
+const COLD_DICTIONARY_BYTES: i32 = 16 << 10;
+const COLD_SAMPLE_BYTES: i32 = 100 * COLD_DICTIONARY_BYTES;
 /// RocksDB's default, which only zlib uses.
 const WINDOW_BITS: i32 = -14;
 /// The format version of RocksDB's table files, readable by RocksDB 8.6 and later.
@@ -147,7 +152,13 @@ impl Tuning {
         options.set_level_zero_file_num_compaction_trigger(level0_files_max(family).into());
         options.set_compression_type(DBCompressionType::Lz4);
         options.set_bottommost_compression_type(DBCompressionType::Zstd);
-        options.set_bottommost_compression_options(WINDOW_BITS, ZSTD_LEVEL, 0, 0, true);
+        let (level, dictionary, sample) = if self.is_cold(family) {
+            (COLD_ZSTD_LEVEL, COLD_DICTIONARY_BYTES, COLD_SAMPLE_BYTES)
+        } else {
+            (ZSTD_LEVEL, 0, 0)
+        };
+        options.set_bottommost_compression_options(WINDOW_BITS, level, 0, dictionary, true);
+        options.set_bottommost_zstd_max_train_bytes(sample, true);
         let write_buffer = match family {
             Family::Data | Family::Write => self.settings.write_buffer_bytes,
             Family::Lock | Family::RangeTombstone | Family::Meta | Family::Expiry => {
@@ -173,10 +184,15 @@ impl Tuning {
         options
     }
 
+    /// The other families are small, and are read for every request or in the background.
+    const fn is_cold(&self, family: Family) -> bool {
+        self.settings.is_cold && matches!(family, Family::Data | Family::Write)
+    }
+
     fn table(&self, family: Family) -> BlockBasedOptions {
         let mut table = BlockBasedOptions::default();
         table.set_block_cache(&self.cache);
-        table.set_block_size(BLOCK_BYTES);
+        table.set_block_size(if self.is_cold(family) { COLD_BLOCK_BYTES } else { BLOCK_BYTES });
         table.set_format_version(TABLE_FORMAT);
         table.set_bloom_filter(BLOOM_BITS_A_KEY, false);
         // Write records are never looked up by their whole key, only by the prefix before the version.

@@ -170,10 +170,11 @@ fn report(status: &ReplicaStatus, measured: &Measurements) -> RangeReport {
 }
 
 /// Whether the range must be reported again. The applied index alone is never reported; sizes and rates only after a
-/// change of more than a tenth and a small constant.
+/// change of more than a tenth and a small constant, or when the range becomes idle or used.
 fn must_report(reported: &RangeReport, now: &RangeReport) -> bool {
     let has_changed =
         |reported: u64, now: u64, min: u64| reported.abs_diff(now) > reported.max(now) / 10 + min;
+    let is_idle = |it: &RangeReport| it.reads_per_second == 0 && it.writes_per_second == 0;
     let comparable = RangeReport {
         applied_index: now.applied_index,
         size_bytes: now.size_bytes,
@@ -183,6 +184,7 @@ fn must_report(reported: &RangeReport, now: &RangeReport) -> bool {
         ..reported.clone()
     };
     comparable != *now
+        || is_idle(reported) != is_idle(now)
         || reported.size_bytes.is_some() != now.size_bytes.is_some()
         || has_changed(reported.size_bytes.unwrap_or(0), now.size_bytes.unwrap_or(0), 64 << 10)
         || has_changed(reported.reads_per_second, now.reads_per_second, 10)

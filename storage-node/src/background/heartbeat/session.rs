@@ -34,6 +34,7 @@ pub struct NodeInfo {
     pub region: String,
     pub zone: String,
     pub rack: String,
+    pub tier: rangedb_types::Tier,
     /// Sent with the stream. It names the incarnation of the node.
     pub metadata: MetadataMap,
 }
@@ -192,6 +193,7 @@ impl PlacementLink {
             region,
             zone,
             rack,
+            cold: !self.info.tier.is_hot(),
             software_version: env!("CARGO_PKG_VERSION").to_owned(),
             levels: Some(self.supported_levels().into()),
         }

@@ -52,6 +52,8 @@ pub struct ReadAt {
     pub reader: Timestamp,
     /// See [`Get::independent`].
     pub independent: bool,
+    /// A scan of a backup job, which does not count as load of the range.
+    pub background: bool,
 }
 
 impl ReadAt {
