@@ -1,6 +1,7 @@
 //! `rangedb-storage-node`: stores replicas of ranges and executes requests on them.
 
 use clap::Parser;
+use rangedb_service::encryption::EncryptionArgs;
 use rangedb_service::{CommonArgs, SecurityArgs, server, settings};
 use serde::Serialize;
 use std::path::PathBuf;
@@ -43,6 +44,9 @@ struct Args {
     /// Storage engine: rocksdb, btree or memory [default: rocksdb]
     #[arg(long, value_name = "ENGINE")]
     engine: Option<String>,
+
+    #[command(flatten)]
+    encryption: EncryptionArgs,
 
     #[command(flatten)]
     #[serde(flatten)]

@@ -7,6 +7,7 @@ use rangedb_multiraft::snapshot::{SnapshotSettings, SnapshotSettingsError};
 use rangedb_multiraft::store::StoreSettings;
 use rangedb_multiraft::transport::TransportSettings;
 use rangedb_raft_log::{RaftLogSettings, RaftLogSettingsError};
+use rangedb_service::encryption::EncryptionSettings;
 use rangedb_service::logging::LogSettings;
 use rangedb_service::server::ProcessSettings;
 use rangedb_service::settings::{Bytes, Period, comma_list};
@@ -92,6 +93,7 @@ pub struct Settings {
     pub raft_retain_total: Option<Bytes>,
     /// How often the replicas of each range that this node leads are compared; `0s`: never (`docs/damage.md`).
     pub comparison_interval: Period,
+    pub encryption: EncryptionSettings,
     pub raft_log: RaftLogSettings,
     pub snapshots: SnapshotSettings,
     pub transport: TransportSettings,
@@ -134,6 +136,7 @@ impl Default for Settings {
             raft_retain_entries: store.replica.log_budget.retain_entries,
             raft_retain_total: None,
             comparison_interval: Period(Duration::from_secs(24 * 3600)),
+            encryption: EncryptionSettings::default(),
             raft_log: RaftLogSettings::default(),
             snapshots: SnapshotSettings::default(),
             transport: TransportSettings::default(),

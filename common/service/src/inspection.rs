@@ -6,6 +6,7 @@
 
 pub use crate::request_counts::RequestCounts;
 
+use crate::encryption::{EncryptionStatus, FolderKeys};
 use crate::http::Health;
 use crate::recent_log;
 use crate::redaction::{redact_json, redact_text};
@@ -53,6 +54,9 @@ pub struct ProcessReport {
     /// For each counter, the sum of its series.
     pub counters: BTreeMap<String, f64>,
     pub requests: Vec<RequestCounts>,
+    /// `None` if the process has no encrypted folder.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub encryption: Option<EncryptionStatus>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub details: Option<ProcessDetails>,
 }
@@ -77,6 +81,7 @@ pub struct Inspector {
     started: Instant,
     settings: Value,
     health: Health,
+    keys: Option<Arc<FolderKeys>>,
     /// Held by the thread that makes a report.
     turn: Arc<Mutex<()>>,
 }
@@ -85,13 +90,24 @@ impl Inspector {
     /// Also adds release and settings to the recent log, so that they can be read after the process has ended.
     #[must_use]
     pub fn new(address: String, settings: &impl Serialize, health: Health) -> Arc<Self> {
+        Self::with_keys(address, settings, health, None)
+    }
+
+    /// As [`Self::new`], for a server whose data folder may be encrypted.
+    #[must_use]
+    pub fn with_keys(
+        address: String,
+        settings: &impl Serialize,
+        health: Health,
+        keys: Option<Arc<FolderKeys>>,
+    ) -> Arc<Self> {
         let mut settings = serde_json::to_value(settings).unwrap_or_default();
         redact_json("", &mut settings);
         let release = env!("CARGO_PKG_VERSION");
         let line = json!({ "message": "started", "release": release, "settings": settings });
         recent_log::record(tracing::Level::INFO, line);
         let (instance, started) = (format!("{:032x}", SystemRandom.next_id()), Instant::now());
-        Arc::new(Self { instance, address, started, settings, health, turn: Arc::default() })
+        Arc::new(Self { instance, address, started, settings, health, keys, turn: Arc::default() })
     }
 
     /// A [`ProcessReport`] as JSON.
@@ -121,6 +137,7 @@ impl Inspector {
             gauges: metrics.iter().filter_map(greatest_value).collect(),
             counters: metrics.iter().filter_map(total).collect(),
             requests: request_counts(&metrics),
+            encryption: self.keys.as_deref().map(FolderKeys::status),
             details: details.then(|| {
                 let text = TextEncoder::new().encode_to_string(&metrics);
                 let text = text.unwrap_or_else(|error| format!("# {error}\n"));

@@ -5,11 +5,13 @@
 //! what the process serves. Invariant: every start-up error is one line that says what to do next.
 
 mod allocator;
+mod atomic_file;
 pub mod calls;
 pub mod cli_common;
 mod connection_metrics;
 pub mod data_dir;
 pub mod disk;
+pub mod encryption;
 pub mod http;
 pub mod inspection;
 mod log_metrics;

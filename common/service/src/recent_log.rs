@@ -5,7 +5,10 @@
 //! disk; a failed write loses only the line.
 
 use crate::redaction::redact_json;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use parking_lot::Mutex;
+use rangedb_encryption::Keyring;
 use serde_json::{Map, Value};
 use std::collections::VecDeque;
 use std::fs::OpenOptions;
@@ -23,6 +26,8 @@ use tracing_subscriber::layer::{Context, Layer};
 pub const FILES: [&str; 2] = ["RECENT_LOG.old", "RECENT_LOG"];
 /// Maximum size of the lines in memory, and of each file.
 pub const BYTES_MAX: usize = 512 << 10;
+/// Of the envelopes of lines.
+const CONTEXT: &[u8] = b"recent log";
 /// Longer fields are cut.
 const FIELD_CHARS_MAX: usize = 4096;
 /// Lines that may wait for the disk. Further ones are only kept in memory.
@@ -131,17 +136,18 @@ pub(crate) fn last_error(age_max: Duration) -> Option<String> {
 
 /// Writes all lines to this folder, too. A process with several folders uses the first. The thread that writes runs as
 /// long as the process.
-pub(crate) fn persist_in(folder: &Path) {
+pub(crate) fn persist_in(folder: &Path, keyring: Option<&Keyring>) {
     let Some(mut recent) = RECENT.get().map(Mutex::lock).filter(|it| it.writer.is_none()) else {
         return;
     };
     let (writer, tasks) = sync_channel(QUEUED_LINES_MAX);
-    let (folder, earlier) = (folder.to_owned(), FileTask::Append(recent.text()));
+    let (folder, keyring) = (folder.to_owned(), keyring.cloned());
+    let earlier: Vec<_> = recent.lines.iter().cloned().map(FileTask::Append).collect();
     let started = std::thread::Builder::new().name("recent-log".to_owned()).spawn(move || {
-        for task in std::iter::once(earlier).chain(tasks) {
+        for task in earlier.into_iter().chain(tasks) {
             match task {
                 // The error is not logged, because that would cause another write.
-                FileTask::Append(line) => drop(append(&folder, &line)),
+                FileTask::Append(line) => drop(append(&folder, &seal(line, keyring.as_ref()))),
                 FileTask::Flush(done) => drop(done),
             }
         }
@@ -156,6 +162,19 @@ pub(crate) fn flush() {
     if writer.try_send(FileTask::Flush(done)).is_ok() {
         let _ended = flushed.recv_timeout(FLUSH_TIMEOUT);
     }
+}
+
+/// An encrypted line is its envelope in Base64.
+fn seal(line: String, keyring: Option<&Keyring>) -> String {
+    let Some(keyring) = keyring else { return line };
+    STANDARD.encode(keyring.seal(CONTEXT, line.as_bytes())) + "\n"
+}
+
+/// The lines of an encrypted folder's files. Those that a crash has torn are left out.
+#[must_use]
+pub fn decrypt(stored: &str, keyring: &Keyring) -> String {
+    let open = |line: &str| keyring.open(CONTEXT, &STANDARD.decode(line).ok()?).ok();
+    stored.lines().filter_map(open).filter_map(|line| String::from_utf8(line).ok()).collect()
 }
 
 fn append(folder: &Path, line: &str) -> io::Result<()> {
@@ -174,6 +193,13 @@ fn append(folder: &Path, line: &str) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn encrypted_lines_are_read_back_except_torn_ones() {
+        let keyring = Keyring::random();
+        let [first, second] = ["ann\n", "bob\n"].map(|it| seal(it.to_owned(), Some(&keyring)));
+        assert_eq!(decrypt(&format!("{first}{}\n{second}", &first[..20]), &keyring), "ann\nbob\n");
+    }
 
     #[test]
     fn memory_and_files_keep_only_the_newest_lines() {

@@ -43,7 +43,8 @@ pub fn redact_text(text: &str) -> String {
 
 /// Redacts all texts in a value with this name. Numbers stay.
 pub fn redact_json(name: &str, value: &mut Value) {
-    let is_private = name.rsplit('_').next().is_some_and(|last| PRIVATE_NAMES.contains(&last));
+    let is_private = name == "key_command"
+        || name.rsplit('_').next().is_some_and(|last| PRIVATE_NAMES.contains(&last));
     match value {
         Value::Null | Value::Bool(_) | Value::Number(_) => {}
         _ if is_private => *value = REDACTED.into(),

@@ -4,6 +4,7 @@ use crate::{
     EngineDamage, EngineStats, Family, Result, VERSION_BYTES, WriteBatch, without_version,
 };
 use bytes::Bytes;
+use rangedb_encryption::Keyring;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -87,6 +88,9 @@ pub trait Engine: Send + Sync {
     fn compact(&self, _start: &[u8], _end: &[u8]) -> Result<()> {
         Ok(())
     }
+
+    /// What encrypts the engine's files. Data that is staged for it on disk must be encrypted too.
+    fn keyring(&self) -> Option<&Keyring>;
 
     /// Makes later compactions so small that they need about `bytes` of disk space at a time, which costs more
     /// rewriting. `u64::MAX` ends the limit, and so does closing the engine. Cheap if the limit is nearly the same.

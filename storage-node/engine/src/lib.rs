@@ -24,6 +24,7 @@ pub use engine::{
 pub use error::EngineError;
 pub use family::{Family, VERSION_BYTES};
 pub use old_format::{OLD_FAMILIES, has_old_format};
+pub use rangedb_encryption::Keyring;
 pub use settings::{EngineKind, EngineSettings, open, remove_damaged_files};
 pub use stats::EngineStats;
 

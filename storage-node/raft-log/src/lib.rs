@@ -6,6 +6,7 @@
 
 mod broken;
 mod cache;
+mod encrypted;
 mod engine;
 #[cfg(any(test, feature = "fault-injection"))]
 pub mod fault;
@@ -20,6 +21,7 @@ mod tests;
 mod zero_fill;
 
 pub use cache::CachedLog;
+pub use encrypted::EncryptedLog;
 pub use engine::{EngineLog, FatalHook};
 pub use settings::{RaftLogSettings, RaftLogSettingsError};
 

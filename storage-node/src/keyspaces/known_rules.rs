@@ -5,10 +5,9 @@
 //! treated as missing.
 
 use crate::keyspaces::{KeyspaceRule, KeyspaceTable};
-use rangedb_service::data_dir::replace_json;
+use rangedb_service::data_dir::FolderFiles;
 use serde::{Deserialize, Serialize};
 use std::io::{self, ErrorKind};
-use std::path::{Path, PathBuf};
 
 const FILE: &str = "KEYSPACES";
 const FORMAT: u32 = 1;
@@ -21,20 +20,20 @@ struct RulesFile {
 
 /// The rules on disk.
 pub struct KnownRules {
-    folder: PathBuf,
+    files: FolderFiles,
     stored: Vec<KeyspaceRule>,
 }
 
 impl KnownRules {
     /// Gives the stored rules to the table. The node has no allowances until placement sends them.
     #[must_use]
-    pub fn load(folder: &Path, table: &KeyspaceTable) -> Self {
-        let stored = read(folder).unwrap_or_else(|error| {
-            tracing::warn!(folder = %folder.display(), %error, "the rules of key spaces cannot be read; placement will send them");
+    pub fn load(files: FolderFiles, table: &KeyspaceTable) -> Self {
+        let stored = read(&files).unwrap_or_else(|error| {
+            tracing::warn!(folder = %files.folder().display(), %error, "the rules of key spaces cannot be read; placement will send them");
             Vec::new()
         });
         table.update(0, stored.iter().map(|rule| (rule.clone(), None)).collect());
-        Self { folder: folder.to_owned(), stored }
+        Self { files, stored }
     }
 
     /// Stores the rules if they have changed.
@@ -44,9 +43,9 @@ impl KnownRules {
             return;
         }
         self.stored.clone_from(&rules);
-        let folder = self.folder.clone();
+        let files = self.files.clone();
         let write =
-            move || replace_json(&folder, FILE, &RulesFile { format: FORMAT, keyspaces: rules });
+            move || files.replace_json(FILE, &RulesFile { format: FORMAT, keyspaces: rules });
         let written = tokio::task::spawn_blocking(write).await;
         if let Err(error) = written.unwrap_or_else(|panic| Err(io::Error::other(panic))) {
             tracing::warn!(%error, "the rules of key spaces cannot be kept on disk");
@@ -54,8 +53,8 @@ impl KnownRules {
     }
 }
 
-fn read(folder: &Path) -> io::Result<Vec<KeyspaceRule>> {
-    let bytes = match std::fs::read(folder.join(FILE)) {
+fn read(files: &FolderFiles) -> io::Result<Vec<KeyspaceRule>> {
+    let bytes = match files.read(FILE) {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
         Err(error) => return Err(error),
@@ -78,7 +77,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let load = || {
             let table = KeyspaceTable::default();
-            (KnownRules::load(folder.path(), &table), table)
+            (KnownRules::load(FolderFiles::new(folder.path(), None), &table), table)
         };
         let (mut known, table) = load();
         assert!(table.is_empty());

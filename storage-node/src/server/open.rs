@@ -3,17 +3,18 @@
 use super::{OpenLog, StartError, unsynced};
 use crate::background::{damage, disk_monitor};
 use crate::settings::Settings;
-use rangedb_engine::Engine;
+use rangedb_engine::{Engine, EngineSettings};
 use rangedb_multiraft::transport::known_addresses::{self, KnownAddresses};
-use rangedb_raft_log::{CachedLog, RaftLog};
+use rangedb_raft_log::{CachedLog, EncryptedLog, RaftLog};
 use rangedb_service::DataDir;
 use rangedb_service::data_dir::{DataDirError, IDENTITY_FILE, StorageFormat, is_half_migrated};
 use rangedb_service::disk::DiskGuard;
+use rangedb_service::encryption::SuppliedKeys;
 use rangedb_types::SupportedLevels;
 use std::sync::Arc;
 
 /// The kind of the data folder.
-const KIND: &str = "storage-node";
+pub(super) const KIND: &str = "storage-node";
 /// The folders inside the data folder.
 pub(super) const ENGINE_DIR: &str = "engine";
 pub(super) const LOG_DIR: &str = "raft-log";
@@ -54,9 +55,10 @@ fn open_blocking(
     let kind = settings.engine_kind()?;
     let folder = &settings.data_dir;
     let has_interval_sync = unsynced::boot_id_to_record(settings)?.is_some();
-    let storage =
-        StorageFormat { engine: kind.to_string(), is_encrypted: false, has_interval_sync };
+    let is_encrypted = settings.encryption.is_on();
+    let storage = StorageFormat { engine: kind.to_string(), is_encrypted, has_interval_sync };
     storage.check_folder(folder, KIND)?;
+    let keys = SuppliedKeys::read(&settings.encryption, folder).map_err(DataDirError::from)?;
     if is_half_migrated(folder) || rangedb_engine::has_old_format(&folder.join(ENGINE_DIR)) {
         return Err(DataDirError::NeedsMigration { path: folder.clone() }.into());
     }
@@ -64,13 +66,17 @@ fn open_blocking(
     if settings.data_dir.join(IDENTITY_FILE).exists() {
         drop(disk_monitor::release_reserve(&settings.data_dir));
     }
-    let data_dir = Arc::new(DataDir::open_for(folder, KIND, &storage, supported)?);
+    let data_dir = Arc::new(DataDir::open_for(folder, KIND, &storage, supported)?.unlock(keys)?);
     let path = data_dir.private_dir(ENGINE_DIR)?;
     let memory = settings.memory()?;
-    let engine =
-        damage::open_engine(data_dir.path(), kind, &path, &settings.engine_settings(&memory))
-            .map_err(|source| StartError::Engine { path: path.display().to_string(), source })?;
-    let log = open_log(&data_dir.private_dir(LOG_DIR)?, &settings.raft_log)?;
+    let keyring = data_dir.keyring().cloned();
+    let engine_settings = EngineSettings { keyring, ..settings.engine_settings(&memory) };
+    let engine = damage::open_engine(&data_dir.files(), kind, &path, &engine_settings)
+        .map_err(|source| StartError::Engine { path: path.display().to_string(), source })?;
+    let mut log = open_log(&data_dir.private_dir(LOG_DIR)?, &settings.raft_log)?;
+    if let Some(keyring) = engine_settings.keyring {
+        log = Arc::new(EncryptedLog::new(log, keyring));
+    }
     let log = Arc::new(CachedLog::new(log, memory.log_cache));
     data_dir.private_dir(SNAPSHOT_DIR)?;
     // The stored addresses of a copied `dev` folder may be those of its running original.

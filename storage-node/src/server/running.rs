@@ -1,6 +1,6 @@
 //! Starts and stops the parts of a node that has its id.
 
-use super::open::{ENGINE_DIR, LOG_DIR, Opened, SNAPSHOT_DIR};
+use super::open::{ENGINE_DIR, KIND, LOG_DIR, Opened, SNAPSHOT_DIR};
 use super::readiness::{self, LocalReplicaProgress};
 use super::{Context, StartError, folder_check, inspection, metrics, unsynced};
 use crate::background::closed_timestamps::ClosedTimestampSender;
@@ -201,7 +201,7 @@ impl SharedParts {
             states: Arc::clone(states),
             executor: Arc::clone(&executor),
             timestamps: self.oracle(),
-            known_rules: KnownRules::load(self.opened.data_dir.path(), &states.keyspaces),
+            known_rules: KnownRules::load(self.opened.data_dir.files(), &states.keyspaces),
         };
         background.spawn(|stop| keyspaces.run(stop));
         Ok(RequestDispatcher::new(
@@ -274,7 +274,10 @@ impl SharedParts {
         let caches = CacheCollector::new(collector.clone(), &context.settings.raft_log);
         background.spawn(|stop| caches.run(stop));
         background.spawn(|stop| collector.run(stop));
-        background.spawn(|stop| points::keep(store.clone(), self.opened.data_dir.path(), stop));
+        background.spawn(|stop| points::keep(store.clone(), self.opened.data_dir.files(), stop));
+        if let Some(keys) = self.opened.data_dir.keys() {
+            background.spawn(|stop| Arc::clone(keys).maintain(KIND, stop));
+        }
     }
 
     /// What executes the commands of placement.
@@ -284,7 +287,7 @@ impl SharedParts {
             store: store.clone(),
             engine: self.engine(),
             log: Arc::clone(&opened.log),
-            data_dir: opened.data_dir.path().to_owned(),
+            folder: opened.data_dir.files(),
             identity: self.connections.identity,
             addresses: Arc::clone(&self.connections.addresses),
             comparison_interval: context.settings.comparison_interval.0,
@@ -329,6 +332,7 @@ impl SharedParts {
             (opened.data_dir.join(SNAPSHOT_DIR), context.settings.snapshots.clone());
         let inbox = SnapshotInbox::new(identity, staged, settings, Arc::new(store.clone()))
             .supporting(opened.data_dir.levels().supported())
+            .with_keyring(opened.data_dir.keyring())
             .with_disk(Arc::clone(store.own_disk()));
         let raft = raft_transport_service(
             identity,
@@ -336,8 +340,9 @@ impl SharedParts {
             Arc::new(inbox),
             stop.clone(),
         );
+        let (address, keys) = (context.info.address.clone(), opened.data_dir.keys().cloned());
         let inspector =
-            Inspector::new(context.info.address.clone(), &context.settings, context.health.clone());
+            Inspector::with_keys(address, &context.settings, context.health.clone(), keys);
         let guarded = context.folder_check.guard(Routes::new(node).add_service(raft));
         guarded
             .add_service(context.folder_check.grpc_service())

@@ -1,5 +1,6 @@
 //! Errors of data folders. Owns: their texts. Must not know: how a folder is opened.
 
+use crate::encryption::KeyError;
 use rangedb_types::{ClusterId, UnsupportedLevel};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -50,12 +51,14 @@ pub enum DataDirError {
         "data folder {} {}, or choose an empty folder with --data-dir",
         path.display(),
         if *is_encrypted {
-            "is encrypted; set encryption.key_file or encryption.key_command"
+            "is encrypted; give its master key with --encryption-key-file or --encryption-key-command"
         } else {
             "is not encrypted and cannot be encrypted in place; start without an encryption key"
         }
     )]
     OtherEncryption { path: PathBuf, is_encrypted: bool },
+    #[error(transparent)]
+    Keys(Box<KeyError>),
     #[error(
         "data folder {} belongs to a cluster at feature level 1, and interval sync needs level 2; start with sync = always, and run `rangedb-cli admin upgrade finalise` first",
         path.display()
@@ -80,6 +83,12 @@ pub enum DataDirError {
     Damaged { path: PathBuf, why: String },
     #[error("cannot use data folder {}: {source}; correct it or choose another with --data-dir", path.display())]
     Io { path: PathBuf, source: std::io::Error },
+}
+
+impl From<KeyError> for DataDirError {
+    fn from(error: KeyError) -> Self {
+        Self::Keys(Box::new(error))
+    }
 }
 
 impl DataDirError {

@@ -1,13 +1,11 @@
-//! The identity file. Owns: its JSON format, and replacing it atomically. Must not know: the lock.
+//! The identity file. Owns: its JSON format. Must not know: the lock.
 
-use super::permissions::FILE_MODE;
 use super::{DataDirError, IDENTITY_FILE, LOCK_FILE};
+use crate::atomic_file::replace_json;
 use crate::text::one_line;
 use rangedb_types::{ClusterId, ClusterLevels, Random, SupportedLevels, SystemRandom};
 use serde::{Deserialize, Serialize};
-use std::fs::{File, OpenOptions};
-use std::io::{self, ErrorKind, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::io::ErrorKind;
 use std::path::Path;
 
 /// The new identity is written to this file first. After a crash the file is ignored.
@@ -66,10 +64,15 @@ impl Identity {
 
 /// True if the folder has no identity and contains files that are not from RangeDB.
 pub(super) fn foreign_content(path: &Path) -> Result<bool, DataDirError> {
+    has_content(path, &[])
+}
+
+/// True if the folder has a file that is neither harmless nor one of `except`.
+pub(super) fn has_content(path: &Path, except: &[&str]) -> Result<bool, DataDirError> {
     let from_io = |error| DataDirError::from_io(path, error);
     for entry in std::fs::read_dir(path).map_err(from_io)? {
         let name = entry.map_err(from_io)?.file_name();
-        if !HARMLESS_CONTENT.iter().any(|harmless| name == *harmless) {
+        if !HARMLESS_CONTENT.iter().chain(except).any(|harmless| name == *harmless) {
             return Ok(true);
         }
     }
@@ -132,24 +135,6 @@ fn check(path: &Path, header: &Header, kind: &str, known: u32) -> Result<(), Dat
 
 pub(super) fn write(path: &Path, identity: &Identity) -> Result<(), DataDirError> {
     replace_json(path, IDENTITY_FILE, identity).map_err(|error| DataDirError::from_io(path, error))
-}
-
-/// Replaces a small file of a data folder, so that a crash leaves the old or the new one: writes and syncs
-/// `<name>.next`, renames it, and syncs the folder.
-///
-/// # Errors
-/// The file cannot be written.
-pub fn replace_json(folder: &Path, name: &str, content: &impl Serialize) -> io::Result<()> {
-    let mut text = serde_json::to_vec_pretty(content)?;
-    text.push(b'\n');
-    let next = folder.join(format!("{name}.next"));
-    let mut options = OpenOptions::new();
-    options.write(true).create(true).truncate(true).mode(FILE_MODE);
-    let mut file = options.open(&next)?;
-    file.write_all(&text)?;
-    file.sync_all()?;
-    std::fs::rename(&next, folder.join(name))?;
-    File::open(folder)?.sync_all()
 }
 
 mod hexadecimal {

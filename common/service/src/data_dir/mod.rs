@@ -10,20 +10,25 @@
 //! * Other users of the machine cannot read the folder.
 
 mod error;
+mod files;
 mod identity;
 mod permissions;
 mod storage;
 
+pub use crate::atomic_file::replace_json;
 pub use error::DataDirError;
-pub use identity::{HALF_MIGRATED, is_half_migrated, replace_json};
+pub use files::FolderFiles;
+pub use identity::{HALF_MIGRATED, is_half_migrated};
 pub use storage::{FORMAT_VERSION, StorageFormat};
 
+use crate::encryption::{FolderKeys, Keyring, SuppliedKeys};
 use identity::Identity;
 use parking_lot::Mutex;
 use rangedb_types::{ClusterId, ClusterLevels, FeatureGate, NodeId, SupportedLevels};
 use std::fs::{File, OpenOptions, TryLockError};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 /// The process that holds the lock of this file owns the folder. The content has no meaning.
 pub const LOCK_FILE: &str = "LOCK";
@@ -37,7 +42,8 @@ pub struct DataDir {
     identity: Mutex<Identity>,
     levels: FeatureGate,
     /// Holds the lock. The operating system releases it when the process ends, in whatever way.
-    _lock: File,
+    lock: Arc<File>,
+    keys: Option<Arc<FolderKeys>>,
 }
 
 impl DataDir {
@@ -106,9 +112,53 @@ impl DataDir {
         // The identity is written at every start, even if it is unchanged: a full or read-only disk is then detected
         // before the process serves requests.
         identity::write(&path, &identity)?;
-        crate::recent_log::persist_in(&path);
+        if !identity.encrypted {
+            crate::recent_log::persist_in(&path, None);
+        }
         let levels = FeatureGate::new(supported, identity.levels);
-        Ok(Self { path, identity: Mutex::new(identity), levels, _lock: lock })
+        Ok(Self { path, identity: Mutex::new(identity), levels, lock: Arc::new(lock), keys: None })
+    }
+
+    /// Unwraps the data keys of an encrypted folder, or makes those of a new one. An encrypted folder cannot be used
+    /// without this step. Blocks on the disk.
+    ///
+    /// # Errors
+    /// The master keys are missing or do not fit, or they are given for a folder that is not encrypted.
+    pub fn unlock(mut self, supplied: Option<SuppliedKeys>) -> Result<Self, DataDirError> {
+        let is_encrypted = self.identity.lock().encrypted;
+        if is_encrypted != supplied.is_some() {
+            return Err(DataDirError::OtherEncryption { path: self.path, is_encrypted });
+        }
+        if let Some(supplied) = supplied {
+            // A first start may have been interrupted between the identity and the data keys.
+            let is_empty = !identity::has_content(&self.path, &[IDENTITY_FILE, "KEYS.next"])?;
+            let keys = FolderKeys::open(&self.path, &self.lock, supplied, is_empty)?;
+            crate::recent_log::persist_in(&self.path, Some(keys.keyring()));
+            self.keys = Some(Arc::new(keys));
+        }
+        Ok(self)
+    }
+
+    /// `None` if the folder is not encrypted.
+    ///
+    /// # Panics
+    /// The folder is encrypted, and was not [unlocked](Self::unlock).
+    #[must_use]
+    pub fn keys(&self) -> Option<&Arc<FolderKeys>> {
+        assert_eq!(self.keys.is_some(), self.identity.lock().encrypted, "the folder is unlocked");
+        self.keys.as_ref()
+    }
+
+    /// What encrypts the folder's data; as [`Self::keys`].
+    #[must_use]
+    pub fn keyring(&self) -> Option<&Keyring> {
+        self.keys().map(|keys| keys.keyring())
+    }
+
+    /// The small files that may contain keys of users.
+    #[must_use]
+    pub fn files(&self) -> FolderFiles {
+        FolderFiles::new(&self.path, self.keyring())
     }
 
     /// The path of the folder.

@@ -43,7 +43,8 @@ pub(super) fn read(
     variables.sort();
     for (name, value) in variables {
         let Some(key) = name.strip_prefix(ENVIRONMENT_PREFIX) else { continue };
-        let key = key.to_lowercase();
+        // These are also accepted as their flags are spelled, because ignoring one would leave a new folder unencrypted.
+        let key = key.to_lowercase().replacen("encryption_key_", "encryption__key_", 1);
         let path: Vec<&str> = key.split(LEVEL).collect();
         if is_setting(known, &path) {
             // Parsing cannot fail: what is not a number, boolean or list is a string.

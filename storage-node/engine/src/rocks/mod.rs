@@ -26,6 +26,7 @@ use crate::{
 use bulk::RocksBulkLoader;
 use bytes::Bytes;
 use options::Tuning;
+use rangedb_encryption::Keyring;
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::properties::AGGREGATED_TABLE_PROPERTIES;
 use rocksdb::{
@@ -358,6 +359,10 @@ impl Engine for RocksEngine {
         }
         // Log files remain until every family has flushed its part of them.
         self.flush()
+    }
+
+    fn keyring(&self) -> Option<&Keyring> {
+        self.tuning.settings().keyring.as_ref()
     }
 
     fn limit_compactions(&self, bytes: u64) -> Result<()> {

@@ -102,6 +102,10 @@ fn power_failed() -> EngineError {
 }
 
 impl Engine for SimEngine {
+    fn keyring(&self) -> Option<&rangedb_engine::Keyring> {
+        None
+    }
+
     fn write(&self, batch: &WriteBatch, durability: Durability) -> Result<()> {
         let batch = self.tamper.map_or_else(|| batch.clone(), |tamper| tamper(batch));
         let failure = self.power.next_write();

@@ -7,6 +7,7 @@ use super::stage::{CompleteFolder, Staging};
 use super::{SnapshotReceiver, SnapshotSettings, StagedSnapshot};
 use crate::transport::{NodeIdentity, check_hello, decode_inbound};
 use raft::eraftpb::MessageType;
+use rangedb_engine::Keyring;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::snapshot_part::Part;
 use rangedb_raft_log::LogPosition;
@@ -32,6 +33,7 @@ pub struct SnapshotInbox {
     slots: Arc<Semaphore>,
     interrupted: Arc<InterruptedTransfers>,
     disk: Arc<SharedDiskState>,
+    keyring: Option<Keyring>,
 }
 
 /// A transfer whose stream has begun.
@@ -56,7 +58,17 @@ impl SnapshotInbox {
         let slots = Arc::new(Semaphore::new(settings.receives_max));
         let interrupted = InterruptedTransfers::new(settings.stall_timeout.get());
         let (supported, disk) = (SupportedLevels::THIS_RELEASE, Arc::default());
-        Self { identity, dir, settings, supported, receiver, slots, interrupted, disk }
+        Self {
+            identity,
+            dir,
+            settings,
+            supported,
+            receiver,
+            slots,
+            interrupted,
+            disk,
+            keyring: None,
+        }
     }
 
     /// Accepts snapshots whose data requires one of these feature levels.
@@ -69,6 +81,12 @@ impl SnapshotInbox {
     #[must_use]
     pub fn with_disk(self, disk: Arc<SharedDiskState>) -> Self {
         Self { disk, ..self }
+    }
+
+    /// Encrypts staged chunks. It must be the keyring of the engine that installs them.
+    #[must_use]
+    pub fn with_keyring(self, keyring: Option<&Keyring>) -> Self {
+        Self { keyring: keyring.cloned(), ..self }
     }
 
     /// Returns how many chunks are kept of a snapshot whose stream broke.
@@ -118,10 +136,11 @@ impl SnapshotInbox {
         let transfer = self.begin_transfer(&header)?;
         let (chunks, receiver) = mpsc::channel(CHUNKS_AHEAD);
         let (reserve, interrupted) = (self.settings.disk_reserve.0, Arc::clone(&self.interrupted));
+        let keyring = self.keyring.clone();
         // The writer ends at the latest when `chunks` is dropped. It keeps an interrupted transfer itself, because this
         // future may be dropped when the connection breaks.
         let writer = tokio::task::spawn_blocking(move || {
-            write_chunks(transfer, receiver, reserve, &interrupted)
+            write_chunks(transfer, receiver, reserve, &interrupted, keyring.as_ref())
         });
         let forwarded = self.forward(parts, &chunks).await;
         if forwarded.as_ref().is_err_and(|status| !is_connection_failure(status)) {
@@ -296,13 +315,14 @@ fn write_chunks(
     mut chunks: mpsc::Receiver<StagingInput>,
     reserve: u64,
     interrupted: &Arc<InterruptedTransfers>,
+    keyring: Option<&Keyring>,
 ) -> Result<StagingResult, String> {
     // `_stream` is dropped last, after an interrupted transfer is kept.
     let IncomingTransfer { metadata, slot, staging, transfer_id, _stream } = transfer;
     let path = metadata.path.clone();
     let mut staging = match staging {
         Some(staging) => staging,
-        None => Staging::begin(path.clone(), &metadata.descriptor)?,
+        None => Staging::begin(path.clone(), &metadata.descriptor, keyring)?,
     };
     check_space(&path, reserve)?;
     let mut unchecked = 0;

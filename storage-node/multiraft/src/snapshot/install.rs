@@ -139,7 +139,7 @@ fn load(engine: &dyn Engine, staged: &Path, range: &RangeDescriptor) -> Result<L
     let mut loaded = Loaded::default();
     let mut expiring = WriteBatch::new();
     let mut full = false;
-    let read = stage::read(staged, range, |family, key, value| {
+    let read = stage::read(staged, range, engine.keyring(), |family, key, value| {
         if matches!(family, Family::Write | Family::RangeTombstone) {
             let (_, version) = split_version(family, key).map_err(|error| error.to_string())?;
             loaded.max_version = loaded.max_version.max(version);
@@ -259,7 +259,8 @@ fn recover_one(
     }
     let staged = dir.join(&pending.staged);
     tracing::info!(%range_id, index = pending.index, "finishing an interrupted snapshot");
-    let Err(detail) = stage::read(&staged, &pending.descriptor, |_, _, _| Ok(())) else {
+    let Err(detail) = stage::read(&staged, &pending.descriptor, engine.keyring(), |_, _, _| Ok(()))
+    else {
         let _data_bytes =
             complete(engine, &staged, pending, &mut |_| Ok(())).map_err(RecoverError::Engine)?;
         return Ok(Some(position));

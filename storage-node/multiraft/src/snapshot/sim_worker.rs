@@ -13,7 +13,7 @@ pub(crate) fn transfer(
     from_node: NodeId,
     path: PathBuf,
 ) -> Result<StagedSnapshot, String> {
-    let mut staging = Staging::begin(path, &job.descriptor)?;
+    let mut staging = Staging::begin(path, &job.descriptor, None)?;
     let totals = chunk::read_range(job.data.as_ref(), &job.descriptor, |chunk| {
         staging.add(&(&chunk).into()).is_ok()
     })?;

@@ -2,11 +2,14 @@
 //!
 //! A folder contains `chunks` (for each chunk: family, length and checksum as 32-bit big-endian numbers, then the
 //! entries) and, once it is complete and durable, `complete` (totals of 64, 64 and 32 bits, then their CRC-32).
+//! On an encrypted node each head, the entries of each chunk, and the totals are envelopes.
 
 use super::chunk::{ChunkRef, Totals, Verifier};
 use super::metrics::Metrics;
-use rangedb_engine::Family;
+use rangedb_engine::{Family, Keyring};
+use rangedb_service::encryption::TRAILER_BYTES;
 use rangedb_types::RangeDescriptor;
+use std::borrow::Cow;
 use std::fs::File;
 use std::io::{BufReader, BufWriter, Read, Write};
 use std::path::{Path, PathBuf};
@@ -14,6 +17,9 @@ use std::path::{Path, PathBuf};
 const CHUNKS: &str = "chunks";
 const COMPLETE: &str = "complete";
 const HEAD_BYTES: usize = 12;
+const TOTALS_BYTES: usize = 24;
+/// An envelope is bound to the sequence number of its chunk; that of the totals to this one.
+const TOTALS_SEQUENCE: u64 = u64::MAX;
 /// Size of the file buffers.
 const BUFFER_BYTES: usize = 1 << 20;
 /// Maximum size of a chunk: more than the largest entry.
@@ -26,14 +32,25 @@ pub(super) struct Staging {
     verifier: Verifier,
     /// Of all bytes that were written to `chunks`.
     written: crc32fast::Hasher,
+    keyring: Option<Keyring>,
 }
 
 impl Staging {
-    pub fn begin(path: PathBuf, range: &RangeDescriptor) -> Result<Self, String> {
+    pub fn begin(
+        path: PathBuf,
+        range: &RangeDescriptor,
+        keyring: Option<&Keyring>,
+    ) -> Result<Self, String> {
         std::fs::create_dir_all(&path).map_err(|error| failed(&path, &error))?;
         let file = File::create(path.join(CHUNKS)).map_err(|error| failed(&path, &error))?;
         let chunks = Some(BufWriter::with_capacity(BUFFER_BYTES, file));
-        Ok(Self { path, chunks, verifier: Verifier::new(range), written: crc32fast::Hasher::new() })
+        Ok(Self {
+            path,
+            chunks,
+            verifier: Verifier::new(range),
+            written: crc32fast::Hasher::new(),
+            keyring: keyring.cloned(),
+        })
     }
 
     pub fn add(&mut self, chunk: &ChunkRef<'_>) -> Result<(), String> {
@@ -46,13 +63,13 @@ impl Staging {
         head[..4].copy_from_slice(&chunk.family.to_be_bytes());
         head[4..8].copy_from_slice(&length.to_be_bytes());
         head[8..].copy_from_slice(&chunk.checksum.to_be_bytes());
-        self.written.update(&head);
-        self.written.update(chunk.entries);
         let chunks = self.chunks.as_mut().expect("open until it is finished");
-        chunks
-            .write_all(&head)
-            .and_then(|()| chunks.write_all(chunk.entries))
-            .map_err(|error| failed(&self.path, &error))
+        for part in [&head[..], chunk.entries] {
+            let stored = seal(self.keyring.as_ref(), chunk.sequence, part);
+            self.written.update(&stored);
+            chunks.write_all(&stored).map_err(|error| failed(&self.path, &error))?;
+        }
+        Ok(())
     }
 
     /// The number of staged chunks.
@@ -82,7 +99,7 @@ impl Staging {
             chunks.get_ref().sync_all()?;
         }
         let mut complete = File::create(self.path.join(COMPLETE))?;
-        complete.write_all(&encode(totals))?;
+        complete.write_all(&seal(self.keyring.as_ref(), TOTALS_SEQUENCE, &encode(totals)))?;
         complete.sync_all()?;
         sync_folder(&self.path)?;
         self.path.parent().map_or(Ok(()), sync_folder)
@@ -121,9 +138,13 @@ impl Drop for CompleteFolder {
 pub(super) fn read(
     path: &Path,
     range: &RangeDescriptor,
+    keyring: Option<&Keyring>,
     mut each: impl FnMut(Family, &[u8], &[u8]) -> Result<(), String>,
 ) -> Result<(), String> {
-    let complete = std::fs::read(path.join(COMPLETE)).map_err(|error| failed(path, &error))?;
+    let mut complete = [0; TOTALS_BYTES];
+    File::open(path.join(COMPLETE))
+        .and_then(|mut file| read_part(&mut file, keyring, TOTALS_SEQUENCE, &mut complete))
+        .map_err(|error| failed(path, &error))?;
     let totals = decode(&complete).ok_or_else(|| format!("{} is damaged", path.display()))?;
     let file = File::open(path.join(CHUNKS)).map_err(|error| failed(path, &error))?;
     let mut file = BufReader::with_capacity(BUFFER_BYTES, file);
@@ -131,17 +152,37 @@ pub(super) fn read(
     let mut entries = Vec::new();
     for sequence in 0..totals.chunks {
         let mut head = [[0; 4]; 3];
-        file.read_exact(head.as_flattened_mut()).map_err(|error| failed(path, &error))?;
+        read_part(&mut file, keyring, sequence, head.as_flattened_mut())
+            .map_err(|error| failed(path, &error))?;
         let [family, length, checksum] = head.map(u32::from_be_bytes);
         if length as usize > CHUNK_BYTES_MAX {
             return Err(format!("{} is damaged", path.display()));
         }
         entries.resize(length as usize, 0);
-        file.read_exact(&mut entries).map_err(|error| failed(path, &error))?;
+        read_part(&mut file, keyring, sequence, &mut entries)
+            .map_err(|error| failed(path, &error))?;
         let chunk = ChunkRef { sequence, family, entries: &entries, checksum };
         verifier.check(&chunk, &mut each)?;
     }
     if verifier.totals() == totals { Ok(()) } else { Err(format!("{} is damaged", path.display())) }
+}
+
+fn seal<'a>(keyring: Option<&Keyring>, sequence: u64, part: &'a [u8]) -> Cow<'a, [u8]> {
+    keyring.map_or(Cow::Borrowed(part), |it| Cow::Owned(it.seal(&sequence.to_be_bytes(), part)))
+}
+
+/// Fills `part` with what [`seal`] was given.
+fn read_part(
+    file: &mut impl Read,
+    keyring: Option<&Keyring>,
+    sequence: u64,
+    part: &mut [u8],
+) -> std::io::Result<()> {
+    file.read_exact(part)?;
+    let Some(keyring) = keyring else { return Ok(()) };
+    let mut trailer = [0; TRAILER_BYTES];
+    file.read_exact(&mut trailer)?;
+    keyring.open_in_place(&sequence.to_be_bytes(), part, &trailer).map_err(std::io::Error::other)
 }
 
 /// Deletes a folder that is no longer needed. If that fails, the next start tries again.
@@ -173,7 +214,7 @@ fn failed(path: &Path, error: &std::io::Error) -> String {
 }
 
 fn encode(totals: Totals) -> Vec<u8> {
-    let mut record = Vec::with_capacity(24);
+    let mut record = Vec::with_capacity(TOTALS_BYTES);
     record.extend_from_slice(&totals.chunks.to_be_bytes());
     record.extend_from_slice(&totals.bytes.to_be_bytes());
     record.extend_from_slice(&totals.checksum.to_be_bytes());

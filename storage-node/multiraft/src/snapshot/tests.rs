@@ -143,7 +143,7 @@ fn settings() -> SnapshotSettings {
 
 /// Stages the whole range.
 fn stage(engine: &dyn Engine, path: PathBuf) -> StagedSnapshot {
-    let mut staging = Staging::begin(path, &descriptor()).expect("a folder");
+    let mut staging = Staging::begin(path, &descriptor(), None).expect("a folder");
     let totals = read_range(engine.snapshot().as_ref(), &descriptor(), |chunk| {
         staging.add(&ChunkRef::from(&chunk)).expect("valid");
         true
@@ -270,7 +270,7 @@ fn damaged_missing_and_foreign_chunks_are_rejected() {
     assert!(chunks.len() > 4, "{}", chunks.len());
     let attempt = |number: u32, chunks: &[wire::SnapshotChunk], totals: Totals| {
         let path = dir.path().join(format!("staged-{number}"));
-        let mut staging = Staging::begin(path.clone(), &descriptor()).expect("a folder");
+        let mut staging = Staging::begin(path.clone(), &descriptor(), None).expect("a folder");
         let added = chunks.iter().try_for_each(|chunk| staging.add(&ChunkRef::from(chunk)));
         let result =
             added.and_then(|()| staging.finish(totals)).map(|folder| drop(folder.into_path()));

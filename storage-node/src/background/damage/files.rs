@@ -7,6 +7,7 @@ use rangedb_engine::{
 use rangedb_mvcc::MvccError;
 use rangedb_mvcc::key::bounds;
 use rangedb_mvcc::state::{DamageMark, RangeRecord as _, RangeState};
+use rangedb_service::data_dir::FolderFiles;
 use rangedb_types::{RangeDescriptor, ReplicaId, ReplicaRole, Span};
 use std::path::Path;
 use std::sync::Arc;
@@ -33,13 +34,13 @@ pub(super) fn has_other_voter(range: &RangeDescriptor, own: ReplicaId) -> bool {
 /// # Errors
 /// As [`rangedb_engine::open`].
 pub fn open_engine(
-    data_dir: &Path,
+    folder: &FolderFiles,
     kind: EngineKind,
     path: &Path,
     settings: &EngineSettings,
 ) -> Result<Arc<dyn Engine>, EngineError> {
     let engine = rangedb_engine::open(kind, path, settings)?;
-    let journal = DamageJournal::load(data_dir);
+    let journal = DamageJournal::load(folder);
     let mut files = engine.damage().files;
     files.retain(|file| journal.files_to_remove.contains(&file.number) && is_replaceable(file));
     if !files.is_empty() || !journal.outvoted.is_empty() {

@@ -2,10 +2,9 @@
 //!
 //! Owns: the file. Invariant: no data depends on it; an unreadable file is treated as missing.
 
-use rangedb_service::data_dir::replace_json;
+use rangedb_service::data_dir::FolderFiles;
 use rangedb_types::Span;
 use serde::{Deserialize, Serialize};
-use std::path::Path;
 
 const FILE: &str = "DAMAGE";
 
@@ -24,12 +23,12 @@ pub(super) struct DamageJournal {
 }
 
 impl DamageJournal {
-    pub(super) fn load(data_dir: &Path) -> Self {
-        let bytes = std::fs::read(data_dir.join(FILE)).unwrap_or_default();
+    pub(super) fn load(files: &FolderFiles) -> Self {
+        let bytes = files.read(FILE).unwrap_or_default();
         serde_json::from_slice(&bytes).unwrap_or_default()
     }
 
-    pub(super) fn store(&self, data_dir: &Path) -> std::io::Result<()> {
-        replace_json(data_dir, FILE, self)
+    pub(super) fn store(&self, files: &FolderFiles) -> std::io::Result<()> {
+        files.replace_json(FILE, self)
     }
 }

@@ -17,7 +17,7 @@ use rangedb_engine::Engine;
 use rangedb_multiraft::store::Store;
 use rangedb_multiraft::transport::{AddressBook, NodeIdentity};
 use rangedb_raft_log::RaftLog;
-use std::path::PathBuf;
+use rangedb_service::data_dir::FolderFiles;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio::sync::{mpsc, watch};
@@ -32,7 +32,7 @@ pub struct DamageTasks {
     pub store: Store,
     pub engine: Arc<dyn Engine>,
     pub log: Arc<dyn RaftLog>,
-    pub data_dir: PathBuf,
+    pub folder: FolderFiles,
     pub identity: NodeIdentity,
     pub addresses: Arc<AddressBook>,
     /// Zero: this node starts no comparisons.

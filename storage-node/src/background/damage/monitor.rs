@@ -59,7 +59,7 @@ pub(super) struct DamageMonitor {
 
 impl DamageMonitor {
     pub(super) fn new(node: DamageTasks, report: watch::Sender<Vec<String>>) -> Self {
-        let journal = DamageJournal::load(&node.data_dir);
+        let journal = DamageJournal::load(&node.folder);
         DETECTED.inc_by(journal.detected.saturating_sub(DETECTED.get()));
         Self {
             node,
@@ -148,8 +148,8 @@ impl DamageMonitor {
         if self.journal == self.stored {
             return;
         }
-        let (journal, data_dir) = (self.journal.clone(), self.node.data_dir.clone());
-        match spawn_blocking(move || journal.store(&data_dir)).await {
+        let (journal, folder) = (self.journal.clone(), self.node.folder.clone());
+        match spawn_blocking(move || journal.store(&folder)).await {
             Ok(Ok(())) => self.stored = self.journal.clone(),
             // The next check tries again. The disk monitor reports a full disk.
             failure => tracing::debug!(?failure, "could not store the journal of damage"),

@@ -6,10 +6,10 @@
 use prost::Message as _;
 use rangedb_multiraft::store::Store;
 use rangedb_proto::internal::v1::{StoredPoint, StoredPoints};
+use rangedb_service::data_dir::FolderFiles;
 use std::fs::File;
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::Path;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
@@ -20,17 +20,16 @@ const WRITE_INTERVAL: Duration = Duration::from_secs(5);
 /// Loads the file. The returned future writes it regularly, and a last time when `stop` is cancelled.
 pub fn keep(
     store: Store,
-    folder: &Path,
+    files: FolderFiles,
     stop: CancellationToken,
-) -> impl Future<Output = ()> + Send + use<> {
-    let path = folder.join(FILE);
-    let stored = std::fs::read(&path).ok().and_then(|bytes| decode(&bytes));
+) -> impl Future<Output = ()> + Send {
+    let stored = files.read(FILE).ok().and_then(|bytes| decode(&bytes));
     stored.iter().flatten().for_each(|point| store.restore_recovery_point(point));
     async move {
         loop {
             let is_last = tokio::time::timeout(WRITE_INTERVAL, stop.cancelled()).await.is_ok();
-            let (store, path) = (store.clone(), path.clone());
-            let update = move || write(&path, &encode(store.update_recovery_points()));
+            let (store, files) = (store.clone(), files.clone());
+            let update = move || write(&files, encode(store.update_recovery_points()));
             if let Ok(Err(error)) = tokio::task::spawn_blocking(update).await {
                 tracing::debug!(%error, "could not write the recovery points");
             }
@@ -41,11 +40,12 @@ pub fn keep(
     }
 }
 
-fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
+fn write(files: &FolderFiles, content: Vec<u8>) -> io::Result<()> {
+    let path = files.folder().join(FILE);
     let next = path.with_extension("next");
     let mut file =
         File::options().write(true).create(true).truncate(true).mode(0o600).open(&next)?;
-    file.write_all(bytes)?;
+    file.write_all(&files.seal(FILE, content))?;
     file.sync_data()?;
     std::fs::rename(next, path)
 }

@@ -1,0 +1,166 @@
+//! The keys of an open data folder, and their rotation.
+//!
+//! Invariants: `KEYS` changes only under the folder's lock; it is wrapped anew only if the source still has the master
+//! key in use, so a source that gives other keys by mistake changes nothing; the age of a data key is stored, so
+//! restarts do not delay its replacement.
+
+use super::metrics::Metrics;
+use super::supplied_keys::store;
+use super::{EncryptionSettings, KEYS_FILE, KeyError, SuppliedKeys};
+use parking_lot::Mutex;
+use rangedb_encryption::Keyring;
+use rangedb_types::{SystemClock, WallClock as _};
+use serde::{Deserialize, Serialize};
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Weak};
+use tokio::task::spawn_blocking;
+use tokio_util::sync::CancellationToken;
+
+/// What a process reports about its keys. Keys are named by their fingerprints.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct EncryptionStatus {
+    /// The master key that the next start needs.
+    pub master_key: String,
+    /// What the key file or command gave last, the active key first.
+    pub offered_master_keys: Vec<String>,
+    pub data_keys: u32,
+    /// Of the newest data key.
+    pub data_key_age_seconds: u64,
+    /// Why the last attempt to read the master keys, or to rotate, has failed.
+    pub last_error: Option<String>,
+}
+
+/// The keys of one folder.
+#[derive(Debug)]
+pub struct FolderKeys {
+    folder: PathBuf,
+    /// Upgraded while `KEYS` is written. The keys must not keep a closed folder locked.
+    lock: Weak<File>,
+    keyring: Keyring,
+    settings: EncryptionSettings,
+    state: Mutex<Refreshed>,
+}
+
+#[derive(Debug)]
+struct Refreshed {
+    supplied: SuppliedKeys,
+    last_error: Option<String>,
+}
+
+impl FolderKeys {
+    /// Unwraps the data keys, or makes the first one if the folder `is_empty` of data.
+    pub(crate) fn open(
+        folder: &Path,
+        lock: &Arc<File>,
+        supplied: SuppliedKeys,
+        is_empty: bool,
+    ) -> Result<Self, KeyError> {
+        let keyring = match supplied.stored_keyring(folder)? {
+            Some(keyring) => keyring,
+            None if is_empty => {
+                Keyring::create(&supplied.master_keys, now_seconds(), |keys| store(folder, keys))?
+            }
+            None => {
+                let (path, why) = (folder.join(KEYS_FILE), "it is missing".to_owned());
+                return Err(KeyError::KeysUnusable { path, why });
+            }
+        };
+        Ok(Self {
+            folder: folder.to_owned(),
+            lock: Arc::downgrade(lock),
+            keyring,
+            settings: supplied.settings.clone(),
+            state: Mutex::new(Refreshed { supplied, last_error: None }),
+        })
+    }
+
+    #[must_use]
+    pub const fn keyring(&self) -> &Keyring {
+        &self.keyring
+    }
+
+    /// Needs neither the disk nor the key command.
+    #[must_use]
+    pub fn status(&self) -> EncryptionStatus {
+        let (keys, state) = (self.keyring.data_keys(), self.state.lock());
+        EncryptionStatus {
+            master_key: keys.master_key,
+            offered_master_keys: state.supplied.master_keys.fingerprints(),
+            data_keys: keys.count,
+            data_key_age_seconds: now_seconds().saturating_sub(keys.newest_at_seconds),
+            last_error: state.last_error.clone(),
+        }
+    }
+
+    /// Rotates when the master keys or the age of the data key ask for it, until `stop` is cancelled. `kind` is the
+    /// label of the metrics.
+    pub async fn maintain(self: Arc<Self>, kind: &'static str, stop: CancellationToken) {
+        let metrics = Metrics::of(kind);
+        let rounds = async {
+            // The first round has the master keys of the start.
+            let mut reloads = false;
+            loop {
+                let keys = Arc::clone(&self);
+                let refreshed = spawn_blocking(move || keys.refresh(reloads, now_seconds())).await;
+                metrics.rotations.inc_by(refreshed.unwrap_or_default().into());
+                let status = self.status();
+                metrics.failing.set(status.last_error.is_some().into());
+                metrics.data_key_age.set(status.data_key_age_seconds.cast_signed());
+                reloads = true;
+                tokio::time::sleep(self.settings.reload_interval()).await;
+            }
+        };
+        // A key command that hangs must not delay the shutdown.
+        let _: Option<()> = stop.run_until_cancelled(rounds).await;
+    }
+
+    /// One round. Returns true after a rotation. Blocks on the disk, or on the key command.
+    pub(super) fn refresh(&self, reloads: bool, now_seconds: u64) -> bool {
+        let reloaded = if reloads { self.reload() } else { Ok(()) };
+        // If the source has failed, the data key is still replaced in time, with the master keys that it gave last.
+        let rotated = self.rotate_if_due(now_seconds);
+        let has_rotated = matches!(rotated, Ok(true));
+        let error = reloaded.and(rotated).err().map(|error| error.to_string());
+        let before = std::mem::replace(&mut self.state.lock().last_error, error.clone());
+        match (before, error) {
+            (before, Some(error)) if before.as_ref() != Some(&error) => {
+                tracing::warn!(
+                    error,
+                    "the encryption keys cannot be refreshed; the process goes on serving"
+                );
+            }
+            (Some(_), None) => tracing::info!("the encryption keys are refreshed again"),
+            _ => {}
+        }
+        has_rotated
+    }
+
+    fn reload(&self) -> Result<(), KeyError> {
+        let master_keys = self.settings.read_master_keys()?;
+        self.state.lock().supplied.master_keys = master_keys;
+        Ok(())
+    }
+
+    fn rotate_if_due(&self, now_seconds: u64) -> Result<bool, KeyError> {
+        let (supplied, current) = (self.state.lock().supplied.clone(), self.keyring.data_keys());
+        if !supplied.master_keys.fingerprints().contains(&current.master_key) {
+            return Err(supplied.lacks(current.master_key, &self.folder));
+        }
+        let fingerprint = supplied.master_keys.active_fingerprint();
+        // A key from the future was made by a wrong clock, and would otherwise not age.
+        let age_seconds = now_seconds.abs_diff(current.newest_at_seconds);
+        let is_due = fingerprint != current.master_key
+            || age_seconds >= self.settings.data_key_age_max.0.as_secs();
+        let Some(_lock) = self.lock.upgrade().filter(|_| is_due) else { return Ok(false) };
+        self.keyring
+            .rotate(&supplied.master_keys, now_seconds, |keys| store(&self.folder, keys))?;
+        tracing::info!(fingerprint, data_keys = current.count + 1, "rotated the encryption keys");
+        Ok(true)
+    }
+}
+
+fn now_seconds() -> u64 {
+    SystemClock::new().now_ms() / 1000
+}

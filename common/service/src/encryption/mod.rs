@@ -1,0 +1,21 @@
+//! Encryption at rest for the data folder of a server (`docs/encryption.md`).
+//!
+//! Owns: the settings, where master keys come from, the file `KEYS`, and rotation. Must not know: what is encrypted.
+//! Invariants: master keys are read and tried before anything in the folder changes; no message contains a key or the
+//! text of the key command, which may hold credentials.
+
+mod error;
+mod folder_keys;
+mod key_command;
+mod metrics;
+mod settings;
+mod supplied_keys;
+
+pub use error::KeyError;
+pub use folder_keys::{EncryptionStatus, FolderKeys};
+pub use rangedb_encryption::{Keyring, TRAILER_BYTES};
+pub use settings::{EncryptionArgs, EncryptionSettings};
+pub use supplied_keys::{KEYS_FILE, SuppliedKeys};
+
+#[cfg(test)]
+mod tests;
