@@ -10,7 +10,7 @@
 
 use crate::processes::Process;
 use crate::{ports, wait};
-use anyhow::{Context as _, Result};
+use anyhow::{Result, bail, ensure};
 use parking_lot::Mutex;
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
@@ -27,6 +27,8 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 const BUFFER_BYTES: usize = 64 << 10;
 /// Limit for the identification of a peer.
 const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(2);
+/// A read of the table of sockets may miss one while the table changes, and takes milliseconds.
+const TABLE_READS_MAX: usize = 3;
 
 /// One direction between two processes: from the first to the second.
 pub type Link = (Process, Process);
@@ -143,13 +145,19 @@ async fn accept(proxy: &Arc<Proxy>, listener: TcpListener) {
 impl Proxy {
     async fn connect(&self, dialler: TcpStream) -> Result<()> {
         let (local, remote) = (dialler.peer_addr()?, dialler.local_addr()?);
+        // Peers dial a dead process again and again. Without a cut, it does not matter which one is refused.
+        let is_whole = self.shared.cut.borrow().is_empty();
+        let early = if is_whole { Some(TcpStream::connect(&self.target).await?) } else { None };
         let from = self.shared.identify(local, remote).await?;
         let (there, back) = ((from, self.to), (self.to, from));
         // The TCP handshake needs both directions.
         for link in [there, back] {
             healed(&mut self.shared.cut.subscribe(), link).await;
         }
-        let server = TcpStream::connect(&self.target).await?;
+        let server = match early {
+            Some(server) => server,
+            None => TcpStream::connect(&self.target).await?,
+        };
         dialler.set_nodelay(true)?;
         server.set_nodelay(true)?;
         let (from_dialler, to_dialler) = dialler.into_split();
@@ -191,35 +199,38 @@ async fn forward(
 }
 
 impl Shared {
-    /// As [`Self::owner`], with retries, because a process is registered just after its start.
+    /// The process that owns the socket with these addresses. Waits for it, because a process is registered just after
+    /// its start.
     async fn identify(&self, local: SocketAddr, remote: SocketAddr) -> Result<Process> {
+        let socket = socket_name(local, remote)?;
         let end = Instant::now() + IDENTIFY_TIMEOUT;
         loop {
-            match self.owner(local, remote) {
-                Err(_) if Instant::now() < end => wait::pause().await,
-                found => return found,
+            let running = self.running.lock().clone();
+            if let Some((process, _)) = running.into_iter().find(|(_, id)| has_open(*id, &socket)) {
+                return Ok(process);
             }
+            ensure!(Instant::now() < end, "the socket belongs to no process of the cluster");
+            wait::pause().await;
         }
     }
+}
 
-    /// The process that owns the socket with these addresses.
-    fn owner(&self, local: SocketAddr, remote: SocketAddr) -> Result<Process> {
-        let inode = inode(&fs::read_to_string("/proc/net/tcp")?, local, remote);
-        let socket = format!("socket:[{}]", inode.context("no such socket")?);
-        let running = self.running.lock().clone();
-        let found = running.into_iter().find(|(_, id)| has_open(*id, &socket));
-        Ok(found.context("the socket belongs to no process of the cluster")?.0)
+/// The name under which a process has the socket with these addresses open.
+fn socket_name(local: SocketAddr, remote: SocketAddr) -> Result<String> {
+    for _ in 0..TABLE_READS_MAX {
+        if let Some(inode) = inode(&fs::read_to_string("/proc/net/tcp")?, local, remote) {
+            ensure!(inode != "0", "the socket was closed");
+            return Ok(format!("socket:[{inode}]"));
+        }
     }
+    bail!("no such socket")
 }
 
 /// The inode of a socket in the text of /proc/net/tcp.
 fn inode(table: &str, local: SocketAddr, remote: SocketAddr) -> Option<String> {
-    let (local, remote) = (proc_format(local)?, proc_format(remote)?);
-    table.lines().find_map(|line| {
-        let columns: Vec<&str> = line.split_whitespace().collect();
-        let same = columns.get(1) == Some(&&*local) && columns.get(2) == Some(&&*remote);
-        columns.get(9).filter(|_| same).map(|inode| (*inode).to_owned())
-    })
+    let addresses = format!("{} {}", proc_format(local)?, proc_format(remote)?);
+    let (_, rest) = table.split_once(&addresses)?;
+    rest.split_whitespace().nth(6).map(str::to_owned)
 }
 
 /// An address in the format of /proc/net/tcp: the IP address in native byte order, then the port.
