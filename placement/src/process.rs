@@ -6,6 +6,7 @@ use crate::server::Services;
 use crate::settings::{Deployment, InvalidSettings, Settings};
 use crate::tso::TimestampService;
 use crate::{auth, inspection, leader, old_format, readiness};
+use futures::future::BoxFuture;
 use rangedb_placement_client::LocalOracle;
 use rangedb_service::calls::{self, CallLimits, CallMemory};
 use rangedb_service::data_dir::{DataDir, DataDirError, IDENTITY_FILE};
@@ -112,7 +113,7 @@ pub async fn start_at(
     wall: Arc<dyn WallClock>,
     supported: SupportedLevels,
 ) -> Result<Server, StartError> {
-    start_member(settings, wall, supported, Host::default()).await
+    start_boxed(settings, wall, supported, Host::default()).await
 }
 
 /// As [`start`], in a process that also runs other servers.
@@ -120,7 +121,17 @@ pub async fn start_at(
 /// # Errors
 /// As `start`.
 pub async fn start_within(settings: Settings, host: Host) -> Result<Server, StartError> {
-    start_member(settings, Arc::new(SystemClock::new()), SupportedLevels::THIS_RELEASE, host).await
+    start_boxed(settings, Arc::new(SystemClock::new()), SupportedLevels::THIS_RELEASE, host).await
+}
+
+/// An `async fn` is compiled in every crate that awaits it, with all that it calls; a boxed one only here.
+fn start_boxed(
+    settings: Settings,
+    wall: Arc<dyn WallClock>,
+    supported: SupportedLevels,
+    host: Host,
+) -> BoxFuture<'static, Result<Server, StartError>> {
+    Box::pin(start_member(settings, wall, supported, host))
 }
 
 // tidy: long because it is one list: every part in the order in which it is started.

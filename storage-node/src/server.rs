@@ -15,6 +15,7 @@ use crate::background::heartbeat::{NodeInfo, PlacementLink, register_first};
 use crate::background::recovery::generation;
 use crate::settings::ClusterSettings;
 use crate::settings::{InvalidSettings, Settings};
+use futures::future::BoxFuture;
 use open::{Opened, open};
 use rangedb_engine::EngineError;
 use rangedb_folder_check::FolderCheck;
@@ -134,7 +135,7 @@ pub async fn start(settings: Settings) -> Result<Server, StartError> {
 pub async fn start_within(settings: Settings, host: Host) -> Result<Server, StartError> {
     let open_log: OpenLog =
         Box::new(|path, settings| Ok(Arc::new(EngineLog::open(path, settings)?)));
-    start_node(settings, SupportedLevels::THIS_RELEASE, open_log, host).await
+    start_boxed(settings, SupportedLevels::THIS_RELEASE, open_log, host).await
 }
 
 /// As [`start`], with a Raft log that the caller opens.
@@ -154,7 +155,17 @@ pub async fn start_at(
     supported: SupportedLevels,
     open_log: OpenLog,
 ) -> Result<Server, StartError> {
-    start_node(settings, supported, open_log, Host::default()).await
+    start_boxed(settings, supported, open_log, Host::default()).await
+}
+
+/// An `async fn` is compiled in every crate that awaits it, with all that it calls; a boxed one only here.
+fn start_boxed(
+    settings: Settings,
+    supported: SupportedLevels,
+    open_log: OpenLog,
+    host: Host,
+) -> BoxFuture<'static, Result<Server, StartError>> {
+    Box::pin(start_node(settings, supported, open_log, host))
 }
 
 async fn start_node(

@@ -26,7 +26,7 @@ use crate::stores::Stores;
 use crate::transaction::{TokenSigner, intent_resolver, resolve_abandoned};
 use crate::watch::Hub;
 use feature_levels::FeatureLevelSync;
-use futures::future::join;
+use futures::future::{BoxFuture, join};
 use rangedb_placement_client::{PlacementClient, TimestampClient};
 use rangedb_proto::v1::FILE_DESCRIPTOR_SET;
 use rangedb_proto::v1::admin_server::AdminServer;
@@ -128,7 +128,7 @@ pub async fn start_at(
     settings: Settings,
     supported: SupportedLevels,
 ) -> Result<Server, StartError> {
-    start_server(settings, supported, Host::default()).await
+    start_boxed(settings, supported, Host::default()).await
 }
 
 /// Starts a gateway in a process with other servers.
@@ -136,7 +136,16 @@ pub async fn start_at(
 /// # Errors
 /// As [`start`].
 pub async fn start_within(settings: Settings, host: Host) -> Result<Server, StartError> {
-    start_server(settings, SupportedLevels::THIS_RELEASE, host).await
+    start_boxed(settings, SupportedLevels::THIS_RELEASE, host).await
+}
+
+/// An `async fn` is compiled in every crate that awaits it, with all that it calls; a boxed one only here.
+fn start_boxed(
+    settings: Settings,
+    supported: SupportedLevels,
+    host: Host,
+) -> BoxFuture<'static, Result<Server, StartError>> {
+    Box::pin(start_server(settings, supported, host))
 }
 
 // tidy: long because it is one list: the order in which the parts are started.
