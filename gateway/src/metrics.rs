@@ -7,7 +7,7 @@ use prometheus::{
     exponential_buckets,
 };
 use std::sync::{Arc, LazyLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tonic::Code;
 
 /// The public data calls.
@@ -83,6 +83,7 @@ pub struct Metrics {
     requests: IntCounterVec,
     requests_ok: [IntCounter; Method::ALL.len()],
     durations: [Histogram; Method::ALL.len()],
+    all_durations: HistogramVec,
     pub retries: IntCounterVec,
     pub replica_reads: IntCounterVec,
     pub route_hits: IntCounter,
@@ -135,6 +136,17 @@ impl Metrics {
         self.durations[method as usize].observe(took.as_secs_f64());
     }
 
+    /// The series of a call that is no [`Method`], because only some gateways serve it.
+    #[must_use]
+    pub fn series_of(&self, method: &'static str) -> CallSeries {
+        CallSeries {
+            method,
+            requests: self.requests.clone(),
+            requests_ok: self.requests.with_label_values(&[method, code_name(Code::Ok)]),
+            durations: self.all_durations.with_label_values(&[method]),
+        }
+    }
+
     // tidy: long because it is one list: every metric.
     fn register() -> Self {
         let requests = counters(
@@ -165,6 +177,7 @@ impl Metrics {
                 .map(|method| requests.with_label_values(&[method.name(), code_name(Code::Ok)])),
             requests,
             durations: Method::ALL.map(|method| durations.with_label_values(&[method.name()])),
+            all_durations: durations,
             retries,
             replica_reads: counters(
                 "rangedb_gateway_replica_reads_total",
@@ -261,6 +274,45 @@ impl Metrics {
                 "Physical part of the newest timestamp known, seconds since 1970.",
             ),
         }
+    }
+}
+
+/// The counts and durations of one kind of call.
+pub struct CallSeries {
+    method: &'static str,
+    requests: IntCounterVec,
+    requests_ok: IntCounter,
+    durations: Histogram,
+}
+
+/// A call in progress. It is recorded when this is dropped; as cancelled, unless it has got a code.
+pub struct SeriesTimer<'a> {
+    series: &'a CallSeries,
+    began: Instant,
+    code: Code,
+}
+
+impl CallSeries {
+    #[must_use]
+    pub fn start(&self) -> SeriesTimer<'_> {
+        SeriesTimer { series: self, began: Instant::now(), code: Code::Cancelled }
+    }
+}
+
+impl SeriesTimer<'_> {
+    pub fn record(mut self, code: Code) {
+        self.code = code;
+    }
+}
+
+impl Drop for SeriesTimer<'_> {
+    fn drop(&mut self) {
+        let CallSeries { method, requests, requests_ok, durations } = self.series;
+        match self.code {
+            Code::Ok => requests_ok.inc(),
+            code => requests.with_label_values(&[*method, code_name(code)]).inc(),
+        }
+        durations.observe(self.began.elapsed().as_secs_f64());
     }
 }
 

@@ -116,8 +116,9 @@ impl Parts {
             }
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
-        let line =
-            format!("ready grpc={} http={}\n", gateway.grpc_address(), gateway.http_address());
+        let (grpc, http) = (gateway.grpc_address(), gateway.http_address());
+        let etcd = gateway.etcd_address().map(|it| format!(" etcd={it}")).unwrap_or_default();
+        let line = format!("ready grpc={grpc} http={http}{etcd}\n");
         // The write may block for ever, so it holds neither this task nor the lock of stdout, which the exit needs.
         let write = move || {
             let mut stdout = File::from(std::io::stdout().as_fd().try_clone_to_owned()?);

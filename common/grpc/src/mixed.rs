@@ -22,7 +22,6 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
-use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 use tonic::transport::server::Connected as _;
@@ -36,17 +35,17 @@ pub trait MixedService: Send + Sync {
     fn serve(self: Arc<Self>, request: Request<Body>) -> BoxFuture<'static, Response<Body>>;
 }
 
-/// Serves until `stop` is cancelled, then waits for open calls. The caller owns the task, and must limit this wait.
+/// Serves until `stop` is cancelled, then waits for open calls. The caller must limit this wait.
 pub fn serve_mixed(
     service: Arc<dyn MixedService>,
     listener: TcpListener,
     security: Security,
     stop: CancellationToken,
-) -> JoinHandle<()> {
+) -> BoxFuture<'static, ()> {
     let acceptor =
         Acceptor::new(listener, ClientKind::Applications, security.clone(), stop.clone());
     let serve = move |io, end| serve_connection(io, Arc::clone(&service), end);
-    tokio::spawn(serve_connections(acceptor.with_http1(), serve, security, stop))
+    serve_connections(acceptor.with_http1(), serve, security, stop).boxed()
 }
 
 /// After `end`, the client is asked to leave, and its open calls are completed.

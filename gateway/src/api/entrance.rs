@@ -58,6 +58,12 @@ impl Entrance {
         }
     }
 
+    /// The same entrance, with its memory and its places, for a port whose client streams have these paths.
+    #[must_use]
+    pub fn with_streams(&self, streams: &'static [&'static str]) -> Self {
+        Self { limits: CallLimits { streams, ..self.limits.clone() }, ..self.clone() }
+    }
+
     /// Passes a request to `service`, with its [`Caller`] in its extensions, or refuses it. `held` is kept until the
     /// response is sent or dropped.
     pub async fn serve<F: Future<Output = Response>>(

@@ -7,6 +7,7 @@
 pub mod conditional;
 mod entrance;
 mod error_details;
+pub mod etcd;
 pub mod grpc;
 pub mod read_options;
 pub mod rest;

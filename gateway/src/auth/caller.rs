@@ -142,8 +142,16 @@ impl Caller {
         if matches!(self.session.identity(), Identity::Anonymous) {
             return Ok(());
         }
+        self.charge(request.units())
+    }
+
+    /// Charges the caller's rate limit.
+    ///
+    /// # Errors
+    /// `QuotaExceeded`.
+    pub fn charge(&self, units: u32) -> Result<(), Failure> {
         let (identity, limit) = (self.session.identity(), self.session.rate_limit());
-        let charged = self.auth.limiter.charge(identity, limit, request.units(), Instant::now());
+        let charged = self.auth.limiter.charge(identity, limit, units, Instant::now());
         charged.map_err(|retry_after| Failure::QuotaExceeded { retry_after })
     }
 

@@ -2,10 +2,12 @@
 //!
 //! Owns: the order in which its parts start and stop. Must not know: how a call is served.
 
+mod etcd_port;
 mod feature_levels;
 mod readiness;
 
 use crate::api::Entrance;
+use crate::api::etcd::{EtcdParts, Members};
 use crate::api::grpc::{
     AdminService, AuthService, BackupsService, DiagnosticsService, GrpcRouter, KeyValueService,
     PipelineLimits, ServiceLimits, TransactionsService,
@@ -16,6 +18,7 @@ use crate::backup::{Jobs, execute_jobs};
 use crate::console::{self, Surveyor};
 use crate::dispatch::{BackgroundTasks, Dispatcher, OperationLimits};
 use crate::errors::Failure;
+use crate::etcd::GatewayBackend;
 use crate::inspection::KnownProcesses;
 use crate::metrics::Metrics;
 use crate::nodes::Nodes;
@@ -25,10 +28,12 @@ use crate::settings::{InvalidSetting, Settings};
 use crate::stores::Stores;
 use crate::transaction::{TokenSigner, intent_resolver, resolve_abandoned};
 use crate::watch::Hub;
+use etcd_port::EtcdListener;
 use feature_levels::FeatureLevelSync;
 use futures::future::{BoxFuture, join};
+use rangedb_etcd::Store;
 use rangedb_placement_client::{PlacementClient, TimestampClient};
-use rangedb_proto::v1::FILE_DESCRIPTOR_SET;
+use rangedb_proto::v1::{EtcdGateway, FILE_DESCRIPTOR_SET};
 use rangedb_proto::v1::admin_server::AdminServer;
 use rangedb_proto::v1::auth_server::AuthServer;
 use rangedb_proto::v1::backups_server::BackupsServer;
@@ -93,6 +98,7 @@ pub enum ShutdownError {
 pub struct Server {
     grpc_address: SocketAddr,
     http_address: SocketAddr,
+    etcd_address: Option<SocketAddr>,
     health: Health,
     /// Cancelled first: the gateway reports that it is not ready. After `drain_delay`, `stop` is cancelled.
     leaving: CancellationToken,
@@ -106,12 +112,12 @@ pub struct Server {
     operations: TaskTracker,
     grpc: JoinHandle<()>,
     http: Option<JoinHandle<()>>,
-    /// The open calls of the HTTP server.
+    /// The open calls of the HTTP server, and the server of the etcd port.
     http_calls: TaskTracker,
     failure: watch::Receiver<Option<String>>,
 }
 
-/// Starts a gateway in the background. Returns as soon as both ports accept connections, which is before the gateway
+/// Starts a gateway in the background. Returns as soon as its ports accept connections, which is before the gateway
 /// is ready.
 ///
 /// # Errors
@@ -164,6 +170,8 @@ async fn start_server(
     };
     let Ports { grpc, grpc_address, http, http_address, security } =
         host.ports.map_or_else(bind, Ok)?;
+    let etcd = EtcdListener::open(&settings)?;
+    let etcd_address = etcd.as_ref().map(|etcd| etcd.address);
 
     let [leaving, stop] = std::array::from_fn(|_| CancellationToken::new());
     let (operations, background) = (TaskTracker::new(), Tasks::default());
@@ -222,7 +230,7 @@ async fn start_server(
         service_limits(&settings),
         operations.clone(),
         stop.clone(),
-        watches,
+        Arc::clone(&watches),
     ));
     let users = AuthService::new(Arc::clone(&auth), Arc::clone(&placement), request_timeout);
     let users = Arc::new(users);
@@ -241,7 +249,7 @@ async fn start_server(
     };
     let admin = AdminService::new(
         Arc::clone(&placement),
-        dispatcher,
+        Arc::clone(&dispatcher),
         stores.clone(),
         request_timeout,
         stop.clone(),
@@ -251,14 +259,14 @@ async fn start_server(
             TransactionsServer::from_arc(transactions).max_decoding_message_size(MESSAGE_BYTES_MAX),
         )
         .add_service(AdminServer::new(admin))
-        .add_service(AuthServer::from_arc(users))
+        .add_service(AuthServer::from_arc(Arc::clone(&users)))
         .add_service(BackupsServer::new(BackupsService(jobs.clone())))
-        .add_service(health_service)
+        .add_service(health_service.clone())
         .add_service(diagnostics)
         .add_service(reflection()?.build_v1().map_err(StartError::Reflection)?)
         .add_service(reflection()?.build_v1alpha().map_err(StartError::Reflection)?);
 
-    let entrance = Entrance::new(Arc::clone(&auth), call_limits(memory));
+    let entrance = Entrance::new(Arc::clone(&auth), call_limits(memory.clone()));
     let services = GrpcRouter::new(entrance.clone(), key_value, services);
     let http_calls = HttpCalls { entrance, open: TaskTracker::new(), stop: stop.clone() };
     let (failed, failure) = watch::channel(None);
@@ -270,7 +278,26 @@ async fn start_server(
         background.tracker.clone(),
         stop.clone(),
     ));
-    let follower = FeatureLevelSync { levels, address, etcd: None };
+    let served_store = etcd.as_ref().map(|etcd| (etcd.prefix.clone(), etcd.url.clone()));
+    let creation = Vec::from_iter(etcd.as_ref().map(|etcd| etcd.creation.clone()));
+    let process_health = health.with_others([host.others, creation.clone()].concat());
+    if let Some(etcd) = etcd {
+        let backend = GatewayBackend::new(dispatcher, Arc::clone(&auth), watches, etcd.prefix.clone());
+        let store = Arc::new(Store::new(Arc::new(backend), etcd.prefix.clone(), etcd.limits));
+        etcd.start_tasks(&store, &stores, &background);
+        let own = EtcdGateway { address: address.clone(), url: etcd.url.clone() };
+        let parts = EtcdParts {
+            store,
+            members: Members::new(Arc::clone(&placement), etcd.prefix.clone(), own),
+            auth,
+            logins: users,
+            memory,
+            health: process_health.clone(),
+            grpc_health: TonicRoutes::new(health_service).prepare(),
+        };
+        etcd.serve(parts, (&settings, cors_origins.clone()), &http_calls, security.clone());
+    }
+    let follower = FeatureLevelSync { levels, address, etcd: served_store };
     background.spawn(|stop| async move { follower.run(&placement, failed, stop).await });
     let serve = move |request| services.serve(request);
     let grpc =
@@ -279,7 +306,7 @@ async fn start_server(
     let open_http_calls = http_calls.open.clone();
     let rest_routes = rest::router(rest, http_calls, http_address.ip().is_loopback());
     let rest_routes = rest::allow_origins(rest_routes, cors_origins);
-    let http_routes = http::router(health.with_others(host.others)).merge(rest_routes);
+    let http_routes = http::router(process_health).merge(rest_routes);
     let http_routes =
         http::with_grpc_hint(http_routes.merge(console::file_routes()), grpc_address.port());
     let console = console::url(http_address, security.is_enabled());
@@ -289,7 +316,8 @@ async fn start_server(
     Ok(Server {
         grpc_address,
         http_address,
-        health,
+        etcd_address,
+        health: health.with_others(creation),
         leaving,
         drain_delay: settings.drain_delay_at(grpc_address),
         stop,
@@ -405,6 +433,12 @@ impl Server {
     #[must_use]
     pub const fn http_address(&self) -> SocketAddr {
         self.http_address
+    }
+
+    /// Address of the etcd port, if the gateway has one.
+    #[must_use]
+    pub const fn etcd_address(&self) -> Option<SocketAddr> {
+        self.etcd_address
     }
 
     /// True while the gateway can serve calls.

@@ -7,7 +7,7 @@ mod admin;
 mod auth;
 mod backups;
 mod call_timer;
-mod deadline;
+pub(super) mod deadline;
 mod diagnostics;
 mod key_value;
 mod pipeline;

@@ -118,10 +118,16 @@ pub fn router(rest: Rest, calls: HttpCalls, is_loopback: bool) -> Router {
     let router =
         router.route("/keys/", key_methods()).route("/increment/", post(increment::increment));
     let router = router.method_not_allowed_fallback(refuse_method).with_state(Arc::new(rest));
+    let router = router
+        .layer(from_fn_with_state(Arc::new(calls.clone()), admit))
+        .layer(from_fn(events::keep_reconnecting));
+    protect(router, &calls, is_loopback)
+}
+
+/// Adds what all routes for applications need: pages of other sites are refused, and a refusal reaches its client.
+pub fn protect(router: Router, calls: &HttpCalls, is_loopback: bool) -> Router {
     let receivers = unread::Receivers { tasks: calls.open.clone(), stop: calls.stop.clone() };
     router
-        .layer(from_fn_with_state(Arc::new(calls), admit))
-        .layer(from_fn(events::keep_reconnecting))
         .layer(from_fn_with_state(is_loopback, browser::guard))
         .layer(from_fn_with_state(receivers, unread::receive_rest))
 }

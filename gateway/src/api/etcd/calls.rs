@@ -1,0 +1,288 @@
+//! Passes the encoded requests of a call to the store, and encodes its responses.
+//!
+//! Owns: what each call gets besides its meaning: deadline, rate limit, memory for decoding and encoding, metrics, and
+//! its end when the gateway stops. Must not know: the transport. The store checks permissions, because they depend on
+//! what it reads.
+
+use super::Port;
+use crate::admission::request_units;
+use crate::api::grpc::deadline;
+use crate::auth::Caller;
+use crate::errors::Failure;
+use crate::etcd::{new_call, to_error};
+use axum::http::Extensions;
+use axum::http::request::Parts;
+use bytes::Bytes;
+use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
+use prost::Message;
+use rangedb_etcd::port::{Chunks, Method, framed};
+use rangedb_etcd::{Call, Error, StreamOptions, wire};
+use rangedb_service::calls::{
+    CALL_BYTES, CallReservation, RESERVATION_TIMEOUT, RequestReservation, ResponseReservation,
+};
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tonic::Code;
+use tonic::metadata::MetadataMap;
+
+/// Memory of a decoded operation or comparison of a Txn, whose encoding may have only two bytes.
+const ELEMENT_BYTES: u64 = 200;
+/// The elements of a shorter Txn are not counted.
+const UNCOUNTED_BYTES_MAX: usize = 4 << 10;
+
+/// A call without its messages.
+pub struct Exchange {
+    method: Method,
+    pub metadata: MetadataMap,
+    pub extensions: Extensions,
+}
+
+impl Exchange {
+    pub fn new(method: Method, head: Parts) -> Self {
+        Self { method, metadata: MetadataMap::from_headers(head.headers), extensions: head.extensions }
+    }
+
+    /// The client wants a stream to end while the cluster cannot serve.
+    fn requires_leader(&self) -> bool {
+        let mut given = ["hasleader", "grpc-metadata-hasleader"].into_iter();
+        given.any(|name| self.metadata.get(name).is_some_and(|value| value == "true"))
+    }
+}
+
+/// Responses, each with the prefix of gRPC, and their memory.
+pub enum Answer {
+    One(Bytes, CallReservation),
+    Many(Chunks, ResponseReservation),
+}
+
+impl Port {
+    /// A stream is counted when it has begun.
+    pub(super) async fn call(&self, exchange: Exchange, requests: Chunks) -> Result<Answer, Error> {
+        let timer = self.series[exchange.method as usize].start();
+        let answer = self.answer(&exchange, requests).await;
+        timer.record(answer.as_ref().map_or_else(Error::code, |_| Code::Ok));
+        answer
+    }
+
+    async fn answer(&self, exchange: &Exchange, requests: Chunks) -> Result<Answer, Error> {
+        let (method, store) = (exchange.method, &self.parts.store);
+        let deadline = deadline::for_call(&exchange.metadata, self.request_timeout).map_err(to_error)?;
+        let (request, requests) = if method.streams_requests() {
+            (Bytes::new(), Some(requests))
+        } else {
+            (only_request(requests).await?, None)
+        };
+        let Some(caller) = exchange.extensions.get::<Caller>() else {
+            return Box::pin(self.answer_anonymous(exchange, request)).await;
+        };
+        if method != Method::Txn {
+            caller.charge(request_units(1, request.len(), method.writes())).map_err(to_error)?;
+        }
+        let call = &new_call(caller.clone(), deadline);
+        if method.streams_responses() {
+            return self.begin_stream(exchange, (caller, call), request, requests);
+        }
+        match method {
+            Method::Range => self.encode(method, store.range(call, decode(request)?).await?, Some(call)).await,
+            Method::Put => self.encode(method, store.put(call, decode(request)?).await?, Some(call)).await,
+            Method::DeleteRange => self.encode(method, store.delete_range(call, decode(request)?).await?, Some(call)).await,
+            Method::Txn => {
+                let (txn, _memory) = self.decode_txn(caller, request).await?;
+                self.encode(method, store.txn(call, txn).await?, Some(call)).await
+            }
+            _ => Box::pin(self.answer_rare(method, call, request)).await,
+        }
+    }
+
+    /// The calls whose speed matters less. Their future is boxed, so that it does not enlarge that of the others.
+    async fn answer_rare(&self, method: Method, call: &Call, request: Bytes) -> Result<Answer, Error> {
+        let store = &self.parts.store;
+        match method {
+            Method::Compact => self.encode(method, store.compact(call, decode(request)?).await?, Some(call)).await,
+            Method::LeaseGrant => self.encode(method, store.lease_grant(call, decode(request)?).await?, Some(call)).await,
+            Method::LeaseRevoke => self.encode(method, store.lease_revoke(call, decode(request)?).await?, Some(call)).await,
+            Method::LeaseTimeToLive => self.encode(method, store.lease_time_to_live(call, decode(request)?).await?, Some(call)).await,
+            Method::LeaseLeases => self.encode(method, store.lease_leases(call, decode(request)?).await?, Some(call)).await,
+            Method::Lock => self.encode(method, self.until_stop(store.lock(call, decode(request)?)).await?, Some(call)).await,
+            Method::Unlock => self.encode(method, store.unlock(call, decode(request)?).await?, Some(call)).await,
+            Method::Campaign => self.encode(method, self.until_stop(store.campaign(call, decode(request)?)).await?, Some(call)).await,
+            Method::Proclaim => self.encode(method, store.proclaim(call, decode(request)?).await?, Some(call)).await,
+            Method::Leader => self.encode(method, store.leader(call, decode(request)?).await?, Some(call)).await,
+            Method::Resign => self.encode(method, store.resign(call, decode(request)?).await?, Some(call)).await,
+            Method::Status => self.encode(method, self.status(call).await?, Some(call)).await,
+            Method::Alarm => self.encode(method, self.alarm(decode(request)?)?, Some(call)).await,
+            Method::Defragment => self.encode(method, wire::DefragmentResponse { header: None }, Some(call)).await,
+            Method::AuthStatus => self.encode(method, self.auth_status(), Some(call)).await,
+            _ => Err(Error::other(Code::Internal, "the call has reached the wrong handler")),
+        }
+    }
+
+    /// The calls for which the entrance recognises no caller.
+    async fn answer_anonymous(&self, exchange: &Exchange, request: Bytes) -> Result<Answer, Error> {
+        let method = exchange.method;
+        match method {
+            Method::MemberList => self.encode(method, self.member_list()?, None).await,
+            Method::Authenticate => {
+                let response = self.authenticate(exchange, decode(request)?).await?;
+                self.encode(method, response, None).await
+            }
+            _ => Err(Error::other(Code::Internal, "the caller was not checked")),
+        }
+    }
+
+    /// `requests` are those of a stream from the client; otherwise `request` is the only one.
+    fn begin_stream(
+        &self,
+        exchange: &Exchange,
+        (caller, call): (&Caller, &Call),
+        request: Bytes,
+        requests: Option<Chunks>,
+    ) -> Result<Answer, Error> {
+        let (store, memory) = (&self.parts.store, ResponseReservation::of_stream());
+        let options = StreamOptions { requires_leader: exchange.requires_leader(), memory: memory.clone() };
+        let (failed, failure) = mpsc::channel(1);
+        let requests = requests.map(|requests| StreamedRequests {
+            requests,
+            caller: caller.clone(),
+            units: request_units(1, 0, exchange.method.writes()),
+            memory: exchange.extensions.get::<RequestReservation>().cloned(),
+            failed,
+        });
+        let frames = match (exchange.method, requests) {
+            (Method::Watch, Some(requests)) => encode_all(store.watch(call, requests.decoded(), options)),
+            (_, Some(requests)) => encode_all(store.lease_keep_alive(call, requests.decoded(), options)),
+            (_, None) => encode_all(store.observe(call, decode(request)?, options)),
+        };
+        Ok(Answer::Many(until_failure(frames, failure, self.stop.clone()), memory))
+    }
+
+    /// Charges the operations of the longer branch, and reserves the memory of all.
+    async fn decode_txn(
+        &self,
+        caller: &Caller,
+        request: Bytes,
+    ) -> Result<(wire::TxnRequest, CallReservation), Error> {
+        let (bytes, mut memory) = (request.len(), CallReservation::default());
+        if bytes > UNCOUNTED_BYTES_MAX {
+            let elements = self.schema.request(Method::Txn).count_nested(&request);
+            memory = self.reserve(elements as u64 * ELEMENT_BYTES).await?.unwrap_or_default();
+        }
+        let txn: wire::TxnRequest = decode(request)?;
+        let operations = txn.success.len().max(txn.failure.len()).max(1);
+        caller.charge(request_units(operations, bytes, true)).map_err(to_error)?;
+        Ok((txn, memory))
+    }
+
+    async fn until_stop<T>(&self, wait: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+        self.stop.run_until_cancelled(wait).await.unwrap_or(Err(Error::Stopped))
+    }
+
+    /// `call` has the memory of what the response contains.
+    async fn encode(
+        &self,
+        method: Method,
+        response: impl Message,
+        call: Option<&Call>,
+    ) -> Result<Answer, Error> {
+        let length = response.encoded_len();
+        let reserved = self.reserve_copy(method, length).await?;
+        let frame = framed(&response, length)?;
+        drop(response);
+        Ok(Answer::One(frame, reserved.or_else(|| call.map(Call::take_memory)).unwrap_or_default()))
+    }
+
+    /// The memory for another form of a response. `None`: the memory of its present form must do.
+    pub(super) async fn reserve_copy(
+        &self,
+        method: Method,
+        bytes: usize,
+    ) -> Result<Option<CallReservation>, Error> {
+        match self.reserve(bytes as u64).await {
+            // A refusal would tell the client that nothing was written.
+            Err(_) if method.writes() => Ok(None),
+            reserved => reserved,
+        }
+    }
+
+    /// `None` for an amount that every call may use.
+    async fn reserve(&self, bytes: u64) -> Result<Option<CallReservation>, Error> {
+        let (memory, mut reserved) = (&self.parts.memory, CallReservation::default());
+        if bytes <= CALL_BYTES {
+            return Ok(None);
+        }
+        // The call holds other memory meanwhile, so the wait is short.
+        Box::pin(memory.grow(&mut reserved, bytes, Instant::now() + RESERVATION_TIMEOUT)).await?;
+        Ok(Some(reserved))
+    }
+}
+
+async fn only_request(mut requests: Chunks) -> Result<Bytes, Error> {
+    let wrong = || Error::other(Code::InvalidArgument, "this call takes exactly one request");
+    let request = requests.try_next().await?.ok_or_else(wrong)?;
+    requests.try_next().await?.map_or(Ok(request), |_| Err(wrong()))
+}
+
+fn decode<T: Message + Default>(request: Bytes) -> Result<T, Error> {
+    T::decode(request).map_err(|error| Error::other(Code::InvalidArgument, error))
+}
+
+fn encode_all<T: Message + 'static>(responses: BoxStream<'static, Result<T, Error>>) -> Chunks {
+    responses.map(|response| response.and_then(|it| framed(&it, it.encoded_len()))).boxed()
+}
+
+/// The requests of a stream from the client.
+struct StreamedRequests {
+    requests: Chunks,
+    caller: Caller,
+    /// The cost of each request.
+    units: u32,
+    memory: Option<RequestReservation>,
+    /// Gets the error that ends the requests.
+    failed: mpsc::Sender<Error>,
+}
+
+impl StreamedRequests {
+    fn decoded<T: Message + Default + 'static>(self) -> BoxStream<'static, T> {
+        let next = |mut requests: Self| async move {
+            match requests.next().await.and_then(|request| request.map(decode::<T>).transpose()) {
+                Ok(request) => request.map(|request| (request, requests)),
+                Err(error) => {
+                    // The call may have ended.
+                    let _sent = requests.failed.try_send(error);
+                    None
+                }
+            }
+        };
+        stream::unfold(self, next).fuse().boxed()
+    }
+
+    /// Waits while the caller's rate limit is used up.
+    async fn next(&mut self) -> Result<Option<Bytes>, Error> {
+        // The previous request has been processed.
+        drop(self.memory.as_ref().map(RequestReservation::take));
+        let Some(request) = self.requests.try_next().await? else { return Ok(None) };
+        while let Err(Failure::QuotaExceeded { retry_after }) = self.caller.charge(self.units) {
+            tokio::time::sleep(retry_after).await;
+        }
+        Ok(Some(request))
+    }
+}
+
+/// Ends the responses of a stream with the failure of its requests, or when the gateway stops.
+fn until_failure(frames: Chunks, failure: mpsc::Receiver<Error>, stop: CancellationToken) -> Chunks {
+    type State = (Chunks, mpsc::Receiver<Error>, CancellationToken);
+    let next = |(mut frames, mut failure, stop): State| async move {
+        let frame = tokio::select! {
+            biased;
+            () = stop.cancelled() => Err(Error::Stopped),
+            Some(error) = failure.recv() => Err(error),
+            frame = frames.try_next() => frame,
+        };
+        match frame? {
+            Some(frame) => Ok(Some((frame, (frames, failure, stop)))),
+            None => failure.try_recv().map_or(Ok(None), Err::<_, Error>),
+        }
+    };
+    stream::try_unfold((frames, failure, stop), next).boxed()
+}
