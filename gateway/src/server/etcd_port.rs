@@ -86,7 +86,12 @@ impl EtcdListener {
         let (address, url) = (self.address, self.url);
         tracing::info!(%address, url, store = %settings.etcd_store, "etcd port listens");
         let port = EtcdPort::new(parts, settings, calls, address.ip().is_loopback(), origins);
-        calls.open.spawn(grpc::serve_mixed(Arc::new(port), self.listener, security, calls.stop.clone()));
+        calls.open.spawn(grpc::serve_mixed(
+            Arc::new(port),
+            self.listener,
+            security,
+            calls.stop.clone(),
+        ));
     }
 }
 
@@ -95,7 +100,11 @@ fn advertised_url(settings: &Settings, listening: SocketAddr) -> String {
     let scheme = if settings.certs_dir.is_some() { "https" } else { "http" };
     if let Some(given) = &settings.etcd_advertise {
         let given = given.trim_end_matches('/');
-        return if given.contains("://") { given.to_owned() } else { format!("{scheme}://{given}") };
+        return if given.contains("://") {
+            given.to_owned()
+        } else {
+            format!("{scheme}://{given}")
+        };
     }
     let named = match listening.ip() {
         ip if ip.is_unspecified() => settings.advertise.as_deref(),
@@ -128,7 +137,12 @@ async fn create_store(stores: Stores, store: Arc<Store>, prefix: Bytes, health: 
                 Err(error) => error.to_string(),
             },
             // Native calls must be served meanwhile: an import or an upgrade needs them.
-            Err(refusal @ (Failure::ChangeRefused { .. } | Failure::PrefixClosed { .. } | Failure::Invalid { .. } | Failure::NotAvailable { .. })) => {
+            Err(
+                refusal @ (Failure::ChangeRefused { .. }
+                | Failure::PrefixClosed { .. }
+                | Failure::Invalid { .. }
+                | Failure::NotAvailable { .. }),
+            ) => {
                 if !health.is_ready() {
                     tracing::warn!(%refusal, "the etcd store cannot be created yet");
                 }

@@ -33,11 +33,11 @@ use feature_levels::FeatureLevelSync;
 use futures::future::{BoxFuture, join};
 use rangedb_etcd::Store;
 use rangedb_placement_client::{PlacementClient, TimestampClient};
-use rangedb_proto::v1::{EtcdGateway, FILE_DESCRIPTOR_SET};
 use rangedb_proto::v1::admin_server::AdminServer;
 use rangedb_proto::v1::auth_server::AuthServer;
 use rangedb_proto::v1::backups_server::BackupsServer;
 use rangedb_proto::v1::transactions_server::TransactionsServer;
+use rangedb_proto::v1::{EtcdGateway, FILE_DESCRIPTOR_SET};
 use rangedb_service::calls::{CallLimits, CallMemory};
 use rangedb_service::grpc::{ClientKind, ProcessKind, Security};
 use rangedb_service::inspection::Inspector;
@@ -282,7 +282,8 @@ async fn start_server(
     let creation = Vec::from_iter(etcd.as_ref().map(|etcd| etcd.creation.clone()));
     let process_health = health.with_others([host.others, creation.clone()].concat());
     if let Some(etcd) = etcd {
-        let backend = GatewayBackend::new(dispatcher, Arc::clone(&auth), watches, etcd.prefix.clone());
+        let backend =
+            GatewayBackend::new(dispatcher, Arc::clone(&auth), watches, etcd.prefix.clone());
         let store = Arc::new(Store::new(Arc::new(backend), etcd.prefix.clone(), etcd.limits));
         etcd.start_tasks(&store, &stores, &background);
         let own = EtcdGateway { address: address.clone(), url: etcd.url.clone() };

@@ -40,7 +40,11 @@ pub struct Exchange {
 
 impl Exchange {
     pub fn new(method: Method, head: Parts) -> Self {
-        Self { method, metadata: MetadataMap::from_headers(head.headers), extensions: head.extensions }
+        Self {
+            method,
+            metadata: MetadataMap::from_headers(head.headers),
+            extensions: head.extensions,
+        }
     }
 
     /// The client wants a stream to end while the cluster cannot serve.
@@ -67,7 +71,8 @@ impl Port {
 
     async fn answer(&self, exchange: &Exchange, requests: Chunks) -> Result<Answer, Error> {
         let (method, store) = (exchange.method, &self.parts.store);
-        let deadline = deadline::for_call(&exchange.metadata, self.request_timeout).map_err(to_error)?;
+        let deadline =
+            deadline::for_call(&exchange.metadata, self.request_timeout).map_err(to_error)?;
         let (request, requests) = if method.streams_requests() {
             (Bytes::new(), Some(requests))
         } else {
@@ -84,9 +89,16 @@ impl Port {
             return self.begin_stream(exchange, (caller, call), request, requests);
         }
         match method {
-            Method::Range => self.encode(method, store.range(call, decode(request)?).await?, Some(call)).await,
-            Method::Put => self.encode(method, store.put(call, decode(request)?).await?, Some(call)).await,
-            Method::DeleteRange => self.encode(method, store.delete_range(call, decode(request)?).await?, Some(call)).await,
+            Method::Range => {
+                self.encode(method, store.range(call, decode(request)?).await?, Some(call)).await
+            }
+            Method::Put => {
+                self.encode(method, store.put(call, decode(request)?).await?, Some(call)).await
+            }
+            Method::DeleteRange => {
+                self.encode(method, store.delete_range(call, decode(request)?).await?, Some(call))
+                    .await
+            }
             Method::Txn => {
                 let (txn, _memory) = self.decode_txn(caller, request).await?;
                 self.encode(method, store.txn(call, txn).await?, Some(call)).await
@@ -96,23 +108,70 @@ impl Port {
     }
 
     /// The calls whose speed matters less. Their future is boxed, so that it does not enlarge that of the others.
-    async fn answer_rare(&self, method: Method, call: &Call, request: Bytes) -> Result<Answer, Error> {
+    async fn answer_rare(
+        &self,
+        method: Method,
+        call: &Call,
+        request: Bytes,
+    ) -> Result<Answer, Error> {
         let store = &self.parts.store;
         match method {
-            Method::Compact => self.encode(method, store.compact(call, decode(request)?).await?, Some(call)).await,
-            Method::LeaseGrant => self.encode(method, store.lease_grant(call, decode(request)?).await?, Some(call)).await,
-            Method::LeaseRevoke => self.encode(method, store.lease_revoke(call, decode(request)?).await?, Some(call)).await,
-            Method::LeaseTimeToLive => self.encode(method, store.lease_time_to_live(call, decode(request)?).await?, Some(call)).await,
-            Method::LeaseLeases => self.encode(method, store.lease_leases(call, decode(request)?).await?, Some(call)).await,
-            Method::Lock => self.encode(method, self.until_stop(store.lock(call, decode(request)?)).await?, Some(call)).await,
-            Method::Unlock => self.encode(method, store.unlock(call, decode(request)?).await?, Some(call)).await,
-            Method::Campaign => self.encode(method, self.until_stop(store.campaign(call, decode(request)?)).await?, Some(call)).await,
-            Method::Proclaim => self.encode(method, store.proclaim(call, decode(request)?).await?, Some(call)).await,
-            Method::Leader => self.encode(method, store.leader(call, decode(request)?).await?, Some(call)).await,
-            Method::Resign => self.encode(method, store.resign(call, decode(request)?).await?, Some(call)).await,
+            Method::Compact => {
+                self.encode(method, store.compact(call, decode(request)?).await?, Some(call)).await
+            }
+            Method::LeaseGrant => {
+                self.encode(method, store.lease_grant(call, decode(request)?).await?, Some(call))
+                    .await
+            }
+            Method::LeaseRevoke => {
+                self.encode(method, store.lease_revoke(call, decode(request)?).await?, Some(call))
+                    .await
+            }
+            Method::LeaseTimeToLive => {
+                self.encode(
+                    method,
+                    store.lease_time_to_live(call, decode(request)?).await?,
+                    Some(call),
+                )
+                .await
+            }
+            Method::LeaseLeases => {
+                self.encode(method, store.lease_leases(call, decode(request)?).await?, Some(call))
+                    .await
+            }
+            Method::Lock => {
+                self.encode(
+                    method,
+                    self.until_stop(store.lock(call, decode(request)?)).await?,
+                    Some(call),
+                )
+                .await
+            }
+            Method::Unlock => {
+                self.encode(method, store.unlock(call, decode(request)?).await?, Some(call)).await
+            }
+            Method::Campaign => {
+                self.encode(
+                    method,
+                    self.until_stop(store.campaign(call, decode(request)?)).await?,
+                    Some(call),
+                )
+                .await
+            }
+            Method::Proclaim => {
+                self.encode(method, store.proclaim(call, decode(request)?).await?, Some(call)).await
+            }
+            Method::Leader => {
+                self.encode(method, store.leader(call, decode(request)?).await?, Some(call)).await
+            }
+            Method::Resign => {
+                self.encode(method, store.resign(call, decode(request)?).await?, Some(call)).await
+            }
             Method::Status => self.encode(method, self.status(call).await?, Some(call)).await,
             Method::Alarm => self.encode(method, self.alarm(decode(request)?)?, Some(call)).await,
-            Method::Defragment => self.encode(method, wire::DefragmentResponse { header: None }, Some(call)).await,
+            Method::Defragment => {
+                self.encode(method, wire::DefragmentResponse { header: None }, Some(call)).await
+            }
             Method::AuthStatus => self.encode(method, self.auth_status(), Some(call)).await,
             _ => Err(Error::other(Code::Internal, "the call has reached the wrong handler")),
         }
@@ -140,7 +199,8 @@ impl Port {
         requests: Option<Chunks>,
     ) -> Result<Answer, Error> {
         let (store, memory) = (&self.parts.store, ResponseReservation::of_stream());
-        let options = StreamOptions { requires_leader: exchange.requires_leader(), memory: memory.clone() };
+        let options =
+            StreamOptions { requires_leader: exchange.requires_leader(), memory: memory.clone() };
         let (failed, failure) = mpsc::channel(1);
         let requests = requests.map(|requests| StreamedRequests {
             requests,
@@ -150,8 +210,12 @@ impl Port {
             failed,
         });
         let frames = match (exchange.method, requests) {
-            (Method::Watch, Some(requests)) => encode_all(store.watch(call, requests.decoded(), options)),
-            (_, Some(requests)) => encode_all(store.lease_keep_alive(call, requests.decoded(), options)),
+            (Method::Watch, Some(requests)) => {
+                encode_all(store.watch(call, requests.decoded(), options))
+            }
+            (_, Some(requests)) => {
+                encode_all(store.lease_keep_alive(call, requests.decoded(), options))
+            }
             (_, None) => encode_all(store.observe(call, decode(request)?, options)),
         };
         Ok(Answer::Many(until_failure(frames, failure, self.stop.clone()), memory))
@@ -174,7 +238,10 @@ impl Port {
         Ok((txn, memory))
     }
 
-    async fn until_stop<T>(&self, wait: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+    async fn until_stop<T>(
+        &self,
+        wait: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
         self.stop.run_until_cancelled(wait).await.unwrap_or(Err(Error::Stopped))
     }
 
@@ -270,7 +337,11 @@ impl StreamedRequests {
 }
 
 /// Ends the responses of a stream with the failure of its requests, or when the gateway stops.
-fn until_failure(frames: Chunks, failure: mpsc::Receiver<Error>, stop: CancellationToken) -> Chunks {
+fn until_failure(
+    frames: Chunks,
+    failure: mpsc::Receiver<Error>,
+    stop: CancellationToken,
+) -> Chunks {
     type State = (Chunks, mpsc::Receiver<Error>, CancellationToken);
     let next = |(mut frames, mut failure, stop): State| async move {
         let frame = tokio::select! {

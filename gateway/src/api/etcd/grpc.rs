@@ -44,7 +44,8 @@ async fn call(port: &Arc<Port>, request: Request) -> Response {
             let Ok(response) = served.await;
             return response.map(Body::new);
         }
-        let advice = "this port serves etcd's v3 API; RangeDB's own is on the gRPC port of the gateway";
+        let advice =
+            "this port serves etcd's v3 API; RangeDB's own is on the gRPC port of the gateway";
         return refuse(refusal(path).unwrap_or_else(|| Error::other(Code::Unimplemented, advice)));
     };
     let (head, body) = request.into_parts();

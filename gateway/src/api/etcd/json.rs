@@ -55,7 +55,8 @@ async fn serve_other(port: &Port, path: &str) -> Response {
     match path {
         "/version" => {
             let (release, _) = port.version.rsplit_once('.').unwrap_or_default();
-            let versions = json!({"etcdserver": port.version, "etcdcluster": format!("{release}.0")});
+            let versions =
+                json!({"etcdserver": port.version, "etcdcluster": format!("{release}.0")});
             respond(StatusCode::OK, versions.to_string())
         }
         "/health" | "/readyz" => {
@@ -110,7 +111,12 @@ async fn call(port: &Arc<Port>, method: Method, request: Request) -> Result<Resp
 }
 
 /// Ends after an error.
-fn to_lines(port: Arc<Port>, method: Method, frames: Chunks, memory: ResponseReservation) -> Chunks {
+fn to_lines(
+    port: Arc<Port>,
+    method: Method,
+    frames: Chunks,
+    memory: ResponseReservation,
+) -> Chunks {
     let next = move |(mut frames, port, memory): (Chunks, Arc<Port>, ResponseReservation)| async move {
         let Some(frame) = frames.try_next().await? else { return Ok(None) };
         let mut held = memory.take();
@@ -129,7 +135,8 @@ async fn to_text(
     memory: &mut CallReservation,
 ) -> Result<String, Error> {
     let (shape, encoded) = (port.schema.response(method), &frame[PREFIX_BYTES..]);
-    let (before, after) = if method.streams_responses() { ("{\"result\":", "}\n") } else { ("", "") };
+    let (before, after) =
+        if method.streams_responses() { ("{\"result\":", "}\n") } else { ("", "") };
     let length = before.len() + shape.json_bytes(encoded) + after.len();
     let reserved = port.reserve_copy(method, length).await?;
     let mut text = String::with_capacity(length);

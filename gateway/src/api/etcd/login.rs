@@ -33,7 +33,9 @@ impl Port {
             response.map(|response| response.into_inner().token).map_err(|it| to_error(&it))
         };
         match token {
-            Ok(token) => Ok(AuthenticateResponse { header: Some(self.parts.store.header(0)), token }),
+            Ok(token) => {
+                Ok(AuthenticateResponse { header: Some(self.parts.store.header(0)), token })
+            }
             Err(Error::InvalidToken) => Err(Error::AuthenticationFailed),
             Err(error) => Err(error),
         }

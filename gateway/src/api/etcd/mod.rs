@@ -103,7 +103,10 @@ impl EtcdPort {
 }
 
 impl MixedService for EtcdPort {
-    fn serve(self: Arc<Self>, request: Request<GrpcBody>) -> BoxFuture<'static, Response<GrpcBody>> {
+    fn serve(
+        self: Arc<Self>,
+        request: Request<GrpcBody>,
+    ) -> BoxFuture<'static, Response<GrpcBody>> {
         let request = request.map(Body::new);
         let content = request.headers().get(header::CONTENT_TYPE).map(HeaderValue::as_bytes);
         // A page in a browser can name any content type, but uses HTTP/2 only with a certificate for its own host.
