@@ -11,7 +11,7 @@ mod status;
 
 pub use error::PageFileError;
 pub use isolation::isolate_damage;
-pub use seal::{Checksum, PageSeal, TRAILER_BYTES_MAX};
+pub use seal::{Checksum, PageSeal, TRAILER_BYTES_MAX, seal_for};
 pub use status::FileStatus;
 
 use file::PageFile;

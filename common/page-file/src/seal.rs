@@ -1,5 +1,8 @@
 //! What protects a page: a checksum, or encryption.
 
+use rangedb_encryption::{Keyring, TRAILER_BYTES};
+use std::sync::Arc;
+
 /// The header of the database and its trailer fit into one sector.
 pub const TRAILER_BYTES_MAX: usize = 64;
 
@@ -15,6 +18,30 @@ pub trait PageSeal: Send + Sync {
     /// Reverses [`Self::seal`]. False if the page is damaged.
     #[must_use]
     fn unseal(&self, number: u64, page: &mut [u8], trailer: &[u8]) -> bool;
+}
+
+/// The seal of a folder that has these keys, or is not encrypted.
+#[must_use]
+pub fn seal_for(keyring: Option<&Keyring>) -> Arc<dyn PageSeal> {
+    match keyring {
+        Some(keyring) => Arc::new(keyring.clone()),
+        None => Arc::new(Checksum),
+    }
+}
+
+impl PageSeal for Keyring {
+    fn trailer_bytes(&self) -> usize {
+        TRAILER_BYTES
+    }
+
+    fn seal(&self, number: u64, page: &mut [u8], trailer: &mut [u8]) {
+        trailer.copy_from_slice(&self.seal_in_place(&number.to_be_bytes(), page));
+    }
+
+    fn unseal(&self, number: u64, page: &mut [u8], trailer: &[u8]) -> bool {
+        let context = number.to_be_bytes();
+        trailer.try_into().is_ok_and(|trailer| self.open_in_place(&context, page, trailer).is_ok())
+    }
 }
 
 /// A CRC-32 of the page's number and content.
