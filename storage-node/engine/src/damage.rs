@@ -33,4 +33,6 @@ pub struct EngineDamage {
     /// One of the files was found since the engine was opened. If a compaction found it, all writes fail until the
     /// engine is opened again.
     pub has_new_file: bool,
+    /// The first damage that no removal of a file can repair, also if it was found before the engine was opened.
+    pub unrepairable: Option<String>,
 }

@@ -19,7 +19,8 @@ pub enum Durability {
 
 /// A store of ordered keys in families.
 pub trait Engine: Send + Sync {
-    /// Applies a batch atomically. If the disk is full, the call waits for free space; reads are not affected.
+    /// Applies a batch atomically. If the disk is full, the call waits for free space. Reads continue,
+    /// except those of a B+tree that need a page which is waiting too.
     /// Megabytes of new keys of the data family may be stored just before the rest, and survive a crash without it.
     ///
     /// # Errors
@@ -65,7 +66,7 @@ pub trait Engine: Send + Sync {
     fn flush(&self) -> Result<()>;
 
     /// The compressed size of `[start, end)` on disk, in all families with data of ranges (all but meta), estimated
-    /// from the indexes of the files. It does not include writes that are not flushed yet.
+    /// from the indexes of the files or from samples. It need not include writes that are not flushed yet.
     fn approximate_size(&self, start: &[u8], end: &[u8]) -> u64;
 
     /// The ratio of uncompressed keys and values to their size on disk ([`Engine::approximate_size`]), over all
@@ -113,13 +114,6 @@ pub trait Engine: Send + Sync {
     /// # Errors
     /// `Io` or `Full`.
     fn bulk_loader(&self, dir: &Path) -> Result<Box<dyn BulkLoader>>;
-
-    /// Writes a copy of the engine's current state to `path`, which must not exist. Files are hard-linked instead
-    /// of copied where the file system allows it.
-    ///
-    /// # Errors
-    /// `Io` or `Full`.
-    fn checkpoint(&self, path: &Path) -> Result<()>;
 
     /// The sizes of the engine on disk.
     fn disk_usage(&self) -> DiskUsage;
@@ -263,7 +257,8 @@ pub trait Iter: Send {
     fn value(&self) -> &[u8];
 }
 
-/// Loads sorted keys. If it is dropped before `ingest`, the engine is not changed; files may remain in its folder.
+/// Loads sorted keys into a span that has no readers. An engine may store some of them before `ingest`, and files may
+/// remain in the folder of a loader that is dropped.
 pub trait BulkLoader: Send {
     /// Adds a key. Keys of one family must be in ascending order; families may be interleaved.
     ///
@@ -274,9 +269,8 @@ pub trait BulkLoader: Send {
     /// Bytes of the keys and values added so far.
     fn byte_size(&self) -> u64;
 
-    /// Makes all keys visible, durably. It is atomic within a family only: after a crash, some families may be
-    /// loaded and others not, so the caller must record the load beforehand and repeat it (after clearing the
-    /// span). Existing keys are replaced.
+    /// Makes all keys visible, durably. It is not atomic: after a crash, some keys may be loaded and others not, so
+    /// the caller must record the load beforehand and repeat it (after clearing the span). Existing keys are replaced.
     ///
     /// # Errors
     /// Fatal ones.
@@ -286,10 +280,22 @@ pub trait BulkLoader: Send {
 /// The sizes of an engine.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskUsage {
-    /// Table files.
+    /// Table files, or the file of a B+tree.
     pub file_bytes: u64,
     /// The write-ahead log.
     pub log_bytes: u64,
+    /// The part of `file_bytes` that is free for new data. An estimate.
+    pub reusable_bytes: u64,
+    /// Only the memory engine has it.
+    pub memory: Option<MemorySpace>,
+}
+
+/// The memory for the data of a memory engine. The engine's user must stop writing before it is used up: beyond it, the
+/// engine reads from its file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MemorySpace {
+    pub size_bytes: u64,
+    pub used_bytes: u64,
 }
 
 /// The amount of data that a verification has read.

@@ -31,7 +31,11 @@ pub enum EngineError {
         "the engine in {path} was written by a newer version (format {found}, this one reads up to {supported}); start that version instead"
     )]
     NewerFormat { path: PathBuf, found: u32, supported: u32 },
-    #[error("the engine `{0}` is not yet available; start with `--engine rocksdb` (the default)")]
+    #[error(
+        "{path} holds the files of another engine than `{wanted}`; correct --engine, or choose an empty data folder"
+    )]
+    OtherEngine { path: PathBuf, wanted: EngineKind },
+    #[error("this program was built without the engine `{0}`; start with --engine btree")]
     NotAvailable(EngineKind),
     #[error("the engine is closed")]
     Closed,

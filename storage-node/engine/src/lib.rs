@@ -6,12 +6,16 @@
 //! mistaken for one that has reached its end.
 
 mod batch;
+mod btree;
 mod damage;
 mod engine;
 mod error;
 mod family;
+#[cfg(feature = "rocksdb")]
 mod newest;
+#[cfg(feature = "rocksdb")]
 mod old_format;
+#[cfg(feature = "rocksdb")]
 mod rocks;
 mod settings;
 mod stats;
@@ -19,10 +23,11 @@ mod stats;
 pub use batch::{BatchOp, WriteBatch};
 pub use damage::{DamagedFile, EngineDamage};
 pub use engine::{
-    BulkLoader, DiskUsage, Durability, Engine, Iter, Snapshot, VerifyReport, VersionEntry,
+    BulkLoader, DiskUsage, Durability, Engine, Iter, MemorySpace, Snapshot, VerifyReport, VersionEntry,
 };
 pub use error::EngineError;
 pub use family::{Family, VERSION_BYTES};
+#[cfg(feature = "rocksdb")]
 pub use old_format::{OLD_FAMILIES, has_old_format};
 pub use rangedb_encryption::Keyring;
 pub use settings::{EngineKind, EngineSettings, open, remove_damaged_files};

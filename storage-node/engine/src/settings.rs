@@ -1,5 +1,7 @@
 //! The kinds of engines and their settings.
 
+use crate::btree::{self, BTreeEngine};
+#[cfg(feature = "rocksdb")]
 use crate::rocks::RocksEngine;
 use crate::{Engine, EngineError, Result};
 use rangedb_encryption::Keyring;
@@ -15,6 +17,16 @@ pub enum EngineKind {
     RocksDb,
     BTree,
     Memory,
+}
+
+impl EngineKind {
+    pub const ALL: [Self; 3] = [Self::RocksDb, Self::BTree, Self::Memory];
+
+    /// False for RocksDB in a program that was built without it.
+    #[must_use]
+    pub const fn is_available(self) -> bool {
+        cfg!(feature = "rocksdb") || !matches!(self, Self::RocksDb)
+    }
 }
 
 impl fmt::Display for EngineKind {
@@ -48,7 +60,8 @@ impl FromStr for EngineKind {
 /// The settings of an engine. Only `keyring` changes the format on disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EngineSettings {
-    /// The size of the caches: a quarter for the newest versions of keys, the rest for blocks, indexes and filters.
+    /// The size of the caches. RocksDB: a quarter for the newest versions of keys, the rest for blocks, indexes and
+    /// filters. The memory engine keeps all its data in it. The other numbers apply only to RocksDB.
     pub block_cache_bytes: u64,
     /// The size at which the in-memory table of one family is flushed.
     pub write_buffer_bytes: u64,
@@ -67,6 +80,7 @@ pub struct EngineSettings {
     pub keyring: Option<Keyring>,
 }
 
+#[cfg(feature = "rocksdb")]
 impl EngineSettings {
     pub(crate) const fn version_cache_bytes(&self) -> u64 {
         self.block_cache_bytes / 4
@@ -91,12 +105,21 @@ impl Default for EngineSettings {
 /// Opens the engine in `path`, which is created if it does not exist, and recovers it after a crash.
 ///
 /// # Errors
-/// `NotAvailable` for kinds that are not implemented yet; `Locked`, `ReadOnly`, `Corruption`, `MissingFamily`,
-/// `NewerFormat`, `Full` or `Io`, depending on the state of the folder.
+/// `NotAvailable`; `OtherEngine`, `Locked`, `ReadOnly`, `Corruption`, `MissingFamily`, `NewerFormat`, `Full` or `Io`,
+/// depending on the state of the folder.
 pub fn open(kind: EngineKind, path: &Path, settings: &EngineSettings) -> Result<Arc<dyn Engine>> {
+    // The other engine would take the folder for an empty one.
+    let other_file = if kind == EngineKind::RocksDb { btree::FILE } else { "CURRENT" };
+    if path.join(other_file).exists() {
+        return Err(EngineError::OtherEngine { path: path.to_owned(), wanted: kind });
+    }
     match kind {
+        #[cfg(feature = "rocksdb")]
         EngineKind::RocksDb => Ok(Arc::new(RocksEngine::open(path, settings)?)),
-        EngineKind::BTree | EngineKind::Memory => Err(EngineError::NotAvailable(kind)),
+        #[cfg(not(feature = "rocksdb"))]
+        EngineKind::RocksDb => Err(EngineError::NotAvailable(kind)),
+        EngineKind::BTree => Ok(Arc::new(BTreeEngine::open(path, settings)?)),
+        EngineKind::Memory => Ok(Arc::new(BTreeEngine::open_in_memory(path, settings)?)),
     }
 }
 
@@ -105,17 +128,19 @@ pub fn open(kind: EngineKind, path: &Path, settings: &EngineSettings) -> Result<
 /// durable and idempotent.
 ///
 /// # Errors
-/// As [`open`].
+/// As [`open`]; `Invalid` for an engine that has no table files.
+#[cfg_attr(not(feature = "rocksdb"), allow(unused_variables))]
 pub fn remove_damaged_files(
     kind: EngineKind,
     path: &Path,
     settings: &EngineSettings,
     numbers: &[u64],
 ) -> Result<()> {
-    match kind {
-        EngineKind::RocksDb => RocksEngine::open(path, settings)?.remove_damaged_files(numbers),
-        EngineKind::BTree | EngineKind::Memory => Err(EngineError::NotAvailable(kind)),
+    #[cfg(feature = "rocksdb")]
+    if kind == EngineKind::RocksDb {
+        return RocksEngine::open(path, settings)?.remove_damaged_files(numbers);
     }
+    Err(EngineError::Invalid { detail: format!("the engine `{kind}` has no table files") })
 }
 
 #[cfg(test)]
@@ -123,13 +148,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unavailable_kinds_are_refused() {
-        for kind in [EngineKind::BTree, EngineKind::Memory] {
-            let error = open(kind, Path::new("/nonexistent"), &EngineSettings::default())
-                .err()
-                .expect("refused");
-            assert_eq!(error, EngineError::NotAvailable(kind));
-            assert!(error.to_string().contains("not yet available"), "{error}");
+    fn names_round_trip() {
+        for kind in EngineKind::ALL {
             assert_eq!(kind.to_string().parse(), Ok(kind));
         }
         assert!("redb".parse::<EngineKind>().is_err());

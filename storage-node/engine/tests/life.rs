@@ -1,4 +1,4 @@
-//! Closing, checkpoints, bulk loads and sizes.
+//! Closing, bulk loads and sizes: of every engine (`open_as`), and of RocksDB (`open_at`).
 
 use rangedb_engine::{
     BatchOp, Durability, Engine, EngineError, EngineKind, EngineSettings, Family, WriteBatch, open,
@@ -11,6 +11,10 @@ fn open_at(path: &Path, wal: bool) -> Arc<dyn Engine> {
     open(EngineKind::RocksDb, path, &settings).expect("open")
 }
 
+fn open_as(kind: EngineKind, path: &Path) -> Arc<dyn Engine> {
+    open(kind, path, &EngineSettings::default()).expect("open")
+}
+
 fn put(engine: &dyn Engine, family: Family, key: &[u8], value: &[u8]) {
     let mut batch = WriteBatch::new();
     batch.put(family, key, value);
@@ -19,8 +23,9 @@ fn put(engine: &dyn Engine, family: Family, key: &[u8], value: &[u8]) {
 
 #[test]
 fn a_closed_engine_refuses_writes_and_still_serves_snapshots() {
+    for kind in EngineKind::ALL {
     let dir = tempfile::tempdir().expect("a folder");
-    let engine = open_at(dir.path(), true);
+    let engine = open_as(kind, dir.path());
     put(&*engine, Family::Meta, b"k", b"v");
     let snapshot = engine.snapshot();
     engine.close().expect("close");
@@ -31,14 +36,16 @@ fn a_closed_engine_refuses_writes_and_still_serves_snapshots() {
     drop(engine);
     assert_eq!(snapshot.get(Family::Meta, b"k").expect("get").as_deref(), Some(&b"v"[..]));
     drop(snapshot);
-    let again = open_at(dir.path(), true);
+    let again = open_as(kind, dir.path());
     assert_eq!(again.get(Family::Meta, b"k").expect("get").as_deref(), Some(&b"v"[..]));
+    }
 }
 
 #[test]
 fn without_a_log_a_synced_write_still_survives() {
     let dir = tempfile::tempdir().expect("a folder");
-    let engine = open_at(dir.path(), false);
+    let path = dir.path().join("engine");
+    let engine = open_at(&path, false);
     let log_bytes = engine.disk_usage().log_bytes;
     put(&*engine, Family::Meta, b"early", b"v");
     let mut batch = WriteBatch::new();
@@ -46,7 +53,11 @@ fn without_a_log_a_synced_write_still_survives() {
     engine.write(&batch, Durability::Synced).expect("write");
     assert!(engine.disk_usage().log_bytes <= log_bytes);
     let copy = dir.path().join("copy");
-    engine.checkpoint(&copy).expect("checkpoint");
+    std::fs::create_dir(&copy).expect("a folder");
+    // What a crash leaves. A file that RocksDB deletes meanwhile is not needed.
+    for file in std::fs::read_dir(&path).expect("the folder").flatten() {
+        let _ = std::fs::copy(file.path(), copy.join(file.file_name()));
+    }
     let engine = open_at(&copy, false);
     assert!(engine.get(Family::Meta, b"early").expect("get").is_some());
     assert!(engine.get(Family::Lock, b"late").expect("get").is_some());
@@ -93,21 +104,10 @@ fn a_flush_removes_older_log_files() {
 }
 
 #[test]
-fn a_checkpoint_does_not_contain_later_writes() {
-    let dir = tempfile::tempdir().expect("a folder");
-    let engine = open_at(&dir.path().join("engine"), true);
-    put(&*engine, Family::Meta, b"k", b"before");
-    engine.checkpoint(&dir.path().join("copy")).expect("checkpoint");
-    put(&*engine, Family::Meta, b"k", b"after");
-    let copy = open_at(&dir.path().join("copy"), true);
-    assert_eq!(copy.get(Family::Meta, b"k").expect("get").as_deref(), Some(&b"before"[..]));
-    assert!(engine.checkpoint(&dir.path().join("copy")).is_err(), "the folder exists");
-}
-
-#[test]
 fn loaded_keys_must_ascend_and_are_invisible_until_ingestion() {
+    for kind in EngineKind::ALL {
     let dir = tempfile::tempdir().expect("a folder");
-    let engine = open_at(&dir.path().join("engine"), true);
+    let engine = open_as(kind, &dir.path().join("engine"));
     put(&*engine, Family::Lock, b"b", b"old");
     let staging = dir.path().join("staging");
     std::fs::create_dir(&staging).expect("a folder");
@@ -125,13 +125,15 @@ fn loaded_keys_must_ascend_and_are_invisible_until_ingestion() {
     assert_eq!(before.get(Family::Lock, b"b").expect("get").as_deref(), Some(&b"old"[..]));
     assert_eq!(engine.verify().expect("verify").entries, 3);
     engine.health().expect("healthy");
+    }
 }
 
 #[test]
 fn a_deleted_span_does_not_include_its_end() {
+    for kind in EngineKind::ALL {
     for end in [&b"m"[..], b"m\0", b"a\0"] {
         let dir = tempfile::tempdir().expect("a folder");
-        let engine = open_at(dir.path(), true);
+        let engine = open_as(kind, dir.path());
         put(&*engine, Family::Lock, b"a", b"inside");
         put(&*engine, Family::Lock, end, b"outside");
         // One file that ends with the end of the span, below level 0, whose files are never dropped.
@@ -141,12 +143,14 @@ fn a_deleted_span_does_not_include_its_end() {
         assert_eq!(engine.get(Family::Lock, b"a").expect("get"), None);
         assert_eq!(engine.get(Family::Lock, end).expect("get").as_deref(), Some(&b"outside"[..]));
     }
+    }
 }
 
 #[test]
 fn a_deleted_span_frees_its_space_unless_a_snapshot_exists() {
+    for kind in EngineKind::ALL {
     let dir = tempfile::tempdir().expect("a folder");
-    let engine = open_at(dir.path(), true);
+    let engine = open_as(kind, dir.path());
     let key = |n: u32| format!("k{n:08}v0000000").into_bytes();
     for n in 0..4_000u32 {
         let noise: Vec<u8> = (0..200u32)
@@ -171,6 +175,7 @@ fn a_deleted_span_frees_its_space_unless_a_snapshot_exists() {
     engine.delete_span(Family::Write, b"k", b"l").expect("delete_span");
     engine.flush().expect("flush");
     assert!(engine.approximate_size(b"k", b"l") < all / 10);
+    }
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Compares the engine with a `BTreeMap` over random writes, loads, deletions and restarts.
+//! Compares every engine with a `BTreeMap` over random writes, loads, deletions and restarts.
 
 use proptest::prelude::*;
 use rangedb_engine::{
@@ -24,9 +24,9 @@ enum Step {
     Check,
 }
 
-fn open_small(path: &Path) -> Arc<dyn Engine> {
+fn open_small(kind: EngineKind, path: &Path) -> Arc<dyn Engine> {
     let settings = EngineSettings { write_buffer_bytes: 64 << 10, ..Default::default() };
-    open(EngineKind::RocksDb, path, &settings).expect("the engine opens")
+    open(kind, path, &settings).expect("the engine opens")
 }
 
 fn family() -> impl Strategy<Value = Family> {
@@ -138,10 +138,10 @@ fn check_bounds(
     }
 }
 
-fn run(steps: Vec<Step>) {
+fn run(kind: EngineKind, steps: Vec<Step>) {
     let dir = tempfile::tempdir().expect("a folder");
     let path = dir.path().join("engine");
-    let mut engine = open_small(&path);
+    let mut engine = open_small(kind, &path);
     let mut batch = WriteBatch::new();
     let (mut model, mut pending) = (Model::new(), Model::new());
     let mut loads = 0;
@@ -188,7 +188,7 @@ fn run(steps: Vec<Step>) {
             Step::Reopen => {
                 snapshots.clear();
                 drop(engine);
-                engine = open_small(&path);
+                engine = open_small(kind, &path);
             }
             Step::Check => {
                 for (family, key) in model.keys() {
@@ -209,6 +209,16 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
     #[test]
     fn the_engine_behaves_like_a_map(steps in prop::collection::vec(step(), 1..60)) {
-        run(steps);
+        run(EngineKind::RocksDb, steps);
+    }
+
+    #[test]
+    fn the_btree_engine_behaves_like_a_map(steps in prop::collection::vec(step(), 1..60)) {
+        run(EngineKind::BTree, steps);
+    }
+
+    #[test]
+    fn the_memory_engine_behaves_like_a_map(steps in prop::collection::vec(step(), 1..60)) {
+        run(EngineKind::Memory, steps);
     }
 }

@@ -27,7 +27,6 @@ use bulk::RocksBulkLoader;
 use bytes::Bytes;
 use options::Tuning;
 use rangedb_encryption::Keyring;
-use rocksdb::checkpoint::Checkpoint;
 use rocksdb::properties::AGGREGATED_TABLE_PROPERTIES;
 use rocksdb::{
     BottommostLevelCompaction, ColumnFamily, CompactOptions, DB, FlushOptions, Options, Range,
@@ -379,16 +378,10 @@ impl Engine for RocksEngine {
         Ok(Box::new(RocksBulkLoader::new(Arc::clone(&self.database), self.tuning.clone(), dir)))
     }
 
-    fn checkpoint(&self, path: &Path) -> Result<()> {
-        self.check_open()?;
-        Checkpoint::new(self.database.db())
-            .and_then(|checkpoint| checkpoint.create_checkpoint(path))
-            .map_err(self.database.errors())
-    }
-
     fn disk_usage(&self) -> DiskUsage {
         let files = Family::ALL.map(|family| self.property(family, "rocksdb.total-sst-files-size"));
-        DiskUsage { file_bytes: files.into_iter().sum(), log_bytes: log_bytes(&self.path) }
+        let (file_bytes, log_bytes) = (files.into_iter().sum(), log_bytes(&self.path));
+        DiskUsage { file_bytes, log_bytes, ..DiskUsage::default() }
     }
 
     fn stats(&self) -> EngineStats {

@@ -162,10 +162,6 @@ impl Engine for SimEngine {
         Ok(Box::new(Loader { state, power, batches: BTreeMap::new() }))
     }
 
-    fn checkpoint(&self, _: &Path) -> Result<()> {
-        Err(EngineError::Invalid { detail: "the simulation has no checkpoints".to_owned() })
-    }
-
     fn disk_usage(&self) -> DiskUsage {
         DiskUsage::default()
     }
