@@ -3,8 +3,10 @@
 //! Owns: the shares, all derived from `memory_limit`. Must not know: the parts. Invariant: the shares leave a fifth of
 //! the limit for memory that is not counted (copies in flight, compactions, the allocator).
 
+use rangedb_engine::EngineKind;
 use rangedb_service::Bytes;
 use rangedb_service::memory::{MemoryLimit, TooSmall};
+use rangedb_types::DiskSpace;
 use rangedb_types::limits::MESSAGE_BYTES_MAX;
 
 /// The default limit is this part of the memory of the machine or container. The rest serves the page cache.
@@ -25,6 +27,9 @@ pub struct MemorySettings {
     pub limit: Option<Bytes>,
     /// Resident memory of the whole process; `None`: that of the node.
     pub process_limit: Option<Bytes>,
+    pub engine: EngineKind,
+    /// Replaces `block_cache` for the memory engine.
+    pub memory_data: Option<Bytes>,
     pub block_cache: Option<Bytes>,
     pub write_buffer: Option<Bytes>,
     pub write_buffer_total: Option<Bytes>,
@@ -39,7 +44,7 @@ pub struct MemoryPlan {
     pub limit: MemoryLimit,
     /// The limit of the whole process, which may run more than this node.
     pub process_limit: MemoryLimit,
-    /// Blocks read from disk.
+    /// Blocks read from disk, or all data of the memory engine.
     pub block_cache: u64,
     /// Writes of one column family that are not in files yet, and of all families.
     pub write_buffer: u64,
@@ -64,7 +69,7 @@ pub enum MemoryPlanError {
     #[error(transparent)]
     Limit(#[from] TooSmall),
     #[error(
-        "caches, buffers and queues may use {taken} of a memory_limit of {limit}; raise memory_limit, or lower block_cache, write_buffer_total, raft_log.cache_bytes or transport.queue_bytes"
+        "caches, buffers and queues may use {taken} of a memory_limit of {limit}; raise memory_limit, or lower block_cache, memory_data, write_buffer_total, raft_log.cache_bytes or transport.queue_bytes"
     )]
     Crowded { taken: Bytes, limit: Bytes },
 }
@@ -84,10 +89,14 @@ impl MemoryPlan {
         let total = (limit.percent(14)).clamp(8 * MIB, 256 * MIB);
         let write_buffer = set(settings.write_buffer, (total / 4).clamp(2 * MIB, 32 * MIB));
         let message = MESSAGE_BYTES_MAX as u64;
+        let block_cache = match settings.engine {
+            EngineKind::Memory => set(settings.memory_data, limit.percent(50)),
+            _ => set(settings.block_cache, limit.percent(25)),
+        };
         let plan = Self {
             limit,
             process_limit,
-            block_cache: set(settings.block_cache, limit.percent(25)),
+            block_cache,
             write_buffer,
             write_buffer_total: set(settings.write_buffer_total, total.max(write_buffer)),
             log_cache: set(settings.log_cache, limit.percent(6).min(256 * MIB)),
@@ -97,7 +106,7 @@ impl MemoryPlan {
             requests: limit.percent(8).clamp(4 * MIB, 256 * MIB),
             answers: limit.percent(5).clamp(message.min(limit.percent(12)), 512 * MIB),
         };
-        let taken = plan.total();
+        let taken = plan.total(settings.engine);
         if taken > limit.percent(SHARES_PERCENT_MAX) {
             let (taken, limit) = (Bytes(taken), Bytes(limit.bytes()));
             return Err(MemoryPlanError::Crowded { taken, limit });
@@ -105,10 +114,18 @@ impl MemoryPlan {
         Ok(plan)
     }
 
-    fn total(&self) -> u64 {
+    fn total(&self, engine: EngineKind) -> u64 {
+        let engine_bytes = match engine {
+            EngineKind::RocksDb => self.block_cache.saturating_add(self.write_buffer_total),
+            EngineKind::BTree => self.block_cache,
+            // New data is refused within the margin, so the queues for it are empty by then.
+            EngineKind::Memory => {
+                let data = DiskSpace { size_bytes: self.block_cache, free_bytes: 0 };
+                data.size_bytes - data.margin_bytes()
+            }
+        };
         [
-            self.block_cache,
-            self.write_buffer_total,
+            engine_bytes,
             self.log_cache,
             self.apply_queue,
             self.inbox,
@@ -133,9 +150,11 @@ mod tests {
     #[test]
     fn the_shares_of_every_limit_stay_below_the_maximum() {
         for limit in [128, 256, 512, 1 << 10, 8 << 10, 1 << 20] {
-            let plan = plan(limit, MemorySettings::default()).unwrap();
-            assert!(plan.total() <= plan.limit.percent(80), "{limit} MiB: {plan:?}");
-            assert!(plan.write_buffer <= plan.write_buffer_total, "{plan:?}");
+            for engine in EngineKind::ALL {
+                let plan = plan(limit, MemorySettings { engine, ..Default::default() }).unwrap();
+                assert!(plan.total(engine) <= plan.limit.percent(80), "{limit} MiB: {plan:?}");
+                assert!(plan.write_buffer <= plan.write_buffer_total, "{plan:?}");
+            }
         }
         let large = plan(16 << 10, MemorySettings::default()).unwrap();
         assert_eq!((large.write_buffer, large.write_buffer_total), (32 * MIB, 256 * MIB));

@@ -2,7 +2,7 @@
 
 use crate::memory::{MemoryPlan, MemoryPlanError, MemorySettings};
 use crate::sync_mode::SyncMode;
-use rangedb_engine::{EngineKind, EngineSettings};
+use rangedb_engine::{EngineError, EngineKind, EngineSettings};
 use rangedb_multiraft::snapshot::{SnapshotSettings, SnapshotSettingsError};
 use rangedb_multiraft::store::StoreSettings;
 use rangedb_multiraft::transport::TransportSettings;
@@ -15,7 +15,6 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -68,7 +67,10 @@ pub struct Settings {
     /// True within `rangedb-cli dev`, where the whole cluster is one process. Set by that process, not by users.
     #[serde(skip)]
     pub is_dev: bool,
-    /// Memory for blocks of data read from disk. Default: a quarter of `memory_limit`.
+    /// Memory for the data of the engine `memory`. It counts as the size of the disk, so new data is refused before it is
+    /// used up. Default: half of `memory_limit`.
+    pub memory_data: Option<Bytes>,
+    /// Memory for blocks or pages of data read from disk. Default: a quarter of `memory_limit`.
     pub block_cache: Option<Bytes>,
     /// Memory for writes that are not in files yet: of one column family, and of all together. Default: shares of
     /// `memory_limit`, at most 32 and 256 MiB.
@@ -124,6 +126,7 @@ impl Default for Settings {
             memory_limit: None,
             process_memory_limit: None,
             is_dev: false,
+            memory_data: None,
             block_cache: None,
             write_buffer: None,
             write_buffer_total: None,
@@ -218,6 +221,7 @@ impl Settings {
             ("read_threads", self.read_threads <= 256, "at most 256"),
             ("background_jobs", (1..=64).contains(&self.background_jobs), "from 1 to 64"),
             ("open_files_max", self.open_files_max >= 64, "at least 64"),
+            ("memory_data", self.memory_data.is_none_or(|it| it.0 >= 16 << 20), "at least 16MiB"),
             ("write_buffer", memory.write_buffer >= 1 << 20, "at least 1MiB"),
             (
                 "write_buffer_total",
@@ -271,9 +275,9 @@ impl Settings {
     /// # Errors
     /// `Engine`.
     pub fn engine_kind(&self) -> Result<EngineKind, InvalidSettings> {
-        self.engine.parse().map_err(|error: <EngineKind as FromStr>::Err| {
-            InvalidSettings::Engine(error.to_string())
-        })
+        let refused = |error: &dyn std::error::Error| InvalidSettings::Engine(error.to_string());
+        let kind = self.engine.parse::<EngineKind>().map_err(|error| refused(&error))?;
+        if kind.is_available() { Ok(kind) } else { Err(refused(&EngineError::NotAvailable(kind))) }
     }
 
     /// The address at which others reach this node, which listens on `listening`.
@@ -291,11 +295,13 @@ impl Settings {
     /// The memory shares of the parts.
     ///
     /// # Errors
-    /// `Memory`.
+    /// `Engine` or `Memory`.
     pub(crate) fn memory(&self) -> Result<MemoryPlan, InvalidSettings> {
         Ok(MemoryPlan::new(&MemorySettings {
             limit: self.memory_limit,
             process_limit: self.process_memory_limit,
+            engine: self.engine_kind()?,
+            memory_data: self.memory_data,
             block_cache: self.block_cache,
             write_buffer: self.write_buffer,
             write_buffer_total: self.write_buffer_total,

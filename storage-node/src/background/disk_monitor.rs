@@ -3,15 +3,17 @@
 //! Owns: when the disks are checked, which folders count, and which components receive their state. Must not know:
 //! how those react to it.
 
-use rangedb_engine::Engine;
+use rangedb_engine::{DiskUsage, Engine};
 use rangedb_multiraft::store::Store;
 use rangedb_multiraft::transport::Outbox;
 use rangedb_raft_log::RaftLog;
 use rangedb_service::disk::{self, DiskGuard, Reserve};
 use rangedb_types::{DiskSpace, DiskState};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 /// A file in the data folder that only reserves space.
@@ -20,6 +22,8 @@ const RESERVE_FILE: &str = "RESERVE";
 const CHECKS_PER_TRANSFER: u32 = 40;
 /// The reserve of the Raft log is this part of the data folder's reserve.
 const LOG_SPARE_PART: u64 = 4;
+/// How often a memory engine that is short of memory frees the pages that snapshots have kept.
+const RELEASE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Deletes the reserve of a data folder, so that the stores in it have space while they are opened.
 #[must_use]
@@ -48,14 +52,33 @@ impl DiskMonitor {
     /// Runs until it is cancelled.
     pub async fn run(self, stop: CancellationToken) {
         let this = Arc::new(self);
+        tokio::join!(this.check_periodically(&stop), this.release_memory(&stop));
+    }
+
+    /// Only a durable commit frees pages, and a full node may get no write that causes one.
+    async fn release_memory(&self, stop: &CancellationToken) {
+        while stop.run_until_cancelled(tokio::time::sleep(RELEASE_INTERVAL)).await.is_some() {
+            if self.guard.shared_state().state() < DiskState::Low {
+                continue;
+            }
+            let engine = Arc::clone(&self.engine);
+            let release = move || engine.disk_usage().memory.map_or(Ok(()), |_| engine.flush());
+            let released = stop.run_until_cancelled(tokio::task::spawn_blocking(release)).await;
+            if let Some(Ok(Err(error))) = released {
+                tracing::debug!(%error, "could not free the memory of deleted data");
+            }
+        }
+    }
+
+    async fn check_periodically(self: &Arc<Self>, stop: &CancellationToken) {
         loop {
-            let monitor = Arc::clone(&this);
+            let monitor = Arc::clone(self);
             if let Err(error) = tokio::task::spawn_blocking(move || monitor.check()).await {
                 tracing::error!(%error, "could not check the disk");
             }
             tokio::select! {
                 () = stop.cancelled() => return,
-                () = tokio::time::sleep(this.guard.interval()) => {}
+                () = tokio::time::sleep(self.guard.interval()) => {}
             }
         }
     }
@@ -63,9 +86,25 @@ impl DiskMonitor {
     fn check(&self) {
         let usage = self.engine.disk_usage();
         let stored_bytes = usage.file_bytes + usage.log_bytes;
-        let spaces = self.folders.iter().filter_map(|folder| self.space(folder, stored_bytes));
-        let Some(space) = spaces.reduce(worse) else { return };
-        let reserve_bytes = space.reserve_bytes(self.write_buffer_bytes, stored_bytes);
+        let disks = self.folders.each_ref().map(|folder| self.disk(folder, &usage));
+        let used_bytes = match self.capacity_bytes {
+            0 => 0,
+            _ => stored_bytes - usage.reusable_bytes + self.log.size_bytes(),
+        };
+        let spaces = disks.iter().flatten().map(|&(disk, reusable_bytes)| {
+            with_reusable(disk, reusable_bytes).limited_to(self.capacity_bytes, used_bytes)
+        });
+        let memory = usage.memory.map(|memory| DiskSpace {
+            size_bytes: memory.size_bytes,
+            free_bytes: memory.size_bytes.saturating_sub(memory.used_bytes),
+        });
+        let Some(space) = spaces.chain(memory).reduce(worse) else { return };
+        // Free pages are of no use to other files.
+        let has_only_pages = disks.iter().flatten().any(|&(disk, reusable_bytes)| {
+            reusable_bytes > 0 && DiskState::of(disk) >= DiskState::Tight
+        });
+        let wanted_bytes = space.reserve_bytes(self.write_buffer_bytes, stored_bytes);
+        let reserve_bytes = if has_only_pages { 0 } else { wanted_bytes };
         let state = self.guard.update(space, reserve_bytes);
         for gauge in [self.store.own_disk(), self.outbox.disk()] {
             gauge.set(state, space.is_exhausted());
@@ -84,20 +123,43 @@ impl DiskMonitor {
         }
     }
 
-    fn space(&self, folder: &Path, stored_bytes: u64) -> Option<DiskSpace> {
+    /// The disk of a folder, and the engine's reusable bytes on it.
+    fn disk(&self, folder: &Path, usage: &DiskUsage) -> Option<(DiskSpace, u64)> {
         let whole = disk::space(folder).inspect_err(|error| {
             tracing::debug!(folder = %folder.display(), %error, "could not read the size of the disk");
         });
-        if self.capacity_bytes == 0 {
-            return whole.ok();
-        }
-        let used_bytes = stored_bytes + self.log.size_bytes();
-        whole.ok().map(|whole| whole.limited_to(self.capacity_bytes, used_bytes))
+        let device = |folder: &Path| std::fs::metadata(folder).ok().map(|it| it.dev());
+        let has_pages = usage.reusable_bytes > 0 && device(folder) == device(&self.folders[0]);
+        Some((whole.ok()?, if has_pages { usage.reusable_bytes } else { 0 }))
     }
+}
+
+/// Counts the free pages of the engine as free space, unless the Raft log is about to run out of real space. That also
+/// ends the writes if there are fewer free pages than estimated.
+fn with_reusable(disk: DiskSpace, reusable_bytes: u64) -> DiskSpace {
+    if disk.is_exhausted() {
+        return disk;
+    }
+    DiskSpace { free_bytes: disk.free_bytes + reusable_bytes, ..disk }
 }
 
 /// The disk in the worse state, or with less free space.
 fn worse(one: DiskSpace, other: DiskSpace) -> DiskSpace {
     let severity = |space: DiskSpace| (DiskState::of(space), u64::MAX - space.free_bytes);
     if severity(other) > severity(one) { other } else { one }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn free_pages_count_until_the_disk_itself_is_used_up() {
+        let state = |free_mib: u64| {
+            let disk = DiskSpace { size_bytes: 100 << 30, free_bytes: free_mib << 20 };
+            (DiskState::of(disk), DiskState::of(with_reusable(disk, 50 << 30)))
+        };
+        assert_eq!(state(2_000), (DiskState::Full, DiskState::Normal));
+        assert_eq!(state(500), (DiskState::Critical, DiskState::Critical));
+    }
 }

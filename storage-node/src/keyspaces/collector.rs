@@ -213,7 +213,8 @@ fn measure(
     is_held: bool,
 ) -> Vec<CacheReplica> {
     let GarbageCollector { store, engine, .. } = collector;
-    let DiskUsage { file_bytes, log_bytes } = engine.disk_usage();
+    let DiskUsage { file_bytes, log_bytes, reusable_bytes, .. } = engine.disk_usage();
+    let file_bytes = file_bytes - reusable_bytes;
     let compaction_bytes = engine.compaction_bytes();
     let node = NodeSpace { file_bytes, log_bytes, compaction_bytes, raft_log_bytes };
     let mut replicas = Vec::new();

@@ -11,6 +11,7 @@ use rangedb_service::data_dir::{DataDirError, IDENTITY_FILE, StorageFormat, is_h
 use rangedb_service::disk::DiskGuard;
 use rangedb_service::encryption::SuppliedKeys;
 use rangedb_types::SupportedLevels;
+use std::path::Path;
 use std::sync::Arc;
 
 /// The kind of the data folder.
@@ -59,7 +60,7 @@ fn open_blocking(
     let storage = StorageFormat { engine: kind.to_string(), is_encrypted, has_interval_sync };
     storage.check_folder(folder, KIND)?;
     let keys = SuppliedKeys::read(&settings.encryption, folder).map_err(DataDirError::from)?;
-    if is_half_migrated(folder) || rangedb_engine::has_old_format(&folder.join(ENGINE_DIR)) {
+    if needs_migration(folder) {
         return Err(DataDirError::NeedsMigration { path: folder.clone() }.into());
     }
     // Opening the stores writes to disk, so the reserve is released first.
@@ -87,6 +88,14 @@ fn open_blocking(
     };
     let disk = Arc::new(disk_monitor::release_reserve(data_dir.path()));
     Ok(Opened { data_dir, engine, log, disk, write_buffer_bytes: memory.write_buffer, addresses })
+}
+
+fn needs_migration(folder: &Path) -> bool {
+    #[cfg(feature = "rocksdb")]
+    if rangedb_engine::has_old_format(&folder.join(ENGINE_DIR)) {
+        return true;
+    }
+    is_half_migrated(folder)
 }
 
 impl Opened {

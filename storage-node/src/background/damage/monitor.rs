@@ -47,8 +47,10 @@ pub(super) struct DamageMonitor {
     stored: DamageJournal,
     /// The errors of the engine, of the Raft log and of snapshots that are in the journal.
     counted: [u64; 3],
-    /// Whether the last error of the engine is in none of the files that it lists as damaged.
-    has_unlocated_error: bool,
+    /// Damage of the engine that is in none of the files that it lists as damaged.
+    unlocated: Option<String>,
+    /// A page of a B+tree is damaged.
+    has_damaged_page: bool,
     /// For each damaged file, the ranges that another node has led since it was found.
     led_elsewhere: BTreeSet<(u64, RangeId)>,
     /// The time of the last transfers, and the engine's errors until then.
@@ -68,7 +70,8 @@ impl DamageMonitor {
             // The start has marked their replicas.
             journal: DamageJournal { outvoted: Vec::new(), ..journal },
             counted: [0, 0, snapshot::damaged_count()],
-            has_unlocated_error: false,
+            unlocated: None,
+            has_damaged_page: false,
             led_elsewhere: BTreeSet::new(),
             transferred: None,
             undecided: BTreeMap::new(),
@@ -95,6 +98,7 @@ impl DamageMonitor {
 
     async fn check(&mut self) {
         let files = self.count_errors();
+        self.avoid_damaged_pages();
         let mut report = self.prepare_removals(&files);
         self.describe_replicas(&mut report);
         self.report.send_replace(report);
@@ -118,12 +122,15 @@ impl DamageMonitor {
         }
         if tables > 0 {
             let file = engine.files.iter().find(|file| engine.last_error.contains(&file.name()));
-            self.has_unlocated_error = file.is_none();
             let what = match file {
                 Some(file) => format!("table file {} had a wrong checksum", file.name()),
                 None => format!("the engine reported `{}`", engine.last_error),
             };
+            self.unlocated = file.is_none().then(|| what.clone());
             self.record(tables, what);
+        }
+        if let Some(detail) = engine.unrepairable {
+            (self.unlocated, self.has_damaged_page) = (Some(detail), true);
         }
         engine.files
     }
@@ -153,6 +160,19 @@ impl DamageMonitor {
             Ok(Ok(())) => self.stored = self.journal.clone(),
             // The next check tries again. The disk monitor reports a full disk.
             failure => tracing::debug!(?failure, "could not store the journal of damage"),
+        }
+    }
+
+    /// Moves all leaderships away, because the keys of a damaged page are not known. Placement returns them, and they
+    /// leave again when reads fail.
+    fn avoid_damaged_pages(&mut self) {
+        let errors = self.counted[0];
+        let is_due = |(at, before): (Instant, u64)| errors > before && at.elapsed() >= TRANSFER_INTERVAL;
+        if self.has_damaged_page && self.transferred.is_none_or(is_due) {
+            self.transferred = Some((Instant::now(), errors));
+            for replica in &self.node.store.statuses() {
+                self.transfer_leadership(replica);
+            }
         }
     }
 
@@ -263,9 +283,9 @@ impl DamageMonitor {
                  the other nodes running"
             ));
         }
-        if self.has_unlocated_error {
+        if let Some(what) = &self.unlocated {
             report.push(format!(
-                "its engine has damage that cannot be repaired ({last}); {REPLACE_NODE}"
+                "its engine has damage that cannot be repaired ({what}); {REPLACE_NODE}"
             ));
         }
         let age = self.time_since_detection();

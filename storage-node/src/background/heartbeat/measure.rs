@@ -122,8 +122,9 @@ impl Meter {
     /// Measures now. Blocks.
     pub(super) fn measure(&self, ranges: &[RangeToMeasure]) -> Measurements {
         let usage = self.engine.disk_usage();
+        let stored_bytes = usage.file_bytes - usage.reusable_bytes + usage.log_bytes;
         let mut measurements = Measurements {
-            used_bytes: usage.file_bytes + usage.log_bytes + self.log.size_bytes(),
+            used_bytes: stored_bytes + self.log.size_bytes(),
             range_bytes: self.range_bytes(ranges),
             rates: self.rates(ranges),
             disk_sync: self.measure_sync_duration(),
@@ -133,13 +134,20 @@ impl Meter {
             Ok(disk) => {
                 let blocks = |count: u64| count.saturating_mul(disk.f_frsize);
                 let disk = Disk {
-                    used: blocks(disk.f_blocks.saturating_sub(disk.f_bfree)),
-                    available: blocks(disk.f_bavail),
+                    used: blocks(disk.f_blocks.saturating_sub(disk.f_bfree))
+                        .saturating_sub(usage.reusable_bytes),
+                    available: blocks(disk.f_bavail) + usage.reusable_bytes,
                 };
                 (measurements.capacity_bytes, measurements.available_bytes) =
                     disk.share(self.disk_capacity, measurements.used_bytes);
             }
             Err(error) => tracing::warn!(%error, "could not read the size of the disk"),
+        }
+        if let Some(memory) = usage.memory.filter(|it| it.size_bytes < measurements.capacity_bytes) {
+            let free_bytes = memory.size_bytes.saturating_sub(memory.used_bytes);
+            measurements.available_bytes = measurements.available_bytes.min(free_bytes);
+            measurements.capacity_bytes = memory.size_bytes;
+            measurements.used_bytes = memory.used_bytes;
         }
         hot_ranges::update(&measurements.rates);
         let gauge = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
