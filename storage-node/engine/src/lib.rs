@@ -23,7 +23,8 @@ mod stats;
 pub use batch::{BatchOp, WriteBatch};
 pub use damage::{DamagedFile, EngineDamage};
 pub use engine::{
-    BulkLoader, DiskUsage, Durability, Engine, Iter, MemorySpace, Snapshot, VerifyReport, VersionEntry,
+    BulkLoader, DiskUsage, Durability, Engine, Iter, MemorySpace, Snapshot, VerifyReport,
+    VersionEntry,
 };
 pub use error::EngineError;
 pub use family::{Family, VERSION_BYTES};

@@ -24,20 +24,20 @@ fn put(engine: &dyn Engine, family: Family, key: &[u8], value: &[u8]) {
 #[test]
 fn a_closed_engine_refuses_writes_and_still_serves_snapshots() {
     for kind in EngineKind::ALL {
-    let dir = tempfile::tempdir().expect("a folder");
-    let engine = open_as(kind, dir.path());
-    put(&*engine, Family::Meta, b"k", b"v");
-    let snapshot = engine.snapshot();
-    engine.close().expect("close");
-    engine.close().expect("closing is idempotent");
-    let mut batch = WriteBatch::new();
-    batch.put(Family::Meta, b"k", b"w");
-    assert_eq!(engine.write(&batch, Durability::Buffered), Err(EngineError::Closed));
-    drop(engine);
-    assert_eq!(snapshot.get(Family::Meta, b"k").expect("get").as_deref(), Some(&b"v"[..]));
-    drop(snapshot);
-    let again = open_as(kind, dir.path());
-    assert_eq!(again.get(Family::Meta, b"k").expect("get").as_deref(), Some(&b"v"[..]));
+        let dir = tempfile::tempdir().expect("a folder");
+        let engine = open_as(kind, dir.path());
+        put(&*engine, Family::Meta, b"k", b"v");
+        let snapshot = engine.snapshot();
+        engine.close().expect("close");
+        engine.close().expect("closing is idempotent");
+        let mut batch = WriteBatch::new();
+        batch.put(Family::Meta, b"k", b"w");
+        assert_eq!(engine.write(&batch, Durability::Buffered), Err(EngineError::Closed));
+        drop(engine);
+        assert_eq!(snapshot.get(Family::Meta, b"k").expect("get").as_deref(), Some(&b"v"[..]));
+        drop(snapshot);
+        let again = open_as(kind, dir.path());
+        assert_eq!(again.get(Family::Meta, b"k").expect("get").as_deref(), Some(&b"v"[..]));
     }
 }
 
@@ -106,75 +106,78 @@ fn a_flush_removes_older_log_files() {
 #[test]
 fn loaded_keys_must_ascend_and_are_invisible_until_ingestion() {
     for kind in EngineKind::ALL {
-    let dir = tempfile::tempdir().expect("a folder");
-    let engine = open_as(kind, &dir.path().join("engine"));
-    put(&*engine, Family::Lock, b"b", b"old");
-    let staging = dir.path().join("staging");
-    std::fs::create_dir(&staging).expect("a folder");
-    let mut loader = engine.bulk_loader(&staging).expect("loader");
-    loader.add(Family::Lock, b"a", b"1").expect("add");
-    loader.add(Family::Meta, b"a", b"other family").expect("families are independent");
-    loader.add(Family::Lock, b"b", b"new").expect("add");
-    let error = loader.add(Family::Lock, b"b", b"again").expect_err("does not ascend");
-    assert!(matches!(error, EngineError::Invalid { .. }) && !error.is_fatal());
-    assert_eq!(loader.byte_size(), 19);
-    assert_eq!(engine.get(Family::Lock, b"a").expect("get"), None);
-    let before = engine.snapshot();
-    loader.ingest().expect("ingest");
-    assert_eq!(engine.get(Family::Lock, b"b").expect("get").as_deref(), Some(&b"new"[..]));
-    assert_eq!(before.get(Family::Lock, b"b").expect("get").as_deref(), Some(&b"old"[..]));
-    assert_eq!(engine.verify().expect("verify").entries, 3);
-    engine.health().expect("healthy");
+        let dir = tempfile::tempdir().expect("a folder");
+        let engine = open_as(kind, &dir.path().join("engine"));
+        put(&*engine, Family::Lock, b"b", b"old");
+        let staging = dir.path().join("staging");
+        std::fs::create_dir(&staging).expect("a folder");
+        let mut loader = engine.bulk_loader(&staging).expect("loader");
+        loader.add(Family::Lock, b"a", b"1").expect("add");
+        loader.add(Family::Meta, b"a", b"other family").expect("families are independent");
+        loader.add(Family::Lock, b"b", b"new").expect("add");
+        let error = loader.add(Family::Lock, b"b", b"again").expect_err("does not ascend");
+        assert!(matches!(error, EngineError::Invalid { .. }) && !error.is_fatal());
+        assert_eq!(loader.byte_size(), 19);
+        assert_eq!(engine.get(Family::Lock, b"a").expect("get"), None);
+        let before = engine.snapshot();
+        loader.ingest().expect("ingest");
+        assert_eq!(engine.get(Family::Lock, b"b").expect("get").as_deref(), Some(&b"new"[..]));
+        assert_eq!(before.get(Family::Lock, b"b").expect("get").as_deref(), Some(&b"old"[..]));
+        assert_eq!(engine.verify().expect("verify").entries, 3);
+        engine.health().expect("healthy");
     }
 }
 
 #[test]
 fn a_deleted_span_does_not_include_its_end() {
     for kind in EngineKind::ALL {
-    for end in [&b"m"[..], b"m\0", b"a\0"] {
-        let dir = tempfile::tempdir().expect("a folder");
-        let engine = open_as(kind, dir.path());
-        put(&*engine, Family::Lock, b"a", b"inside");
-        put(&*engine, Family::Lock, end, b"outside");
-        // One file that ends with the end of the span, below level 0, whose files are never dropped.
-        engine.flush().expect("flush");
-        engine.compact(b"a", b"z").expect("compact");
-        engine.delete_span(Family::Lock, b"a", end).expect("delete_span");
-        assert_eq!(engine.get(Family::Lock, b"a").expect("get"), None);
-        assert_eq!(engine.get(Family::Lock, end).expect("get").as_deref(), Some(&b"outside"[..]));
-    }
+        for end in [&b"m"[..], b"m\0", b"a\0"] {
+            let dir = tempfile::tempdir().expect("a folder");
+            let engine = open_as(kind, dir.path());
+            put(&*engine, Family::Lock, b"a", b"inside");
+            put(&*engine, Family::Lock, end, b"outside");
+            // One file that ends with the end of the span, below level 0, whose files are never dropped.
+            engine.flush().expect("flush");
+            engine.compact(b"a", b"z").expect("compact");
+            engine.delete_span(Family::Lock, b"a", end).expect("delete_span");
+            assert_eq!(engine.get(Family::Lock, b"a").expect("get"), None);
+            assert_eq!(
+                engine.get(Family::Lock, end).expect("get").as_deref(),
+                Some(&b"outside"[..])
+            );
+        }
     }
 }
 
 #[test]
 fn a_deleted_span_frees_its_space_unless_a_snapshot_exists() {
     for kind in EngineKind::ALL {
-    let dir = tempfile::tempdir().expect("a folder");
-    let engine = open_as(kind, dir.path());
-    let key = |n: u32| format!("k{n:08}v0000000").into_bytes();
-    for n in 0..4_000u32 {
-        let noise: Vec<u8> = (0..200u32)
-            .map(|i| (i.wrapping_mul(n).wrapping_mul(2_654_435_761) >> 13) as u8)
-            .collect();
-        put(&*engine, Family::Write, &key(n), &noise);
-    }
-    engine.flush().expect("flush");
-    let (all, half) =
-        (engine.approximate_size(b"k", b"l"), engine.approximate_size(b"k", &key(2_000)));
-    assert!(all > 100_000 && half > all / 4 && half < all * 3 / 4, "{half} of {all}");
-    assert!(engine.disk_usage().file_bytes >= all);
+        let dir = tempfile::tempdir().expect("a folder");
+        let engine = open_as(kind, dir.path());
+        let key = |n: u32| format!("k{n:08}v0000000").into_bytes();
+        for n in 0..4_000u32 {
+            let noise: Vec<u8> = (0..200u32)
+                .map(|i| (i.wrapping_mul(n).wrapping_mul(2_654_435_761) >> 13) as u8)
+                .collect();
+            put(&*engine, Family::Write, &key(n), &noise);
+        }
+        engine.flush().expect("flush");
+        let (all, half) =
+            (engine.approximate_size(b"k", b"l"), engine.approximate_size(b"k", &key(2_000)));
+        assert!(all > 100_000 && half > all / 4 && half < all * 3 / 4, "{half} of {all}");
+        assert!(engine.disk_usage().file_bytes >= all);
 
-    let snapshot = engine.snapshot();
-    engine.delete_span(Family::Write, b"k", b"l").expect("delete_span");
-    assert_eq!(engine.get(Family::Write, &key(7)).expect("get"), None);
-    assert!(
-        snapshot.get(Family::Write, &key(7)).expect("get").is_some(),
-        "a snapshot does not change"
-    );
-    drop(snapshot);
-    engine.delete_span(Family::Write, b"k", b"l").expect("delete_span");
-    engine.flush().expect("flush");
-    assert!(engine.approximate_size(b"k", b"l") < all / 10);
+        let snapshot = engine.snapshot();
+        engine.delete_span(Family::Write, b"k", b"l").expect("delete_span");
+        assert_eq!(engine.get(Family::Write, &key(7)).expect("get"), None);
+        assert!(
+            snapshot.get(Family::Write, &key(7)).expect("get").is_some(),
+            "a snapshot does not change"
+        );
+        drop(snapshot);
+        engine.delete_span(Family::Write, b"k", b"l").expect("delete_span");
+        engine.flush().expect("flush");
+        assert!(engine.approximate_size(b"k", b"l") < all / 10);
     }
 }
 

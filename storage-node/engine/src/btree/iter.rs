@@ -68,7 +68,9 @@ impl<'a> BTreeIter<'a> {
         direction: Direction,
     ) -> Result<Option<Position<'a>>, redb::Error> {
         let entry = match direction {
-            Direction::Forward => cursor.next()?.filter(|(key, _)| self.is_below_upper(key.value())),
+            Direction::Forward => {
+                cursor.next()?.filter(|(key, _)| self.is_below_upper(key.value()))
+            }
             Direction::Backward => {
                 cursor.prev()?.filter(|(key, _)| key.value() >= self.lower.as_slice())
             }

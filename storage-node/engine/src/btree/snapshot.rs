@@ -50,7 +50,8 @@ impl BTreeSnapshot {
             return Ok(0);
         }
         let transaction = self.transaction()?;
-        let estimate = || samples::estimate(&transaction.open_table(SAMPLES)?, family, (start, end));
+        let estimate =
+            || samples::estimate(&transaction.open_table(SAMPLES)?, family, (start, end));
         let estimated = self.tree.read(estimate)?;
         if estimated > 4 * MEASURED_BYTES_MAX {
             return Ok(estimated);

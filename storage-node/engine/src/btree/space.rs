@@ -75,7 +75,8 @@ mod tests {
 
     #[test]
     fn deleted_entries_and_pages_that_only_snapshots_have_needed_are_reusable() {
-        let reusable = |bytes, peak_bytes, file| Footprint { bytes, peak_bytes }.reusable_bytes(file);
+        let reusable =
+            |bytes, peak_bytes, file| Footprint { bytes, peak_bytes }.reusable_bytes(file);
         assert_eq!(reusable(100, 100, 200), 0, "the file has only grown");
         assert_eq!(reusable(50, 100, 200), 100);
         assert_eq!(reusable(0, 100, 200), 200);

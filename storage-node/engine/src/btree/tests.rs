@@ -81,7 +81,9 @@ fn count_damaged_reads(engine: &dyn Engine, count: u32) -> usize {
 #[test]
 fn a_flipped_bit_anywhere_gives_no_wrong_answer_and_no_panic() {
     const KEYS: u32 = 100;
-    for (kind, keyring) in [(EngineKind::BTree, None), (EngineKind::Memory, Some(Keyring::random()))] {
+    for (kind, keyring) in
+        [(EngineKind::BTree, None), (EngineKind::Memory, Some(Keyring::random()))]
+    {
         let settings = EngineSettings { keyring, ..EngineSettings::default() };
         let folder = tempfile::tempdir().unwrap();
         let engine = open(kind, folder.path(), &settings).unwrap();
@@ -90,9 +92,9 @@ fn a_flipped_bit_anywhere_gives_no_wrong_answer_and_no_panic() {
         put(&*engine, KEYS / 2..KEYS, Durability::Synced).unwrap();
         let mut bytes = fs::read(folder.path().join(FILE)).unwrap();
         // The flags of the header, and a place in every page that was written.
-        let written = (0..bytes.len()).step_by(4001).filter(|at| {
-            bytes[at.saturating_sub(4096)..*at].iter().any(|byte| *byte != 0)
-        });
+        let written = (0..bytes.len())
+            .step_by(4001)
+            .filter(|at| bytes[at.saturating_sub(4096)..*at].iter().any(|byte| *byte != 0));
         let places: Vec<_> = written.chain([9, 10]).collect();
         let (mut refused, mut isolated) = (0, 0);
         for at in places {
@@ -164,7 +166,8 @@ fn a_power_failure_leaves_the_last_synced_write() {
         check(&after, 300);
         for every in [1, 2, 3, 7] {
             let mut torn = before.clone();
-            let sectors = torn[HEADERS_BYTES..].chunks_mut(512).zip(after[HEADERS_BYTES..].chunks(512));
+            let sectors =
+                torn[HEADERS_BYTES..].chunks_mut(512).zip(after[HEADERS_BYTES..].chunks(512));
             for (old, new) in sectors.step_by(every) {
                 let length = old.len().min(new.len());
                 old[..length].copy_from_slice(&new[..length]);
@@ -212,7 +215,9 @@ fn the_size_of_a_span_is_estimated_from_samples_and_exact_if_it_is_small() {
     let folder = tempfile::tempdir().unwrap();
     let engine = open_as(EngineKind::BTree, folder.path()).unwrap();
     put(&*engine, 0..40_000, Durability::Buffered).unwrap();
-    let exact = |numbers: Range<u32>| numbers.map(|it| (key(it).len() + value(it).len()) as u64).sum::<u64>();
+    let exact = |numbers: Range<u32>| {
+        numbers.map(|it| (key(it).len() + value(it).len()) as u64).sum::<u64>()
+    };
     assert_eq!(engine.approximate_size(&key(10), &key(30)), exact(10..30));
     let pages_read = engine.stats().block_cache_hits;
     let part = engine.approximate_size(&key(5_000), b"l") as f64 / exact(5_000..40_000) as f64;
@@ -259,7 +264,8 @@ fn an_iterator_changes_its_direction_and_skips_many_versions() {
 
 #[test]
 fn a_folder_in_use_or_of_another_engine_is_refused_and_not_changed() {
-    let pairs = [(EngineKind::BTree, EngineKind::RocksDb), (EngineKind::RocksDb, EngineKind::Memory)];
+    let pairs =
+        [(EngineKind::BTree, EngineKind::RocksDb), (EngineKind::RocksDb, EngineKind::Memory)];
     for (first, other) in pairs.into_iter().filter(|(first, _)| first.is_available()) {
         let folder = tempfile::tempdir().unwrap();
         let engine = open_as(first, folder.path()).unwrap();

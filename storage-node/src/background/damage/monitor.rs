@@ -167,7 +167,8 @@ impl DamageMonitor {
     /// leave again when reads fail.
     fn avoid_damaged_pages(&mut self) {
         let errors = self.counted[0];
-        let is_due = |(at, before): (Instant, u64)| errors > before && at.elapsed() >= TRANSFER_INTERVAL;
+        let is_due =
+            |(at, before): (Instant, u64)| errors > before && at.elapsed() >= TRANSFER_INTERVAL;
         if self.has_damaged_page && self.transferred.is_none_or(is_due) {
             self.transferred = Some((Instant::now(), errors));
             for replica in &self.node.store.statuses() {

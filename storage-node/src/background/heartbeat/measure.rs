@@ -143,7 +143,8 @@ impl Meter {
             }
             Err(error) => tracing::warn!(%error, "could not read the size of the disk"),
         }
-        if let Some(memory) = usage.memory.filter(|it| it.size_bytes < measurements.capacity_bytes) {
+        if let Some(memory) = usage.memory.filter(|it| it.size_bytes < measurements.capacity_bytes)
+        {
             let free_bytes = memory.size_bytes.saturating_sub(memory.used_bytes);
             measurements.available_bytes = measurements.available_bytes.min(free_bytes);
             measurements.capacity_bytes = memory.size_bytes;
