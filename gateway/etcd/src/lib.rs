@@ -12,6 +12,8 @@ mod changes;
 mod concurrency;
 mod counts;
 mod error;
+#[cfg(test)]
+mod fake;
 mod keys;
 mod kv;
 mod lease;

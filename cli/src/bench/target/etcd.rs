@@ -90,7 +90,9 @@ impl Etcd {
         // etcd's own client also keeps its side of the stream open.
         let requests = stream::iter([create]).chain(stream::pending());
         let mut watches = self.watches.as_ref().clone();
-        let messages = watches.watch(requests).await?.into_inner();
+        let mut messages = watches.watch(requests).await?.into_inner();
+        // Writes are delivered only from the first response on, which confirms the watch.
+        messages.message().await?;
         Ok(messages.map_ok(versions).boxed())
     }
 }

@@ -7,6 +7,8 @@ mod evaluate;
 mod program;
 mod range;
 mod select;
+#[cfg(test)]
+mod tests;
 mod txn;
 mod validate;
 

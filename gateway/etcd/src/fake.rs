@@ -1,0 +1,183 @@
+//! A backend in memory, for tests. It keeps all versions, checks commits as storage nodes do, and records its calls.
+
+use crate::backend::{Backend, Commit, Record, Scan};
+use crate::call::Call;
+use crate::changes::{ChangeStream, Follow};
+use crate::error::Error;
+use crate::keys::{KeySpan, Keys};
+use crate::records::Metadata;
+use crate::store::{Limits, Store};
+use bytes::Bytes;
+use futures::future::{BoxFuture, ready};
+use futures::stream::{self, StreamExt as _};
+use parking_lot::Mutex;
+use rangedb_service::calls::CallMemory;
+use rangedb_service::memory::{MemoryLimit, MemoryUsage};
+use rangedb_types::Timestamp;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+pub const PREFIX: Bytes = Bytes::from_static(b"p/");
+
+/// What happens to a commit.
+pub enum Fault {
+    /// Another transaction writes this native key first.
+    Overtaken(Bytes, Bytes),
+    /// It is applied, and the answer is lost.
+    AnswerLost,
+}
+
+#[derive(Default)]
+pub struct Data {
+    now: Timestamp,
+    versions: BTreeMap<Bytes, Vec<(Timestamp, Option<Bytes>)>>,
+    /// The names of the methods that were called.
+    pub calls: Vec<&'static str>,
+    /// One for each of the next commits.
+    pub faults: VecDeque<Fault>,
+    pub is_placement_down: bool,
+}
+
+pub struct Fake {
+    pub data: Mutex<Data>,
+    memory: CallMemory,
+}
+
+/// An empty store.
+pub fn store() -> (Store, Arc<Fake>) {
+    let limit = MemoryLimit::resolve(Some(rangedb_service::settings::Bytes(1 << 30)), 1).unwrap();
+    let mut data = Data { now: Timestamp(1 << 40), ..Data::default() };
+    let metadata = Metadata::new(data.now).encode();
+    data.write([(Keys::new(PREFIX).metadata(), Some(metadata))]);
+    let memory = CallMemory::new(limit, MemoryUsage::new(limit));
+    let fake = Arc::new(Fake { data: Mutex::new(data), memory });
+    (Store::new(Arc::clone(&fake) as Arc<dyn Backend>, PREFIX, Limits::default()), fake)
+}
+
+impl Data {
+    /// Leaves a gap in the revisions, as the oracle does.
+    pub fn write(&mut self, writes: impl IntoIterator<Item = (Bytes, Option<Bytes>)>) -> Timestamp {
+        self.now = Timestamp(self.now.align_down().0 + 3 * 4096);
+        for (key, value) in writes {
+            self.versions.entry(key).or_default().push((self.now, value));
+        }
+        self.now
+    }
+
+    pub fn read(&self, span: &KeySpan, at: Timestamp) -> Vec<Record> {
+        let at = if at.is_zero() { Timestamp::MAX } else { at };
+        let keys = self.versions.iter().filter(|(key, _)| span.contains(key));
+        keys.filter_map(|(key, versions)| {
+            let (version, value) = versions.iter().rfind(|it| it.0 <= at)?.clone();
+            Some(Record { key: key.clone(), value: value?, version })
+        })
+        .collect()
+    }
+
+    fn commit(&mut self, commit: Commit) -> Result<Timestamp, Error> {
+        let fault = self.faults.pop_front();
+        if let Some(Fault::Overtaken(key, value)) = &fault {
+            self.write([(key.clone(), Some(value.clone()))]);
+        }
+        let matters = |key: &Bytes| {
+            commit.writes.iter().any(|write| write.key == *key)
+                || commit.read_keys.contains(key)
+                || commit.read_spans.iter().any(|span| span.contains(key))
+        };
+        let mut changed =
+            self.versions.iter().filter(|it| it.1.last().unwrap().0 > commit.snapshot);
+        if changed.any(|(key, _)| matters(key)) {
+            return Err(Error::Conflict);
+        }
+        let version = self.write(commit.writes.into_iter().map(|write| (write.key, write.value)));
+        if matches!(fault, Some(Fault::AnswerLost)) { Err(Error::Timeout) } else { Ok(version) }
+    }
+}
+
+impl Fake {
+    pub fn take_calls(&self) -> Vec<&'static str> {
+        std::mem::take(&mut self.data.lock().calls)
+    }
+
+    fn answer<T: Send + 'static>(
+        &self,
+        name: &'static str,
+        work: impl FnOnce(&mut Data) -> Result<T, Error>,
+    ) -> BoxFuture<'static, Result<T, Error>> {
+        let mut data = self.data.lock();
+        data.calls.push(name);
+        Box::pin(ready(work(&mut data)))
+    }
+}
+
+impl Backend for Fake {
+    fn store_id(&self) -> Result<u64, Error> {
+        Ok(1)
+    }
+
+    fn timestamp<'a>(&'a self, _: &'a Call) -> BoxFuture<'a, Result<Timestamp, Error>> {
+        self.answer("timestamp", |data| {
+            data.now = data.now.next();
+            if data.is_placement_down { Err(Error::NoLeader) } else { Ok(data.now) }
+        })
+    }
+
+    fn newest_timestamp(&self) -> Timestamp {
+        self.data.lock().now
+    }
+
+    fn get<'a>(
+        &'a self,
+        _: &'a Call,
+        keys: &'a [Bytes],
+        version: Timestamp,
+    ) -> BoxFuture<'a, Result<Vec<Option<Record>>, Error>> {
+        self.answer("get", |data| {
+            Ok(keys.iter().map(|key| data.read(&KeySpan::of_key(key), version).pop()).collect())
+        })
+    }
+
+    fn scan<'a>(&'a self, _: &'a Call, scan: Scan) -> BoxFuture<'a, Result<Vec<Record>, Error>> {
+        self.answer("scan", |data| {
+            let mut records = data.read(&scan.span, scan.version);
+            if scan.reverse {
+                records.reverse();
+            }
+            records.truncate(scan.limit.map_or(usize::MAX, |limit| limit as usize));
+            for record in &mut records {
+                record.value.truncate(scan.value_bytes_max.unwrap_or(usize::MAX));
+            }
+            Ok(records)
+        })
+    }
+
+    fn count<'a>(
+        &'a self,
+        _: &'a Call,
+        span: KeySpan,
+        version: Timestamp,
+    ) -> BoxFuture<'a, Result<u64, Error>> {
+        self.answer("count", |data| Ok(data.read(&span, version).len() as u64))
+    }
+
+    fn commit<'a>(
+        &'a self,
+        _: &'a Call,
+        commit: Commit,
+    ) -> BoxFuture<'a, Result<Timestamp, Error>> {
+        self.answer("commit", |data| data.commit(commit))
+    }
+
+    fn follow(&self, _: Follow) -> ChangeStream {
+        stream::pending().boxed()
+    }
+
+    fn placement_silence(&self) -> Duration {
+        Duration::ZERO
+    }
+
+    fn memory(&self) -> &CallMemory {
+        &self.memory
+    }
+}
