@@ -1,6 +1,7 @@
 //! The engines in which a member can store its database. Must not know: the engines of storage nodes.
 
 use rangedb_service::data_dir::StorageFormat;
+use rangedb_service::encryption::EncryptionSettings;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -25,9 +26,13 @@ impl Engine {
         }
     }
 
-    /// What a data folder records of it.
-    pub(crate) fn format(self) -> StorageFormat {
-        StorageFormat { engine: self.to_string(), ..StorageFormat::default() }
+    /// What a data folder records of it, and of its encryption.
+    pub(crate) fn format(self, encryption: &EncryptionSettings) -> StorageFormat {
+        StorageFormat {
+            engine: self.to_string(),
+            is_encrypted: encryption.is_on(),
+            ..StorageFormat::default()
+        }
     }
 
     /// False for RocksDB in a program without the feature `rocksdb`.

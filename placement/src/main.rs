@@ -1,6 +1,7 @@
 //! `rangedb-placement`: one member of the placement quorum.
 
 use clap::Parser;
+use rangedb_service::encryption::EncryptionArgs;
 use rangedb_service::{CommonArgs, SecurityArgs, server, settings};
 use serde::Serialize;
 use std::path::PathBuf;
@@ -38,6 +39,9 @@ struct Args {
     /// Address at which others reach this member, if it differs from --listen
     #[arg(long, value_name = "HOST:PORT")]
     advertise: Option<String>,
+
+    #[command(flatten)]
+    encryption: EncryptionArgs,
 
     #[command(flatten)]
     #[serde(flatten)]

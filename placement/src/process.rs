@@ -10,6 +10,7 @@ use futures::future::BoxFuture;
 use rangedb_placement_client::LocalOracle;
 use rangedb_service::calls::{self, CallLimits, CallMemory};
 use rangedb_service::data_dir::{DataDir, DataDirError, IDENTITY_FILE};
+use rangedb_service::encryption::SuppliedKeys;
 use rangedb_service::grpc::{ClientKind, ProcessKind};
 use rangedb_service::inspection::Inspector;
 use rangedb_service::server::{DirectOffer, Host, Ports, PortsError, Running, Tasks};
@@ -146,14 +147,16 @@ async fn start_member(
     let id = settings.member_id()?;
     let mut peers = settings.peer_map()?;
     let (path, storage) = (settings.data_dir.clone(), settings.storage_format()?);
+    let encryption = settings.encryption.clone();
     let open = move || {
         old_format::check(&path)?;
         storage.check_folder(&path, DATA_DIR_KIND)?;
+        let keys = SuppliedKeys::read(&encryption, &path)?;
         // Opening writes to the disk, so the reserve must be released first.
         if path.join(IDENTITY_FILE).exists() {
             drop(Disk::released(&path));
         }
-        DataDir::open_for(&path, DATA_DIR_KIND, &storage, supported)
+        DataDir::open_for(&path, DATA_DIR_KIND, &storage, supported)?.unlock(keys)
     };
     let data_dir = Arc::new(tokio::task::spawn_blocking(open).await??);
     let disk = Disk::released(data_dir.path());
@@ -176,7 +179,9 @@ async fn start_member(
     let folder = data_dir.path().to_owned();
     let (tasks, listening) = (Tasks::default(), CancellationToken::new());
     let health = Health::new();
-    let inspector = Inspector::new(advertise.clone(), &settings, health.clone());
+    let keys = data_dir.keys().cloned();
+    let inspector =
+        Inspector::with_keys(advertise.clone(), &settings, health.clone(), keys.clone());
     let tuning = settings.tuning();
     let options = Options {
         id,
@@ -203,6 +208,9 @@ async fn start_member(
     let leading =
         tokio::spawn(leader::run(consensus.clone(), clock, deployment, leader_state, stop));
     tasks.spawn(|stop| disk.watch(stop));
+    if let Some(keys) = keys {
+        tasks.spawn(|stop| keys.maintain(NAME, stop));
+    }
     let services = Services::new(
         id,
         consensus.clone(),

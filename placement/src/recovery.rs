@@ -10,6 +10,7 @@ use crate::old_format;
 use crate::process::DATA_DIR_KIND;
 use crate::state::{SnapshotError, State};
 use rangedb_service::data_dir::{DataDir, DataDirError, FORMAT_VERSION, IDENTITY_FILE};
+use rangedb_service::encryption::{EncryptionSettings, SuppliedKeys};
 use rangedb_service::grpc::{self, InvalidAddress};
 use rangedb_types::{
     ClusterId, FeatureLevel, PlacementId, SupportedLevels, SystemClock, WallClock as _,
@@ -39,6 +40,10 @@ pub enum RecoveryError {
         "--engine btree needs feature level 2, and the state is of a cluster at level 1; use --engine rocksdb"
     )]
     EngineNeedsLevel,
+    #[error(
+        "encryption needs feature level 2, and the state is of a cluster at level 1; recover without an encryption key"
+    )]
+    EncryptionNeedsLevel,
     #[error(transparent)]
     Address(#[from] InvalidAddress),
     #[error(transparent)]
@@ -57,6 +62,8 @@ pub struct SurvivingState {
     pub last_entry: Option<(u64, u64)>,
     /// The engine of the new member: at first that of the source, or the default for a backup.
     pub engine: Engine,
+    /// Of the new member, and of the source if that is encrypted.
+    encryption: EncryptionSettings,
 }
 
 impl SurvivingState {
@@ -64,12 +71,15 @@ impl SurvivingState {
     ///
     /// # Errors
     /// The source is in use or damaged, or enough members run to form a quorum with it.
-    pub fn read(path: &Path) -> Result<Self, RecoveryError> {
+    pub fn read(path: &Path, encryption: EncryptionSettings) -> Result<Self, RecoveryError> {
         let no_state = || RecoveryError::NoState(path.to_owned());
         let mut engine = Engine::default();
         let (state, last_entry) = if path.join(IDENTITY_FILE).exists() {
             old_format::check(path)?;
             let data_dir = DataDir::open(path, DATA_DIR_KIND, FORMAT_VERSION)?;
+            let is_encrypted = data_dir.storage().is_encrypted;
+            let keys = if is_encrypted { master_keys(&encryption, path)? } else { None };
+            let data_dir = data_dir.unlock(keys)?;
             engine = StoreOptions::of(&data_dir).engine;
             read_member(&data_dir)?
         } else if path.is_dir() {
@@ -85,7 +95,8 @@ impl SurvivingState {
         if !running.is_empty() && 2 * left > state.members().count() {
             return Err(RecoveryError::QuorumAlive(running.join(", ")));
         }
-        Ok(Self { cluster_id: state.cluster_id().ok_or_else(no_state)?, state, last_entry, engine })
+        let cluster_id = state.cluster_id().ok_or_else(no_state)?;
+        Ok(Self { cluster_id, state, last_entry, engine, encryption })
     }
 
     /// An id above those of all known members.
@@ -117,13 +128,26 @@ impl SurvivingState {
         if self.engine == Engine::BTree && self.state.levels().active < FeatureLevel::SECOND {
             return Err(RecoveryError::EngineNeedsLevel);
         }
+        if self.encryption.is_on() && self.state.levels().active < FeatureLevel::SECOND {
+            return Err(RecoveryError::EncryptionNeedsLevel);
+        }
+        let keys = master_keys(&self.encryption, folder)?;
         let state =
             self.state.next_generation(SystemClock::new().now_ms()).map_err(SnapshotError::from)?;
-        let (storage, supported) = (self.engine.format(), SupportedLevels::THIS_RELEASE);
-        let data_dir = DataDir::open_for(folder, DATA_DIR_KIND, &storage, supported)?;
+        let (storage, supported) =
+            (self.engine.format(&self.encryption), SupportedLevels::THIS_RELEASE);
+        let data_dir =
+            DataDir::open_for(folder, DATA_DIR_KIND, &storage, supported)?.unlock(keys)?;
         write_member(&data_dir, id, address, &state)?;
         Ok(data_dir.set_cluster_id(self.cluster_id)?)
     }
+}
+
+fn master_keys(
+    settings: &EncryptionSettings,
+    folder: &Path,
+) -> Result<Option<SuppliedKeys>, DataDirError> {
+    Ok(SuppliedKeys::read(settings, folder)?)
 }
 
 fn accepts_connections(address: &str) -> bool {

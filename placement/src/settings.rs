@@ -3,6 +3,7 @@
 use crate::consensus::Tuning;
 use crate::engine::{Engine, NO_ROCKSDB};
 use rangedb_service::data_dir::StorageFormat;
+use rangedb_service::encryption::EncryptionSettings;
 use rangedb_service::logging::LogSettings;
 use rangedb_service::server::ProcessSettings;
 use rangedb_service::settings::comma_list;
@@ -44,6 +45,7 @@ pub struct Settings {
     pub memory_limit: Option<Bytes>,
     /// Threads that serve the network; 0 means half of the machine's processors.
     pub async_threads: usize,
+    pub encryption: EncryptionSettings,
     pub log: LogSettings,
     /// Not a setting of files or flags.
     #[serde(skip)]
@@ -80,6 +82,7 @@ impl Default for Settings {
             election_timeout_max: Period(tuning.election_timeout_max),
             memory_limit: None,
             async_threads: 0,
+            encryption: EncryptionSettings::default(),
             log: LogSettings::default(),
             deployment: Deployment::Cluster,
         }
@@ -133,7 +136,7 @@ impl Settings {
         if !self.engine.is_built_in() {
             return Err(InvalidSettings::NoRocksDb);
         }
-        Ok(self.engine.format())
+        Ok(self.engine.format(&self.encryption))
     }
 
     pub(crate) fn tuning(&self) -> Tuning {

@@ -6,6 +6,7 @@ mod cluster;
 mod config;
 mod diagnosis;
 mod holds;
+mod keys;
 mod keyspaces;
 mod meta;
 mod nodes;
@@ -62,6 +63,9 @@ enum Subject {
     /// Version holds, which keep old versions readable
     #[command(subcommand)]
     Holds(holds::Command),
+    /// Keys of encryption at rest (API keys are under `auth api-key`)
+    #[command(subcommand)]
+    Keys(keys::Command),
     /// Key spaces: byte limits, eviction and times to live for all keys with a prefix
     #[command(subcommand)]
     Keyspaces(keyspaces::Command),
@@ -92,6 +96,7 @@ pub async fn run(arguments: AdminArguments, options: &Options) -> Result<(), Fai
     let admin = || Admin::new(options);
     match arguments.subject {
         Subject::Doctor => diagnosis::doctor::run(options).await,
+        Subject::Keys(keys::Command::Status) => keys::status(options).await,
         Subject::Debug(command) => diagnosis::bundle::run(&command, options).await,
         Subject::Upgrade(upgrade::Command::Check(check)) => upgrade::check(&check, options).await,
         Subject::Recover(command) => match command.run_without_gateway(options.output) {

@@ -10,6 +10,7 @@ use crate::progress::Progress;
 use rangedb_proto::v1::recover_request::Action;
 use rangedb_proto::v1::recovery_status::Phase;
 use rangedb_proto::v1::{GetRecoveryRequest, RecoverRequest, RecoveredRange, RecoveryStatus};
+use rangedb_service::encryption::EncryptionArgs;
 use rangedb_types::Timestamp;
 use serde::Serialize;
 use std::path::PathBuf;
@@ -24,7 +25,7 @@ const LIMIT: Duration = Duration::from_secs(300);
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
     /// Show what survives. With --lost: also exclude these nodes, and pause scheduling and garbage collection
-    #[group(required = true, multiple = false)]
+    #[command(group(clap::ArgGroup::new("source").required(true).args(["lost", "placement_from"])))]
     Plan {
         /// The storage nodes that are lost for good
         #[arg(long, value_name = "ID,…", value_delimiter = ',')]
@@ -32,6 +33,8 @@ pub enum Command {
         /// Recover placement from the data folder of a stopped member, or from the file of `admin backup metadata`
         #[arg(long, value_name = "PATH")]
         placement_from: Option<PathBuf>,
+        #[command(flatten)]
+        encryption: EncryptionArgs,
     },
     /// Go on with what survives. Acknowledged writes may be lost; this cannot be undone
     Apply {
@@ -54,6 +57,8 @@ pub enum Command {
         #[arg(long, value_name = "ENGINE", requires = "placement_from")]
         engine: Option<rangedb_placement::Engine>,
         #[command(flatten)]
+        encryption: EncryptionArgs,
+        #[command(flatten)]
         confirmation: Confirmation,
     },
     /// Show the present or the last recovery of ranges
@@ -66,8 +71,8 @@ impl Command {
     /// Runs a command for placement; `None` if it is one for ranges.
     pub fn run_without_gateway(&self, format: OutputFormat) -> Option<Result<(), Failure>> {
         match self {
-            Self::Plan { placement_from: Some(from), .. } => {
-                Some(recover_placement::plan(from, format))
+            Self::Plan { placement_from: Some(from), encryption, .. } => {
+                Some(recover_placement::plan((from, encryption), format))
             }
             Self::Apply {
                 placement_from: Some(from),
@@ -75,8 +80,15 @@ impl Command {
                 advertise: Some(address),
                 id,
                 engine,
+                encryption,
                 ..
-            } => Some(recover_placement::apply(from, folder, (*id, *engine), address, format)),
+            } => Some(recover_placement::apply(
+                (from, encryption),
+                folder,
+                (*id, *engine),
+                address,
+                format,
+            )),
             _ => None,
         }
     }

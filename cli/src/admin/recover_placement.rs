@@ -7,6 +7,7 @@ use crate::output::{self, OutputFormat};
 use crate::progress::Progress;
 use rangedb_placement::Engine;
 use rangedb_placement::recovery::{RecoveryError, SurvivingState};
+use rangedb_service::encryption::EncryptionArgs;
 use rangedb_types::PlacementId;
 use serde::Serialize;
 use std::path::Path;
@@ -24,32 +25,44 @@ struct SourceJson {
     next_command: String,
 }
 
+/// Where placement's state is, and the master keys of the old and the new folder.
+type Source<'a> = (&'a Path, &'a EncryptionArgs);
+
+/// The flag for the next command. A key command is not repeated, because it may hold credentials.
+fn key_flag(keys: &EncryptionArgs) -> String {
+    match (&keys.key_file, &keys.key_command) {
+        (Some(file), _) => format!(" --encryption-key-file {}", file.display()),
+        (None, Some(_)) => " --encryption-key-command COMMAND".to_owned(),
+        (None, None) => String::new(),
+    }
+}
+
 fn failure(error: RecoveryError) -> Failure {
     Failure::not_met(error.to_string())
 }
 
-fn read(from: &Path) -> Result<SurvivingState, Failure> {
+fn read((from, keys): Source<'_>) -> Result<SurvivingState, Failure> {
     let _progress = Progress::spinner("reading placement's state");
-    SurvivingState::read(from).map_err(failure)
+    SurvivingState::read(from, keys.into()).map_err(failure)
 }
 
-pub fn plan(from: &Path, format: OutputFormat) -> Result<(), Failure> {
-    let source = read(from)?;
+pub fn plan((from, keys): Source<'_>, format: OutputFormat) -> Result<(), Failure> {
+    let source = read((from, keys))?;
     let next = format!(
         "rangedb-cli admin recover apply --placement-from {} --data-dir NEW_FOLDER --advertise HOST:PORT",
         from.display()
     );
-    print(&source, next, format)
+    print(&source, next + &key_flag(keys), format)
 }
 
 pub fn apply(
-    from: &Path,
+    (from, keys): Source<'_>,
     folder: &Path,
     (id, engine): (Option<u64>, Option<Engine>),
     address: &str,
     format: OutputFormat,
 ) -> Result<(), Failure> {
-    let mut source = read(from)?;
+    let mut source = read((from, keys))?;
     source.engine = engine.unwrap_or(source.engine);
     let id = id.map_or_else(|| source.unused_id(), PlacementId);
     source.create_member(folder, id, address).map_err(failure)?;
@@ -60,7 +73,7 @@ pub fn apply(
     if source.engine != Engine::default() {
         next += &format!(" --engine {}", source.engine);
     }
-    print(&source, next, format)
+    print(&source, next + &key_flag(keys), format)
 }
 
 fn print(

@@ -12,6 +12,7 @@ use crate::server::{Composition, GatewayArguments, MemoryShares, Parts, SharedEn
 use data_folder::{Addresses, DataFolder};
 use rangedb_placement::Deployment;
 use rangedb_service::CommonArgs;
+use rangedb_service::encryption::EncryptionArgs;
 use rangedb_service::server::{self, Running};
 use serde::Serialize;
 use settings::Settings;
@@ -58,6 +59,9 @@ pub struct DevArguments {
     insecure: bool,
 
     #[command(flatten)]
+    encryption: EncryptionArgs,
+
+    #[command(flatten)]
     storage_node: rangedb_storage_node::SyncArgs,
 
     #[command(flatten)]
@@ -79,6 +83,8 @@ pub fn run(arguments: &DevArguments, options: &Options) -> Result<(), Failure> {
     if let Some(engine) = settings.engine {
         engine.apply(&mut settings.placement, &mut settings.storage_node);
     }
+    let parts = [&mut settings.placement.encryption, &mut settings.storage_node.encryption];
+    crate::server::share_encryption(&settings.encryption, &settings.data_dir, parts)?;
     Ok(server::run(settings, start)?)
 }
 

@@ -1,6 +1,7 @@
 //! Settings of `dev`. Owns: the common settings. Those of the components are nested.
 
 use rangedb_service::Bytes;
+use rangedb_service::encryption::EncryptionSettings;
 use rangedb_service::logging::LogSettings;
 use rangedb_service::server::ProcessSettings;
 use serde::{Deserialize, Serialize};
@@ -22,6 +23,8 @@ pub struct Settings {
     /// Maximum resident memory of the process with all components. The default is half of the memory of the machine or
     /// its container.
     pub memory_limit: Option<Bytes>,
+    /// If it names keys, it overrides `placement.encryption` and `storage_node.encryption`.
+    pub encryption: EncryptionSettings,
     pub log: LogSettings,
     pub placement: rangedb_placement::Settings,
     pub storage_node: rangedb_storage_node::Settings,
@@ -48,6 +51,7 @@ impl Default for Settings {
             http_listen: "127.0.0.1:8080".to_owned(),
             insecure: false,
             memory_limit: None,
+            encryption: EncryptionSettings::default(),
             log: LogSettings::default(),
             placement: rangedb_placement::Settings::default(),
             storage_node: rangedb_storage_node::Settings::default(),

@@ -4,6 +4,7 @@
 //! the internals of the parts.
 
 mod discovery;
+mod encryption;
 mod engine;
 mod folder;
 mod listeners;
@@ -13,6 +14,7 @@ mod process;
 mod role;
 mod settings;
 
+pub use encryption::share_encryption;
 pub use engine::SharedEngine;
 pub use folder::lock as lock_folder;
 pub use memory_shares::MemoryShares;
@@ -22,6 +24,7 @@ use crate::exit::Failure;
 use crate::options::Options;
 use process::ServerProcess;
 use rangedb_service::CommonArgs;
+use rangedb_service::encryption::EncryptionArgs;
 use rangedb_service::server::{self, RunError};
 use serde::Serialize;
 use settings::Settings;
@@ -100,6 +103,9 @@ pub struct ServerArguments {
     insecure: bool,
 
     #[command(flatten)]
+    encryption: EncryptionArgs,
+
+    #[command(flatten)]
     storage_node: rangedb_storage_node::SyncArgs,
 
     #[command(flatten)]
@@ -146,6 +152,9 @@ pub fn run(arguments: &ServerArguments, options: &Options) -> Result<(), Failure
             settings.data_dir().display()
         )));
     }
+    let data_dir = settings.data_dir();
+    let parts = [&mut settings.placement.encryption, &mut settings.storage_node.encryption];
+    share_encryption(&settings.encryption, &data_dir, parts)?;
     Ok(server::run(settings, ServerProcess::start)?)
 }
 

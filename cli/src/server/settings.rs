@@ -1,6 +1,7 @@
 //! Settings of `server`. Owns: the common settings, and their checks. Those of the parts are nested.
 
 use crate::exit::Failure;
+use rangedb_service::encryption::EncryptionSettings;
 use rangedb_service::logging::LogSettings;
 use rangedb_service::server::ProcessSettings;
 use rangedb_service::settings::comma_list;
@@ -39,6 +40,8 @@ pub struct Settings {
     pub memory_limit: Option<Bytes>,
     /// Threads that serve the network; 0: half of the processors.
     pub async_threads: usize,
+    /// If it names keys, it overrides `placement.encryption` and `storage_node.encryption`.
+    pub encryption: EncryptionSettings,
     pub log: LogSettings,
     pub placement: rangedb_placement::Settings,
     pub storage_node: rangedb_storage_node::Settings,
@@ -64,6 +67,7 @@ impl Default for Settings {
             insecure: false,
             memory_limit: None,
             async_threads: 0,
+            encryption: EncryptionSettings::default(),
             log: LogSettings::default(),
             placement: rangedb_placement::Settings::default(),
             storage_node: rangedb_storage_node::Settings::default(),

@@ -137,7 +137,12 @@ impl Inspector {
             gauges: metrics.iter().filter_map(greatest_value).collect(),
             counters: metrics.iter().filter_map(total).collect(),
             requests: request_counts(&metrics),
-            encryption: self.keys.as_deref().map(FolderKeys::status),
+            encryption: self.keys.as_deref().map(FolderKeys::status).map(|status| {
+                EncryptionStatus {
+                    last_error: status.last_error.as_deref().map(redact_text),
+                    ..status
+                }
+            }),
             details: details.then(|| {
                 let text = TextEncoder::new().encode_to_string(&metrics);
                 let text = text.unwrap_or_else(|error| format!("# {error}\n"));

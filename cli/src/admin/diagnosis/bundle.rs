@@ -19,6 +19,7 @@ use flate2::write::GzEncoder;
 use futures::future::{join, join_all};
 use rangedb_diagnosis::{ClusterFacts, Survey, SurveyedProcess};
 use rangedb_proto::v1::RangeStatus;
+use rangedb_service::encryption::{EncryptionArgs, EncryptionSettings};
 use rangedb_service::redaction::{redact_json, redact_text};
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -42,6 +43,8 @@ pub enum Command {
         /// Also read this data folder, for a process on this machine that is dead or frozen; may be repeated
         #[arg(long, value_name = "FOLDER")]
         data_dir: Vec<PathBuf>,
+        #[command(flatten)]
+        encryption: EncryptionArgs,
     },
 }
 
@@ -53,18 +56,24 @@ struct BundleJson {
 }
 
 pub async fn run(command: &Command, options: &Options) -> Result<(), Failure> {
-    let Command::Bundle { file, data_dir } = command;
+    let Command::Bundle { file, data_dir, encryption } = command;
     let progress = Progress::spinner("collecting from all processes");
     let surveying = Collector::new(options, Scope::Details)?.survey();
     let (survey, folders) =
-        join(surveying, join_all(data_dir.iter().map(|it| read_folder(it)))).await;
+        join(surveying, join_all(data_dir.iter().map(|it| read_folder(it, encryption.into()))))
+            .await;
     let (survey, mut bundle) = (survey?, Bundle::default());
     let has_folder = folders.iter().any(Result::is_ok);
     for (number, folder) in (1..).zip(folders) {
         match folder {
-            Ok(files) => files
-                .into_iter()
-                .for_each(|(name, text)| bundle.add(format!("folder-{number}/{name}"), text)),
+            Ok(files) => {
+                for (name, text) in files {
+                    match text {
+                        Ok(text) => bundle.add(format!("folder-{number}/{name}"), text),
+                        Err(why) => bundle.missing.push(format!("folder-{number}/{name}: {why}")),
+                    }
+                }
+            }
             Err(why) => bundle.missing.push(why),
         }
     }
@@ -97,9 +106,12 @@ pub async fn run(command: &Command, options: &Options) -> Result<(), Failure> {
     })
 }
 
-async fn read_folder(folder: &Path) -> Result<Vec<(&'static str, String)>, String> {
+async fn read_folder(
+    folder: &Path,
+    keys: EncryptionSettings,
+) -> Result<Vec<data_folder::Part>, String> {
     let path = folder.to_owned();
-    let reading = tokio::task::spawn_blocking(move || data_folder::read(&path));
+    let reading = tokio::task::spawn_blocking(move || data_folder::read(&path, &keys));
     let read = async { tokio::time::timeout(FOLDER_TIMEOUT, reading).await?? };
     read.await.map_err(|error: io::Error| {
         format!("{} cannot be read as a data folder: {error}", folder.display())

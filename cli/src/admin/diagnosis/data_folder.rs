@@ -1,10 +1,11 @@
 //! What a debug bundle takes from the data folder of a process that is dead or frozen.
 //!
 //! Owns: the list of files that have no keys and no secrets. Must not know: the formats of the stores. Invariants: the
-//! folder is neither locked nor changed; of all other files only name, size and time are read.
+//! folder is neither locked nor changed; the data keys only decrypt the log; of all other files only name, size and time are read.
 
 use crate::clock;
 use rangedb_service::data_dir::IDENTITY_FILE;
+use rangedb_service::encryption::{EncryptionSettings, KEYS_FILE, SuppliedKeys};
 use rangedb_service::recent_log;
 use std::fs::File;
 use std::io::{self, Read as _};
@@ -14,18 +15,32 @@ use std::path::{Path, PathBuf};
 /// Files and folders that are listed.
 const LISTED_FILES_MAX: usize = 20_000;
 
-/// Returns files for the bundle, by name. Blocks on the disk.
+/// The name of a file of the bundle, and its content or why that is missing.
+pub type Part = (&'static str, Result<String, String>);
+
+/// Returns files for the bundle. Blocks on the disk.
 ///
 /// # Errors
 /// The identity file cannot be read.
-pub fn read(folder: &Path) -> io::Result<Vec<(&'static str, String)>> {
+pub fn read(folder: &Path, keys: &EncryptionSettings) -> io::Result<Vec<Part>> {
     let identity = read_file(&folder.join(IDENTITY_FILE))?;
     let log = recent_log::FILES.map(|name| read_file(&folder.join(name)).unwrap_or_default());
     Ok(vec![
-        ("identity.json", identity),
-        ("log.jsonl", log.concat()),
-        ("files.tsv", list_files(folder)),
+        ("identity.json", Ok(identity)),
+        ("log.jsonl", decrypt(log.concat(), folder, keys)),
+        ("files.tsv", Ok(list_files(folder))),
     ])
+}
+
+fn decrypt(log: String, folder: &Path, keys: &EncryptionSettings) -> Result<String, String> {
+    if !folder.join(KEYS_FILE).exists() {
+        return Ok(log);
+    }
+    let keyring = SuppliedKeys::read(keys, folder)
+        .and_then(|keys| keys.map_or(Ok(None), |keys| keys.stored_keyring(folder)))
+        .map_err(|error| error.to_string())?
+        .ok_or("it is encrypted; give --encryption-key-file or --encryption-key-command")?;
+    Ok(recent_log::decrypt(&log, &keyring))
 }
 
 fn read_file(path: &Path) -> io::Result<String> {

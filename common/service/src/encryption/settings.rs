@@ -122,11 +122,11 @@ pub(super) fn printable(text: &str) -> String {
 /// Include it in a program's arguments with `#[command(flatten)]`, as a field named `encryption`.
 #[derive(Clone, Debug, Default, clap::Args, Serialize)]
 pub struct EncryptionArgs {
-    /// Encrypt the data folder with the master keys in this file: 64 hexadecimal digits a line, the first is active
+    /// Master keys of encryption at rest: 64 hexadecimal digits a line, the first is active
     #[arg(long = "encryption-key-file", id = "encryption_key_file", value_name = "FILE")]
     pub key_file: Option<PathBuf>,
 
-    /// Encrypt the data folder with the master keys that this shell command prints, for example from a KMS
+    /// Shell command that prints the master keys instead, for example from a KMS
     #[arg(
         long = "encryption-key-command",
         id = "encryption_key_command",

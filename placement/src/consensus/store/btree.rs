@@ -2,10 +2,10 @@
 
 use super::{Change, Database, DatabaseError, Row, Table};
 use crate::engine::Engine;
-use rangedb_page_file::{Checksum, Opened};
+use rangedb_page_file::{Opened, seal_for};
+use rangedb_service::encryption::Keyring;
 use redb::{ReadOnlyTable, ReadableDatabase as _, ReadableTable as _, TableDefinition};
 use std::path::Path;
-use std::sync::Arc;
 
 /// The state machine is in memory, so only the end of the log is read often.
 const CACHE_BYTES: usize = 16 << 20;
@@ -21,10 +21,10 @@ const fn definition(table: Table) -> TableDefinition<'static, Bytes, Bytes> {
 }
 
 impl BTree {
-    pub(super) fn open(folder: &Path) -> Result<Self, DatabaseError> {
+    pub(super) fn open(folder: &Path, keyring: Option<&Keyring>) -> Result<Self, DatabaseError> {
         std::fs::create_dir_all(folder)?;
         let path = folder.join(Engine::BTree.marker_file());
-        let btree = Self { file: rangedb_page_file::open(&path, Arc::new(Checksum), CACHE_BYTES)? };
+        let btree = Self { file: rangedb_page_file::open(&path, seal_for(keyring), CACHE_BYTES)? };
         // A commit creates the tables. A full disk ends the start, as with RocksDB.
         btree.file.status.wait_when_full(false);
         btree.write(&[])?;

@@ -17,6 +17,7 @@ use crate::engine::Engine;
 use crate::state::{StoreId, UnsupportedCommand};
 use openraft::{AnyError, StorageIOError};
 use rangedb_service::DataDir;
+use rangedb_service::encryption::Keyring;
 use rangedb_types::PlacementId;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -78,13 +79,15 @@ pub type DatabaseError = Box<dyn std::error::Error + Send + Sync>;
 #[derive(Clone, Default)]
 pub(crate) struct StoreOptions {
     pub(crate) engine: Engine,
+    pub(crate) keyring: Option<Keyring>,
 }
 
 impl StoreOptions {
     /// Those with which a data folder was created.
     pub(crate) fn of(data_dir: &DataDir) -> Self {
         let is_btree = data_dir.storage().engine == Engine::BTree.to_string();
-        Self { engine: if is_btree { Engine::BTree } else { Engine::RocksDb } }
+        let engine = if is_btree { Engine::BTree } else { Engine::RocksDb };
+        Self { engine, keyring: data_dir.keyring().cloned() }
     }
 }
 
@@ -184,12 +187,13 @@ impl Store {
             return Err(StoreError::Lost { path: path.display().to_string() });
         }
         let failed = |source| StoreError::Open { path: path.display().to_string(), source };
+        let keyring = options.keyring.as_ref();
         let db: Arc<dyn Database> = match options.engine {
             #[cfg(feature = "rocksdb")]
-            Engine::RocksDb => Arc::new(rocks::Rocks::open(path).map_err(failed)?),
+            Engine::RocksDb => Arc::new(rocks::Rocks::open(path, keyring).map_err(failed)?),
             #[cfg(not(feature = "rocksdb"))]
             Engine::RocksDb => return Err(StoreError::NoRocksDb),
-            Engine::BTree => Arc::new(btree::BTree::open(path).map_err(failed)?),
+            Engine::BTree => Arc::new(btree::BTree::open(path, keyring).map_err(failed)?),
         };
         let store = Self { db };
         match store.get::<Owner>(OWNER)? {

@@ -1,6 +1,8 @@
 //! The tables of a member as column families of one RocksDB. Must not know: the meaning of rows.
 
 use super::{Change, Database, DatabaseError, Row, Table, WRITE_BUFFER_BYTES};
+use rangedb_rocksdb_env::{EncryptedEnv, trim_torn_files};
+use rangedb_service::encryption::Keyring;
 use rocksdb::{
     ColumnFamily, ColumnFamilyDescriptor, DB, DBRecoveryMode, DEFAULT_COLUMN_FAMILY_NAME, Options,
     WriteBatch, WriteOptions,
@@ -18,12 +20,17 @@ pub(super) struct Rocks {
 }
 
 impl Rocks {
-    pub(super) fn open(path: &Path) -> Result<Self, DatabaseError> {
+    pub(super) fn open(path: &Path, keyring: Option<&Keyring>) -> Result<Self, DatabaseError> {
+        let mut options = database_options();
+        if let Some(keyring) = keyring {
+            trim_torn_files(path)?;
+            EncryptedEnv::new(keyring).apply(&mut options);
+        }
         // The unused default table is named too: the largest write buffer of all tables decides how much is
         // preallocated for the log, and how much space RocksDB waits for after a full disk.
         let names = Table::ALL.map(Table::name).into_iter().chain([DEFAULT_COLUMN_FAMILY_NAME]);
         let tables = names.map(|name| ColumnFamilyDescriptor::new(name, table_options()));
-        Ok(Self { db: DB::open_cf_descriptors(&database_options(), path, tables)? })
+        Ok(Self { db: DB::open_cf_descriptors(&options, path, tables)? })
     }
 
     fn table(&self, table: Table) -> &ColumnFamily {

@@ -25,7 +25,7 @@ fn engines() -> Vec<Engine> {
 }
 
 fn options(engine: Engine) -> StoreOptions {
-    StoreOptions { engine }
+    StoreOptions { engine, keyring: None }
 }
 
 fn open_store(path: &Path, had_cluster: bool) -> Result<Store, StoreError> {
