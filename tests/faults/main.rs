@@ -9,6 +9,7 @@ mod copied_folders;
 mod damage;
 mod damage_cluster;
 mod disk_states;
+mod etcd;
 mod full_disk;
 mod hostile;
 mod increments;

@@ -6,6 +6,7 @@
 use super::history::{Call, Entry, Event, History, Outcome, Response, Tenure};
 use anyhow::{Context as _, Result, ensure};
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::ops::Bound::{Included, Unbounded};
 use std::time::Instant;
 
 /// The keys of the lock begin with this.
@@ -47,7 +48,8 @@ impl<'a> Replay<'a> {
     }
 
     fn list(&self, prefix: &str, revision: i64) -> Vec<&'a Entry> {
-        let keys = self.by_key.keys().filter(|key| key.starts_with(prefix));
+        let keys = self.by_key.range::<str, _>((Included(prefix), Unbounded)).map(|(key, _)| *key);
+        let keys = keys.take_while(|key| key.starts_with(prefix));
         keys.filter_map(|key| self.get(key, revision)).collect()
     }
 }

@@ -3,6 +3,7 @@
 use super::fault::{Counts, Fault};
 use super::ranges::change;
 use super::schedule::{Direction, Event, Schedule, Sizes, Target};
+use crate::etcd::STORE;
 use crate::network::{Link, Network};
 use crate::processes::{Process, ServerProcess};
 use crate::{ProcessCluster, admin, wait};
@@ -98,7 +99,9 @@ async fn lock_one_key_each(cluster: &ProcessCluster, gateway: usize) -> Result<(
     let ranges = timeout(ATTEMPT_TIMEOUT, admin::ranges(&client)).await;
     let ranges = ranges.context("the ranges are not listed")??;
     // No workload uses these keys.
-    let keys: Vec<Vec<u8>> = ranges.iter().map(|range| [&range.start[..], &[0]].concat()).collect();
+    let keys = ranges.iter().map(|range| [&range.start[..], &[0]].concat());
+    // A store of the etcd API refuses native writes.
+    let keys: Vec<Vec<u8>> = keys.filter(|key| !key.starts_with(STORE.as_bytes())).collect();
     let options =
         TransactionOptions { isolation: Isolation::Snapshot, ..TransactionOptions::default() };
     let committed = client.transact(options, |txn| {
