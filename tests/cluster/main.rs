@@ -5,6 +5,7 @@ mod bench;
 mod cli_habits;
 mod cli_live_data;
 mod description;
+mod etcd;
 mod forged_messages;
 mod formation;
 mod growth;

@@ -50,7 +50,8 @@ pub async fn serve(cluster: &mut ProcessCluster) -> Result<Vec<EtcdClient>> {
             (endpoint.connect_timeout(CONNECT_TIMEOUT).connect_lazy(), Vec::new())
         };
         let client = EtcdClient { channel, metadata };
-        wait::until("the store serves", READY_LIMIT, async || Ok(client.list("a", 0).await?)).await?;
+        wait::until("the store serves", READY_LIMIT, async || Ok(client.list("a", 0).await?))
+            .await?;
         clients.push(client);
     }
     Ok(clients)

@@ -49,7 +49,8 @@ pub struct Client {
 async fn attempt<T>(call: impl Future<Output = Result<T, Status>>) -> Result<Option<T>, Status> {
     let Ok(answer) = timeout(CALL_LIMIT, call).await else { return Ok(None) };
     let Err(status) = answer else { return answer.map(Some) };
-    let is_of_gateway = ["etcdserver: ", "rangedb: ", "mutex: "].iter().any(|it| status.message().starts_with(it));
+    let is_of_gateway =
+        ["etcdserver: ", "rangedb: ", "mutex: "].iter().any(|it| status.message().starts_with(it));
     if is_of_gateway && !matches!(status.code(), Code::Unavailable | Code::ResourceExhausted) {
         return Err(status);
     }
@@ -174,9 +175,12 @@ impl Client {
         while self.goes_on(500).await {
             let ttl = self.random.random_range(2..=4);
             let Some(mut lease) = self.grant(ttl).await? else { continue };
-            let puts = ["held", "temporary"].map(|it| put_op(&format!("{it}/{}", lease.id), "", lease.id));
+            let puts =
+                ["held", "temporary"].map(|it| put_op(&format!("{it}/{}", lease.id), "", lease.id));
             match attempt(self.gateway().write(puts.into())).await {
-                Err(status) if status.code() == Code::NotFound => lease.missed = Some(Instant::now()),
+                Err(status) if status.code() == Code::NotFound => {
+                    lease.missed = Some(Instant::now())
+                }
                 attached => {
                     attached?;
                 }
@@ -211,7 +215,8 @@ impl Client {
     pub async fn contend(mut self) -> Result<()> {
         while self.goes_on(100).await {
             let Some(mut lease) = self.grant(4).await? else { continue };
-            while lease.missed.is_none() && self.lock_once(&lease).await? && self.goes_on(200).await {
+            while lease.missed.is_none() && self.lock_once(&lease).await? && self.goes_on(200).await
+            {
                 self.renew(&mut lease).await?;
             }
             self.shared.history.lock().leases.push(lease);
@@ -221,13 +226,15 @@ impl Client {
 
     /// False if the lease must not be used again.
     async fn lock_once(&mut self, lease: &Lease) -> Result<bool> {
-        let request = LockRequest { name: LOCK_PREFIX.trim_end_matches('/').into(), lease: lease.id };
+        let request =
+            LockRequest { name: LOCK_PREFIX.trim_end_matches('/').into(), lease: lease.id };
         let mut locks = LockClient::new(self.gateway().channel);
         let held = match attempt(locks.lock(request)).await {
             Ok(Some(held)) => held.into_inner(),
             Ok(None) => return Ok(true),
             Err(status) if status.code() == Code::Unknown => {
-                let reasons = ["mutex: session is expired", "etcdserver: requested lease not found"];
+                let reasons =
+                    ["mutex: session is expired", "etcdserver: requested lease not found"];
                 ensure!(reasons.contains(&status.message()), "{status}");
                 return Ok(true);
             }

@@ -34,7 +34,8 @@ async fn an_etcd_store_is_linearizable_and_ends_no_lease_early_under_all_faults(
     let mut cluster = ProcessCluster::start_with_faults(topology).await?;
     cluster.wait_until_replicated().await?;
     let gateways = etcd::serve(&mut cluster).await?;
-    let (native, split_keys) = (cluster.client().await?, SPLIT_KEYS.map(|it| format!("{STORE}{it}")));
+    let (native, split_keys) =
+        (cluster.client().await?, SPLIT_KEYS.map(|it| format!("{STORE}{it}")));
     admin::set_config(&native, "range_merge_size", "0B").await?;
     for key in &split_keys[..SPLITS_AT_START] {
         admin::split_at(&native, key.as_bytes()).await?;
@@ -85,7 +86,9 @@ async fn an_etcd_store_is_linearizable_and_ends_no_lease_early_under_all_faults(
 }
 
 async fn join(mut clients: JoinSet<Result<()>>) -> Result<()> {
-    while let Some(ended) = timeout(STEP_LIMIT, clients.join_next()).await.context("a client hangs")? {
+    while let Some(ended) =
+        timeout(STEP_LIMIT, clients.join_next()).await.context("a client hangs")?
+    {
         ended??;
     }
     Ok(())
@@ -95,7 +98,8 @@ async fn join(mut clients: JoinSet<Result<()>>) -> Result<()> {
 async fn write_last(shared: &Shared, mut client: Client) -> Result<i64> {
     let gateway = &shared.gateways[0];
     wait::until("all leases have expired", STEP_LIMIT, async || {
-        let leases = gateway.leases().lease_leases(LeaseLeasesRequest {}).await?.into_inner().leases;
+        let leases =
+            gateway.leases().lease_leases(LeaseLeasesRequest {}).await?.into_inner().leases;
         let keys = gateway.list("", 0).await?.kvs;
         ensure!(leases.is_empty() && keys.iter().all(|kv| kv.lease == 0), "{leases:?} {keys:?}");
         Ok(())
@@ -114,7 +118,8 @@ async fn write_last(shared: &Shared, mut client: Client) -> Result<i64> {
 async fn replay(gateway: &EtcdClient, first: i64, last: i64) -> Result<Vec<Event>> {
     let mut watches = gateway.watches().await?;
     watches.create(watch_after(first)).await?;
-    let mut all: Vec<Event> = watches.until_progress().await?.into_iter().flat_map(events).collect();
+    let mut all: Vec<Event> =
+        watches.until_progress().await?.into_iter().flat_map(events).collect();
     all.retain(|event| event.entry.modified <= last);
     Ok(all)
 }
