@@ -5,6 +5,7 @@ mod backup;
 mod cluster;
 mod config;
 mod diagnosis;
+mod etcd;
 mod holds;
 mod keys;
 mod keyspaces;
@@ -69,6 +70,9 @@ enum Subject {
     /// Key spaces: byte limits, eviction and times to live for all keys with a prefix
     #[command(subcommand)]
     Keyspaces(keyspaces::Command),
+    /// Stores of the etcd API, and moving the keys of a running etcd into one
+    #[command(subcommand)]
+    Etcd(etcd::Command),
     /// Remove old versions of keys with a prefix immediately, to free space on full disks
     Reclaim(reclaim::Arguments),
     /// Backups, their schedule, and restores
@@ -109,6 +113,7 @@ pub async fn run(arguments: AdminArguments, options: &Options) -> Result<(), Fai
         Subject::Config(command) => config::run(command, admin()?).await,
         Subject::Holds(command) => holds::run(command, admin()?).await,
         Subject::Keyspaces(command) => keyspaces::run(command, admin()?).await,
+        Subject::Etcd(command) => etcd::run(command, admin()?).await,
         Subject::Reclaim(arguments) => reclaim::run(arguments, admin()?).await,
         Subject::Backup(command) => backup::run(command, options).await,
         Subject::Rewind(arguments) => backup::rewind(arguments, options).await,

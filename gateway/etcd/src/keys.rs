@@ -156,6 +156,11 @@ impl Keys {
         KeySpan::of_prefix(self.attachment(lease, &[]))
     }
 
+    #[must_use]
+    pub fn all_attachments(&self) -> KeySpan {
+        KeySpan::of_prefix(self.join(b'a', &[], &[]))
+    }
+
     /// The client's key in a native key from [`Self::attachments`].
     #[must_use]
     pub fn attached_key(&self, native: &Bytes) -> Bytes {

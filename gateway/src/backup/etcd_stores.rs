@@ -106,17 +106,19 @@ pub(super) async fn rewound(jobs: &Jobs, prefix: &[u8]) -> Result<Vec<Keys>, Job
     }
 }
 
-/// Compacts a store that has got the records of `moment` again. `numbering_at`: a version at which it had the metadata
-/// record of that moment. Returns false if it has no such record now.
+/// Compacts a store that has got the records of `moment` again, and ends its watches. `numbering_at`: a version at which it
+/// had the metadata record of that moment.
 pub(super) async fn restart_history(
     jobs: &Jobs,
     keys: &Keys,
     (moment, numbering_at): (Timestamp, Timestamp),
-) -> Result<bool, JobError> {
+) -> Result<(), JobError> {
     let old = metadata::read(&jobs.dispatcher, keys, numbering_at, deadline()).await?;
     // The time of this cluster may be behind that of the backup.
     let revision_min = old.map_or(0, |old| old.revisions.revision(moment)) + 1;
-    Ok(metadata::restart_history(&jobs.dispatcher, keys, revision_min, deadline()).await?)
+    metadata::restart_history(&jobs.dispatcher, keys, revision_min, deadline()).await?;
+    registry::renew_id(&jobs.placement, keys.prefix().clone(), deadline()).await?;
+    Ok(())
 }
 
 /// Adds the stores of the metadata `snapshot` that were restored as a whole. Returns what the administrator must know.

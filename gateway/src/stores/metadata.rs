@@ -48,8 +48,8 @@ pub(super) fn put(keys: &Keys, metadata: Metadata) -> Write {
 }
 
 /// Compacts a store at the present, after its records were written by other means than the etcd API. The present
-/// revision becomes at least `revision_min`, which renumbers records without explicit revisions if it was lower. Returns
-/// false if the prefix has no store's records. Makes a single attempt.
+/// revision becomes at least `revision_min`, which renumbers records without explicit revisions if it was lower. Does
+/// nothing if the prefix has no metadata record. Makes a single attempt.
 ///
 /// # Errors
 /// Those of a transaction.
@@ -58,11 +58,11 @@ pub async fn restart_history(
     keys: &Keys,
     revision_min: i64,
     deadline: Instant,
-) -> Result<bool, Failure> {
+) -> Result<(), Failure> {
     // Aligned, so that a read at its revision sees everything that was written before.
     let now = dispatcher.aligned_timestamp(deadline).await?;
-    let Some(old) = read(dispatcher, keys, now, deadline).await? else { return Ok(false) };
+    let Some(old) = read(dispatcher, keys, now, deadline).await? else { return Ok(()) };
     let new = beginning(old.revisions.revision(now).max(revision_min), now)?;
     commit_aligned(dispatcher, now, vec![put(keys, new)], ReadSet::default(), 0, deadline).await?;
-    Ok(true)
+    Ok(())
 }

@@ -3,9 +3,8 @@
 use crate::errors::Failure;
 use bytes::Bytes;
 use rangedb_placement_client::{AdminRpc, PlacementClient, PlacementError};
-use rangedb_proto::v1::{
-    CreateEtcdStoreRequest, EtcdStore, ListEtcdStoresRequest, RemoveEtcdStoreRequest,
-};
+use rangedb_proto::internal::v1::AddEtcdStoreRequest;
+use rangedb_proto::v1::{EtcdStore, ListEtcdStoresRequest, RemoveEtcdStoreRequest};
 use tokio::time::Instant;
 use tonic::Code;
 
@@ -51,7 +50,26 @@ pub async fn add(
     retention_ms: u64,
     deadline: Instant,
 ) -> Result<EtcdStore, Failure> {
-    let request = &CreateEtcdStoreRequest { prefix, retention_ms, imported_revision: 0 };
+    send(placement, &AddEtcdStoreRequest { prefix, retention_ms, new_id: false }, deadline).await
+}
+
+/// Gives a store another id, which ends its watches.
+///
+/// # Errors
+/// As [`add`].
+pub async fn renew_id(
+    placement: &PlacementClient,
+    prefix: Bytes,
+    deadline: Instant,
+) -> Result<EtcdStore, Failure> {
+    send(placement, &AddEtcdStoreRequest { prefix, retention_ms: 0, new_id: true }, deadline).await
+}
+
+async fn send(
+    placement: &PlacementClient,
+    request: &AddEtcdStoreRequest,
+    deadline: Instant,
+) -> Result<EtcdStore, Failure> {
     let add = |mut rpc: AdminRpc| async move { rpc.add_etcd_store(request.clone()).await };
     placement.call_admin(add, deadline).await.map_err(failure)
 }

@@ -16,7 +16,8 @@ use crate::state::{
 };
 use rangedb_proto::internal::v1::placement_admin_server::PlacementAdmin;
 use rangedb_proto::internal::v1::{
-    ChangeAuthRequest, ChangeAuthResponse, ReclaimVersionRequest, ReclaimVersionResponse,
+    AddEtcdStoreRequest, ChangeAuthRequest, ChangeAuthResponse, ReclaimVersionRequest,
+    ReclaimVersionResponse,
 };
 use rangedb_proto::v1 as wire;
 use rangedb_types::{NodeId, PlacementId, Span};
@@ -381,7 +382,7 @@ impl PlacementAdmin for Services {
 
     async fn add_etcd_store(
         &self,
-        request: Request<wire::CreateEtcdStoreRequest>,
+        request: Request<AddEtcdStoreRequest>,
     ) -> Result<Response<wire::EtcdStore>, Status> {
         etcd_stores::add(self, request.into_inner()).await.map(Response::new)
     }

@@ -5,6 +5,7 @@
 use super::Services;
 use crate::leader::LeaderState;
 use crate::state::{Command, EtcdStore, StoredKey};
+use rangedb_proto::internal::v1::AddEtcdStoreRequest;
 use rangedb_proto::v1 as wire;
 use rangedb_types::{FeatureLevel, Span};
 use tonic::Status;
@@ -50,7 +51,7 @@ fn find(leader: &LeaderState, prefix: &[u8]) -> Result<wire::EtcdStore, Status> 
 
 pub(super) async fn add(
     services: &Services,
-    request: wire::CreateEtcdStoreRequest,
+    request: AddEtcdStoreRequest,
 ) -> Result<wire::EtcdStore, Status> {
     let leader = services.confirmed_leader_state().await?;
     let active = services.consensus.read(|state| state.levels().active);
@@ -60,7 +61,9 @@ pub(super) async fn add(
         )));
     }
     let (prefix, retention_ms) = (StoredKey(request.prefix.to_vec()), request.retention_ms);
-    services.propose(Command::AddEtcdStore { prefix, retention_ms }).await?;
+    services
+        .propose(Command::AddEtcdStore { prefix, retention_ms, new_id: request.new_id })
+        .await?;
     find(&leader, &request.prefix)
 }
 

@@ -139,7 +139,7 @@ pub enum Command {
     /// Removes the rules of a key space. Its keys stay.
     RemoveKeyspace { prefix: StoredKey },
     /// Adds a store of the etcd API, or changes its retention, unless that is 0. Feature level 2.
-    AddEtcdStore { prefix: StoredKey, retention_ms: u64 },
+    AddEtcdStore { prefix: StoredKey, retention_ms: u64, new_id: bool },
     /// Removes a store of the etcd API, if it exists. Feature level 2.
     RemoveEtcdStore { prefix: StoredKey },
     /// Changes a backup job, with its hold and its encryption key. `now` is a timestamp of the oracle.

@@ -107,8 +107,8 @@ impl State {
                     rejected(Rejection::UnknownKeyspace { prefix })
                 }
             },
-            Command::AddEtcdStore { prefix, retention_ms } => self
-                .add_etcd_store(prefix, *retention_ms)
+            Command::AddEtcdStore { prefix, retention_ms, new_id } => self
+                .add_etcd_store(prefix, *retention_ms, *new_id)
                 .map_or_else(rejected, |change| (DONE, vec![change])),
             Command::RemoveEtcdStore { prefix } => {
                 (DONE, vec![(super::etcd_store::meta_key(&prefix.0), None)])

@@ -24,7 +24,7 @@ pub struct EtcdStore {
     pub prefix: StoredKey,
     /// Replaced versions are kept at least this long.
     pub retention_ms: u64,
-    /// The revision of the metadata at which it was added.
+    /// The revision of the metadata at which it was added, restored or rewound.
     pub id: u64,
 }
 
@@ -64,6 +64,7 @@ impl State {
         &self,
         prefix: &StoredKey,
         retention_ms: u64,
+        new_id: bool,
     ) -> Result<Change, Rejection> {
         let (own, others): (Vec<_>, Vec<_>) =
             self.etcd_stores().into_iter().partition(|store| store.prefix == *prefix);
@@ -75,6 +76,9 @@ impl State {
             retention_ms: RETENTION_MS_DEFAULT,
             id: self.revision() + 1,
         });
+        if new_id {
+            store.id = self.revision() + 1;
+        }
         if retention_ms > 0 {
             store.retention_ms = retention_ms;
         }
@@ -139,7 +143,14 @@ mod tests {
     }
 
     fn add(state: &mut State, prefix: &str, retention_ms: u64) -> String {
-        apply(state, &Command::AddEtcdStore { prefix: StoredKey(prefix.into()), retention_ms })
+        apply(
+            state,
+            &Command::AddEtcdStore {
+                prefix: StoredKey(prefix.into()),
+                retention_ms,
+                new_id: false,
+            },
+        )
     }
 
     fn expiring(prefix: &str) -> Command {

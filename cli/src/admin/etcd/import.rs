@@ -1,0 +1,269 @@
+//! `admin etcd import`: copies the keys of a running etcd with their revisions.
+//!
+//! A command catches up by a watch from the revision that the prefix has reached. Without such a revision, or if the etcd
+//! has compacted it, the command lists all keys at one revision and writes the differences. Both can be interrupted at any
+//! point and repeated.
+
+use super::source::{self, Source, UNBOUNDED};
+use super::target::{Target, Writes};
+use super::{Admin, Retention};
+use crate::confirm;
+use crate::exit::Failure;
+use crate::output::{self, escape};
+use crate::progress::Progress;
+use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use rangedb_etcd::wire::event::EventType;
+use rangedb_etcd::wire::{LeaseTimeToLiveResponse, RangeRequest};
+use rangedb_etcd::{KeySpan, Keys, LeaseId, LeaseRecord};
+use rangedb_types::key::next_key;
+use serde::Serialize;
+use std::collections::HashSet;
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt as _;
+use std::time::Duration;
+use tokio::time::sleep;
+
+/// Pages of the listing grow towards this size, because etcd counts all remaining keys for each.
+const PAGE_BYTES: usize = 16 << 20;
+const PAGE_KEYS_FIRST: i64 = 32;
+const PAGE_KEYS_MAX: i64 = 10_000;
+/// How often a listing begins, if the etcd compacts its revision meanwhile.
+const LISTINGS_MAX: usize = 5;
+const CONCURRENT_LEASES_MAX: usize = 16;
+/// The pause of --follow, and the time in which --finish must see no put.
+const PAUSE: Duration = Duration::from_secs(1);
+
+#[derive(Debug, clap::Args)]
+pub struct Arguments {
+    /// Empty prefix that becomes the store; gateways name it with --etcd-store
+    #[arg(value_name = "PREFIX", allow_negative_numbers = true)]
+    prefix: OsString,
+    #[command(flatten)]
+    source: source::Arguments,
+    /// Keep copying changes until the command is interrupted, or another one takes over
+    #[arg(long, conflicts_with = "finish")]
+    follow: bool,
+    /// After all writers of the etcd are stopped: copy the last changes and the leases, and create the store
+    #[arg(long)]
+    finish: bool,
+    #[command(flatten)]
+    retention: Retention,
+}
+
+#[derive(Debug, Serialize)]
+struct ImportedJson {
+    /// The revision of the etcd that was copied.
+    revision: String,
+    keys: u64,
+    /// Leases are copied only by --finish.
+    leases: usize,
+    /// The records that this command has written or deleted.
+    written: u64,
+    finished: bool,
+}
+
+/// What has happened in the etcd since the prefix last caught up.
+#[derive(Default)]
+struct Changed {
+    has_puts: bool,
+    /// Native keys.
+    deleted: HashSet<Bytes>,
+}
+
+struct Import {
+    source: Source,
+    target: Target,
+    progress: Progress,
+}
+
+pub(super) async fn run(arguments: Arguments, mut admin: Admin) -> Result<(), Failure> {
+    let Arguments { prefix, source, follow, finish, retention } = arguments;
+    let prefix = Bytes::from(prefix.into_vec());
+    if retention.retention.is_some() && !finish {
+        return Err(Failure::usage("--retention needs --finish, which creates the store"));
+    }
+    check_prefix(&mut admin, &prefix).await?;
+    let source = Source::connect(&source, admin.timeout).await?;
+    let (keys, etcd_cluster) = (Keys::new(prefix.clone()), source.header().await?.cluster_id);
+    let target = Target::claim(admin.database.clone(), keys, etcd_cluster).await?;
+    let mut import = Import { source, target, progress: Progress::spinner("copying keys") };
+    import.catch_up().await?;
+    if follow {
+        loop {
+            import.progress.report(format!("copied revision {}", import.target.revision()));
+            sleep(PAUSE).await;
+            import.catch_up().await?;
+        }
+    }
+    let (keys, leases) =
+        if finish { import.finish().await? } else { (import.target.count().await?, 0) };
+    let (revision, written) = (import.target.revision(), import.target.written);
+    drop(import);
+    if finish {
+        super::create(&mut admin, prefix.clone(), retention, revision).await?;
+    }
+    let json =
+        ImportedJson { revision: revision.to_string(), keys, leases, written, finished: finish };
+    output::print(admin.output, &json, |_| {
+        let copied =
+            format!("`{}` has {} of revision {revision}", escape(&prefix), confirm::keys(keys));
+        if finish {
+            format!("{copied}, and is an etcd store now; leases: {leases}")
+        } else {
+            format!("{copied}; stop the writers of the etcd, and repeat the command with --finish")
+        }
+    })
+}
+
+async fn check_prefix(admin: &mut Admin, prefix: &[u8]) -> Result<(), Failure> {
+    if prefix.is_empty() {
+        return Err(Failure::usage(
+            "the prefix of an etcd store is not empty; the default is etcd/",
+        ));
+    }
+    let stores = super::list(admin).await?;
+    let Some(store) = stores
+        .iter()
+        .find(|store| store.prefix.starts_with(prefix) || prefix.starts_with(&store.prefix))
+    else {
+        return Ok(());
+    };
+    Err(Failure::not_met(format!(
+        "the etcd store `{}` exists, and an import overwrites nothing; to replace it, remove it with `admin etcd remove` first",
+        escape(&store.prefix)
+    )))
+}
+
+impl Import {
+    /// Brings the prefix to the present revision of the etcd.
+    async fn catch_up(&mut self) -> Result<Changed, Failure> {
+        let present = self.source.header().await?.revision;
+        if (1..=present).contains(&self.target.revision())
+            && let Some(changed) = self.replay(present).await?
+        {
+            return Ok(changed);
+        }
+        self.copy_all().await?;
+        Ok(Changed { has_puts: true, ..Changed::default() })
+    }
+
+    /// Applies the changes up to a revision; every revision of an etcd has one. `None` if the etcd no longer has them.
+    async fn replay(&mut self, until: i64) -> Result<Option<Changed>, Failure> {
+        let mut changed = Changed::default();
+        if self.target.revision() == until {
+            return Ok(Some(changed));
+        }
+        let mut changes = self.source.watch(self.target.revision() + 1).await?;
+        while self.target.revision() < until {
+            let Some(events) = changes.next().await? else { return Ok(None) };
+            let (mut writes, mut revision) = (Writes::new(), self.target.revision());
+            for event in events {
+                let is_put = event.r#type() == EventType::Put;
+                let kv = event.kv.unwrap_or_default();
+                revision = revision.max(kv.mod_revision);
+                if is_put {
+                    let (key, record) = self.target.record_of(kv)?;
+                    changed.has_puts = true;
+                    writes.insert(key, Some(record));
+                } else {
+                    let key = self.target.keys.key(&kv.key);
+                    changed.deleted.insert(key.clone());
+                    writes.insert(key, None);
+                }
+            }
+            self.target.write(writes, revision).await?;
+            self.progress.set(&format!("copied revision {revision} of {until}"));
+        }
+        Ok(Some(changed))
+    }
+
+    async fn copy_all(&mut self) -> Result<(), Failure> {
+        self.target.write(Writes::new(), 0).await?;
+        for _ in 0..LISTINGS_MAX {
+            let revision = self.source.header().await?.revision;
+            if self.copy_revision(revision).await? {
+                return self.target.write(Writes::new(), revision).await;
+            }
+        }
+        Err(Failure::not_met(
+            "the etcd compacts its history faster than its keys are copied; suspend its compaction, and repeat the command",
+        ))
+    }
+
+    /// Gives the prefix the keys of one revision. False if the etcd has compacted it meanwhile.
+    async fn copy_revision(&mut self, revision: i64) -> Result<bool, Failure> {
+        let (mut key, mut limit, mut copied) = (UNBOUNDED, PAGE_KEYS_FIRST, 0);
+        loop {
+            let (start, range_end) = (self.target.keys.key(&key), UNBOUNDED);
+            let request = RangeRequest { key, range_end, limit, revision, ..Default::default() };
+            let Some(page) = self.source.range(request).await? else { return Ok(false) };
+            let next =
+                page.kvs.last().filter(|_| page.more).map(|last| Bytes::from(next_key(&last.key)));
+            let end = next
+                .as_ref()
+                .map_or(self.target.keys.all_keys().end, |it| self.target.keys.key(it));
+            let bytes: usize = page.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
+            let all = copied + page.count.unsigned_abs();
+            copied += page.kvs.len() as u64;
+            let record = |kv| self.target.record_of(kv).map(|(key, record)| (key, Some(record)));
+            let wanted = page.kvs.into_iter().map(record).collect::<Result<Writes, Failure>>()?;
+            self.target.replace(KeySpan { start, end }, wanted).await?;
+            self.progress.set(&format!("copied {copied} of {}", confirm::keys(all)));
+            let Some(next) = next else { return Ok(true) };
+            key = next;
+            limit = if bytes < PAGE_BYTES { limit * 2 } else { limit / 2 }.clamp(1, PAGE_KEYS_MAX);
+        }
+    }
+
+    /// Copies the leases, and checks that nothing is put any more. Leases may still expire. Returns the numbers of keys
+    /// and of leases.
+    async fn finish(&mut self) -> Result<(u64, usize), Failure> {
+        self.progress.set("comparing the number of keys");
+        let (key, range_end, revision) = (UNBOUNDED, UNBOUNDED, self.target.revision());
+        let count =
+            RangeRequest { key, range_end, revision, count_only: true, ..Default::default() };
+        let counted = self.source.range(count).await?.map(|answer| answer.count.unsigned_abs());
+        let mut keys = self.target.count().await?;
+        // Native clients may have written to the prefix, or the etcd was replaced by one with the same id.
+        if counted != Some(keys) {
+            self.copy_all().await?;
+            keys = self.target.count().await?;
+        }
+        self.progress.set("copying leases");
+        let ids = stream::iter(self.source.lease_ids().await?);
+        let leases = ids.map(|id| self.source.lease(id)).buffered(CONCURRENT_LEASES_MAX);
+        let leases: Vec<_> = leases.try_collect().await?;
+        let leases: Vec<_> = leases.into_iter().flatten().collect();
+        sleep(PAUSE).await;
+        let changed = self.catch_up().await?;
+        if changed.has_puts {
+            return Err(Failure::not_met(
+                "keys of the etcd are still being written; stop all its clients, and repeat the command",
+            ));
+        }
+        self.write_leases(&leases, &changed.deleted).await?;
+        Ok((keys.saturating_sub(changed.deleted.len() as u64), leases.len()))
+    }
+
+    /// Each lease begins its time to live anew, as after an election in etcd.
+    async fn write_leases(
+        &mut self,
+        leases: &[LeaseTimeToLiveResponse],
+        deleted: &HashSet<Bytes>,
+    ) -> Result<(), Failure> {
+        let keys = self.target.keys.clone();
+        let (mut records, mut attachments) = (Writes::new(), Writes::new());
+        for lease in leases {
+            let id = LeaseId(lease.id);
+            let record = LeaseRecord { ttl_seconds: lease.granted_ttl, revoking: false };
+            records.insert(keys.lease(id), Some(record.encode()));
+            let attached = lease.keys.iter().filter(|key| !deleted.contains(&keys.key(key)));
+            attachments.extend(attached.map(|key| (keys.attachment(id, key), Some(Bytes::new()))));
+        }
+        self.target.replace(keys.all_attachments(), attachments).await?;
+        // An earlier attempt may have written equal records, whose time to live has begun then.
+        self.target.replace(keys.all_leases(), Writes::new()).await?;
+        self.target.write(records, self.target.revision()).await
+    }
+}

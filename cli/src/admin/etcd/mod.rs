@@ -1,0 +1,142 @@
+//! `admin etcd`. Owns: creating, listing and removing the stores of the etcd API.
+
+mod import;
+mod source;
+mod target;
+
+use super::{Admin, read, written};
+use crate::confirm::{self, Confirmation};
+use crate::exit::Failure;
+use crate::options::timeout;
+use crate::output::{self, escape, text_or_base64};
+use bytes::Bytes;
+use rangedb_client::RangeQuery;
+use rangedb_etcd::Keys;
+use rangedb_proto::v1::{
+    CreateEtcdStoreRequest, EtcdStore, ListEtcdStoresRequest, RemoveEtcdStoreRequest,
+};
+use rangedb_service::Period;
+use serde::Serialize;
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt as _;
+use std::time::Duration;
+
+#[derive(Debug, clap::Subcommand)]
+pub enum Command {
+    /// Create a store on an empty prefix, or change the retention of one
+    Create {
+        /// Prefix of its keys, which gateways name with --etcd-store
+        #[arg(value_name = "PREFIX", allow_negative_numbers = true)]
+        prefix: OsString,
+        #[command(flatten)]
+        retention: Retention,
+    },
+    /// List all stores, with their sizes and the gateways that serve them
+    List,
+    /// Remove a store, and delete all its keys
+    Remove {
+        #[arg(value_name = "PREFIX", allow_negative_numbers = true)]
+        prefix: OsString,
+        #[command(flatten)]
+        confirmation: Confirmation,
+    },
+    /// Copy the keys of a running etcd with their revisions; run it again to catch up, and with --finish to create the
+    /// store
+    Import(Box<import::Arguments>),
+}
+
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub struct Retention {
+    /// How long old revisions stay readable, at most 30d [default: 15m]
+    #[arg(long, value_name = "TIME", value_parser = timeout)]
+    retention: Option<Duration>,
+}
+
+#[derive(Debug, Serialize)]
+struct StoreJson {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    prefix: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    prefix_base64: Option<String>,
+    retention_ms: u64,
+    size_bytes: u64,
+    /// The etcd ports of the connected gateways.
+    urls: Vec<String>,
+}
+
+impl StoreJson {
+    fn new(store: &EtcdStore) -> Self {
+        let (prefix, prefix_base64) = text_or_base64(&store.prefix);
+        let urls = store.gateways.iter().map(|gateway| gateway.url.clone()).collect();
+        let EtcdStore { retention_ms, size_bytes, .. } = *store;
+        Self { prefix, prefix_base64, retention_ms, size_bytes, urls }
+    }
+}
+
+pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
+    match command {
+        Command::Create { prefix, retention } => {
+            let store = create(&mut admin, prefix.into_vec().into(), retention, 0).await?;
+            output::print(admin.output, &StoreJson::new(&store), |_| {
+                table(std::slice::from_ref(&store))
+            })
+        }
+        Command::List => {
+            let stores = list(&mut admin).await?;
+            let json: Vec<_> = stores.iter().map(StoreJson::new).collect();
+            output::print(admin.output, &json, |_| table(&stores))
+        }
+        Command::Remove { prefix, confirmation } => {
+            let prefix = Bytes::from(prefix.into_vec());
+            if confirmation.is_needed(&admin.options) {
+                confirm_removal(&mut admin, &prefix).await?;
+            }
+            let request = admin.request(RemoveEtcdStoreRequest { prefix });
+            written(admin.client.remove_etcd_store(request).await).map(drop)
+        }
+        Command::Import(arguments) => Box::pin(import::run(*arguments, admin)).await,
+    }
+}
+
+async fn list(admin: &mut Admin) -> Result<Vec<EtcdStore>, Failure> {
+    let request = admin.request(ListEtcdStoresRequest {});
+    Ok(read(admin.client.list_etcd_stores(request).await)?.stores)
+}
+
+async fn create(
+    admin: &mut Admin,
+    prefix: Bytes,
+    Retention { retention }: Retention,
+    imported_revision: i64,
+) -> Result<EtcdStore, Failure> {
+    // At least 1, because 0 means the default.
+    let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX).max(1);
+    let retention_ms = retention.map_or(0, millis);
+    let request = admin.request(CreateEtcdStoreRequest { prefix, retention_ms, imported_revision });
+    written(admin.client.create_etcd_store(request).await)
+}
+
+/// Asks if the store exists and has keys.
+async fn confirm_removal(admin: &mut Admin, prefix: &Bytes) -> Result<(), Failure> {
+    if !list(admin).await?.iter().any(|store| store.prefix == *prefix) {
+        return Ok(());
+    }
+    let span = Keys::new(prefix.clone()).all_keys();
+    let query = RangeQuery::between(span.start, span.end);
+    let Some(keys) = confirm::counted_keys(&admin.database, query).await else { return Ok(()) };
+    let question = format!("Remove the etcd store `{}`, and delete {keys}?", escape(prefix));
+    confirm::ask(&admin.options, &question).await
+}
+
+fn table(stores: &[EtcdStore]) -> String {
+    let row = |store: &EtcdStore| {
+        let urls: Vec<_> = store.gateways.iter().map(|it| escape(it.url.as_bytes())).collect();
+        vec![
+            escape(&store.prefix),
+            Period(Duration::from_millis(store.retention_ms)).to_string(),
+            indicatif::BinaryBytes(store.size_bytes).to_string(),
+            if urls.is_empty() { "-".to_owned() } else { urls.join(",") },
+        ]
+    };
+    output::table(&["PREFIX", "RETENTION", "SIZE", "SERVED AT"], stores.iter().map(row))
+}

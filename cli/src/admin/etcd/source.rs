@@ -1,0 +1,264 @@
+//! The etcd from which an import reads. Owns: the connection, the login, and the errors of its calls. Invariant: it is
+//! only read.
+
+use crate::connect::cause;
+use crate::exit::{Exit, Failure};
+use crate::{password, user_file};
+use bytes::Bytes;
+use futures::{StreamExt as _, stream};
+use parking_lot::Mutex;
+use rangedb_etcd::wire::auth_client::AuthClient;
+use rangedb_etcd::wire::kv_client::KvClient;
+use rangedb_etcd::wire::lease_client::LeaseClient;
+use rangedb_etcd::wire::watch_client::WatchClient;
+use rangedb_etcd::wire::watch_request::RequestUnion;
+use rangedb_etcd::wire::{
+    AuthenticateRequest, Event, LeaseLeasesRequest, LeaseTimeToLiveRequest,
+    LeaseTimeToLiveResponse, RangeRequest, RangeResponse, ResponseHeader, WatchCreateRequest,
+    WatchRequest, WatchResponse,
+};
+use rangedb_service::grpc::text_file;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tokio::time::timeout;
+use tonic::metadata::AsciiMetadataValue;
+use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint, Identity};
+use tonic::{Code, Request, Response, Status, Streaming};
+
+/// The largest message that etcd sends.
+const RESPONSE_BYTES_MAX: usize = i32::MAX as usize;
+/// As a key, the first one; as the end of a span, none.
+pub(super) const UNBOUNDED: Bytes = Bytes::from_static(&[0]);
+
+/// How the etcd is reached.
+#[derive(Debug, clap::Args)]
+#[group(id = "source")]
+pub struct Arguments {
+    /// Client URL of a member of the etcd, for example http://127.0.0.1:2379
+    #[arg(long, value_name = "URL")]
+    from: String,
+    /// Certificate of the authority that has signed the etcd's certificate; needed for https
+    #[arg(long, value_name = "FILE")]
+    from_cacert: Option<PathBuf>,
+    /// Client certificate for the etcd
+    #[arg(long, value_name = "FILE", requires_all = ["from_key", "from_cacert"])]
+    from_cert: Option<PathBuf>,
+    /// Private key of that certificate
+    #[arg(long, value_name = "FILE", requires = "from_cert")]
+    from_key: Option<PathBuf>,
+    /// User of the etcd who may read all keys; the password is read from the terminal or from stdin
+    #[arg(long, value_name = "NAME")]
+    from_user: Option<String>,
+}
+
+impl Arguments {
+    fn endpoint(&self) -> Result<Endpoint, Failure> {
+        let scheme = if self.from_cacert.is_some() { "https" } else { "http" };
+        let (given, address) = self.from.split_once("://").unwrap_or((scheme, &self.from));
+        let address = address.trim_end_matches('/');
+        let is_address = |it: &Endpoint| it.uri().port().is_some() && !address.contains(['/', '@']);
+        let endpoint = Endpoint::from_shared(format!("{scheme}://{address}")).ok();
+        let (Some(endpoint), "http" | "https") = (endpoint.filter(is_address), given) else {
+            return Err(Failure::usage(
+                "--from is one URL with a port, as in http://127.0.0.1:2379",
+            ));
+        };
+        if given != scheme {
+            return Err(Failure::usage(
+                "an https URL needs --from-cacert, and an http URL has none",
+            ));
+        }
+        let Some(authority) = &self.from_cacert else { return Ok(endpoint) };
+        let mut tls = ClientTlsConfig::new()
+            .ca_certificate(Certificate::from_pem(pem(authority, "CERTIFICATE")?))
+            .domain_name(endpoint.uri().host().unwrap_or_default().trim_matches(['[', ']']));
+        if let Some((cert, key)) = self.from_cert.as_ref().zip(self.from_key.as_ref()) {
+            tls = tls
+                .identity(Identity::from_pem(pem(cert, "CERTIFICATE")?, pem(key, "PRIVATE KEY")?));
+        }
+        endpoint.tls_config(tls).map_err(|error| {
+            Failure::usage(format!(
+                "the certificates for the etcd are not usable: {}",
+                cause(&error)
+            ))
+        })
+    }
+}
+
+/// The text of a file that must have a PEM section with this label.
+fn pem(path: &Path, label: &str) -> Result<String, Failure> {
+    let refused =
+        |why: String| Failure::usage(format!("cannot read {}: {why}", user_file::shown(path)));
+    let bytes = text_file::read_bytes(&user_file::expand(path));
+    let text = text_file::decode_pem(&bytes.map_err(|error| refused(error.to_string()))?);
+    if !text.contains(&format!("{label}-----")) {
+        return Err(refused(format!("it has no {} in PEM", label.to_lowercase())));
+    }
+    Ok(text)
+}
+
+/// A connection to the etcd.
+pub(super) struct Source {
+    url: String,
+    channel: Channel,
+    timeout: Duration,
+    login: Option<AuthenticateRequest>,
+    token: Mutex<Option<AsciiMetadataValue>>,
+}
+
+impl Source {
+    pub(super) async fn connect(arguments: &Arguments, timeout: Duration) -> Result<Self, Failure> {
+        let channel = arguments.endpoint()?.connect_timeout(timeout).connect_lazy();
+        let login = match arguments.from_user.clone() {
+            Some(name) => {
+                Some(AuthenticateRequest { password: password::read(&name).await?, name })
+            }
+            None => None,
+        };
+        let url = arguments.from.clone();
+        let source = Self { url, channel, timeout, login, token: Mutex::new(None) };
+        source.log_in().await.map_err(|status| source.failure(&status))?;
+        Ok(source)
+    }
+
+    async fn log_in(&self) -> Result<(), Status> {
+        let Some(login) = self.login.clone() else { return Ok(()) };
+        let mut client = AuthClient::new(self.channel.clone());
+        let token = self.in_time(client.authenticate(login)).await?.into_inner().token;
+        let token = token.parse().map_err(|_| Status::internal("its token is not text"))?;
+        *self.token.lock() = Some(token);
+        Ok(())
+    }
+
+    async fn in_time<T>(&self, call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+        let late =
+            |_| Err(Status::deadline_exceeded("no answer in time; --timeout raises the limit"));
+        timeout(self.timeout, call).await.unwrap_or_else(late)
+    }
+
+    fn request<T>(&self, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        if let Some(token) = self.token.lock().clone() {
+            request.metadata_mut().insert("token", token);
+        }
+        request
+    }
+
+    /// Makes a call, and once more after a new login if the token has expired.
+    async fn call<T, F>(&self, attempt: impl Fn(Channel) -> F) -> Result<T, Status>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        let mut answer = self.in_time(attempt(self.channel.clone())).await;
+        if self.login.is_some()
+            && answer.as_ref().is_err_and(|it| it.code() == Code::Unauthenticated)
+        {
+            self.log_in().await?;
+            answer = self.in_time(attempt(self.channel.clone())).await;
+        }
+        answer.map(Response::into_inner)
+    }
+
+    fn failure(&self, status: &Status) -> Failure {
+        let has_source = std::error::Error::source(status).is_some();
+        let why = if has_source { cause(status) } else { status.message().to_owned() };
+        let (exit, hint) = match status.code() {
+            _ if why.contains("user name is empty") => (Exit::Refused, "; log in with --from-user"),
+            _ if why.contains("authentication") => (Exit::Refused, ""),
+            Code::Unauthenticated | Code::PermissionDenied => (Exit::Refused, ""),
+            Code::Unimplemented => (Exit::Usage, "; --from must be the client port of an etcd"),
+            Code::DeadlineExceeded => (Exit::Unavailable, ""),
+            _ if has_source => (
+                Exit::Unavailable,
+                "; check --from, and for TLS --from-cacert, --from-cert and --from-key",
+            ),
+            Code::Unavailable => (Exit::Unavailable, ""),
+            _ => (Exit::Other, ""),
+        };
+        Failure::new(exit, format!("cannot read the etcd at {}: {why}{hint}", self.url))
+    }
+
+    /// `None` if the revision of the request is compacted.
+    pub(super) async fn range(
+        &self,
+        range: RangeRequest,
+    ) -> Result<Option<RangeResponse>, Failure> {
+        let answer = self.call(|channel| {
+            let mut client = KvClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
+            let request = self.request(range.clone());
+            async move { client.range(request).await }
+        });
+        match answer.await {
+            Err(status) if status.code() == Code::OutOfRange && range.revision > 0 => Ok(None),
+            answer => answer.map(Some).map_err(|status| self.failure(&status)),
+        }
+    }
+
+    /// The id of the cluster, and its present revision.
+    pub(super) async fn header(&self) -> Result<ResponseHeader, Failure> {
+        let answer = self.range(RangeRequest { key: UNBOUNDED, ..Default::default() }).await?;
+        let missing = || self.failure(&Status::unimplemented("its answer has no revision"));
+        answer.and_then(|it| it.header).filter(|it| it.revision > 0).ok_or_else(missing)
+    }
+
+    /// The changes of all keys from a revision on.
+    pub(super) async fn watch(&self, start_revision: i64) -> Result<Changes<'_>, Failure> {
+        let (key, range_end) = (UNBOUNDED, UNBOUNDED);
+        let create = WatchCreateRequest { key, range_end, start_revision, ..Default::default() };
+        let first = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+        let opened = self.call(|channel| {
+            let mut client =
+                WatchClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
+            let request = self.request(stream::iter([first.clone()]).chain(stream::pending()));
+            async move { client.watch(request).await }
+        });
+        let responses = opened.await.map_err(|status| self.failure(&status))?;
+        Ok(Changes { source: self, responses })
+    }
+
+    pub(super) async fn lease_ids(&self) -> Result<Vec<i64>, Failure> {
+        let listed = self.call(|channel| {
+            let mut client =
+                LeaseClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
+            let request = self.request(LeaseLeasesRequest {});
+            async move { client.lease_leases(request).await }
+        });
+        let listed = listed.await.map_err(|status| self.failure(&status))?;
+        Ok(listed.leases.into_iter().map(|lease| lease.id).collect())
+    }
+
+    /// A lease with its keys; `None` if it has ended.
+    pub(super) async fn lease(&self, id: i64) -> Result<Option<LeaseTimeToLiveResponse>, Failure> {
+        let lease = self.call(|channel| {
+            let mut client =
+                LeaseClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
+            let request = self.request(LeaseTimeToLiveRequest { id, keys: true });
+            async move { client.lease_time_to_live(request).await }
+        });
+        let lease = lease.await.map_err(|status| self.failure(&status))?;
+        Ok(Some(lease).filter(|lease| lease.granted_ttl > 0))
+    }
+}
+
+/// An open watch of the etcd.
+pub(super) struct Changes<'a> {
+    source: &'a Source,
+    responses: Streaming<WatchResponse>,
+}
+
+impl Changes<'_> {
+    /// The events of some whole revisions. `None` if the etcd has compacted them, or has none in time.
+    pub(super) async fn next(&mut self) -> Result<Option<Vec<Event>>, Failure> {
+        loop {
+            match self.source.in_time(self.responses.message()).await {
+                Ok(Some(response)) if response.canceled || response.compact_revision > 0 => {
+                    return Ok(None);
+                }
+                Ok(Some(response)) if response.events.is_empty() => {}
+                Ok(response) => return Ok(response.map(|response| response.events)),
+                Err(status) if status.code() == Code::DeadlineExceeded => return Ok(None),
+                Err(status) => return Err(self.source.failure(&status)),
+            }
+        }
+    }
+}

@@ -1,0 +1,170 @@
+//! The prefix into which an import writes, with the record of its progress.
+//!
+//! Invariant: every write is a transaction that checks and replaces that record. So an import that another one has taken
+//! over, or whose store was created, writes nothing more.
+
+use crate::exit::Failure;
+use crate::output::escape;
+use bytes::Bytes;
+use futures::TryStreamExt as _;
+use rangedb_client::{Client, Conditional, Operations, RangeQuery};
+use rangedb_etcd::wire::KeyValue;
+use rangedb_etcd::{Envelope, KeySpan, Keys, LeaseId};
+use rangedb_types::{Random as _, SystemRandom};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// Limits of one transaction. A single value may be larger.
+const TRANSACTION_KEYS_MAX: usize = 4_096;
+const TRANSACTION_BYTES_MAX: usize = 2 << 20;
+/// The time limit for counting all keys.
+const COUNT_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// New records by their native keys; `None` deletes one.
+pub(super) type Writes = BTreeMap<Bytes, Option<Bytes>>;
+
+#[derive(Clone, Copy, Serialize, Deserialize)]
+struct ImportRecord {
+    /// The cluster id of the etcd.
+    etcd_cluster: u64,
+    /// Identifies the command that may write.
+    owner: u64,
+    /// The prefix has every change up to this revision, and may have later ones. 0: the first copy is not complete.
+    revision: i64,
+}
+
+impl ImportRecord {
+    async fn read(database: &Client, key: Bytes) -> Result<Option<Self>, Failure> {
+        Ok(database.get(key).await?.and_then(|it| serde_json::from_slice(&it.value).ok()))
+    }
+
+    fn encode(&self) -> Bytes {
+        serde_json::to_vec(self).expect("plain records serialise").into()
+    }
+}
+
+/// A prefix whose import this command continues.
+pub(super) struct Target {
+    database: Client,
+    pub keys: Keys,
+    record: ImportRecord,
+    /// The records that this command has written or deleted.
+    pub written: u64,
+}
+
+impl Target {
+    /// Begins an import on an empty prefix, or takes over an unfinished one from the same etcd.
+    pub(super) async fn claim(
+        database: Client,
+        keys: Keys,
+        etcd_cluster: u64,
+    ) -> Result<Self, Failure> {
+        let refused =
+            |why| Failure::not_met(format!("the prefix `{}` {why}", escape(keys.prefix())));
+        let revision = match ImportRecord::read(&database, keys.import_progress()).await? {
+            Some(record) if record.etcd_cluster == etcd_cluster => record.revision,
+            Some(_) => {
+                return Err(refused(
+                    "has an unfinished import from another etcd; delete its keys, or choose another prefix",
+                ));
+            }
+            None => {
+                let first = RangeQuery::prefix(keys.prefix().clone()).keys_only().limit(1);
+                if database.range(first).await?.try_next().await?.is_some() {
+                    return Err(refused(
+                        "has keys, and an import begins empty; delete them, or choose another prefix",
+                    ));
+                }
+                0
+            }
+        };
+        let record = ImportRecord { etcd_cluster, owner: SystemRandom.next_u64(), revision };
+        database.put(keys.import_progress(), record.encode()).await?;
+        Ok(Self { database, keys, record, written: 0 })
+    }
+
+    pub(super) const fn revision(&self) -> i64 {
+        self.record.revision
+    }
+
+    /// The native key and the record of a key of the etcd.
+    pub(super) fn record_of(&self, kv: KeyValue) -> Result<(Bytes, Bytes), Failure> {
+        let KeyValue { key, create_revision, mod_revision, version, value, lease } = kv;
+        if key.len() > self.keys.key_bytes_max() {
+            return Err(Failure::not_met(format!(
+                "the etcd's key `{}` has {} bytes, and this store allows {}; delete it there",
+                rangedb_types::text::excerpt(&key),
+                key.len(),
+                self.keys.key_bytes_max()
+            )));
+        }
+        let envelope =
+            Envelope { create_revision, mod_revision, version, lease: LeaseId(lease), value };
+        Ok((self.keys.key(&key), envelope.encode()))
+    }
+
+    /// Makes `wanted` the records of a span. Writes only the differences.
+    pub(super) async fn replace(
+        &mut self,
+        span: KeySpan,
+        mut wanted: Writes,
+    ) -> Result<(), Failure> {
+        let mut present = self.database.range(RangeQuery::between(span.start, span.end)).await?;
+        while let Some(entry) = present.try_next().await? {
+            match wanted.get(&entry.key) {
+                Some(value) if value.as_ref() == Some(&entry.value) => {
+                    drop(wanted.remove(&entry.key))
+                }
+                Some(_) => {}
+                // A copy does not keep the whole page in memory.
+                None => drop(wanted.insert(Bytes::copy_from_slice(&entry.key), None)),
+            }
+        }
+        if wanted.is_empty() { Ok(()) } else { self.write(wanted, self.record.revision).await }
+    }
+
+    /// Writes records, and with the last of them the revision that the prefix has reached.
+    pub(super) async fn write(&mut self, mut writes: Writes, revision: i64) -> Result<(), Failure> {
+        loop {
+            let (mut operations, mut count, mut bytes) = (Operations::new(), 0, 0);
+            while count < TRANSACTION_KEYS_MAX
+                && bytes < TRANSACTION_BYTES_MAX
+                && let Some((key, value)) = writes.pop_first()
+            {
+                count += 1;
+                bytes += key.len() + value.as_ref().map_or(0, Bytes::len);
+                operations = match value {
+                    Some(value) => operations.put(key, value),
+                    None => operations.delete(key),
+                };
+            }
+            let is_last = writes.is_empty();
+            self.commit(operations, if is_last { revision } else { self.record.revision }).await?;
+            self.written += count as u64;
+            if is_last {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn commit(&mut self, operations: Operations, revision: i64) -> Result<(), Failure> {
+        let (key, next) = (self.keys.import_progress(), ImportRecord { revision, ..self.record });
+        let call = Conditional::new()
+            .value_is(key.clone(), self.record.encode())
+            .then(operations.put(key, next.encode()));
+        if !self.database.conditional(call).await?.succeeded {
+            return Err(Failure::not_met(
+                "another command has taken over this import, or ended it",
+            ));
+        }
+        self.record = next;
+        Ok(())
+    }
+
+    /// The number of keys of the etcd that the prefix has.
+    pub(super) async fn count(&self) -> Result<u64, Failure> {
+        let KeySpan { start, end } = self.keys.all_keys();
+        Ok(self.database.with_timeout(COUNT_TIMEOUT).count(RangeQuery::between(start, end)).await?)
+    }
+}
