@@ -13,6 +13,7 @@ mod etcd;
 mod full_disk;
 mod hostile;
 mod increments;
+mod interval_sync;
 mod isolated_leader;
 mod kills;
 mod memory;

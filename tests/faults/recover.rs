@@ -74,19 +74,19 @@ fn version(text: &Value) -> Result<Version> {
     Ok(Version(text.as_str().context("a version is named")?.parse()?))
 }
 
-fn account(number: usize) -> String {
+pub fn account(number: usize) -> String {
     format!("bank/{number:02}")
 }
 
 /// Transfers between accounts, all of which begin at zero. Each leaves a note with the change beside both accounts.
-struct Bank {
-    tasks: JoinSet<()>,
+pub struct Bank {
+    pub tasks: JoinSet<()>,
     /// The notes of acknowledged transfers.
-    notes: Arc<Mutex<Vec<(String, Version)>>>,
+    pub notes: Arc<Mutex<Vec<(String, Version)>>>,
 }
 
 impl Bank {
-    fn start(client: &Client) -> Self {
+    pub fn start(client: &Client) -> Self {
         let (mut bank, seed) = (Self { tasks: JoinSet::new(), notes: Arc::default() }, seed());
         for number in 0..CLIENTS {
             let (client, notes) = (client.clone(), Arc::clone(&bank.notes));
@@ -105,7 +105,7 @@ impl Bank {
         bank
     }
 
-    async fn wait_for_transfers(&self, count: usize) -> Result<()> {
+    pub async fn wait_for_transfers(&self, count: usize) -> Result<()> {
         let wanted = self.notes.lock().len() + 2 * count;
         wait::until("transfers succeed", LIMIT, async || {
             ensure!(self.notes.lock().len() >= wanted);
@@ -142,7 +142,7 @@ fn amount(value: &[u8]) -> Result<i64> {
     Ok(std::str::from_utf8(value)?.parse()?)
 }
 
-async fn read_bank(client: &Client) -> Result<BTreeMap<String, i64>> {
+pub async fn read_bank(client: &Client) -> Result<BTreeMap<String, i64>> {
     wait::until("the accounts are read", LIMIT, async || {
         let entries: Vec<_> =
             client.range(RangeQuery::prefix("bank/")).await?.try_collect().await?;
@@ -155,7 +155,7 @@ async fn read_bank(client: &Client) -> Result<BTreeMap<String, i64>> {
 }
 
 /// The transfers that lack a half, and the accounts that differ from their notes.
-fn torn(bank: &BTreeMap<String, i64>) -> Vec<&str> {
+pub fn torn(bank: &BTreeMap<String, i64>) -> Vec<&str> {
     let mut sums: BTreeMap<&str, i64> = BTreeMap::new();
     for (key, amount) in bank {
         let (account, transfer) = key.split_at(account(0).len());

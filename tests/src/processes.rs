@@ -249,7 +249,15 @@ impl ProcessCluster {
     /// # Errors
     /// As [`Self::start`].
     pub async fn start_with_faults(topology: Topology) -> Result<Self> {
-        Self::prepare_with(&topology, Some(Network::default()))?.start_all().await
+        Self::prepare_with_faults(&topology)?.start_all().await
+    }
+
+    /// As [`Self::prepare`], for a cluster like that of [`Self::start_with_faults`].
+    ///
+    /// # Errors
+    /// As [`Self::prepare`].
+    pub fn prepare_with_faults(topology: &Topology) -> Result<Self> {
+        Self::prepare_with(topology, Some(Network::default()))
     }
 
     /// Starts all processes and waits until they are ready.

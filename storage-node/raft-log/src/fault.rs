@@ -42,6 +42,15 @@ pub enum Unsynced {
     Torn { seed: u64 },
 }
 
+impl Unsynced {
+    fn random(self) -> Option<StdRng> {
+        match self {
+            Self::Lost => None,
+            Self::Torn { seed } => Some(StdRng::seed_from_u64(seed)),
+        }
+    }
+}
+
 /// A file system with fault injection. All clones share their state.
 #[derive(Clone, Default)]
 pub struct FaultFileSystem {
@@ -121,10 +130,7 @@ impl FaultFileSystem {
     /// The real files cannot be changed.
     pub fn power_on(&self, unsynced: Unsynced) -> Result<()> {
         let mut files = self.disk.files.lock();
-        let mut random = match unsynced {
-            Unsynced::Lost => None,
-            Unsynced::Torn { seed } => Some(StdRng::seed_from_u64(seed)),
-        };
+        let mut random = unsynced.random();
         let mut names: Vec<_> = files.drain().collect();
         // Sorted, because the order of a hash map would make runs with the same seed differ.
         names.sort_by(|a, b| a.0.cmp(&b.0));
@@ -134,6 +140,22 @@ impl FaultFileSystem {
         let mut state = self.disk.state.lock();
         state.power_off = false;
         state.generation += 1;
+        Ok(())
+    }
+
+    /// A power failure for a process that is about to end: undoes unsynced writes, and blocks all later ones for ever.
+    ///
+    /// # Errors
+    /// The real files cannot be changed.
+    pub fn freeze_without(&self, unsynced: Unsynced) -> Result<()> {
+        let files = self.disk.files.lock();
+        let mut random = unsynced.random();
+        for (path, open) in files.iter() {
+            let mut undo_log = open.undo_log.lock();
+            undo_log.undo(&open.file, path, random.as_mut())?;
+            std::mem::forget(undo_log);
+        }
+        std::mem::forget(files);
         Ok(())
     }
 

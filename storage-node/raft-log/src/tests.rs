@@ -217,14 +217,32 @@ fn a_failed_sync_is_fatal_and_later_writes_are_refused() {
     let log = EngineLog::open_with(dir.path(), &settings(), Arc::new(disk.clone()), fatal)
         .expect("opens");
     log.write(reset(REPLICA, 10, 1), true).expect("written");
+    let unsynced = dir.path().join(crate::UNSYNCED_FILE);
+    std::fs::write(&unsynced, "boot id").expect("written");
     disk.set_sync(SyncBehaviour::Fails);
     let failed = log.write(append(REPLICA, entries(11..=12, 1)), true);
+    assert_eq!(std::fs::read(unsynced).expect("it stays"), b"", "the next start assumes a loss");
     assert!(matches!(failed, Err(LogError::Io(_))));
     assert_eq!(reasons.lock().len(), 1, "{:?}", reasons.lock());
     disk.set_sync(SyncBehaviour::Normal);
     let again = log.write(append(REPLICA, entries(11..=12, 1)), true);
     assert!(matches!(again, Err(LogError::Io(_))));
     assert_eq!(reasons.lock().len(), 1);
+}
+
+#[test]
+fn an_empty_synced_write_makes_earlier_writes_durable() {
+    let (dir, disk) = (tempfile::tempdir().expect("a folder"), FaultFileSystem::new());
+    let log = open(dir.path(), &disk).expect("opens");
+    log.write(reset(REPLICA, 10, 1), true).expect("written");
+    log.write(append(REPLICA, entries(11..=12, 1)), false).expect("written");
+    log.write(LogWrite::default(), true).expect("synced");
+    log.write(append(REPLICA, entries(13..=13, 1)), false).expect("written");
+    disk.power_off();
+    drop(log);
+    disk.power_on(Unsynced::Lost).expect("undone");
+    let log = open(dir.path(), &disk).expect("opens");
+    assert_eq!(log.load(REPLICA).expect("readable").expect("stored").last_index, 12);
 }
 
 #[test]

@@ -61,6 +61,7 @@ fn check(input: &[u8]) {
     check_state::<state::PendingInstall>(input);
     check_state::<state::DamageMark>(input);
     check_state::<state::SealedReplica>(input);
+    check_state::<state::RejoiningReplica>(input);
 }
 
 /// A key has exactly one encoding, which keeps its order.

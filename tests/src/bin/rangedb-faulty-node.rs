@@ -1,10 +1,10 @@
 //! `rangedb-storage-node` with fault injection: SIGUSR1 delays every sync of the Raft log by [`DELAY`], SIGUSR2
-//! ends the delay.
+//! ends the delay, and SIGPWR ends the process and undoes the unsynced writes of the Raft log.
 //!
-//! Owns: the handling of the two signals. Must not know: the rest of the node, which is unchanged.
+//! Owns: the handling of these signals. Must not know: the rest of the node, which is unchanged.
 
 use anyhow::Result;
-use rangedb_raft_log::fault::{FaultFileSystem, SyncBehaviour};
+use rangedb_raft_log::fault::{FaultFileSystem, SyncBehaviour, Unsynced};
 use rangedb_raft_log::{EngineLog, FatalHook};
 use rangedb_service::{process, server};
 use rangedb_storage_node::{OpenLog, Server, Settings, StartError, start_with};
@@ -16,6 +16,9 @@ use tokio::signal::unix::{SignalKind, signal};
 /// The delay of each sync while the disk is slow.
 const DELAY: Duration = Duration::from_millis(200);
 
+/// Linux's number of the signal.
+const SIGPWR: i32 = 30;
+
 fn main() -> Result<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     server::main(Ok(flags::settings(&arguments)?), start)
@@ -26,11 +29,19 @@ async fn start(settings: Settings) -> Result<Server, StartError> {
     let slow = signal(SignalKind::user_defined1()).expect("SIGUSR1 may be handled");
     let normal = signal(SignalKind::user_defined2()).expect("SIGUSR2 may be handled");
     let _handler = tokio::spawn(handle_signals(disk.clone(), slow, normal));
+    let power = signal(SignalKind::from_raw(SIGPWR)).expect("SIGPWR may be handled");
+    let _power_handler = tokio::spawn(lose_power(disk.clone(), power));
     let open: OpenLog = Box::new(move |path, settings| {
         let fatal: FatalHook = Arc::new(|reason| process::fatal(reason));
         Ok(Arc::new(EngineLog::open_with(path, settings, Arc::new(disk), fatal)?))
     });
     start_with(settings, open).await
+}
+
+async fn lose_power(disk: FaultFileSystem, mut power: tokio::signal::unix::Signal) {
+    power.recv().await;
+    disk.freeze_without(Unsynced::Lost).expect("the files can be changed");
+    process::exit(1);
 }
 
 async fn handle_signals(

@@ -36,6 +36,8 @@ pub struct InvariantChecker {
     pub merges: u64,
     pub crashes: u64,
     pub removals: u64,
+    /// Power failures of nodes that defer syncs.
+    pub rejoins: u64,
 }
 
 impl InvariantChecker {

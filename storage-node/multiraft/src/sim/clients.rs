@@ -5,11 +5,11 @@ use crate::sim::invariants::registers::WriteOutcome;
 use crate::store::handle::{Leadership, ReplicaHandle};
 use parking_lot::Mutex;
 use rangedb_engine::{Engine as _, Family};
-use rangedb_mvcc::key::encode_key;
+use rangedb_mvcc::key::{encode_key, versioned_key};
 use rangedb_proto::internal::v1::{Mutation, WriteCommand};
 use rangedb_replica::proposals::WriteProposal;
 use rangedb_replica::{Input, ProposeError, ReadError};
-use rangedb_types::{Random as _, RangeId};
+use rangedb_types::{Random as _, RangeId, Timestamp};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -125,9 +125,10 @@ impl SimCluster {
         {
             leadership.epoch = now.epoch;
         }
+        let (family, stored_key) = self.stored_key(&key);
         let mutation = Mutation {
-            family: Family::Lock.number(),
-            key: encode_key(&key).into(),
+            family: family.number(),
+            key: stored_key.into(),
             value: value.map(|value| value.to_be_bytes().to_vec().into()),
         };
         let (ends, time) = (Arc::clone(&self.clients.ends), Arc::clone(&self.clients.time));
@@ -159,9 +160,18 @@ impl SimCluster {
         Ok(())
     }
 
+    /// A key has one place, which every write replaces. The sync of a put into the data family may be deferred.
+    fn stored_key(&self, key: &[u8]) -> (Family, Vec<u8>) {
+        if self.plan.deferring_nodes > 0 {
+            (Family::Data, versioned_key(key, Timestamp(1)))
+        } else {
+            (Family::Lock, encode_key(key))
+        }
+    }
+
     pub(super) fn value_at(&self, at: usize, key: &[u8]) -> Option<u64> {
-        let value =
-            self.nodes[at].engine.get(Family::Lock, &encode_key(key)).expect("it is in memory");
+        let (family, key) = self.stored_key(key);
+        let value = self.nodes[at].engine.get(family, &key).expect("it is in memory");
         value.map(|value| u64::from_be_bytes(value.as_ref().try_into().expect("eight bytes")))
     }
 

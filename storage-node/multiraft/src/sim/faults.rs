@@ -62,6 +62,7 @@ impl SimCluster {
     }
 
     pub(super) fn crash(&mut self, at: usize, gently: bool) {
+        let gently = gently || !self.record_power_failure(at);
         self.nodes[at].crash(gently, &mut self.random);
         self.checker.crashes += 1;
         self.checker.clear_node(self.nodes[at].id);

@@ -8,6 +8,7 @@
 mod checker;
 mod clients;
 mod damage;
+mod deferred_syncs;
 mod engine;
 mod faults;
 mod feature_levels;
@@ -39,8 +40,8 @@ use crate::snapshot::sim_worker;
 use crate::store::StoreSettings;
 use crate::store::handle::ReplicaHandle;
 use rangedb_types::{
-    Epoch, NodeId, Random as _, RangeDescriptor, RangeId, Replica as Member, ReplicaRole,
-    SeededRandom, Span,
+    ClusterLevels, Epoch, FeatureLevel, NodeId, Random as _, RangeDescriptor, RangeId,
+    Replica as Member, ReplicaRole, SeededRandom, Span,
 };
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -92,8 +93,15 @@ impl SimCluster {
             if plan.mixed_ticks && id % 2 == 0 {
                 settings.replica.tick /= 3;
             }
+            settings.replica.sync_interval =
+                (id <= plan.deferring_nodes).then_some(Duration::from_secs(1));
             let staged = folder.path().join(id.to_string());
-            nodes.push(Node::new(NodeId(id), staged, settings, &plan.bugs));
+            let node = Node::new(NodeId(id), staged, settings, &plan.bugs);
+            if plan.deferring_nodes > 0 {
+                let second = FeatureLevel::SECOND;
+                node.levels.raise(ClusterLevels { target: second, active: second });
+            }
+            nodes.push(node);
         }
         let mut cluster = Self {
             plan,

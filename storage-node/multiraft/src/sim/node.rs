@@ -7,10 +7,10 @@ use super::power::Power;
 use super::settings::InjectedBugs;
 use crate::snapshot::{self, Snapshots, sim_worker};
 use crate::store::sim_store::SimStore;
-use crate::store::{StoreOptions, StoreSettings};
+use crate::store::{StoreOptions, StoreSettings, mark_rejoining};
 use crate::transport::RaftSender;
 use rangedb_engine::Engine;
-use rangedb_raft_log::RaftLog;
+use rangedb_raft_log::{LogWrite, RaftLog};
 use rangedb_types::{FeatureGate, ManualClock, MonotonicClock, MonotonicTime, NodeId, Random};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -39,6 +39,8 @@ pub struct Node {
     pub staged: u64,
     /// Incremented at every start and every crash.
     pub incarnation: u64,
+    /// It has deferred syncs and lost power since, and its replicas are not marked as rejoining yet.
+    pub may_have_lost_entries: bool,
     settings: StoreSettings,
     /// The feature levels of the node's release and of the cluster.
     pub levels: FeatureGate,
@@ -59,6 +61,7 @@ impl Node {
             folder,
             staged: 0,
             incarnation: 0,
+            may_have_lost_entries: false,
             settings,
             levels: FeatureGate::default(),
         }
@@ -70,6 +73,13 @@ impl Node {
         let installed =
             snapshot::recover(engine.as_ref(), &self.folder).map_err(|error| error.to_string())?;
         let recovered: Vec<_> = installed.keys().copied().collect();
+        if self.defers_syncs() {
+            self.log.write(LogWrite::default(), true).map_err(|error| error.to_string())?;
+        }
+        if self.may_have_lost_entries {
+            mark_rejoining(engine.as_ref(), self.incarnation).map_err(|error| error.to_string())?;
+            self.may_have_lost_entries = false;
+        }
         let transport = Arc::new(SimTransport::new(self.id));
         let store = SimStore::open(StoreOptions {
             node_id: self.id,
@@ -88,6 +98,10 @@ impl Node {
         self.incarnation += 1;
         self.running = Some(RunningNode { store, transport });
         Ok(())
+    }
+
+    pub const fn defers_syncs(&self) -> bool {
+        self.settings.replica.sync_interval.is_some()
     }
 
     /// Crashes the process and, unless `gently`, the machine, which loses unsynced writes.

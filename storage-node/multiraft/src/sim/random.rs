@@ -207,7 +207,7 @@ fn run(seed: u64, plan: Plan) -> Result<SimCluster> {
     Ok(cluster)
 }
 
-fn number(name: &str) -> Option<u64> {
+pub(super) fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().expect("a number is expected"))
 }
 

@@ -15,6 +15,8 @@ pub struct InjectedBugs {
     pub no_epoch_check: bool,
     /// The clock of the first node runs at a third of its speed, so that its leases are too long.
     pub slow_clock: bool,
+    /// A node that defers syncs does not notice a power failure.
+    pub no_rejoining: bool,
 }
 
 /// The parameters of a run.
@@ -29,6 +31,8 @@ pub struct Plan {
     pub mixed_ticks: bool,
     /// Zero in scripted runs, which expect effects without a passage of time.
     pub batch_delay_ms: u64,
+    /// This many nodes, the first ones, sync on an interval.
+    pub deferring_nodes: u64,
     pub bugs: InjectedBugs,
 }
 
@@ -43,6 +47,7 @@ impl Plan {
             moves: true,
             mixed_ticks: seed % 4 == 3,
             batch_delay_ms: 0,
+            deferring_nodes: 0,
             bugs: InjectedBugs::default(),
         }
     }

@@ -47,17 +47,13 @@ impl SimStore {
             raft_thread.handle(task)?;
             worked = true;
         }
+        raft_thread.remove_rejoined()?;
         raft_thread.process_ready(self.shared.clock.now())?;
         Ok(worked)
     }
 
     pub fn tick(&mut self, pair: usize) {
         self.pairs[pair].0.tick(self.shared.clock.now());
-    }
-
-    /// Removes the records of replicas that have rejoined, as a Raft thread does after each tick.
-    pub fn remove_rejoined(&mut self, pair: usize) -> Result<(), String> {
-        self.pairs[pair].0.remove_rejoined()
     }
 
     /// An apply thread handles up to `tasks_max` tasks as one batch. False if there was nothing to do.

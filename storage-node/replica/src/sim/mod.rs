@@ -12,6 +12,7 @@ mod lease_promises;
 mod lost_entries;
 mod quiescence;
 mod random_faults;
+mod rejoining;
 
 use self::disk::SimDisk;
 use super::apply::{Applier, CommittedEntry, Outcome};
@@ -75,6 +76,8 @@ struct Cluster {
     ticks: BTreeMap<u64, Duration>,
     /// Zero unless a test sets it: most tests expect effects without a passage of time.
     batch_delay: Duration,
+    /// The nodes that sync on an interval. Their timers never fire.
+    deferring: Vec<u64>,
     levels: FeatureGate,
     snapshots: NoSnapshots,
     logger: slog::Logger,
@@ -112,6 +115,7 @@ impl Cluster {
             results: WriteResults::default(),
             ticks: BTreeMap::new(),
             batch_delay: Duration::ZERO,
+            deferring: Vec::new(),
             levels: FeatureGate::default(),
             snapshots: NoSnapshots::default(),
             logger: slog::Logger::root(slog::Discard, slog::o!()),
@@ -153,6 +157,7 @@ impl Cluster {
     /// Starts a node from the contents of its disk.
     fn start(&mut self, id: u64) {
         let tick = self.ticks.get(&id).copied().unwrap_or(options().tick);
+        let sync_interval = self.deferring.contains(&id).then_some(Duration::from_secs(1));
         let node = self.nodes.get_mut(&id).expect("a node of the cluster");
         let mut state =
             node.disk.load(ReplicaId(id)).expect("the disk reads").expect("the log exists");
@@ -166,7 +171,7 @@ impl Cluster {
             Arc::clone(&node.applier.descriptor),
             storage.expect("the log reads"),
             node.applier.applied,
-            ReplicaOptions { tick, batch_delay: self.batch_delay, ..options() },
+            ReplicaOptions { tick, batch_delay: self.batch_delay, sync_interval, ..options() },
             &self.logger,
             self.now,
         );
@@ -236,7 +241,7 @@ impl Cluster {
             let persisted = replica.persisted();
             for message in &persisted.send {
                 let acknowledges = message.get_msg_type() == MessageType::MsgAppendResponse;
-                if acknowledges && !message.reject {
+                if acknowledges && !message.reject && !self.deferring.contains(&id) {
                     let durable = node.disk.synced_last_index();
                     assert!(
                         message.index <= durable,
