@@ -1,6 +1,7 @@
 //! The gateways of a store as the members of an etcd cluster: MemberList, Status and Alarm.
 //!
-//! Owns: the ids. Invariant: they are hashes, so that all gateways agree on them, also after a restart.
+//! Owns: the ids. Invariant: they are hashes, so that all gateways agree on them, also after a restart. Gateways
+//! that advertise the same URL are one member.
 
 use super::Port;
 use crate::etcd::to_error;
@@ -50,7 +51,7 @@ impl Members {
 
 fn member(gateway: &EtcdGateway) -> Member {
     Member {
-        id: hash(gateway.address.as_bytes(), gateway.url.as_bytes()),
+        id: hash(b"member", gateway.url.as_bytes()),
         name: gateway.address.clone(),
         // Gateways have no peers, but clients expect a URL.
         peer_ur_ls: vec![gateway.url.clone()],
