@@ -10,6 +10,7 @@ mod damage;
 mod damage_cluster;
 mod disk_states;
 mod etcd;
+mod engines;
 mod full_disk;
 mod hostile;
 mod increments;

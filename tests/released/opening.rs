@@ -1,9 +1,11 @@
 //! Folders and backups of c098985, the first release with feature levels, open unchanged.
 
 use crate::archive::Folders;
-use crate::database::{Database, cli};
+use crate::database::{Database, LIMIT, NODE, cli, listening};
 use crate::{contents, stored};
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
+use rangedb_tests::child::{self, Child};
+use rangedb_tests::{admin, ports, wait};
 use rangedb_types::Timestamp;
 
 #[tokio::test]
@@ -13,6 +15,31 @@ async fn the_dev_folder_of_c098985_opens_whole() -> Result<()> {
     stored::check_versions(&copy.path("dev/node-1"), &copy.expected)?;
     let folders = Folders::unpack("c098985-dev")?;
     contents::check(Database::dev(&folders).await?, &folders.expected, 1).await
+}
+
+#[tokio::test]
+async fn another_engine_joins_a_cluster_of_c098985_only_after_it_is_finalised() -> Result<()> {
+    let folders = Folders::unpack("c098985-dev")?;
+    let database = Database::dev(&folders).await?;
+    let read = |name| -> Result<serde_json::Value> {
+        Ok(serde_json::from_slice(&std::fs::read(folders.path(name))?)?)
+    };
+    let placement = format!("127.0.0.1:{}", read("dev/dev.json")?["placement"]["grpc"]);
+    let own = ["--data-dir", &folders.text("new"), "--placement", &placement, "--engine", "btree"];
+    let arguments = listening(&ports::free_address()?, &own)?;
+    let line = child::expect_refusal(NODE, &arguments).await?;
+    ensure!(line.contains("feature level 1") && line.contains("admin upgrade finalise"), "{line}");
+    ensure!(admin::nodes(&database.client).await?.len() == 1, "the node was registered");
+    ensure!(read("dev/node-1/RANGEDB")?["format_version"] == 1, "c098985 would refuse the folder");
+
+    cli(&["--endpoints", &database.address, "--timeout", "60s", "admin", "upgrade", "finalise"]).await?;
+    let _node = Child::spawn(NODE, &arguments, &folders.path("new.log"))?;
+    wait::until("the node has joined", LIMIT, async || {
+        ensure!(admin::nodes(&database.client).await?.len() == 2);
+        Ok(())
+    })
+    .await?;
+    database.finish()
 }
 
 #[tokio::test]

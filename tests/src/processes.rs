@@ -294,8 +294,10 @@ impl ProcessCluster {
     fn prepare_with(topology: &Topology, network: Option<Network>) -> Result<Self> {
         let folder = tempfile::Builder::new().prefix("rangedb-test-").tempdir()?;
         let node_settings = folder.path().join("node.toml");
-        let engine = crate::engine();
-        let settings = format!("{DISK_CAPACITY}\nengine = {engine:?}\n{}", topology.node_settings);
+        let mut settings = format!("{DISK_CAPACITY}\n{}", topology.node_settings);
+        if !settings.contains("engine =") {
+            settings.insert_str(0, &format!("engine = {:?}\n", crate::engine()));
+        }
         std::fs::write(&node_settings, settings)?;
         let secured = topology.secure.then(|| Secured::prepare(folder.path())).transpose()?;
         let mut cluster = Self {
