@@ -92,6 +92,14 @@ case $part in
         RANGEDB_TEST_ROUNDS=${RANGEDB_TEST_ROUNDS:-20} run_long '(binary(faults) & test(/^(kills|placement|power)::/))
             | (binary(faults) & test(a_copied_folder_of)) | (binary(released) & test(killed))'
         ;;
+    engines)
+        build_tests dev
+        suites='(binary(faults) & test(/^(kills|power)::/)) | (binary(transactions) & not test(/^performance::/))'
+        RANGEDB_TEST_ENGINE=btree run_tests -E "$suites"
+        RANGEDB_TEST_ENGINE=memory run_tests -E "$suites"
+        RANGEDB_TEST_ENGINE=btree RANGEDB_TEST_ENCRYPTED=1 run_tests -E 'binary(faults) & test(/^(kills|power)::/)'
+        RANGEDB_TEST_ENCRYPTED=1 run_tests -E "$suites | (binary(faults) & test(/^(damage|disk_states|full_disk)::/))"
+        ;;
     load)
         build_tests long
         RANGEDB_TEST_SECONDS=60 run_long 'test(twice_the_possible_load)'
