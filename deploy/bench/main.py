@@ -11,6 +11,7 @@ import bulk
 import chart
 import instructions
 import rates
+import storage
 import tables
 from results import Results
 from settings import REPOSITORY, BenchError, Settings, say
@@ -19,7 +20,13 @@ PAGE = REPOSITORY / "docs/benchmarks.md"
 CHART = PAGE.with_suffix(".svg")
 CHART_TEXT = "The rates of RangeDB relative to those of etcd, with gains and losses"
 BEGIN, END = "<!-- `deploy/bench.sh docs` writes from here -->", "<!-- to here -->"
-PARTS = {"rates": rates.run, "bulk": bulk.run, "overload": bulk.run_overload, "instructions": instructions.run}
+PARTS = {
+    "rates": rates.run,
+    "bulk": bulk.run,
+    "overload": bulk.run_overload,
+    "instructions": instructions.run,
+    "storage": storage.run,
+}
 
 
 def run(settings: Settings, results: Results) -> None:

@@ -10,7 +10,8 @@ from pathlib import Path
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 SYSTEMS = ("separate", "server", "etcd")
-PARTS = ("rates", "bulk", "overload", "instructions")
+PARTS = ("rates", "bulk", "overload", "instructions", "storage")
+STORAGE_CONFIGURATIONS = ("rocksdb", "btree", "memory", "encrypted", "cold")
 
 
 class BenchError(Exception):
@@ -40,6 +41,9 @@ class Settings:
     records: list[int]
     restore_bytes: int
     overload_seconds: float
+    storage_configurations: list[str]
+    storage_keys: list[int]
+    storage_seconds: float
     etcd: str
 
     @staticmethod
@@ -61,6 +65,9 @@ class Settings:
                 records=[int(word) for word in words("RECORDS", "300000 3000000")],
                 restore_bytes=int(text("RESTORE_MIB", "512")) << 20,
                 overload_seconds=float(text("OVERLOAD_SECONDS", "60")),
+                storage_configurations=chosen("STORAGE", STORAGE_CONFIGURATIONS),
+                storage_keys=[int(word) for word in words("STORAGE_KEYS", "1000000 10000000")],
+                storage_seconds=float(text("STORAGE_SECONDS", "2")),
                 etcd=text("ETCD", ""),
             )
         except ValueError as error:

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from rates import CEILINGS, ROWS
 from results import Record, Results, median
+from settings import STORAGE_CONFIGURATIONS
 
 COLUMNS = {"separate": "separate processes", "server": "three `server`"}
 # The columns of the processor time: the system, and the kind of process.
@@ -120,6 +121,16 @@ def other_work(results: Results) -> str:
     return table(["work", *COLUMNS.values(), "etcd"], rows)
 
 
+def storage(results: Results) -> str:
+    def cell(rounds: list[Record]) -> str:
+        figure = median(rounds, "figure") if rounds else None
+        return "" if figure is None else f"{figure:.1f}" if figure < 100 else number(figure)
+
+    rows = [[row, *(cell(results.rounds(row, it)) for it in STORAGE_CONFIGURATIONS)] for row in results.rows("storage")]
+    rows.sort(key=lambda row: int(row[0].partition(" ")[0].replace(",", "")))
+    return table(["work", *(f"`{name}`" for name in STORAGE_CONFIGURATIONS)], rows)
+
+
 def markdown(results: Results) -> str:
     rows, systems = comparisons(results), ("etcd", *COLUMNS)
     head = ["work", "clients", "etcd", *COLUMNS.values()]
@@ -135,6 +146,7 @@ def markdown(results: Results) -> str:
         "Median and 99th percentile of the latency, in ms:": table(head, latencies),
         "Processor time for each operation, in µs:": table(["work", "clients", *KINDS], times),
         "Other work:": other_work(results),
+        "One `server` with each way to store data, and values of 100 bytes:": storage(results),
         "Instructions for each operation, with one replica:": table(["work", "instructions"], counts),
     }
     return "\n\n".join(f"{caption}\n\n{body}" for caption, body in sections.items() if body)

@@ -9,7 +9,9 @@ use rangedb_client::{Client, Consistency, Error};
 use rangedb_tests::logs::PEER_LOST;
 use rangedb_tests::small_disk::SmallDisk;
 use rangedb_tests::workload::Profile;
-use rangedb_tests::{ProcessCluster, ServerProcess, Topology, Workload, admin, child, seed, usage, wait};
+use rangedb_tests::{
+    ProcessCluster, ServerProcess, Topology, Workload, admin, child, seed, usage, wait,
+};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
@@ -147,7 +149,9 @@ async fn fill_and_empty(cluster: &mut ProcessCluster, size_bytes: u64) -> Result
         let bytes = fill(&client, size_bytes).await?;
         println!("round {round}: full after {} MiB", bytes / MIB);
         ensure!(bytes > size_bytes / 5, "round {round}: only {bytes} bytes were accepted");
-        ensure!(client.get("kept").await?.is_some() && client.get("filled/00000/0").await?.is_some());
+        ensure!(
+            client.get("kept").await?.is_some() && client.get("filled/00000/0").await?.is_some()
+        );
         client.delete_range("filled/", "filled0").await?;
         cli(cluster, "admin reclaim filled/").await?;
         wait::until("the node has space again", LIMIT, async || {

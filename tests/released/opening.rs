@@ -32,7 +32,8 @@ async fn another_engine_joins_a_cluster_of_c098985_only_after_it_is_finalised() 
     ensure!(admin::nodes(&database.client).await?.len() == 1, "the node was registered");
     ensure!(read("dev/node-1/RANGEDB")?["format_version"] == 1, "c098985 would refuse the folder");
 
-    cli(&["--endpoints", &database.address, "--timeout", "60s", "admin", "upgrade", "finalise"]).await?;
+    cli(&["--endpoints", &database.address, "--timeout", "60s", "admin", "upgrade", "finalise"])
+        .await?;
     let _node = Child::spawn(NODE, &arguments, &folders.path("new.log"))?;
     wait::until("the node has joined", LIMIT, async || {
         ensure!(admin::nodes(&database.client).await?.len() == 2);
