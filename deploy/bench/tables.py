@@ -123,8 +123,7 @@ def other_work(results: Results) -> str:
 
 def storage(results: Results) -> str:
     def cell(rounds: list[Record]) -> str:
-        figure = median(rounds, "figure") if rounds else None
-        return "" if figure is None else f"{figure:.1f}" if figure < 100 else number(figure)
+        return number(median(rounds, "figure")) if rounds else NOTHING
 
     rows = [[row, *(cell(results.rounds(row, it)) for it in STORAGE_CONFIGURATIONS)] for row in results.rows("storage")]
     rows.sort(key=lambda row: int(row[0].partition(" ")[0].replace(",", "")))
