@@ -43,7 +43,7 @@ pub enum RequestError {
     NodeOverloaded(&'static str),
     /// Nothing was done: a majority of the range's disks is full.
     #[error(
-        "the disks are full and accept no new data; delete data and run `rangedb-cli admin reclaim`, or add disks or nodes"
+        "the disks are full, or the memory of the engine `memory`, and accept no new data; delete data and run `rangedb-cli admin reclaim`, or add space or nodes"
     )]
     StorageFull,
     /// Nothing was done.
