@@ -7,3 +7,4 @@ mod idle;
 mod nodes;
 mod pauses;
 mod sizes;
+mod tiers;

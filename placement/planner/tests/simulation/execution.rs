@@ -170,6 +170,7 @@ impl World {
             writes: left.writes,
             merging: None,
             frozen_since: 0,
+            tier: left.tier,
         };
         self.ranges.insert(index + 1, right);
         self.splits += 1;

@@ -10,6 +10,7 @@ mod invariants;
 mod large;
 mod random_faults;
 mod scale;
+mod tiers;
 mod world;
 
 const SEEDS: u64 = 20;

@@ -7,7 +7,7 @@ use rangedb_planner::{
 };
 use rangedb_types::{
     Epoch, NodeId, Random as _, RangeDescriptor, RangeId, Replica, ReplicaId, ReplicaRole,
-    SeededRandom, Span,
+    SeededRandom, Span, Tier,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash as _};
@@ -47,6 +47,8 @@ pub struct Range {
     pub writes: u64,
     pub merging: Option<PendingMerge>,
     pub frozen_since: u64,
+    /// Where a pin or its use puts it; `None` if placement has not decided.
+    pub tier: Option<Tier>,
 }
 
 /// Bugs injected into the simulation, to prove that the invariants detect them.
@@ -62,6 +64,8 @@ pub enum InjectedBug {
     LearnersVanish,
     /// All nodes report the same zone.
     ZonesAreHidden,
+    /// All nodes report the hot tier.
+    TiersAreHidden,
     /// Every copy is counted twice.
     MovesCountTwice,
     /// Replicas on the first node are missing from the view.
@@ -172,6 +176,7 @@ impl World {
                 writes: 10,
                 merging: None,
                 frozen_since: 0,
+                tier: Some(Tier::Hot),
             });
         }
     }
@@ -228,6 +233,9 @@ impl World {
             if self.bug == InjectedBug::ZonesAreHidden {
                 view.zone.clear();
             }
+            if self.bug == InjectedBug::TiersAreHidden {
+                view.tier = Tier::Hot;
+            }
             if self.bug == InjectedBug::DisksLookEmpty {
                 view.available_bytes = view.capacity_bytes;
             }
@@ -268,6 +276,7 @@ impl World {
                 .filter(|_| range.reads + range.writes >= BUSY_REQUESTS_MIN)
                 .map_or(Duration::ZERO, |since| ROUND * (self.round - since) as u32),
             load_splittable: true,
+            tier: range.tier,
             merging: range.merging,
             frozen_for: range
                 .merging

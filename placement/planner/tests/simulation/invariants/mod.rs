@@ -8,6 +8,7 @@ pub mod majority_kept;
 pub mod one_per_node;
 pub mod sound_plans;
 pub mod stability;
+pub mod tiers;
 pub mod zones;
 
 use crate::world::World;
