@@ -205,6 +205,61 @@ groups:
           summary: '{{ $labels.instance }} has found damaged data'
           runbook: 'Check the disk and the memory of the machine; drain the node if it happens again.'
 
+      - alert: RangeDBRangesMisplaced
+        expr: |
+          max by (cluster) (
+            rangedb_placement_ranges_misplaced_blocked
+            and on (cluster, instance) rangedb_placement_is_leader == 1
+          ) > 0
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: '{{ $value }} ranges cannot move to their tier'
+          runbook: 'Read the reason in `rangedb-cli admin cluster status`; usually the tier needs another node.'
+
+      - alert: RangeDBReplicasRejoining
+        expr: rangedb_store_rejoining_replicas_count > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: '{{ $value }} replicas of {{ $labels.instance }} do not vote after a power failure'
+          runbook: 'Start all storage nodes, and stop none; `rangedb-cli admin cluster status` says what is missing.'
+
+      - alert: RangeDBPossibleLoss
+        expr: |
+          max by (cluster) (
+            rangedb_placement_possible_loss
+            and on (cluster, instance) rangedb_placement_is_leader == 1
+          ) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: 'A power failure may have lost acknowledged writes'
+          runbook: 'Read the time in `rangedb-cli admin cluster status`, and check the last writes before it.'
+
+      - alert: RangeDBMemoryEngineFull
+        expr: rangedb_engine_memory_data_state >= 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: 'The memory engine of {{ $labels.instance }} is filling up'
+          runbook: 'Raise `memory_data` and `memory_limit`, add a storage node, or delete data.'
+
+      - alert: RangeDBDamageUnrepairable
+        expr: rangedb_node_damage_unrepairable == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: '{{ $labels.instance }} has damaged data that it cannot repair'
+          runbook: 'Add a node with an empty data folder, then drain and remove this one.'
+
+      - alert: RangeDBEncryptionKeysUnreadable
+        expr: rangedb_encryption_key_refresh_failing == 1
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: '{{ $labels.instance }} cannot refresh its encryption keys'
+          runbook: 'Repair the key file or the key command before the process stops; `rangedb-cli admin keys status` has the error.'
+
       - alert: RangeDBBackupOverdue
         expr: |
           max by (cluster) (

@@ -82,7 +82,8 @@ async fn a_tier_is_set_beside_the_other_rules_and_moves_only_its_prefix() -> Res
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_pinned_prefix_moves_to_cold_nodes_and_back_under_load_and_is_smaller_there() -> Result<()> {
+async fn a_pinned_prefix_moves_to_cold_nodes_and_back_under_load_and_is_smaller_there() -> Result<()>
+{
     let (mut cluster, client) = start(1, 3).await?;
     write_archive(&client).await?;
     let profile = Profile { writers: 2, readers: 1, ..Profile::new(seed()) };
@@ -127,11 +128,13 @@ async fn write_archive(client: &Client) -> Result<()> {
         while text.len() < 4_096 {
             let [name, city] = [(); 2].map(|()| &words[random.random_range(0..words.len())]);
             let (count, cents) = (random.random_range(1..9), random.random_range(100..9_999));
-            text += &format!(r#"{{"item":"{name}","city":"{city}","count":{count},"cents":{cents}}},"#);
+            text +=
+                &format!(r#"{{"item":"{name}","city":"{city}","count":{count},"cents":{cents}}},"#);
         }
         text
     };
-    let orders: Vec<_> = (0..2_048).map(|number| (format!("archive/{number:05}"), order())).collect();
+    let orders: Vec<_> =
+        (0..2_048).map(|number| (format!("archive/{number:05}"), order())).collect();
     let puts = stream::iter(orders).map(|(key, value)| client.put(key, value));
     puts.buffer_unordered(32).try_collect::<Vec<_>>().await?;
     Ok(())

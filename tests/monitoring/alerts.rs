@@ -2,7 +2,7 @@
 
 use crate::drill::{Drill, PREFIX};
 use crate::prometheus::RULES;
-use crate::{LIMIT, dashboards};
+use crate::{LIMIT, dashboards, storage_states};
 use anyhow::{Result, bail, ensure};
 use rand::RngCore as _;
 use rangedb_client::Client;
@@ -47,7 +47,7 @@ const EXHAUSTED: &[&str] = &[
     "ProcessRestarting",
 ];
 const DATA: &[&str] = &["DamageDetected", "BackupOverdue"];
-const ALL: &[&[&str]] = &[SLOW, LOST, EXHAUSTED, DATA];
+const ALL: &[&[&str]] = &[SLOW, LOST, EXHAUSTED, DATA, storage_states::ALERTS];
 
 #[test]
 fn every_alert_has_a_fault_and_a_runbook_entry() {
@@ -77,13 +77,16 @@ fn links(one: &ServerProcess, others: &[ServerProcess]) -> Vec<Link> {
     others.iter().flat_map(|other| [(one, other.process()), (other.process(), one)]).collect()
 }
 
-fn set_variable(server: &mut ServerProcess, name: &str, value: &str) {
+pub fn set_variable(server: &mut ServerProcess, name: &str, value: &str) {
     server.environment.push((name.to_owned(), value.to_owned()));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dashboards_have_data_and_slow_parts_raise_their_alerts() -> Result<()> {
-    let mut cluster = ProcessCluster::start_with_faults(topology(3, true)).await?;
+    let mut cluster = ProcessCluster::prepare_with_faults(&topology(3, true))?;
+    // Only an encrypted process has the metrics of keys.
+    storage_states::encrypt(&mut cluster.nodes[0])?;
+    let mut cluster = cluster.start_all().await?;
     let (mut drill, network) = (Drill::start(&cluster).await?, cluster.network()?);
     dashboards::check(&drill, &mut cluster).await?;
     drill.expect_quiet(&ALL.concat()).await?;
@@ -227,7 +230,7 @@ async fn break_audit_log(drill: &Drill, folder: &Path) -> Result<()> {
 }
 
 /// Writes for ever, because the disk has space again when the Raft log is cut.
-async fn fill_disk(client: Client) {
+pub async fn fill_disk(client: Client) {
     for number in 0_u64.. {
         let mut value = vec![0; 1 << 20];
         rand::rng().fill_bytes(&mut value);

@@ -28,6 +28,9 @@ struct StatusJson {
     pending: Vec<PendingJson>,
     damage: Vec<String>,
     power_failures: Vec<String>,
+    /// Ranges with a replica outside their tier, and those among them that cannot move.
+    misplaced: u64,
+    misplaced_blocked: u64,
 }
 
 #[derive(Debug, Serialize)]
@@ -66,6 +69,8 @@ impl StatusJson {
             under_replicated: status.under_replicated,
             damage: status.damage.clone(),
             power_failures: status.power_failures.clone(),
+            misplaced: status.misplaced_ranges,
+            misplaced_blocked: status.misplaced_ranges_blocked,
             operators: status.operators.iter().map(operator).collect(),
             pending: status
                 .pending
@@ -95,6 +100,13 @@ fn text(json: &StatusJson, status: &ClusterStatusResponse) -> String {
         format!("\n{}", super::placement::text(&json.placement)),
         format!("\n{}", super::nodes::text(&nodes)),
     ];
+    if json.misplaced > 0 {
+        let (all, blocked) = (json.misplaced, json.misplaced_blocked);
+        parts.insert(
+            3,
+            format!("tiers      {all} with a replica in the other tier ({blocked} blocked)"),
+        );
+    }
     if !status.backup_warnings.is_empty() {
         parts.push(format!("\nBACKUPS\n{}", status.backup_warnings.join("\n")));
     }
@@ -148,6 +160,8 @@ mod tests {
             pending: vec![PendingWork { reason: "too few nodes".into() }],
             damage: vec!["d".into()],
             power_failures: vec!["p".into()],
+            misplaced_ranges: 2,
+            misplaced_ranges_blocked: 1,
         };
         let json = StatusJson::new(&status);
         assert_eq!(
@@ -158,10 +172,11 @@ mod tests {
                 r#""nodes":1,"nodes_up":1,"ranges":1,"under_replicated":1,"#,
                 r#""operators":[{"range_id":1,"description":"w","reason":"y","what":"w","why":"y"}],"#,
                 r#""pending":[{"reason":"too few nodes","why":"too few nodes"}],"damage":["d"],"#,
-                r#""power_failures":["p"]}"#
+                r#""power_failures":["p"],"misplaced":2,"misplaced_blocked":1}"#
             )
         );
         let text = text(&json, &status);
+        assert!(text.contains("2 with a replica in the other tier (1 blocked)"), "{text}");
         assert!(text.contains("too few nodes") && text.contains("(1 with too few live"), "{text}");
     }
 }

@@ -58,6 +58,11 @@ pub struct NodeJson {
     sync_interval_ms: u64,
     /// Replicas that do not vote after a power failure.
     rejoining_replicas: u64,
+    /// hot | cold
+    tier: String,
+    /// rocksdb | btree | memory; empty until the node has reported it.
+    engine: String,
+    encrypted: bool,
 }
 
 impl NodeJson {
@@ -78,6 +83,9 @@ impl NodeJson {
             problem: node.problem.clone(),
             sync_interval_ms: node.sync_interval_ms,
             rejoining_replicas: node.rejoining_replicas,
+            tier: if node.tier.is_empty() { "hot".to_owned() } else { node.tier.clone() },
+            engine: node.engine.clone(),
+            encrypted: node.encrypted,
         }
     }
 }
@@ -126,8 +134,10 @@ fn print_plan(plan: &NodePlan, execution: ExecutionArgs, admin: &Admin) -> Resul
 }
 
 pub fn text(nodes: &[NodeJson]) -> String {
-    let head =
-        ["NODE", "ADDRESS", "ZONE", "STATE", "REPLICAS", "LEADERS", "USED", "CAPACITY", "DISK"];
+    let head = [
+        "NODE", "ADDRESS", "ZONE", "STATE", "REPLICAS", "LEADERS", "USED", "CAPACITY", "DISK",
+        "TIER", "ENGINE",
+    ];
     let row = |node: &NodeJson| {
         vec![
             node.node_id.to_string(),
@@ -139,6 +149,12 @@ pub fn text(nodes: &[NodeJson]) -> String {
             indicatif::BinaryBytes(node.used_bytes).to_string(),
             indicatif::BinaryBytes(node.capacity_bytes).to_string(),
             node.disk.clone(),
+            node.tier.clone(),
+            match (node.engine.as_str(), node.encrypted) {
+                ("", _) => "-".to_owned(),
+                (engine, true) => format!("{engine}, encrypted"),
+                (engine, false) => engine.to_owned(),
+            },
         ]
     };
     let mut text = output::table(&head, nodes.iter().map(row));

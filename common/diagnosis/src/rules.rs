@@ -3,6 +3,8 @@
 //! Owns: what counts as a problem, and the words for it. Must not know: how the survey is collected. Invariant: a
 //! remedy that can lose data is named only after the one that cannot.
 
+mod storage;
+
 use super::survey::{
     ClusterFacts, MEMBER_LAG_MAX, ServerKind, Survey, SurveyedProcess, has_majority, is_live,
     range_list, release_order,
@@ -58,11 +60,13 @@ pub fn diagnose(survey: &Survey) -> Vec<Diagnosis> {
             found.check_members(survey, cluster);
             found.check_nodes(survey, cluster);
             found.check_reported_problems(cluster);
+            found.check_storage(cluster);
             found.check_upgrade(cluster);
             found.check_configuration(cluster, survey.taken);
         }
         Err(why) => found.explain_missing_leader(survey, why),
     }
+    found.check_encryption(survey);
     for process in &survey.processes {
         found.check_availability(process);
         if let Ok(report) = &process.report {
@@ -81,13 +85,19 @@ impl Diagnoses {
         self.0.push(Diagnosis { severity, rule, problem, remedy: remedy.to_owned() });
     }
 
-    fn add_sentences(&mut self, rule: &'static str, sentences: &[String], remedy: &str) {
+    fn add_sentences(
+        &mut self,
+        severity: Severity,
+        rule: &'static str,
+        sentences: &[String],
+        remedy: &str,
+    ) {
         let mut shown: Vec<_> = sentences.iter().take(SENTENCES_MAX).cloned().collect();
         if sentences.len() > SENTENCES_MAX {
             shown.push(format!("and {} more", sentences.len() - SENTENCES_MAX));
         }
         if !shown.is_empty() {
-            self.add(Warning, rule, shown.join("\n"), remedy);
+            self.add(severity, rule, shown.join("\n"), remedy);
         }
     }
 
@@ -221,12 +231,9 @@ impl Diagnoses {
         let blocked: Vec<_> =
             cluster.status.pending.iter().map(|work| work.reason.clone()).collect();
         let remedy = "placement makes these changes as soon as their reasons are gone";
-        self.add_sentences("blocked_change", &blocked, remedy);
-        let remedy =
-            "check the disks of these nodes; docs/damage.md says what is repaired automatically";
-        self.add_sentences("damage", &cluster.status.damage, remedy);
+        self.add_sentences(Warning, "blocked_change", &blocked, remedy);
         let remedy = "`admin backup status` shows the jobs and their errors (docs/backup.md)";
-        self.add_sentences("backup", &cluster.status.backup_warnings, remedy);
+        self.add_sentences(Warning, "backup", &cluster.status.backup_warnings, remedy);
     }
 
     fn check_upgrade(&mut self, cluster: &ClusterFacts) {
@@ -303,7 +310,11 @@ impl Diagnoses {
             }
             _ => "enlarge it, or remove other files from it",
         };
-        if disk >= DISK_FULL {
+        let memory = gauge("rangedb_engine_memory_data_state");
+        // The state of the disk includes that of this memory, and is measured more often.
+        if memory > 0.0 && disk <= memory + 1.0 {
+            self.report_full_memory_engine(process, disk.max(memory) >= DISK_FULL);
+        } else if disk >= DISK_FULL {
             self.add(Critical, "disk_full", format!("the disk of {process} is full"), remedy);
         } else if disk > 0.0 {
             self.add(Warning, "disk_low", format!("the disk of {process} is nearly full"), remedy);

@@ -5,6 +5,7 @@ use rangedb_proto::v1::{
     ConfigEntry, NodeStatus, PendingWork, PlacementMember, ProcessStatus, RangeStatus,
     ReplicaStatus, VersionHold,
 };
+use rangedb_service::encryption::EncryptionStatus;
 use rangedb_service::inspection::ProcessReport;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -107,6 +108,44 @@ fn a_member_does_not_stop_while_the_node_in_its_process_is_needed() {
     assert_eq!(survey.blockers("placement/2"), "");
     survey.processes[index("p2")].address = "n2".into();
     assert!(survey.blockers("placement/2").contains("no majority of replicas"));
+}
+
+#[test]
+fn each_state_of_storage_is_found_by_its_rule_only() {
+    let cases: [(&str, Fault); _] = [
+        ("damage_unrepairable", |it| it.facts().status.damage.push("cannot be repaired".into())),
+        ("power_failure", |it| it.facts().status.power_failures.push("waiting: node 2".into())),
+        ("possible_loss", |it| it.facts().status.power_failures.push("possible loss: ".into())),
+        ("replicas_rejoining", |it| it.facts().status.nodes[0].rejoining_replicas = 1),
+        ("interval_sync", |it| it.facts().status.nodes[0].sync_interval_ms = 100),
+        ("tier_moves", |it| it.facts().status.misplaced_ranges = 1),
+        ("memory_engine_low", |it| it.set_gauge("rangedb_engine_memory_data_state", 1)),
+        ("memory_engine_full", |it| {
+            it.set_gauge("rangedb_engine_memory_data_state", 3);
+            it.set_gauge("rangedb_process_disk_state", 3);
+        }),
+        ("partly_encrypted", |it| it.report("n1").encryption = Some(EncryptionStatus::default())),
+        ("keys_unreadable", |it| encrypt_all(it).last_error = Some("no such file".into())),
+        ("master_keys_differ", |it| encrypt_all(it).master_key = "new".into()),
+    ];
+    for (rule, fault) in cases {
+        let mut survey = healthy();
+        fault(&mut survey);
+        assert_eq!(survey.rules(), [rule]);
+    }
+    let mut survey = healthy();
+    encrypt_all(&mut survey);
+    assert!(survey.rules().is_empty(), "gateways store nothing");
+    survey.facts().status.nodes[0].rejoining_replicas = 1;
+    assert!(survey.blockers("node/2").contains("no majority of replicas"));
+}
+
+/// Returns the status of the first node.
+fn encrypt_all(survey: &mut Survey) -> &mut EncryptionStatus {
+    for name in PROCESSES.into_iter().filter(|name| !name.starts_with('g')) {
+        survey.report(name).encryption = Some(EncryptionStatus::default());
+    }
+    survey.report("n1").encryption.as_mut().unwrap()
 }
 
 #[test]

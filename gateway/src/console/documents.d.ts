@@ -39,6 +39,12 @@ interface StorageNode {
   used_bytes: number;
   capacity_bytes: number;
   disk: string;
+  tier: string;
+  /** Empty until the node has reported it. */
+  engine: string;
+  /** 0 if the node syncs every write. */
+  sync_interval_ms: number;
+  rejoining_replicas: number;
 }
 
 interface Process {
@@ -54,6 +60,7 @@ interface Figures {
   process: string;
   release: string;
   is_ready: boolean;
+  is_encrypted: boolean;
   uptime_ms: number;
   memory_bytes: number | null;
   connections: number | null;

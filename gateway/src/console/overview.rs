@@ -68,6 +68,10 @@ fn node_json(node: &NodeStatus) -> Value {
         "used_bytes": node.used_bytes,
         "capacity_bytes": node.capacity_bytes,
         "disk": node.disk,
+        "tier": node.tier,
+        "engine": node.engine,
+        "sync_interval_ms": node.sync_interval_ms,
+        "rejoining_replicas": node.rejoining_replicas,
     })
 }
 
@@ -93,6 +97,7 @@ fn figures_json(kind: ServerKind, report: &ProcessReport) -> Value {
         "process": if report.process.is_empty() { &report.instance } else { &report.process },
         "release": report.software_version,
         "is_ready": report.not_ready.is_none(),
+        "is_encrypted": report.encryption.is_some(),
         "uptime_ms": report.uptime_ms,
         "memory_bytes": report.gauges.get("rangedb_process_resident_memory_bytes"),
         "connections": report.gauges.get("rangedb_grpc_connections"),

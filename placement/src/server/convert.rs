@@ -30,6 +30,8 @@ pub(super) fn nodes(leader: &LeaderState) -> Vec<wire::NodeStatus> {
                     region: node.locality.region.clone(),
                     rack: node.locality.rack.clone(),
                     tier: node.tier.to_string(),
+                    engine: stats.engine.to_owned(),
+                    encrypted: stats.is_encrypted,
                     software_version: node.software_version.clone(),
                     disk: stats.disk.label().to_owned(),
                     problem: view.problem(node, now, dead_after),

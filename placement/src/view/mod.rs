@@ -38,6 +38,8 @@ pub const LEADER_STALE_AFTER: Duration = Duration::from_secs(10);
 /// How long a reported range is kept that is not in the range map: it may not have been stored yet.
 const UNSTORED_RANGE_KEPT_FOR: Duration = Duration::from_secs(10);
 
+const ENGINES: [&str; 3] = ["rocksdb", "btree", "memory"];
+
 /// Identifies one stream of a node. Ids increase, so that events of an earlier stream can be ignored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SessionId(pub u64);
@@ -56,6 +58,9 @@ pub struct NodeStats {
     /// Zero if the node syncs every write.
     pub sync_interval_ms: u64,
     pub rejoining_replicas: u64,
+    /// Empty if the node has not reported it.
+    pub engine: &'static str,
+    pub is_encrypted: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -248,6 +253,8 @@ impl View {
             disk: disk_state(heartbeat.disk),
             sync_interval_ms: heartbeat.sync_interval_ms,
             rejoining_replicas: heartbeat.rejoining_replicas,
+            engine: ENGINES.into_iter().find(|it| *it == heartbeat.engine).unwrap_or_default(),
+            is_encrypted: heartbeat.encrypted,
         };
         let halted: Vec<_> = heartbeat.halted.iter().map(halted_replica).collect();
         let halted_changed = node.halted != halted;

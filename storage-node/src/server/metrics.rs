@@ -2,10 +2,12 @@
 //!
 //! Owns: the sampling and these metrics. Must not know: how the values are computed.
 
+use crate::settings::Settings;
 use prometheus::{Counter, IntCounter, IntGauge, register_counter};
-use prometheus::{register_int_counter, register_int_gauge};
-use rangedb_engine::{Engine, EngineStats};
+use prometheus::{IntGaugeVec, register_int_counter, register_int_gauge, register_int_gauge_vec};
+use rangedb_engine::{Engine, EngineStats, MemorySpace};
 use rangedb_multiraft::store::Store;
+use rangedb_types::{DiskSpace, DiskState};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 use tokio::time::{MissedTickBehavior, interval};
@@ -29,6 +31,10 @@ struct Metrics {
     block_cache_misses: IntCounter,
     version_cache: IntGauge,
     iterator_moves: IntCounter,
+    memory_data: IntGauge,
+    memory_data_limit: IntGauge,
+    memory_data_state: IntGauge,
+    storage: IntGaugeVec,
     follower_lag: IntGauge,
     lagging_followers: IntGauge,
 }
@@ -75,6 +81,21 @@ static METRICS: LazyLock<Metrics> = LazyLock::new(|| {
             "rangedb_engine_iterator_moves_total",
             "Seeks and steps of iterators: the records that reads and background work have visited",
         ),
+        memory_data: gauge("rangedb_engine_memory_data_bytes", "Data of the memory engine"),
+        memory_data_limit: gauge(
+            "rangedb_engine_memory_data_limit_bytes",
+            "The setting memory_data; 0 with other engines",
+        ),
+        memory_data_state: gauge(
+            "rangedb_engine_memory_data_state",
+            "How full the memory engine is, as the state of a disk: 0 normal to 4 critical",
+        ),
+        storage: register_int_gauge_vec!(
+            "rangedb_node_storage_info",
+            "Always 1; the labels say how the node stores its data",
+            &["engine", "tier", "sync", "encrypted"]
+        )
+        .expect(ONCE),
         follower_lag: gauge(
             "rangedb_raft_follower_lag_entries",
             "Log entries that the slowest follower lacks, of all ranges that this node leads",
@@ -85,6 +106,14 @@ static METRICS: LazyLock<Metrics> = LazyLock::new(|| {
         ),
     }
 });
+
+/// Shows the settings that decide how the node stores its data.
+pub(super) fn show_storage(settings: &Settings, store: &Store) {
+    let sync = if store.sync_interval().is_some() { "interval" } else { "always" };
+    let encrypted = if settings.encryption.is_on() { "true" } else { "false" };
+    let labels = [settings.engine.as_str(), settings.tier.label(), sync, encrypted];
+    METRICS.storage.with_label_values(&labels).set(1);
+}
 
 /// Updates the metrics until cancelled.
 pub(super) async fn sample(store: Store, engine: Arc<dyn Engine>, stop: CancellationToken) {
@@ -98,8 +127,9 @@ pub(super) async fn sample(store: Store, engine: Arc<dyn Engine>, stop: Cancella
             _ = ticks.tick() => {}
         }
         let engine = Arc::clone(&engine);
-        match tokio::task::spawn_blocking(move || engine.stats()).await {
-            Ok(now) => {
+        match tokio::task::spawn_blocking(move || (engine.stats(), engine.disk_usage())).await {
+            Ok((now, usage)) => {
+                usage.memory.into_iter().for_each(update_memory);
                 update_engine(&before, &now);
                 before = now;
             }
@@ -130,6 +160,13 @@ fn update_engine(before: &EngineStats, now: &EngineStats) {
     metrics.block_cache_hits.inc_by(grown(now.block_cache_hits, before.block_cache_hits));
     metrics.block_cache_misses.inc_by(grown(now.block_cache_misses, before.block_cache_misses));
     metrics.iterator_moves.inc_by(grown(now.iterator_moves, before.iterator_moves));
+}
+
+fn update_memory(MemorySpace { size_bytes, used_bytes }: MemorySpace) {
+    let space = DiskSpace { size_bytes, free_bytes: size_bytes.saturating_sub(used_bytes) };
+    METRICS.memory_data.set(gauge(used_bytes));
+    METRICS.memory_data_limit.set(gauge(size_bytes));
+    METRICS.memory_data_state.set(DiskState::of(space) as i64);
 }
 
 fn update_followers(store: &Store) {
@@ -166,6 +203,9 @@ mod tests {
             "rangedb_engine_block_cache_misses_total",
             "rangedb_engine_iterator_moves_total",
             "rangedb_engine_level0_files",
+            "rangedb_engine_memory_data_bytes",
+            "rangedb_engine_memory_data_limit_bytes",
+            "rangedb_engine_memory_data_state",
             "rangedb_engine_memtable_bytes",
             "rangedb_engine_memtables",
             "rangedb_engine_pending_compaction_bytes",

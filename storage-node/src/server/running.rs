@@ -221,6 +221,7 @@ impl SharedParts {
         let PeerConnections { identity, addresses, outbox, reachability, .. } = &self.connections;
         background
             .spawn(|stop| Arc::clone(reachability).run(*identity, Arc::clone(addresses), stop));
+        metrics::show_storage(&context.settings, store);
         background.spawn(|stop| metrics::sample(store.clone(), self.engine(), stop));
         let disk = DiskMonitor {
             guard: Arc::clone(&opened.disk),

@@ -12,6 +12,9 @@ const OUTAGES = {
   range_no_majority: "Some keys are not available",
   range_no_leader: "Some keys are not available",
   disk_full: "A disk is full",
+  memory_engine_full: "A memory engine is full",
+  power_failure: "Some keys are not available after a power failure",
+  damage_unrepairable: "A node is damaged",
 };
 
 /** @param {import("./rates.js").Sample} sample */

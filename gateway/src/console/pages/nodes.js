@@ -73,7 +73,7 @@ function processRow({ overview, servers }, process) {
   const [node, activity] = [statusOf(overview, process), servers.get(serverName(process))];
   const served = kind === "placement" ? undefined : activity;
   const name = { node: `Node ${id}`, placement: `Placement ${id || ""}`, gateway: "This gateway" }[kind];
-  const place = [address, node?.locality.filter(Boolean).join("/")].filter(Boolean).join(" · ");
+  const place = [address, node?.locality.filter(Boolean).join("/"), ...storage(process, node)].filter(Boolean);
   const numbers = [
     count(node?.replicas),
     count(node?.leaders),
@@ -86,7 +86,7 @@ function processRow({ overview, servers }, process) {
   ];
   const row = make(
     "tr",
-    make("td", make("b", name), make("span.muted.place", place)),
+    make("td", make("b", name), make("span.muted.place", place.join(" · "))),
     make("td", stateBadge(overview, process)),
     make("td", node && diskGauge(node)),
     ...numbers.map((text) => make("td.number", text)),
@@ -96,11 +96,25 @@ function processRow({ overview, servers }, process) {
   return row;
 }
 
+/**
+ * How a process stores its data, where that differs from the defaults.
+ * @param {Process} process @param {StorageNode | undefined} node
+ */
+function storage({ figures }, node) {
+  return [
+    node?.engine !== "rocksdb" && node?.engine,
+    node?.tier === "cold" && "cold",
+    figures?.is_encrypted && "encrypted",
+    node?.sync_interval_ms && `syncs every ${node.sync_interval_ms} ms`,
+  ];
+}
+
 /** @param {Overview} overview @param {Process} process */
 function stateBadge(overview, process) {
   const member = process.kind === "placement" && overview.cluster?.members.find((it) => it.id === process.id);
   const state = member ? member.role : (statusOf(overview, process)?.state ?? "up");
   if (!process.figures) return badge("bad", state === "down" ? state : "no response");
+  if (statusOf(overview, process)?.rejoining_replicas) return badge("warn", "rejoining");
   if (!process.figures.is_ready) return badge("warn", "not ready");
   return badge(TONES[state] ?? "warn", state);
 }

@@ -68,7 +68,8 @@ fn after_random_faults_and_changes_of_tiers_every_range_is_as_far_in_its_tier_as
 
 #[test]
 fn hidden_tiers_are_detected() {
-    let mut failures = (0..10).filter_map(|seed| run_with_faults(seed, InjectedBug::TiersAreHidden).err());
+    let mut failures =
+        (0..10).filter_map(|seed| run_with_faults(seed, InjectedBug::TiersAreHidden).err());
     assert!(failures.any(|why| why.contains("could replace node")));
 }
 
@@ -84,7 +85,8 @@ fn each_tier_is_balanced_by_itself_and_few_copies_are_wasted() {
         settle(&mut world).unwrap();
         for (tier, replicas, leaders) in [(Tier::Hot, 6, 2), (Tier::Cold, 36, 12)] {
             let counts = counts(&world, tier);
-            let is_even = |it: &(usize, usize)| it.0.abs_diff(replicas) <= 2 && it.1.abs_diff(leaders) <= 1;
+            let is_even =
+                |it: &(usize, usize)| it.0.abs_diff(replicas) <= 2 && it.1.abs_diff(leaders) <= 1;
             assert!(counts.iter().all(is_even), "{tier}: {counts:?}");
         }
         invariants::few_moves::check(&world, world.copies, 3 * 48).unwrap();
@@ -114,7 +116,10 @@ fn repair_comes_before_the_tier_and_a_new_leader_of_placement_moves_nothing() {
         for (dead, cold) in [(6, 20), (5, 10)] {
             world.kill_now(NodeId(dead));
             settle(&mut world).unwrap();
-            assert_eq!((replicas(&world, Tier::Hot), replicas(&world, Tier::Cold)), (30 - cold, cold));
+            assert_eq!(
+                (replicas(&world, Tier::Hot), replicas(&world, Tier::Cold)),
+                (30 - cold, cold)
+            );
         }
         let explanation = world.plan().1;
         assert_eq!((explanation.misplaced().ranges, explanation.misplaced().blocked), (10, 10));

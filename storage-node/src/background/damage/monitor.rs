@@ -9,7 +9,7 @@ use super::files::{affects, has_other_voter, is_replaceable};
 use super::journal::DamageJournal;
 use super::majority::Agreement;
 use super::{DamageTasks, unix_time};
-use prometheus::{IntCounter, register_int_counter};
+use prometheus::{IntCounter, IntGauge, register_int_counter, register_int_gauge};
 use rangedb_engine::{DamagedFile, Durability, WriteBatch};
 use rangedb_multiraft::snapshot;
 use rangedb_multiraft::store::ReplicaStatus;
@@ -35,6 +35,14 @@ static DETECTED: LazyLock<IntCounter> = LazyLock::new(|| {
     register_int_counter!(
         "rangedb_node_damage_detected_total",
         "Wrong checksums in files of this node, and replicas that differed from others; kept across restarts"
+    )
+    .expect("every metric has a unique name")
+});
+
+static UNREPAIRABLE: LazyLock<IntGauge> = LazyLock::new(|| {
+    register_int_gauge!(
+        "rangedb_node_damage_unrepairable",
+        "1 while this node has damage that it cannot repair, and must be replaced"
     )
     .expect("every metric has a unique name")
 });
@@ -101,6 +109,7 @@ impl DamageMonitor {
         self.avoid_damaged_pages();
         let mut report = self.prepare_removals(&files);
         self.describe_replicas(&mut report);
+        UNREPAIRABLE.set(report.iter().any(|it| it.contains(REPLACE_NODE)).into());
         self.report.send_replace(report);
         self.store_journal().await;
         if files.iter().any(|file| self.stored.files_to_remove.contains(&file.number)) {

@@ -248,7 +248,10 @@ impl Heartbeat {
         measurements: &Measurements,
     ) -> Result<(), SessionEnd> {
         let halted = self.commands.replicas.halted();
+        let storage = self.link.data_dir.storage();
         let mut heartbeat = wire::Heartbeat {
+            engine: storage.engine,
+            encrypted: storage.is_encrypted,
             halted: halted.into_iter().map(report::halted).collect(),
             damage: self.commands.replicas.damage(),
             peers: self.peers.reachability.last_results(),
