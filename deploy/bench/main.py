@@ -9,6 +9,7 @@ from pathlib import Path
 
 import bulk
 import chart
+import etcd_api
 import instructions
 import rates
 import storage
@@ -22,6 +23,7 @@ CHART_TEXT = "The rates of RangeDB relative to those of etcd, with gains and los
 BEGIN, END = "<!-- `deploy/bench.sh docs` writes from here -->", "<!-- to here -->"
 PARTS = {
     "rates": rates.run,
+    "etcd-api": etcd_api.run,
     "bulk": bulk.run,
     "overload": bulk.run_overload,
     "instructions": instructions.run,

@@ -82,17 +82,24 @@ def start_all(names: list[str], settings: Settings, results: Results, stack: Exi
 
 
 def prepare(system: System) -> None:
-    settings = system.settings
-    if system.name in settings.rangedb_systems:
-        system.cli("admin", "config", "set", "range_merge_size", "0B")
-        if not settings.split_by_load:
-            system.cli("admin", "config", "set", "range_split_requests_per_second", 0)
-            system.cli("admin", "config", "set", "range_split_bytes_per_second", "0B")
+    if system.name in system.settings.rangedb_systems:
+        fix_ranges(system)
         for key in SPLIT_KEYS:
             system.cli("admin", "ranges", "split", "--at", key, "--wait", "--timeout", "60s")
         system.processes.wait_until("all ranges have three replicas", lambda: is_replicated(system))
     if system.name != "echo":
-        system.bench("get", "--keys", KEYS, "--value-size", settings.value_bytes, "--seconds", 0.2, "--warmup", 0.1)
+        fill(system)
+
+
+def fix_ranges(system: System) -> None:
+    system.cli("admin", "config", "set", "range_merge_size", "0B")
+    if not system.settings.split_by_load:
+        system.cli("admin", "config", "set", "range_split_requests_per_second", 0)
+        system.cli("admin", "config", "set", "range_split_bytes_per_second", "0B")
+
+
+def fill(system: System) -> None:
+    system.bench("get", "--keys", KEYS, "--value-size", system.settings.value_bytes, "--seconds", 0.2, "--warmup", 0.1)
 
 
 def run(settings: Settings, results: Results) -> None:

@@ -10,7 +10,7 @@ from pathlib import Path
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 SYSTEMS = ("separate", "server", "etcd")
-PARTS = ("rates", "bulk", "overload", "instructions", "storage")
+PARTS = ("rates", "etcd-api", "bulk", "overload", "instructions", "storage")
 STORAGE_CONFIGURATIONS = ("rocksdb", "btree", "memory", "encrypted", "cold")
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import statistics
 from dataclasses import dataclass
 
+import etcd_api
 from rates import CEILINGS, ROWS
 from results import Record, Results, median
 from settings import STORAGE_CONFIGURATIONS
@@ -34,9 +35,10 @@ class Comparison:
     ratios: dict[str, float]
 
 
-def comparisons(results: Results) -> list[Comparison]:
-    usual, others = [row.name for row in ROWS], {"watch", *(row.name for row in CEILINGS)}
-    stored = [name for name in results.rows("rates") if name not in others]
+def comparisons(results: Results, part: str = "rates") -> list[Comparison]:
+    usual = [row.name for row in ROWS + etcd_api.ROWS]
+    others = {"watch", etcd_api.WATCH.name, *(row.name for row in CEILINGS)}
+    stored = [name for name in results.rows(part) if name not in others]
     found = []
     for name in sorted(stored, key=lambda name: usual.index(name) if name in usual else len(usual)):
         rounds = {system: results.rounds(name, system) for system in (*COLUMNS, "etcd")}
@@ -130,6 +132,16 @@ def storage(results: Results) -> str:
     return table(["work", *(f"`{name}`" for name in STORAGE_CONFIGURATIONS)], rows)
 
 
+def etcd_api_section(results: Results) -> dict[str, str]:
+    rows, systems = comparisons(results, etcd_api.PART), ("etcd", *COLUMNS)
+    cells = [[row.title, str(row.clients), *(rate(row, system) for system in systems)] for row in rows]
+    delays = [latency(results.rounds(etcd_api.WATCH.name, system)) for system in systems]
+    if any(cell != NOTHING for cell in delays):
+        cells.append([f"{etcd_api.WATCH.title}, median and 99th percentile, ms", "1", *delays])
+    caption = f"Through etcd's API, with one client for all systems. {method(rows)}\nOperations a second:"
+    return {caption: table(["work", "clients", "etcd", *COLUMNS.values()], cells)}
+
+
 def markdown(results: Results) -> str:
     rows, systems = comparisons(results), ("etcd", *COLUMNS)
     head = ["work", "clients", "etcd", *COLUMNS.values()]
@@ -144,6 +156,7 @@ def markdown(results: Results) -> str:
         "The ceilings of the machine:": table(["what", "a second"], ceilings_rows),
         "Median and 99th percentile of the latency, in ms:": table(head, latencies),
         "Processor time for each operation, in µs:": table(["work", "clients", *KINDS], times),
+        **etcd_api_section(results),
         "Other work:": other_work(results),
         "One `server` with each way to store data, and values of 100 bytes:": storage(results),
         "Instructions for each operation, with one replica:": table(["work", "instructions"], counts),
