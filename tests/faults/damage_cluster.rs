@@ -1,5 +1,6 @@
 //! A cluster under load whose files the tests of damage change, and the checks that these tests share.
 
+use crate::damage_search::{decrypt_engine_file, decrypt_log_file};
 use anyhow::{Context as _, Result, ensure};
 use futures::future::try_join_all;
 use rand::rngs::StdRng;
@@ -9,7 +10,7 @@ use rangedb_client::{Client, Consistency, Options};
 use rangedb_engine::{Engine, EngineKind, EngineSettings};
 use rangedb_tests::logs::UNDER_FAULTS;
 use rangedb_tests::workload::Profile;
-use rangedb_tests::{ProcessCluster, Topology, Workload, admin, http, seed, wait};
+use rangedb_tests::{ProcessCluster, Topology, Workload, admin, encryption, http, seed, wait};
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
@@ -35,6 +36,8 @@ pub struct DamageCluster {
     pub random: StdRng,
     /// By the position of the node.
     pub node_ids: Vec<u64>,
+    /// Encrypted entries are bound to them.
+    replica_ids: Vec<u64>,
     samples: Vec<Sample>,
     workload: Workload,
 }
@@ -57,10 +60,12 @@ impl DamageCluster {
             |address: &str| listed.iter().find(|it| it.address == address).map(|it| it.node_id);
         let node_ids: Option<_> = cluster.nodes.iter().map(|node| id_of(&node.grpc)).collect();
         let (node_ids, seed) = (node_ids.context("a node is not listed")?, seed());
+        let replicas = admin::ranges(&client).await?.into_iter().flat_map(|range| range.replicas);
+        let replica_ids = replicas.map(|replica| replica.replica_id).collect();
         let profile = Profile { writers: 1, readers: 1, ..Profile::new(seed) };
         let workload = Workload::start(&cluster.endpoints(), profile).await?;
         let random = StdRng::seed_from_u64(seed);
-        Ok(Self { cluster, client, random, node_ids, samples: Vec::new(), workload })
+        Ok(Self { cluster, client, random, node_ids, replica_ids, samples: Vec::new(), workload })
     }
 
     /// Writes new samples, and returns the first.
@@ -101,7 +106,9 @@ impl DamageCluster {
     /// Opens the engine of a stopped node, which moves the writes of its log into table files of level 0.
     pub fn open_engine(&self, at: usize) -> Result<Arc<dyn Engine>> {
         let path = self.folder(at, "engine");
-        Ok(rangedb_engine::open(EngineKind::RocksDb, &path, &EngineSettings::default())?)
+        let keyring = encryption::keyring(&self.cluster.nodes[at].data_dir)?;
+        let settings = EngineSettings { keyring, ..EngineSettings::default() };
+        Ok(rangedb_engine::open(EngineKind::RocksDb, &path, &settings)?)
     }
 
     /// The newest file with this extension that holds a sample, and a random offset inside its value.
@@ -112,13 +119,20 @@ impl DamageCluster {
         sample: &Sample,
     ) -> Result<(PathBuf, u64)> {
         let folder = self.folder(at, if extension == "raftlog" { "raft-log" } else { "engine" });
+        let keyring = encryption::keyring(&self.cluster.nodes[at].data_dir)?;
         let start = self.random.random_range(0..VALUE_BYTES - 32);
         for file in files(&folder)?
             .into_iter()
             .rev()
             .filter(|it| it.extension().is_some_and(|it| it == extension))
         {
-            let bytes = fs::read(&file)?;
+            let bytes = match (fs::read(&file)?, &keyring) {
+                (bytes, None) => bytes,
+                (bytes, Some(keyring)) if extension == "raftlog" => {
+                    decrypt_log_file(bytes, keyring, &self.replica_ids, VALUE_BYTES)
+                }
+                (bytes, Some(keyring)) => decrypt_engine_file(bytes, keyring),
+            };
             // The end of a block of the engine's log may divide one of the two pieces.
             let find =
                 |piece: &[u8]| bytes.windows(16).position(|it| it[0] == piece[0] && it == piece);

@@ -26,6 +26,7 @@ const AGAINST_DEV: &[(&str, &str)] = &[
     ("batch put", "b 1 c 2"),
     ("batch delete", "b c"),
     ("batch apply", "@/batch.jsonl"),
+    ("admin keys status", ""),
     ("txn begin", ""),
     ("txn get", "a"),
     ("txn get", "--base64 /w=="),

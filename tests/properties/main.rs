@@ -71,6 +71,11 @@ fn only_valid_tokens_are_accepted() {
 }
 
 #[test]
+fn a_key_file_gives_its_digits_or_a_refusal_without_them() {
+    check(&checks::master_keys::SUBJECT, 300);
+}
+
+#[test]
 fn rest_refuses_any_input_by_a_short_document() {
     check(&checks::rest_json::SUBJECT, 300);
 }

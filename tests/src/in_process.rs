@@ -1,7 +1,7 @@
 //! A cluster inside this process. The Raft logs of its storage nodes are on simulated disks that can lose power.
 
 use crate::logs::Threshold;
-use crate::{admin, logs, ports, wait};
+use crate::{admin, encryption, logs, ports, wait};
 use anyhow::{Context as _, Result, bail, ensure};
 use rangedb_client::Client;
 use rangedb_raft_log::fault::{FaultFileSystem, Unsynced};
@@ -98,6 +98,7 @@ impl InProcessCluster {
                 listen: address.to_owned(),
                 http_listen: "127.0.0.1:0".to_owned(),
                 peers: peers.clone(),
+                encryption: encryption::settings(cluster.folder.path())?,
                 ..Default::default()
             };
             let member = rangedb_placement::start_with(settings, Arc::clone(clock)).await?;
@@ -132,6 +133,7 @@ impl InProcessCluster {
             placement: self.placement_addresses(),
             disk_capacity: DISK_CAPACITY,
             engine: crate::engine(),
+            encryption: encryption::settings(self.folder.path())?,
             ..Default::default()
         };
         let mut node = Node { settings, disk: FaultFileSystem::new(), server: None };

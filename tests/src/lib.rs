@@ -11,6 +11,7 @@ pub mod bytes_codec;
 pub mod certificates;
 pub mod chaos;
 pub mod child;
+pub mod encryption;
 pub mod etcd;
 pub mod flags;
 pub mod http;

@@ -5,7 +5,7 @@ use crate::http::HttpClient;
 use crate::logs::Threshold;
 use crate::network::Network;
 use crate::secured::{Caller, Secured};
-use crate::{admin, logs, ports, wait};
+use crate::{admin, encryption, logs, ports, wait};
 use anyhow::{Context as _, Result, ensure};
 use rangedb_client::{Client, Options};
 use std::fmt;
@@ -306,7 +306,7 @@ impl ProcessCluster {
         if !settings.contains("engine =") {
             settings.insert_str(0, &format!("engine = {:?}\n", crate::engine()));
         }
-        std::fs::write(&node_settings, settings)?;
+        std::fs::write(&node_settings, encryption::settings_line(folder.path())? + &settings)?;
         let secured = topology.secure.then(|| Secured::prepare(folder.path())).transpose()?;
         let mut cluster = Self {
             folder: Some(folder),
@@ -391,8 +391,13 @@ impl ProcessCluster {
             arguments.extend(["--data-dir".to_owned(), data_dir.display().to_string()]);
         }
         if kind != Kind::Node {
-            let settings = self.folder().join("server.toml");
-            std::fs::write(&settings, format!("memory_limit = \"{MEMORY_LIMIT_BYTES}\"\n"))?;
+            let mut text = format!("memory_limit = \"{MEMORY_LIMIT_BYTES}\"\n");
+            let mut settings = self.folder().join("server.toml");
+            if kind == Kind::Placement && encryption::is_on() {
+                text += &encryption::settings_line(self.folder())?;
+                settings.set_file_name("placement.toml");
+            }
+            std::fs::write(&settings, text)?;
             arguments.extend(["--config".to_owned(), settings.display().to_string()]);
         }
         if kind == Kind::Placement && crate::engine() != "rocksdb" {

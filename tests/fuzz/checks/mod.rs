@@ -7,6 +7,7 @@ pub mod authority;
 pub mod backup_files;
 pub mod codec;
 pub mod imports;
+pub mod master_keys;
 pub mod records;
 pub mod rest_json;
 pub mod tokens;
