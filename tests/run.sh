@@ -113,7 +113,11 @@ case $part in
         build_tests dev
         RANGEDB_BIN_DIR=$programs python3 -B tests/blackbox/main.py --doctor --seconds "${RANGEDB_TEST_SECONDS:-120}"
         ;;
-    etcd-port | etcd-patroni | etcd-clients)
+    kubernetes)
+        build_tests dev
+        tests/etcd/run.sh kubernetes "$programs"
+        ;;
+    etcd-port | etcd-stores | etcd-patroni | etcd-clients)
         build_tests dev
         tests/etcd/run.sh "${part#etcd-}" "$programs"
         ;;

@@ -135,6 +135,8 @@ async fn a_cluster_founded_by_both_releases_stays_at_level_1_while_new_processes
     cluster.wait_until_ready().await?;
     cluster.wait_until_replicated().await?;
     expect_levels(&client, 1, 2).await?;
+    let refused = cli.run("admin etcd create etcd/").await?;
+    ensure!(refused.stderr.contains("feature level 2"), "{refused:?}");
 
     for server in cluster.servers() {
         server.stop().await?;

@@ -27,6 +27,11 @@ case $part in
         # The system's Python has the libraries of Patroni.
         /usr/bin/python3 "$here/patroni_failover.py" "$@"
         ;;
+    stores) python3 "$here/test_stores.py" "$@" ;;
+    kubernetes)
+        "$repository/deploy/setup.sh" kubernetes || skip "Kubernetes cannot be installed; that needs micromamba"
+        python3 "$here/kubernetes.py" "$@"
+        ;;
     clients)
         isolate=(unshare --net)
         [ "$(id -u)" -eq 0 ] || isolate+=(--map-root-user)

@@ -381,6 +381,29 @@ async fn a_local_member_is_called_directly_while_it_has_the_lease_of_the_same_pl
 }
 
 #[tokio::test]
+async fn aligned_timestamps_are_distinct_and_in_order_among_others() {
+    for has_lease in [false, true] {
+        let fake = Fake::start(1).await;
+        let (client, _member) = with_local_member(&fake, 0, has_lease);
+        client.get(soon()).await.unwrap();
+        let is_aligned = |number: usize| number % 3 != 1;
+        let mut requests: Vec<_> =
+            (0..600).map(|number| Box::pin(client.request(is_aligned(number), soon()))).collect();
+        let at_once: Vec<_> = requests.iter_mut().map(|it| it.now_or_never()).collect();
+        let mut last = Timestamp::ZERO;
+        for (number, (request, answer)) in requests.into_iter().zip(at_once).enumerate() {
+            let timestamp = match answer {
+                Some(answer) => answer.unwrap(),
+                None => request.await.unwrap(),
+            };
+            assert!(timestamp > last && (timestamp.is_aligned() || !is_aligned(number)));
+            last = timestamp;
+        }
+        assert!(client.latest_seen() >= last);
+    }
+}
+
+#[tokio::test]
 async fn an_idle_client_fetches_a_timestamp() {
     let fake = Fake::start(1).await;
     fake.quorum.next_timestamp.store(500, Ordering::SeqCst);

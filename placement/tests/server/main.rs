@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod clocks;
+mod etcd_stores;
 mod failures;
 mod keyspaces;
 mod nodes;
