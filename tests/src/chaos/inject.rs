@@ -205,7 +205,10 @@ async fn inject_into(
             wait::let_run(event.length).await;
             for server in affected {
                 server.start()?;
-                server.wait_until_ready().await.with_context(|| event.to_string())?;
+                // It needs placement and other nodes, whose faults go on meanwhile.
+                if server.wait_until_ready().await.is_err() {
+                    server.wait_until_ready().await.with_context(|| event.to_string())?;
+                }
             }
             return Ok(());
         }
