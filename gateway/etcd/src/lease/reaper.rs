@@ -25,6 +25,8 @@ use tonic::Code;
 
 /// The pause after a failure, before the leases are read again.
 const RESTART_PAUSE: Duration = Duration::from_millis(500);
+/// Failures that last this long are logged as a warning.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// The longest and the shortest time between two probes while a deadline is near.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_PAUSE: Duration = Duration::from_millis(100);
@@ -41,15 +43,20 @@ const PAGE_LEASES: usize = 10_000;
 impl Store {
     /// Revokes expired leases. Never ends; the store need not exist yet.
     pub async fn reap_leases(self: Arc<Self>) {
+        let mut failing_since = Instant::now();
         loop {
+            let begun = Instant::now();
             let Err(error) = Reaper::run(&self).await;
-            if error.code() == Code::DataLoss {
-                tracing::error!(%error, "leases of the etcd store cannot expire");
-                sleep(REVOCATION_TIMEOUT).await;
-            } else {
-                tracing::debug!(%error, "the leases are read again");
-                sleep(RESTART_PAUSE).await;
+            // Only a run that outlasts the extended deadlines has had the chance to revoke a lease.
+            if begun.elapsed() > GRACE || self.backend.store_id().is_err() {
+                failing_since = Instant::now();
             }
+            if failing_since.elapsed() > WARNING_INTERVAL {
+                tracing::warn!(%error, "this gateway cannot expire the leases of its etcd store");
+                failing_since = Instant::now();
+            }
+            tracing::debug!(%error, "the leases are read again");
+            sleep(RESTART_PAUSE).await;
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Ends a lease, in two transactions.
 //!
-//! The first marks the record as `revoking`. Puts and renewals read the record, so none commits after it, and they
+//! The first marks the record as `revoking`. After it no key is attached and no renewal commits, so they
 //! cannot starve the second, which deletes the keys, their attachments and the record at one revision. Any gateway may
 //! run the second.
 
