@@ -1,49 +1,90 @@
 #!/usr/bin/env bash
-# Checks the model of the oracle's lease with spin: no violation under each fault, and one for each planted bug.
+# Checks the models with spin: no violation within the bounds, and one for each planted bug.
+# Usage: tests/models/run.sh [short|long]
 set -euo pipefail
 # shellcheck source=deploy/lib.sh
 . "$(dirname "${BASH_SOURCE[0]}")/../../deploy/lib.sh"
+form=${1:-long}
+[[ $form = short || $form = long ]] || die "usage: tests/models/run.sh [short|long]"
 command -v spin >/dev/null || die "spin is not installed; run 'deploy/setup.sh model'"
 folder=$(mktemp -d)
 trap 'rm -rf "$folder"' EXIT
 cd "$folder"
 
+number_in() { # FILE PATTERN_WITH_A_GROUP
+    sed -nE "s#^.*$2.*\$#\\1#p" "$repository/$1" | grep . || die "$1 has no line with '$2'"
+}
 milliseconds_of() { # CONSTANT
-    sed -nE "s/^.*const $1: Duration = Duration::from_millis\(([0-9]+)\);$/\1/p" \
-        "$repository/placement/src/consensus/lease.rs" | grep . || die "lease.rs has no constant $1"
+    number_in placement/src/consensus/lease.rs "const $1: Duration = Duration::from_millis\\(([0-9]+)\\);"
 }
 lease_ms=$(milliseconds_of LEASE_LENGTH)
 wait_ms=$(milliseconds_of SUCCESSOR_WAIT)
+margin_parts=$(number_in storage-node/replica/src/options.rs 'promise - promise / ([0-9]+)')
 
-check() { # holds|fails DEFINITION…
-    local expected=$1 found=unknown
+optimisation=-O0
+hash_bits=20
+
+compile() { # MODEL DEFINITION…
+    model=$1
     shift
-    spin -a "-DLEASE_MS=$lease_ms" "-DWAIT_MS=$wait_ms" "${@/#/-D}" "$repository/tests/models/oracle_lease.pml"
-    gcc -w -DSAFETY -DNOREDUCE -o pan pan.c
-    ./pan -w20 >result || true
+    bounds=$*
+    spin -a "-DLEASE_MS=$lease_ms" "-DWAIT_MS=$wait_ms" "-DMARGIN_PARTS=$margin_parts" "${@/#/-D}" \
+        "$repository/tests/models/$model.pml"
+    gcc -w "$optimisation" -DSAFETY -DNOREDUCE -o pan pan.c
+}
+
+verify() { # holds|fails [PLANTED_BUG]
+    local expected=$1 found=unknown what="$model $bounds${2:+ $2}"
+    env ${2:+"$2=1"} ./pan "-w$hash_bits" -m100000 >result || true
     if grep -q 'assertion violated' result; then
         found=fails
     elif grep -q 'errors: 0' result && ! grep -qE 'too small|not completed' result; then
         found=holds
     fi
-    [ "$found" = "$expected" ] || die "with $* the expected result is '$expected', but spin says: $(cat result)"
-    say "$*: $found, $(awk '/states, stored/ { print $1 }' result) states"
+    [ "$found" = "$expected" ] || die "for $what the expected result is '$expected', but spin says: $(cat result)"
+    say "$what: $found, $(awk '/states, stored/ { print $1 }' result) states"
 }
 
-# Fine ticks check the margin between lease and wait. Faults need more states, and get coarser ones.
-check holds TICKS=5
-check holds TICKS=1 FAULT_RESTARTS
-check holds TICKS=1 FAULT_MEMBERS
-check holds TICKS=2 FAULT_UPGRADE
-check holds TICKS=2 FAULT_RECOVERY
+check() { # holds|fails MODEL DEFINITION…
+    compile "${@:2}"
+    verify "$1"
+}
 
-check fails TICKS=5 BUG_NO_MARGIN
-check fails TICKS=1 BUG_NO_WAIT
-check fails TICKS=1 BUG_ROUND_REPLACES_WAIT
-check fails TICKS=1 BUG_LEASE_FROM_THE_ANSWER
-check fails TICKS=1 BUG_CLOCK_STOPS_IN_SUSPENSION
-check fails TICKS=1 FAULT_RESTARTS BUG_RESTARTED_MEMBER_DOES_NOT_WAIT
-check fails TICKS=1 FAULT_MEMBERS BUG_SOLE_VOTER_DOES_NOT_WAIT
-check fails TICKS=1 FAULT_RECOVERY BUG_SOLE_VOTER_DOES_NOT_WAIT
-check fails TICKS=1 FAULT_UPGRADE BUG_LEASE_AT_LEVEL_1
-check fails TICKS=1 FAULT_UPGRADE BUG_LEVEL_READ_AFTER_THE_ROUND
+# For a model whose bugs are planted when its verifier starts (planted.pml).
+check_with_bugs() { # MODEL DEFINITION…
+    check holds "$@"
+    local bugs bug
+    mapfile -t bugs < <(grep -oP 'plant\(\KBUG_\w+' "$repository/tests/models/$1.pml")
+    [ ${#bugs[@]} -gt 0 ] || die "$1.pml plants no bug"
+    for bug in "${bugs[@]}"; do verify fails "$bug"; done
+}
+
+check holds oracle_lease TICKS=1
+check fails oracle_lease TICKS=1 BUG_NO_WAIT
+check_with_bugs range_lease TICKS=1 TERMS=2
+check_with_bugs split_merge ENTRIES=3
+check_with_bugs rejoining TERMS=2 ENTRIES=3 FAILURES=2
+[ "$form" = long ] || exit 0
+
+# Fine ticks check the margin between lease and wait. Faults need more states, and get coarser ones.
+check holds oracle_lease TICKS=5
+check holds oracle_lease TICKS=1 FAULT_RESTARTS
+check holds oracle_lease TICKS=1 FAULT_MEMBERS
+check holds oracle_lease TICKS=2 FAULT_UPGRADE
+check holds oracle_lease TICKS=2 FAULT_RECOVERY
+
+check fails oracle_lease TICKS=5 BUG_NO_MARGIN
+check fails oracle_lease TICKS=1 BUG_ROUND_REPLACES_WAIT
+check fails oracle_lease TICKS=1 BUG_LEASE_FROM_THE_ANSWER
+check fails oracle_lease TICKS=1 BUG_CLOCK_STOPS_IN_SUSPENSION
+check fails oracle_lease TICKS=1 FAULT_RESTARTS BUG_RESTARTED_MEMBER_DOES_NOT_WAIT
+check fails oracle_lease TICKS=1 FAULT_MEMBERS BUG_SOLE_VOTER_DOES_NOT_WAIT
+check fails oracle_lease TICKS=1 FAULT_RECOVERY BUG_SOLE_VOTER_DOES_NOT_WAIT
+check fails oracle_lease TICKS=1 FAULT_UPGRADE BUG_LEASE_AT_LEVEL_1
+check fails oracle_lease TICKS=1 FAULT_UPGRADE BUG_LEVEL_READ_AFTER_THE_ROUND
+
+optimisation=-O1
+hash_bits=24
+check holds range_lease TICKS=2 TERMS=3
+check holds split_merge ENTRIES=4
+check holds rejoining TERMS=3 ENTRIES=4 FAILURES=3
