@@ -83,6 +83,7 @@ check: verify ## Lints, house rules, unit tests and simulations
 
 test: verify ## Those, and the tests of whole clusters and of the Python and TypeScript clients
 	@$(RUN_TESTS) short
+	@$(RUN_TESTS) model-short
 	@$(RUN_TESTS) etcd-port $(OR_SKIPPED)
 	@$(RUN_TESTS) python $(OR_SKIPPED)
 	@$(RUN_TESTS) typescript $(OR_SKIPPED)

@@ -56,7 +56,7 @@ fi
 if [ "$purpose" = kubernetes ]; then
     command -v openssl >/dev/null 2>&1 || missing+=(openssl)
 fi
-if [ "$purpose" = model ]; then
+if [ "$purpose" = test ] || [ "$purpose" = model ]; then
     command -v spin >/dev/null 2>&1 || missing+=(spin)
 fi
 if [ "$purpose" = bench ]; then
@@ -92,7 +92,7 @@ need_clang=no
 
 if [ ${#missing[@]} -gt 0 ] || [ "$need_clang" = yes ]; then
     command -v apt-get >/dev/null 2>&1 ||
-        die "please install a C++ compiler, libclang with its headers, git, and for 'make test' Prometheus, ShellCheck, curl, Node with npm and Python with venv, and spin for the models (apt is not available)"
+        die "please install a C++ compiler, libclang with its headers, git, and for 'make test' Prometheus, ShellCheck, curl, spin, Node with npm and Python with venv (apt is not available)"
     [ "$(id -u)" -eq 0 ] || command -v sudo >/dev/null 2>&1 ||
         die "packages are missing (${missing[*]:-libclang}); run 'make setup' as root once"
     echo "setup: installing missing packages with apt" >&2

@@ -91,6 +91,7 @@ case $part in
         build_tests dev
         RANGEDB_TEST_ROUNDS=${RANGEDB_TEST_ROUNDS:-20} run_long '(binary(faults) & test(/^(kills|placement|power)::/))
             | (binary(faults) & test(a_copied_folder_of)) | (binary(released) & test(killed))'
+        RANGEDB_TEST_ROUNDS=8 run_long 'test(after_a_power_cut_of_all_nodes_the_cluster_recovers)'
         ;;
     engines)
         build_tests dev
@@ -130,9 +131,10 @@ case $part in
         build_tests dev
         tests/console/run.sh "$programs"
         ;;
+    model-short) tests/models/run.sh short ;;
     model)
         deploy/setup.sh model
-        tests/models/run.sh
+        tests/models/run.sh long
         build_tests dev
         RANGEDB_TEST_ROUNDS=${RANGEDB_TEST_ROUNDS:-1} run_tests --profile long -E 'test(transaction::model)'
         ;;

@@ -227,7 +227,10 @@ fn text(status: &RecoveryStatus) -> String {
     if status.phase() == Phase::None {
         return "no recovery of ranges is planned".to_owned();
     }
-    let mut lines = vec![format!("lost nodes: {:?}", status.lost_node_ids)];
+    let mut lines = vec![match &status.lost_node_ids[..] {
+        [] => "placement recovers ranges after a power failure; no node is lost".to_owned(),
+        lost => format!("lost nodes: {lost:?}"),
+    }];
     if !status.ranges.is_empty() {
         lines.push(output::table(
             &["START", "END", "SURVIVOR", "COMPLETE UP TO"],

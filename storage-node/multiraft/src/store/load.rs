@@ -73,7 +73,11 @@ pub fn load_all(
                 reset(log, &applier, Some(state))?
             }
             (_, Some(state)) => {
-                check_entries(log, &applier, repair_commit_index(&applier, state)?)?
+                let mut state = repair_commit_index(&applier, state)?;
+                if rejoining_nonce.is_some() {
+                    state = cut_torn_entries(log, &applier, state)?;
+                }
+                check_entries(log, &applier, state)?
             }
         };
         loaded.push(LoadedReplica { applier, state, rejoining_nonce });
@@ -97,6 +101,42 @@ fn is_behind(log: &dyn RaftLog, applier: &Applier, state: &LogState) -> bool {
         entries.is_ok_and(|entries| entries.first().is_some_and(|entry| entry.term != term))
     };
     state.last_index < index || (state.truncated.index < index && has_other_term())
+}
+
+/// Ends the log of a rejoining replica before its first unapplied entry that is damaged. The disk may have stored the
+/// pages of unsynced writes in any order, and raft-engine checks the entries of the last write only.
+fn cut_torn_entries(
+    log: &dyn RaftLog,
+    applier: &Applier,
+    mut state: LogState,
+) -> Result<LogState, String> {
+    let (replica_id, mut next) = (applier.replica_id, applier.applied.index + 1);
+    let (mut last_sound, mut page_bytes) = (None, CHECK_PAGE_BYTES);
+    loop {
+        if next > state.last_index {
+            return Ok(state);
+        }
+        match log.entries(replica_id, next, state.last_index + 1, page_bytes) {
+            Ok(mut page) => {
+                next += page.len().max(1) as u64;
+                last_sound = page.pop();
+            }
+            // From here on one entry at a time.
+            Err(LogError::Damaged { .. }) if page_bytes > 0 => page_bytes = 0,
+            Err(LogError::Damaged { .. }) => break,
+            Err(error) => return Err(error.to_string()),
+        }
+    }
+    let Some(last) = last_sound else { return reset(log, applier, Some(state)) };
+    state.last_index = last.index;
+    state.hard_state.commit = state.hard_state.commit.min(last.index);
+    // An append replaces all later entries.
+    let changes = vec![
+        LogChange::Append { replica_id, entries: vec![last] },
+        LogChange::SetHardState { replica_id, hard_state: state.hard_state.clone() },
+    ];
+    log.write(LogWrite { changes }, true).map_err(|error| error.to_string())?;
+    Ok(state)
 }
 
 fn remove_unknown_logs(log: &dyn RaftLog, known: &HashSet<ReplicaId>) -> Result<(), String> {
@@ -200,6 +240,7 @@ fn ends_early(applier: &Applier, last: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use rangedb_raft_log::{EngineLog, RaftLogSettings};
     use rangedb_types::{Epoch, FeatureLevel, RangeDescriptor, Span, Timestamp};
     use std::sync::Arc;
 
@@ -236,6 +277,43 @@ mod tests {
     fn a_log_that_ends_before_the_applied_index_is_damage() {
         assert!(repair_commit_index(&applier(20), state(19, 11)).unwrap_err().contains("damaged"));
         assert!(repair_commit_index(&applier(20), state(30, 31)).is_err());
+    }
+
+    /// Entries 21 to 24 in one write each. The page of one of them has not reached the disk.
+    #[test]
+    fn the_log_of_a_rejoining_replica_ends_before_a_torn_entry() {
+        for torn in [21, 23] {
+            let (folder, applier) = (tempfile::tempdir().unwrap(), applier(20));
+            let open = || EngineLog::open(folder.path(), &RaftLogSettings::default()).unwrap();
+            let (log, replica_id) = (open(), applier.replica_id);
+            reset(&log, &applier, None).unwrap();
+            for index in 21..=24_u8 {
+                let mut entry = raft::eraftpb::Entry::default();
+                (entry.index, entry.term, entry.data) = (index.into(), 2, vec![index; 64].into());
+                let changes = vec![LogChange::Append { replica_id, entries: vec![entry] }];
+                log.write(LogWrite { changes }, false).unwrap();
+            }
+            drop(log);
+            for file in std::fs::read_dir(folder.path()).unwrap() {
+                let path = file.unwrap().path();
+                let mut bytes = std::fs::read(&path).unwrap();
+                if let Some(at) = bytes.windows(64).position(|it| it == [torn; 64]) {
+                    bytes[at..at + 64].fill(0);
+                    std::fs::write(path, bytes).unwrap();
+                }
+            }
+            let log = open();
+            let mut stored = log.load(replica_id).unwrap().unwrap();
+            assert!(check_entries(&log, &applier, stored.clone()).is_err());
+            stored.hard_state.commit = 24;
+            let cut = cut_torn_entries(&log, &applier, stored).unwrap();
+            let last = u64::from(torn) - 1;
+            assert_eq!((cut.last_index, cut.hard_state.commit), (last, last));
+            drop(log);
+            let log = open();
+            assert_eq!(log.load(replica_id).unwrap().as_ref(), Some(&cut));
+            assert!(check_entries(&log, &applier, cut).is_ok());
+        }
     }
 
     #[test]
