@@ -1,15 +1,17 @@
-"""Counts the instructions of a get, a scan and a put with callgrind.
+"""Counts the instructions of a get, a scan, a put and batches with callgrind.
 
 `rangedb-cli dev` runs under callgrind with fixed keys, and one client calls it. callgrind writes its counts whenever a
 request arrives, so each window has all that placement, node and gateway do for one operation. Timers and background
-work only add to a window, so the figure is a low quantile of a fixed number of windows."""
+work fall into some windows only, so the figure is the sum over all functions of their median over the windows."""
 
 from __future__ import annotations
 
 import re
 import shutil
 import subprocess
+from collections import Counter
 from pathlib import Path
+from statistics import median_low
 
 from processes import Processes, cli
 from results import Results
@@ -18,12 +20,20 @@ from systems import address, wait_until_ready
 
 # The function of the HTTP/2 library that is called once for each request.
 BOUNDARY = "*h2::server::Peer*convert_poll_message*"
+FUNCTION = re.compile(r"(?P<called>c?)fn=\((?P<number>\d+)\) ?(?P<name>.*)")
+COST = re.compile(r"[-+*\d]\S* \d+$")
 KEYS = 1_000
 WARMUP_WINDOWS = 20
 WINDOWS = 100
-QUANTILE = 0.25
-# The puts are last, so that each key that is read has one version.
-WORK = {"get": "get", "scan": "scan of 100 keys", "put": "put"}
+SPLIT_KEYS = (f"/spread/{KEYS // 3:010}", f"/spread/{2 * KEYS // 3:010}")
+# The writes are last, so that each key that is read has one version.
+WORK = {
+    "get": "get",
+    "scan": "scan of 100 keys",
+    "put": "put",
+    "batch": "batch of 10 puts",
+    "batch --prefix /spread/": "batch of 10 puts, three ranges",
+}
 
 
 def run(settings: Settings, results: Results) -> None:
@@ -33,12 +43,17 @@ def run(settings: Settings, results: Results) -> None:
         endpoint, pid = start(settings, processes)
         keys = ["--keys", KEYS, "--value-size", settings.value_bytes, "--timeout", "60s"]
         cli(settings, [endpoint], "bench", "get", *keys, "--api", "stream", "--seconds", 0.1, "--warmup", 0.1)
+        cli(settings, [endpoint], "admin", "config", "set", "range_merge_size", "0B", "--timeout", "60s")
+        for key in SPLIT_KEYS:
+            cli(settings, [endpoint], "admin", "ranges", "split", "--at", key, "--wait", "--timeout", "60s")
         if subprocess.run(["vgdb", f"--pid={pid}", "instrumentation", "on"], capture_output=True).returncode != 0:
             raise BenchError("vgdb cannot switch the counting on")
         for work, title in WORK.items():
-            load = ["bench", work, *keys, "--no-fill", "--clients", 1, "--channels", 1, "--seconds", 600]
-            counts = count_windows(processes, settings.programs / "rangedb-cli", "--endpoints", endpoint, *load)
-            figure = sorted(counts)[int(QUANTILE * len(counts))]
+            load = ["bench", *work.split(), *keys, "--no-fill", "--clients", 1, "--channels", 1, "--seconds", 600]
+            windows = count_windows(processes, settings.programs / "rangedb-cli", "--endpoints", endpoint, *load)
+            counts = [window.total() for window in windows]
+            functions = {function for window in windows for function in window}
+            figure = sum(median_low(window[function] for window in windows) for function in functions)
             results.add("instructions", title, "dev", figure=figure, windows=counts)
             say(f"{title}: {figure:,} instructions; windows from {min(counts):,} to {max(counts):,}")
 
@@ -56,7 +71,7 @@ def start(settings: Settings, processes: Processes) -> tuple[str, int]:
     return endpoint, server.pid
 
 
-def count_windows(processes: Processes, *client: object) -> list[int]:
+def count_windows(processes: Processes, *client: object) -> list[Counter[str]]:
     """callgrind numbers its files from 1, and has completed one when it begins the next."""
     first = len(list(processes.data.glob("window.*"))) + 1 + WARMUP_WINDOWS
     paths = [processes.data / f"window.{number}" for number in range(first, first + WINDOWS + 1)]
@@ -65,11 +80,24 @@ def count_windows(processes: Processes, *client: object) -> list[int]:
     process = processes.running.pop("client-1")
     process.kill()
     process.wait()
-    return [total(path) for path in paths[:-1]]
+    return [by_function(path) for path in paths[:-1]]
 
 
-def total(path: Path) -> int:
-    found = re.search(rb"^totals: (\d+)", path.read_bytes(), re.MULTILINE)
-    if not found:
-        raise BenchError(f"{path} has no total")
-    return int(found[1])
+def by_function(path: Path) -> Counter[str]:
+    """The instructions of each function itself, without those of the functions that it calls."""
+    counts: Counter[str] = Counter()
+    names: dict[str, str] = {}
+    function, follows_call = "", False
+    for line in path.read_text(errors="replace").splitlines():
+        if found := FUNCTION.match(line):
+            # A name is written out once, and then given by its number.
+            name = names.setdefault(found["number"], found["name"])
+            function = function if found["called"] else name
+        elif line.startswith("calls="):
+            follows_call = True
+        elif COST.match(line):
+            counts[function] += 0 if follows_call else int(line.split()[-1])
+            follows_call = False
+    if not counts:
+        raise BenchError(f"{path} has no counts")
+    return counts
