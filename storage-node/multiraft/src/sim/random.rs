@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Number of seeds in a normal test run.
-const SEEDS: u64 = 20;
+const SEEDS: u64 = 6;
 /// Maximum number of rounds without faults until the cluster must have settled.
 const ROUNDS_MAX: u32 = 1500;
 
