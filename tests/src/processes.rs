@@ -291,14 +291,6 @@ impl ProcessCluster {
         Self::prepare_with(topology, None)
     }
 
-    /// As [`Self::prepare`], for a cluster like that of [`Self::start_with_faults`].
-    ///
-    /// # Errors
-    /// As [`Self::prepare`].
-    pub fn prepare_with_faults(topology: &Topology) -> Result<Self> {
-        Self::prepare_with(topology, Some(Network::default()))
-    }
-
     fn prepare_with(topology: &Topology, network: Option<Network>) -> Result<Self> {
         let folder = tempfile::Builder::new().prefix("rangedb-test-").tempdir()?;
         let node_settings = folder.path().join("node.toml");
