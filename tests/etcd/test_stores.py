@@ -320,7 +320,9 @@ class Import(WithDev):
         self.start_etcd()
         self.cli("put", "etcd/native", "1")
         self.assert_refused("has keys", *self.copy)
-        self.cli("delete", "etcd/native")
+        moment = self.cli("delete", "etcd/native")["version"]
+        self.cli("admin", "keyspaces", "set", "sessions/", "--ttl-default", "1h")
+        self.assert_refused("key space", *self.copy[:-1], "sessions/etcd/")
         for words, url in [
             ("one URL", "localhost"),
             ("one URL", "ftp://localhost:1"),
@@ -340,6 +342,7 @@ class Import(WithDev):
             finish.result()
         self.assertEqual(self.cli("admin", "etcd", "list"), [])
         self.cli(*self.copy, "--finish")
+        self.assert_refused("did not exist", "admin", "rewind", STORE, "--to", int(moment) - 1)
         self.assertEqual(contents(self.dev), contents(self.etcd))
 
     def test_an_import_uses_tls_and_logs_in(self):

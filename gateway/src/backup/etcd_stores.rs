@@ -9,6 +9,7 @@ use super::jobs::{Jobs, deadline};
 use crate::errors::Failure;
 use crate::stores::{metadata, registry};
 use bytes::Bytes;
+use futures::TryStreamExt as _;
 use rangedb_backup::{Entry, EntryKind};
 use rangedb_backup_jobs::Restore;
 use rangedb_etcd::{Envelope, KeySpan, Keys, Metadata, Revisions};
@@ -104,6 +105,19 @@ pub(super) async fn rewound(jobs: &Jobs, prefix: &[u8]) -> Result<Vec<Keys>, Job
         ))),
         None => Ok(stores),
     }
+}
+
+/// Refuses a moment at which the prefix of a store had other keys, which its clients could not read.
+pub(super) async fn check_rewind(jobs: &Jobs, keys: &Keys, to: Timestamp) -> Result<(), JobError> {
+    if metadata::read(&jobs.dispatcher, keys, to, deadline()).await?.is_some()
+        || super::scan::keys(jobs, &Span::of_prefix(keys.prefix()), to).try_next().await?.is_none()
+    {
+        return Ok(());
+    }
+    Err(JobError::Refused(format!(
+        "the etcd store `{}` did not exist at that moment, and its prefix had other keys; choose a later moment or another prefix, or remove the store first",
+        keys.prefix().escape_ascii()
+    )))
 }
 
 /// Compacts a store that has got the records of `moment` again, and ends its watches. `numbering_at`: a version at which it

@@ -33,6 +33,9 @@ pub(super) async fn rewind(run: &Run, prefix: &[u8], to: Timestamp) -> Result<St
         for span in &spans {
             scan::check_kept(&run.jobs, span, to).await?;
         }
+        for store in &stores {
+            etcd_stores::check_rewind(&run.jobs, store, to).await?;
+        }
         check_space(run, prefix, to).await?;
         target::close(run).await?;
     }

@@ -40,6 +40,14 @@ enum Contents {
     OtherKeys,
 }
 
+/// What earlier attempts of a creation have found or done.
+#[derive(Default)]
+struct Creation {
+    is_added: bool,
+    /// The prefix had the records of a store without its entry in placement: from a backup, or from before a recovery.
+    is_adopted: bool,
+}
+
 /// Creates and removes stores.
 #[derive(Clone)]
 pub struct Stores {
@@ -98,9 +106,9 @@ impl Stores {
         }
         let was_listed = self.is_listed(&request.prefix, deadline).await?;
         let mut backoff = Backoff::new(RETRY_PAUSE_FIRST, RETRY_PAUSE_MAX);
-        let mut is_added = false;
+        let mut creation = Creation::default();
         loop {
-            match self.try_create(&request, &mut is_added, deadline).await {
+            match self.try_create(&request, &mut creation, deadline).await {
                 Ok(store) => {
                     self.auth.closed.stores.wait_for(&request.prefix, true, deadline).await;
                     return Ok(store);
@@ -111,7 +119,9 @@ impl Stores {
                     sleep(backoff.pause()).await;
                 }
                 // A native client has written a key just before the prefix was closed to it.
-                Err(failure @ Failure::ChangeRefused { .. }) if is_added && !was_listed => {
+                Err(failure @ Failure::ChangeRefused { .. })
+                    if creation.is_added && !was_listed =>
+                {
                     registry::remove(&self.placement, request.prefix, deadline).await?;
                     return Err(failure);
                 }
@@ -123,7 +133,7 @@ impl Stores {
     async fn try_create(
         &self,
         request: &CreateEtcdStoreRequest,
-        is_added: &mut bool,
+        creation: &mut Creation,
         deadline: Instant,
     ) -> Result<EtcdStore, Failure> {
         let CreateEtcdStoreRequest { prefix, retention_ms, imported_revision } = request.clone();
@@ -134,11 +144,11 @@ impl Stores {
         let now = dispatcher.timestamp(deadline).await?;
         let contents = self.contents(&keys, now, deadline).await?;
         check_contents(contents, request)?;
-        // Records without their entry in placement come from a backup, or from before a recovery of placement.
-        let is_adopted = contents == Contents::Store && !self.is_listed(&prefix, deadline).await?;
+        creation.is_adopted |=
+            contents == Contents::Store && !self.is_listed(&prefix, deadline).await?;
         let store = registry::add(&self.placement, prefix.clone(), retention_ms, deadline).await?;
-        *is_added = true;
-        if is_adopted {
+        creation.is_added = true;
+        if creation.is_adopted {
             metadata::restart_history(dispatcher, &keys, 1, deadline).await?;
         } else if contents == Contents::Import {
             let now = dispatcher.aligned_timestamp(deadline).await?;
@@ -214,7 +224,11 @@ impl Stores {
         if self.is_listed(prefix, deadline).await? {
             return Err(refused("the store was created again during its removal".to_owned()));
         }
-        self.delete_keys(prefix, deadline).await
+        self.delete_keys(prefix, deadline).await.map_err(|failure| {
+            refused(format!(
+                "the store is removed, but its last keys may be left; delete them with `delete --prefix`: {failure}"
+            ))
+        })
     }
 
     async fn delete_keys(&self, prefix: &[u8], deadline: Instant) -> Result<(), Failure> {

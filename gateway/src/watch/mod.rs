@@ -20,5 +20,4 @@ mod watcher;
 
 pub use history::{HistoryFilter, HistoryReader};
 pub use hub::Hub;
-pub use progress::WatchProgress;
 pub use watcher::{WatchOptions, Watcher, is_temporary};

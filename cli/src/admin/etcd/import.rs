@@ -5,8 +5,8 @@
 //! point and repeated.
 
 use super::source::{self, Source, UNBOUNDED};
-use super::target::{Target, Writes};
-use super::{Admin, Retention};
+use super::target::{Changed, Target, Writes};
+use super::{Admin, Retention, read};
 use crate::confirm;
 use crate::exit::Failure;
 use crate::output::{self, escape};
@@ -16,6 +16,8 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use rangedb_etcd::wire::event::EventType;
 use rangedb_etcd::wire::{LeaseTimeToLiveResponse, RangeRequest};
 use rangedb_etcd::{KeySpan, Keys, LeaseId, LeaseRecord};
+use rangedb_proto::v1::{GetUpgradeRequest, ListKeyspacesRequest};
+use rangedb_types::FeatureLevel;
 use rangedb_types::key::next_key;
 use serde::Serialize;
 use std::collections::HashSet;
@@ -63,14 +65,6 @@ struct ImportedJson {
     finished: bool,
 }
 
-/// What has happened in the etcd since the prefix last caught up.
-#[derive(Default)]
-struct Changed {
-    has_puts: bool,
-    /// Native keys.
-    deleted: HashSet<Bytes>,
-}
-
 struct Import {
     source: Source,
     target: Target,
@@ -116,66 +110,72 @@ pub(super) async fn run(arguments: Arguments, mut admin: Admin) -> Result<(), Fa
     })
 }
 
+/// Refuses at the beginning what would fail the creation of the store at the end.
 async fn check_prefix(admin: &mut Admin, prefix: &[u8]) -> Result<(), Failure> {
     if prefix.is_empty() {
         return Err(Failure::usage(
             "the prefix of an etcd store is not empty; the default is etcd/",
         ));
     }
+    let overlaps = |other: &[u8]| other.starts_with(prefix) || prefix.starts_with(other);
     let stores = super::list(admin).await?;
-    let Some(store) = stores
-        .iter()
-        .find(|store| store.prefix.starts_with(prefix) || prefix.starts_with(&store.prefix))
-    else {
+    let request = admin.request(ListKeyspacesRequest {});
+    let keyspaces = read(admin.client.list_keyspaces(request).await)?.keyspaces;
+    let keyspaces = keyspaces.into_iter().filter_map(|status| status.keyspace);
+    let mut limiting = keyspaces.filter(|it| it.bytes_max > 0 || it.ttl_default_ms > 0);
+    let request = admin.request(GetUpgradeRequest {});
+    let level =
+        FeatureLevel::from_wire(read(admin.client.get_upgrade(request).await)?.active_level);
+    let why = if let Some(store) = stores.iter().find(|store| overlaps(&store.prefix)) {
+        format!(
+            "the etcd store `{}` exists, and an import overwrites nothing; to replace it, remove it with `admin etcd remove` first",
+            escape(&store.prefix)
+        )
+    } else if let Some(keyspace) = limiting.find(|keyspace| overlaps(&keyspace.prefix)) {
+        format!(
+            "the prefix overlaps the key space `{}`, and an etcd store can have no byte limit or default time to live; choose another prefix",
+            escape(&keyspace.prefix)
+        )
+    } else if level < FeatureLevel::SECOND {
+        "etcd stores need feature level 2; finish the upgrade with `admin upgrade finalise` first"
+            .to_owned()
+    } else {
         return Ok(());
     };
-    Err(Failure::not_met(format!(
-        "the etcd store `{}` exists, and an import overwrites nothing; to replace it, remove it with `admin etcd remove` first",
-        escape(&store.prefix)
-    )))
+    Err(Failure::not_met(why))
 }
 
 impl Import {
-    /// Brings the prefix to the present revision of the etcd.
+    /// Brings the prefix to the present revision of the etcd, and returns what that has changed.
     async fn catch_up(&mut self) -> Result<Changed, Failure> {
+        self.target.changed = Changed::default();
         let present = self.source.header().await?.revision;
-        if (1..=present).contains(&self.target.revision())
-            && let Some(changed) = self.replay(present).await?
-        {
-            return Ok(changed);
+        if !(1..=present).contains(&self.target.revision()) || !self.replay(present).await? {
+            self.copy_all().await?;
         }
-        self.copy_all().await?;
-        Ok(Changed { has_puts: true, ..Changed::default() })
+        Ok(std::mem::take(&mut self.target.changed))
     }
 
-    /// Applies the changes up to a revision; every revision of an etcd has one. `None` if the etcd no longer has them.
-    async fn replay(&mut self, until: i64) -> Result<Option<Changed>, Failure> {
-        let mut changed = Changed::default();
+    /// Applies the changes up to a revision; every revision of an etcd has one. False if the etcd no longer has them.
+    async fn replay(&mut self, until: i64) -> Result<bool, Failure> {
         if self.target.revision() == until {
-            return Ok(Some(changed));
+            return Ok(true);
         }
         let mut changes = self.source.watch(self.target.revision() + 1).await?;
         while self.target.revision() < until {
-            let Some(events) = changes.next().await? else { return Ok(None) };
+            let Some(events) = changes.next().await? else { return Ok(false) };
             let (mut writes, mut revision) = (Writes::new(), self.target.revision());
             for event in events {
                 let is_put = event.r#type() == EventType::Put;
                 let kv = event.kv.unwrap_or_default();
                 revision = revision.max(kv.mod_revision);
-                if is_put {
-                    let (key, record) = self.target.record_of(kv)?;
-                    changed.has_puts = true;
-                    writes.insert(key, Some(record));
-                } else {
-                    let key = self.target.keys.key(&kv.key);
-                    changed.deleted.insert(key.clone());
-                    writes.insert(key, None);
-                }
+                let (key, record) = self.target.record_of(kv)?;
+                writes.insert(key, is_put.then_some(record));
             }
             self.target.write(writes, revision).await?;
             self.progress.set(&format!("copied revision {revision} of {until}"));
         }
-        Ok(Some(changed))
+        Ok(true)
     }
 
     async fn copy_all(&mut self) -> Result<(), Failure> {

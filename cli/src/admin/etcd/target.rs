@@ -12,7 +12,7 @@ use rangedb_etcd::wire::KeyValue;
 use rangedb_etcd::{Envelope, KeySpan, Keys, LeaseId};
 use rangedb_types::{Random as _, SystemRandom};
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
 /// Limits of one transaction. A single value may be larger.
@@ -44,6 +44,14 @@ impl ImportRecord {
     }
 }
 
+/// What was written to the prefix.
+#[derive(Default)]
+pub(super) struct Changed {
+    pub has_puts: bool,
+    /// Native keys.
+    pub deleted: HashSet<Bytes>,
+}
+
 /// A prefix whose import this command continues.
 pub(super) struct Target {
     database: Client,
@@ -51,6 +59,8 @@ pub(super) struct Target {
     record: ImportRecord,
     /// The records that this command has written or deleted.
     pub written: u64,
+    /// Since it was last taken.
+    pub changed: Changed,
 }
 
 impl Target {
@@ -81,7 +91,7 @@ impl Target {
         };
         let record = ImportRecord { etcd_cluster, owner: SystemRandom.next_u64(), revision };
         database.put(keys.import_progress(), record.encode()).await?;
-        Ok(Self { database, keys, record, written: 0 })
+        Ok(Self { database, keys, record, written: 0, changed: Changed::default() })
     }
 
     pub(super) const fn revision(&self) -> i64 {
@@ -135,8 +145,14 @@ impl Target {
                 count += 1;
                 bytes += key.len() + value.as_ref().map_or(0, Bytes::len);
                 operations = match value {
-                    Some(value) => operations.put(key, value),
-                    None => operations.delete(key),
+                    Some(value) => {
+                        self.changed.has_puts = true;
+                        operations.put(key, value)
+                    }
+                    None => {
+                        self.changed.deleted.insert(key.clone());
+                        operations.delete(key)
+                    }
                 };
             }
             let is_last = writes.is_empty();
