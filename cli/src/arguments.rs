@@ -37,7 +37,7 @@ pub enum TopCommand {
     /// Run a server of a cluster: placement member, storage node and gateway in this process
     Server(Box<server::ServerArguments>),
     /// Run a complete database in this process, for development
-    Dev(dev::DevArguments),
+    Dev(Box<dev::DevArguments>),
     /// Run commands interactively, or from a script
     Shell(shell::ShellArguments),
     #[command(flatten)]
