@@ -56,7 +56,12 @@ impl Exchange {
 
 /// Responses, each with the prefix of gRPC, and their memory.
 pub enum Answer {
-    One(Bytes, CallReservation),
+    /// `writes`: the call may have changed the store.
+    One {
+        frame: Bytes,
+        memory: CallReservation,
+        writes: bool,
+    },
     Many(Chunks, ResponseReservation),
 }
 
@@ -71,6 +76,7 @@ impl Port {
 
     async fn answer(&self, exchange: &Exchange, requests: Chunks) -> Result<Answer, Error> {
         let (method, store) = (exchange.method, &self.parts.store);
+        let writes = method.writes();
         let deadline =
             deadline::for_call(&exchange.metadata, self.request_timeout).map_err(to_error)?;
         let (request, requests) = if method.streams_requests() {
@@ -82,7 +88,7 @@ impl Port {
             return Box::pin(self.answer_anonymous(exchange, request)).await;
         };
         if method != Method::Txn {
-            caller.charge(request_units(1, request.len(), method.writes())).map_err(to_error)?;
+            caller.charge(request_units(1, request.len(), writes)).map_err(to_error)?;
         }
         let call = &new_call(caller.clone(), deadline);
         if method.streams_responses() {
@@ -90,18 +96,18 @@ impl Port {
         }
         match method {
             Method::Range => {
-                self.encode(method, store.range(call, decode(request)?).await?, Some(call)).await
+                self.encode(writes, store.range(call, decode(request)?).await?, Some(call)).await
             }
             Method::Put => {
-                self.encode(method, store.put(call, decode(request)?).await?, Some(call)).await
+                self.encode(writes, store.put(call, decode(request)?).await?, Some(call)).await
             }
             Method::DeleteRange => {
-                self.encode(method, store.delete_range(call, decode(request)?).await?, Some(call))
+                self.encode(writes, store.delete_range(call, decode(request)?).await?, Some(call))
                     .await
             }
             Method::Txn => {
                 let (txn, _memory) = self.decode_txn(caller, request).await?;
-                self.encode(method, store.txn(call, txn).await?, Some(call)).await
+                self.encode(may_write(&txn), store.txn(call, txn).await?, Some(call)).await
             }
             _ => Box::pin(self.answer_rare(method, call, request)).await,
         }
@@ -114,77 +120,77 @@ impl Port {
         call: &Call,
         request: Bytes,
     ) -> Result<Answer, Error> {
-        let store = &self.parts.store;
+        let (store, writes) = (&self.parts.store, method.writes());
         match method {
             Method::Compact => {
-                self.encode(method, store.compact(call, decode(request)?).await?, Some(call)).await
+                self.encode(writes, store.compact(call, decode(request)?).await?, Some(call)).await
             }
             Method::LeaseGrant => {
-                self.encode(method, store.lease_grant(call, decode(request)?).await?, Some(call))
+                self.encode(writes, store.lease_grant(call, decode(request)?).await?, Some(call))
                     .await
             }
             Method::LeaseRevoke => {
-                self.encode(method, store.lease_revoke(call, decode(request)?).await?, Some(call))
+                self.encode(writes, store.lease_revoke(call, decode(request)?).await?, Some(call))
                     .await
             }
             Method::LeaseTimeToLive => {
                 self.encode(
-                    method,
+                    writes,
                     store.lease_time_to_live(call, decode(request)?).await?,
                     Some(call),
                 )
                 .await
             }
             Method::LeaseLeases => {
-                self.encode(method, store.lease_leases(call, decode(request)?).await?, Some(call))
+                self.encode(writes, store.lease_leases(call, decode(request)?).await?, Some(call))
                     .await
             }
             Method::Lock => {
                 self.encode(
-                    method,
+                    writes,
                     self.until_stop(store.lock(call, decode(request)?)).await?,
                     Some(call),
                 )
                 .await
             }
             Method::Unlock => {
-                self.encode(method, store.unlock(call, decode(request)?).await?, Some(call)).await
+                self.encode(writes, store.unlock(call, decode(request)?).await?, Some(call)).await
             }
             Method::Campaign => {
                 self.encode(
-                    method,
+                    writes,
                     self.until_stop(store.campaign(call, decode(request)?)).await?,
                     Some(call),
                 )
                 .await
             }
             Method::Proclaim => {
-                self.encode(method, store.proclaim(call, decode(request)?).await?, Some(call)).await
+                self.encode(writes, store.proclaim(call, decode(request)?).await?, Some(call)).await
             }
             Method::Leader => {
-                self.encode(method, store.leader(call, decode(request)?).await?, Some(call)).await
+                self.encode(writes, store.leader(call, decode(request)?).await?, Some(call)).await
             }
             Method::Resign => {
-                self.encode(method, store.resign(call, decode(request)?).await?, Some(call)).await
+                self.encode(writes, store.resign(call, decode(request)?).await?, Some(call)).await
             }
-            Method::Status => self.encode(method, self.status(call).await?, Some(call)).await,
-            Method::Alarm => self.encode(method, self.alarm(decode(request)?)?, Some(call)).await,
+            Method::Status => self.encode(writes, self.status(call).await?, Some(call)).await,
+            Method::Alarm => self.encode(writes, self.alarm(decode(request)?)?, Some(call)).await,
             Method::Defragment => {
-                self.encode(method, wire::DefragmentResponse { header: None }, Some(call)).await
+                self.encode(writes, wire::DefragmentResponse { header: None }, Some(call)).await
             }
-            Method::AuthStatus => self.encode(method, self.auth_status(), Some(call)).await,
+            Method::AuthStatus => self.encode(writes, self.auth_status(), Some(call)).await,
             _ => Err(Error::other(Code::Internal, "the call has reached the wrong handler")),
         }
     }
 
     /// The calls for which the entrance recognises no caller.
     async fn answer_anonymous(&self, exchange: &Exchange, request: Bytes) -> Result<Answer, Error> {
-        let method = exchange.method;
+        let (method, writes) = (exchange.method, false);
         match method {
-            Method::MemberList => self.encode(method, self.member_list()?, None).await,
+            Method::MemberList => self.encode(writes, self.member_list()?, None).await,
             Method::Authenticate => {
                 let response = self.authenticate(exchange, decode(request)?).await?;
-                self.encode(method, response, None).await
+                self.encode(writes, response, None).await
             }
             _ => Err(Error::other(Code::Internal, "the caller was not checked")),
         }
@@ -234,7 +240,7 @@ impl Port {
         }
         let txn: wire::TxnRequest = decode(request)?;
         let operations = txn.success.len().max(txn.failure.len()).max(1);
-        caller.charge(request_units(operations, bytes, true)).map_err(to_error)?;
+        caller.charge(request_units(operations, bytes, may_write(&txn))).map_err(to_error)?;
         Ok((txn, memory))
     }
 
@@ -248,26 +254,27 @@ impl Port {
     /// `call` has the memory of what the response contains.
     async fn encode(
         &self,
-        method: Method,
+        writes: bool,
         response: impl Message,
         call: Option<&Call>,
     ) -> Result<Answer, Error> {
         let length = response.encoded_len();
-        let reserved = self.reserve_copy(method, length).await?;
+        let reserved = self.reserve_copy(writes, length).await?;
         let frame = framed(&response, length)?;
         drop(response);
-        Ok(Answer::One(frame, reserved.or_else(|| call.map(Call::take_memory)).unwrap_or_default()))
+        let memory = reserved.or_else(|| call.map(Call::take_memory)).unwrap_or_default();
+        Ok(Answer::One { frame, memory, writes })
     }
 
     /// The memory for another form of a response. `None`: the memory of its present form must do.
     pub(super) async fn reserve_copy(
         &self,
-        method: Method,
+        writes: bool,
         bytes: usize,
     ) -> Result<Option<CallReservation>, Error> {
         match self.reserve(bytes as u64).await {
             // A refusal would tell the client that nothing was written.
-            Err(_) if method.writes() => Ok(None),
+            Err(_) if writes => Ok(None),
             reserved => reserved,
         }
     }
@@ -282,6 +289,14 @@ impl Port {
         Box::pin(memory.grow(&mut reserved, bytes, Instant::now() + RESERVATION_TIMEOUT)).await?;
         Ok(Some(reserved))
     }
+}
+
+fn may_write(txn: &wire::TxnRequest) -> bool {
+    txn.success.iter().chain(&txn.failure).any(|operation| match &operation.request {
+        Some(wire::request_op::Request::RequestRange(_)) | None => false,
+        Some(wire::request_op::Request::RequestTxn(nested)) => may_write(nested),
+        Some(_) => true,
+    })
 }
 
 async fn only_request(mut requests: Chunks) -> Result<Bytes, Error> {

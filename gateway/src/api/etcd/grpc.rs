@@ -52,7 +52,7 @@ async fn call(port: &Arc<Port>, request: Request) -> Response {
     let requests = read_messages(chunks_of(body), port.message_bytes_max);
     match port.call(Exchange::new(method, head), requests).await {
         Err(error) => refuse(error),
-        Ok(Answer::One(frame, memory)) => {
+        Ok(Answer::One { frame, memory, .. }) => {
             let frames = [Frame::data(frame), trailers(&Status::ok(""))].map(Ok::<_, Infallible>);
             let memory = (memory.bytes() > 0).then(|| ResponseReservation::new(memory));
             respond(Body::new(StreamBody::new(stream::iter(frames))), memory)

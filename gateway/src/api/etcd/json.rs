@@ -93,8 +93,8 @@ async fn call(port: &Arc<Port>, method: Method, request: Request) -> Result<Resp
     }
     let requests = stream::iter(requests).map(Ok).boxed();
     let (mut response, memory) = match port.call(Exchange::new(method, head), requests).await? {
-        Answer::One(frame, mut memory) => {
-            let text = to_text(port, method, &frame, &mut memory).await?;
+        Answer::One { frame, mut memory, writes } => {
+            let text = to_text(port, (method, writes), &frame, &mut memory).await?;
             (respond(StatusCode::OK, text), ResponseReservation::new(memory))
         }
         Answer::Many(frames, memory) => {
@@ -120,7 +120,7 @@ fn to_lines(
     let next = move |(mut frames, port, memory): (Chunks, Arc<Port>, ResponseReservation)| async move {
         let Some(frame) = frames.try_next().await? else { return Ok(None) };
         let mut held = memory.take();
-        let line = to_text(&port, method, &frame, &mut held).await?;
+        let line = to_text(&port, (method, false), &frame, &mut held).await?;
         memory.add(held);
         Ok::<_, Error>(Some((Bytes::from(line), (frames, port, memory))))
     };
@@ -130,7 +130,7 @@ fn to_lines(
 /// `memory` is that of the frame before, and that of the text afterwards.
 async fn to_text(
     port: &Port,
-    method: Method,
+    (method, writes): (Method, bool),
     frame: &[u8],
     memory: &mut CallReservation,
 ) -> Result<String, Error> {
@@ -138,7 +138,7 @@ async fn to_text(
     let (before, after) =
         if method.streams_responses() { ("{\"result\":", "}\n") } else { ("", "") };
     let length = before.len() + shape.json_bytes(encoded) + after.len();
-    let reserved = port.reserve_copy(method, length).await?;
+    let reserved = port.reserve_copy(writes, length).await?;
     let mut text = String::with_capacity(length);
     text.push_str(before);
     shape.write_json(encoded, &mut text);
