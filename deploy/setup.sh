@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Installs missing packages for a build (with "test" or "python" for a test run, with "package" for packages, with
 # "compose" for container images, with "model" for the model checker, with "bench" for benchmarks, with "browser"
-# for tests in Chromium, with "etcd", "etcd-clients", "patroni" or "kubernetes" for tests of the etcd API, with "without-rocksdb" for
-# a build that needs neither C++ nor libclang).
+# for tests in Chromium, with "etcd", "etcd-clients", "patroni" or "kubernetes" for tests of the etcd API, with
+# "without-rocksdb" for a build that needs neither C++ nor libclang).
 # Prints nothing and takes a moment if nothing is missing. Supports apt (Debian, Ubuntu); on
 # other systems it names the packages to install.
 set -euo pipefail
