@@ -89,6 +89,8 @@ impl View {
                     capacity_bytes: stats.capacity_bytes,
                     available_bytes: stats.available_bytes,
                     disk_sync: stats.disk_sync,
+                    // A replica that rejoins after a power failure refuses a leadership.
+                    catching_up: stats.rejoining_replicas > 0,
                     disk: stats.disk,
                     tier: node.tier,
                     region: node.locality.region.clone(),
