@@ -8,7 +8,7 @@ use super::metrics::Metrics;
 use super::supplied_keys::store;
 use super::{EncryptionSettings, KEYS_FILE, KeyError, SuppliedKeys};
 use parking_lot::Mutex;
-use rangedb_encryption::Keyring;
+use rangedb_encryption::{Keyring, WrappedKeys};
 use rangedb_types::{SystemClock, WallClock as _};
 use serde::{Deserialize, Serialize};
 use std::fs::File;
@@ -46,6 +46,8 @@ pub struct FolderKeys {
 #[derive(Debug)]
 struct Refreshed {
     supplied: SuppliedKeys,
+    /// After a failed write, `KEYS` may be under either master key.
+    must_store: bool,
     last_error: Option<String>,
 }
 
@@ -72,7 +74,7 @@ impl FolderKeys {
             lock: Arc::downgrade(lock),
             keyring,
             settings: supplied.settings.clone(),
-            state: Mutex::new(Refreshed { supplied, last_error: None }),
+            state: Mutex::new(Refreshed { supplied, must_store: false, last_error: None }),
         })
     }
 
@@ -151,11 +153,14 @@ impl FolderKeys {
         let fingerprint = supplied.master_keys.active_fingerprint();
         // A key from the future was made by a wrong clock, and would otherwise not age.
         let age_seconds = now_seconds.abs_diff(current.newest_at_seconds);
-        let is_due = fingerprint != current.master_key
+        let is_due = self.state.lock().must_store
+            || fingerprint != current.master_key
             || age_seconds >= self.settings.data_key_age_max.0.as_secs();
         let Some(_lock) = self.lock.upgrade().filter(|_| is_due) else { return Ok(false) };
-        self.keyring
-            .rotate(&supplied.master_keys, now_seconds, |keys| store(&self.folder, keys))?;
+        let write = |keys: &WrappedKeys| store(&self.folder, keys);
+        let rotated = self.keyring.rotate(&supplied.master_keys, now_seconds, write);
+        self.state.lock().must_store = rotated.is_err();
+        rotated?;
         tracing::info!(fingerprint, data_keys = current.count + 1, "rotated the encryption keys");
         Ok(true)
     }

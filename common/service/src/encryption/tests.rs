@@ -149,6 +149,20 @@ fn a_source_that_fails_or_lacks_the_key_in_use_changes_nothing_and_is_reported()
 }
 
 #[test]
+fn keys_that_could_not_be_written_are_written_again_even_if_the_new_key_is_withdrawn() {
+    let machine = Machine::with_keys("a");
+    let data_dir = machine.open().unwrap();
+    let (keys, now) = (data_dir.keys().unwrap(), created_at(&data_dir));
+    fs::create_dir(data_dir.join("KEYS.next")).unwrap();
+    machine.save_keys("ba");
+    assert!(!keys.refresh(true, now));
+    assert!(keys.status().last_error.unwrap().contains("cannot be written"));
+    fs::remove_dir(data_dir.join("KEYS.next")).unwrap();
+    machine.save_keys("a");
+    assert!(keys.refresh(true, now) && !keys.refresh(true, now));
+}
+
+#[test]
 fn a_data_key_is_replaced_by_its_age_also_after_a_restart() {
     let machine = Machine::with_keys("a");
     let created = created_at(&machine.open().unwrap());
