@@ -122,6 +122,19 @@ case $part in
         build_tests dev
         tests/etcd/run.sh "${part#etcd-}" "$programs"
         ;;
+    etcd-compare)
+        build_tests dev
+        tests/etcd/run.sh compare "$programs" --calls 600 --seeds 2 --seed "${RANGEDB_TEST_SEED:-1}"
+        ;;
+    etcd)
+        build_tests long
+        tests/etcd/run.sh compare "$target_dir/long"
+        RANGEDB_TEST_SECONDS=${RANGEDB_TEST_SECONDS:-450} run_long 'test(an_etcd_store_is_linearizable)'
+        ;;
+    etcd-large)
+        build
+        tests/etcd/run.sh large "$binaries"
+        ;;
     openapi)
         build_tests dev
         tests/openapi/run.sh "$programs"
