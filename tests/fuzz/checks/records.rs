@@ -1,8 +1,9 @@
-//! The keys and records of a storage node. Every decoder gets the input as it is, and with a valid checksum appended.
+//! The keys and records of a storage node, and of an etcd store. Every decoder gets the input as it is, and with a valid checksum appended.
 
 use super::Subject;
 use bytes::Bytes;
 use rangedb_engine::Family;
+use rangedb_etcd::{Envelope, LeaseRecord, Metadata};
 use rangedb_mvcc::key::{decode_key, encode_key, split_version, versioned_key};
 use rangedb_mvcc::record::{LockRecord, TombstoneRecord, WriteRecord, decode_value, encode_value};
 use rangedb_mvcc::state::{self, RangeRecord, StoreRecord};
@@ -33,6 +34,7 @@ fn sealed(body: &[u8]) -> Vec<u8> {
 
 fn check(input: &[u8]) {
     check_keys(input);
+    check_etcd(input);
     // Encoding never needs more bytes than decoding was given, so no count makes a decoder allocate more either.
     if let Ok(record) = WriteRecord::decode(input) {
         let again = record.encode();
@@ -62,6 +64,16 @@ fn check(input: &[u8]) {
     check_state::<state::DamageMark>(input);
     check_state::<state::SealedReplica>(input);
     check_state::<state::RejoiningReplica>(input);
+}
+
+/// The records of an etcd store have exactly one encoding.
+fn check_etcd(input: &[u8]) {
+    let encodings = [
+        Envelope::decode(Bytes::copy_from_slice(input)).map(|it| it.encode()),
+        LeaseRecord::decode(input).map(|it| it.encode()),
+        Metadata::decode(input).map(|it| it.encode()),
+    ];
+    assert!(encodings.into_iter().flatten().all(|again| again == input));
 }
 
 /// A key has exactly one encoding, which keeps its order.

@@ -35,7 +35,7 @@ struct ImportBorder {
     why: &'static str,
 }
 
-const CRATES: [CrateBorder; 12] = [
+const CRATES: [CrateBorder; 13] = [
     CrateBorder {
         folder: "common/diagnosis",
         forbidden: &["tokio", "tonic", "rangedb-client", "rangedb-placement-client", "rand"],
@@ -114,6 +114,11 @@ const CRATES: [CrateBorder; 12] = [
             "rangedb-mvcc",
         ],
         why: "servers only communicate over the network",
+    },
+    CrateBorder {
+        folder: "gateway/etcd",
+        forbidden: &["rangedb-gateway", "rangedb-placement-client", "rangedb-client"],
+        why: "etcd's calls reach a cluster only through the trait Backend",
     },
     CrateBorder {
         folder: "client/rust",
