@@ -129,6 +129,7 @@ case $part in
     etcd)
         build_tests long
         tests/etcd/run.sh compare "$target_dir/long"
+        tests/etcd/run.sh transactions "$target_dir/long"
         RANGEDB_TEST_SECONDS=${RANGEDB_TEST_SECONDS:-450} run_long 'test(an_etcd_store_is_linearizable)'
         ;;
     etcd-large)

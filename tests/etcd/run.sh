@@ -22,6 +22,7 @@ skip() {
 case $part in
     port) python3 "$here/test_port.py" "$@" ;;
     compare) python3 "$here/compare.py" "$@" ;;
+    transactions) python3 "$here/test_transactions.py" "$@" ;;
     large) python3 "$here/large_store.py" ;;
     patroni)
         command -v apt-get >/dev/null || skip "it needs the packages of Debian or Ubuntu"

@@ -12,7 +12,7 @@ use futures::future::BoxFuture;
 use rangedb_etcd::{Backend, Call, ChangeStream, Commit, Error, Follow, KeySpan, Record, Scan};
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::{NodeEntry, NodeValue};
-use rangedb_service::calls::{CallMemory, SMALL_BYTES_MAX};
+use rangedb_service::calls::CallMemory;
 use rangedb_types::Timestamp;
 use rangedb_types::limits::BATCH_BYTES_MAX;
 use std::sync::Arc;
@@ -103,8 +103,7 @@ impl GatewayBackend {
         while let Some((page, reservation)) = reader.next_page().await.map_err(to_error)? {
             let first = records.len();
             records.extend(page.entries.into_iter().map(|it| record(it, value_bytes_max)));
-            // Keys and values are in memory twice while the answer is encoded.
-            let size = |it: &Record| 2 * (it.key.len() + it.value.len()) as u64;
+            let size = |it: &Record| (it.key.len() + it.value.len()) as u64;
             let bytes = records[first..].iter().map(|it| size(it) + RECORD_OVERHEAD_BYTES).sum();
             call.reserve(&self.dispatcher.memory, bytes).await?;
             drop(reservation);
@@ -165,11 +164,6 @@ impl Backend for GatewayBackend {
                 keys => Box::pin(self.get_many(call, keys, version)).await,
             };
             let values = values.map_err(to_error)?;
-            // Large values need room for their copy in an answer. That for small ones is part of every call.
-            let bytes: u64 = values.iter().map(|it| it.value.len() as u64).sum();
-            if bytes > SMALL_BYTES_MAX / 4 {
-                Box::pin(call.reserve(&self.dispatcher.memory, bytes)).await?;
-            }
             let records = keys.iter().zip(values).map(|(key, it)| {
                 let version = Timestamp(it.version);
                 it.found.then(|| Record { key: key.clone(), value: it.value, version })
