@@ -8,6 +8,7 @@ import contextlib
 import http.client
 import json
 import os
+import socket
 import ssl
 import subprocess
 import unittest
@@ -180,6 +181,32 @@ class AsEtcd(WithSystem):
         self.post("kv/put", put, status=403, Origin="https://other.example")
         self.post("kv/put", put, status=421, Host="other.example")
         self.assertEqual(self.etcdctl("get", "page"), "")
+
+    @unittest.skipIf(IS_REFERENCE, "etcd closes the connections of clients that ping often")
+    def test_clients_may_ping_an_idle_connection(self):
+        url, ping, count = urllib.parse.urlsplit(self.system.endpoints[0]), 6, 20
+        with (
+            socket.create_connection((url.hostname, url.port), WAIT_SECONDS) as client,
+            client.makefile("rb") as frames,
+        ):
+            client.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes([0, 0, 0, 4, 0, 0, 0, 0, 0]))
+            for number in range(count):
+                payload = number.to_bytes(8, "big")
+                client.sendall(bytes([0, 0, 8, ping, 0, 0, 0, 0, 0]) + payload)
+                answer = None
+                while answer != (ping, payload):
+                    head = frames.read(9)
+                    self.assertTrue(head, "the connection was closed")
+                    answer = head[3], frames.read(int.from_bytes(head[:3], "big"))
+
+    @unittest.skipIf(IS_REFERENCE, "the way back leads to etcd")
+    def test_make_mirror_copies_a_store_into_etcd(self):
+        self.etcdctl("put", "back/a", "1")
+        with Etcd(self.folder / "back") as etcd:
+            self.background("mirror", "make-mirror", "--prefix=back/", etcd.endpoints[0])
+            wait_until("the key is copied", lambda: etcd.etcdctl("get", "back/a") == "back/a\n1\n")
+            self.etcdctl("del", "back/a")
+            wait_until("the deletion is copied", lambda: etcd.etcdctl("get", "back/a") == "")
 
     @unittest.skipIf(IS_REFERENCE, "etcd has other metrics")
     def test_calls_are_counted(self):

@@ -81,6 +81,11 @@ fn rest_refuses_any_input_by_a_short_document() {
 }
 
 #[test]
+fn the_etcd_port_refuses_json_or_makes_messages_of_it() {
+    check(&checks::etcd_json::SUBJECT, 300);
+}
+
+#[test]
 fn whatever_is_imported_can_be_exported_and_imported_again() {
     check(&checks::imports::SUBJECT, 300);
 }

@@ -6,6 +6,7 @@
 pub mod authority;
 pub mod backup_files;
 pub mod codec;
+pub mod etcd_json;
 pub mod imports;
 pub mod master_keys;
 pub mod records;

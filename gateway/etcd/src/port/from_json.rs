@@ -7,13 +7,15 @@ use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE};
 use bytes::Bytes;
 use prost::encoding::{WireType, encode_key, encode_varint};
-use rangedb_types::text::excerpt;
+use rangedb_types::text::{excerpt, shortened};
 use serde::de::{self, DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use std::fmt;
 use tonic::Code;
 
 /// Maximum number of requests in one body.
 const MESSAGES_MAX: usize = 256;
+/// Some errors of the parser quote a whole string.
+const ERROR_BYTES_MAX: usize = 512;
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 /// Larger numbers with a fraction or an exponent are not exact.
 const EXACT_FLOAT_MAX: f64 = (1_u64 << 53) as f64;
@@ -24,7 +26,9 @@ impl Shape<'_> {
     /// # Errors
     /// `InvalidArgument`, with the field and its position.
     pub fn read_json(self, text: &[u8]) -> Result<Vec<Bytes>, Error> {
-        let invalid = |why: &dyn fmt::Display| Error::other(Code::InvalidArgument, why);
+        let invalid = |why: &dyn fmt::Display| {
+            Error::other(Code::InvalidArgument, shortened(&why.to_string(), ERROR_BYTES_MAX))
+        };
         if text.starts_with(b"\xff\xfe") || text.starts_with(b"\xfe\xff") {
             return Err(invalid(&"the request is in UTF-16; send it in UTF-8"));
         }
