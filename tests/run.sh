@@ -96,7 +96,7 @@ case $part in
     engines)
         build_tests dev
         suites='(binary(faults) & test(/^(kills|power)::/)) | (binary(transactions) & not test(/^performance::/))'
-        RANGEDB_TEST_ENGINE=btree run_tests -E "$suites"
+        RANGEDB_TEST_ENGINE=btree run_tests -E "$suites | test(disks_without_a_free_byte)"
         RANGEDB_TEST_ENGINE=memory run_tests -E "$suites"
         RANGEDB_TEST_ENGINE=btree RANGEDB_TEST_ENCRYPTED=1 run_tests -E 'binary(faults) & test(/^(kills|power)::/)'
         RANGEDB_TEST_ENCRYPTED=1 run_tests -E "$suites | (binary(faults) & test(/^(damage|disk_states|full_disk)::/))"

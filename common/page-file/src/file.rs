@@ -8,7 +8,8 @@
 //! redb overwrites only its header in place, so a power failure can tear only the header and free pages. The header and
 //! its trailer lie within one sector, and are stored twice. Slots that were never written are holes, and fail the check.
 
-use crate::isolation::leave_isolated_read;
+use crate::isolation::{is_isolated, leave_isolated_read};
+use crate::parked::ParkedSlots;
 use crate::{FileStatus, PAGE_BYTES, PageFileError, PageSeal, TRAILER_BYTES_MAX};
 use redb::{BackendError, StorageBackend};
 use std::fmt;
@@ -30,6 +31,7 @@ pub(crate) struct PageFile {
     seal: Arc<dyn PageSeal>,
     /// A page with its trailer.
     slot_bytes: usize,
+    parked: ParkedSlots,
     status: Arc<FileStatus>,
 }
 
@@ -62,7 +64,7 @@ impl PageFile {
             TryLockError::Error(error) => error.into(),
         })?;
         let slot_bytes = PAGE_BYTES + seal.trailer_bytes();
-        Ok(Self { file, seal, slot_bytes, status: Arc::default() })
+        Ok(Self { file, seal, slot_bytes, parked: ParkedSlots::default(), status: Arc::default() })
     }
 
     pub(crate) fn status(&self) -> Arc<FileStatus> {
@@ -85,7 +87,9 @@ impl PageFile {
     }
 
     fn read_at(&self, offset: u64, stored: &mut [u8]) -> Result<(), PageFileError> {
-        self.file.read_exact_at(stored, offset).map_err(|error| match error.kind() {
+        let read =
+            self.parked.read(offset, stored, |stored| self.file.read_exact_at(stored, offset));
+        read.map_err(|error| match error.kind() {
             io::ErrorKind::UnexpectedEof => damaged(format!("the file ends before byte {offset}")),
             _ => error.into(),
         })
@@ -119,7 +123,22 @@ impl PageFile {
     }
 
     fn write_at(&self, offset: u64, stored: &[u8]) -> io::Result<()> {
-        self.status.retry_while_disk_full(|| self.file.write_all_at(stored, offset))
+        if !self.parked.is_used() {
+            match self.file.write_all_at(stored, offset) {
+                Err(error) if self.status.waits_after(&error) => {}
+                result => return result,
+            }
+        }
+        // A read never waits. It only moves pages here that were in redb's cache.
+        if self.parked.park(offset, stored, self.slot_bytes) || is_isolated() {
+            return Ok(());
+        }
+        self.write_parked()
+    }
+
+    fn write_parked(&self) -> io::Result<()> {
+        let drain = || self.parked.drain(|offset, slot| self.file.write_all_at(slot, offset));
+        self.status.retry_while_disk_full(drain)
     }
 
     fn write_header(&self, data: &[u8]) -> io::Result<()> {
@@ -162,11 +181,14 @@ impl StorageBackend for PageFile {
 
     fn set_len(&self, len: u64) -> Result<(), BackendError> {
         assert!(len > 0 && len.is_multiple_of(PAGE), "redb's files consist of pages");
-        let resize = || self.file.set_len(self.slot_offset(len / PAGE));
+        let file_bytes = self.slot_offset(len / PAGE);
+        self.parked.truncate(file_bytes);
+        let resize = || self.file.set_len(file_bytes);
         self.status.retry_while_disk_full(resize).map_err(|error| self.status.fail(error))
     }
 
     fn sync_data(&self) -> Result<(), BackendError> {
+        self.write_parked().map_err(|error| self.status.fail(error))?;
         // Never repeated, whatever the error: the kernel may have dropped the pages.
         let failed = |error| io::Error::other(format!("could not sync the file: {error}"));
         self.file.sync_data().map_err(|error| self.status.fail(failed(error)))
@@ -177,7 +199,7 @@ impl StorageBackend for PageFile {
             0 => self.write_header(data),
             first => self.write_pages(first, data),
         };
-        written.map_err(|error| self.status.fail(error))
+        written.map_err(|error| if is_isolated() { error.into() } else { self.status.fail(error) })
     }
 
     fn close(&self) -> Result<(), BackendError> {

@@ -26,9 +26,14 @@ pub fn isolate_damage<T>(read: impl FnOnce() -> T) -> Result<T, PageFileError> {
     })
 }
 
+/// True within [`isolate_damage`]. There redb writes pages only to make room in its cache, and ignores errors.
+pub(crate) fn is_isolated() -> bool {
+    IS_ISOLATED.get()
+}
+
 /// Returns from the enclosing [`isolate_damage`], if there is one. This is no panic: the panic hook does not run.
 pub(crate) fn leave_isolated_read(damage: &PageFileError) {
-    if IS_ISOLATED.get() {
+    if is_isolated() {
         resume_unwind(Box::new(damage.clone()));
     }
 }

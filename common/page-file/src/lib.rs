@@ -6,6 +6,7 @@
 mod error;
 mod file;
 mod isolation;
+mod parked;
 mod seal;
 mod status;
 
@@ -34,7 +35,7 @@ pub struct Opened {
 /// kind of seal.
 ///
 /// # Errors
-/// The file is damaged, in use, or cannot be read or written. A full disk is an error here; later writes wait.
+/// The file is damaged, in use, or cannot be read or written. A full disk is an error here; later syncs wait.
 pub fn open(
     path: &Path,
     seal: Arc<dyn PageSeal>,

@@ -55,15 +55,18 @@ impl FileStatus {
         redb::BackendError::Other(Box::new(error))
     }
 
+    /// True if the call that has failed in this way is to be repeated.
+    pub(crate) fn waits_after(&self, error: &io::Error) -> bool {
+        error.kind() == io::ErrorKind::StorageFull && self.waits_when_full.load(Ordering::Relaxed)
+    }
+
     pub(crate) fn retry_while_disk_full(
         &self,
         attempt: impl Fn() -> io::Result<()>,
     ) -> io::Result<()> {
         loop {
             match attempt() {
-                Err(error)
-                    if error.kind() == io::ErrorKind::StorageFull
-                        && self.waits_when_full.load(Ordering::Relaxed) => {}
+                Err(error) if self.waits_after(&error) => {}
                 result => return result,
             }
             self.full_disk_retries.fetch_add(1, Ordering::Relaxed);

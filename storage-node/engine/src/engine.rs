@@ -19,8 +19,7 @@ pub enum Durability {
 
 /// A store of ordered keys in families.
 pub trait Engine: Send + Sync {
-    /// Applies a batch atomically. If the disk is full, the call waits for free space. Reads continue,
-    /// except those of a B+tree that need a page which is waiting too.
+    /// Applies a batch atomically. If the disk is full, the call waits for free space; reads are not affected.
     /// Megabytes of new keys of the data family may be stored just before the rest, and survive a crash without it.
     ///
     /// # Errors
