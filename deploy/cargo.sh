@@ -32,6 +32,11 @@ if [[ $RANGEDB_ROCKSDB == prebuilt && -z ${ROCKSDB_LIB_DIR:-} && $(uname -s) == 
     fi
 fi
 
+# The build of RocksDB finds a compiler cache by the name of this wrapper, so there it stays as it is.
+if [[ -n ${ROCKSDB_LIB_DIR:-} && ${RUSTC_WRAPPER:-} != */deploy/rustc.sh ]]; then
+    export RANGEDB_RUSTC_WRAPPER=${RUSTC_WRAPPER:-} RUSTC_WRAPPER=$repository/deploy/rustc.sh
+fi
+
 # jemalloc asks for full debug information, which takes a good part of its build.
 export CFLAGS=${CFLAGS--g0}
 

@@ -149,7 +149,7 @@ case $part in
     model)
         deploy/setup.sh model
         tests/models/run.sh long
-        build_tests dev
+        build_tests long
         RANGEDB_TEST_ROUNDS=${RANGEDB_TEST_ROUNDS:-1} run_tests --profile long -E 'test(transaction::model)'
         ;;
     sim)
