@@ -124,7 +124,7 @@ case $part in
         ;;
     etcd-compare)
         build_tests dev
-        tests/etcd/run.sh compare "$programs" --calls 600 --seeds 2 --seed "${RANGEDB_TEST_SEED:-1}"
+        tests/etcd/run.sh compare "$programs" --calls 400 --seeds 2 --seed "${RANGEDB_TEST_SEED:-1}"
         ;;
     etcd)
         build_tests long

@@ -17,6 +17,7 @@ import contextlib
 import http.client
 import itertools
 import json
+import multiprocessing
 import os
 import random
 import sys
@@ -290,7 +291,17 @@ class Comparison:
         self.close_watches()
 
 
-def compare(seed, calls):
+def compare(seed, calls, etcd_url, our_url):
+    comparison = Comparison(seed, Server(etcd_url), Server(our_url))
+    try:
+        comparison.run(calls)
+    except (OSError, ValueError, AssertionError) as error:
+        comparison.report("the run has ended early", None, None, error)
+    return comparison.counts, comparison.differences, comparison.examples
+
+
+def start_and_compare(seed, calls, processes):
+    """All servers are started by one process, which chooses their ports. Each comparison has a process of its own."""
     with scratch_folder() as folder, contextlib.ExitStack() as stack:
         etcd = stack.enter_context(
             Etcd(folder / "etcd", "--unsafe-no-fsync", "--heartbeat-interval=20", "--election-timeout=200")
@@ -300,12 +311,7 @@ def compare(seed, calls):
             ours.cli("admin", "config", "set", "range_merge_size", "0B")
             for key in SPLIT_KEYS:
                 ours.cli("admin", "ranges", "split", "--at", STORE + key, "--wait", "--timeout", "60s")
-        comparison = Comparison(seed, Server(etcd.endpoints[0]), Server(ours.endpoints[0]))
-        try:
-            comparison.run(calls)
-        except (OSError, ValueError, AssertionError) as error:
-            comparison.report("the run has ended early", None, None, error)
-        return comparison.counts, comparison.differences, comparison.examples
+        return processes.submit(compare, seed, calls, etcd.endpoints[0], ours.endpoints[0]).result()
 
 
 def main():
@@ -317,8 +323,10 @@ def main():
     seeds = range(arguments.seed, arguments.seed + arguments.seeds)
     print(f"seeds {seeds[0]} to {seeds[-1]}; --seed N --seeds 1 repeats one", flush=True)
     counts, differences, examples = collections.Counter(), collections.Counter(), {}
-    with concurrent.futures.ProcessPoolExecutor(len(seeds)) as pool:
-        for own in pool.map(compare, seeds, itertools.repeat(-(-arguments.calls // len(seeds)))):
+    calls = -(-arguments.calls // len(seeds))
+    processes = concurrent.futures.ProcessPoolExecutor(len(seeds), multiprocessing.get_context("spawn"))
+    with processes, concurrent.futures.ThreadPoolExecutor(len(seeds)) as threads:
+        for own in threads.map(lambda seed: start_and_compare(seed, calls, processes), seeds):
             counts, differences, examples = counts + own[0], differences + own[1], own[2] | examples
     for name, count in counts.most_common():
         print(f"{count:8} {name}")

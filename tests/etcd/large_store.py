@@ -17,7 +17,7 @@ from compare import Server
 from harness import ENVIRONMENT, Cluster, program, scratch_folder
 
 MIB = int(os.environ.get("RANGEDB_TEST_MIB") or 12 << 10)
-VALUE_BYTES = 6443
+VALUE_BYTES = 6442
 # The keys are written below so many prefixes, as Kubernetes has one for each kind of object.
 KINDS = 20
 KEYS_OF_KIND = -(-(MIB << 20) // VALUE_BYTES // KINDS)
@@ -33,7 +33,9 @@ RESOURCE_EXHAUSTED = 8
 class LimitedCluster(Cluster):
     def launch(self, name, *command, serves=None):
         settings = self.folder / f"{name}.toml"
-        settings.write_text(f'memory_limit = "{LIMITS_MIB[name]}MiB"\n')
+        # Kubernetes gives a list a minute.
+        patience = 'request_timeout = "60s"' if serves else ""
+        settings.write_text(f'memory_limit = "{LIMITS_MIB[name]}MiB"\n{patience}\n')
         return super().launch(name, *command, "--config", settings, serves=serves)
 
     def bench(self, work, kind, *flags):
