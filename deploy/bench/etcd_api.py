@@ -9,7 +9,7 @@ import rates
 from processes import processors
 from rates import Row
 from results import Results
-from settings import Settings, say
+from settings import BenchError, Settings, say
 from systems import System, etcd_version, started
 
 PART = "etcd-api"
@@ -37,6 +37,8 @@ def run(settings: Settings, results: Results) -> None:
                     with results.attempt(f"{row.name} of {system.name}"):
                         rates.wait_until_quiet(systems)
                         figures = rates.measure(row, system)
+                        if not figures["ops_per_second"]:
+                            raise BenchError("no operation has ended in the time of a round")
                         results.add(PART, row.name, system.name, round=number + 1, **conditions, **figures)
                         say(f"round {number + 1}, {row.name}, {system.name}: {rates.summary(figures)}")
 

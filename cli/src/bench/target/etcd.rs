@@ -90,9 +90,7 @@ impl Etcd {
         // etcd's own client also keeps its side of the stream open.
         let requests = stream::iter([create]).chain(stream::pending());
         let mut watches = self.watches.as_ref().clone();
-        let mut messages = watches.watch(requests).await?.into_inner();
-        // Writes are delivered only from the first response on, which confirms the watch.
-        messages.message().await?;
+        let messages = watches.watch(requests).await?.into_inner();
         Ok(messages.map_ok(versions).boxed())
     }
 }
