@@ -60,8 +60,10 @@ async fn a_plain_cluster_becomes_encrypted_without_a_failed_operation() -> Resul
     let profile = Profile { writers: 2, readers: 1, keys_per_writer: 200, ..Profile::new(seed()) };
     let workload = Workload::start(&cluster.endpoints(), profile).await?;
     for at in 0..3 {
-        replace_member(&mut cluster, at).await?;
         replace_node(&mut cluster, at).await?;
+    }
+    for at in 0..3 {
+        replace_member(&mut cluster, at).await?;
         workload.wait_until_resumed(Instant::now(), LIMIT).await?;
     }
     let status = wait::until("all are encrypted", LIMIT, async || settled_status(&gateway).await);

@@ -10,7 +10,7 @@ use rand::distr::{Alphanumeric, SampleString as _};
 use rangedb_client::proto::{Keyspace, SetKeyspaceRequest};
 use rangedb_engine::{Durability, EngineSettings, Family, Keyring, WriteBatch};
 use rangedb_tests::logs::UNDER_FAULTS;
-use rangedb_tests::{ProcessCluster, Topology, admin, child, wait};
+use rangedb_tests::{ProcessCluster, Topology, admin, child, http, wait};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -18,6 +18,7 @@ use std::path::{Path, PathBuf};
 const VALUE_BYTES: usize = 64 << 10;
 /// Their snapshot takes three seconds, and its first megabyte is on disk after one.
 const VALUES: usize = 48;
+const INSTALLED: &str = "rangedb_snapshot_installed_total";
 const PLACES: [&str; 5] = ["key", "value", "split point", "key space", "user name"];
 
 fn new_marker() -> String {
@@ -117,7 +118,13 @@ async fn check_cluster(engine: &str, is_encrypted: bool) -> Result<()> {
     check_files(&cluster, &markers, is_encrypted, &["/chunks", ".raftlog", "/consensus/"]).await?;
     fs::remove_dir_all(copy)?;
 
-    cluster.wait_until_replicated().await?;
+    // The second of two nodes stays a learner.
+    wait::until("the snapshot is installed", LIMIT, async || {
+        ensure!(fs::read_dir(&staged)?.count() == 0, "it is still staged");
+        ensure!(http::metric(&cluster.nodes[1].http, INSTALLED).await? > 0.0);
+        Ok(())
+    })
+    .await?;
     let read = cluster.client().await?.get(format!("{}0", markers[0])).await?;
     ensure!(read.is_some_and(|it| it.value[1000..].starts_with(markers[1].as_bytes())));
     for server in
