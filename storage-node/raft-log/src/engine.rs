@@ -11,6 +11,7 @@
 //!
 //! A write that finds the disk full waits for free space (`docs/disk-states.md`).
 
+use super::block_cache::CacheOwner;
 use super::broken::Broken;
 use super::metrics::Metrics;
 use super::records::{
@@ -93,6 +94,7 @@ pub struct EngineLog<F: FileSystem = DefaultFileSystem> {
     /// The number of writes that wait because the disk is full.
     waiting: AtomicUsize,
     checksum_errors: AtomicU64,
+    cache: CacheOwner,
     metrics: &'static Metrics,
 }
 
@@ -148,6 +150,7 @@ impl<F: FileSystem> EngineLog<F> {
             spare,
             waiting: AtomicUsize::new(0),
             checksum_errors: AtomicU64::new(0),
+            cache: CacheOwner::new(),
             fatal,
             metrics: Metrics::get(),
         })
@@ -219,7 +222,9 @@ impl<F: FileSystem> EngineLog<F> {
         self.gate.purging.store(true, Ordering::SeqCst);
         // Waits for unsynced writes that started before the flag was set.
         drop(self.gate.writing.write());
-        let purged = self.sync_earlier_writes().and_then(|()| self.engine().purge_expired_files());
+        let purged = self
+            .sync_earlier_writes()
+            .and_then(|()| self.cache.run(|| self.engine().purge_expired_files()));
         self.gate.purging.store(false, Ordering::SeqCst);
         purged
     }
@@ -340,7 +345,7 @@ impl<F: FileSystem> RaftLog for EngineLog<F> {
             return Ok(entries);
         }
         let read = catch_unwind(AssertUnwindSafe(|| {
-            self.read_entries(replica_id, low..high, bytes_max, &mut entries)
+            self.cache.run(|| self.read_entries(replica_id, low..high, bytes_max, &mut entries))
         }));
         match read {
             Ok(Ok(_)) if !entries.is_empty() => Ok(entries),

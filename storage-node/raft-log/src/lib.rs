@@ -4,6 +4,7 @@
 //! the network. Invariants: when `write(.., sync: true)` has returned, its changes are on disk; the entries of a
 //! replica have no gaps; a failed sync ends the process and is never retried.
 
+mod block_cache;
 mod broken;
 mod cache;
 mod encrypted;
