@@ -165,7 +165,9 @@ fn a_deleted_span_frees_its_space_unless_a_snapshot_exists() {
         let (all, half) =
             (engine.approximate_size(b"k", b"l"), engine.approximate_size(b"k", &key(2_000)));
         assert!(all > 100_000 && half > all / 4 && half < all * 3 / 4, "{half} of {all}");
-        assert!(engine.disk_usage().file_bytes >= all);
+        // The estimate of a B+tree rests on about a dozen samples here.
+        let stored_min = if kind == EngineKind::RocksDb { all } else { all / 2 };
+        assert!(engine.disk_usage().file_bytes >= stored_min);
 
         let snapshot = engine.snapshot();
         engine.delete_span(Family::Write, b"k", b"l").expect("delete_span");
