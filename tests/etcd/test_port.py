@@ -139,7 +139,7 @@ class AsEtcd(WithSystem):
         self.assertEqual(member["clientURLs"], self.system.endpoints)
         status = self.etcdctl.json("endpoint", "status", "--cluster")[0]["Status"]
         self.assertEqual((status["leader"], status["header"]["member_id"]), (member["ID"], member["ID"]))
-        self.assertTrue(status["version"].startswith("3.5."))
+        self.assertTrue(status["version"].startswith("3.5.") and status["dbSize"] > 0)
         self.assertTrue(self.etcdctl.json("endpoint", "health")[0]["health"])
         self.assertEqual(self.etcdctl("alarm", "list"), "")
         self.etcdctl("defrag")
@@ -173,6 +173,7 @@ class AsEtcd(WithSystem):
     def test_refused_calls_name_a_command_of_rangedb(self):
         self.assertIn("rangedb-cli auth user", self.etcdctl.refusal("user", "list"))
         self.assertIn("rangedb-cli admin backup", self.etcdctl.refusal("snapshot", "save", self.folder / "snapshot"))
+        self.assertIn("--etcd-listen", Etcdctl(self.system.native).refusal("get", "a"))
         self.assertIn("--etcd-listen", self.post("cluster/member/add", {}, status=501)["message"])
 
     @unittest.skipIf(IS_REFERENCE, "etcd serves all pages")
@@ -253,6 +254,13 @@ class WithUsers(WithSystem):
         self.assertIn("authentication failed", self.client("--user", "ann:wrong").refusal("get", "/app/a"))
         self.assertEqual(self.post("kv/range", {"key": "YQ=="}, status=401, Authorization="wrong")["code"], 16)
         self.assertEqual(self.post("cluster/member/list", {})["members"][0]["clientURLs"], self.system.endpoints)
+
+    def test_json_is_served_over_http_2(self):
+        url = self.system.endpoints[0].replace("127.0.0.1", "localhost") + "/v3/cluster/member/list"
+        curl = ["curl", "--silent", "--http2", "--cacert", self.system.authority, "--data", "{}", url]
+        curl += ["--output", os.devnull, "--write-out", "%{http_version} %{http_code}"]
+        for headers, answer in (([], "2 200"), (["--header", "Origin: https://other.example"], "2 403")):
+            self.assertEqual(subprocess.check_output(curl + headers, env=ENVIRONMENT, text=True), answer)
 
     def test_a_revoked_token_ends_its_watch_and_go_clients_log_in_again(self):
         self.create_user("bob")

@@ -78,7 +78,8 @@ impl Port {
     pub(super) async fn status(&self, call: &Call) -> Result<StatusResponse, Error> {
         let header = self.parts.store.header(self.parts.store.present_revision(call).await?);
         let store = self.reported_store()?.ok_or(Error::NoStore)?;
-        let size = i64::try_from(store.size_bytes).unwrap_or(i64::MAX);
+        // Never 0, as in etcd: tools divide by it.
+        let size = i64::try_from(store.size_bytes.max(1)).unwrap_or(i64::MAX);
         Ok(StatusResponse {
             header: Some(header),
             version: self.version.clone(),

@@ -107,7 +107,7 @@ impl MixedService for EtcdPort {
         self: Arc<Self>,
         request: Request<GrpcBody>,
     ) -> BoxFuture<'static, Response<GrpcBody>> {
-        let request = request.map(Body::new);
+        let mut request = request.map(Body::new);
         let content = request.headers().get(header::CONTENT_TYPE).map(HeaderValue::as_bytes);
         // A page in a browser can name any content type, but uses HTTP/2 only with a certificate for its own host.
         let is_grpc = request.version() == Version::HTTP_2
@@ -115,6 +115,12 @@ impl MixedService for EtcdPort {
         if is_grpc {
             let served = grpc::serve(Arc::clone(&self.port), request);
             return served.map(|response| response.map(GrpcBody::new)).boxed();
+        }
+        // The connection has replaced the authority of HTTP/2 by a dummy, which the check for pages would refuse.
+        if request.version() == Version::HTTP_2
+            && let Some(path) = request.uri().path_and_query().cloned()
+        {
+            *request.uri_mut() = path.into();
         }
         self.json.clone().call(request).map(|Ok(response)| response.map(GrpcBody::new)).boxed()
     }

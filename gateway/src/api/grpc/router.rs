@@ -19,6 +19,8 @@ use tonic::codegen::{Service as _, StdError};
 use tonic::service::Routes;
 
 const KEY_VALUE: &str = "/rangedb.v1.KeyValue/";
+const ETCD: &str = "/etcdserverpb.";
+const ETCD_ADVICE: &str = "rangedb: this port serves RangeDB's own API; etcd's is at --etcd-listen";
 
 static GRPC: Interface = Interface {
     protocol: Protocol::Grpc { message_bytes_max: MESSAGE_BYTES_MAX },
@@ -67,10 +69,12 @@ impl Services {
             let served = self.key_value.clone().call(request);
             return Either::Left(served.map(|Ok(response)| response.map(Body::new)));
         }
+        let is_for_etcd = request.uri().path().starts_with(ETCD);
         // `KeyValue` observes the deadline by itself, and not all other services do.
         let time = deadline::timeout_of(request.headers()).unwrap_or(Duration::MAX);
         let served = timeout(time, self.others.clone().call(request));
-        Either::Right(Box::pin(served.map(|served| match served {
+        Either::Right(Box::pin(served.map(move |served| match served {
+            _ if is_for_etcd => Status::unimplemented(ETCD_ADVICE).into_http(),
             Ok(Ok(response)) => response.map(Body::new),
             Err(_elapsed) => Status::cancelled("Timeout expired").into_http(),
         })))
