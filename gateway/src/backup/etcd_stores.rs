@@ -10,7 +10,7 @@ use crate::errors::Failure;
 use crate::stores::{metadata, registry};
 use bytes::Bytes;
 use futures::TryStreamExt as _;
-use rangedb_backup::{Entry, EntryKind};
+use rangedb_backup::{Entry, EntryKind, MetadataChange};
 use rangedb_backup_jobs::Restore;
 use rangedb_etcd::{Envelope, KeySpan, Keys, Metadata, Revisions};
 use rangedb_proto::v1::EtcdStore;
@@ -28,16 +28,16 @@ struct Numbering {
 pub(super) struct Numberings(Vec<Numbering>);
 
 impl Numberings {
-    /// Adds the present stores that overlap `span` and are not known yet, as they were at `version`.
-    pub(super) async fn add_stores(
+    /// Adds the stores that are not known yet, as they were at `version`.
+    pub(super) async fn add(
         &mut self,
         jobs: &Jobs,
-        span: &Span,
+        stores: Vec<Keys>,
         version: Timestamp,
     ) -> Result<(), JobError> {
         // A store that placement no longer lists stays known until its records are deleted.
         self.0.retain(|known| known.revisions.is_some());
-        for keys in overlapping(jobs, span).await? {
+        for keys in stores {
             let metadata_key = keys.metadata();
             if !self.0.iter().any(|known| known.metadata_key == metadata_key) {
                 let read = metadata::read(&jobs.dispatcher, &keys, version, deadline()).await?;
@@ -82,6 +82,20 @@ pub(super) async fn overlapping(jobs: &Jobs, span: &Span) -> Result<Vec<Keys>, J
     let stores = registry::list(&jobs.placement, deadline()).await?.into_iter();
     let stores = stores.filter(|store| Span::of_prefix(&store.prefix).overlaps(span));
     Ok(stores.map(|store| Keys::new(store.prefix)).collect())
+}
+
+/// The stores whose records the change log may still meet: the present ones, and those that were removed again before the
+/// log has reached these changes of the metadata.
+pub(super) async fn ahead_of_log(
+    jobs: &Jobs,
+    changes: Vec<MetadataChange>,
+) -> Result<Vec<Keys>, JobError> {
+    let mut stores = overlapping(jobs, &Span::all()).await?;
+    for change in changes {
+        let listed = jobs.read_etcd_stores(change.snapshot).await?;
+        stores.extend(listed.into_iter().map(|store| Keys::new(store.prefix)));
+    }
+    Ok(stores)
 }
 
 /// Refuses a restore that would write keys of a store.

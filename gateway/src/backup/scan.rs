@@ -1,7 +1,7 @@
 //! Reads the keys of the cluster for jobs.
 
 use super::error::{JobError, Retries};
-use super::etcd_stores::Numberings;
+use super::etcd_stores::{Numberings, overlapping};
 use super::jobs::Jobs;
 use super::run::Run;
 use crate::dispatch::{ReadOptions, ReadPolicy};
@@ -86,7 +86,7 @@ pub(super) fn entries<'a>(run: &'a Run, span: &Span, version: Timestamp) -> Entr
     let span = span.clone();
     let entries = async move {
         let mut stores = Numberings::default();
-        stores.add_stores(&run.jobs, &span, version).await?;
+        stores.add(&run.jobs, overlapping(&run.jobs, &span).await?, version).await?;
         Ok::<_, JobError>(stored_entries(run, &span, version).map_ok(move |mut entry| {
             stores.fill(&mut entry);
             entry

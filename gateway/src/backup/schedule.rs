@@ -5,7 +5,7 @@
 
 use super::create::back_up;
 use super::error::{JobError, Retries};
-use super::etcd_stores::Numberings;
+use super::etcd_stores::{Numberings, ahead_of_log};
 use super::metadata_log::MetadataLog;
 use super::run::{Activity, Run};
 use crate::admission::Priority;
@@ -157,7 +157,8 @@ async fn write_log(
         let next_round = Instant::now() + LOG_INTERVAL;
         let until = before(run.jobs.now().await?, LOG_DELAY).min(metadata.known_until().await);
         while position.until < until {
-            stores.add_stores(&run.jobs, &Span::all(), position.until).await?;
+            let ahead = metadata.changes(position.until, Timestamp::MAX);
+            stores.add(&run.jobs, ahead_of_log(&run.jobs, ahead).await?, position.until).await?;
             let mut entries = read_changes(&mut history, until).await?;
             entries.iter_mut().for_each(|change| stores.follow(change));
             let changes = metadata.changes(position.until, history.reached());
