@@ -8,6 +8,7 @@ import contextlib
 import json
 import os
 import random
+import signal
 import socket
 import ssl
 import subprocess
@@ -28,6 +29,8 @@ ENVIRONMENT = {
 }
 # Below the ports that the system gives to clients, so that a restarted process finds its port free.
 _PORTS = iter(random.sample(range(12000, 20000), 2000))
+# As after Ctrl-C, the tests then end the processes that they have started.
+signal.signal(signal.SIGTERM, signal.default_int_handler)
 
 
 def wait_until(what, condition, seconds=WAIT_SECONDS):
