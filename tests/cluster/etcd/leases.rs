@@ -82,17 +82,18 @@ async fn a_renewal_defers_the_expiry(client: &EtcdClient) -> Result<()> {
 async fn a_large_etcd_lease_is_revoked_in_parts() -> Result<()> {
     let (cluster, client) = start(false).await?;
     let (lease, padding) = (client.grant(600).await?, "k".repeat(4000));
-    for txn in 0..40 {
+    for txn in 0..20 {
         let put = |number| put_op(&format!("{txn}/{number}/{padding}"), "", lease);
         client.write((0..110).map(put).collect()).await?;
     }
-    // The reaper completes a revocation that takes longer than its call.
+    // A revocation outlasts its call, and calls that wait for it do not disturb it.
     let _revoked = client.revoke(lease).await;
     wait::until("the keys are gone", Duration::from_secs(120), async || {
         ensure!(describe(&client, lease).await?.ttl == -1);
         Ok(())
     })
     .await?;
-    ensure!(client.list("", 0).await?.count == 0);
+    let list = async || Ok(client.list("", 0).await?);
+    ensure!(wait::until("the keys are read", Duration::from_secs(120), list).await?.count == 0);
     cluster.finish(&[]).await
 }

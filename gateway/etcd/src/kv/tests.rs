@@ -126,9 +126,13 @@ async fn no_key_is_attached_after_a_revocation_has_begun() {
     let record = |revoking| LeaseRecord { ttl_seconds: 9, revoking }.encode();
     fake.data.lock().write([(lease.clone(), Some(record(false)))]);
     write(&store, PutRequest { lease: 7, ..put("a") }).await;
-    fake.data.lock().faults.push_back(Fault::Overtaken(lease, record(true)));
-    let late = store.put(&call(), PutRequest { lease: 7, ..put("b") }).await;
-    assert_eq!(late, Err(Error::LeaseNotFound));
+    fake.data.lock().faults.push_back(Fault::Overtaken(lease.clone(), record(true)));
+    let late = async || store.put(&call(), PutRequest { lease: 7, ..put("b") }).await;
+    // The lease is reported as missing only when its keys are gone.
+    assert_eq!(late().await, Err(Error::Timeout));
+    let mark = store.record(&call(), lease, Timestamp::ZERO).await.unwrap().unwrap();
+    let ends = tokio::join!(late(), store.expire_lease(LeaseId(7), mark.version));
+    assert_eq!(ends, (Err(Error::LeaseNotFound), Ok(())));
     let everything = KeySpan { start: fake::PREFIX, end: "q".into() };
     let left = fake.data.lock().read(&everything, Timestamp::ZERO);
     assert_eq!(left.into_iter().map(|it| it.key).collect::<Vec<_>>(), [store.keys.metadata()]);

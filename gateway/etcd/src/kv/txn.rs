@@ -104,7 +104,7 @@ impl Store {
         drop(turn);
         if let Err(Error::LeaseRevoking(lease)) = done {
             // The keys of a lease that a client was told is gone must be gone, too.
-            Box::pin(self.finish_revocation(call, lease)).await?;
+            Box::pin(self.wait_for_revocation(call, lease)).await?;
             return Err(Error::LeaseNotFound);
         }
         done

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 /// The time that clients get for a renewal after an outage. It also covers leaps of the oracle's time at elections.
 pub(super) const GRACE: Duration = Duration::from_secs(10);
-/// The time that a revocation gets before it is tried again.
+/// A revocation whose mark is not written again for this time is continued by a reaper.
 const REVOCATION_TIME: Duration = Duration::from_secs(3);
 
 #[derive(Default)]

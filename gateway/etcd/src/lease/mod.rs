@@ -150,7 +150,7 @@ impl Store {
         Ok(LeaseLeasesResponse { header: Some(self.header(revisions.revision(now))), leases })
     }
 
-    /// A new timestamp, and the lease at that time. A revocation that has begun is completed first.
+    /// A new timestamp, and the lease at that time. Waits for a revocation that has begun.
     async fn live_lease(
         &self,
         call: &Call,
@@ -159,7 +159,7 @@ impl Store {
         loop {
             match self.read_lease(call, id).await? {
                 (_, Some(lease)) if lease.record.revoking => {
-                    Box::pin(self.finish_revocation(call, id)).await?;
+                    Box::pin(self.wait_for_revocation(call, id)).await?;
                 }
                 found => return Ok(found),
             }

@@ -6,7 +6,6 @@
 
 use super::deadlines::{Deadlines, GRACE};
 use crate::backend::{Record, Scan};
-use crate::call::Call;
 use crate::changes::{ChangeBatch, ChangeKind, ChangeStream, Follow};
 use crate::error::Error;
 use crate::keys::{KeySpan, LeaseId};
@@ -34,9 +33,8 @@ const PROBE_PAUSE: Duration = Duration::from_millis(100);
 const STALL_TIME: Duration = Duration::from_secs(2);
 /// Each gateway adds a random time to a deadline, so that usually one of them revokes the lease before the others try.
 const STAGGER_MAX: Duration = Duration::from_millis(300);
-/// Revocations that run at the same time, and the time limit of each.
+/// Revocations that run at the same time.
 const REVOCATIONS_MAX: usize = 64;
-const REVOCATION_TIMEOUT: Duration = Duration::from_secs(60);
 /// Leases that are read at a time.
 const PAGE_LEASES: usize = 10_000;
 
@@ -186,8 +184,8 @@ impl Reaper {
             }
             let store = Arc::clone(&self.open.store);
             self.revocations.spawn(async move {
-                let call = Call::new(None, Instant::now() + REVOCATION_TIMEOUT);
-                (lease.id, store.expire_lease(&call, lease.id, lease.version).await)
+                let expired = store.expire_lease(lease.id, lease.version).await;
+                (lease.id, expired)
             });
         }
     }

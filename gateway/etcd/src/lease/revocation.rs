@@ -1,8 +1,11 @@
-//! Ends a lease, in two transactions.
+//! Ends a lease.
 //!
-//! The first marks the record as `revoking`. After it no key is attached and no renewal commits, so they
-//! cannot starve the second, which deletes the keys, their attachments and the record at one revision. Any gateway may
-//! run the second.
+//! A first transaction marks the record as `revoking`. After it no key is attached and no renewal commits, so they cannot
+//! starve the second, which deletes the keys, their attachments and the record at one revision.
+//!
+//! Only the gateway that has written the mark deletes, because several large transactions for the same keys would keep
+//! aborting each other. It writes the mark again every second. When that stops, a reaper writes it and continues.
+//! Correctness does not depend on this: of two transactions that delete a key, one conflicts.
 
 use super::Lease;
 use crate::backend::{Commit, Scan, Write};
@@ -12,19 +15,41 @@ use crate::keys::{KeySpan, LeaseId};
 use crate::records::LeaseRecord;
 use crate::store::{Store, until_no_conflict};
 use crate::wire::{LeaseRevokeRequest, LeaseRevokeResponse};
-use rangedb_types::Timestamp;
+use rangedb_types::{Backoff, Timestamp};
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tonic::Code;
 
-/// One transaction deletes about this many keys, or keys and attachments of this size. A larger lease ends in parts.
+/// One transaction deletes this many keys, or keys and attachments of this size. A larger lease ends in parts.
 const PART_KEYS_MAX: usize = 100_000;
 const PART_BYTES_MAX: usize = 16 << 20;
-/// Attachments that are read at a time. With the longest keys, a part and a further page fit into a transaction.
+/// A larger part leaves the record to a transaction of its own, so that the mark can be written meanwhile.
+const QUICK_BYTES_MAX: usize = 256 << 10;
+/// Attachments that are read at a time.
 const PAGE_KEYS: usize = 2000;
+/// The time limit of a part.
+const PART_TIMEOUT: Duration = Duration::from_secs(60);
+const MARK_INTERVAL: Duration = Duration::from_secs(1);
+/// The pauses of a call that waits for a revocation.
+const WAIT_PAUSE_FIRST: Duration = Duration::from_millis(2);
+const WAIT_PAUSE_MAX: Duration = Duration::from_millis(200);
+
+/// What a transaction of a revocation has deleted.
+struct Part {
+    version: Timestamp,
+    has_keys: bool,
+    /// The record is gone.
+    is_last: bool,
+}
 
 impl Store {
     /// # Errors
-    /// `LeaseNotFound`; `PermissionDenied` if the caller may not write one of its keys; those of a commit.
+    /// `LeaseNotFound`; `PermissionDenied` if the caller may not write one of its keys; those of a commit. A revocation
+    /// that has begun goes on after `Timeout`.
     pub async fn lease_revoke(
-        &self,
+        self: &Arc<Self>,
         call: &Call,
         request: LeaseRevokeRequest,
     ) -> Result<LeaseRevokeResponse, Error> {
@@ -42,35 +67,52 @@ impl Store {
             self.backend.commit(call, commit).await
         })
         .await?;
-        let revision = revisions.revision(self.delete_lease(call, id).await?);
+        // The task outlasts the call. It ends at its first failure, and then a reaper continues.
+        let store = Arc::clone(self);
+        let deletion = tokio::spawn(async move { store.delete_lease(id).await });
+        let deleted = timeout_at(call.deadline, deletion).await.map_err(|_| Error::Timeout)?;
+        let deleted = deleted.map_err(|error| Error::other(Code::Internal, error))?;
+        let revision = revisions.revision(deleted.map_err(|_| Error::Timeout)?);
         Ok(LeaseRevokeResponse { header: Some(self.header(revision)) })
     }
 
-    /// Revokes a lease unless it was renewed after `version`.
-    pub(super) async fn expire_lease(
+    /// Revokes a lease, or continues its revocation, unless its record was written after `version`.
+    pub(crate) async fn expire_lease(&self, id: LeaseId, version: Timestamp) -> Result<(), Error> {
+        let call = &Call::new(None, Instant::now() + PART_TIMEOUT);
+        let is_unchanged = move |lease: Lease| lease.version == version;
+        if until_no_conflict(call, |_| self.mark_if(call, id, is_unchanged)).await? {
+            self.delete_lease(id).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until a revocation that has begun is complete.
+    pub(crate) async fn wait_for_revocation(&self, call: &Call, id: LeaseId) -> Result<(), Error> {
+        let mut backoff = Backoff::new(WAIT_PAUSE_FIRST, WAIT_PAUSE_MAX);
+        loop {
+            let resume = Instant::now() + backoff.pause();
+            if resume >= call.deadline {
+                return Err(Error::Timeout);
+            }
+            sleep_until(resume).await;
+            if !self.read_lease(call, id).await?.1.is_some_and(|it| it.record.revoking) {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Returns false if the lease is gone, or the condition does not hold.
+    async fn mark_if(
         &self,
         call: &Call,
         id: LeaseId,
-        version: Timestamp,
-    ) -> Result<(), Error> {
+        condition: impl Fn(Lease) -> bool,
+    ) -> Result<bool, Error> {
         self.revisions(call).await?;
-        let marked = until_no_conflict(call, |conflicts| async move {
-            match self.read_lease(call, id).await? {
-                (_, Some(lease)) if lease.version != version => Ok(false),
-                (_, Some(lease)) if lease.record.revoking => Ok(true),
-                (now, Some(lease)) => {
-                    let commit = self.marking(lease, now, conflicts);
-                    self.backend.commit(call, commit).await.map(|_| true)
-                }
-                (_, None) => Ok(false),
-            }
-        });
-        if marked.await? { self.finish_revocation(call, id).await } else { Ok(()) }
-    }
-
-    /// Completes the revocation of a lease, if one has begun.
-    pub(crate) async fn finish_revocation(&self, call: &Call, id: LeaseId) -> Result<(), Error> {
-        self.delete_lease(call, id).await.map(drop)
+        let (now, lease) = self.read_lease(call, id).await?;
+        let Some(lease) = lease.filter(|it| condition(*it)) else { return Ok(false) };
+        self.backend.commit(call, self.marking(lease, now, 0)).await?;
+        Ok(true)
     }
 
     fn marking(&self, lease: Lease, now: Timestamp, conflicts: usize) -> Commit {
@@ -79,50 +121,79 @@ impl Store {
         Commit { conflicts, ..Commit::at(now, writes) }
     }
 
-    /// Returns a version at which the revoked lease is gone.
-    async fn delete_lease(&self, call: &Call, id: LeaseId) -> Result<Timestamp, Error> {
+    /// Deletes a lease that this gateway has marked. Returns the version at which its last keys were deleted.
+    async fn delete_lease(&self, id: LeaseId) -> Result<Timestamp, Error> {
+        tokio::select! {
+            deleted = self.delete_parts(id) => deleted,
+            never = self.keep_marking(id) => match never {},
+        }
+    }
+
+    async fn keep_marking(&self, id: LeaseId) -> Infallible {
         loop {
-            // What a part has read is released, but not the memory of the call itself.
-            let part = &Call::new(None, call.deadline);
-            let deleted =
-                until_no_conflict(part, |conflicts| self.delete_part(part, id, conflicts));
-            if let Some(version) = deleted.await? {
-                return Ok(version);
+            sleep(MARK_INTERVAL).await;
+            let call = Call::new(None, Instant::now() + PART_TIMEOUT);
+            if let Err(error) = self.mark_if(&call, id, |lease| lease.record.revoking).await {
+                tracing::debug!(%error, "could not mark a lease again");
             }
         }
     }
 
-    /// Returns `None` if keys are left. A put that detaches one of the keys meanwhile writes the key, and so conflicts.
-    async fn delete_part(
-        &self,
-        call: &Call,
-        id: LeaseId,
-        conflicts: usize,
-    ) -> Result<Option<Timestamp>, Error> {
+    async fn delete_parts(&self, id: LeaseId) -> Result<Timestamp, Error> {
+        let mut keys_deleted = None;
+        loop {
+            let call = &Call::new(None, Instant::now() + PART_TIMEOUT);
+            let part = until_no_conflict(call, |conflicts| self.delete_part(call, id, conflicts));
+            let Part { version, has_keys, is_last } = part.await?;
+            if has_keys {
+                keys_deleted = Some(version);
+            }
+            if is_last {
+                return Ok(keys_deleted.unwrap_or(version));
+            }
+        }
+    }
+
+    /// A put that detaches one of the keys meanwhile writes the key, and so conflicts.
+    async fn delete_part(&self, call: &Call, id: LeaseId, conflicts: usize) -> Result<Part, Error> {
         self.revisions(call).await?;
         let (now, lease) = self.read_lease(call, id).await?;
         // The id may have been granted again.
-        let Some(lease) = lease.filter(|it| it.record.revoking) else { return Ok(Some(now)) };
+        if !lease.is_some_and(|it| it.record.revoking) {
+            return Ok(Part { version: now, has_keys: false, is_last: true });
+        }
+        let (mut writes, bytes) = self.deletions(call, id, now).await?;
+        let has_keys = !writes.is_empty();
+        // A full part is never quick. A conflict may have been one with the mark.
+        let is_last = !has_keys || (bytes <= QUICK_BYTES_MAX && conflicts == 0);
+        if is_last {
+            writes.push(Write::delete(self.keys.lease(id)));
+        }
+        let commit = Commit { conflicts, ..Commit::at(now, writes) };
+        Ok(Part { version: self.backend.commit(call, commit).await?, has_keys, is_last })
+    }
+
+    /// The deletions of one part of the keys and attachments, and their size.
+    async fn deletions(
+        &self,
+        call: &Call,
+        id: LeaseId,
+        version: Timestamp,
+    ) -> Result<(Vec<Write>, usize), Error> {
         let (mut rest, mut writes, mut bytes) = (self.keys.attachments(id), Vec::new(), 0);
-        let is_last = loop {
-            let scan = Scan { limit: Some(PAGE_KEYS as u64), ..Scan::all(rest.clone(), now) };
+        loop {
+            let scan = Scan { limit: Some(PAGE_KEYS as u64), ..Scan::all(rest.clone(), version) };
             let page = self.backend.scan(call, scan).await?;
             for attachment in &page {
                 let key = self.keys.key(&self.keys.attached_key(&attachment.key));
                 bytes += key.len() + attachment.key.len();
                 writes.extend([Write::delete(key), Write::delete(attachment.key.clone())]);
+                if writes.len() == 2 * PART_KEYS_MAX || bytes >= PART_BYTES_MAX {
+                    return Ok((writes, bytes));
+                }
             }
-            let Some(last) = page.get(PAGE_KEYS - 1) else { break true };
-            if writes.len() / 2 > PART_KEYS_MAX || bytes > PART_BYTES_MAX {
-                break false;
-            }
+            let Some(last) = page.get(PAGE_KEYS - 1) else { return Ok((writes, bytes)) };
             rest.start = KeySpan::of_key(&last.key).end;
-        };
-        // A part writes the record again, which tells reapers that the revocation goes on.
-        let value = (!is_last).then(|| lease.record.encode());
-        writes.push(Write { key: self.keys.lease(id), value });
-        let commit = Commit { conflicts, ..Commit::at(now, writes) };
-        let version = self.backend.commit(call, commit).await?;
-        Ok(is_last.then_some(version))
+        }
     }
 }
