@@ -78,7 +78,10 @@ class WithSystem(unittest.TestCase):
 
 
 class AsEtcd(WithSystem):
-    kind = Etcd if IS_REFERENCE else Dev
+    @staticmethod
+    def kind(folder):
+        (folder / "settings.toml").write_text('gateway.memory_limit = "128MiB"')
+        return Etcd(folder) if IS_REFERENCE else Dev(folder, "--config", folder / "settings.toml")
 
     def test_etcdctl_puts_gets_and_deletes(self):
         self.assertEqual(self.etcdctl("put", "kv/a", "1"), "OK\n")
@@ -175,6 +178,14 @@ class AsEtcd(WithSystem):
         self.assertIn("rangedb-cli admin backup", self.etcdctl.refusal("snapshot", "save", self.folder / "snapshot"))
         self.assertIn("--etcd-listen", Etcdctl(self.system.native).refusal("get", "a"))
         self.assertIn("--etcd-listen", self.post("cluster/member/add", {}, status=501)["message"])
+
+    @unittest.skipIf(IS_REFERENCE, "etcd has no limit of memory")
+    def test_an_answer_that_cannot_fit_into_memory_is_refused_with_advice(self):
+        value, span = encoded("x" * 1_000_000), {"key": encoded("big/"), "range_end": encoded("big0")}
+        for number in range(22):
+            self.post("kv/put", {"key": encoded(f"big/{number}"), "value": value})
+        self.assertIn("ask for fewer keys", self.post("kv/range", span, status=429)["message"])
+        self.assertEqual(self.post("kv/range", span | {"limit": 2})["count"], "22")
 
     @unittest.skipIf(IS_REFERENCE, "etcd serves all pages")
     def test_pages_of_other_sites_cannot_write(self):
@@ -275,6 +286,8 @@ class WithUsers(WithSystem):
         client("put", "/app/watched", "secret")
         self.assertEqual(json.loads(watch.readline())["error"]["message"], "etcdserver: invalid auth token")
         self.wait_for_output(resuming, "secret")
+        # Patroni logs in again only after an error within the stream.
+        self.assertEqual(self.post("lease/keepalive", {"ID": 1}, Authorization=token)["error"]["grpc_code"], 16)
 
     def test_the_rate_limit_applies(self):
         key = self.system.cli("auth", "api-key", "create", "--role", "app", "--rate-limit", "1")["key"]

@@ -18,7 +18,8 @@ use prost::Message;
 use rangedb_etcd::port::{Chunks, Method, framed};
 use rangedb_etcd::{Call, Error, StreamOptions, wire};
 use rangedb_service::calls::{
-    CALL_BYTES, CallReservation, RESERVATION_TIMEOUT, RequestReservation, ResponseReservation,
+    CALL_BYTES, CallMemoryExhausted, CallReservation, RESERVATION_TIMEOUT, RequestReservation,
+    ResponseReservation,
 };
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -236,7 +237,7 @@ impl Port {
         let (bytes, mut memory) = (request.len(), CallReservation::default());
         if bytes > UNCOUNTED_BYTES_MAX {
             let elements = self.schema.request(Method::Txn).count_nested(&request);
-            memory = self.reserve(elements as u64 * ELEMENT_BYTES).await?.unwrap_or_default();
+            memory = self.reserve(elements as u64 * ELEMENT_BYTES, 0).await?.unwrap_or_default();
         }
         let txn: wire::TxnRequest = decode(request)?;
         let operations = txn.success.len().max(txn.failure.len()).max(1);
@@ -259,31 +260,36 @@ impl Port {
         call: Option<&Call>,
     ) -> Result<Answer, Error> {
         let length = response.encoded_len();
-        let reserved = self.reserve_copy(writes, length).await?;
+        let reserved = self.reserve_copy(writes, length, call.map_or(0, Call::held_bytes)).await?;
         let frame = framed(&response, length)?;
         drop(response);
         let memory = reserved.or_else(|| call.map(Call::take_memory)).unwrap_or_default();
         Ok(Answer::One { frame, memory, writes })
     }
 
-    /// The memory for another form of a response. `None`: the memory of its present form must do.
+    /// The memory for another form of a response. `None`: that of its present form, `held`, must do.
     pub(super) async fn reserve_copy(
         &self,
         writes: bool,
         bytes: usize,
+        held: u64,
     ) -> Result<Option<CallReservation>, Error> {
-        match self.reserve(bytes as u64).await {
+        match self.reserve(bytes as u64, held).await {
             // A refusal would tell the client that nothing was written.
             Err(_) if writes => Ok(None),
             reserved => reserved,
         }
     }
 
-    /// `None` for an amount that every call may use.
-    async fn reserve(&self, bytes: u64) -> Result<Option<CallReservation>, Error> {
+    /// Reserves memory besides `held`. `None` for an amount that every call may use.
+    async fn reserve(&self, bytes: u64, held: u64) -> Result<Option<CallReservation>, Error> {
         let (memory, mut reserved) = (&self.parts.memory, CallReservation::default());
         if bytes <= CALL_BYTES {
             return Ok(None);
+        }
+        let (wanted_bytes, bytes_max) = (held + bytes, memory.large_bytes_max());
+        if wanted_bytes > bytes_max {
+            return Err(CallMemoryExhausted { wanted_bytes, bytes_max }.into());
         }
         // The call holds other memory meanwhile, so the wait is short.
         Box::pin(memory.grow(&mut reserved, bytes, Instant::now() + RESERVATION_TIMEOUT)).await?;

@@ -138,7 +138,7 @@ async fn to_text(
     let (before, after) =
         if method.streams_responses() { ("{\"result\":", "}\n") } else { ("", "") };
     let length = before.len() + shape.json_bytes(encoded) + after.len();
-    let reserved = port.reserve_copy(writes, length).await?;
+    let reserved = port.reserve_copy(writes, length, memory.bytes()).await?;
     let mut text = String::with_capacity(length);
     text.push_str(before);
     shape.write_json(encoded, &mut text);
