@@ -231,7 +231,7 @@ groups:
             rangedb_placement_possible_loss
             and on (cluster, instance) rangedb_placement_is_leader == 1
           ) > 0
-        labels: { severity: critical }
+        labels: { severity: warning }
         annotations:
           summary: 'A power failure may have lost acknowledged writes'
           runbook: 'Read the time in `rangedb-cli admin cluster status`, and check the last writes before it.'

@@ -136,7 +136,10 @@ pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
             if let Some(tier) = tier {
                 let tier = if tier == "auto" { String::new() } else { tier };
                 let request = admin.request(SetKeyspaceTierRequest { prefix, tier });
-                stored = written(admin.client.set_keyspace_tier(request).await)?;
+                let note =
+                    if stored.keyspace.is_some() { "; the other rules were set" } else { "" };
+                stored = written(admin.client.set_keyspace_tier(request).await)
+                    .map_err(|failure| Failure::new(failure.exit, failure.message + note))?;
             }
             return output::print(admin.output, &KeyspaceJson::new(&stored), |_| {
                 table(std::slice::from_ref(&stored))

@@ -114,10 +114,8 @@ impl State {
             (Some(known), None) if known.has_only_tier() => return Ok((meta_key(&prefix.0), None)),
             (Some(known), _) => known.clone(),
             (None, Some(_)) => Keyspace::new(prefix.clone()),
-            (None, None) => {
-                let prefix = prefix.0.escape_ascii().to_string();
-                return Err(Rejection::UnknownKeyspace { prefix });
-            }
+            // The call may be a repetition.
+            (None, None) => return Ok((meta_key(&prefix.0), None)),
         };
         self.check_keyspace(&rules)?;
         Ok(put(meta_key(&prefix.0), &Keyspace { tier, ..rules }))
@@ -295,7 +293,7 @@ mod tests {
         assert_eq!(state.keyspace(b"c/"), Some(&cache(b"c/")));
         assert!(!state.meta(&meta_key(b"c/")).unwrap().value.contains("tier"));
         assert_eq!(pin(&mut state, b"d/", Some(Tier::Hot)), "");
-        assert_eq!(pin(&mut state, b"d/", None), "");
+        assert_eq!([pin(&mut state, b"d/", None), pin(&mut state, b"d/", None)], ["", ""]);
         assert_eq!(state.keyspace(b"d/"), None);
     }
 
