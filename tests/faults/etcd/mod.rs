@@ -58,7 +58,9 @@ async fn an_etcd_store_is_linearizable_and_ends_no_lease_early_under_all_faults(
         callers.spawn(client(30 + number).contend());
         watches.spawn(client(40 + number).watch());
     }
-    chaos::inject(&mut cluster, seed, seconds(SECONDS), &split_keys).await?;
+    // The history is judged also if a busy machine has allowed too few faults.
+    let injected = chaos::inject(&mut cluster, seed, seconds(SECONDS), &split_keys).await;
+    let injected = injected.inspect_err(|error| eprintln!("{error:#}"));
     let enough = wait::until("there are enough answers for a result", STEP_LIMIT, async || {
         let history = shared.history.lock();
         let counts = [history.calls.len() / 50, history.leases.len(), history.tenures.len()];
@@ -80,7 +82,7 @@ async fn an_etcd_store_is_linearizable_and_ends_no_lease_early_under_all_faults(
     }
     print(&history, &replayed);
     checks::check(&history, &replayed)?;
-    enough?;
+    injected.and(enough)?;
     admin::verify_replicas(&native).await?;
     cluster.finish(UNDER_FAULTS).await
 }
