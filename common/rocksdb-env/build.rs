@@ -20,5 +20,5 @@ fn main() {
         .flag("-isystem")
         .flag(headers)
         .file("src/provider.cc")
-        .compile("rangedb_provider");
+        .compile("encryption_provider");
 }
