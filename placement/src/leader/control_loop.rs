@@ -294,12 +294,13 @@ impl ControlLoop<'_> {
             return Ok(());
         }
         let jobs = finished.iter().map(|finished| finished.job.clone()).collect();
+        // Recorded first, so that a caller who no longer finds a job finds its result. A stored job hides the result.
+        self.leader.range_jobs.lock().record_finished(finished.clone(), self.leader.now());
         // If the removal fails, the next round evaluates the jobs again.
         if self.propose(Command::RemoveRangeJobs(jobs)).await?.is_some() {
             for FinishedJob { job, succeeded, why } in &finished {
                 tracing::info!(range_id = %job.range_id, succeeded, why, "a range job has ended");
             }
-            self.leader.range_jobs.lock().record_finished(finished, self.leader.now());
         }
         Ok(())
     }
