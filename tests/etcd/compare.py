@@ -17,7 +17,6 @@ import contextlib
 import http.client
 import itertools
 import json
-import multiprocessing
 import os
 import random
 import sys
@@ -300,18 +299,25 @@ def compare(seed, calls, etcd_url, our_url):
     return comparison.counts, comparison.differences, comparison.examples
 
 
-def start_and_compare(seed, calls, processes):
-    """All servers are started by one process, which chooses their ports. Each comparison has a process of its own."""
+def start_servers(seed, folder, stack):
+    """Returns the URLs of etcd and of RangeDB."""
+    quick = ["--unsafe-no-fsync", "--heartbeat-interval=20", "--election-timeout=200"]
+    etcd = stack.enter_context(Etcd(folder / f"etcd-{seed}", *quick))
+    ours = stack.enter_context(Dev(folder / f"rangedb-{seed}"))
+    if seed % 2:
+        ours.cli("admin", "config", "set", "range_merge_size", "0B")
+        for key in SPLIT_KEYS:
+            ours.cli("admin", "ranges", "split", "--at", STORE + key, "--wait", "--timeout", "60s")
+    return etcd.endpoints[0], ours.endpoints[0]
+
+
+def compare_all(seeds, calls):
+    """The result of each seed, from a process of its own."""
     with scratch_folder() as folder, contextlib.ExitStack() as stack:
-        etcd = stack.enter_context(
-            Etcd(folder / "etcd", "--unsafe-no-fsync", "--heartbeat-interval=20", "--election-timeout=200")
-        )
-        ours = stack.enter_context(Dev(folder / "rangedb"))
-        if seed % 2:
-            ours.cli("admin", "config", "set", "range_merge_size", "0B")
-            for key in SPLIT_KEYS:
-                ours.cli("admin", "ranges", "split", "--at", STORE + key, "--wait", "--timeout", "60s")
-        return processes.submit(compare, seed, calls, etcd.endpoints[0], ours.endpoints[0]).result()
+        with concurrent.futures.ThreadPoolExecutor(len(seeds)) as threads:
+            urls = list(threads.map(lambda seed: start_servers(seed, folder, stack), seeds))
+        with concurrent.futures.ProcessPoolExecutor(len(seeds)) as processes:
+            return list(processes.map(compare, seeds, itertools.repeat(calls), *zip(*urls)))
 
 
 def main():
@@ -323,11 +329,8 @@ def main():
     seeds = range(arguments.seed, arguments.seed + arguments.seeds)
     print(f"seeds {seeds[0]} to {seeds[-1]}; --seed N --seeds 1 repeats one", flush=True)
     counts, differences, examples = collections.Counter(), collections.Counter(), {}
-    calls = -(-arguments.calls // len(seeds))
-    processes = concurrent.futures.ProcessPoolExecutor(len(seeds), multiprocessing.get_context("spawn"))
-    with processes, concurrent.futures.ThreadPoolExecutor(len(seeds)) as threads:
-        for own in threads.map(lambda seed: start_and_compare(seed, calls, processes), seeds):
-            counts, differences, examples = counts + own[0], differences + own[1], own[2] | examples
+    for own in compare_all(seeds, -(-arguments.calls // len(seeds))):
+        counts, differences, examples = counts + own[0], differences + own[1], own[2] | examples
     for name, count in counts.most_common():
         print(f"{count:8} {name}")
     for kind, count in differences.most_common():

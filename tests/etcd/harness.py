@@ -70,7 +70,8 @@ def scratch_folder():
         try:
             yield Path(name)
         except BaseException:
-            for log in sorted(Path(name).rglob("*.log")):
+            # RocksDB's binary logs have numbers as names.
+            for log in sorted(Path(name).rglob("[!0-9]*.log")):
                 print(f"--- {log.relative_to(name)}", *log.read_text(errors="replace").splitlines()[-25:], sep="\n")
             raise
 
