@@ -185,14 +185,8 @@ async fn start_node(
     let folder_check =
         folder_check::open(&opened, &settings, &security, &address, grpc_address).await?;
     let (region, zone, rack) = (locality.region, locality.zone, locality.rack);
-    let info = NodeInfo {
-        address,
-        region,
-        zone,
-        rack,
-        tier: settings.tier,
-        metadata: folder_check.metadata(),
-    };
+    let (tier, metadata) = (settings.tier, folder_check.metadata());
+    let info = NodeInfo { address, region, zone, rack, tier, metadata };
     let cluster_id = opened.data_dir.cluster_id().or(host.cluster_id);
     let (members, direct) = (settings.placement.clone(), host.direct);
     let placement = PlacementClient::within(members, cluster_id, security.clone(), direct);

@@ -13,13 +13,13 @@ use std::collections::BTreeMap;
 
 /// Why a range cannot move to its tier.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Obstacle {
+enum Blocker {
     NoNode,
     Locality,
 }
 
 pub(crate) fn move_misplaced(plan: &mut PlanBuilder<'_>) {
-    let mut blocked: BTreeMap<(Tier, Obstacle), (RangeId, usize)> = BTreeMap::new();
+    let mut blocked: BTreeMap<(Tier, Blocker), (RangeId, usize)> = BTreeMap::new();
     for index in 0..plan.view.ranges.len() {
         if !must_move(plan, index) {
             continue;
@@ -28,18 +28,18 @@ pub(crate) fn move_misplaced(plan: &mut PlanBuilder<'_>) {
         if plan.is_busy(index) || !plan.is_healthy(index) {
             continue;
         }
-        if let Err(obstacle) = move_replica(plan, index) {
+        if let Err(blocker) = move_replica(plan, index) {
             let range = plan.range(index);
-            let kind = (plan.cluster.tier_of(range), obstacle);
+            let kind = (plan.cluster.tier_of(range), blocker);
             blocked.entry(kind).or_insert((range.descriptor.range_id, 0)).1 += 1;
             plan.explanation.misplaced.blocked += 1;
             move_leader_to_hot_node(plan, index);
         }
     }
-    for ((tier, obstacle), (first, count)) in blocked {
-        let why = match obstacle {
-            Obstacle::NoNode => format!("no further {tier} node is up and has room"),
-            Obstacle::Locality => {
+    for ((tier, blocker), (first, count)) in blocked {
+        let why = match blocker {
+            Blocker::NoNode => format!("no further {tier} node is up and has room"),
+            Blocker::Locality => {
                 format!("the free {tier} nodes are in regions, zones or racks that have a replica")
             }
         };
@@ -62,14 +62,14 @@ fn must_move(plan: &PlanBuilder<'_>, index: usize) -> bool {
 }
 
 /// Adds a learner in place of a misplaced replica, or lets the range wait for other copies.
-fn move_replica(plan: &mut PlanBuilder<'_>, index: usize) -> Result<(), Obstacle> {
+fn move_replica(plan: &mut PlanBuilder<'_>, index: usize) -> Result<(), Blocker> {
     let (cluster, range) = (&plan.cluster, plan.range(index));
     let tier = cluster.tier_of(range);
     let mut nodes: Vec<&Node<'_>> = candidates(cluster, range)
         .filter(|node| node.view.tier == tier && node.has_room_for_balancing())
         .collect();
     if nodes.is_empty() {
-        return Err(Obstacle::NoNode);
+        return Err(Blocker::NoNode);
     }
     if !plan.budget.may_send(range)
         || !nodes.iter().any(|it| plan.budget.may_receive(it.view.node_id))
@@ -88,7 +88,7 @@ fn move_replica(plan: &mut PlanBuilder<'_>, index: usize) -> Result<(), Obstacle
         let to = node.view.node_id;
         Some((replaced_node(plan, index, to)?, to))
     });
-    let best = moves.next().ok_or(Obstacle::Locality)?;
+    let best = moves.next().ok_or(Blocker::Locality)?;
     let allowed = std::iter::once(best).chain(moves).find(|(_, to)| plan.budget.may_receive(*to));
     match allowed {
         Some((from, to)) => {
