@@ -6,6 +6,7 @@
 use super::memory_shares::MemoryShares;
 use crate::exit::Failure;
 use futures::future::{FutureExt as _, LocalBoxFuture, join_all, select_all};
+use rangedb_service::data_dir::{DataDirError, StorageFormat};
 use rangedb_service::server::{DirectCalls, Host, Ports, Running};
 use rangedb_service::{Bytes, Health};
 use rangedb_types::ClusterId;
@@ -62,6 +63,7 @@ impl Parts {
     async fn start_in_order(&mut self, composition: Composition) -> Result<(), Failure> {
         let Composition { placement, nodes, gateway, addresses, memory, cluster_id, conditions } =
             composition;
+        nodes.iter().try_for_each(|(settings, _)| check_engine(settings))?;
         let direct = DirectCalls::at(addresses);
         let host = |ports| {
             let (usage, direct) = (Some(memory.usage.clone()), direct.clone());
@@ -138,6 +140,15 @@ impl Parts {
         join_all(self.gateway.map(|gateway| stop("gateway", gateway))).await;
         join_all(self.nodes.into_iter().map(|node| stop("storage node", node))).await;
         join_all(self.placement.map(|member| stop("placement", member))).await;
+    }
+}
+
+/// Refuses the folder of another engine before any part starts. Placement cannot tell `memory` from `btree`.
+fn check_engine(node: &rangedb_storage_node::Settings) -> Result<(), Failure> {
+    let storage = StorageFormat { engine: node.engine.clone(), ..StorageFormat::default() };
+    match storage.check_folder(&node.data_dir, "storage-node") {
+        Err(error @ DataDirError::OtherEngine { .. }) => Err(Failure::other(error.to_string())),
+        _ => Ok(()),
     }
 }
 

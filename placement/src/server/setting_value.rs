@@ -23,6 +23,9 @@ pub(super) fn stored_form(name: &str, value: &str) -> String {
 /// Parts of a millisecond are cut off.
 fn with_one_unit(period: Period) -> Option<String> {
     let total = period.get().as_millis();
+    if total == 0 {
+        return Some("0s".to_owned());
+    }
     let (unit, length) = UNITS_MS.iter().find(|(_, length)| total.is_multiple_of(*length))?;
     Some(format!("{}{unit}", total / length))
 }
