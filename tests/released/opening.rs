@@ -32,8 +32,9 @@ async fn another_engine_joins_a_cluster_of_c098985_only_after_it_is_finalised() 
     ensure!(admin::nodes(&database.client).await?.len() == 1, "the node was registered");
     ensure!(read("dev/node-1/RANGEDB")?["format_version"] == 1, "c098985 would refuse the folder");
 
-    cli(&["--endpoints", &database.address, "--timeout", "60s", "admin", "upgrade", "finalise"])
-        .await?;
+    // A new leader of placement first waits for gateways.
+    let finalise = ["--endpoints", &database.address, "admin", "upgrade", "finalise"];
+    wait::until("the upgrade is finalised", LIMIT, async || cli(&finalise).await).await?;
     let _node = Child::spawn(NODE, &arguments, &folders.path("new.log"))?;
     wait::until("the node has joined", LIMIT, async || {
         ensure!(admin::nodes(&database.client).await?.len() == 2);
