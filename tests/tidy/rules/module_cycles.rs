@@ -34,6 +34,12 @@ pub const ALLOWED: &[Allowed] = &[
     },
     Allowed {
         folder: "storage-node/engine",
+        from: &["settings"],
+        to: "btree",
+        reason: "`open` creates the engine that the settings select",
+    },
+    Allowed {
+        folder: "storage-node/engine",
         from: &["error"],
         to: "settings",
         reason: "an error names the kind of engine that is not available",
