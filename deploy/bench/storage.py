@@ -26,13 +26,12 @@ VALUE_BYTES = 100
 VALUES = 200_003
 # The part of the machine's memory that the memory engine may have.
 MEMORY_SHARE = 0.85
-RATES = {
-    "puts of one client, a second": "put --clients 1",
-    "puts of 64 clients, a second": "put --clients 64",
+ONE_CLIENT = "put --clients 1"
+READS = {
     "gets of 64 clients, a second": "get --clients 64",
     "scans of 100 keys by 16 clients, a second": "scan --clients 16",
 }
-ONE_CLIENT = next(iter(RATES))
+WRITES = {"puts of 64 clients, a second": "put --clients 64", "puts of one client, a second": ONE_CLIENT}
 
 
 def run(settings: Settings, results: Results) -> None:
@@ -122,21 +121,23 @@ class Server:
         self.add(keys, "import in key order, keys a second", new_keys / (time.monotonic() - began))
         check_count("the import", imported["records"], new_keys)
         wait_until_quiet([system])
+        # Reads come first, so that they meet the imported data alone. Meanwhile a B+tree writes its last pages.
+        for title, arguments in READS.items() if name != "cold" else ():
+            self.add(keys, title, self.rate(keys, arguments))
         self.add(keys, "engine's files, MB", self.engine_bytes() / 1e6)
         if name == "memory":
             pages = Path(f"/proc/{system.processes.running['server-1'].pid}/statm").read_text().split()[1]
             self.add(keys, "resident memory, MB", int(pages) * os.sysconf("SC_PAGE_SIZE") / 1e6)
         if name != "cold":
-            # Reads come first, so that all configurations read the imported data alone.
-            for title in reversed(RATES):
-                self.add(keys, title, self.rate(keys, RATES[title]))
+            for title, arguments in WRITES.items():
+                self.add(keys, title, self.rate(keys, arguments))
             self.add(keys, "from a start after `kill -9` to the first read, s", self.start())
         if name in ("rocksdb", "cold"):
             system.cli("admin", "reclaim", PREFIX, *PATIENT)
             self.add(keys, "engine's files after a compaction, MB", self.engine_bytes() / 1e6)
         if name == "rocksdb" and keys == max(system.settings.storage_keys):
             self.start("--sync", "interval")
-            self.add(keys, "puts of one client with `--sync interval`, a second", self.rate(keys, RATES[ONE_CLIENT]))
+            self.add(keys, "puts of one client with `--sync interval`, a second", self.rate(keys, ONE_CLIENT))
 
     def rate(self, keys: int, arguments: str) -> float:
         seconds = self.system.settings.storage_seconds
