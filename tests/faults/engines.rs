@@ -222,6 +222,19 @@ async fn a_node_with_a_damaged_page_gives_no_wrong_answer_and_asks_to_be_replace
     test.finish().await
 }
 
+/// Regression: the node started with a new file, and answered that its keys do not exist.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_whose_file_is_missing_is_refused() -> Result<()> {
+    let mut cluster = prepare(&["btree"], "")?.start_all().await?;
+    let node = &mut cluster.nodes[0];
+    node.stop().await?;
+    std::fs::remove_file(node.data_dir.join("engine/pages"))?;
+    let line = child::expect_refusal(node.kind.program(), &node.arguments).await?;
+    ensure!(line.contains("file is missing"), "{line}");
+    ensure!(files(&node.data_dir.join("engine"))?.is_empty(), "a new file was created");
+    cluster.finish(PEER_LOST).await
+}
+
 /// The files below a folder, with their contents.
 fn contents(folder: &Path) -> Result<Vec<(PathBuf, Vec<u8>)>> {
     let mut found = Vec::new();

@@ -3,7 +3,7 @@
 use super::{OpenLog, StartError, unsynced};
 use crate::background::{damage, disk_monitor};
 use crate::settings::Settings;
-use rangedb_engine::{Engine, EngineSettings};
+use rangedb_engine::{Engine, EngineError, EngineKind, EngineSettings};
 use rangedb_multiraft::transport::known_addresses::{self, KnownAddresses};
 use rangedb_raft_log::{CachedLog, EncryptedLog, RaftLog};
 use rangedb_service::DataDir;
@@ -69,6 +69,11 @@ fn open_blocking(
     }
     let data_dir = Arc::new(DataDir::open_for(folder, KIND, &storage, supported)?.unlock(keys)?);
     let path = data_dir.private_dir(ENGINE_DIR)?;
+    // The engine is created before the node gets its id. A new one would answer that no key exists.
+    if kind != EngineKind::RocksDb && data_dir.node_id().is_some() && is_empty(&path) {
+        let source = EngineError::Corruption { detail: "the engine's file is missing".to_owned() };
+        return Err(StartError::Engine { path: path.display().to_string(), source });
+    }
     let memory = settings.memory()?;
     let keyring = data_dir.keyring().cloned();
     let engine_settings = EngineSettings { keyring, ..settings.engine_settings(&memory) };
@@ -88,6 +93,10 @@ fn open_blocking(
     };
     let disk = Arc::new(disk_monitor::release_reserve(data_dir.path()));
     Ok(Opened { data_dir, engine, log, disk, write_buffer_bytes: memory.write_buffer, addresses })
+}
+
+fn is_empty(folder: &Path) -> bool {
+    std::fs::read_dir(folder).is_ok_and(|mut files| files.next().is_none())
 }
 
 fn needs_migration(folder: &Path) -> bool {
