@@ -1,14 +1,15 @@
 //! What this crate needs of a gateway. All keys here are native keys.
 
 use crate::call::Call;
-use crate::changes::{ChangeStream, Follow};
 use crate::error::Error;
 use crate::keys::KeySpan;
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use rangedb_service::calls::CallMemory;
+use futures::stream::BoxStream;
+use rangedb_service::calls::{CallMemory, CallReservation};
 use rangedb_types::Timestamp;
 use std::time::Duration;
+use tokio::sync::watch;
 
 /// A native key with its value.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -82,6 +83,47 @@ impl Commit {
         Self { snapshot, writes, ..Self::default() }
     }
 }
+
+/// Which changes are followed.
+#[derive(Debug)]
+pub struct Follow {
+    /// Not empty.
+    pub span: KeySpan,
+    /// Changes above this version, which is not above a timestamp of the oracle.
+    pub after: Timestamp,
+    pub previous_values: bool,
+    /// A batch that reaches this version comes soon, also without changes. It is not above a timestamp of the oracle.
+    pub wanted: watch::Receiver<Timestamp>,
+}
+
+/// What has happened to a key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ChangeKind {
+    Put(Bytes),
+    Delete,
+    /// No call of this crate does that, such as deleting a span.
+    Foreign,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Change {
+    pub key: Bytes,
+    pub version: Timestamp,
+    pub kind: ChangeKind,
+    /// If previous values were asked for, and the key existed.
+    pub previous: Option<Record>,
+}
+
+/// All changes between the batch before and `reached`, in the order of versions and keys. There may be none.
+#[derive(Debug, Default)]
+pub struct ChangeBatch {
+    pub changes: Vec<Change>,
+    pub reached: Timestamp,
+    pub memory: CallReservation,
+}
+
+/// Never ends, and waits for ranges that are unavailable. Its usual error is `VersionTooOld`.
+pub type ChangeStream = BoxStream<'static, Result<ChangeBatch, Error>>;
 
 /// Timestamps, reads and commits. Each ends by the deadline of its call, and checks no permission. Reads leave the
 /// memory of their results reserved in the call, and fail with `VersionTooOld` below the safe point.

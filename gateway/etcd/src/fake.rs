@@ -1,8 +1,7 @@
 //! A backend in memory, for tests. It keeps all versions, checks commits as storage nodes do, and records its calls.
 
-use crate::backend::{Backend, Commit, Record, Scan};
+use crate::backend::{Backend, ChangeStream, Commit, Follow, Record, Scan};
 use crate::call::Call;
-use crate::changes::{ChangeStream, Follow};
 use crate::error::Error;
 use crate::keys::{KeySpan, Keys};
 use crate::records::Metadata;

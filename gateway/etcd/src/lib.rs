@@ -8,7 +8,6 @@
 
 mod backend;
 mod call;
-mod changes;
 mod concurrency;
 mod counts;
 mod error;
@@ -26,9 +25,10 @@ mod watch;
 pub mod wire;
 mod write_queues;
 
-pub use backend::{Backend, Commit, Record, Scan, Write};
+pub use backend::{
+    Backend, Change, ChangeBatch, ChangeKind, ChangeStream, Commit, Follow, Record, Scan, Write,
+};
 pub use call::{Access, Call, Caller};
-pub use changes::{Change, ChangeBatch, ChangeKind, ChangeStream, Follow};
 pub use error::Error;
 pub use keys::{KeySpan, Keys, LeaseId};
 pub use open_call::StreamOptions;

@@ -5,8 +5,7 @@
 //! unchanged. A slow probe means that clients could not renew either, and extends the deadlines.
 
 use super::deadlines::{Deadlines, GRACE};
-use crate::backend::{Record, Scan};
-use crate::changes::{ChangeBatch, ChangeKind, ChangeStream, Follow};
+use crate::backend::{ChangeBatch, ChangeKind, ChangeStream, Follow, Record, Scan};
 use crate::error::Error;
 use crate::keys::{KeySpan, LeaseId};
 use crate::open_call::OpenCall;

@@ -3,8 +3,7 @@
 //! Owns: how a change becomes an event. Must not know: streams, other watches.
 
 use super::outbox::Delivery;
-use crate::backend::Record;
-use crate::changes::{Change, ChangeKind, ChangeStream, Follow};
+use crate::backend::{Change, ChangeKind, ChangeStream, Follow, Record};
 use crate::error::Error;
 use crate::keys::{KeySpan, Keys};
 use crate::records::Envelope;

@@ -5,8 +5,8 @@
 
 use super::outbox::{Delivery, Options, Outbox};
 use super::source::Source;
+use crate::backend::Follow;
 use crate::call::{Access, Call};
-use crate::changes::Follow;
 use crate::error::Error;
 use crate::keys::KeySpan;
 use crate::open_call::{CHECK_INTERVAL, OpenCall};
