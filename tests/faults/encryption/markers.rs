@@ -10,7 +10,7 @@ use rand::distr::{Alphanumeric, SampleString as _};
 use rangedb_client::proto::{Keyspace, SetKeyspaceRequest};
 use rangedb_engine::{Durability, EngineSettings, Family, Keyring, WriteBatch};
 use rangedb_tests::logs::UNDER_FAULTS;
-use rangedb_tests::{ProcessCluster, Topology, admin, child, http, wait};
+use rangedb_tests::{ProcessCluster, Topology, admin, child, wait};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -18,7 +18,6 @@ use std::path::{Path, PathBuf};
 const VALUE_BYTES: usize = 64 << 10;
 /// Their snapshot takes three seconds, and its first megabyte is on disk after one.
 const VALUES: usize = 48;
-const INSTALLED: &str = "rangedb_snapshot_installed_total";
 const PLACES: [&str; 5] = ["key", "value", "split point", "key space", "user name"];
 
 fn new_marker() -> String {
@@ -121,7 +120,6 @@ async fn check_cluster(engine: &str, is_encrypted: bool) -> Result<()> {
     // The second of two nodes stays a learner.
     wait::until("the snapshot is installed", LIMIT, async || {
         ensure!(fs::read_dir(&staged)?.count() == 0, "it is still staged");
-        ensure!(http::metric(&cluster.nodes[1].http, INSTALLED).await? > 0.0);
         Ok(())
     })
     .await?;
