@@ -4,10 +4,14 @@ use super::Shared;
 use super::history::{Keys, Outcome, check_read};
 use anyhow::{Result, ensure};
 use futures::TryStreamExt as _;
+use futures::future::try_join_all;
 use rangedb_client::{Client, RangeQuery, Version};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
+
+/// The gets of the final check that run together.
+const GETS_AT_A_TIME: usize = 32;
 
 /// Maximum number of violations printed; there may be thousands.
 const PRINTED_MAX: usize = 10;
@@ -66,10 +70,13 @@ impl FinishedWorkload {
         let entries: Vec<_> = client.range(query).await?.try_collect().await?;
         let mut found: BTreeMap<Vec<u8>, _> =
             entries.into_iter().map(|entry| (entry.key.to_vec(), entry)).collect();
-        for index in 0..self.shared.keys.len() {
-            let name = Keys::name(index);
-            let scanned = found.remove(name.as_bytes());
-            let got = client.get(name).await?;
+        let mut gets = Vec::new();
+        for first in (0..self.shared.keys.len()).step_by(GETS_AT_A_TIME) {
+            let indexes = first..self.shared.keys.len().min(first + GETS_AT_A_TIME);
+            gets.extend(try_join_all(indexes.map(|index| client.get(Keys::name(index)))).await?);
+        }
+        for (index, got) in gets.into_iter().enumerate() {
+            let scanned = found.remove(Keys::name(index).as_bytes());
             let history = self.shared.keys.history(index);
             let low = self.shared.keys.last_applied(index);
             let got = got.as_ref().map(|got| (&got.value[..], got.version));
