@@ -254,6 +254,11 @@ class Comparison:
 
         expected, found = comparable(expected), comparable(found)
         self.counts["events"] += len(expected)
+        if request.get("prev_kv") and "start_revision" in request:
+            # etcd registers a watch before it notes `prev_kv`, so it may send past events without their previous state.
+            for theirs, ours in zip(expected, found):
+                if theirs.get("kv", {}).get("version") != 1 and "prev_kv" not in theirs and ours.pop("prev_kv", None):
+                    self.counts["previous states that etcd has left out"] += 1
         missing, extra = [it for it in expected if it not in found], [it for it in found if it not in expected]
         self.check("events", request, missing, extra)
         self.check("the number of events", request, len(expected), len(found))
