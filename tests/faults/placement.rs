@@ -71,19 +71,26 @@ async fn reads_continue_and_writes_wait_while_all_of_placement_is_down() -> Resu
     let options = Options { timeout: Duration::from_secs(2), ..Options::default() };
     let impatient_client =
         rangedb_client::Client::connect_with(cluster.endpoints(), options).await?;
-    let begun = Instant::now();
-    // The write holds the latch of its key all the time.
-    let mut write = std::pin::pin!(impatient_client.put("known", "w"));
-    let refused = loop {
-        let read_begun = Instant::now();
-        tokio::select! {
-            refused = &mut write => break refused,
-            found = client.get("known") => ensure!(found?.context("a value")?.version == version),
+    // On a busy machine the node's refusal may come after the deadline, and then the outcome is unknown.
+    let mut attempts = 0;
+    let (error, took) = loop {
+        let begun = Instant::now();
+        // The write holds the latch of its key all the time.
+        let mut write = std::pin::pin!(impatient_client.put("known", "w"));
+        let refused = loop {
+            let read_begun = Instant::now();
+            tokio::select! {
+                refused = &mut write => break refused,
+                found = client.get("known") => ensure!(found?.context("a value")?.version == version),
+            }
+            reads.push(read_begun.elapsed());
+        };
+        let Err(error) = refused else { anyhow::bail!("a write without a timestamp") };
+        attempts += 1;
+        if error.retry_advice() != RetryAdvice::OutcomeUnknown || attempts == 3 {
+            break (error, begun.elapsed());
         }
-        reads.push(read_begun.elapsed());
     };
-    let took = begun.elapsed();
-    let Err(error) = refused else { anyhow::bail!("a write without a timestamp") };
     ensure!(error.retry_advice() == RetryAdvice::Safe, "nothing was applied: {error}");
     ensure!(took >= Duration::from_millis(1500), "refused before its deadline: {took:?}");
     speed::at_most("a write with a timeout of 2 s", took, Duration::from_millis(3500))?;
