@@ -54,4 +54,8 @@ else
     host=$(rustc -vV | sed -n 's/^host: //p' | tr 'a-z-' 'A-Z_')
     export "CARGO_TARGET_${host}_RUSTFLAGS=$rpath"
 fi
+# The examples in documentation are linked by rustdoc, which has flags of its own.
+read -r -a flags <<<"${RUSTDOCFLAGS:-}"
+CARGO_ENCODED_RUSTDOCFLAGS=${CARGO_ENCODED_RUSTDOCFLAGS:-$(IFS=$'\x1f' && flags+=("$rpath") && echo "${flags[*]}")}
+export CARGO_ENCODED_RUSTDOCFLAGS
 exec "$cargo" "$@"
