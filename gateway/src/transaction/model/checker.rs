@@ -47,7 +47,7 @@ impl Checker<'_> {
         self.check_alignment()
     }
 
-    /// Aligned commits have aligned versions that no other transaction has, whoever completed them.
+    /// Aligned commits have aligned versions that no other transaction has, also if a status check completed them.
     fn check_alignment(&self) -> CheckResult {
         let scripts = self.scripts.iter().enumerate();
         let aligned = scripts.filter(|(_, script)| {
