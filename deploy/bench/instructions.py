@@ -22,6 +22,8 @@ from systems import address, wait_until_ready
 BOUNDARY = "*h2::server::Peer*convert_poll_message*"
 FUNCTION = re.compile(r"(?P<called>c?)fn=\((?P<number>\d+)\) ?(?P<name>.*)")
 COST = re.compile(r"[-+*\d]\S* \d+$")
+# jemalloc trims the caches of a thread at most every 10 ms. Under callgrind this timer would fall into every window.
+ALLOCATOR_SETTINGS = "MALLOC_CONF=tcache_gc_incr_bytes:1073741824"
 KEYS = 1_000
 WARMUP_WINDOWS = 20
 WINDOWS = 100
@@ -62,6 +64,7 @@ def start(settings: Settings, processes: Processes) -> tuple[str, int]:
     endpoint, http = address(settings, 8081), address(settings, 8080)
     server = processes.start(
         "dev-1",
+        *["env", ALLOCATOR_SETTINGS],
         *["valgrind", "--tool=callgrind", "--instr-atstart=no", f"--dump-before={BOUNDARY}", "--dump-line=no"],
         *["--read-inline-info=no", "--fair-sched=yes", f"--callgrind-out-file={processes.data / 'window'}"],
         *[settings.programs / "rangedb-cli", "dev", "--data-dir", processes.data / "dev"],
