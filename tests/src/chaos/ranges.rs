@@ -13,7 +13,9 @@ use tokio::time::timeout;
 
 /// Attempts, each with another range and gateway: a range may have a pending change, a gateway may be down.
 const ATTEMPTS_MAX: usize = 12;
-const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
+/// Short at first, because a gateway may be frozen. It doubles, because a busy cluster makes the change but answers late.
+const FIRST_TIMEOUT: Duration = Duration::from_millis(500);
+const LONGEST_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Requests a change of the range that contains the key of this index, or of another one if that is refused. Each of
 /// `clients` uses one gateway.
@@ -26,14 +28,17 @@ pub async fn change(
     number: usize,
     keys: &[String],
 ) -> Result<()> {
-    let mut refused = None;
+    let (mut refused, mut limit) = (None, FIRST_TIMEOUT);
     for attempt in 0..ATTEMPTS_MAX {
         let client = &clients[(number.wrapping_add(attempt)) % clients.len()];
         let key = &keys[number.wrapping_add(attempt * 7) % keys.len()];
-        match timeout(ATTEMPT_TIMEOUT, change_one(client, fault, key)).await {
+        match timeout(limit, change_one(client, fault, key)).await {
             Ok(Ok(())) => return Ok(()),
             Ok(Err(error)) => refused = Some(error),
-            Err(_) => refused = Some(anyhow::anyhow!("a gateway did not answer")),
+            Err(_) => {
+                refused = Some(anyhow::anyhow!("a gateway did not answer"));
+                limit = LONGEST_TIMEOUT.min(limit * 2);
+            }
         }
         wait::pause().await;
     }
