@@ -75,7 +75,8 @@ case $part in
         ;;
     remaining)
         build_tests dev
-        run_tests -E "($(listed remaining)) & $available"
+        # The part `model` runs the model of transactions with an optimised build.
+        run_tests -E "($(listed remaining)) & not test(transaction::model) & $available"
         ;;
     chaos-transactions)
         build_tests long
