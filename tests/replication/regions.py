@@ -1,0 +1,324 @@
+"""Two clusters with TLS and logins, each with its own certificate authority, and the network between them.
+
+Owns: their processes, `rangedb-cli` and REST as an administrator, and the commands that set up a link. Must not know:
+what is tested. Only replication goes through the `Wan`; tests reach both clusters directly.
+"""
+
+import contextlib
+import http.client
+import json
+import os
+import random
+import signal
+import ssl
+import subprocess
+import threading
+import unittest
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from urllib.parse import quote, urlencode
+
+from harness import ENVIRONMENT, WAIT_SECONDS, Process, fetch, free_address, program, scratch_folder, wait_until
+from wan import Wan
+
+SEED = int(os.environ.get("RANGEDB_TEST_SEED") or random.randrange(1 << 32))
+DELAY_SECONDS = 0.08
+NO_ANSWER = 0
+
+
+@dataclass
+class Answer:
+    status: int
+    text: str = ""
+    # Of the key, after a GET.
+    version: int = 0
+
+    def json(self):
+        return json.loads(self.text)
+
+    def is_refusal(self):
+        """True if a write has certainly not been applied."""
+        return self.status not in (NO_ANSWER, 200) and self.json().get("retry") in ("safe", "never")
+
+
+class Region:
+    """A cluster. With `nodes=0` it is one `rangedb-cli server`; otherwise `placement`, `nodes` and `gateways` are
+    processes of their own. `environment` is added to that of every process."""
+
+    def __init__(self, folder, wan, nodes=0, gateways=1, environment=None):
+        self.folder, self.name, self.node_count = folder, folder.name, nodes
+        self.environment = ENVIRONMENT | (environment or {})
+        self.certs, self.admin_key = folder / "certs", folder / "admin.key"
+        self.native, self.http = ([free_address() for _ in range(gateways)] for _ in range(2))
+        # The gateways, as the other region reaches them.
+        self.remote = [wan.proxy(it) for it in self.native]
+        self.processes, self.nodes, self.gateways, self.local = [], [], [], threading.local()
+        folder.mkdir()
+
+    def start(self):
+        self.cli("cert", "create-ca", "--certs-dir", self.certs)
+        self.cli("cert", "create-node", "--certs-dir", self.certs, "--out", self.folder / "node-certs")
+        self.tls = ssl.create_default_context(cafile=self.certs / "ca.crt")
+        key = self.start_processes() if self.node_count else self.start_server()
+        wait_until("the first key exists", lambda: self.placement.check_alive() and key.exists() and key.read_text())
+        self.admin_key.write_text(key.read_text())
+        self.bearer = f"Bearer {key.read_text().strip()}"
+        self.wait_until_ready()
+
+    def launch(self, name, *command):
+        command = [*command, "--certs-dir", self.folder / "node-certs"]
+        self.processes.append(Process(self.folder, name, *command, env=self.environment))
+        return self.processes[-1]
+
+    def start_server(self):
+        own = ["--peer-address", free_address(), "--client-address", self.native[0], "--http-listen", self.http[0]]
+        own += ["--data-dir", self.folder / "data"]
+        self.placement = self.launch("server", program("rangedb-cli"), "server", "--cluster-init", *own)
+        self.placement_http, self.nodes, self.gateways = self.http[0], [self.placement], [self.placement]
+        return self.folder / "data/placement/first-admin-key"
+
+    def start_processes(self):
+        address, self.placement_http = free_address(), free_address()
+        own = ["--listen", address, "--http-listen", self.placement_http, "--data-dir", self.folder / "placement"]
+        self.placement = self.launch("placement", program("rangedb-placement"), *own)
+        for name in (f"node-{number}" for number in range(self.node_count)):
+            own = ["--listen", free_address(), "--http-listen", "127.0.0.1:0", "--data-dir", self.folder / name]
+            self.nodes.append(self.launch(name, program("rangedb-storage-node"), "--placement", address, *own))
+        for number, (native, http_address) in enumerate(zip(self.native, self.http)):
+            own = ["--placement", address, "--listen", native, "--http-listen", http_address]
+            self.gateways.append(self.launch(f"gateway-{number}", program("rangedb-gateway"), *own))
+        return self.folder / "placement/first-admin-key"
+
+    def wait_until_ready(self):
+        """Until all gateways serve, all nodes are up, and all ranges have their replicas."""
+        for address in self.http:
+            url = f"https://{address}/health/ready"
+            wait_until(f"{url} answers", lambda url=url: fetch(url, authority=self.certs / "ca.crt"))
+
+        def is_replicated():
+            ranges = self.cli("admin", "ranges", "list", check=False)
+            voters = [sum(it["role"] == "voter" for it in each["replicas"]) for each in ranges or []]
+            nodes = self.cli("admin", "nodes", "list", check=False) or []
+            return voters and min(voters) >= min(3, self.node_count) and {it["state"] for it in nodes} == {"up"}
+
+        wait_until("all ranges are replicated", is_replicated)
+
+    def kill(self):
+        """The loss of the region."""
+        for process in self.processes:
+            process.kill()
+
+    def restart(self):
+        for process in self.processes:
+            process.start()
+        self.wait_until_ready()
+
+    def cli_environment(self):
+        settings = {"RANGEDB_ENDPOINTS": ",".join(self.native), "RANGEDB_CERTS_DIR": str(self.certs)}
+        key = {"RANGEDB_API_KEY_FILE": str(self.admin_key)} if self.admin_key.exists() else {}
+        return ENVIRONMENT | settings | key | {"RANGEDB_OUTPUT": "json", "XDG_CONFIG_HOME": str(self.folder)}
+
+    def spawn(self, *arguments):
+        """Starts `rangedb-cli`."""
+        command = [str(it) for it in (program("rangedb-cli"), *arguments)]
+        pipes = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+        return subprocess.Popen(command, env=self.cli_environment(), text=True, **pipes)
+
+    def run(self, *arguments):
+        """The exit code, stdout and stderr of `rangedb-cli`."""
+        with self.spawn(*arguments) as process:
+            try:
+                output, error = process.communicate(timeout=2 * WAIT_SECONDS)
+            finally:
+                process.kill()
+        return process.returncode, output, error
+
+    def cli(self, *arguments, check=True):
+        """The JSON output of `rangedb-cli`. Without `check`, None after a failure."""
+        code, output, error = self.run(*arguments)
+        assert code == 0 or not check, f"rangedb-cli {arguments} in {self.name}: {error}"
+        return json.loads(output or "{}") if code == 0 else None
+
+    def refusal(self, *arguments):
+        """The error of a command that must fail."""
+        code, output, error = self.run(*arguments)
+        assert code != 0, f"rangedb-cli {arguments} in {self.name}: {output}"
+        return error
+
+    def call(self, method, path, body=None, gateway=None, **query):
+        """One REST call, by default to a random gateway. A `dict` is sent as JSON."""
+        address = random.choice(self.http) if gateway is None else self.http[gateway]
+        connections = self.local.__dict__
+        if address not in connections:
+            connections[address] = http.client.HTTPSConnection(address, context=self.tls)
+        connection, query = connections[address], {"timeout_ms": 30_000, **query}
+        connection.timeout = query["timeout_ms"] / 1000 + 1
+        headers = {"Authorization": self.bearer, "Content-Type": "application/json"}
+        text = json.dumps(body) if isinstance(body, dict) else body
+        try:
+            if connection.sock:
+                connection.sock.settimeout(connection.timeout)
+            connection.request(method, f"{quote(path)}?{urlencode(query)}", text, headers)
+            response = connection.getresponse()
+            version = int(response.getheader("etag", "0").strip('"'))
+            return Answer(response.status, response.read().decode(), version)
+        except (OSError, http.client.HTTPException):
+            connection.close()
+            return Answer(NO_ANSWER)
+
+    def must(self, method, path, body=None, **query):
+        """Repeats a call while it has no answer, or a temporary error. Returns its JSON."""
+
+        def attempt():
+            answer = self.call(method, path, body, **query)
+            assert answer.status in (200, NO_ANSWER, 409, 503, 504), f"{method} {path} in {self.name}: {answer}"
+            return answer.status == 200 and answer
+
+        return wait_until(f"{method} {path} succeeds in {self.name}", attempt).json()
+
+    def put(self, key, value, **query):
+        """Returns the version."""
+        return int(self.must("PUT", f"/keys/{key}", value, **query)["version"])
+
+    def delete(self, key):
+        return int(self.must("DELETE", f"/keys/{key}")["version"])
+
+    def put_many(self, entries):
+        writes = [{"op": "put", "key": key, "value": value} for key, value in entries.items()]
+        return int(self.must("POST", "/batch", {"writes": writes})["version"])
+
+    def get(self, key):
+        """The value, or None."""
+        entries = self.must("GET", "/keys", start=key, end=key + "\0")["entries"]
+        return entries[0]["value"] if entries else None
+
+    def dump(self, prefix="", at=None):
+        """All keys with a prefix and their values, at one version."""
+        pages = [self.must("GET", "/keys", prefix=prefix, **({"at": at} if at else {}))]
+        while "cursor" in pages[-1]:
+            pages.append(self.must("GET", "/keys", prefix=prefix, cursor=pages[-1]["cursor"]))
+        return {it["key"]: it["value"] for page in pages for it in page["entries"]}
+
+    def now(self):
+        """A version above all acknowledged writes."""
+        return int(self.must("POST", "/transactions")["id"])
+
+    def metric(self, name, address=None):
+        """The sum of the samples of a metric, by default of placement. None if there is none."""
+        text = fetch(f"https://{address or self.placement_http}/metrics", authority=self.certs / "ca.crt") or ""
+        samples = [line for line in text.splitlines() if line.startswith((f"{name} ", f"{name}{{"))]
+        return sum(float(it.split()[-1]) for it in samples) if samples else None
+
+    def replication(self, *arguments, check=True):
+        return self.cli("admin", "replication", *arguments, check=check)
+
+    def status(self):
+        """That of `admin replication status`, also if it has warnings. None without an answer."""
+        _, output, _ = self.run("admin", "replication", "status")
+        return json.loads(output) if output else None
+
+    def link(self, name):
+        """The status of a link into this cluster; empty if there is none, or no answer."""
+        return next((it for it in (self.status() or {"links": []})["links"] if it["name"] == name), {})
+
+    def wait_for_link(self, name, condition, what="has changed"):
+        """Returns the status of a link, once `condition` holds for it."""
+        last, pause = {}, threading.Event()
+
+        def holds():
+            last.update(link := self.link(name))
+            # Each check starts a program.
+            return (link and condition(link)) or pause.wait(0.25)
+
+        try:
+            wait_until(f"the link {name} of {self.name} {what}", holds)
+        except AssertionError as error:
+            raise AssertionError(f"{error}: {last}") from None
+        return last
+
+    def wait_for_state(self, name, state):
+        return self.wait_for_link(name, lambda it: it["state"] == state, f"is {state}")
+
+    def catch_up(self, name, source):
+        """Until the link has applied all that `source` has acknowledged."""
+        version = source.now()
+        return self.wait_for_link(name, lambda it: int(it["source_version"] or 0) >= version, "has caught up")
+
+    def reader_key(self, name, prefix):
+        """The file with an API key that can only read the prefix."""
+        file = self.folder / f"{name}.key"
+        if not file.exists():
+            self.cli("auth", "role", "create", f"replicate-{name}", "--grant", f"read:{prefix}")
+            file.write_text(self.cli("auth", "api-key", "create", "--role", f"replicate-{name}")["key"])
+        return file
+
+    def from_flags(self, name, prefix):
+        """The flags with which `create` in the other region names this one."""
+        flags = ["--from", ",".join(self.remote), "--from-certs-dir", self.certs]
+        return [*flags, "--from-api-key-file", self.reader_key(name, prefix)]
+
+    def follow(self, source, name, prefix, *flags):
+        """Makes this cluster the standby of `source`, and waits for the first copy."""
+        source.replication("allow", name, "--prefix", prefix)
+        self.replication("create", name, *source.from_flags(name, prefix), *flags)
+        return self.catch_up(name, source)
+
+    def reverse_flags(self, source, name, prefix):
+        """The flags with which `switch` and `two-way` in this standby reach its source, and the source reaches it."""
+        flags = ["--source-certs-dir", source.certs, "--source-api-key-file", source.admin_key]
+        flags += ["--reverse-from", ",".join(self.remote)]
+        return [*flags, "--reverse-api-key-file", self.reader_key(name, prefix)]
+
+
+@contextlib.contextmanager
+def paused(process):
+    """Stops a process with SIGSTOP for the block."""
+    process.process.send_signal(signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        process.process.send_signal(signal.SIGCONT)
+
+
+@contextlib.contextmanager
+def two_regions(east=None, west=None, delay=DELAY_SECONDS):
+    """Yields `east`, `west` and their `Wan`. The arguments are dictionaries of arguments for `Region`."""
+    with scratch_folder() as folder, contextlib.closing(Wan(delay)) as wan:
+        regions = [Region(folder / "east", wan, **(east or {})), Region(folder / "west", wan, **(west or {}))]
+        try:
+            with ThreadPoolExecutor() as pool:
+                list(pool.map(Region.start, regions))
+            yield (*regions, wan)
+        finally:
+            for region in regions:
+                region.kill()
+        logs = [it.log for region in regions for it in region.processes]
+        panics = [str(it) for it in logs if "panicked" in it.read_text(errors="replace")]
+        assert not panics, f"a panic in {panics}"
+
+
+class RegionsTest(unittest.TestCase):
+    """The tests of a class share `east`, `west` and `wan`, so each uses a prefix and a link name of its own."""
+
+    EAST, WEST, DELAY = {}, {}, DELAY_SECONDS
+
+    @classmethod
+    def setUpClass(cls):
+        print(f"RANGEDB_TEST_SEED={SEED}")
+        stack = contextlib.ExitStack()
+        cls.addClassCleanup(stack.close)
+        cls.east, cls.west, cls.wan = stack.enter_context(two_regions(cls.EAST, cls.WEST, cls.DELAY))
+
+    def setUp(self):
+        self.addCleanup(self.wan.heal)
+
+    def run(self, result):
+        """After a failure the last warnings of all processes are printed."""
+        failures = len(result.failures + result.errors)
+        super().run(result)
+        for process in self.east.processes + self.west.processes:
+            if len(result.failures + result.errors) > failures:
+                lines = process.log.read_text(errors="replace").splitlines()
+                notable = [it for it in lines if any(word in it for word in ("WARN", "ERROR", "panicked"))]
+                print(f"--- {process.log.parent.name} {process.name}", *notable[-10:], sep="\n")
+        return result
