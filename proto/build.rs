@@ -10,6 +10,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "rangedb/v1/transactions.proto",
         "rangedb/v1/admin.proto",
         "rangedb/v1/backup.proto",
+        "rangedb/v1/replication.proto",
         "rangedb/v1/auth.proto",
     ];
     let internal = [
@@ -39,6 +40,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "rangedb.v1.BackupLocation",
         "rangedb.internal.v1.ChangeJobRequest",
         "rangedb.internal.v1.ChangeJobResponse",
+        "rangedb.v1.LinkCredentials",
+        "rangedb.internal.v1.ChangeReplicationRequest",
+        "rangedb.internal.v1.ReplicationRecords",
         "rangedb.internal.v1.MetadataBytes",
         "rangedb.internal.v1.FollowMetadataResponse",
         "rangedb.internal.v1.ImportMetadataRequest",

@@ -1,7 +1,8 @@
 //! Debug output of messages that contain secrets. Owns: what it shows. Invariant: no field that is or contains a secret.
 
 use crate::v1::{
-    BackupLocation, CreateApiKeyResponse, LoginRequest, LoginResponse, PutUserRequest,
+    BackupLocation, CreateApiKeyResponse, LinkCredentials, LoginRequest, LoginResponse,
+    PutUserRequest,
 };
 use std::fmt;
 
@@ -22,12 +23,14 @@ debug_without_secrets!(LoginResponse { expires_at });
 debug_without_secrets!(PutUserRequest { name, roles, set_roles, rate_limit, create });
 debug_without_secrets!(CreateApiKeyResponse { key });
 debug_without_secrets!(BackupLocation { url, cluster_id });
+debug_without_secrets!(LinkCredentials {});
 
 #[cfg(feature = "server")]
 mod internal {
     use crate::internal::v1::{
-        AuthRecord, ChangeAuthRequest, ChangeJobRequest, ChangeJobResponse, FollowMetadataResponse,
-        ImportMetadataRequest, MetadataBytes, TokenKeyResponse,
+        AuthRecord, ChangeAuthRequest, ChangeJobRequest, ChangeJobResponse,
+        ChangeReplicationRequest, FollowMetadataResponse, ImportMetadataRequest, MetadataBytes,
+        ReplicationRecords, TokenKeyResponse,
     };
     use std::fmt;
 
@@ -36,6 +39,8 @@ mod internal {
     debug_without_secrets!(TokenKeyResponse {});
     debug_without_secrets!(ChangeJobRequest {});
     debug_without_secrets!(ChangeJobResponse { job });
+    debug_without_secrets!(ChangeReplicationRequest {});
+    debug_without_secrets!(ReplicationRecords { links, exports });
     debug_without_secrets!(MetadataBytes {});
     debug_without_secrets!(FollowMetadataResponse { revision, version, has_waited });
     debug_without_secrets!(ImportMetadataRequest { with_secrets });

@@ -2,11 +2,13 @@
 
 use super::holds::now;
 use super::status::timestamp_status;
-use super::{CALL_TIMEOUT, ResponseStream, Services, etcd_stores, not_leader, unexpected};
+use super::{
+    CALL_TIMEOUT, ResponseStream, Services, etcd_stores, not_leader, replication, unexpected,
+};
 use crate::leader::LeaderState;
 use crate::state::{
-    BACKUP_JOBS, Command, ETCD_STORES, HISTORY_START, Keyspace, Response as CommandResponse, State,
-    settings,
+    BACKUP_JOBS, Command, ETCD_STORES, HISTORY_START, Keyspace, LINKS, Response as CommandResponse,
+    State, settings,
 };
 use rangedb_backup_jobs::Change;
 use rangedb_proto::internal::v1 as wire;
@@ -34,7 +36,7 @@ impl PlacementBackups for Services {
         let after = request.into_inner().after_revision;
         let is_unchanged = |state: &State| {
             after > 0
-                && [BACKUP_JOBS, HISTORY_START, ETCD_STORES].into_iter().all(|prefix| {
+                && [BACKUP_JOBS, HISTORY_START, ETCD_STORES, LINKS].into_iter().all(|prefix| {
                     let events = state.meta_events(prefix, after.saturating_add(1));
                     events.is_ok_and(|events| events.is_empty())
                 })
@@ -45,6 +47,7 @@ impl PlacementBackups for Services {
             jobs: state.meta_list(BACKUP_JOBS, "").map(|entry| entry.value).collect(),
             history_start: state.history_start().0,
             etcd_stores: Vec::new(),
+            links: state.meta_list(LINKS, "").map(|entry| entry.value).collect(),
         });
         // Read later, so that they are at least as new as the revision and the jobs.
         listed.etcd_stores = etcd_stores::list(&leader);
@@ -71,6 +74,22 @@ impl PlacementBackups for Services {
         }
         let job = serde_json::to_string(&job).expect("plain records serialise");
         Ok(Response::new(wire::ChangeJobResponse { job, encryption_key: encryption_key.into() }))
+    }
+
+    async fn list_replication(
+        &self,
+        request: Request<wire::ListReplicationRequest>,
+    ) -> Result<Response<wire::ReplicationRecords>, Status> {
+        self.confirmed_leader_state().await?;
+        let link_id = request.into_inner().credentials_of;
+        Ok(Response::new(self.consensus.read(|state| replication::list(state, link_id))))
+    }
+
+    async fn change_replication(
+        &self,
+        request: Request<wire::ChangeReplicationRequest>,
+    ) -> Result<Response<wire::ReplicationRecords>, Status> {
+        replication::change(self, request.into_inner()).await.map(Response::new)
     }
 
     async fn export_metadata(

@@ -24,6 +24,7 @@ mod placement;
 mod range_requests;
 mod range_watch;
 mod recovery;
+mod replication;
 mod setting_value;
 mod status;
 mod timestamps;

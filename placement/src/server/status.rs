@@ -75,9 +75,19 @@ const fn auth_code(rejection: &rangedb_auth::Rejection) -> Code {
     }
 }
 
+const fn replication_code(rejection: &rangedb_replication::Rejection) -> Code {
+    use rangedb_replication::Rejection;
+    match rejection {
+        Rejection::UnknownLink(_) | Rejection::UnknownExport(_) => Code::NotFound,
+        Rejection::Superseded | Rejection::Refused(_) => Code::FailedPrecondition,
+        Rejection::Invalid(_) => Code::InvalidArgument,
+    }
+}
+
 pub(super) fn rejection_status(rejection: &Rejection) -> Status {
     let code = match rejection {
         Rejection::Auth(rejection) => auth_code(rejection),
+        Rejection::Replication(rejection) => replication_code(rejection),
         Rejection::UnknownNode { .. }
         | Rejection::KeyspacesOverlap { .. }
         | Rejection::EtcdStore { .. }

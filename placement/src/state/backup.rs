@@ -5,6 +5,7 @@
 use super::command::{Rejection, Response};
 use super::hold::{HOLD_TTL_MAX, Hold};
 use super::meta::{Change, put};
+use super::replication::{EXPORTS, LINK_CREDENTIALS, LINKS};
 use super::{
     BACKUP_JOBS, CONFIG, ETCD_STORES, HOLDS, KEYSPACES, META_PREFIX, NEXT_ID, SECRETS, State,
     is_secret,
@@ -47,6 +48,11 @@ impl State {
             let rejection = JobRejection::TooOld { oldest };
             return (Response::Rejected(Rejection::Backup(rejection)), Vec::new());
         }
+        if let JobChange::Start { task, .. } = change
+            && let Some(Err(why)) = task.target().map(|it| self.replication().check_writable(it))
+        {
+            return (Response::Rejected(Rejection::Replication(why)), Vec::new());
+        }
         let next_id = self.next_id.max(1);
         let decision = match decide(&self.backup_jobs(), change, now, next_id) {
             Ok(decision) => decision,
@@ -79,9 +85,9 @@ impl State {
         (Response::BackupJob(Box::new(job)), changes)
     }
 
-    /// Ends the jobs that must not continue across a recovery.
+    /// Ends the jobs and the replication that must not continue across a recovery.
     pub(super) fn interrupt_backup_jobs(&self) -> Vec<Change> {
-        let mut changes = Vec::new();
+        let mut changes = self.interrupt_replication();
         for job in self.backup_jobs().into_iter().filter_map(Job::after_recovery) {
             let id = job.id;
             changes
@@ -129,7 +135,8 @@ impl State {
             || PORTABLE.into_iter().filter(|it| with_secrets || !is_secret(it)).any(has_changes)
     }
 
-    /// The snapshot for a backup. Jobs are left out: a restore that has ended must never run again. `portable`: only
+    /// The snapshot for a backup. Jobs, links and exports are left out: what has ended must never run again.
+    /// `portable`: only
     /// what another cluster can import.
     #[must_use]
     pub fn export(&self, with_secrets: bool, portable: bool) -> Vec<u8> {
@@ -137,7 +144,7 @@ impl State {
         let is_exported = |key: &str| {
             let is_in = |prefixes: &[&str]| prefixes.iter().any(|it| key.starts_with(it));
             (with_secrets || !is_secret(key))
-                && !is_in(&[BACKUP_JOBS, HOLDS, &job_keys])
+                && !is_in(&[BACKUP_JOBS, HOLDS, &job_keys, LINKS, EXPORTS, LINK_CREDENTIALS])
                 && (!portable || is_in(&PORTABLE))
         };
         let entries = self.meta_list(META_PREFIX, "").filter(|entry| is_exported(&entry.key));

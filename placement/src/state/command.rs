@@ -144,6 +144,8 @@ pub enum Command {
     RemoveEtcdStore { prefix: StoredKey },
     /// Changes a backup job, with its hold and its encryption key. `now` is a timestamp of the oracle.
     ChangeBackupJob { change: Box<rangedb_backup_jobs::Change>, now: Timestamp },
+    /// Changes a link or an export, with its hold and its credentials. `now` is a timestamp of the oracle. Feature level 2.
+    ChangeReplication { change: Box<rangedb_replication::Change>, now: Timestamp },
     /// Removes range jobs that have ended. Jobs that no longer exist are ignored.
     RemoveRangeJobs(Vec<RangeJob>),
     /// Sets the feature level that all processes must support from now on. It never decreases.
@@ -267,6 +269,8 @@ pub enum Rejection {
     Auth(rangedb_auth::Rejection),
     #[error(transparent)]
     Backup(rangedb_backup_jobs::Rejection),
+    #[error(transparent)]
+    Replication(rangedb_replication::Rejection),
     #[error(
         "the value of `{key}` has {size_bytes} bytes; at most {} are allowed",
         super::META_VALUE_BYTES_MAX

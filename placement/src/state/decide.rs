@@ -114,6 +114,9 @@ impl State {
                 (DONE, vec![(super::etcd_store::meta_key(&prefix.0), None)])
             }
             Command::ChangeBackupJob { change, now } => self.change_backup_job(change, *now),
+            Command::ChangeReplication { change, now } => self
+                .change_replication(change, *now)
+                .map_or_else(rejected, |changes| (DONE, changes)),
             Command::AddRangeJobs(jobs) => self.add_range_jobs(jobs),
             Command::RemoveRangeJobs(jobs) => {
                 let stored = |job: &&RangeJob| self.range_job(job.range_id) == Some(*job);

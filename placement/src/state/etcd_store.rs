@@ -71,6 +71,7 @@ impl State {
         if let Some(why) = self.store_refusal(&prefix.0, retention_ms, &others) {
             return Err(Rejection::EtcdStore { why });
         }
+        self.replication().check_unreplicated(&prefix.0).map_err(Rejection::Replication)?;
         let mut store = own.into_iter().next().unwrap_or_else(|| EtcdStore {
             prefix: prefix.clone(),
             retention_ms: RETENTION_MS_DEFAULT,

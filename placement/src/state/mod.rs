@@ -19,6 +19,7 @@ mod range_job;
 mod ranges;
 mod records;
 mod recovery;
+mod replication;
 pub mod settings;
 mod snapshot;
 
@@ -39,6 +40,7 @@ pub use records::{InvalidStoreId, Locality, MemberRecord, NodeRecord, NodeState,
 pub use recovery::{
     PowerFailure, RecoveredSpan, Recovery, RecoveryChange, RecoveryPhase, rewind_version,
 };
+pub use replication::LINKS;
 pub use settings::SettingView;
 pub use snapshot::SnapshotError;
 
@@ -449,6 +451,12 @@ impl State {
             },
             (_, Some(json)) if key.starts_with(ETCD_STORES) => {
                 read::<EtcdStore>(key, json)?;
+            }
+            (_, Some(json)) if key.starts_with(LINKS) => {
+                read::<rangedb_replication::Link>(key, json)?;
+            }
+            (_, Some(json)) if key.starts_with(replication::EXPORTS) => {
+                read::<rangedb_replication::Export>(key, json)?;
             }
             _ if key.starts_with(CONFIG) => {
                 if let Some(json) = value {

@@ -1,0 +1,55 @@
+//! The record of an export, which the source stores.
+
+use rangedb_types::Timestamp;
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+/// The longest time for which versions are kept for a link that makes no progress.
+pub const HOLD_MAX: Duration = Duration::from_secs(24 * 3_600);
+/// A link renews the hold several times within this time.
+pub(crate) const HOLD_MIN: Duration = Duration::from_secs(5);
+
+/// The permission for one other cluster to pull a prefix, and the versions that are kept for it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Export {
+    /// Also that of its hold.
+    pub id: u64,
+    pub name: String,
+    pub prefix: Vec<u8>,
+    /// Changes when a recovery may have lost writes that the target has received.
+    pub history_id: u64,
+    /// Empty until a link has used the export.
+    pub target_cluster_id: String,
+    pub held_version: Timestamp,
+    pub hold_expires: Timestamp,
+    /// How long each renewal extends the hold.
+    pub hold_time: Duration,
+    /// Present while a switch makes the prefix read-only: a version above which no key changes; zero until it is known.
+    pub frozen: Option<Timestamp>,
+    /// The greatest one with which it was frozen or thawed.
+    pub switch_id: u64,
+}
+
+impl Export {
+    /// True if versions are kept for the link at the oracle's time `now`.
+    #[must_use]
+    pub fn is_held(&self, now: Timestamp) -> bool {
+        self.hold_expires > now
+    }
+
+    /// True if no other cluster than this one has used the export.
+    #[must_use]
+    pub fn admits(&self, cluster_id: &str) -> bool {
+        self.target_cluster_id.is_empty() || self.target_cluster_id == cluster_id
+    }
+
+    pub(crate) fn hold(&mut self, version: Timestamp, now: Timestamp) {
+        self.held_version = version;
+        self.hold_expires = later(now, self.hold_time);
+    }
+}
+
+pub(crate) fn later(now: Timestamp, time: Duration) -> Timestamp {
+    let millis = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+    Timestamp::new(now.physical_ms().saturating_add(millis), 0)
+}

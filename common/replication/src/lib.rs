@@ -1,0 +1,21 @@
+//! Replication between clusters: the links of a target and the exports of a source (`docs/replication.md`).
+//!
+//! Owns: the records that placement stores, which changes of them are allowed, and the position that a link stores with
+//! its keys. Must not know: clocks, stores, the network. Invariants: two links never write the same keys; a prefix whose
+//! copy has not ended cannot be promoted; a prefix that passes from an export to a link is read-only throughout.
+
+mod change;
+mod export;
+mod health;
+mod link;
+mod position;
+mod rules;
+#[cfg(test)]
+mod tests;
+
+pub use change::{Change, Credentials, NewLink, Rejection, Report, Start, check_name};
+pub use export::{Export, HOLD_MAX};
+pub use health::warnings;
+pub use link::{Direction, Link, LinkProgress, LinkState, Source};
+pub use position::{CopyProgress, Phase, Position};
+pub use rules::{Context, Records};

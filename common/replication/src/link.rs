@@ -1,0 +1,152 @@
+//! The record of a link, which the target stores.
+
+use crate::change::Start;
+use rangedb_backup_jobs::Lease;
+use rangedb_types::Timestamp;
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+/// A link as placement stores it. What it has applied is decided by its [`crate::Position`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Link {
+    /// Also that of its hold. It is never used again.
+    pub id: u64,
+    pub name: String,
+    pub prefix: Vec<u8>,
+    pub source: Source,
+    pub start: Start,
+    pub state: LinkState,
+    pub direction: Direction,
+    pub is_paused: bool,
+    /// Counts the copies that were requested. A position with a smaller number is void.
+    pub copy: u64,
+    /// When the link was created, its last copy was requested, or its prefix was opened for both sides.
+    pub since: Timestamp,
+    /// Counts the changes by administrators. Each ends the lease.
+    pub generation: u64,
+    /// A promotion that belongs to a switch is accepted only with this number.
+    pub switch_id: u64,
+    pub lease: Lease,
+    pub progress: LinkProgress,
+}
+
+/// The cluster from which a link pulls.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Source {
+    pub cluster_id: String,
+    pub endpoints: Vec<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum LinkState {
+    /// The prefix is closed.
+    Copying,
+    Following,
+    /// The link cannot go on. The keys are those of one version of the source.
+    NeedsResync,
+    /// A recovery of this cluster may have lost keys or the position.
+    Damaged,
+    /// The promotion cannot be abandoned any more, and the prefix is still read-only.
+    Promoting,
+    /// All writes of the link are at or below `local_version`, and all later writes above.
+    Promoted {
+        local_version: Timestamp,
+    },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Direction {
+    OneWay,
+    /// Still one-way, until the other cluster has its two-way link.
+    Joining,
+    /// Writes of applications at or below `sent_after` are not sent to the other cluster.
+    TwoWay {
+        sent_after: Timestamp,
+    },
+}
+
+/// What administrators see of a link. It may be a second behind the position.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LinkProgress {
+    /// The version of the source that the keys show; zero during a copy.
+    pub source_version: Timestamp,
+    pub copied_keys: u64,
+    pub copied_bytes: u64,
+    /// An estimate.
+    pub total_bytes: u64,
+    /// The last version before a copy replaced keys; zero: it replaces none.
+    pub replaced_version: Timestamp,
+    /// Empty while the link advances.
+    pub error: String,
+}
+
+impl Link {
+    /// True if a gateway should execute it.
+    #[must_use]
+    pub const fn is_running(&self) -> bool {
+        !self.is_paused && matches!(self.state, LinkState::Copying | LinkState::Following)
+    }
+
+    #[must_use]
+    pub const fn is_promoted(&self) -> bool {
+        matches!(self.state, LinkState::Promoted { .. })
+    }
+
+    #[must_use]
+    pub const fn is_two_way(&self) -> bool {
+        matches!(self.direction, Direction::TwoWay { .. })
+    }
+
+    /// True if applications cannot write its prefix.
+    #[must_use]
+    pub const fn is_standby(&self) -> bool {
+        !self.is_promoted() && !self.is_two_way()
+    }
+
+    /// The prefix that applications cannot read either.
+    #[must_use]
+    pub fn closed_prefix(&self) -> Option<&[u8]> {
+        (self.state == LinkState::Copying).then_some(&self.prefix[..])
+    }
+
+    /// How far the keys are behind the source at the oracle's time `now`; during a copy, its duration.
+    #[must_use]
+    pub const fn lag(&self, now: Timestamp) -> Duration {
+        match self.progress.source_version {
+            _ if self.is_promoted() => Duration::ZERO,
+            version if version.is_zero() => now.since(self.since),
+            version => now.since(version),
+        }
+    }
+
+    /// The oldest version of this cluster that the link needs. A copy keeps the keys that it replaces. A two-way link
+    /// keeps deletions until no older write can arrive.
+    #[must_use]
+    pub fn held_version(&self, now: Timestamp) -> Option<Timestamp> {
+        match self.state {
+            LinkState::Copying => (self.start == Start::Overwrite).then_some(self.since),
+            LinkState::Following if self.is_two_way() => {
+                Some(self.progress.source_version.max(self.since).min(now))
+            }
+            _ => None,
+        }
+    }
+
+    /// The changes of its prefix up to this version are not those of applications, so a two-way reader does not get them.
+    #[must_use]
+    pub const fn sends_after(&self) -> Timestamp {
+        match (self.direction, self.state) {
+            (Direction::TwoWay { sent_after }, _) => sent_after,
+            (_, LinkState::Promoted { local_version }) => local_version,
+            _ => Timestamp::MAX,
+        }
+    }
+
+    /// Ends the lease, so that a gateway executes the changed link at once. The position stops the former holder.
+    pub(crate) fn restart(&mut self) {
+        self.generation += 1;
+        self.lease = Lease::default();
+    }
+}

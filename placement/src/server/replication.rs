@@ -1,0 +1,43 @@
+//! Links and exports as gateways see them.
+//!
+//! Invariant: no command about them is proposed below feature level 2, where a member may not know it.
+
+use super::holds::now;
+use super::{Services, keyspaces};
+use crate::state::{Command, State};
+use rangedb_proto::internal::v1 as wire;
+use rangedb_replication::Change;
+use rangedb_types::FeatureLevel;
+use tonic::Status;
+
+fn json(record: &impl serde::Serialize) -> String {
+    serde_json::to_string(record).expect("plain records serialise")
+}
+
+/// The records, and the credentials of the link with this id if it exists.
+pub(super) fn list(state: &State, link_id: u64) -> wire::ReplicationRecords {
+    let with_rules = state.keyspaces().filter(|keyspace| !keyspace.has_only_tier());
+    wire::ReplicationRecords {
+        links: state.links().iter().map(json).collect(),
+        exports: state.exports().iter().map(json).collect(),
+        keyspaces: with_rules.map(keyspaces::to_wire).collect(),
+        credentials: state.link_credentials(link_id).as_ref().map(json).unwrap_or_default(),
+    }
+}
+
+pub(super) async fn change(
+    services: &Services,
+    request: wire::ChangeReplicationRequest,
+) -> Result<wire::ReplicationRecords, Status> {
+    services.leader_state()?;
+    let active = services.consensus.read(|state| state.levels().active);
+    if active < FeatureLevel::SECOND {
+        return Err(Status::failed_precondition(format!(
+            "replication needs feature level 2, and the cluster's is {active}; finish the upgrade with `admin upgrade finalise` first"
+        )));
+    }
+    let change: Box<Change> = serde_json::from_str(&request.change)
+        .map_err(|_| Status::invalid_argument("`change` is no change of a link or an export"))?;
+    services.propose(Command::ChangeReplication { change, now: now(services).await? }).await?;
+    Ok(services.consensus.read(|state| list(state, request.credentials_of)))
+}
