@@ -1,0 +1,7 @@
+apiVersion: v2
+name: rangedb
+description: A distributed, transactional key-value database
+type: application
+version: 0.1.0
+appVersion: 0.1.0
+kubeVersion: ">=1.28.0-0"

@@ -1,0 +1,73 @@
+{{/* Names, labels, addresses and sizes. A template with several arguments takes a list whose first item is the root. */}}
+
+{{- define "rangedb.image" -}}
+{{ .Values.image.repository }}:{{ .Values.image.tag }}
+{{- end }}
+
+{{/* The release of RangeDB that the image holds. */}}
+{{- define "rangedb.release" -}}
+{{ regexFind `^v?\d+\.\d+\.\d+` .Values.image.tag | trimPrefix "v" | default .Chart.AppVersion }}
+{{- end }}
+
+{{/* (root, component) */}}
+{{- define "rangedb.selector" -}}
+app.kubernetes.io/name: rangedb
+app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}
+app.kubernetes.io/component: {{ last . }}
+{{- end }}
+
+{{/* (root, component) */}}
+{{- define "rangedb.labels" -}}
+{{ include "rangedb.selector" . }}
+app.kubernetes.io/version: {{ include "rangedb.release" (first .) | quote }}
+{{- end }}
+
+{{/* (root, component, end of the name): the content of `metadata`. */}}
+{{- define "rangedb.metadata" -}}
+name: {{ (first .).Release.Name }}-{{ last . }}
+namespace: {{ (first .).Release.Namespace | quote }}
+labels:
+  {{- include "rangedb.labels" (initial .) | nindent 2 }}
+{{- end }}
+
+{{/* (root, component): the full name of its service. */}}
+{{- define "rangedb.host" -}}
+{{- $root := first . -}}
+{{ $root.Release.Name }}-{{ last . }}.{{ $root.Release.Namespace }}.svc.{{ $root.Values.clusterDomain }}
+{{- end }}
+
+{{/* The addresses of all placement members, separated by commas. */}}
+{{- define "rangedb.members" -}}
+{{- range $ordinal := until (int .Values.placement.replicas) }}
+{{- if $ordinal }},{{ end }}{{ $.Release.Name }}-placement-{{ $ordinal }}.{{ include "rangedb.host" (list $ "placement") }}:8281
+{{- end }}
+{{- end }}
+
+{{/* (root, component): the names in its certificate, as a JSON list. */}}
+{{- define "rangedb.certifiedHosts" -}}
+{{- $root := first . }}
+{{- $hosts := list (printf "*.%s" (include "rangedb.host" .)) (include "rangedb.host" .) }}
+{{- if eq (last .) "gateway" }}
+  {{- $name := printf "%s-gateway" $root.Release.Name }}
+  {{- $qualified := printf "%s.%s" $name $root.Release.Namespace }}
+  {{- $hosts = concat (rest $hosts) (list (printf "%s.svc" $qualified) $qualified $name) $root.Values.tls.hosts }}
+{{- end }}
+{{- concat $hosts (list "localhost" "127.0.0.1") | uniq | toJson }}
+{{- end }}
+
+{{/* (component): the name of its program, and its kind in certificates. */}}
+{{- define "rangedb.kind" -}}
+{{ eq . "storage" | ternary "storage-node" . }}
+{{- end }}
+
+{{/* (quantity of Kubernetes): its bytes. */}}
+{{- define "rangedb.bytes" -}}
+{{- $binary := dict "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 "Pi" 1125899906842624 }}
+{{- $units := merge (dict "k" 1000 "M" 1000000 "G" 1000000000 "T" 1000000000000) $binary }}
+{{- mul (regexFind `^\d+` .) (get $units (regexFind `[A-Za-z]+$` .) | default 1) }}
+{{- end }}
+
+{{/* (text): an argument or variable of a container, in which Kubernetes expands nothing. */}}
+{{- define "rangedb.literal" -}}
+{{ replace "$" "$$" . | quote }}
+{{- end }}

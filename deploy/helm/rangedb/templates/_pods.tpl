@@ -1,0 +1,212 @@
+{{/* What the pods of servers and of jobs have in common. */}}
+
+{{/* (root, component whose machines the pod may use): fields of a pod's `spec`. */}}
+{{- define "rangedb.pod" -}}
+{{- $values := (first .).Values }}
+{{- $own := get $values (last .) -}}
+enableServiceLinks: false
+securityContext:
+  runAsNonRoot: true
+  runAsUser: 65532
+  runAsGroup: 65532
+  fsGroup: 65532
+  # Otherwise every start would make all files of a data folder readable for the group.
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+{{- with $values.imagePullSecrets }}
+imagePullSecrets: {{ toJson . }}
+{{- end }}
+{{- with $values.priorityClassName }}
+priorityClassName: {{ quote . }}
+{{- end }}
+{{- with $own.nodeSelector }}
+nodeSelector: {{ toJson . }}
+{{- end }}
+{{- with $own.tolerations }}
+tolerations: {{ toJson . }}
+{{- end }}
+{{- end }}
+
+{{/* (root): fields of every container. */}}
+{{- define "rangedb.container" -}}
+imagePullPolicy: {{ .Values.image.pullPolicy }}
+terminationMessagePolicy: FallbackToLogsOnError
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+{{- end }}
+
+{{/* (root, image): fields of a container of a job. */}}
+{{- define "rangedb.jobContainer" -}}
+image: {{ last . | quote }}
+{{ include "rangedb.container" (first .) }}
+resources:
+  requests: {cpu: 10m, memory: 64Mi}
+  limits: {memory: 256Mi}
+{{- end }}
+
+{{/* (root, component): the content of `metadata` of a server's pod. */}}
+{{- define "rangedb.serverMetadata" -}}
+labels:
+  {{- include "rangedb.labels" . | nindent 2 }}
+{{- with (get (first .).Values (last .)).podAnnotations }}
+annotations: {{ toJson . }}
+{{- end }}
+{{- end }}
+
+{{/* (root, component): fields of the `spec` of a server's pod. */}}
+{{- define "rangedb.serverPod" -}}
+{{ include "rangedb.pod" . }}
+automountServiceAccountToken: false
+topologySpreadConstraints:
+  {{- range $key := list "topology.kubernetes.io/zone" "kubernetes.io/hostname" }}
+  - topologyKey: {{ $key }}
+    maxSkew: 1
+    whenUnsatisfiable: {{ eq (first $).Values.spread "required" | ternary "DoNotSchedule" "ScheduleAnyway" }}
+    labelSelector:
+      matchLabels:
+        {{- include "rangedb.selector" $ | nindent 8 }}
+  {{- end }}
+{{- end }}
+
+{{/* (root, component): the beginning of a server's container. It ends within `env`, so that more can follow. */}}
+{{- define "rangedb.server" -}}
+{{- $root := first . }}
+{{- $own := get $root.Values (last .) }}
+{{- $kind := include "rangedb.kind" (last .) }}
+{{- $scheme := eq $root.Values.tls.mode "none" | ternary "HTTP" "HTTPS" -}}
+name: {{ $kind }}
+image: {{ include "rangedb.image" $root | quote }}
+command: [rangedb-{{ $kind }}]
+{{ include "rangedb.container" $root }}
+resources:
+  requests: {cpu: {{ quote $own.cpu }}, memory: {{ $own.memory }}}
+  limits: {memory: {{ $own.memory }}}
+# A large data folder may take minutes to open after a crash.
+startupProbe:
+  httpGet: {path: /health/live, port: http, scheme: {{ $scheme }}}
+  periodSeconds: 2
+  timeoutSeconds: 5
+  failureThreshold: 900
+livenessProbe:
+  httpGet: {path: /health/live, port: http, scheme: {{ $scheme }}}
+  periodSeconds: 10
+  timeoutSeconds: 5
+  failureThreshold: 6
+readinessProbe:
+  httpGet: {path: /health/ready, port: http, scheme: {{ $scheme }}}
+  periodSeconds: 2
+  timeoutSeconds: 5
+  failureThreshold: 2
+env:
+  - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+  - {name: RANGEDB_MEMORY_LIMIT, value: {{ div (mul (include "rangedb.bytes" $own.memory) 3) 4194304 }}MiB}
+  {{- range $name, $value := $own.settings }}
+  - name: RANGEDB_{{ upper $name | replace "." "__" }}
+    value: {{ include "rangedb.literal" (kindIs "string" $value | ternary $value (toJson $value)) }}
+  {{- end }}
+{{- end }}
+
+{{/* (root, component): items of a server's `args`, `volumeMounts` and `volumes` for TLS and encryption at rest. */}}
+{{- define "rangedb.securityArgs" -}}
+{{- $values := (first .).Values -}}
+{{- if eq $values.tls.mode "none" -}}
+- --insecure
+{{- else -}}
+- --certs-dir
+- /etc/rangedb/certs
+{{- end }}
+{{- if and $values.encryption.keySecret (ne (last .) "gateway") }}
+- --encryption-key-file
+- /etc/rangedb/encryption/keys
+{{- end }}
+{{- end }}
+
+{{- define "rangedb.securityMounts" -}}
+{{- $values := (first .).Values -}}
+{{- if ne $values.tls.mode "none" -}}
+- {name: certs, mountPath: /etc/rangedb/certs, readOnly: true}
+{{- end }}
+{{- if and $values.encryption.keySecret (ne (last .) "gateway") }}
+- {name: encryption, mountPath: /etc/rangedb/encryption, readOnly: true}
+{{- end }}
+{{- end }}
+
+{{/* A pod starts when the listed keys exist. The mode 288 is 0440. */}}
+{{- define "rangedb.securityVolumes" -}}
+{{- $values := (first .).Values }}
+{{- $release := (first .).Release.Name -}}
+{{- if ne $values.tls.mode "none" -}}
+- name: certs
+  projected:
+    defaultMode: 288
+    sources:
+      - secret:
+          name: {{ $release }}-{{ last . }}-tls
+          items:
+            - {key: ca.crt, path: ca.crt}
+      {{- if eq $values.tls.mode "cert-manager" }}
+            - {key: tls.crt, path: node.crt}
+            - {key: tls.key, path: node.key}
+      - secret: {name: {{ $release }}-admin-tls, items: [{key: ca.crt, path: client-ca.crt}]}
+      {{- else }}
+            - {key: node.crt, path: node.crt}
+            - {key: node.key, path: node.key}
+            - {key: client-ca.crt, path: client-ca.crt}
+      {{- end }}
+{{- end }}
+{{- if and $values.encryption.keySecret (ne (last .) "gateway") }}
+- {name: encryption, secret: {secretName: {{ quote $values.encryption.keySecret }}, defaultMode: 288}}
+{{- end }}
+{{- end }}
+
+{{/* (root): items of `env`, `volumeMounts` and `volumes` with which a client is the user `admin`. */}}
+{{- define "rangedb.adminEnv" -}}
+- {name: RANGEDB_ENDPOINTS, value: "{{ include "rangedb.host" (list . "gateway") }}:8081"}
+{{- if ne .Values.tls.mode "none" }}
+- {name: RANGEDB_CERTS_DIR, value: /etc/rangedb/admin}
+{{- end }}
+{{- end }}
+
+{{- define "rangedb.adminMount" -}}
+{{- if ne .Values.tls.mode "none" -}}
+- {name: admin, mountPath: /etc/rangedb/admin, readOnly: true}
+{{- end }}
+{{- end }}
+
+{{- define "rangedb.adminVolume" -}}
+{{- if ne .Values.tls.mode "none" -}}
+{{- $key := eq .Values.tls.mode "cert-manager" | ternary "tls" "client" -}}
+- name: admin
+  projected:
+    defaultMode: 288
+    sources:
+      - secret: {name: {{ .Release.Name }}-gateway-tls, items: [{key: ca.crt, path: ca.crt}]}
+      - secret:
+          name: {{ .Release.Name }}-admin-tls
+          items: [{key: {{ $key }}.crt, path: client.crt}, {key: {{ $key }}.key, path: client.key}]
+{{- end }}
+{{- end }}
+
+{{/* (root, component): fields of a StatefulSet's `spec` beside `template`. */}}
+{{- define "rangedb.statefulSet" -}}
+{{- $own := get (first .).Values (last .) -}}
+replicas: {{ $own.replicas }}
+serviceName: {{ (first .).Release.Name }}-{{ last . }}
+# No placement member is ready before a majority runs. Updates still replace one pod at a time.
+podManagementPolicy: Parallel
+selector:
+  matchLabels:
+    {{- include "rangedb.selector" . | nindent 4 }}
+volumeClaimTemplates:
+  - apiVersion: v1
+    kind: PersistentVolumeClaim
+    metadata: {name: data}
+    spec:
+      accessModes: [ReadWriteOnce]
+      resources: {requests: {storage: {{ $own.volume.size }}}}
+      {{- with $own.volume.storageClass }}
+      storageClassName: {{ quote . }}
+      {{- end }}
+{{- end }}

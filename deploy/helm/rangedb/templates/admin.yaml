@@ -1,0 +1,76 @@
+{{/*
+The user `admin`, who has a client certificate and no password. A job creates it with the first admin key, which it
+reads from the volume of the first placement member.
+
+The job fails if the user exists. So it runs only for a cluster without claims, or one whose installation has ended
+before the job: a ConfigMap records that, and outlives the release like the claims.
+*/}}
+{{- define "rangedb.adminRecord" -}}
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  {{- include "rangedb.metadata" (list (first .) "setup" "admin") | nindent 2 }}
+  annotations: {helm.sh/hook: {{ index . 1 | quote }}, helm.sh/hook-weight: "1"}
+data: {user: {{ last . }}}
+{{- end }}
+
+{{- if .Values.bootstrap }}
+{{- $name := printf "%s-admin" .Release.Name }}
+{{- $isNew := true }}
+{{- range $ordinal := until (int .Values.placement.replicas) }}
+  {{- if lookup "v1" "PersistentVolumeClaim" $.Release.Namespace (printf "data-%s-placement-%d" $.Release.Name $ordinal) }}
+    {{- $isNew = false }}
+  {{- end }}
+{{- end }}
+{{- $isPending := lookup "v1" "ConfigMap" .Release.Namespace $name | dig "data" "user" "" | eq "pending" }}
+{{- /* The job goes on after Helm's timeout. */}}
+{{- $isDone := lookup "batch/v1" "Job" .Release.Namespace $name | dig "status" "succeeded" 0 }}
+{{- if $isNew }}
+---
+{{ include "rangedb.adminRecord" (list . "pre-install,pre-upgrade" "pending") }}
+{{- end }}
+{{- if and (ne .Values.tls.mode "none") (or $isNew $isPending) }}
+---
+{{ include "rangedb.adminRecord" (list . "post-install,post-upgrade" "created") }}
+{{- if or $isNew (not $isDone) }}
+---
+apiVersion: batch/v1
+kind: Job
+metadata:
+  {{- include "rangedb.metadata" (list . "setup" "admin") | nindent 2 }}
+  annotations:
+    helm.sh/hook: post-install,post-upgrade
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+spec:
+  # It fails until a gateway is ready. Afterwards its pod must go, because it keeps the claim from being deleted.
+  backoffLimit: 20
+  template:
+    metadata:
+      labels:
+        {{- include "rangedb.labels" (list . "setup") | nindent 8 }}
+    spec:
+      {{- include "rangedb.pod" (list . "placement") | nindent 6 }}
+      automountServiceAccountToken: false
+      restartPolicy: OnFailure
+      # Only pods on one machine can share a volume.
+      affinity:
+        podAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector: {matchLabels: {statefulset.kubernetes.io/pod-name: {{ .Release.Name }}-placement-0}}
+      containers:
+        - name: create-user
+          {{- include "rangedb.jobContainer" (list . (include "rangedb.image" .)) | nindent 10 }}
+          command: [rangedb-cli, --timeout, 1m, auth, user, create, admin, --role, admin, --no-password]
+          env:
+            {{- include "rangedb.adminEnv" . | nindent 12 }}
+            - {name: RANGEDB_API_KEY_FILE, value: /data/placement/first-admin-key}
+          volumeMounts:
+            {{- include "rangedb.adminMount" . | nindent 12 }}
+            - {name: data, mountPath: /data, readOnly: true}
+      volumes:
+        {{- include "rangedb.adminVolume" . | nindent 8 }}
+        - {name: data, persistentVolumeClaim: {claimName: data-{{ .Release.Name }}-placement-0}}
+{{- end }}
+{{- end }}
+{{- end }}

@@ -1,0 +1,58 @@
+{{/*
+The certificate authorities, before the first installation. Helm's own functions cannot put the kind of a process into
+a certificate, so `rangedb-cli cert` runs in a job. The secret belongs to no release: like the claims, it outlives one.
+*/}}
+{{- $name := printf "%s-authority" .Release.Name }}
+{{- if and (eq .Values.tls.mode "chart") .Values.bootstrap (not (lookup "v1" "Secret" .Release.Namespace $name)) }}
+{{- $metadata := include "rangedb.metadata" (list . "certificates" "authority") | nindent 2 }}
+{{- $hook := dict "helm.sh/hook" "pre-install,pre-upgrade" "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" }}
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  {{- $metadata }}
+  annotations: {{ toJson $hook }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  {{- $metadata }}
+  annotations: {{ toJson $hook }}
+rules:
+  - {apiGroups: [""], resources: [secrets], verbs: [create]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  {{- $metadata }}
+  annotations: {{ toJson $hook }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}}
+subjects: [{kind: ServiceAccount, name: {{ $name }}, namespace: {{ quote .Release.Namespace }}}]
+---
+apiVersion: batch/v1
+kind: Job
+metadata:
+  {{- $metadata }}
+  annotations: {{ merge (dict "helm.sh/hook-weight" "1") $hook | toJson }}
+spec:
+  backoffLimit: 3
+  template:
+    metadata:
+      labels:
+        {{- include "rangedb.labels" (list . "certificates") | nindent 8 }}
+    spec:
+      {{- include "rangedb.pod" (list . "gateway") | nindent 6 }}
+      serviceAccountName: {{ $name }}
+      restartPolicy: Never
+      initContainers:
+        - name: create
+          {{- include "rangedb.jobContainer" (list . (include "rangedb.image" .)) | nindent 10 }}
+          command: [rangedb-cli, cert, create-ca, --certs-dir, /authority, --cluster, {{ quote .Release.Name }}]
+          volumeMounts: [{name: authority, mountPath: /authority}]
+      containers:
+        - name: store
+          {{- include "rangedb.jobContainer" (list . .Values.tls.kubectlImage) | nindent 10 }}
+          command: [kubectl, create, secret, generic, {{ $name }}, --from-file, /authority]
+          volumeMounts: [{name: authority, mountPath: /authority}]
+      volumes:
+        - {name: authority, emptyDir: {medium: Memory}}
+{{- end }}

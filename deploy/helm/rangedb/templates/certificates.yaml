@@ -1,0 +1,109 @@
+{{/*
+The certificates of servers and of the user `admin`. A job signs them and fills the secrets: at the installation, when
+their names change, and every month. Running processes read the new files by themselves.
+*/}}
+{{- define "rangedb.certificatesJob" -}}
+backoffLimit: 6
+template:
+  metadata:
+    labels:
+      {{- include "rangedb.labels" (list . "certificates") | nindent 6 }}
+  spec:
+    {{- include "rangedb.pod" (list . "gateway") | nindent 4 }}
+    serviceAccountName: {{ .Release.Name }}-certificates
+    restartPolicy: Never
+    initContainers:
+      {{- range $component := list "placement" "storage" "gateway" "admin" }}
+      - name: {{ $component }}
+        {{- include "rangedb.jobContainer" (list $ (include "rangedb.image" $)) | nindent 8 }}
+        {{- if eq $component "admin" }}
+        command: [rangedb-cli, cert, create-client, --certs-dir, /authority, --out, /signed/admin, admin]
+        {{- else }}
+        command: [rangedb-cli, cert, create-node, --certs-dir, /authority, --out, /signed/{{ $component }}]
+        args: {{ include "rangedb.certifiedHosts" (list $ $component) | fromJsonArray | concat (list "--kind" (include "rangedb.kind" $component)) | toJson }}
+        {{- end }}
+        volumeMounts:
+          - {name: authority, mountPath: /authority, readOnly: true}
+          - {name: signed, mountPath: /signed}
+      {{- end }}
+    containers:
+      - name: store
+        {{- include "rangedb.jobContainer" (list . .Values.tls.kubectlImage) | nindent 8 }}
+        command: [kubectl, apply, --server-side, --force-conflicts, --validate=false, --kustomize, /signed]
+        volumeMounts:
+          - {name: signed, mountPath: /signed}
+          - {name: secrets, mountPath: /signed/kustomization.yaml, subPath: kustomization.yaml}
+    volumes:
+      - {name: authority, secret: {secretName: {{ .Release.Name }}-authority, defaultMode: 288}}
+      - {name: secrets, configMap: {name: {{ .Release.Name }}-certificates}}
+      - {name: signed, emptyDir: {medium: Memory}}
+{{- end }}
+
+{{- if eq .Values.tls.mode "chart" }}
+{{- $name := printf "%s-certificates" .Release.Name }}
+{{- $metadata := include "rangedb.metadata" (list . "certificates" "certificates") | nindent 2 }}
+{{- $job := include "rangedb.certificatesJob" . }}
+{{- $secrets := list }}
+{{- range $component := list "placement" "storage" "gateway" "admin" }}
+{{- $secrets = append $secrets (printf "%s-%s-tls" $.Release.Name $component) }}
+---
+apiVersion: v1
+kind: Secret
+metadata:
+  {{- include "rangedb.metadata" (list $ "certificates" (printf "%s-tls" $component)) | nindent 2 }}
+{{- end }}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  {{- $metadata }}
+data:
+  kustomization.yaml: |
+    generatorOptions: {disableNameSuffixHash: true}
+    secretGenerator:
+      {{- range $component := list "placement" "storage" "gateway" }}
+      - name: {{ $.Release.Name }}-{{ $component }}-tls
+        files: [{{ $component }}/ca.crt, {{ $component }}/client-ca.crt, {{ $component }}/node.crt, {{ $component }}/node.key]
+      {{- end }}
+      - name: {{ .Release.Name }}-admin-tls
+        files: [admin/ca.crt, admin/client.crt, admin/client.key]
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  {{- $metadata }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  {{- $metadata }}
+rules:
+  - {apiGroups: [""], resources: [secrets], resourceNames: {{ toJson $secrets }}, verbs: [get, patch]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  {{- $metadata }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}}
+subjects: [{kind: ServiceAccount, name: {{ $name }}, namespace: {{ quote .Release.Namespace }}}]
+---
+# A job cannot be changed, so a changed one gets another name.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  {{- include "rangedb.metadata" (list . "certificates" (printf "certificates-%s" (sha256sum $job | trunc 8))) | nindent 2 }}
+spec:
+  {{- nindent 2 $job }}
+---
+apiVersion: batch/v1
+kind: CronJob
+metadata:
+  {{- $metadata }}
+spec:
+  schedule: "17 3 1 * *"
+  concurrencyPolicy: Replace
+  successfulJobsHistoryLimit: 1
+  jobTemplate:
+    spec:
+      {{- nindent 6 $job }}
+{{- end }}

@@ -1,0 +1,98 @@
+{{/*
+Refuses values that the schema cannot judge, and changes that would harm the installed cluster. Helm renders all
+templates before it changes anything. Without access to the cluster `lookup` finds nothing, and only values are checked.
+*/}}
+{{- $values := .Values }}
+{{- $release := .Release.Name }}
+{{- $namespace := .Release.Namespace }}
+{{- $members := int $values.placement.replicas }}
+{{- $nodes := int $values.storage.replicas }}
+
+{{- if not (regexMatch `^[a-z]([a-z0-9-]{0,34}[a-z0-9])?$` $release) }}
+  {{- fail (printf "the release name %q is part of host names: use at most 36 small letters, digits and hyphens, and begin with a letter" $release) }}
+{{- end }}
+{{- if eq (mod $members 2) 0 }}
+  {{- fail (printf "placement.replicas is %d: an even number of members survives no more failures than one member less; use 1, 3 or 5" $members) }}
+{{- end }}
+{{- if and $values.placement.ids (ne (len $values.placement.ids) $members) }}
+  {{- fail (printf "placement.ids has %d ids for %d members: give one for each pod" (len $values.placement.ids) $members) }}
+{{- end }}
+{{- if lt $nodes (int $values.replicationFactor) }}
+  {{- fail (printf "storage.replicas is %d, but replicationFactor is %d: each replica of a range needs a node of its own" $nodes (int $values.replicationFactor)) }}
+{{- end }}
+{{- if or (and $values.backup.url $values.backup.claim) (and $values.backup.enabled (not $values.backup.url) (not $values.backup.claim)) }}
+  {{- fail "backups need one location: set either backup.url or backup.claim" }}
+{{- end }}
+{{- if and $values.tls.issuerRef (or (ne $values.tls.mode "cert-manager") (not $values.tls.issuerRef.name)) }}
+  {{- fail "tls.issuerRef needs a name, and tls.mode=cert-manager" }}
+{{- end }}
+{{- $ownSettings := list "advertise" "certs_dir" "data_dir" "engine" "etcd_listen" "etcd_store" "http_listen" "id" "insecure" "listen" "memory_limit" "peers" "placement" }}
+{{- range $component := list "placement" "storage" "gateway" }}
+  {{- $own := get $values $component }}
+  {{- if lt (include "rangedb.bytes" $own.memory | int64) (include "rangedb.bytes" "256Mi" | int64) }}
+    {{- fail (printf "%s.memory is %s: give the process at least 256Mi" $component $own.memory) }}
+  {{- end }}
+  {{- range $name := $ownSettings }}
+    {{- if hasKey $own.settings $name }}
+      {{- fail (printf "%s.settings has %s, which the chart derives from its other values: remove it" $component $name) }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+
+{{- $wanted := include "rangedb.release" . | semver }}
+{{- range $component := list "placement" "storage" }}
+  {{- $name := printf "%s-%s" $release $component }}
+  {{- $set := lookup "apps/v1" "StatefulSet" $namespace $name }}
+  {{- $volume := (get $values $component).volume }}
+  {{- $bytes := include "rangedb.bytes" $volume.size | int64 }}
+
+  {{- /* Claims outlive their StatefulSet. */}}
+  {{- $claim := lookup "v1" "PersistentVolumeClaim" $namespace (printf "data-%s-0" $name) }}
+  {{- if $set }}{{ $claim = first $set.spec.volumeClaimTemplates }}{{ end }}
+  {{- with $claim }}
+    {{- $size := .spec.resources.requests.storage }}
+    {{- $installed := include "rangedb.bytes" $size | int64 }}
+    {{- if lt $bytes $installed }}
+      {{- fail (printf "%s.volume.size is %s, but the volumes have %s: a volume cannot shrink" $component $volume.size $size) }}
+    {{- end }}
+    {{- if and $set (not $values.operator.enabled) (or (gt $bytes $installed) (ne $volume.storageClass (.spec.storageClassName | default ""))) }}
+      {{- fail (printf "%s.volume differs from the StatefulSet, whose claims Kubernetes does not change: enlarge the claims, run `kubectl -n %s delete statefulset %s --cascade=orphan`, which leaves the pods running, and upgrade again" $component $namespace $name) }}
+    {{- end }}
+  {{- end }}
+
+  {{- /* Pods of an unfinished upgrade count, too. */}}
+  {{- $running := list $set }}
+  {{- $count := dig "spec" "replicas" 0 $set | int }}
+  {{- range $ordinal := until $count }}
+    {{- $running = append $running (lookup "v1" "Pod" $namespace (printf "%s-%d" $name $ordinal)) }}
+  {{- end }}
+  {{- range $object := $running }}
+    {{- with dig "metadata" "labels" "app.kubernetes.io/version" "" $object }}
+      {{- $pair := lt ($wanted.Compare (semver .)) 0 | ternary (list $wanted (semver .)) (list (semver .) $wanted) }}
+      {{- $majors := sub (last $pair).Major (first $pair).Major }}
+      {{- $minors := sub (last $pair).Minor (first $pair).Minor }}
+      {{- if not (or (and (eq $majors 0) (le $minors 1)) (and (eq $majors 1) (eq (int (last $pair).Minor) 0))) }}
+        {{- fail (printf "the image has release %s, but %s has %s: only consecutive releases work together, so install and finalise each one in between" $wanted.Original $object.metadata.name .) }}
+      {{- end }}
+    {{- end }}
+  {{- end }}
+
+  {{- if and $set (not $values.operator.enabled) }}
+    {{- if and (eq $component "storage") (lt $nodes $count) (ne $nodes (int $values.storage.drainedTo)) }}
+      {{- fail (printf "storage.replicas would fall from %d to %d, and the nodes in the last pods may hold replicas: drain them with `admin nodes drain`, then also set storage.drainedTo=%d; or let the operator do it" $count $nodes $nodes) }}
+    {{- end }}
+    {{- if and (eq $component "placement") (ne $members $count) (not $values.placement.ids) }}
+      {{- fail (printf "placement.replicas would change from %d to %d, which does not change the quorum: use `admin placement add` or `remove`, and name the members in placement.ids" $count $members) }}
+    {{- end }}
+  {{- end }}
+  {{- with dig "metadata" "annotations" "rangedb/engine" "" $set }}
+    {{- if ne . $values.storage.engine }}
+      {{- fail (printf "storage.engine is %s, but the nodes have %s: a data folder keeps its first engine" $values.storage.engine .) }}
+    {{- end }}
+  {{- end }}
+  {{- with dig "metadata" "annotations" "rangedb/tls" "" $set }}
+    {{- if ne . $values.tls.mode }}
+      {{- fail (printf "tls.mode is %s, but the cluster has %s, and old and new pods could not connect: uninstall the release, which keeps the data, and install it again" $values.tls.mode .) }}
+    {{- end }}
+  {{- end }}
+{{- end }}

@@ -1,0 +1,51 @@
+{{/* The files of deploy/monitoring. They need the three job names and the label `cluster`. */}}
+{{- $monitoring := .Values.monitoring }}
+{{- if $monitoring.podMonitor }}
+{{- range $component := list "placement" "storage" "gateway" }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PodMonitor
+metadata:
+  {{- include "rangedb.metadata" (list $ $component $component) | nindent 2 }}
+    {{- with $monitoring.labels }}{{ toYaml . | nindent 4 }}{{ end }}
+spec:
+  selector:
+    matchLabels:
+      {{- include "rangedb.selector" (list $ $component) | nindent 6 }}
+  podMetricsEndpoints:
+    - port: http
+      interval: 15s
+      {{- if ne $.Values.tls.mode "none" }}
+      scheme: https
+      tlsConfig:
+        ca: {secret: {name: {{ $.Release.Name }}-{{ $component }}-tls, key: ca.crt}}
+        serverName: {{ include "rangedb.host" (list $ $component) }}
+      {{- end }}
+      relabelings:
+        - {action: replace, targetLabel: job, replacement: rangedb-{{ include "rangedb.kind" $component }}}
+        - {action: replace, targetLabel: cluster, replacement: {{ $.Release.Namespace }}/{{ $.Release.Name }}}
+        - {action: replace, targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name]}
+{{- end }}
+{{- end }}
+{{- if $monitoring.rules }}
+---
+apiVersion: monitoring.coreos.com/v1
+kind: PrometheusRule
+metadata:
+  {{- include "rangedb.metadata" (list . "monitoring" "alerts") | nindent 2 }}
+    {{- with $monitoring.labels }}{{ toYaml . | nindent 4 }}{{ end }}
+spec:
+  {{- .Files.Get "monitoring/alerts.yml" | required "the chart lacks monitoring/alerts.yml" | nindent 2 }}
+{{- end }}
+{{- if $monitoring.dashboards }}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  {{- include "rangedb.metadata" (list . "monitoring" "dashboards") | nindent 2 }}
+    grafana_dashboard: "1"
+data:
+  {{- range $path, $_ := .Files.Glob "monitoring/dashboards/*.json" }}
+  rangedb-{{ base $path }}: {{ $.Files.Get $path | fromJson | toJson | quote }}
+  {{- end }}
+{{- end }}

@@ -1,0 +1,57 @@
+{{- define "rangedb.placement" -}}
+{{- $this := list . "placement" -}}
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  {{- include "rangedb.metadata" (append $this "placement") | nindent 2 }}
+spec:
+  {{- include "rangedb.statefulSet" $this | nindent 2 }}
+  template:
+    metadata:
+      {{- include "rangedb.serverMetadata" $this | nindent 6 }}
+    spec:
+      {{- include "rangedb.serverPod" $this | nindent 6 }}
+      containers:
+        - {{ include "rangedb.server" $this | indent 10 | trim }}
+          args:
+            - --config
+            - /etc/rangedb/members/$(POD_NAME).json
+            - --data-dir
+            - /data/placement
+            - --listen
+            - 0.0.0.0:8281
+            - --http-listen
+            - 0.0.0.0:8280
+            - --advertise
+            - $(POD_NAME).{{ include "rangedb.host" $this }}:8281
+            {{- include "rangedb.securityArgs" $this | nindent 12 }}
+          ports:
+            - {name: grpc, containerPort: 8281}
+            - {name: http, containerPort: 8280}
+          volumeMounts:
+            - {name: data, mountPath: /data}
+            - {name: members, mountPath: /etc/rangedb/members, readOnly: true}
+            {{- include "rangedb.securityMounts" $this | nindent 12 }}
+      volumes:
+        - {name: members, configMap: {name: {{ .Release.Name }}-placement-members}}
+        {{- include "rangedb.securityVolumes" $this | nindent 8 }}
+{{- end }}
+
+{{- if not .Values.operator.enabled }}
+{{ include "rangedb.placement" . }}
+---
+{{- $ids := .Values.placement.ids | default (untilStep 1 (int (add1 .Values.placement.replicas)) 1) }}
+{{- $peers := list }}
+{{- range $ordinal, $address := include "rangedb.members" . | splitList "," }}
+  {{- if lt $ordinal (len $ids) }}{{ $peers = append $peers (printf "%d=%s" (int (index $ids $ordinal)) $address) }}{{ end }}
+{{- end }}
+# Ids are not part of the pod template, so that one member is replaced while the others keep running.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  {{- include "rangedb.metadata" (list . "placement" "placement-members") | nindent 2 }}
+data:
+  {{- range $ordinal, $id := $ids }}
+  {{ $.Release.Name }}-placement-{{ $ordinal }}.json: {{ dict "id" (int $id) "peers" $peers | toJson | quote }}
+  {{- end }}
+{{- end }}

@@ -1,0 +1,47 @@
+{{/* What the cluster stores itself: its replication factor and its backup schedule. Helm waits for this job. */}}
+{{- $backup := .Values.backup }}
+{{- $commands := dict "replication" (list "admin" "config" "set" "replication_factor" (toString .Values.replicationFactor)) }}
+{{- if $backup.enabled }}
+  {{- $schedule := list "admin" "backup" "schedule" ($backup.url | default "/backups" | replace "$" "$$") "--full" $backup.full }}
+  {{- if $backup.log }}{{ $schedule = append $schedule "--log" }}{{ end }}
+  {{- if $backup.keep }}{{ $schedule = concat $schedule (list "--keep" $backup.keep) }}{{ end }}
+  {{- if $backup.keySecret }}{{ $schedule = concat $schedule (list "--key-file" "/etc/rangedb/backup/key") }}{{ end }}
+  {{- $_ := set $commands "backup" $schedule }}
+{{- end }}
+apiVersion: batch/v1
+kind: Job
+metadata:
+  {{- include "rangedb.metadata" (list . "setup" "setup") | nindent 2 }}
+  annotations:
+    helm.sh/hook: post-install,post-upgrade
+    helm.sh/hook-weight: "2"
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+spec:
+  backoffLimit: 20
+  template:
+    metadata:
+      labels:
+        {{- include "rangedb.labels" (list . "setup") | nindent 8 }}
+    spec:
+      {{- include "rangedb.pod" (list . "gateway") | nindent 6 }}
+      automountServiceAccountToken: false
+      restartPolicy: OnFailure
+      containers:
+        {{- range $name, $arguments := $commands }}
+        - name: {{ $name }}
+          {{- include "rangedb.jobContainer" (list $ (include "rangedb.image" $)) | nindent 10 }}
+          command: [rangedb-cli, --timeout, 1m]
+          args: {{ toJson $arguments }}
+          env:
+            {{- include "rangedb.adminEnv" $ | nindent 12 }}
+          volumeMounts:
+            {{- include "rangedb.adminMount" $ | nindent 12 }}
+            {{- if $backup.keySecret }}
+            - {name: backup-key, mountPath: /etc/rangedb/backup, readOnly: true}
+            {{- end }}
+        {{- end }}
+      volumes:
+        {{- include "rangedb.adminVolume" . | nindent 8 }}
+        {{- with $backup.keySecret }}
+        - {name: backup-key, secret: {secretName: {{ quote . }}, defaultMode: 288}}
+        {{- end }}
