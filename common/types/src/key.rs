@@ -5,6 +5,14 @@ use serde::{Deserialize, Serialize};
 /// Prefix of keys that are reserved for the system. Applications cannot access them.
 pub const SYSTEM_PREFIX: &[u8] = b"_/";
 
+/// True if the key is reserved for the system. Inside ranges, only gets return such keys, and no deletion of a span
+/// removes them.
+#[inline]
+#[must_use]
+pub fn is_system_key(key: &[u8]) -> bool {
+    key.starts_with(SYSTEM_PREFIX)
+}
+
 /// All keys from `start` (inclusive) to `end` (exclusive). An empty `end` is unbounded.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Span {

@@ -44,6 +44,7 @@ pub fn put(
         unresolved: false,
         intent_spans: &[],
         receipts: &receipts,
+        origin: Timestamp::ZERO,
         short_value: Some(value.as_bytes()),
     };
     Some(Mutation::put(Family::Write, versioned_key(key, commit_ts), record.encode()))

@@ -1,4 +1,4 @@
-//! The history of spans: every committed change between two versions.
+//! The history of spans: every committed change between two versions, except those of system keys.
 //!
 //! Owns: which changes there are, their order, and the limits of a page. Must not know: who asks, and how it is certain
 //! that no further version can appear below the end of the history; both belong to the caller.
@@ -14,6 +14,7 @@ use crate::tombstone::HiddenKeys;
 use crate::{MvccError, ReadContext, Result, TombstoneSet, Value};
 use bytes::Bytes;
 use rangedb_engine::{Family, Snapshot};
+use rangedb_types::key::is_system_key;
 use rangedb_types::{Span, Timestamp};
 use std::collections::BTreeSet;
 
@@ -66,6 +67,8 @@ pub struct Change {
     pub kind: ChangeKind,
     /// The value before the change, if it was asked for.
     pub previous: Option<Value>,
+    /// As [`WriteRecord::origin`].
+    pub origin: Timestamp,
 }
 
 /// A question for the history.
@@ -163,7 +166,7 @@ pub fn history_by_scan(
                 && WriteRecord::decode(iter.value())?.kind.is_version()
             {
                 let key = decode_key(Family::Write, encoded)?;
-                if query.includes(version, &key) {
+                if query.includes(version, &key) && !is_system_key(&key) {
                     oldest.add(Candidate { version, key, end: None });
                 }
             }
@@ -199,7 +202,7 @@ pub fn history_of_keys(
             continue;
         }
         let key = decode_key(Family::Write, encoded)?;
-        if query.asks_for(&key) && query.includes(version, &key) {
+        if query.asks_for(&key) && query.includes(version, &key) && !is_system_key(&key) {
             oldest.add(Candidate { version, key, end: None });
         }
     }
@@ -292,7 +295,7 @@ fn load(
     let (version, key) = (*version, Bytes::copy_from_slice(key));
     if let Some(end) = end {
         let kind = ChangeKind::DeleteRange { end: Bytes::copy_from_slice(end) };
-        return Ok(Some(Change { key, version, kind, previous: None }));
+        return Ok(Some(Change { key, version, kind, previous: None, origin: Timestamp::ZERO }));
     }
     let mut write_key = encode_key(&key);
     let encoded_len = write_key.len();
@@ -316,5 +319,5 @@ fn load(
     } else {
         None
     };
-    Ok(Some(Change { key, version, kind, previous }))
+    Ok(Some(Change { key, version, kind, previous, origin: record.origin }))
 }

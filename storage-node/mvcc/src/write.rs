@@ -66,6 +66,7 @@ pub fn put(
         unresolved: false,
         intent_spans: &[],
         receipts: &[],
+        origin: Timestamp::ZERO,
         short_value: short.then_some(value),
     };
     let key = Bytes::from(versioned_key(key, commit_ts));
@@ -108,6 +109,7 @@ fn removal(kind: WriteKind, key: &[u8], commit_ts: Timestamp, request_id: Reques
         unresolved: false,
         intent_spans: &[],
         receipts: &[],
+        origin: Timestamp::ZERO,
         short_value: None,
     };
     Mutation::put(Family::Write, versioned_key(key, commit_ts), record.encode())

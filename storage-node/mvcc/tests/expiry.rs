@@ -110,6 +110,7 @@ fn rollback(key: &[u8], at: Timestamp) -> Mutation {
         unresolved: false,
         intent_spans: &[],
         receipts: &[],
+        origin: Timestamp::ZERO,
         short_value: None,
     };
     Mutation::put(Family::Write, versioned_key(key, at), record.encode())
@@ -256,6 +257,7 @@ fn transactions_find_an_expiry_between_snapshot_and_commit() {
                 lifetime_ms: 3_000,
                 sequence: 1,
                 is_aligned: false,
+                link: None,
             };
             let check = |commit_ts, keys: &[Bytes], spans: &[Span]| {
                 let times = (snapshot_ts, commit_ts);

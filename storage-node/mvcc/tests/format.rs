@@ -89,6 +89,7 @@ fn all_fields(out: &mut String, at: Timestamp) {
         unresolved: true,
         intent_spans: &[],
         receipts: &[],
+        origin: Timestamp::ZERO,
         short_value: Some(b"v"),
     };
     line(out, "write record: all fields", &record.encode());
@@ -117,6 +118,7 @@ fn all_fields(out: &mut String, at: Timestamp) {
         unresolved: false,
         intent_spans: &[],
         receipts: &[],
+        origin: Timestamp::ZERO,
         short_value: None,
     };
     line(out, "write record: rollback", &record.encode());
@@ -134,6 +136,7 @@ fn all_fields(out: &mut String, at: Timestamp) {
         short_value: Some(b"v".to_vec()),
         secondaries: Some(vec![b"l".to_vec()]),
         ttl_ms: 0,
+        origin: None,
         span: None,
     };
     line(out, "lock: all fields", &record.encode());

@@ -293,6 +293,7 @@ impl History {
             unresolved: false,
             intent_spans: &[],
             receipts: &[],
+            origin: Timestamp::ZERO,
             short_value: None,
         };
         let key = versioned_key(words.key(1), words.ts());
@@ -317,6 +318,7 @@ impl History {
             short_value: None,
             secondaries: None,
             ttl_ms: 0,
+            origin: None,
             span: None,
         };
         self.write(&[Mutation::put(Family::Lock, encode_key(words.key(1)), record.encode())])

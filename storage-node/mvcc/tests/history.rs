@@ -148,7 +148,7 @@ impl Model {
         for (key, versions) in self.versions.iter().filter(|(key, _)| is_asked_for(key)) {
             changes.extend(versions.iter().map(|(&version, kind)| {
                 let previous = self.get(key, version.prev()).filter(|_| query.previous_values);
-                Change { key: key.clone().into(), version, kind: kind.clone(), previous }
+                Change { key: key.clone().into(), version, kind: kind.clone(), previous, origin: Timestamp::ZERO }
             }));
         }
         for (deleted, version) in &self.deletions {
@@ -161,6 +161,7 @@ impl Model {
                 version: *version,
                 kind: ChangeKind::DeleteRange { end: part.end.into() },
                 previous: None,
+                origin: Timestamp::ZERO,
             }));
         }
         let Position { after, from_key } = &query.position;
@@ -239,6 +240,7 @@ fn transaction(start_ts: Timestamp, primary: &[u8]) -> Transaction {
         lifetime_ms: 3_000,
         sequence: 1,
         is_aligned: false,
+        link: None,
     }
 }
 

@@ -135,6 +135,7 @@ fn rollback(key: &[u8], at: Timestamp) -> Mutation {
         unresolved: false,
         intent_spans: &[],
         receipts: &[],
+        origin: Timestamp::ZERO,
         short_value: None,
     };
     Mutation::put(Family::Write, versioned_key(key, at), record.encode())

@@ -7,6 +7,8 @@ use rangedb_engine::Family;
 use rangedb_types::{Span, Timestamp, TransactionId};
 
 const FORMAT: u8 = 1;
+/// The format of a record with an origin, from feature level 2 on.
+const FORMAT_WITH_ORIGIN: u8 = 2;
 const HAS_SHORT_VALUE: u8 = 1;
 const HAS_SECONDARIES: u8 = 1 << 1;
 const PESSIMISTIC: u8 = 1 << 2;
@@ -22,6 +24,14 @@ pub enum LockKind {
     Delete,
     /// Only keeps other transactions from writing the key (TiKV: `LockType::Lock`).
     Check,
+}
+
+/// What a write had in the cluster from which a link has copied it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Origin {
+    pub version: Timestamp,
+    /// Of a put: when the value expires.
+    pub expiry: Option<Timestamp>,
 }
 
 /// An intent.
@@ -49,6 +59,8 @@ pub struct LockRecord {
     pub secondaries: Option<Vec<Vec<u8>>>,
     /// Of a put: how long after the commit the value expires. Zero: it does not.
     pub ttl_ms: u64,
+    /// Of a put or delete of a link, whose `ttl_ms` is zero.
+    pub origin: Option<Origin>,
     /// The intent deletes all keys of this span (`crate::tombstone`). Not a part of the record: the span is stored with
     /// the range tombstone that the intent becomes.
     pub span: Option<Span>,
@@ -60,7 +72,7 @@ impl LockRecord {
         let listed: usize = self.secondaries.iter().flatten().map(|key| 4 + key.len()).sum();
         let value = self.short_value.as_ref().map_or(0, Vec::len);
         let mut record = Vec::with_capacity(64 + self.primary.len() + value + listed);
-        record.push(FORMAT);
+        record.push(if self.origin.is_some() { FORMAT_WITH_ORIGIN } else { FORMAT });
         record.push(match self.kind {
             LockKind::Put => 1,
             LockKind::Delete => 2,
@@ -80,6 +92,10 @@ impl LockRecord {
         if self.ttl_ms > 0 {
             record.extend_from_slice(&self.ttl_ms.to_be_bytes());
         }
+        if let Some(Origin { version, expiry }) = self.origin {
+            record.extend_from_slice(&version.0.to_be_bytes());
+            record.extend_from_slice(&expiry.unwrap_or_default().0.to_be_bytes());
+        }
         put_bytes(&mut record, &self.primary);
         if let Some(value) = &self.short_value {
             put_bytes(&mut record, value);
@@ -97,7 +113,7 @@ impl LockRecord {
     /// # Errors
     /// `Damaged` or `NewerFormat`.
     pub fn decode(record: &[u8]) -> Result<Self, MvccError> {
-        let mut reader = Reader::with_format(Family::Lock, record, FORMAT)?;
+        let mut reader = Reader::with_format(Family::Lock, record, FORMAT_WITH_ORIGIN)?;
         let kind = match reader.u8()? {
             1 => LockKind::Put,
             2 => LockKind::Delete,
@@ -114,6 +130,11 @@ impl LockRecord {
         let lifetime_ms = reader.u64()?;
         let sequence = reader.u32()?;
         let ttl_ms = if flags & HAS_TTL != 0 { reader.u64()? } else { 0 };
+        let mut origin = None;
+        if record[0] >= FORMAT_WITH_ORIGIN {
+            let (version, expiry) = (Timestamp(reader.u64()?), Timestamp(reader.u64()?));
+            origin = Some(Origin { version, expiry: (!expiry.is_zero()).then_some(expiry) });
+        }
         let primary = reader.bytes()?.to_vec();
         let mut short_value = None;
         if flags & HAS_SHORT_VALUE != 0 {
@@ -143,6 +164,7 @@ impl LockRecord {
             short_value,
             secondaries,
             ttl_ms,
+            origin,
             span: None,
         })
     }
@@ -187,6 +209,7 @@ mod tests {
             secondaries in prop::option::of(prop::collection::vec(
                 prop::collection::vec(any::<u8>(), 0..4), 0..4)),
             ttl_ms: u64,
+            origin in prop::option::of((any::<u64>(), prop::option::of(1..u64::MAX))),
         ) {
             let record = LockRecord {
                 kind,
@@ -200,6 +223,10 @@ mod tests {
                 short_value,
                 secondaries,
                 ttl_ms,
+                origin: origin.map(|(version, expiry)| Origin {
+                    version: Timestamp(version),
+                    expiry: expiry.map(Timestamp),
+                }),
                 span: None,
             };
             prop_assert_eq!(LockRecord::decode(&record.encode()), Ok(record));

@@ -10,6 +10,8 @@ const FORMAT: u8 = 1;
 const FORMAT_WITH_SPANS: u8 = 2;
 /// The format of a record with receipts, from feature level 2 on.
 const FORMAT_WITH_RECEIPTS: u8 = 3;
+/// The format of a record with an origin, from feature level 2 on.
+const FORMAT_WITH_ORIGIN: u8 = 4;
 /// A request id and a number.
 const RECEIPT_BYTES: usize = 16 + 8;
 
@@ -82,6 +84,8 @@ pub struct WriteRecord<'a> {
     pub intent_spans: &'a [u8],
     /// Of a version that combines increments: all but the last one, from [`encode_receipts`].
     pub receipts: &'a [u8],
+    /// Of a version that a link wrote: its version in the other cluster. Otherwise zero.
+    pub origin: Timestamp,
     pub short_value: Option<&'a [u8]>,
 }
 
@@ -93,6 +97,7 @@ impl<'a> WriteRecord<'a> {
         let mut record = Vec::with_capacity(3 + 8 + 16 + 8 + 8 + 4 + variable);
         let flag = |set: bool, flag: u8| if set { flag } else { 0 };
         let format = match (self.intent_spans, self.receipts) {
+            _ if !self.origin.is_zero() => FORMAT_WITH_ORIGIN,
             ([], []) => FORMAT,
             (_, []) => FORMAT_WITH_SPANS,
             _ => FORMAT_WITH_RECEIPTS,
@@ -132,6 +137,9 @@ impl<'a> WriteRecord<'a> {
         if format >= FORMAT_WITH_RECEIPTS {
             put_bytes(&mut record, self.receipts);
         }
+        if format >= FORMAT_WITH_ORIGIN {
+            record.extend_from_slice(&self.origin.0.to_be_bytes());
+        }
         record.extend_from_slice(short);
         record
     }
@@ -139,7 +147,7 @@ impl<'a> WriteRecord<'a> {
     /// # Errors
     /// `Damaged` or `NewerFormat`.
     pub fn decode(record: &'a [u8]) -> Result<Self> {
-        let mut reader = Reader::with_format(Family::Write, record, FORMAT_WITH_RECEIPTS)?;
+        let mut reader = Reader::with_format(Family::Write, record, FORMAT_WITH_ORIGIN)?;
         let kind = match reader.u8()? {
             1 => WriteKind::Put,
             2 => WriteKind::Delete,
@@ -158,10 +166,20 @@ impl<'a> WriteRecord<'a> {
         let writes_digest = if has(HAS_WRITES_DIGEST) { reader.u64()? } else { 0 };
         let expiry = has(HAS_EXPIRY).then(|| reader.u64()).transpose()?.map(Timestamp);
         let encryption_key_id = has(HAS_KEY_ID).then(|| reader.u32()).transpose()?;
-        let intent_spans = if record[0] >= FORMAT_WITH_SPANS { reader.bytes()? } else { &[] };
-        let receipts = if record[0] >= FORMAT_WITH_RECEIPTS { reader.bytes()? } else { &[] };
-        if !receipts.len().is_multiple_of(RECEIPT_BYTES) {
-            return Err(reader.damaged("a receipt is cut short"));
+        let (mut intent_spans, mut receipts): (&[u8], &[u8]) = (&[], &[]);
+        let mut origin = Timestamp::ZERO;
+        // One comparison is enough for the first format, which most records have.
+        if record[0] >= FORMAT_WITH_SPANS {
+            intent_spans = reader.bytes()?;
+            if record[0] >= FORMAT_WITH_RECEIPTS {
+                receipts = reader.bytes()?;
+            }
+            if !receipts.len().is_multiple_of(RECEIPT_BYTES) {
+                return Err(reader.damaged("a receipt is cut short"));
+            }
+            if record[0] >= FORMAT_WITH_ORIGIN {
+                origin = Timestamp(reader.u64()?);
+            }
         }
         let short_value = has(HAS_SHORT_VALUE).then(|| reader.rest());
         reader.end()?;
@@ -176,6 +194,7 @@ impl<'a> WriteRecord<'a> {
             unresolved,
             intent_spans,
             receipts,
+            origin,
             short_value,
         })
     }
@@ -273,6 +292,7 @@ mod tests {
             start_ts: u64, request_id: u128, writes_digest: u64, expiry: Option<u64>, encryption_key_id: Option<u32>,
             short: Option<Vec<u8>>, unresolved: bool, bounds: Vec<(Vec<u8>, Vec<u8>)>,
             sums in prop::collection::vec(any::<(u128, i64)>(), 0..3),
+            origin in prop::option::of(any::<u64>()),
         ) {
             let receipt = |(id, value)| Receipt { request_id: RequestId(id), value };
             let receipts: Vec<_> = sums.into_iter().map(receipt).collect();
@@ -289,6 +309,7 @@ mod tests {
                 unresolved,
                 intent_spans,
                 receipts: &encoded_receipts,
+                origin: Timestamp(origin.unwrap_or_default()),
                 short_value: short.as_deref(),
             };
             let bytes = record.encode();
@@ -309,7 +330,7 @@ mod tests {
     #[test]
     fn newer_formats_and_damaged_records_are_refused() {
         let refused = |bytes: &[u8]| WriteRecord::decode(bytes).expect_err("refused");
-        assert_eq!(refused(&[4]), MvccError::NewerFormat { family: Family::Write, found: 4 });
+        assert_eq!(refused(&[5]), MvccError::NewerFormat { family: Family::Write, found: 5 });
         let cut_receipt = [3, 1, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 1, 7];
         assert!(refused(&cut_receipt).is_corruption());
         assert!(refused(&[1, 9, 0, 0, 0, 0, 0, 0, 0, 0, 1]).is_corruption());

@@ -8,7 +8,7 @@ use crate::tombstone::HiddenKeys;
 use crate::{MvccError, ReadContext, Result, TombstoneSet};
 use bytes::{Bytes, BytesMut};
 use rangedb_engine::{Family, Iter, Snapshot};
-use rangedb_types::key::next_key;
+use rangedb_types::key::{is_system_key, next_key};
 use rangedb_types::{Span, Timestamp};
 
 /// The number of versions of one key that are stepped over before the iterator seeks instead.
@@ -286,6 +286,10 @@ impl PageBuilder<'_> {
             return Ok(PageState::Open);
         }
         let key = decode_key(Family::Write, encoded)?;
+        // Clients may see where a page ends. There are few system keys.
+        if is_system_key(&key) {
+            return Ok(PageState::Open);
+        }
         self.page.resume = Some(if self.options.reverse { next_key(&key) } else { key }.into());
         Ok(PageState::Full)
     }
@@ -303,6 +307,7 @@ impl PageBuilder<'_> {
         self.key.clear();
         decode_key_into(Family::Write, encoded, &mut self.key)?;
         if record.is_expired_at(self.read_ts)
+            || is_system_key(&self.key)
             || self.tombstones.hides(&self.key, version, self.read_ts)
         {
             return Ok(PageState::Open);

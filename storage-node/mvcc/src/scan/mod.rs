@@ -1,7 +1,7 @@
 //! Scans of spans at a timestamp, page by page, in either direction.
 //!
 //! [`committed`] reads the committed versions; [`own_writes`] adds the intents of a pessimistic transaction that
-//! reads its own writes.
+//! reads its own writes. Scans pass over system keys and their intents.
 
 mod committed;
 mod own_writes;
@@ -11,6 +11,7 @@ use crate::record::LockRecord;
 use crate::{MvccError, ReadContext, Result, TombstoneSet};
 use bytes::Bytes;
 use rangedb_engine::{Family, Snapshot};
+use rangedb_types::key::is_system_key;
 use rangedb_types::{Span, Timestamp};
 
 /// The limits and the direction of a page.
@@ -160,9 +161,8 @@ fn first_blocking_lock(
         }
         for key in keys {
             let Some(record) = snapshot.get(Family::Lock, &key)? else { continue };
-            let lock = LockRecord::decode(&record)?;
-            if context.is_blocked_by(&lock) {
-                return Ok(Some((decode_key(Family::Lock, &key)?, lock)));
+            if let Some(found) = blocking_lock(&key, &record, context)? {
+                return Ok(Some(found));
             }
         }
         return Ok(None);
@@ -170,11 +170,24 @@ fn first_blocking_lock(
     let mut iter = snapshot.iterator(Family::Lock, &bounds.lower, &bounds.upper)?;
     let mut valid = if reverse { iter.seek_to_last()? } else { iter.seek_to_first()? };
     while valid {
-        let lock = LockRecord::decode(iter.value())?;
-        if context.is_blocked_by(&lock) {
-            return Ok(Some((decode_key(Family::Lock, iter.key())?, lock)));
+        if let Some(found) = blocking_lock(iter.key(), iter.value(), context)? {
+            return Ok(Some(found));
         }
         valid = if reverse { iter.prev()? } else { iter.next()? };
     }
     Ok(None)
+}
+
+/// Decodes an entry of the lock family, if it blocks a read of a span.
+fn blocking_lock(
+    encoded: &[u8],
+    record: &[u8],
+    context: &ReadContext<'_>,
+) -> Result<Option<(Vec<u8>, LockRecord)>> {
+    let lock = LockRecord::decode(record)?;
+    if !context.is_blocked_by(&lock) {
+        return Ok(None);
+    }
+    let key = decode_key(Family::Lock, encoded)?;
+    Ok((!is_system_key(&key)).then_some((key, lock)))
 }

@@ -1,7 +1,7 @@
 //! An in-memory index of the tombstones of a range, for reads.
 //!
 //! A tombstone `[start, end)` at `T` hides every version of a key in its span with a commit timestamp below `T`
-//! from every read at or above `T`. Versions at or above `T` are not affected.
+//! from every read at or above `T`. Versions at or above `T` are not affected, nor are system keys.
 //!
 //! A deletion of several ranges is a transaction. Until it is resolved, each of its parts is an intent, which blocks
 //! reads and writes of its span like the intent of a single key.
@@ -17,6 +17,7 @@ use crate::{Mutation, Result};
 use hidden::LaterWrites;
 use index::{CommittedTombstone, Extent, TombstoneIndex, ordered_end};
 use rangedb_engine::{Family, Snapshot};
+use rangedb_types::key::is_system_key;
 use rangedb_types::{RequestId, Span, Timestamp};
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -142,7 +143,7 @@ impl TombstoneSet {
     /// The intent that deletes a key, if there is one.
     #[must_use]
     pub fn intent_over(&self, key: &[u8]) -> Option<&LockRecord> {
-        self.intents.iter().find(|intent| span_of(intent).contains(key))
+        self.intents.iter().find(|intent| span_of(intent).contains(key) && !is_system_key(key))
     }
 
     /// The intents that overlap a span.
@@ -180,7 +181,8 @@ impl TombstoneSet {
     /// The newest timestamp, at or below `read_ts`, at which `key` was deleted.
     #[must_use]
     pub fn newest(&self, key: &[u8], read_ts: Timestamp) -> Option<Timestamp> {
-        self.newest_tombstone(key, read_ts).map(|tombstone| tombstone.timestamp)
+        let tombstone = self.newest_tombstone(key, read_ts)?;
+        (!is_system_key(key)).then_some(tombstone.timestamp)
     }
 
     /// The committed tombstones at or above a timestamp, by timestamp and start.

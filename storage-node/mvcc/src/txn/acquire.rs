@@ -75,10 +75,18 @@ fn has_content(
             }
         },
         WriteOp::Delete | WriteOp::Check => true,
+        // Links take no pessimistic locks.
+        WriteOp::Replicated { .. } => false,
     })
 }
 
 impl AcquiredLock {
+    /// The key, unless its intent stays as it is.
+    #[must_use]
+    pub fn changed_key(&self) -> Option<&[u8]> {
+        self.write_op.as_ref().map(|_| &self.key[..])
+    }
+
     /// The mutations that write the pessimistic intent; none if it does not change.
     #[must_use]
     pub fn into_intent(self, txn: &Transaction, min_commit_ts: Timestamp) -> Vec<Mutation> {

@@ -8,6 +8,7 @@ use crate::read::expiry_at;
 use crate::record::{LockRecord, WriteRecord};
 use crate::tombstone::HiddenKeys;
 use rangedb_engine::{Family, Snapshot};
+use rangedb_types::key::is_system_key;
 use rangedb_types::{Span, Timestamp, TransactionId};
 
 /// The result of a check that found no conflict.
@@ -105,7 +106,9 @@ fn check_locks(
     while valid {
         let lock = LockRecord::decode(locks.value())?;
         let key = decode_key(Family::Lock, locks.key())?;
-        check_lock(id, commit_ts, &key, lock)?;
+        if !is_system_key(&key) {
+            check_lock(id, commit_ts, &key, lock)?;
+        }
         valid = locks.next()?;
     }
     for lock in tombstones.intents_over(span) {
@@ -146,7 +149,9 @@ fn check_versions(
             let record = WriteRecord::decode(writes.value())?;
             if record.kind.is_version() && !record.id().matches(id) {
                 let key = decode_key(Family::Write, encoded)?;
-                return Err(ActionError::WriteConflict { key, version });
+                if !is_system_key(&key) {
+                    return Err(ActionError::WriteConflict { key, version });
+                }
             }
         } else if seen != encoded {
             let record = WriteRecord::decode(writes.value())?;

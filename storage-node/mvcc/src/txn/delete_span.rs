@@ -91,6 +91,7 @@ impl SpanDeletion {
             short_value: None,
             secondaries: None,
             ttl_ms: 0,
+            origin: None,
             span: None,
         };
         let intent = lock.encode();

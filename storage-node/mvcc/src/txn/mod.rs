@@ -15,6 +15,7 @@ mod key_status;
 mod prewrite;
 mod resolve;
 mod run;
+mod stamp;
 mod status;
 
 pub use acquire::{AcquiredLock, acquire};
@@ -29,6 +30,7 @@ pub use resolve::{
     scan_intents, transaction_intents,
 };
 pub use run::untouched_keys;
+pub use stamp::{ConflictRule, Link};
 pub use status::{
     PrimaryStatus, PrimaryStatusQuery, SecondaryStatus, check_primary, check_secondaries, renew,
 };
@@ -52,6 +54,16 @@ pub struct Transaction {
     pub sequence: u32,
     /// Its one-phase commit and its prewrites get aligned timestamps ([`Timestamp::is_aligned`]).
     pub is_aligned: bool,
+    /// Set if it applies changes of another cluster.
+    pub link: Option<Link>,
+}
+
+impl Transaction {
+    /// The rule that decides about its writes, if it belongs to a two-way link. Such writes need [`prepare_write`].
+    #[must_use]
+    pub fn two_way(&self) -> Option<ConflictRule> {
+        self.link?.two_way
+    }
 }
 
 /// Why an action was refused. Nothing was written.

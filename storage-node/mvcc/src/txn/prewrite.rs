@@ -4,10 +4,11 @@
 //! becomes an intent ([`PreparedWrite::into_intent`]) or directly a version ([`PreparedWrite::into_version`]).
 
 use super::key_status::{KeyHistory, KeyOutcome, load_key_history};
+use super::stamp::beats_stamp;
 use super::{ActionError, Result, Transaction};
 use crate::key::{encode_key, versioned_key};
 use crate::read::expiry_at;
-use crate::record::{LockKind, LockRecord, WriteKind, WriteRecord, encode_spans, encode_value};
+use crate::record::{LockKind, LockRecord, Origin, WriteKind, WriteRecord, encode_spans, encode_value};
 use crate::write::{SHORT_VALUE_BYTES_MAX, expiry};
 use crate::{Mutation, TombstoneSet};
 use bytes::Bytes;
@@ -25,38 +26,54 @@ pub enum WriteOp {
     Delete,
     /// Writes nothing, and keeps other transactions from writing the key before the commit.
     Check,
+    /// A put or delete that a link has copied from another cluster. It depends on nothing that the transaction has read.
+    Replicated {
+        value: Option<Bytes>,
+        origin: Origin,
+    },
 }
 
 impl WriteOp {
+    /// The value of a put.
+    #[must_use]
+    pub const fn value(&self) -> Option<&Bytes> {
+        match self {
+            Self::Put { value, .. } => Some(value),
+            Self::Replicated { value, .. } => value.as_ref(),
+            Self::Delete | Self::Check => None,
+        }
+    }
+
+    const fn origin(&self) -> Option<Origin> {
+        match self {
+            Self::Replicated { origin, .. } => Some(*origin),
+            _ => None,
+        }
+    }
+
     pub(super) const fn kind(&self) -> LockKind {
         match self {
-            Self::Put { .. } => LockKind::Put,
-            Self::Delete => LockKind::Delete,
+            Self::Put { .. } | Self::Replicated { value: Some(_), .. } => LockKind::Put,
+            Self::Delete | Self::Replicated { value: None, .. } => LockKind::Delete,
             Self::Check => LockKind::Check,
         }
     }
 
     /// The value, if it is stored in the data family.
     pub(super) fn long_value(&self) -> Option<&Bytes> {
-        match self {
-            Self::Put { value, .. } if value.len() > SHORT_VALUE_BYTES_MAX => Some(value),
-            _ => None,
-        }
+        self.value().filter(|value| value.len() > SHORT_VALUE_BYTES_MAX)
     }
 
     pub(super) const fn ttl_ms(&self) -> u64 {
         match self {
             Self::Put { ttl_ms, .. } => *ttl_ms,
-            Self::Delete | Self::Check => 0,
+            Self::Delete | Self::Check | Self::Replicated { .. } => 0,
         }
     }
 
     /// The value, if it is stored in the intent or the write record.
     pub(super) fn short_value(&self) -> Option<&Bytes> {
-        match self {
-            Self::Put { value, .. } if value.len() <= SHORT_VALUE_BYTES_MAX => Some(value),
-            _ => None,
-        }
+        self.value().filter(|value| value.len() <= SHORT_VALUE_BYTES_MAX)
     }
 }
 
@@ -79,7 +96,7 @@ enum Content {
     Existing,
 }
 
-/// Checks whether a transaction may write a key.
+/// Checks whether a transaction may write a key. A write of a two-way link that loses becomes a check.
 ///
 /// # Errors
 /// `KeyLocked`, `WriteConflict`, `Aborted`; `Committed` if this transaction has already written the key.
@@ -90,14 +107,23 @@ pub fn prepare_write(
     key: Bytes,
     write_op: WriteOp,
 ) -> Result<PreparedWrite> {
-    let own = check_writable(load_key_history(snapshot, tombstones, &key, txn.id)?, txn, &key)?;
-    let content = match &own {
+    let mut history = load_key_history(snapshot, tombstones, &key, txn.id)?;
+    let origin = write_op.origin();
+    if origin.is_some() {
+        history.newest_foreign = Timestamp::ZERO;
+    }
+    let own = check_writable(history, txn, &key)?;
+    let content = match (&own, origin.zip(txn.two_way())) {
         // An earlier call has prewritten the key.
-        Some(lock) if !lock.pessimistic => Content::Existing,
+        (Some(lock), _) if !lock.pessimistic => Content::Existing,
+        (_, Some((origin, rule))) if !beats_stamp(snapshot, &key, origin.version, rule)? => {
+            Content::New(WriteOp::Check)
+        }
         _ => Content::New(write_op),
     };
+    let is_blind = txn.snapshot_ts.is_zero() || origin.is_some();
     let snapshot_expiry =
-        if txn.snapshot_ts.is_zero() || own.as_ref().is_some_and(|own| own.pessimistic) {
+        if is_blind || own.as_ref().is_some_and(|own| own.pessimistic) {
             None
         } else {
             expiry_at(snapshot, &key, txn.snapshot_ts)?.filter(|expiry| *expiry > txn.snapshot_ts)
@@ -165,6 +191,15 @@ impl PreparedWrite {
         &self.key
     }
 
+    /// True if the commit leaves the key as it is.
+    #[must_use]
+    pub fn is_check(&self) -> bool {
+        match &self.content {
+            Content::New(write_op) => write_op.kind() == LockKind::Check,
+            Content::Existing => self.own.as_ref().is_some_and(|own| own.kind == LockKind::Check),
+        }
+    }
+
     /// When the value that the transaction's snapshot shows expires.
     #[must_use]
     pub const fn snapshot_expiry(&self) -> Option<Timestamp> {
@@ -201,8 +236,8 @@ impl PreparedWrite {
     #[must_use]
     pub fn byte_size(&self) -> usize {
         let value = match &self.content {
-            Content::New(WriteOp::Put { value, .. }) => value.len(),
-            _ => 0,
+            Content::New(write_op) => write_op.value().map_or(0, Bytes::len),
+            Content::Existing => 0,
         };
         self.key.len() + value
     }
@@ -253,8 +288,10 @@ impl PreparedWrite {
                 }
                 let short_value = write_op.short_value().map(Bytes::as_ref);
                 let record = commit_record(write_op.kind(), txn.id, short_value);
-                let expiry = expiry(commit_ts, write_op.ttl_ms());
-                mutations.push(put_record(&self.key, &WriteRecord { expiry, ..record }, commit_ts));
+                let (expiry, origin) =
+                    expiry_and_origin(commit_ts, write_op.ttl_ms(), write_op.origin());
+                let record = WriteRecord { expiry, origin, ..record };
+                mutations.push(put_record(&self.key, &record, commit_ts));
                 mutations
             }
         }
@@ -281,6 +318,7 @@ impl Transaction {
             short_value: write_op.short_value().map(|value| value.to_vec()),
             secondaries,
             ttl_ms: write_op.ttl_ms(),
+            origin: write_op.origin(),
             span: None,
         }
     }
@@ -324,11 +362,22 @@ pub fn commit_intent(
 ) -> Vec<Mutation> {
     let mut mutations = vec![Mutation::remove(Family::Lock, encode_key(key))];
     let record = commit_record(lock.kind, lock.id(), lock.short_value.as_deref());
-    let expiry = expiry(commit_ts, lock.ttl_ms);
+    let (expiry, origin) = expiry_and_origin(commit_ts, lock.ttl_ms, lock.origin);
     let intent_spans = &encode_spans(unresolved.unwrap_or_default());
-    let record = WriteRecord { unresolved: unresolved.is_some(), intent_spans, expiry, ..record };
+    let record = WriteRecord { unresolved: unresolved.is_some(), intent_spans, expiry, origin, ..record };
     mutations.push(put_record(key, &record, commit_ts));
     mutations
+}
+
+/// These fields of the record that is committed at `commit_ts`. Its expiry is always above that timestamp.
+fn expiry_and_origin(
+    commit_ts: Timestamp,
+    ttl_ms: u64,
+    origin: Option<Origin>,
+) -> (Option<Timestamp>, Timestamp) {
+    let Some(origin) = origin else { return (expiry(commit_ts, ttl_ms), Timestamp::ZERO) };
+    let earliest = Timestamp::new(commit_ts.physical_ms() + 1, 0);
+    (origin.expiry.map(|expiry| expiry.max(earliest)), origin.version)
 }
 
 fn put_record(key: &[u8], record: &WriteRecord<'_>, commit_ts: Timestamp) -> Mutation {
@@ -359,6 +408,7 @@ pub(super) fn write_record(
         unresolved: false,
         intent_spans: &[],
         receipts: &[],
+        origin: Timestamp::ZERO,
         short_value,
     }
 }

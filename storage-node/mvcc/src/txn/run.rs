@@ -34,7 +34,8 @@ pub fn untouched_keys(
         Some(candidates) => !candidates.is_empty(),
         None => has_any(Family::Lock)?,
     };
-    if tombstones.any_after(txn.id.start_ts)
+    if txn.two_way().is_some()
+        || tombstones.any_after(txn.id.start_ts)
         || tombstones.intents_over(&span).next().is_some()
         || may_have_intents
     {

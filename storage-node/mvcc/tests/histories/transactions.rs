@@ -40,6 +40,7 @@ fn transaction(words: &Words<'_>) -> Transaction {
         lifetime_ms: words.number("lifetime").unwrap_or(3_000),
         sequence: u32::try_from(words.number("sequence").unwrap_or(1)).expect("small"),
         is_aligned: false,
+        link: None,
     }
 }
 

@@ -1,0 +1,56 @@
+//! The conflict rule of two-way replication: for each key, the write with the greater original version wins.
+//!
+//! The *stamp* of a key is the origin of its newest put or delete, or the version of that record if it was written in
+//! this cluster. Expire records have none: each cluster removes expired values by itself.
+//!
+//! Cluster A writes a key at version 10, and cluster B at version 12. On A the write of B beats the stamp 10, and leaves
+//! the stamp 12. On B the write of A does not beat the stamp 12. Both clusters end with the value of B.
+
+use crate::Result;
+use crate::key::{split_version, versioned_key};
+use crate::record::{WriteKind, WriteRecord};
+use rangedb_engine::{Family, Snapshot};
+use rangedb_types::Timestamp;
+
+/// The link whose changes a transaction applies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Link {
+    pub id: u64,
+    /// `None`: every write wins.
+    pub two_way: Option<ConflictRule>,
+}
+
+/// How the writes of a two-way link compare with the stamps of their keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ConflictRule {
+    /// The other cluster has the greater id.
+    pub wins_ties: bool,
+    /// Versions at or below it are never sent to the other cluster. They would win only here, so they always lose.
+    pub sent_after: Timestamp,
+}
+
+/// True if a write of the other cluster replaces what the key has. The caller holds the versions above the origins that
+/// may still arrive, so a key without a record has no stamp that could win.
+pub(super) fn beats_stamp(
+    snapshot: &dyn Snapshot,
+    key: &[u8],
+    origin: Timestamp,
+    rule: ConflictRule,
+) -> Result<bool> {
+    // Versions are in descending order, and the upper bound is exclusive.
+    let (lower, upper) = (versioned_key(key, Timestamp::MAX), versioned_key(key, rule.sent_after));
+    let mut iter = snapshot.iterator(Family::Write, &lower, &upper)?;
+    let mut valid = iter.seek_to_first()?;
+    while valid {
+        let record = WriteRecord::decode(iter.value())?;
+        if matches!(record.kind, WriteKind::Put | WriteKind::Delete) {
+            if !record.origin.is_zero() {
+                return Ok(origin >= record.origin);
+            }
+            let (_, version) = split_version(Family::Write, iter.key())?;
+            return Ok(origin > version || (origin == version && rule.wins_ties));
+        }
+        valid = iter.next()?;
+    }
+    Ok(true)
+}
