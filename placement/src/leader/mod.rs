@@ -16,6 +16,7 @@ mod recovery_progress;
 mod sessions;
 mod state;
 mod upgrade;
+mod write_guards;
 
 pub(crate) use backups::backup_warnings;
 pub use gateways::Gateway;

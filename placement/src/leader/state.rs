@@ -3,6 +3,7 @@
 use super::gateways::{Gateway, Gateways};
 use super::recovery_progress::RecoveryProgress;
 use super::sessions::{CommandSender, Session, Sessions};
+use super::write_guards::PublishedGuards;
 use crate::consensus::Consensus;
 use crate::metrics::HEARTBEATS;
 use crate::operator::OperatorController;
@@ -58,6 +59,7 @@ pub struct LeaderState {
     levels: watch::Sender<ClusterLevels>,
     /// The rules of key spaces that nodes receive, each with its shares.
     keyspaces: watch::Sender<KeyspaceShares>,
+    pub(crate) write_guards: PublishedGuards,
     ended: CancellationToken,
 }
 
@@ -74,6 +76,7 @@ impl LeaderState {
             addresses.nodes.clear();
         }
         let levels = consensus.read(|state| state.levels());
+        let write_guards = consensus.read(PublishedGuards::new);
         Self {
             consensus,
             clock,
@@ -93,6 +96,7 @@ impl LeaderState {
             addresses: watch::channel(addresses).0,
             levels: watch::channel(levels).0,
             keyspaces: watch::channel(KeyspaceShares::default()).0,
+            write_guards,
             ended,
         }
     }
@@ -319,10 +323,11 @@ impl LeaderState {
         });
     }
 
-    /// Publishes what has changed for the streams of nodes and gateways: settings, addresses, feature levels, and the
-    /// rules of key spaces.
+    /// Publishes what has changed for the streams of nodes and gateways: settings, addresses, feature levels, the
+    /// rules of key spaces, and write guards.
     pub(super) fn publish_changes(&self) {
         self.publish_keyspaces();
+        self.consensus.read(|state| self.write_guards.publish(state));
         let (config, mut addresses) = config_and_addresses(&self.consensus);
         // The stored addresses of a copied `dev` folder may be those of its running original.
         let registered = (self.deployment == Deployment::Dev).then(|| self.registered.lock());

@@ -151,6 +151,20 @@ impl PlacementBackups for Services {
         Ok(Response::new(wire::ImportMetadataResponse { skipped, keyspaces }))
     }
 
+    async fn check_write_guards(
+        &self,
+        _request: Request<wire::CheckWriteGuardsRequest>,
+    ) -> Result<Response<wire::CheckWriteGuardsResponse>, Status> {
+        let leader = self.confirmed_leader_state().await?;
+        Ok(Response::new(leader.with_state(|state, view, _| {
+            let nodes = leader.write_guards.unconfirmed(state);
+            wire::CheckWriteGuardsResponse {
+                any_connected: nodes.iter().any(|node| view.is_connected(*node)),
+                unconfirmed_node_ids: nodes.iter().map(|node| node.get()).collect(),
+            }
+        })))
+    }
+
     async fn read_etcd_stores(
         &self,
         request: Request<wire::MetadataBytes>,

@@ -69,6 +69,17 @@ async fn serve_session(
     let mut addresses = leader.addresses();
     let mut levels = leader.levels();
     let mut shares = leader.keyspaces();
+    // A former leader may not know the newest guards.
+    services.confirmed_leader_state().await?;
+    let mut guards = leader.write_guards.subscribe();
+    let active = services.consensus.read(|state| {
+        leader.write_guards.publish(state);
+        state.levels().active
+    });
+    // Before the levels, from which the node concludes that it has all guards.
+    if active >= FeatureLevel::SECOND {
+        send(outgoing, NodeCommand::WriteGuards(latest(&mut guards)))?;
+    }
     config.mark_changed();
     addresses.mark_changed();
     levels.mark_changed();
@@ -83,7 +94,15 @@ async fn serve_session(
                 ));
             }
             Ok(()) = levels.changed() => {
-                send(outgoing, NodeCommand::Levels(latest(&mut levels).into()))?;
+                let levels = latest(&mut levels);
+                // The node has had no guards to confirm so far.
+                if active < FeatureLevel::SECOND && levels.active >= FeatureLevel::SECOND {
+                    guards.mark_changed();
+                }
+                send(outgoing, NodeCommand::Levels(levels.into()))?;
+            }
+            Ok(()) = guards.changed() => {
+                send(outgoing, NodeCommand::WriteGuards(latest(&mut guards)))?;
             }
             Ok(()) = config.changed() => {
                 send(outgoing, NodeCommand::Config(latest(&mut config)))?;
@@ -133,6 +152,10 @@ fn apply_report(
         Some(Report::Heartbeat(heartbeat)) => Ok(leader.heartbeat(session, &heartbeat)?),
         Some(Report::PersistedLevel(level)) => {
             leader.set_persisted_level(session, FeatureLevel::from_wire(level.target));
+            Ok(())
+        }
+        Some(Report::EnforcedWriteGuards(enforced)) => {
+            leader.write_guards.confirm(session.node_id, enforced.revision);
             Ok(())
         }
         Some(Report::Survey(survey)) => {

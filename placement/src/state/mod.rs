@@ -22,6 +22,7 @@ mod recovery;
 mod replication;
 pub mod settings;
 mod snapshot;
+mod write_guard;
 
 pub use command::{
     Command, CommandBody, IDS_PER_CALL_MAX, LoggedCommand, RANGES_PER_REPORT_MAX, Rejection,
@@ -43,6 +44,7 @@ pub use recovery::{
 pub use replication::LINKS;
 pub use settings::SettingView;
 pub use snapshot::SnapshotError;
+pub use write_guard::{GuardKind, GuardedPrefix};
 
 use meta::MetaMap;
 use rangedb_auth::{AUTH_PREFIX, Directory};

@@ -51,6 +51,9 @@ pub enum RequestError {
         "the key space of this key has reached its byte limit and evicts nothing; delete keys, or raise the limit with `rangedb-cli admin keyspaces set`"
     )]
     KeyspaceFull,
+    /// Nothing was done: a write guard refused the write.
+    #[error("{0}")]
+    ReadOnly(String),
     #[error("no timestamp: {0}")]
     NoTimestamp(String),
     #[error("{0}")]
@@ -115,6 +118,7 @@ impl RequestError {
             Self::Invalid(_) => "invalid",
             Self::TooOld { .. } => "too_old",
             Self::KeyspaceFull => "keyspace_full",
+            Self::ReadOnly(_) => "read_only",
             Self::Fenced => "fenced",
             Self::ConditionFailed { .. } => "condition_failed",
             Self::IncrementRefused(_) => "increment_refused",

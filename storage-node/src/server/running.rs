@@ -115,7 +115,7 @@ pub(super) async fn start_parts(
             Arc::clone(&context.placement),
             background.cancel.clone(),
         ),
-        states: Arc::default(),
+        states: Arc::new(ExecutionStates::starting()),
         abandoned: Arc::default(),
         requests: Tasks::default(),
         background,
@@ -363,6 +363,7 @@ impl SharedParts {
             replicas: Arc::new(manager) as Arc<dyn ManagedReplicas>,
             settings: context.cluster_settings.clone(),
             keyspaces: Arc::clone(&states.keyspaces),
+            write_guards: Arc::clone(&states.write_guards),
             addresses: Box::new(move |addresses| outbox.set_addresses(addresses)),
         };
         let (folder, capacity) =

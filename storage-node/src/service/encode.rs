@@ -39,10 +39,10 @@ pub(super) fn history((page, log_index): (HistoryPage, u64)) -> Answer {
 }
 
 fn change(change: Change) -> wire::NodeChange {
-    let Change { key, version, kind, previous } = change;
+    let Change { key, version, kind, previous, origin } = change;
     let previous = previous.map(|previous| value(Some(previous)));
     let encoded =
-        wire::NodeChange { key, version: version.0, previous, ..wire::NodeChange::default() };
+        wire::NodeChange { key, version: version.0, previous, origin_version: origin.0, ..wire::NodeChange::default() };
     match kind {
         ChangeKind::Put { value, expiry } => wire::NodeChange {
             value,
@@ -168,6 +168,7 @@ pub(super) fn node_error(error: RequestError) -> wire::NodeError {
             Kind::Invalid(node_error::Invalid { too_old: true, oldest_version: oldest.0 })
         }
         RequestError::KeyspaceFull => Kind::KeyspaceFull(node_error::KeyspaceFull {}),
+        RequestError::ReadOnly(_) => Kind::ReadOnly(node_error::ReadOnly {}),
         RequestError::Fenced => Kind::Fenced(node_error::Fenced {}),
         RequestError::ConditionFailed { current } => {
             Kind::ConditionFailed(wire::NodeConditionFailed {

@@ -6,7 +6,8 @@ use crate::background::gc::AbandonedBatch;
 use crate::execution::RequestError;
 use crate::execution::txn::{ReadSet, StepResult, TransactionStep};
 use bytes::Bytes;
-use rangedb_mvcc::txn::{PrimaryStatus, PrimaryStatusQuery, SecondaryStatus, Transaction, WriteOp};
+use rangedb_mvcc::record::Origin;
+use rangedb_mvcc::txn::{ConflictRule, Link, PrimaryStatus, PrimaryStatusQuery, SecondaryStatus, Transaction, WriteOp};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_types::{Span, Timestamp, TransactionId};
@@ -101,6 +102,10 @@ pub(super) fn decode(step: wire::TransactionStep) -> Result<TransactionStep, Req
             keys: check.keys,
             spans: spans(&check.spans)?,
         },
+        Kind::CheckIntents(check) => TransactionStep::CheckIntents {
+            span: span(&check.start, &check.end)?,
+            version: version(check.version)?,
+        },
     })
 }
 
@@ -187,6 +192,13 @@ fn transaction(
         lifetime_ms: transaction.lifetime_ms,
         sequence: transaction.sequence,
         is_aligned: transaction.aligned,
+        link: transaction.link.map(|link| Link {
+            id: link.id,
+            two_way: link.two_way.then_some(ConflictRule {
+                wins_ties: link.wins_ties,
+                sent_after: Timestamp(link.sent_after_version),
+            }),
+        }),
     })
 }
 
@@ -196,7 +208,17 @@ fn writes(writes: Vec<transaction_step::Write>) -> Result<Vec<(Bytes, WriteOp)>,
     }
     let mut wanted = Vec::with_capacity(writes.len());
     for write in writes {
+        let origin = Origin {
+            version: Timestamp(write.origin_version),
+            expiry: read_at(write.expiry_version),
+        };
         let write_op = match write.write_op.ok_or_else(|| invalid("a write has no operation"))? {
+            write::WriteOp::Put(value) if !origin.version.is_zero() => {
+                WriteOp::Replicated { value: Some(value), origin }
+            }
+            write::WriteOp::Delete(_) if !origin.version.is_zero() => {
+                WriteOp::Replicated { value: None, origin: Origin { expiry: None, ..origin } }
+            }
             write::WriteOp::Put(value) => WriteOp::Put { value, ttl_ms: write.ttl_ms },
             write::WriteOp::Delete(_) => WriteOp::Delete,
             write::WriteOp::Check(_) => WriteOp::Check,
@@ -213,6 +235,10 @@ pub(super) fn encode_result(step: StepResult) -> Answer {
         StepResult::Committed(version) => {
             result.version = version.0;
             result.secondaries_committed = true;
+        }
+        StepResult::Replicated { version, lost } => {
+            result.version = version.0;
+            result.lost_writes = lost as u64;
         }
         StepResult::Expiring(expiry) => result.expiry_version = expiry.0,
         StepResult::PrimaryStatus(status) => result.state = Some(encode_primary_status(status)),

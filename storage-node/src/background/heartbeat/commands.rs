@@ -4,6 +4,7 @@ use super::metrics;
 use super::report::ReplicaStatuses;
 use crate::background::recovery::RecoveryExecutor;
 use crate::background::split::{SplitAt, SplitCommand, Splitter};
+use crate::execution::state::{WriteGuard, WriteGuards};
 use crate::keyspaces::{Eviction, KeyspaceRule, KeyspaceTable};
 use crate::settings::ClusterSettings;
 use futures::FutureExt as _;
@@ -17,7 +18,7 @@ use rangedb_proto::internal::v1::node_report::Report;
 use rangedb_proto::internal::v1::replica_change::Kind;
 use rangedb_proto::v1 as public;
 use rangedb_replica::membership::ReplicaChangeKind;
-use rangedb_types::{DiskState, Epoch, NodeId, RangeDescriptor, RangeId, Replica, ReplicaId};
+use rangedb_types::{DiskState, Epoch, NodeId, RangeDescriptor, RangeId, Replica, ReplicaId, Span};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -147,6 +148,7 @@ pub struct CommandHandler {
     pub replicas: Arc<dyn ManagedReplicas>,
     pub settings: watch::Sender<ClusterSettings>,
     pub keyspaces: Arc<KeyspaceTable>,
+    pub write_guards: Arc<WriteGuards>,
     /// Called with the addresses of all nodes after every change.
     pub addresses: Box<dyn Fn(HashMap<NodeId, String>) + Send + Sync>,
 }
@@ -186,6 +188,7 @@ impl CommandHandler {
                 Ok(None)
             }
             Command::Keyspaces(command) => self.update_keyspaces(command).map(|()| None),
+            Command::WriteGuards(command) => Ok(Some(self.enforce(command))),
             // `Registered` is handled before the session starts, `Levels` by the heartbeat itself.
             Command::Registered(_) | Command::Levels(_) => Ok(None),
         };
@@ -193,6 +196,17 @@ impl CommandHandler {
             tracing::warn!(%error, "ignored a malformed command of placement");
             None
         })
+    }
+
+    fn enforce(&self, command: wire::WriteGuards) -> Report {
+        let guard = |guard: wire::WriteGuard| WriteGuard {
+            span: Span { start: guard.start.to_vec(), end: guard.end.to_vec() },
+            is_two_way: guard.two_way,
+            link_id: (guard.link_id != 0).then_some(guard.link_id),
+            name: guard.name,
+        };
+        self.write_guards.replace(command.guards.into_iter().map(guard).collect());
+        Report::EnforcedWriteGuards(wire::EnforcedWriteGuards { revision: command.revision })
     }
 
     fn update_keyspaces(&self, command: wire::Keyspaces) -> Result<(), Malformed> {

@@ -293,6 +293,7 @@ impl Fixture {
                 replicas: Arc::clone(&store) as Arc<dyn ManagedReplicas>,
                 settings: watch::Sender::default(),
                 keyspaces: Arc::clone(&keyspaces),
+                write_guards: Arc::default(),
                 addresses: Box::new(move |all| *sink.lock() = all),
             },
             Meter::new(engine.unwrap(), Arc::new(NoLog), Arc::default(), dir.path().to_owned(), 0),

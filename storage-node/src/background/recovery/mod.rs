@@ -193,6 +193,7 @@ mod tests {
                 short_value: None,
                 secondaries: None,
                 ttl_ms: 0,
+                origin: None,
                 span: None,
             };
             batch.put(Family::Lock, &encode_key(key), &intent.encode());

@@ -131,7 +131,9 @@ impl Splitter {
             SplitAt::Load => {
                 let state = self.states.get(range.range_id);
                 let key = state.and_then(|state| state.traffic.split_key(&range.span));
-                key.ok_or("no key halves its load")?
+                let key = key.map(split_point::outside_system_keys);
+                let is_inside = |key: &Vec<u8>| *key > range.span.start && range.span.contains(key);
+                key.filter(is_inside).ok_or("no key halves its load")?
             }
         };
         split_point::split_at(&*snapshot, &range.span, key).map_err(|error| error.to_string())

@@ -4,6 +4,7 @@ use rangedb_engine::{Family, Snapshot};
 use rangedb_mvcc::bounds;
 use rangedb_mvcc::key::{decode_key, split_version};
 use rangedb_types::Span;
+use rangedb_types::key::{SYSTEM_PREFIX, is_system_key, prefix_end};
 
 /// A cumulative size is recorded after this many bytes.
 const STEP_BYTES: u64 = 64 << 10;
@@ -34,7 +35,7 @@ impl CumulativeSizes {
             if total >= next {
                 let (key, _) = split_version(family, iter.key())?;
                 if key != last_key.as_slice() {
-                    marks.push((decode_key(family, key)?, total));
+                    marks.push((outside_system_keys(decode_key(family, key)?), total));
                     next = total + STEP_BYTES;
                 }
             }
@@ -68,13 +69,19 @@ pub fn split_by_size(
     let total = writes.total + data.total;
     let before = |key: &[u8]| writes.before(key) + data.before(key);
     let marks = writes.marks.iter().chain(&data.marks).map(|(key, _)| key);
-    let inside = marks.filter(|key| **key > span.start);
+    let inside = marks.filter(|key| **key > span.start && span.contains(key));
     let best = inside.min_by_key(|key| (before(key).abs_diff(total / 2), (*key).clone()));
     let cut = |key: &Vec<u8>| {
         let left_bytes = before(key);
         SplitPoint { key: key.clone(), left_bytes, right_bytes: total - left_bytes }
     };
     Ok(best.map(cut).ok_or(total))
+}
+
+/// Moves a split key behind the system keys if it is one. Clients see the bounds of ranges, and may not name such keys.
+#[must_use]
+pub fn outside_system_keys(key: Vec<u8>) -> Vec<u8> {
+    if is_system_key(&key) { prefix_end(SYSTEM_PREFIX) } else { key }
 }
 
 /// The bytes on either side of a given key.

@@ -295,6 +295,7 @@ mod tests {
             short_value: None,
             secondaries: None,
             ttl_ms: 0,
+            origin: None,
             span: None,
         }
     }

@@ -10,6 +10,7 @@ mod recent_transactions;
 mod timestamp_gate;
 mod traffic;
 mod waiting_prewrites;
+mod write_guards;
 
 pub use intent_table::{AWAITED_AGE_MAX, IntentChange, IntentLoad, IntentTable};
 pub use lock_waits::{LockWaitGuard, LockWaitQueues};
@@ -18,6 +19,7 @@ pub use recent_transactions::RecentTransactions;
 pub use timestamp_gate::{InFlightWrite, ReadStart, TimestampGate, TimestampGateError};
 pub use traffic::{Traffic, TrafficTotals};
 pub use waiting_prewrites::{WaitingPrewrite, WaitingPrewrites};
+pub use write_guards::{WriteGuard, WriteGuards};
 
 use crate::execution::latch::{Latches, Scope};
 use crate::keyspaces::KeyspaceTable;
@@ -41,21 +43,24 @@ pub struct ExecutionState {
     pub traffic: Traffic,
     /// The safe points that were proposed here, whatever the bounds were. Later proposals never carry smaller ones.
     pub proposed_safe_points: Mutex<GcState>,
+    /// Those of the node.
+    pub write_guards: Arc<WriteGuards>,
 }
 
 impl ExecutionState {
-    fn new(replica_id: ReplicaId, intent_bytes: &Arc<AtomicUsize>) -> Self {
+    fn new(replica_id: ReplicaId, node: &ExecutionStates) -> Self {
         Self {
             replica_id,
             latches: Latches::default(),
             timestamp_gate: Arc::default(),
             metadata: RangeMetadataCache::default(),
-            intents: IntentTable::new(Arc::clone(intent_bytes)),
+            intents: IntentTable::new(Arc::clone(&node.intent_bytes)),
             recent_transactions: RecentTransactions::default(),
             lock_waits: LockWaitQueues::default(),
             waiting_prewrites: WaitingPrewrites::default(),
             traffic: Traffic::default(),
             proposed_safe_points: Mutex::default(),
+            write_guards: Arc::clone(&node.write_guards),
         }
     }
 
@@ -74,9 +79,16 @@ pub struct ExecutionStates {
     intent_bytes: Arc<AtomicUsize>,
     /// The rules of key spaces.
     pub keyspaces: Arc<KeyspaceTable>,
+    pub write_guards: Arc<WriteGuards>,
 }
 
 impl ExecutionStates {
+    /// Those of a node that starts: it does not know its write guards.
+    #[must_use]
+    pub fn starting() -> Self {
+        Self { write_guards: Arc::new(WriteGuards::unknown()), ..Self::default() }
+    }
+
     /// The state of this replica. A range that was removed from this node and came back has another replica, which
     /// begins with a new state.
     #[must_use]
@@ -89,13 +101,13 @@ impl ExecutionStates {
         let mut states = self.states.write();
         let state = states
             .entry(range_id)
-            .or_insert_with(|| Arc::new(ExecutionState::new(replica_id, &self.intent_bytes)));
+            .or_insert_with(|| Arc::new(ExecutionState::new(replica_id, self)));
         // Replica ids only grow: a caller that still holds the handle of an older replica must not replace the state
         // of the newer one.
         if state.replica_id < replica_id {
-            *state = Arc::new(ExecutionState::new(replica_id, &self.intent_bytes));
+            *state = Arc::new(ExecutionState::new(replica_id, self));
         } else if state.replica_id > replica_id {
-            return Arc::new(ExecutionState::new(replica_id, &self.intent_bytes));
+            return Arc::new(ExecutionState::new(replica_id, self));
         }
         Arc::clone(state)
     }

@@ -15,7 +15,7 @@ use rangedb_mvcc::txn::{
     commit, load_intent, mark_resolved, prepare_checked_write, prepare_deletion, prepare_write,
     prewrite_lock, renew, resolve, resolve_keys, roll_back, transaction_intents, untouched_keys,
 };
-use rangedb_mvcc::{Mutation, Value, expire};
+use rangedb_mvcc::{Mutation, ReadContext, Value, check_no_intents, expire};
 use rangedb_types::{Span, Timestamp, TransactionId};
 
 /// Intents of one page of `PrewriteSpan`, and the maximum for `CommitSpan`.
@@ -295,6 +295,10 @@ impl TransactionStep {
                 let resume = checked.resume.map(Bytes::from);
                 ready(Vec::new(), Timestamp::ZERO, StepResult::Checked(resume))
             }
+            Self::CheckIntents { span, .. } => {
+                check_no_intents(snapshot, &view.metadata.tombstones, span, ReadContext::LATEST)?;
+                ready(Vec::new(), Timestamp::ZERO, StepResult::Done)
+            }
         }
     }
 
@@ -304,6 +308,8 @@ impl TransactionStep {
         writes: Vec<PreparedWrite>,
         version: Timestamp,
     ) -> (Vec<Mutation>, StepResult) {
+        // A link makes no checks of its own.
+        let lost = self.link().map(|_| writes.iter().filter(|write| write.is_check()).count());
         match self {
             Self::Prewrite { transaction, mut secondaries, .. } => {
                 let min_commit_ts = writes
@@ -315,12 +321,14 @@ impl TransactionStep {
                     let others = secondaries.take_if(|_| write.key() == transaction.primary);
                     write.into_intent(&transaction, version, others)
                 });
-                (mutations.collect(), StepResult::Prewritten(min_commit_ts))
+                let replicated = |lost| StepResult::Replicated { version: min_commit_ts, lost };
+                (mutations.collect(), lost.map_or(StepResult::Prewritten(min_commit_ts), replicated))
             }
             Self::OnePhaseCommit { transaction, .. } => {
                 let versions =
                     writes.into_iter().flat_map(|write| write.into_version(&transaction, version));
-                (versions.collect(), StepResult::Committed(version))
+                let replicated = |lost| StepResult::Replicated { version, lost };
+                (versions.collect(), lost.map_or(StepResult::Committed(version), replicated))
             }
             _ => unreachable!("only these steps prepare writes"),
         }

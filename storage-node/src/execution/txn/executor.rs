@@ -99,6 +99,9 @@ impl TransactionExecutor {
         {
             spans.clear();
         }
+        if step.link().is_some() && !target.is_level_active(FeatureLevel::SECOND) {
+            return Err(RequestError::NotReady("links need feature level 2"));
+        }
         // Rare paths are boxed: the future of every step is moved with the size of its largest one.
         if let TransactionStep::Acquire { .. } = step {
             return Box::pin(self.acquire(target, step, deadline)).await;
@@ -253,9 +256,11 @@ impl TransactionExecutor {
                 return Ok(result);
             }
         }
-        if let TransactionStep::CheckReads { commit_ts, .. } = step {
-            // Later writes get timestamps above `commit_ts`. Earlier ones are applied, or visible as intents.
-            Box::pin(self.reader.await_writes(&target, commit_ts, deadline)).await?;
+        if let TransactionStep::CheckReads { commit_ts: version, .. }
+        | TransactionStep::CheckIntents { version, .. } = step
+        {
+            // Later writes get timestamps above `version`. Earlier ones are applied, or visible as intents.
+            Box::pin(self.reader.await_writes(&target, version, deadline)).await?;
             return Box::pin(self.check_reads(&target, step, deadline)).await;
         }
         let scope = step.scope().expect("a step that writes has a scope");
@@ -289,6 +294,7 @@ impl TransactionExecutor {
             in_flight = Some(self.begin_write(&target, step.is_aligned(), deadline).await?);
         }
         let version = in_flight.as_ref().map_or(Timestamp::ZERO, InFlightWrite::version);
+        step.check_guards(&target.state().write_guards, Ok(&evaluation))?;
         let StepDecision::Propose { mutations, version, result } =
             step.decide(Ok(evaluation), version)
         else {
@@ -322,6 +328,8 @@ impl TransactionExecutor {
                 _ => None,
             };
             let version = in_flight.as_ref().map_or(Timestamp::ZERO, InFlightWrite::version);
+            let guarded = step.check_guards(&target.state().write_guards, evaluation.as_ref());
+            let evaluation = guarded.and(evaluation);
             match step.clone().decide(evaluation, version) {
                 StepDecision::Answer(_) if !is_confirmed => must_confirm = true,
                 StepDecision::Answer(Ok(result)) => match step.undecided_read(&result) {
@@ -370,7 +378,7 @@ impl TransactionExecutor {
         self.reader.read_confirmed(target, deadline, move |view| step.evaluate(view, now)).await
     }
 
-    /// Checks reads. Nothing is proposed, so the state must be confirmed.
+    /// Checks reads or intents. Nothing is proposed, so the state must be confirmed.
     async fn check_reads(
         &self,
         target: &Target,

@@ -42,6 +42,12 @@ impl TransactionStep {
     ) -> Option<Evaluation> {
         let recent = &target.state().recent_transactions;
         match self {
+            // The stamps of keys are only in the engine.
+            Self::OnePhaseCommit { transaction, .. } | Self::Prewrite { transaction, .. }
+                if transaction.two_way().is_some() =>
+            {
+                None
+            }
             Self::OnePhaseCommit { transaction, writes, .. } if self.is_blind_commit() => {
                 // Two attempts of one commit may share the latch. Only one of them adds the id.
                 let is_first = is_unobstructed(target, transaction, scope)

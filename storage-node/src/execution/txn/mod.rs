@@ -11,6 +11,7 @@
 mod evaluate;
 mod executor;
 mod from_memory;
+mod guards;
 mod proposal;
 #[cfg(feature = "fault-injection")]
 pub mod standalone;

@@ -4,7 +4,7 @@ use crate::execution::latch::{Mode, Part, Scope};
 use crate::execution::write::WriteIdentity;
 use bytes::Bytes;
 use rangedb_mvcc::Value;
-use rangedb_mvcc::txn::{PrimaryStatus, PrimaryStatusQuery, SecondaryStatus, Transaction, WriteOp};
+use rangedb_mvcc::txn::{Link, PrimaryStatus, PrimaryStatusQuery, SecondaryStatus, Transaction, WriteOp};
 use rangedb_types::{Span, Timestamp, TransactionId};
 
 /// A one-phase commit of more keys takes one latch on their span.
@@ -131,6 +131,11 @@ pub enum TransactionStep {
         /// The caller has cut them to the range. Exactly one if there are no keys.
         spans: Vec<Span>,
     },
+    /// Waits for the writes at or below `version`, and is refused if an intent may still change a key of the span.
+    CheckIntents {
+        span: Span,
+        version: Timestamp,
+    },
 }
 
 /// The result of a step.
@@ -151,6 +156,11 @@ pub enum StepResult {
         version: Timestamp,
     },
     Committed(Timestamp),
+    /// `Prewritten` or `Committed` for a link, and the number of its writes that lost.
+    Replicated {
+        version: Timestamp,
+        lost: usize,
+    },
     PrimaryStatus(PrimaryStatus),
     SecondaryStatuses(Vec<SecondaryStatus>),
     /// Where the next page begins.
@@ -172,9 +182,19 @@ impl TransactionStep {
             Self::Prewrite { writes, .. }
             | Self::OnePhaseCommit { writes, .. }
             | Self::Acquire { writes, .. } => {
-                writes.iter().any(|(_, write_op)| matches!(write_op, WriteOp::Put { .. }))
+                writes.iter().any(|(_, write_op)| write_op.value().is_some())
             }
             _ => false,
+        }
+    }
+
+    /// The link whose changes the step writes.
+    pub(super) const fn link(&self) -> Option<Link> {
+        match self {
+            Self::Prewrite { transaction, .. }
+            | Self::OnePhaseCommit { transaction, .. }
+            | Self::DeleteSpan { transaction, .. } => transaction.link,
+            _ => None,
         }
     }
 
@@ -250,7 +270,7 @@ impl TransactionStep {
             Self::RemoveValues { values } => {
                 Scope::keys(values.iter().map(|(key, _)| key.clone()).collect())
             }
-            Self::CheckReads { .. } => return None,
+            Self::CheckReads { .. } | Self::CheckIntents { .. } => return None,
         })
     }
 
@@ -261,6 +281,7 @@ impl TransactionStep {
             Self::Resolve { span, .. }
             | Self::PrewriteSpan { span, .. }
             | Self::CommitSpan { span, .. }
+            | Self::CheckIntents { span, .. }
             | Self::DeleteSpan { span, .. } => span.clone(),
             Self::RemoveValues { values } => span_of_keys(values.iter().map(|(key, _)| key)),
             Self::CheckStatus { query, .. } => Span::of_key(&query.primary),
@@ -307,10 +328,7 @@ impl TransactionStep {
             | Self::OnePhaseCommit { writes, .. }
             | Self::Acquire { writes, .. } => writes
                 .iter()
-                .map(|(key, write_op)| match write_op {
-                    WriteOp::Put { value, .. } => key.len() + value.len(),
-                    WriteOp::Delete | WriteOp::Check => key.len(),
-                })
+                .map(|(key, write_op)| key.len() + write_op.value().map_or(0, Bytes::len))
                 .sum(),
             _ => 0,
         };

@@ -30,6 +30,7 @@ fn transaction(start_ts: Timestamp, primary: &str) -> Transaction {
         lifetime_ms: 3_000,
         sequence: 1,
         is_aligned: false,
+        link: None,
     }
 }
 

@@ -21,7 +21,7 @@
 //!    fetched after the preconditions, so that a fence that was removed as expired is not missed: the attempt that it
 //!    was for is refused by its age.
 //! 5. **Timestamp gate.** The timestamp must be above every served read, and is in flight from then on (see
-//!    [`crate::execution::state::TimestampGate`]).
+//!    [`crate::execution::state::TimestampGate`]). [`crate::execution::state::WriteGuards`] are checked at this point.
 //! 6. **Proposal.** The latch and the timestamp belong to the proposal, not to the request. If the caller is dropped,
 //!    or its deadline passes (the answer is then that the outcome is unknown), they are held until the outcome is
 //!    settled at this leader.

@@ -1,6 +1,6 @@
 //! Proposes writes that have their latches and their timestamp.
 
-use super::request::{Write, WriteIdentity};
+use super::request::{Write, WriteIdentity, WriteOperation};
 use super::{command, metrics};
 use crate::execution::error::RequestError;
 use crate::execution::latch::Latch;
@@ -40,10 +40,22 @@ pub(super) struct Proposal {
 pub(super) fn admit(write: &Write, version: Timestamp) -> Result<AdmittedWrite, NotProposed> {
     let Write { target, operation, identity, .. } = write;
     check_age(identity, version).map_err(NotProposed::Refused)?;
+    check_guards(write).map_err(NotProposed::Refused)?;
     let in_flight = begin_write(target, version)?;
     check_seen_before(identity, version).map_err(NotProposed::Refused)?;
     let command = command::of_write(operation, identity, version).map_err(NotProposed::Refused)?;
     Ok(AdmittedWrite { command, in_flight })
+}
+
+/// Refuses a write of keys that replication has made read-only.
+pub(super) fn check_guards(write: &Write) -> Result<(), RequestError> {
+    let guards = &write.target.state().write_guards;
+    match &write.operation {
+        WriteOperation::Put { key, .. }
+        | WriteOperation::Renew { key, .. }
+        | WriteOperation::Delete { key, .. } => guards.check_key(key, None),
+        WriteOperation::DeleteRange { span } => guards.check_span(span, None),
+    }
 }
 
 /// Passes the timestamp gate.

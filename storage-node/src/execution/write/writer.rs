@@ -1,6 +1,6 @@
 //! Executes single writes and commit status queries.
 
-use super::proposal::{NotProposed, Proposal, admit, is_too_old};
+use super::proposal::{NotProposed, Proposal, admit, check_guards, is_too_old};
 use super::request::{CommitStatusQuery, Write, WriteIdentity, WriteOperation};
 use super::{command, metrics};
 use crate::execution::error::RequestError;
@@ -83,6 +83,12 @@ impl Writer {
     ) -> Result<Timestamp, RequestError> {
         wait_for_latch(&mut latch, write.deadline).await?;
         write.target.refresh()?;
+        if !write.identity.retry
+            && let Err(error @ RequestError::ReadOnly(_)) = check_guards(&write)
+        {
+            // Says more than a failed condition. The check that counts follows the timestamp.
+            return Err(error);
+        }
         let mut decision = self.check_preconditions(&write, Timestamp::ZERO).await;
         if let Ok(WriteDecision::TimeNeeded) = decision {
             let now = self.timestamp(write.deadline).await?;
@@ -152,8 +158,8 @@ impl Writer {
         self.reader.read_confirmed(target, *deadline, evaluate).await
     }
 
-    /// Refuses a retry whose condition does not hold. An earlier attempt may still arrive and find that the condition
-    /// holds by then, so the request is fenced off first.
+    /// Refuses a retry whose condition does not hold, or whose key is read-only. An earlier attempt may still arrive
+    /// when that has changed, so the request is fenced off first.
     async fn fence_and_refuse(
         &self,
         write: Write,
@@ -191,6 +197,11 @@ impl Writer {
                     return Proposal::new(admitted, latch, target).send().await;
                 }
                 Err(NotProposed::BelowServedRead) => {}
+                Err(NotProposed::Refused(error @ RequestError::ReadOnly(_)))
+                    if write.identity.retry =>
+                {
+                    return self.fence_and_refuse(write, latch, error).await;
+                }
                 Err(NotProposed::Refused(error)) => return Err(error),
             }
         }

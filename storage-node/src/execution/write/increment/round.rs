@@ -199,13 +199,14 @@ fn add(
     version: Timestamp,
     is_active: bool,
 ) -> Result<i64, RequestError> {
-    let Increment { target, delta, ttl_ms, identity, .. } = increment;
+    let Increment { target, key, delta, ttl_ms, identity, .. } = increment;
     let request_id = identity.request_id;
     if let Some(value) = sums.of_request(request_id) {
         return Ok(value);
     }
     check_age(identity, version)?;
     check_seen_before(identity, version)?;
+    target.state().write_guards.check_key(key, None)?;
     // Before the fence, which may be there because of this refusal if its first answer was lost.
     let sum = if is_active { sums.with(*delta) } else { Err(IncrementRefusal::LevelInactive) };
     let value = sum.map_err(RequestError::IncrementRefused)?;

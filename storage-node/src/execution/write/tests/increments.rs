@@ -190,6 +190,7 @@ async fn an_intent_blocks_increments_but_not_the_answer_to_a_retry() {
         lifetime_ms: 3_000,
         sequence: 1,
         is_aligned: false,
+        link: None,
     };
     let writes = vec![(KEY, WriteOp::Put { value: "9".into(), ttl_ms: 0 })];
     let lock = TransactionStep::Acquire { transaction, writes };

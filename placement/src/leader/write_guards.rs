@@ -1,0 +1,71 @@
+//! Publishes the write guards for the streams of storage nodes, and records which nodes enforce them.
+//!
+//! A confirmation outlasts the stream of its node: a node keeps its guards while it reconnects, and after a restart it
+//! accepts no write until it has the present ones.
+
+use crate::state::{GuardKind, NodeState, State};
+use parking_lot::Mutex;
+use rangedb_proto::internal::v1 as wire;
+use rangedb_types::NodeId;
+use std::collections::BTreeMap;
+use tokio::sync::watch;
+
+/// The write guards of one leadership term.
+pub struct PublishedGuards {
+    guards: watch::Sender<wire::WriteGuards>,
+    /// The newest revision that each node has confirmed.
+    enforced: Mutex<BTreeMap<NodeId, u64>>,
+}
+
+impl PublishedGuards {
+    pub(super) fn new(state: &State) -> Self {
+        Self { guards: watch::channel(guards_of(state)).0, enforced: Mutex::default() }
+    }
+
+    /// Publishes the guards of the state if they have changed.
+    pub fn publish(&self, state: &State) {
+        let present = guards_of(state);
+        self.guards.send_if_modified(|published| {
+            let changed = published.guards != present.guards;
+            if changed {
+                *published = present;
+            }
+            changed
+        });
+    }
+
+    /// The guards, now and after every change.
+    #[must_use]
+    pub fn subscribe(&self) -> watch::Receiver<wire::WriteGuards> {
+        self.guards.subscribe()
+    }
+
+    pub fn confirm(&self, node_id: NodeId, revision: u64) {
+        self.enforced.lock().insert(node_id, revision);
+    }
+
+    /// The nodes of the cluster that have not confirmed the guards of the state.
+    #[must_use]
+    pub fn unconfirmed(&self, state: &State) -> Vec<NodeId> {
+        self.publish(state);
+        let revision = self.guards.borrow().revision;
+        let enforced = self.enforced.lock();
+        let nodes = state.nodes().filter(|node| node.state != NodeState::Removed);
+        nodes.map(|node| node.node_id).filter(|id| enforced.get(id) != Some(&revision)).collect()
+    }
+}
+
+fn guards_of(state: &State) -> wire::WriteGuards {
+    let mut guards = Vec::new();
+    for guarded in state.guarded_prefixes() {
+        let spans = state.guarded_spans(&guarded.prefix).into_iter();
+        guards.extend(spans.map(|span| wire::WriteGuard {
+            start: span.start.into(),
+            end: span.end.into(),
+            two_way: guarded.kind == GuardKind::TwoWay,
+            link_id: guarded.link_id,
+            name: guarded.name.clone(),
+        }));
+    }
+    wire::WriteGuards { guards, revision: state.revision() }
+}
