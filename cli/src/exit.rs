@@ -106,6 +106,7 @@ impl From<rangedb_client::Error> for Failure {
         use rangedb_client::Error;
         let exit = match &error {
             _ if error.increment_refusal().is_some() => Exit::NotMet,
+            _ if error.is_read_only() => Exit::Refused,
             Error::Invalid { .. } | Error::InvalidEndpoint(_) => Exit::Usage,
             Error::Refused { .. } | Error::PermissionDenied { .. } => Exit::Refused,
             Error::NotAuthenticated { message, .. } => {
@@ -157,7 +158,7 @@ pub fn exit_of(status: &Status, effect: Effect) -> Exit {
             | Kind::KeyspaceFull(_)
             | Kind::WatchTooSlow(_)
             | Kind::PlacementUnavailable(_) => Exit::Unavailable,
-            Kind::SystemKeyRefused(_) | Kind::NotAuthenticated(_) | Kind::PermissionDenied(_) => {
+            Kind::SystemKeyRefused(_) | Kind::ReadOnly(_) | Kind::NotAuthenticated(_) | Kind::PermissionDenied(_) => {
                 Exit::Refused
             }
             Kind::NotImplemented(_) => Exit::Other,
@@ -258,6 +259,7 @@ mod tests {
             (Code::Unavailable, Kind::PlacementUnavailable(v1::PlacementUnavailable {}), 3),
             (Code::Unimplemented, Kind::NotImplemented(v1::NotImplemented::default()), 5),
             (Code::PermissionDenied, Kind::SystemKeyRefused(v1::SystemKeyRefused {}), 4),
+            (Code::FailedPrecondition, Kind::ReadOnly(v1::ReadOnly {}), 4),
             (Code::PermissionDenied, Kind::PermissionDenied(v1::PermissionDenied::default()), 4),
             (Code::Unauthenticated, Kind::NotAuthenticated(v1::NotAuthenticated::default()), 4),
             (Code::ResourceExhausted, Kind::QuotaExceeded(v1::QuotaExceeded::default()), 3),

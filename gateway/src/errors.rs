@@ -105,6 +105,9 @@ pub enum Failure {
     /// Nothing was written.
     #[error("{message}")]
     KeyspaceFull { message: String },
+    /// Replication between clusters restricts writes of the keys. Nothing was written.
+    #[error("{message}")]
+    ReadOnly { message: String },
     #[error(
         "these keys are closed while job {job_id} restores or rewinds them; `admin backup status` shows its progress"
     )]

@@ -89,6 +89,7 @@ pub struct Metrics {
     pub route_hits: IntCounter,
     pub route_misses: IntCounter,
     pub abandoned_resolved: IntCounter,
+    pub replication_lost_writes: IntCounter,
     pub commits_without_reads: IntCounter,
     pub audit_dropped: IntCounter,
     pub audit_failing: IntGauge,
@@ -209,6 +210,10 @@ impl Metrics {
             audit_failing: gauge(
                 "rangedb_gateway_audit_failing",
                 "1 while the audit log cannot be written; changes of the cluster are refused.",
+            ),
+            replication_lost_writes: counter(
+                "rangedb_gateway_replication_lost_writes_total",
+                "Writes of another cluster that two-way links dropped, because this cluster has newer ones.",
             ),
             abandoned_resolved: counter(
                 "rangedb_gateway_abandoned_resolved_total",

@@ -129,6 +129,7 @@ export function errors(error: unknown): unknown {
     rangedb.NotTextError,
     rangedb.OverflowError,
     rangedb.PermissionDeniedError,
+    rangedb.ReadOnlyError,
     rangedb.StorageFullError,
     rangedb.UnavailableError,
   ];

@@ -16,6 +16,8 @@ const CONNECTION_BROKE: &str = "the connection broke";
 /// The `field` of [`Error::Invalid`] for each [`IncrementRefusal`].
 const NOT_A_NUMBER_FIELD: &str = "increment.value";
 const OVERFLOW_FIELD: &str = "increment.delta";
+/// The `field` of [`Error::Invalid`] for a write that replication refuses.
+const READ_ONLY_FIELD: &str = "key.read_only";
 
 /// Why a key cannot be incremented. See [`Error::increment_refusal`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -173,6 +175,13 @@ impl Error {
         }
     }
 
+    /// True if this is the [`Error::Invalid`] of a write to a standby, or of a deletion of a range of keys that are
+    /// replicated both ways. Nothing was applied.
+    #[must_use]
+    pub fn is_read_only(&self) -> bool {
+        matches!(self, Self::Invalid { field, .. } if field == READ_ONLY_FIELD)
+    }
+
     /// The equivalent gRPC status code.
     #[must_use]
     pub fn code(&self) -> Code {
@@ -283,6 +292,9 @@ fn classify_detail(code: Code, message: &str, detail: &ErrorDetail) -> Option<At
             AttemptError::Final(Error::ConditionFailed { current })
         }
         Some(Kind::IncrementRefused(it)) => increment_refused(it.reason(), message),
+        Some(Kind::ReadOnly(_)) => {
+            AttemptError::Final(Error::Invalid { field: READ_ONLY_FIELD.to_owned(), message })
+        }
         Some(Kind::RangeUnavailable(_) | Kind::PlacementUnavailable(_)) => {
             AttemptError::NotApplied(Error::Unavailable { message })
         }

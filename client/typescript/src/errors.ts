@@ -101,6 +101,14 @@ export class StorageFullError extends RangeDBError {
   override readonly name = "StorageFullError";
 }
 
+/**
+ * The keys are a standby's copy of another cluster, or the call deletes a range of keys that are replicated both ways.
+ * Nothing was applied.
+ */
+export class ReadOnlyError extends RangeDBError {
+  override readonly name = "ReadOnlyError";
+}
+
 /** A version is no longer kept. To miss nothing, begin a watch without a version, and then read the keys again. */
 export class VersionTooOldError extends RangeDBError {
   override readonly name = "VersionTooOldError";

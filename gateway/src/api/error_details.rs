@@ -27,7 +27,7 @@ impl Failure {
             Self::NotAuthenticated { .. } => Code::Unauthenticated,
             Self::NotAvailable { .. } => Code::Unimplemented,
             Self::ChangeRefused { code, .. } => *code,
-            Self::ConditionFailed { .. } | Self::NotANumber { .. } | Self::Overflow { .. } => {
+            Self::ConditionFailed { .. } | Self::ReadOnly { .. } | Self::NotANumber { .. } | Self::Overflow { .. } => {
                 Code::FailedPrecondition
             }
             Self::RangeUnavailable { .. }
@@ -120,6 +120,7 @@ impl Failure {
             Self::Overloaded => Kind::Overloaded(v1::Overloaded { retry_after_ms: RETRY_AFTER_MS }),
             Self::StorageFull { .. } => Kind::StorageFull(v1::StorageFull {}),
             Self::KeyspaceFull { .. } => Kind::KeyspaceFull(v1::KeyspaceFull {}),
+            Self::ReadOnly { .. } => Kind::ReadOnly(v1::ReadOnly {}),
             Self::WatchTooSlow => Kind::WatchTooSlow(v1::WatchTooSlow {}),
             Self::VersionTooOld { oldest } => {
                 Kind::VersionTooOld(v1::VersionTooOld { oldest_version: oldest.0 })

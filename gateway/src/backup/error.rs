@@ -31,7 +31,7 @@ impl JobError {
             Self::Archive(error) => error.is_retryable(),
             Self::Cluster(failure) => !matches!(
                 failure,
-                Failure::Invalid { .. } | Failure::TooLarge { .. } | Failure::VersionTooOld { .. }
+                Failure::Invalid { .. } | Failure::ReadOnly { .. } | Failure::TooLarge { .. } | Failure::VersionTooOld { .. }
             ),
             Self::Placement(error) => error.is_retryable(),
             Self::Refused(_) => false,

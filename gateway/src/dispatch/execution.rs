@@ -316,6 +316,12 @@ impl Execution {
             {
                 self.final_failure(operation)
             }
+            // Before it refuses a retry with an identity, the node fences it.
+            Failure::ReadOnly { .. }
+                if operation.identity().is_none() && self.has_unknown_outcome(operation) =>
+            {
+                self.final_failure(operation)
+            }
             failure => failure,
         }
     }

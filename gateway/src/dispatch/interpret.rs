@@ -147,6 +147,7 @@ fn interpret_error(
             Failure::VersionTooOld { oldest: Timestamp(oldest_version) }
         }
         Some(Kind::KeyspaceFull(_)) => Failure::KeyspaceFull { message },
+        Some(Kind::ReadOnly(_)) => Failure::ReadOnly { message },
         Some(Kind::IncrementRefused(refused)) => increment_refused(refused.reason(), message),
         Some(Kind::Invalid(_))
             if matches!(operation, Operation::Increment { .. }) && message == UNKNOWN_OPERATION =>

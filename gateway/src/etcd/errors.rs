@@ -28,7 +28,7 @@ pub fn to_error(failure: Failure) -> Error {
         | Failure::SeveralRanges => return Error::Conflict,
         Failure::Invalid { .. } | Failure::SystemKey(_) => Code::InvalidArgument,
         Failure::NotFound(_) => Code::NotFound,
-        Failure::NotAvailable { .. } => Code::FailedPrecondition,
+        Failure::NotAvailable { .. } | Failure::ReadOnly { .. } => Code::FailedPrecondition,
         Failure::ChangeRefused { code, .. } => code,
         Failure::TooLarge { .. } => Code::ResourceExhausted,
         Failure::PrefixClosed { .. } => Code::Unavailable,

@@ -15,7 +15,6 @@ use futures::stream::{FuturesOrdered, StreamExt as _};
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::{NodeEntry, NodeScanResult};
 use rangedb_service::calls::{CallReservation, SMALL_BYTES_MAX};
-use rangedb_types::key::SYSTEM_PREFIX;
 use rangedb_types::{RangeDescriptor, Timestamp};
 use std::sync::Arc;
 use std::time::Duration;
@@ -307,10 +306,9 @@ impl RangeReader {
         }
     }
 
-    /// Advances past the page, and returns its entries without system keys.
+    /// Advances past the page, and returns its entries.
     fn advance(&mut self, page: NodeScanResult, range: &RangeDescriptor) -> Vec<NodeEntry> {
-        let mut entries = page.entries;
-        entries.retain(|entry| !entry.key.starts_with(SYSTEM_PREFIX));
+        let entries = page.entries;
         if let Some(limit) = &mut self.remaining.limit {
             *limit = limit.saturating_sub(entries.len() as u64);
             self.finished |= *limit == 0;

@@ -15,6 +15,7 @@ mod conditional;
 mod delete_range;
 mod digest;
 mod intent_conflict;
+mod link;
 #[cfg(test)]
 mod model;
 mod outcome;
@@ -35,6 +36,10 @@ pub use conditional::{Branch, Conditional, ConditionalResult, Predicate};
 pub use delete_range::delete_range;
 pub use digest::digest;
 pub use intent_conflict::intent_resolver;
+pub use link::{
+    Chunk, ChunkContent, CommittedChunk, LinkWrite, TwoWay, await_guards, await_oracle,
+    commit_chunk, final_version, read_position,
+};
 pub use outcome::{decide_outcome, resolve_failed_commit, roll_back};
 pub use pessimistic::{acquire, commit_pessimistic, renew, roll_back_pessimistic};
 pub use range_batches::Keyed;

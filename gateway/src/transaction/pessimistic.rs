@@ -137,6 +137,7 @@ fn wire(token: &Token, now: Timestamp) -> transaction_step::Transaction {
         lifetime_ms: lifetime_ms(token, now),
         sequence: state.calls,
         aligned: false,
+        link: None,
     }
 }
 
@@ -182,8 +183,9 @@ pub async fn commit_pessimistic(
     match &done {
         Ok(_) if is_whole => {}
         Ok(version) => commit.resolve_in_background(Some(*version)),
-        // What it read has changed, or it yields to another transaction: its locks would only make others wait.
-        Err(Failure::WriteConflict { .. } | Failure::KeyLocked { .. }) => {
+        // What it read has changed, it yields to another transaction, or its keys are read-only: its locks would only make
+        // others wait.
+        Err(Failure::WriteConflict { .. } | Failure::KeyLocked { .. } | Failure::ReadOnly { .. }) => {
             roll_back_in_background(dispatcher, token);
         }
         Err(Failure::TransactionOutcomeUnknown { .. }) => {}

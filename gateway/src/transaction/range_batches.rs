@@ -147,9 +147,21 @@ pub(super) async fn for_each_batch<T: Keyed>(
     deadline: Instant,
     step: &(dyn Fn(&[usize]) -> Kind + Sync),
 ) -> BatchResults {
+    for_each_batch_paced(dispatcher, items, wanted, true, deadline, step).await
+}
+
+/// As [`for_each_batch`]. Without `is_paced`, large writes are sent like small ones.
+pub(super) async fn for_each_batch_paced<T: Keyed>(
+    dispatcher: &Dispatcher,
+    items: &[T],
+    wanted: Vec<usize>,
+    is_paced: bool,
+    deadline: Instant,
+    step: &(dyn Fn(&[usize]) -> Kind + Sync),
+) -> BatchResults {
     let steps = BatchRunner { dispatcher, items, deadline, step };
     let mut results = Vec::new();
-    let done = if is_large(items, &wanted) {
+    let done = if is_paced && is_large(items, &wanted) {
         Box::pin(steps.run_sequentially(&wanted, &mut results)).await
     } else {
         steps.run_concurrently(wanted, &mut results).await

@@ -94,6 +94,7 @@ async fn commit_run<'a>(
         lifetime_ms: 1,
         sequence: 1,
         aligned: false,
+        link: None,
     };
     let kind = Kind::OnePhaseCommit(transaction_step::OnePhaseCommit {
         transaction: Some(transaction),

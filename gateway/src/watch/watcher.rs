@@ -17,7 +17,6 @@ use rangedb_proto::internal::v1::NodeChange;
 use rangedb_proto::internal::v1::node_change::Kind;
 use rangedb_proto::v1::{Change, ChangeKind, PreviousValue, WatchResponse};
 use rangedb_service::calls::{CALL_BYTES, CallReservation};
-use rangedb_types::key::SYSTEM_PREFIX;
 use rangedb_types::{RangeId, Span, Timestamp};
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -472,9 +471,7 @@ pub const fn is_temporary(failure: &Failure) -> bool {
 }
 
 fn is_wanted(change: &NodeChange, options: &WatchOptions) -> bool {
-    let is_system_key = change.key.starts_with(SYSTEM_PREFIX);
-    let kind = public_kind(change.kind());
-    !is_system_key && (options.kinds.is_empty() || options.kinds.contains(&kind))
+    options.kinds.is_empty() || options.kinds.contains(&public_kind(change.kind()))
 }
 
 const fn public_kind(kind: Kind) -> ChangeKind {

@@ -94,6 +94,11 @@ class KeyspaceFull(RangeDBError):
     """The key belongs to a key space with a byte limit, which is full and evicts nothing. Nothing was applied."""
 
 
+class ReadOnly(RangeDBError):
+    """The keys are a standby's copy of another cluster, or the call deletes a range of keys that are replicated both
+    ways. Nothing was applied."""
+
+
 class VersionTooOld(RangeDBError):
     """The changes after a version are no longer kept. `oldest_version` is the oldest version that a watch can begin
     with. To miss nothing, begin a watch without a version and read the keys again."""
@@ -229,6 +234,8 @@ def _classify_detail(detail: wire.ErrorDetail, code: grpc.StatusCode, message: s
         return Failure(StorageFull(message), final=True)
     if kind == "keyspace_full":
         return Failure(KeyspaceFull(message), final=True)
+    if kind == "read_only":
+        return Failure(ReadOnly(message), final=True)
     if kind == "version_too_old":
         return Failure(VersionTooOld(message, detail.version_too_old.oldest_version), final=True)
     if kind == "key_locked":

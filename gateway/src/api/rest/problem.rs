@@ -213,6 +213,7 @@ fn of_kind(kind: &Kind) -> (StatusCode, &'static str) {
             Reason::Overflow => (StatusCode::CONFLICT, "overflow"),
             Reason::NotANumber | Reason::Unspecified => (StatusCode::CONFLICT, "not_a_number"),
         },
+        Kind::ReadOnly(_) => (StatusCode::CONFLICT, "read_only"),
         Kind::WriteConflict(_) => (StatusCode::CONFLICT, "write_conflict"),
         Kind::KeyLocked(_) => (StatusCode::CONFLICT, "key_locked"),
         Kind::Deadlock(_) => (StatusCode::CONFLICT, "deadlock"),
@@ -282,6 +283,7 @@ mod tests {
             (unknown, 504, "outcome_unknown", "outcome_unknown"),
             (Failure::StorageFull { message: String::new() }, 507, "storage_full", "never"),
             (Failure::KeyspaceFull { message: String::new() }, 507, "keyspace_full", "never"),
+            (Failure::ReadOnly { message: String::new() }, 409, "read_only", "never"),
             (Failure::VersionTooOld { oldest: Timestamp(9) }, 410, "version_too_old", "never"),
             (Failure::WatchTooSlow, 503, "watch_too_slow", "safe"),
         ] {

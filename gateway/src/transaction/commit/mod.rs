@@ -3,13 +3,16 @@
 //! Owns: the choice between them, and resolving intents after the client has its answer. Must not know: how steps are
 //! executed.
 
+mod link;
 mod resolution;
+
+pub(super) use link::{LinkCommit, commit_for_link};
 
 use super::batch::Batches;
 use super::commit_window::CommitWindow;
 use super::condensed_spans::CondensedSpans;
 use super::outcome::resolve_failed_commit;
-use super::range_batches::{first_batch, for_each_batch, for_each_range, is_large};
+use super::range_batches::{first_batch, for_each_batch_paced, for_each_range, is_large};
 use super::read_set::{ReadCheck, ReadSet};
 use super::steps::{commit_primary, execute_step, single_key_step};
 use super::token::Token;
@@ -122,7 +125,7 @@ pub async fn delete_span(
     let key = if start.is_empty() { Bytes::from_static(&[0]) } else { start.clone() };
     let writes = Arc::new(vec![Write { key, write_op: WriteOp::Check, ttl_ms: 0 }]);
     let committer = Committer {
-        deletion: Some(Arc::new(SpanDeletion { span: (start, end), identity: identity.clone() })),
+        deletion: Some(Arc::new(SpanDeletion { spans: vec![(start, end)], identity: identity.clone() })),
         ..Committer::blind(dispatcher, id, writes, deadline)
     };
     committer.two_phase().await.map_err(|failure| match failure {
@@ -133,10 +136,10 @@ pub async fn delete_span(
     })
 }
 
-/// The deletion of a span as a part of a transaction.
+/// The deletion of spans as a part of a transaction.
 struct SpanDeletion {
-    /// Start and exclusive end.
-    span: (Bytes, Bytes),
+    /// Disjoint: each with its start and its exclusive end.
+    spans: Vec<(Bytes, Bytes)>,
     identity: WriteIdentity,
 }
 
@@ -203,6 +206,8 @@ struct Committer {
     waits_for_older: bool,
     /// The commit timestamp is aligned.
     is_aligned: bool,
+    /// Present for a chunk of a link. Its writes are not paced, because the link has to keep up with its source.
+    link: Option<Arc<LinkCommit>>,
     deadline: Instant,
 }
 
@@ -225,6 +230,7 @@ impl Committer {
             batches: None,
             waits_for_older: false,
             is_aligned: false,
+            link: None,
             deadline,
         }
     }
@@ -276,8 +282,8 @@ impl Committer {
 
     fn intent_spans(&self) -> CondensedSpans {
         let mut spans = CondensedSpans::of_sorted(&self.writes);
-        if let Some(deletion) = &self.deletion {
-            spans.add_span(&deletion.span.0, &deletion.span.1);
+        for (start, end) in self.deletion.iter().flat_map(|deletion| &deletion.spans) {
+            spans.add_span(start, end);
         }
         spans
     }
@@ -315,11 +321,22 @@ impl Committer {
             lifetime_ms: u64::try_from(self.lifetime.as_millis()).unwrap_or(u64::MAX),
             sequence: 1,
             aligned: self.is_aligned && decides_version,
+            link: self.link.as_ref().map(|link| link.wire),
         }
     }
 
     fn writes_to_wire(&self, part: &[usize]) -> Vec<transaction_step::Write> {
-        part.iter().map(|at| self.writes[*at].to_wire()).collect()
+        let to_wire = |at: &usize| match &self.link {
+            Some(link) => link.with_origin(*at, self.writes[*at].to_wire()),
+            None => self.writes[*at].to_wire(),
+        };
+        part.iter().map(to_wire).collect()
+    }
+
+    fn count_lost(&self, writes: u64) {
+        if let Some(link) = &self.link {
+            link.count_lost(writes);
+        }
     }
 
     /// One-phase commit: a single request, without intents.
@@ -337,7 +354,10 @@ impl Committer {
         };
         let step = TransactionStep { first, upper, kind };
         match execute_step(&self.dispatcher, step, self.deadline).await {
-            Ok(result) => Ok(Timestamp(result.version)),
+            Ok(result) => {
+                self.count_lost(result.lost_writes);
+                Ok(Timestamp(result.version))
+            }
             Err(failure) => self.result_after(failure),
         }
     }
@@ -394,13 +414,14 @@ impl Committer {
                 })
             };
             let wanted = std::mem::take(&mut indexes);
-            let done =
-                for_each_batch(&self.dispatcher, &self.writes, wanted, self.deadline, &step).await;
+            let (dispatcher, is_paced) = (&self.dispatcher, self.link.is_none());
+            let done = for_each_batch_paced(dispatcher, &self.writes, wanted, is_paced, self.deadline, &step).await;
             if let Some(failure) = done.failure {
                 return Err(failure);
             }
             for (part, result) in done.results {
                 window.start = window.start.max(Timestamp(result.version));
+                self.count_lost(result.lost_writes);
                 if result.expiry_version != 0 {
                     window.add_expiry(Timestamp(result.expiry_version), &self.writes[part[0]].key);
                     indexes.extend(part);
@@ -486,8 +507,7 @@ impl Committer {
                 identity: Some(identity.clone()),
             })
         };
-        let span = std::slice::from_ref(&deletion.span);
-        for_each_range(&self.dispatcher, span, self.deadline, &step).await
+        for_each_range(&self.dispatcher, &deletion.spans, self.deadline, &step).await
     }
 
     /// Renews the primary's intent for as long as the commit takes.

@@ -2,7 +2,7 @@
 
 use super::{CLEAN_UP_TIMEOUT, Committer, INLINE_BYTES_MAX};
 use crate::errors::Failure;
-use crate::transaction::range_batches::{Keyed, first_batch, for_each_batch};
+use crate::transaction::range_batches::{Keyed, first_batch, for_each_batch_paced};
 use crate::transaction::resolved_primaries::ResolvedPrimary;
 use crate::transaction::status_check::{RollbackPolicy, StatusCheck, TransactionOutcome};
 use crate::transaction::steps::{commit_primary_with, mark_resolved, resolve, resolve_span};
@@ -98,9 +98,10 @@ impl Committer {
             resolve(self.id, keys, version)
         };
         let all = (0..others.len()).collect();
-        let done = for_each_batch(&self.dispatcher, &others, all, self.deadline, &step).await;
-        if let Some(deletion) = &self.deletion {
-            let span = deletion.span.clone();
+        let (dispatcher, is_paced) = (&self.dispatcher, self.link.is_none());
+        let done = for_each_batch_paced(dispatcher, &others, all, is_paced, self.deadline, &step).await;
+        let deleted = self.deletion.as_ref().map(|it| it.spans.clone()).unwrap_or_default();
+        for span in deleted {
             Box::pin(resolve_span(&self.dispatcher, self.id, span, version, self.deadline)).await?;
         }
         done.failure.map_or(Ok(()), Err)

@@ -289,6 +289,7 @@ pub(super) fn describe(request: &DataRequest) -> String {
             Some(Kind::PrewriteSpan(it)) => format!("prewrite_span {}", text(&it.start)),
             Some(Kind::CommitSpan(it)) => format!("commit_span {}", text(&it.start)),
             Some(Kind::DeleteSpan(it)) => format!("delete_span {}", text(&it.start)),
+            Some(Kind::CheckIntents(it)) => format!("check_intents {}", text(&it.start)),
             None => "nothing".to_owned(),
         },
         _ => "another request".to_owned(),

@@ -1,0 +1,167 @@
+//! The changes that a link commits together, and the writes of their transaction.
+
+use crate::transaction::commit::LinkCommit;
+use crate::transaction::write::{Write, WriteOp};
+use bytes::Bytes;
+use rangedb_proto::internal::v1::transaction_step;
+use rangedb_types::key::is_system_key;
+use rangedb_types::{Span, Timestamp};
+
+/// Changes of another cluster, and the position of their link before and after them.
+#[derive(Clone, Debug)]
+pub struct Chunk {
+    pub link_id: u64,
+    /// `None`: the link has no position yet.
+    pub expected: Option<Bytes>,
+    /// `None` removes the position.
+    pub position: Option<Bytes>,
+    pub content: ChunkContent,
+    /// `None`: every write wins.
+    pub two_way: Option<TwoWay>,
+}
+
+/// What a chunk changes besides the position.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ChunkContent {
+    /// In any order. Of several writes of a key, the one with the greatest origin counts, and then the last.
+    Writes(Vec<LinkWrite>),
+    /// The parts of one `DeleteRange`.
+    DeleteSpans(Vec<Span>),
+}
+
+/// A put or delete of another cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LinkWrite {
+    pub key: Bytes,
+    /// `None` deletes the key.
+    pub value: Option<Bytes>,
+    /// Its version there. Not zero.
+    pub origin: Timestamp,
+    /// When the value expires. If that has passed, the key is deleted.
+    pub expiry: Option<Timestamp>,
+}
+
+/// How the writes of a two-way link compare with those of this cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TwoWay {
+    /// The other cluster has the greater id.
+    pub wins_ties: bool,
+    /// Versions of this cluster at or below it are never sent to the other one, so they always lose.
+    pub sent_after: Timestamp,
+}
+
+pub(super) fn position_key(link_id: u64) -> Bytes {
+    format!("_/replication/{link_id}").into()
+}
+
+impl Chunk {
+    /// Sorts the content by key, with one write for each key, and joins spans that touch.
+    pub(super) fn normalize(&mut self) {
+        match &mut self.content {
+            ChunkContent::Writes(writes) => {
+                // A source never sends its own system keys, and must not replace a position here.
+                writes.retain(|write| !is_system_key(&write.key));
+                writes.reverse();
+                writes.sort_by(|a, b| a.key.cmp(&b.key).then(b.origin.cmp(&a.origin)));
+                writes.dedup_by(|later, first| later.key == first.key);
+            }
+            ChunkContent::DeleteSpans(spans) => {
+                spans.sort_by(|a, b| a.start.cmp(&b.start));
+                spans.dedup_by(|next, joined| {
+                    let touches = joined.end.is_empty() || next.start <= joined.end;
+                    if touches && !joined.covers(next) {
+                        joined.end.clone_from(&next.end);
+                    }
+                    touches
+                });
+            }
+        }
+    }
+
+    fn writes(&self) -> &[LinkWrite] {
+        match &self.content {
+            ChunkContent::Writes(writes) => writes,
+            ChunkContent::DeleteSpans(_) => &[],
+        }
+    }
+
+    pub(super) fn greatest_origin(&self) -> Timestamp {
+        self.writes().iter().map(|write| write.origin).max().unwrap_or_default()
+    }
+
+    pub(super) fn deleted_spans(&self) -> Vec<(Bytes, Bytes)> {
+        let ChunkContent::DeleteSpans(spans) = &self.content else { return Vec::new() };
+        spans.iter().map(|span| (span.start.clone().into(), span.end.clone().into())).collect()
+    }
+
+    /// The sorted writes of a transaction that begins at `now`, with the position among them.
+    pub(super) fn writes_at(&self, now: Timestamp) -> (Vec<Write>, LinkCommit) {
+        let write = |key: Bytes, value: Option<Bytes>| Write {
+            key,
+            write_op: value.map_or(WriteOp::Delete, WriteOp::Put),
+            ttl_ms: 0,
+        };
+        let (mut writes, mut origins) = (Vec::new(), Vec::new());
+        for LinkWrite { key, value, origin, expiry } in self.writes() {
+            let is_alive = expiry.is_none_or(|expiry| expiry > now);
+            writes.push(write(key.clone(), value.clone().filter(|_| is_alive)));
+            origins.push((*origin, expiry.unwrap_or_default()));
+        }
+        let key = position_key(self.link_id);
+        let at = writes.partition_point(|write| write.key < key);
+        writes.insert(at, write(key, self.position.clone()));
+        origins.insert(at, (Timestamp::ZERO, Timestamp::ZERO));
+        let link = transaction_step::Link {
+            id: self.link_id,
+            two_way: self.two_way.is_some(),
+            wins_ties: self.two_way.is_some_and(|rule| rule.wins_ties),
+            sent_after_version: self.two_way.map_or(0, |rule| rule.sent_after.0),
+        };
+        (writes, LinkCommit::new(link, origins))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn normalized(content: ChunkContent) -> Chunk {
+        let position = Some(Bytes::from_static(b"p"));
+        let mut chunk = Chunk { link_id: 7, expected: None, position, content, two_way: None };
+        chunk.normalize();
+        chunk
+    }
+
+    #[test]
+    fn the_newest_write_of_each_key_is_committed_with_the_position() {
+        let put = |key: &'static str, value: &'static str, origin, expiry: Option<u64>| LinkWrite {
+            key: key.into(),
+            value: Some(value.into()),
+            origin: Timestamp(origin),
+            expiry: expiry.map(Timestamp),
+        };
+        let chunk = normalized(ChunkContent::Writes(vec![
+            put("b", "new", 5, Some(101)),
+            put("b", "old", 4, None),
+            put("_/replication/7", "foreign", 9, None),
+            put("A", "expired", 6, Some(100)),
+        ]));
+        assert_eq!(chunk.greatest_origin(), Timestamp(6));
+        let (writes, _) = chunk.writes_at(Timestamp(100));
+        let writes: Vec<_> = writes.into_iter().map(|it| (it.key, it.write_op)).collect();
+        let expected = [
+            (Bytes::from("A"), WriteOp::Delete),
+            (Bytes::from("_/replication/7"), WriteOp::Put("p".into())),
+            (Bytes::from("b"), WriteOp::Put("new".into())),
+        ];
+        assert_eq!(writes, expected);
+    }
+
+    #[test]
+    fn the_parts_of_a_deletion_are_joined() {
+        let span = |start: &str, end: &str| Span { start: start.into(), end: end.into() };
+        let parts = vec![span("x", ""), span("c", "e"), span("", "c"), span("d", "d1"), span("y", "z")];
+        let joined = ChunkContent::DeleteSpans(vec![span("", "e"), span("x", "")]);
+        assert_eq!(normalized(ChunkContent::DeleteSpans(parts)).content, joined);
+    }
+}

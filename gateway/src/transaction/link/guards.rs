@@ -1,0 +1,88 @@
+//! Waits until the write guards that placement stores are in force on the storage nodes.
+//!
+//! A node checks a write after it has fetched its timestamp. So once all nodes have confirmed a guard, every write that
+//! passed without it has a timestamp in the past, and ends as a version or as an intent.
+
+use crate::backoff::Backoff;
+use crate::dispatch::Dispatcher;
+use crate::errors::Failure;
+use crate::transaction::range_batches::for_each_range;
+use bytes::Bytes;
+use rangedb_placement_client::PlacementClient;
+use rangedb_proto::internal::v1::placement_backups_client::PlacementBackupsClient;
+use rangedb_proto::internal::v1::transaction_step::{CheckIntents, Kind};
+use rangedb_proto::internal::v1::{CheckWriteGuardsRequest, CheckWriteGuardsResponse};
+use rangedb_types::{NodeId, Span, Timestamp};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// How long nodes may take to confirm, or to reach a new leader of placement.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(10);
+const PAUSE_FIRST: Duration = Duration::from_millis(2);
+const PAUSE_MAX: Duration = Duration::from_millis(200);
+
+/// Waits until the connected nodes follow the guards as they are stored now. Returns the nodes that have not confirmed
+/// them, connected or not.
+///
+/// # Errors
+/// `PlacementUnavailable`.
+pub async fn await_guards(
+    placement: &PlacementClient,
+    deadline: Instant,
+) -> Result<Vec<NodeId>, Failure> {
+    unconfirmed_nodes(placement, false, deadline).await
+}
+
+/// Waits until nothing can change a span for which placement stores a read-only guard. Returns a version above which
+/// only its link and expiry change the span.
+///
+/// # Errors
+/// `ChangeRefused` if a node does not confirm the guard; `KeyLocked` if a transaction is still committing at the
+/// deadline; those of a read.
+pub async fn final_version(
+    dispatcher: &Arc<Dispatcher>,
+    placement: &PlacementClient,
+    span: &Span,
+    deadline: Instant,
+) -> Result<Timestamp, Failure> {
+    if let Some(node) = unconfirmed_nodes(placement, true, deadline).await?.first() {
+        let message = format!(
+            "node {node} has not confirmed that the keys are read-only; start it, or remove it with `rangedb-cli admin nodes remove {node}`"
+        );
+        return Err(Failure::ChangeRefused { code: tonic::Code::Unavailable, message });
+    }
+    let version = dispatcher.timestamp(deadline).await?.0;
+    let step = |start: &Bytes, end: &Bytes| {
+        Kind::CheckIntents(CheckIntents { start: start.clone(), end: end.clone(), version })
+    };
+    let spans = [(Bytes::from(span.start.clone()), Bytes::from(span.end.clone()))];
+    Box::pin(for_each_range(dispatcher, &spans, deadline, &step)).await?;
+    // The transactions of the last intents may have committed above the first timestamp.
+    dispatcher.timestamp(deadline).await
+}
+
+/// `needs_all`: also waits for nodes that are not connected.
+async fn unconfirmed_nodes(
+    placement: &PlacementClient,
+    needs_all: bool,
+    deadline: Instant,
+) -> Result<Vec<NodeId>, Failure> {
+    let now = Instant::now();
+    // The last call needs time, too.
+    let until = now + CONFIRMATION_TIMEOUT.min(deadline.saturating_duration_since(now) * 3 / 4);
+    let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
+    loop {
+        let attempt = |channel| async move {
+            let mut rpc = PlacementBackupsClient::new(channel);
+            rpc.check_write_guards(CheckWriteGuardsRequest {}).await
+        };
+        let checked = placement.call_channel(attempt, deadline).await;
+        let CheckWriteGuardsResponse { unconfirmed_node_ids: nodes, any_connected } =
+            checked.map_err(|error| Failure::PlacementUnavailable { why: error.to_string() })?;
+        if nodes.is_empty() || !(needs_all || any_connected) || Instant::now() >= until {
+            return Ok(nodes.into_iter().map(NodeId).collect());
+        }
+        sleep(backoff.pause()).await;
+    }
+}
