@@ -158,9 +158,10 @@ pub fn exit_of(status: &Status, effect: Effect) -> Exit {
             | Kind::KeyspaceFull(_)
             | Kind::WatchTooSlow(_)
             | Kind::PlacementUnavailable(_) => Exit::Unavailable,
-            Kind::SystemKeyRefused(_) | Kind::ReadOnly(_) | Kind::NotAuthenticated(_) | Kind::PermissionDenied(_) => {
-                Exit::Refused
-            }
+            Kind::SystemKeyRefused(_)
+            | Kind::ReadOnly(_)
+            | Kind::NotAuthenticated(_)
+            | Kind::PermissionDenied(_) => Exit::Refused,
             Kind::NotImplemented(_) => Exit::Other,
         })
     }) {

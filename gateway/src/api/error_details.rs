@@ -27,9 +27,10 @@ impl Failure {
             Self::NotAuthenticated { .. } => Code::Unauthenticated,
             Self::NotAvailable { .. } => Code::Unimplemented,
             Self::ChangeRefused { code, .. } => *code,
-            Self::ConditionFailed { .. } | Self::ReadOnly { .. } | Self::NotANumber { .. } | Self::Overflow { .. } => {
-                Code::FailedPrecondition
-            }
+            Self::ConditionFailed { .. }
+            | Self::ReadOnly { .. }
+            | Self::NotANumber { .. }
+            | Self::Overflow { .. } => Code::FailedPrecondition,
             Self::RangeUnavailable { .. }
             | Self::PlacementUnavailable { .. }
             | Self::PrefixClosed { .. }

@@ -31,7 +31,10 @@ impl JobError {
             Self::Archive(error) => error.is_retryable(),
             Self::Cluster(failure) => !matches!(
                 failure,
-                Failure::Invalid { .. } | Failure::ReadOnly { .. } | Failure::TooLarge { .. } | Failure::VersionTooOld { .. }
+                Failure::Invalid { .. }
+                    | Failure::ReadOnly { .. }
+                    | Failure::TooLarge { .. }
+                    | Failure::VersionTooOld { .. }
             ),
             Self::Placement(error) => error.is_retryable(),
             Self::Refused(_) => false,

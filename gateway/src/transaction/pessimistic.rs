@@ -185,7 +185,9 @@ pub async fn commit_pessimistic(
         Ok(version) => commit.resolve_in_background(Some(*version)),
         // What it read has changed, it yields to another transaction, or its keys are read-only: its locks would only make
         // others wait.
-        Err(Failure::WriteConflict { .. } | Failure::KeyLocked { .. } | Failure::ReadOnly { .. }) => {
+        Err(
+            Failure::WriteConflict { .. } | Failure::KeyLocked { .. } | Failure::ReadOnly { .. },
+        ) => {
             roll_back_in_background(dispatcher, token);
         }
         Err(Failure::TransactionOutcomeUnknown { .. }) => {}

@@ -32,7 +32,13 @@ impl Write {
             WriteOp::Check => write::WriteOp::Check(transaction_step::Nothing {}),
         };
         let (key, ttl_ms) = (self.key.clone(), self.ttl_ms);
-        transaction_step::Write { key, write_op: Some(write_op), ttl_ms, origin_version: 0, expiry_version: 0 }
+        transaction_step::Write {
+            key,
+            write_op: Some(write_op),
+            ttl_ms,
+            origin_version: 0,
+            expiry_version: 0,
+        }
     }
 }
 

@@ -148,7 +148,13 @@ impl Model {
         for (key, versions) in self.versions.iter().filter(|(key, _)| is_asked_for(key)) {
             changes.extend(versions.iter().map(|(&version, kind)| {
                 let previous = self.get(key, version.prev()).filter(|_| query.previous_values);
-                Change { key: key.clone().into(), version, kind: kind.clone(), previous, origin: Timestamp::ZERO }
+                Change {
+                    key: key.clone().into(),
+                    version,
+                    kind: kind.clone(),
+                    previous,
+                    origin: Timestamp::ZERO,
+                }
             }));
         }
         for (deleted, version) in &self.deletions {

@@ -41,8 +41,13 @@ pub(super) fn history((page, log_index): (HistoryPage, u64)) -> Answer {
 fn change(change: Change) -> wire::NodeChange {
     let Change { key, version, kind, previous, origin } = change;
     let previous = previous.map(|previous| value(Some(previous)));
-    let encoded =
-        wire::NodeChange { key, version: version.0, previous, origin_version: origin.0, ..wire::NodeChange::default() };
+    let encoded = wire::NodeChange {
+        key,
+        version: version.0,
+        previous,
+        origin_version: origin.0,
+        ..wire::NodeChange::default()
+    };
     match kind {
         ChangeKind::Put { value, expiry } => wire::NodeChange {
             value,

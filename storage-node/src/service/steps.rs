@@ -7,7 +7,9 @@ use crate::execution::RequestError;
 use crate::execution::txn::{ReadSet, StepResult, TransactionStep};
 use bytes::Bytes;
 use rangedb_mvcc::record::Origin;
-use rangedb_mvcc::txn::{ConflictRule, Link, PrimaryStatus, PrimaryStatusQuery, SecondaryStatus, Transaction, WriteOp};
+use rangedb_mvcc::txn::{
+    ConflictRule, Link, PrimaryStatus, PrimaryStatusQuery, SecondaryStatus, Transaction, WriteOp,
+};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_types::{Span, Timestamp, TransactionId};

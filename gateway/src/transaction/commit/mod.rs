@@ -125,7 +125,10 @@ pub async fn delete_span(
     let key = if start.is_empty() { Bytes::from_static(&[0]) } else { start.clone() };
     let writes = Arc::new(vec![Write { key, write_op: WriteOp::Check, ttl_ms: 0 }]);
     let committer = Committer {
-        deletion: Some(Arc::new(SpanDeletion { spans: vec![(start, end)], identity: identity.clone() })),
+        deletion: Some(Arc::new(SpanDeletion {
+            spans: vec![(start, end)],
+            identity: identity.clone(),
+        })),
         ..Committer::blind(dispatcher, id, writes, deadline)
     };
     committer.two_phase().await.map_err(|failure| match failure {
@@ -415,7 +418,15 @@ impl Committer {
             };
             let wanted = std::mem::take(&mut indexes);
             let (dispatcher, is_paced) = (&self.dispatcher, self.link.is_none());
-            let done = for_each_batch_paced(dispatcher, &self.writes, wanted, is_paced, self.deadline, &step).await;
+            let done = for_each_batch_paced(
+                dispatcher,
+                &self.writes,
+                wanted,
+                is_paced,
+                self.deadline,
+                &step,
+            )
+            .await;
             if let Some(failure) = done.failure {
                 return Err(failure);
             }

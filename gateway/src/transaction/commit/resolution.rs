@@ -99,7 +99,8 @@ impl Committer {
         };
         let all = (0..others.len()).collect();
         let (dispatcher, is_paced) = (&self.dispatcher, self.link.is_none());
-        let done = for_each_batch_paced(dispatcher, &others, all, is_paced, self.deadline, &step).await;
+        let done =
+            for_each_batch_paced(dispatcher, &others, all, is_paced, self.deadline, &step).await;
         let deleted = self.deletion.as_ref().map(|it| it.spans.clone()).unwrap_or_default();
         for span in deleted {
             Box::pin(resolve_span(&self.dispatcher, self.id, span, version, self.deadline)).await?;

@@ -160,7 +160,8 @@ mod tests {
     #[test]
     fn the_parts_of_a_deletion_are_joined() {
         let span = |start: &str, end: &str| Span { start: start.into(), end: end.into() };
-        let parts = vec![span("x", ""), span("c", "e"), span("", "c"), span("d", "d1"), span("y", "z")];
+        let parts =
+            vec![span("x", ""), span("c", "e"), span("", "c"), span("d", "d1"), span("y", "z")];
         let joined = ChunkContent::DeleteSpans(vec![span("", "e"), span("x", "")]);
         assert_eq!(normalized(ChunkContent::DeleteSpans(parts)).content, joined);
     }

@@ -113,7 +113,8 @@ async fn try_commit(
         return Ok(CommittedChunk { version: current.map_or(id, |(_, at)| at), lost: 0 });
     }
     let (version, lost) =
-        commit_for_link(dispatcher, id, chunk.writes_at(id), chunk.deleted_spans(), deadline).await?;
+        commit_for_link(dispatcher, id, chunk.writes_at(id), chunk.deleted_spans(), deadline)
+            .await?;
     dispatcher.metrics.replication_lost_writes.inc_by(lost);
     Ok(CommittedChunk { version, lost })
 }

@@ -8,7 +8,9 @@ use super::stamp::beats_stamp;
 use super::{ActionError, Result, Transaction};
 use crate::key::{encode_key, versioned_key};
 use crate::read::expiry_at;
-use crate::record::{LockKind, LockRecord, Origin, WriteKind, WriteRecord, encode_spans, encode_value};
+use crate::record::{
+    LockKind, LockRecord, Origin, WriteKind, WriteRecord, encode_spans, encode_value,
+};
 use crate::write::{SHORT_VALUE_BYTES_MAX, expiry};
 use crate::{Mutation, TombstoneSet};
 use bytes::Bytes;
@@ -122,12 +124,11 @@ pub fn prepare_write(
         _ => Content::New(write_op),
     };
     let is_blind = txn.snapshot_ts.is_zero() || origin.is_some();
-    let snapshot_expiry =
-        if is_blind || own.as_ref().is_some_and(|own| own.pessimistic) {
-            None
-        } else {
-            expiry_at(snapshot, &key, txn.snapshot_ts)?.filter(|expiry| *expiry > txn.snapshot_ts)
-        };
+    let snapshot_expiry = if is_blind || own.as_ref().is_some_and(|own| own.pessimistic) {
+        None
+    } else {
+        expiry_at(snapshot, &key, txn.snapshot_ts)?.filter(|expiry| *expiry > txn.snapshot_ts)
+    };
     Ok(PreparedWrite { key, content, own, snapshot_expiry })
 }
 
@@ -364,7 +365,8 @@ pub fn commit_intent(
     let record = commit_record(lock.kind, lock.id(), lock.short_value.as_deref());
     let (expiry, origin) = expiry_and_origin(commit_ts, lock.ttl_ms, lock.origin);
     let intent_spans = &encode_spans(unresolved.unwrap_or_default());
-    let record = WriteRecord { unresolved: unresolved.is_some(), intent_spans, expiry, origin, ..record };
+    let record =
+        WriteRecord { unresolved: unresolved.is_some(), intent_spans, expiry, origin, ..record };
     mutations.push(put_record(key, &record, commit_ts));
     mutations
 }

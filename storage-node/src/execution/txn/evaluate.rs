@@ -322,7 +322,10 @@ impl TransactionStep {
                     write.into_intent(&transaction, version, others)
                 });
                 let replicated = |lost| StepResult::Replicated { version: min_commit_ts, lost };
-                (mutations.collect(), lost.map_or(StepResult::Prewritten(min_commit_ts), replicated))
+                (
+                    mutations.collect(),
+                    lost.map_or(StepResult::Prewritten(min_commit_ts), replicated),
+                )
             }
             Self::OnePhaseCommit { transaction, .. } => {
                 let versions =

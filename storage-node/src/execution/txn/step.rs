@@ -4,7 +4,9 @@ use crate::execution::latch::{Mode, Part, Scope};
 use crate::execution::write::WriteIdentity;
 use bytes::Bytes;
 use rangedb_mvcc::Value;
-use rangedb_mvcc::txn::{Link, PrimaryStatus, PrimaryStatusQuery, SecondaryStatus, Transaction, WriteOp};
+use rangedb_mvcc::txn::{
+    Link, PrimaryStatus, PrimaryStatusQuery, SecondaryStatus, Transaction, WriteOp,
+};
 use rangedb_types::{Span, Timestamp, TransactionId};
 
 /// A one-phase commit of more keys takes one latch on their span.

@@ -67,9 +67,10 @@ impl Incrementer {
         let place = self.join(increment);
         async move {
             match (place?.wait(deadline).await, retry) {
-                (Err(refusal @ (RequestError::IncrementRefused(_) | RequestError::ReadOnly(_))), Some((this, increment))) => {
-                    Box::pin(this.fence_and_refuse(increment, refusal)).await
-                }
+                (
+                    Err(refusal @ (RequestError::IncrementRefused(_) | RequestError::ReadOnly(_))),
+                    Some((this, increment)),
+                ) => Box::pin(this.fence_and_refuse(increment, refusal)).await,
                 (result, _) => result,
             }
         }
