@@ -10,7 +10,7 @@ use super::survey::{
     range_list, release_order,
 };
 use Severity::{Critical, Note, Warning};
-use rangedb_service::inspection::{ERROR_AGE_MAX, ProcessReport};
+use rangedb_report::{ERROR_AGE_MAX, ProcessReport};
 use rangedb_types::Timestamp;
 use serde::Serialize;
 use std::collections::BTreeSet;

@@ -5,7 +5,7 @@ use rangedb_proto::v1::{
     ClusterStatusResponse, ConfigEntry, NodeStatus, PlacementMember, ProcessStatus, RangeStatus,
     UpgradeStatus, VersionHold,
 };
-use rangedb_service::inspection::ProcessReport;
+use rangedb_report::ProcessReport;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::time::{Duration, SystemTime};

@@ -5,8 +5,7 @@ use rangedb_proto::v1::{
     ConfigEntry, NodeStatus, PendingWork, PlacementMember, ProcessStatus, RangeStatus,
     ReplicaStatus, VersionHold,
 };
-use rangedb_service::encryption::EncryptionStatus;
-use rangedb_service::inspection::ProcessReport;
+use rangedb_report::{EncryptionStatus, ProcessReport};
 use std::time::{Duration, UNIX_EPOCH};
 
 const NOW_MS: u64 = 1_800_000_000_000;

@@ -4,7 +4,7 @@
 //! report has no keys, values or secrets; making one needs neither the disk nor another process; only one is made at a
 //! time.
 
-pub use crate::request_counts::RequestCounts;
+pub use rangedb_report::{ERROR_AGE_MAX, ProcessDetails, ProcessReport, RequestCounts};
 
 use crate::encryption::{EncryptionStatus, FolderKeys};
 use crate::http::Health;
@@ -14,65 +14,19 @@ use crate::request_counts::request_counts;
 use prometheus::TextEncoder;
 use prometheus::proto::{MetricFamily, MetricType};
 use rangedb_types::{Random as _, SystemClock, SystemRandom, WallClock as _};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 use tokio::sync::Mutex;
 use tonic::Status;
 
-/// An ERROR in the log is reported for this long.
-pub const ERROR_AGE_MAX: Duration = Duration::from_secs(600);
 /// With the recent log, these keep a report below the 4 MiB of a gRPC message.
 const METRICS_CHARS_MAX: usize = 1 << 20;
 const THREADS_MAX: usize = 1024;
 
 /// Identifies the process to which the metrics belong.
 static PROCESS: LazyLock<String> = LazyLock::new(|| format!("{:032x}", SystemRandom.next_id()));
-
-/// The state of a process. It is sent as JSON; missing fields have their defaults, and unknown ones are ignored.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ProcessReport {
-    /// Random, chosen at the start. Identifies a process that has several addresses.
-    pub instance: String,
-    /// Random. Servers that share a process have the same one, and report the same gauges, counters and requests.
-    pub process: String,
-    /// The advertised gRPC address.
-    pub address: String,
-    pub software_version: String,
-    pub uptime_ms: u64,
-    /// The wall clock, in milliseconds since the Unix epoch.
-    pub clock_ms: u64,
-    /// Why the process is not ready.
-    pub not_ready: Option<String>,
-    /// The message of the last ERROR within [`ERROR_AGE_MAX`].
-    pub last_error: Option<String>,
-    /// For each gauge, the greatest value of its series.
-    pub gauges: BTreeMap<String, f64>,
-    /// For each counter, the sum of its series.
-    pub counters: BTreeMap<String, f64>,
-    pub requests: Vec<RequestCounts>,
-    /// `None` if the process has no encrypted folder.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub encryption: Option<EncryptionStatus>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub details: Option<ProcessDetails>,
-}
-
-/// The large parts of a report.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ProcessDetails {
-    pub settings: Value,
-    /// In the text format of Prometheus.
-    pub metrics: String,
-    /// One line for each thread.
-    pub threads: String,
-    /// One JSON object a line.
-    pub log: String,
-}
 
 /// Makes the reports of one server.
 pub struct Inspector {

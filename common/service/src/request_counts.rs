@@ -1,27 +1,11 @@
 //! The requests that a process has served, for its report. Owns: which metrics they are taken from.
 
 use prometheus::proto::{Metric, MetricFamily};
-use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use rangedb_report::RequestCounts;
 
 /// For each server, the labels of its metrics for the kind of a request and for its result.
 const SERVERS: [(&str, &str, &str); 2] =
     [("gateway", "method", "code"), ("node", "kind", "result")];
-
-/// The finished requests of one kind since the start of the process.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct RequestCounts {
-    /// `gateway` or `node`. A process may be both.
-    pub server: String,
-    /// Such as `get`.
-    pub kind: String,
-    pub count: u64,
-    /// Durations in seconds, ascending, each with the number of requests that took at most so long.
-    pub buckets: Vec<(f64, u64)>,
-    /// The number of requests by their result, such as `ok`.
-    pub results: BTreeMap<String, u64>,
-}
 
 /// The kinds of which at least one request has finished.
 pub(crate) fn request_counts(metrics: &[MetricFamily]) -> Vec<RequestCounts> {

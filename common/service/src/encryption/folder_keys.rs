@@ -9,28 +9,13 @@ use super::supplied_keys::store;
 use super::{EncryptionSettings, KEYS_FILE, KeyError, SuppliedKeys};
 use parking_lot::Mutex;
 use rangedb_encryption::{Keyring, WrappedKeys};
+use rangedb_report::EncryptionStatus;
 use rangedb_types::{SystemClock, WallClock as _};
-use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
-
-/// What a process reports about its keys. Keys are named by their fingerprints.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct EncryptionStatus {
-    /// The master key that the next start needs.
-    pub master_key: String,
-    /// What the key file or command gave last, the active key first.
-    pub offered_master_keys: Vec<String>,
-    pub data_keys: u32,
-    /// Of the newest data key.
-    pub data_key_age_seconds: u64,
-    /// Why the last attempt to read the master keys, or to rotate, has failed.
-    pub last_error: Option<String>,
-}
 
 /// The keys of one folder.
 #[derive(Debug)]

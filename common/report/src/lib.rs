@@ -1,0 +1,85 @@
+//! What a process reports about itself to administrators (docs/diagnosis.md).
+//!
+//! Owns: the form of the report, so that its readers need none of the libraries of a server. Must not know: how it is
+//! made, requested or judged.
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// An ERROR in the log is reported for this long.
+pub const ERROR_AGE_MAX: Duration = Duration::from_secs(600);
+
+/// The state of a process. It is sent as JSON; missing fields have their defaults, and unknown ones are ignored.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ProcessReport {
+    /// Random, chosen at the start. Identifies a process that has several addresses.
+    pub instance: String,
+    /// Random. Servers that share a process have the same one, and report the same gauges, counters and requests.
+    pub process: String,
+    /// The advertised gRPC address.
+    pub address: String,
+    pub software_version: String,
+    pub uptime_ms: u64,
+    /// The wall clock, in milliseconds since the Unix epoch.
+    pub clock_ms: u64,
+    /// Why the process is not ready.
+    pub not_ready: Option<String>,
+    /// The message of the last ERROR within [`ERROR_AGE_MAX`].
+    pub last_error: Option<String>,
+    /// For each gauge, the greatest value of its series.
+    pub gauges: BTreeMap<String, f64>,
+    /// For each counter, the sum of its series.
+    pub counters: BTreeMap<String, f64>,
+    pub requests: Vec<RequestCounts>,
+    /// `None` if the process has no encrypted folder.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub encryption: Option<EncryptionStatus>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub details: Option<ProcessDetails>,
+}
+
+/// The large parts of a report.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ProcessDetails {
+    pub settings: Value,
+    /// In the text format of Prometheus.
+    pub metrics: String,
+    /// One line for each thread.
+    pub threads: String,
+    /// One JSON object a line.
+    pub log: String,
+}
+
+/// The finished requests of one kind since the start of the process.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RequestCounts {
+    /// `gateway` or `node`. A process may be both.
+    pub server: String,
+    /// Such as `get`.
+    pub kind: String,
+    pub count: u64,
+    /// Durations in seconds, ascending, each with the number of requests that took at most so long.
+    pub buckets: Vec<(f64, u64)>,
+    /// The number of requests by their result, such as `ok`.
+    pub results: BTreeMap<String, u64>,
+}
+
+/// What a process reports about its keys. Keys are named by their fingerprints.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct EncryptionStatus {
+    /// The master key that the next start needs.
+    pub master_key: String,
+    /// What the key file or command gave last, the active key first.
+    pub offered_master_keys: Vec<String>,
+    pub data_keys: u32,
+    /// Of the newest data key.
+    pub data_key_age_seconds: u64,
+    /// Why the last attempt to read the master keys, or to rotate, has failed.
+    pub last_error: Option<String>,
+}
