@@ -8,7 +8,7 @@ mod rules;
 mod survey;
 
 pub use rules::{Diagnosis, Severity, diagnose};
-pub use survey::{ClusterFacts, ServerKind, Survey, SurveyedProcess, has_majority};
+pub use survey::{ClusterFacts, ServerKind, Survey, SurveyedProcess, has_majority, is_live};
 
 #[cfg(test)]
 mod tests;

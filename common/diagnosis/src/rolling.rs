@@ -98,8 +98,7 @@ pub fn next_step(survey: &Survey, goal: &RollingGoal) -> Result<RollingStep, Str
     let siblings =
         survey.processes.iter().filter(|it| it.address == next.address && it.kind != next.kind);
     blockers.extend(siblings.chain([next]).filter_map(|part| match part.kind {
-        ServerKind::Placement => member_blocker(cluster, part),
-        ServerKind::Node => node_blocker(cluster, part).or_else(|| damage_blocker(cluster, part)),
+        ServerKind::Placement | ServerKind::Node => majority_blocker(cluster, part),
         ServerKind::Gateway => gateway_blocker(survey, part, goal),
     }));
     let action = RollingAction::Restart {
@@ -171,6 +170,17 @@ fn process_blocker(cluster: &ClusterFacts, process: &SurveyedProcess) -> Option<
 fn leaderless_blocker(cluster: &ClusterFacts) -> Option<String> {
     let ranges = range_list(cluster.ranges.iter().filter(|range| range.leader_node_id == 0))?;
     Some(format!("there is no leader for {ranges}"))
+}
+
+/// Why placement or a range needs the data of this process now.
+pub fn majority_blocker(cluster: &ClusterFacts, process: &SurveyedProcess) -> Option<String> {
+    match process.kind {
+        ServerKind::Placement => member_blocker(cluster, process),
+        ServerKind::Node => {
+            node_blocker(cluster, process).or_else(|| damage_blocker(cluster, process))
+        }
+        ServerKind::Gateway => None,
+    }
 }
 
 fn member_blocker(cluster: &ClusterFacts, member: &SurveyedProcess) -> Option<String> {

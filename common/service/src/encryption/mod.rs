@@ -13,8 +13,8 @@ mod supplied_keys;
 
 pub use error::KeyError;
 pub use folder_keys::FolderKeys;
-pub use rangedb_report::EncryptionStatus;
 pub use rangedb_encryption::{Keyring, TRAILER_BYTES};
+pub use rangedb_report::EncryptionStatus;
 pub use settings::{EncryptionArgs, EncryptionSettings};
 pub use supplied_keys::{KEYS_FILE, SuppliedKeys};
 
