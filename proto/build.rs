@@ -8,6 +8,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "rangedb/v1/diagnostics.proto",
         "rangedb/v1/key_value.proto",
         "rangedb/v1/transactions.proto",
+        "rangedb/v1/queries.proto",
         "rangedb/v1/admin.proto",
         "rangedb/v1/backup.proto",
         "rangedb/v1/replication.proto",

@@ -29,7 +29,7 @@ pub const PIPELINE_OPERATIONS_MAX: usize = 16_384;
 const TRANSACTION_FIELDS_MAX: usize = 1_000_100;
 const CALL_FIELDS_MAX: usize = 20_000;
 
-const LIST_LIMITS: [ListLimits; 10] = [
+const LIST_LIMITS: [ListLimits; 11] = [
     ListLimits {
         message: "PipelineRequest",
         fields_max: PIPELINE_OPERATIONS_MAX,
@@ -40,6 +40,7 @@ const LIST_LIMITS: [ListLimits; 10] = [
     ListLimits::flat("BatchGetRequest", CALL_FIELDS_MAX),
     ListLimits::flat("ConditionalRequest", CALL_FIELDS_MAX),
     ListLimits::flat("CreateLinkRequest", CALL_FIELDS_MAX),
+    ListLimits::flat("QueryRequest", CALL_FIELDS_MAX),
     ListLimits::flat("PutUserRequest", CALL_FIELDS_MAX),
     ListLimits::flat("PutRoleRequest", CALL_FIELDS_MAX),
     ListLimits::flat("CreateApiKeyRequest", CALL_FIELDS_MAX),

@@ -1,0 +1,172 @@
+//! Evaluates a query on the rows of one page, on a storage node.
+//!
+//! Invariant: the result stays within the bytes of the page, unless it has only one row.
+
+use crate::aggregate::{Aggregate, State};
+use crate::encoding::encode_sorted;
+use crate::error::ResultError;
+use crate::filter::{Input, Source};
+use crate::limits::ROW_BYTES_MAX;
+use crate::partial::{Groups, OVERHEAD_BYTES, SortedRows, write_part};
+use crate::query::{Query, Shape, Sort};
+
+/// What has become of a row.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Progress {
+    /// It is dealt with, whether it matches or not.
+    Taken,
+    /// It is taken, and no more rows are wanted.
+    Complete,
+    /// It does not fit, and begins the next page.
+    Full,
+}
+
+/// The result of one page. Only one of `listed`, `sorted` and `groups` is used, by the shape of the query.
+pub struct Collector<'q> {
+    query: &'q Query,
+    bytes_max: usize,
+    rows_max: u64,
+    /// The matching rows that were taken.
+    matched: u64,
+    listed: Vec<u8>,
+    sorted: SortedRows,
+    groups: Groups,
+    /// The sort key or the group of the present row.
+    key: Vec<u8>,
+    scratch: Vec<u8>,
+}
+
+impl<'q> Collector<'q> {
+    /// `rows_max` applies to a query in key order; 0 is no limit.
+    #[must_use]
+    pub fn new(query: &'q Query, bytes_max: usize, rows_max: u64) -> Self {
+        Self {
+            query,
+            bytes_max: bytes_max.min(ROW_BYTES_MAX),
+            rows_max,
+            matched: 0,
+            listed: Vec::new(),
+            sorted: SortedRows::default(),
+            groups: Groups::default(),
+            key: Vec::new(),
+            scratch: Vec::new(),
+        }
+    }
+
+    /// Adds the next row in key order.
+    ///
+    /// # Errors
+    /// `RowTooLarge`.
+    pub fn add(&mut self, key: &[u8], value: &[u8], version: u64) -> Result<Progress, ResultError> {
+        let query = self.query;
+        let input = Input { key, version, fields: query.fields.extract(value) };
+        if query.filter.evaluate(&input) != Some(true) {
+            return Ok(Progress::Taken);
+        }
+        let progress = match &query.shape {
+            Shape::Rows { cells, order } if order.is_empty() => self.list(&input, cells)?,
+            Shape::Rows { cells, order } => self.sort(&input, cells, order)?,
+            Shape::Groups { by, aggregates, .. } => self.group(&input, by, aggregates)?,
+        };
+        self.matched += u64::from(progress != Progress::Full);
+        Ok(progress)
+    }
+
+    /// The bytes for [`Merger::add`](crate::Merger::add).
+    #[must_use]
+    pub fn finish(self) -> Vec<u8> {
+        let mut page = self.listed;
+        self.sorted.write(&mut page);
+        if let Shape::Groups { aggregates, .. } = &self.query.shape {
+            self.groups.write(aggregates, &mut page);
+        }
+        page
+    }
+
+    const fn has_room_for(&self, total_bytes: usize) -> bool {
+        self.matched == 0 || total_bytes <= self.bytes_max
+    }
+
+    fn list(&mut self, input: &Input<'_>, cells: &[Source]) -> Result<Progress, ResultError> {
+        self.write_cells(input, cells)?;
+        // The gateway makes a string of each cell, within the memory that it has reserved for the page.
+        let overhead = (self.matched as usize + 1) * (cells.len() + 1) * OVERHEAD_BYTES;
+        if !self.has_room_for(self.listed.len() + self.scratch.len() + overhead) {
+            return Ok(Progress::Full);
+        }
+        self.listed.extend_from_slice(&self.scratch);
+        Ok(if self.matched + 1 == self.rows_max { Progress::Complete } else { Progress::Taken })
+    }
+
+    fn sort(
+        &mut self,
+        input: &Input<'_>,
+        cells: &[Source],
+        order: &[Sort<Source>],
+    ) -> Result<Progress, ResultError> {
+        self.write_key(input, order.iter().copied())?;
+        let limit = self.query.limit.unwrap_or(u64::MAX);
+        if !self.sorted.admits(&self.key, limit) {
+            return Ok(Progress::Taken);
+        }
+        self.write_cells(input, cells)?;
+        let bytes = check_row(SortedRows::row_bytes(&self.key, &self.scratch))?;
+        if !self.has_room_for(self.sorted.bytes + bytes) {
+            return Ok(Progress::Full);
+        }
+        self.sorted.insert(&self.key, &self.scratch, limit);
+        Ok(Progress::Taken)
+    }
+
+    fn group(
+        &mut self,
+        input: &Input<'_>,
+        by: &[Source],
+        aggregates: &[Aggregate],
+    ) -> Result<Progress, ResultError> {
+        self.write_key(input, by.iter().map(|by| Sort { by: *by, is_descending: false }))?;
+        let growth = |aggregate: &Aggregate| {
+            State::growth_max(aggregate.function, || input.value(aggregate.of))
+        };
+        let bytes = Groups::empty_bytes(&self.key, aggregates.len())
+            + aggregates.iter().map(growth).sum::<usize>();
+        if !self.has_room_for(self.groups.bytes + bytes) {
+            return Ok(Progress::Full);
+        }
+        let (scratch, mut row_bytes) = (&mut self.scratch, self.key.len());
+        let updated = self.groups.update(&self.key, aggregates, |aggregate, state| {
+            state.add(aggregate.function, &input.value(aggregate.of), scratch);
+            row_bytes += state.bytes();
+            (row_bytes <= ROW_BYTES_MAX).then_some(())
+        });
+        updated.map(|()| Progress::Taken).ok_or(ResultError::RowTooLarge)
+    }
+
+    /// Fills `key`.
+    fn write_key(
+        &mut self,
+        input: &Input<'_>,
+        order: impl Iterator<Item = Sort<Source>>,
+    ) -> Result<(), ResultError> {
+        self.key.clear();
+        for sort in order {
+            encode_sorted(&input.value(sort.by), sort.is_descending, &mut self.key);
+            check_row(self.key.len())?;
+        }
+        Ok(())
+    }
+
+    /// Fills `scratch`.
+    fn write_cells(&mut self, input: &Input<'_>, cells: &[Source]) -> Result<(), ResultError> {
+        self.scratch.clear();
+        for cell in cells {
+            write_part(&mut self.scratch, |out| input.write_json(*cell, out));
+            check_row(self.scratch.len())?;
+        }
+        Ok(())
+    }
+}
+
+pub(crate) const fn check_row(bytes: usize) -> Result<usize, ResultError> {
+    if bytes > ROW_BYTES_MAX { Err(ResultError::RowTooLarge) } else { Ok(bytes) }
+}

@@ -1,0 +1,39 @@
+//! Why a query is refused, or has no result.
+
+use crate::limits::{GROUPS_MAX, HELD_BYTES_MAX, ROW_BYTES_MAX};
+
+/// Why a query is refused.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum QueryError {
+    /// Line and column count from 1, in characters. Clients read them from the start of the message.
+    #[error("line {line}, column {column}: {message}")]
+    Sql { line: usize, column: usize, message: String },
+    #[error("{0}")]
+    Parameters(String),
+}
+
+impl QueryError {
+    /// An error at a byte offset of the text.
+    pub(crate) fn at(sql: &str, offset: usize, message: impl Into<String>) -> Self {
+        let before = sql[..sql.floor_char_boundary(offset)].trim_start_matches('\u{feff}');
+        let line = before.matches('\n').count() + 1;
+        let column = before.chars().rev().take_while(|c| *c != '\n').count() + 1;
+        Self::Sql { line, column, message: message.into() }
+    }
+}
+
+/// Why a valid query has no result.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ResultError {
+    #[error("the query has more than {GROUPS_MAX} groups; narrow it with WHERE")]
+    TooManyGroups,
+    #[error(
+        "the groups or sorted rows of the query take more than {} MiB; select smaller fields, or fewer rows",
+        HELD_BYTES_MAX >> 20
+    )]
+    TooLarge,
+    #[error("a row of the result takes more than {} MiB; select fewer fields", ROW_BYTES_MAX >> 20)]
+    RowTooLarge,
+    #[error("a page of a query's result cannot be decoded")]
+    Malformed,
+}

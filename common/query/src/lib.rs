@@ -1,0 +1,36 @@
+//! Queries: a subset of SQL over JSON values (`docs/queries.md`).
+//!
+//! Owns: the language, the meaning of values, and the results of pages and of whole queries. Must not know: ranges,
+//! wire messages, clocks. A gateway and the storage nodes parse the same text into a [`Query`]. A node passes the rows
+//! of a page to a [`Collector`], and the gateway passes the pages to a [`Merger`].
+//!
+//! Invariants: a result does not depend on how the rows are divided into pages; no stored value is an error.
+
+mod aggregate;
+mod collector;
+mod encoding;
+mod error;
+mod fields;
+mod filter;
+mod json;
+mod like;
+pub mod limits;
+mod merger;
+mod number;
+mod partial;
+mod query;
+mod restriction;
+mod sql;
+mod sum;
+mod value;
+
+pub use collector::{Collector, Progress};
+pub use encoding::{encode_for_index, index_encoding_len};
+pub use error::{QueryError, ResultError};
+pub use fields::{FieldPath, Fields, Row};
+pub use limits::FIELDS_MAX;
+pub use merger::{Cells, Merger};
+pub use number::Number;
+pub use query::Query;
+pub use restriction::Restriction;
+pub use value::Value;

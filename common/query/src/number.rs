@@ -1,0 +1,86 @@
+//! Numbers: exact integers of 128 bits, and doubles for the rest.
+
+use std::cmp::Ordering;
+use std::fmt;
+
+/// 2^127, the smallest double above all integers.
+const INTEGER_END: f64 = -(i128::MIN as f64);
+
+/// A number. Each has one form, so equal numbers are equal in every encoding.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Number {
+    Integer(i128),
+    /// Finite, and either not whole or beyond the integers.
+    Float(f64),
+}
+
+impl Number {
+    /// A number beyond the doubles becomes the largest one.
+    pub(crate) fn from_f64(float: f64) -> Self {
+        if float.fract() == 0.0 && (-INTEGER_END..INTEGER_END).contains(&float) {
+            return Self::Integer(float as i128);
+        }
+        Self::Float(float.clamp(f64::MIN, f64::MAX))
+    }
+
+    /// Reads a number in decimal, with an optional sign, fraction and exponent.
+    pub(crate) fn parse(text: &[u8]) -> Option<Self> {
+        let (is_negative, digits) = match text {
+            [b'-', digits @ ..] => (true, digits),
+            digits => (false, digits),
+        };
+        if (1..=18).contains(&digits.len()) && digits.iter().all(u8::is_ascii_digit) {
+            let size = digits.iter().fold(0, |sum: i64, digit| sum * 10 + i64::from(digit - b'0'));
+            return Some(Self::Integer(i128::from(if is_negative { -size } else { size })));
+        }
+        let text = str::from_utf8(text).ok()?;
+        let float: f64 = text.parse().ok()?;
+        // A whole number is also whole as a double, where it may have lost digits.
+        let exact = if float.fract() == 0.0 { whole_number(text) } else { None };
+        Some(exact.map_or_else(|| Self::from_f64(float), Self::Integer))
+    }
+
+    /// The nearest double.
+    #[must_use]
+    pub fn to_f64(self) -> f64 {
+        match self {
+            Self::Integer(integer) => integer as f64,
+            Self::Float(float) => float,
+        }
+    }
+
+    pub(crate) fn compare(self, other: Self) -> Ordering {
+        match (self, other) {
+            (Self::Integer(a), Self::Integer(b)) => a.cmp(&b),
+            (Self::Float(a), Self::Float(b)) => a.total_cmp(&b),
+            // Only the largest integers are rounded to a `Float`, which is above them.
+            (Self::Integer(a), Self::Float(b)) => (a as f64).total_cmp(&b).then(Ordering::Less),
+            (Self::Float(_), Self::Integer(_)) => other.compare(self).reverse(),
+        }
+    }
+}
+
+/// The value of a valid decimal number, if it is whole and fits.
+fn whole_number(text: &str) -> Option<i128> {
+    let (mantissa, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
+    let fraction = mantissa.split_once('.').map_or(0, |(_, fraction)| fraction.len());
+    let significant = mantissa.trim_end_matches(['0', '.']);
+    let zeros = mantissa[significant.len()..].bytes().filter(|byte| *byte == b'0').count();
+    let exponent = exponent.parse::<i64>().ok()?.checked_add(zeros as i64 - fraction as i64)?;
+    let sign = if text.starts_with('-') { -1 } else { 1 };
+    let mut value: i128 = 0;
+    for digit in significant.bytes().filter(u8::is_ascii_digit) {
+        value = value.checked_mul(10)?.checked_add(sign * i128::from(digit - b'0'))?;
+    }
+    value.checked_mul(10_i128.checked_pow(u32::try_from(exponent).ok()?)?)
+}
+
+impl fmt::Display for Number {
+    /// As JSON, with the fewest digits that give the same number again.
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Integer(integer) => write!(formatter, "{integer}"),
+            Self::Float(float) => write!(formatter, "{float:?}"),
+        }
+    }
+}

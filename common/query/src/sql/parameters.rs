@@ -1,0 +1,70 @@
+//! The parameters of a query: JSON texts that become constants.
+
+use crate::error::QueryError;
+use crate::fields::{FieldPath, Fields, Step};
+use crate::json::{skip_space, string_end};
+use crate::limits::PARAMETER_BYTES_MAX;
+use crate::value::Value;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use std::borrow::Cow;
+
+const FORMS: &str = "a parameter is a string, a number, true, false, null, {\"base64\": \"…\"}, or an array of them";
+
+#[derive(Clone, Debug)]
+pub enum Parameter {
+    One(Value<'static>),
+    List(Vec<Value<'static>>),
+}
+
+pub fn parse_all(texts: &[String]) -> Result<Vec<Parameter>, QueryError> {
+    if texts.iter().map(String::len).sum::<usize>() > PARAMETER_BYTES_MAX {
+        let limit = PARAMETER_BYTES_MAX >> 10;
+        return Err(QueryError::Parameters(format!("the parameters have more than {limit} KiB")));
+    }
+    let whole = Fields::new(vec![FieldPath::default()]);
+    let parse_one = |(at, text): (usize, &String)| {
+        let refuse = |why: &str| QueryError::Parameters(format!("${} {why}", at + 1));
+        let parsed = match whole.extract(text.as_bytes()).text(0) {
+            [] => return Err(refuse("is not JSON; a string needs double quotes")),
+            [b'[', content @ .., b']'] => elements(content).map(Parameter::List),
+            json => scalar(json).map(Parameter::One),
+        };
+        parsed.ok_or_else(|| refuse(&format!("has no supported form: {FORMS}")))
+    };
+    texts.iter().enumerate().map(parse_one).collect()
+}
+
+/// The constant of valid JSON.
+fn scalar(json: &[u8]) -> Option<Value<'static>> {
+    let value = Value::from_json(json);
+    if !matches!(value, Value::Composite(_)) {
+        return Some(value.into_owned());
+    }
+    let member = Fields::new(vec![FieldPath(vec![Step::Member("base64".to_owned())])]);
+    match member.extract(json).value(0) {
+        Value::String(text) if !json.contains(&b',') => {
+            Some(Value::String(Cow::Owned(STANDARD.decode(text).ok()?)))
+        }
+        _ => None,
+    }
+}
+
+/// The constants between the brackets of a valid array.
+fn elements(mut content: &[u8]) -> Option<Vec<Value<'static>>> {
+    let mut values = Vec::new();
+    loop {
+        content = &content[skip_space(content, 0)..];
+        let end = match content.first() {
+            None => return Some(values),
+            Some(b'"') => string_end(content, 0)?.0,
+            Some(b'[') => return None,
+            // An object that ends at a later brace is not `{"base64": …}`, and its first part is refused.
+            Some(b'{') => content.iter().position(|byte| *byte == b'}')? + 1,
+            Some(_) => content.iter().position(|byte| *byte == b',').unwrap_or(content.len()),
+        };
+        values.push(scalar(content[..end].trim_ascii_end())?);
+        content = content[end..].trim_ascii_start();
+        content = content.strip_prefix(b",").unwrap_or(content);
+    }
+}

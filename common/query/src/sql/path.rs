@@ -1,0 +1,145 @@
+//! The names of fields: `customer.id`, `"Installed-Size"`, `tags[0]`, and `_key`, `_version` and `_value`.
+
+use super::lexer::{Kind, begins_word, continues_word};
+use super::parser::{Parsed, Parser};
+use super::unsupported::is_reserved;
+use crate::error::QueryError;
+use crate::fields::{FieldPath, Step};
+use crate::filter::Source;
+use crate::limits::FIELDS_MAX;
+use rangedb_types::text::excerpt;
+use std::fmt::{self, Write as _};
+
+const KEY: &str = "_key";
+const VERSION: &str = "_version";
+const VALUE: &str = "_value";
+
+impl Parser<'_> {
+    /// A field, `_key` or `_version`.
+    pub fn source(&mut self) -> Parsed<Source> {
+        let first = self.peek();
+        if self.is_at_call() {
+            return Err(self.misplaced_call());
+        }
+        let mut steps = match first.kind {
+            Kind::Word if first.text == KEY || first.text == VERSION => {
+                self.advance();
+                return Ok(if first.text == KEY { Source::Key } else { Source::Version });
+            }
+            Kind::Word if first.text == VALUE => Vec::new(),
+            Kind::Word if !is_reserved(first.text) => vec![Step::Member(first.content())],
+            Kind::Name => vec![Step::Member(first.content())],
+            _ => return Err(self.unexpected("a field")),
+        };
+        self.advance();
+        while let Some(step) = self.step()? {
+            steps.push(step);
+        }
+        self.field(FieldPath(steps)).ok_or_else(|| {
+            self.error(first, format!("a query names at most {FIELDS_MAX} different fields"))
+        })
+    }
+
+    /// Adds a field to those of the query. `None` if there are too many.
+    pub fn field(&mut self, path: FieldPath) -> Option<Source> {
+        let position = self.paths.iter().position(|known| *known == path).unwrap_or_else(|| {
+            self.paths.push(path);
+            self.paths.len() - 1
+        });
+        (position < FIELDS_MAX).then_some(Source::Field(position))
+    }
+
+    fn step(&mut self) -> Parsed<Option<Step>> {
+        if self.accept(".") {
+            if !matches!(self.peek().kind, Kind::Word | Kind::Name) {
+                return Err(self.error(self.peek(), "expected the name of a field after the dot"));
+            }
+            return Ok(Some(Step::Member(self.advance().content())));
+        }
+        if !self.accept("[") {
+            return Ok(None);
+        }
+        let token = self.advance();
+        let Ok(position) = token.text.parse() else {
+            return Err(self.error(token, "expected the position in an array, from 0"));
+        };
+        self.require("]")?;
+        Ok(Some(Step::Element(position)))
+    }
+
+    fn misplaced_call(&self) -> QueryError {
+        let token = self.peek();
+        let name = excerpt(token.text.to_lowercase().as_bytes());
+        let message = match name.as_str() {
+            "count" | "sum" | "avg" | "min" | "max" => {
+                format!("{name}() is allowed only as an item of SELECT or ORDER BY")
+            }
+            "starts_with" | "contains" => format!("{name}() is allowed only as a condition"),
+            "exists" | "any" | "all" => "a subquery is not supported".to_owned(),
+            "cast" => "CAST is not supported".to_owned(),
+            _ => format!(
+                "the function {name}() is not supported; there are count, sum, avg, min, max, starts_with and contains"
+            ),
+        };
+        self.error(token, message)
+    }
+
+    /// The name of a column that shows the source: its path without quotes.
+    pub fn column_name(&self, source: Source) -> String {
+        match source {
+            Source::Key => KEY.to_owned(),
+            Source::Version => VERSION.to_owned(),
+            Source::Field(position) => self.paths[position].text(false),
+        }
+    }
+}
+
+impl FieldPath {
+    /// Reads the name of a field as a query writes it.
+    ///
+    /// # Errors
+    /// The text is no such name, or it is `_key` or `_version`.
+    pub fn parse(text: &str) -> Result<Self, QueryError> {
+        let mut parser = Parser::new(text, &[])?;
+        let first = parser.peek();
+        parser.source()?;
+        if parser.peek().kind != Kind::End {
+            let message =
+                "a name with other characters than letters, digits and _ needs double quotes";
+            return Err(parser.error(parser.peek(), message));
+        }
+        let path = parser.paths.pop();
+        path.ok_or_else(|| parser.error(first, format!("{} is no field of a value", first.text)))
+    }
+
+    fn text(&self, with_quotes: bool) -> String {
+        let mut text = String::new();
+        if !matches!(self.0.first(), Some(Step::Member(_))) {
+            text.push_str(VALUE);
+        }
+        for (at, step) in self.0.iter().enumerate() {
+            let dot = if at == 0 { "" } else { "." };
+            // Writing to a string cannot fail.
+            let _ = match step {
+                Step::Element(position) => write!(text, "[{position}]"),
+                Step::Member(name) if with_quotes && needs_quotes(name, at == 0) => {
+                    write!(text, "{dot}\"{}\"", name.replace('"', "\"\""))
+                }
+                Step::Member(name) => write!(text, "{dot}{name}"),
+            };
+        }
+        text
+    }
+}
+
+fn needs_quotes(name: &str, is_first: bool) -> bool {
+    let is_word = name.starts_with(begins_word) && name.chars().all(continues_word);
+    !is_word || (is_first && (is_reserved(name) || [KEY, VERSION, VALUE].contains(&name)))
+}
+
+impl fmt::Display for FieldPath {
+    /// The text from which [`FieldPath::parse`] makes the same path.
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(&self.text(true))
+    }
+}
