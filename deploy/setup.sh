@@ -2,7 +2,7 @@
 # Installs missing packages for a build (with "test" or "python" for a test run, with "package" for packages, with
 # "compose" for container images, with "model" for the model checker, with "bench" for benchmarks, with "browser"
 # for tests in Chromium, with "etcd", "etcd-clients", "patroni" or "kubernetes" for tests of the etcd API, with
-# "without-rocksdb" for a build that needs neither C++ nor libclang).
+# "helm" for tests of the chart, with "without-rocksdb" for a build that needs neither C++ nor libclang).
 # Prints nothing and takes a moment if nothing is missing. Supports apt (Debian, Ubuntu); on
 # other systems it names the packages to install.
 set -euo pipefail
@@ -144,6 +144,12 @@ kubernetes=$cache/kubernetes-1.34
 if [ "$purpose" = kubernetes ] && [ ! -x "$kubernetes/bin/kube-apiserver" ]; then
     command -v micromamba >/dev/null 2>&1 || die "the test with Kubernetes needs micromamba"
     micromamba create -q -y -p "$kubernetes" -c conda-forge kubernetes-server=1.34 </dev/null >&2
+fi
+
+helm=$cache/helm-4
+if [ "$purpose" = helm ] && [ ! -x "$helm/bin/helm" ]; then
+    command -v micromamba >/dev/null 2>&1 || die "the tests of the chart need micromamba"
+    micromamba create -q -y -p "$helm" -c conda-forge kubernetes-helm=4 kubernetes-client=1.34 </dev/null >&2
 fi
 
 clients=$cache/etcd-clients
