@@ -89,6 +89,14 @@ pub trait Engine: Send + Sync {
         Ok(())
     }
 
+    /// Reclaims the disk space of deleted keys in `[start, end)` of one family. Otherwise as [`Engine::compact`].
+    ///
+    /// # Errors
+    /// `Closed`.
+    fn compact_family(&self, _family: Family, _start: &[u8], _end: &[u8]) -> Result<()> {
+        Ok(())
+    }
+
     /// What encrypts the engine's files. Data that is staged for it on disk must be encrypted too.
     fn keyring(&self) -> Option<&Keyring>;
 

@@ -22,7 +22,8 @@ pub enum Family {
     RangeTombstone = 4,
     /// The state of ranges and of the store.
     Meta = 5,
-    /// The keys of this node with a time to live, in the order in which they expire. Not replicated.
+    /// The keys of this node with a time to live, in the order in which they expire, and after them the entries of its
+    /// secondary indexes. Not replicated.
     Expiry = 6,
 }
 

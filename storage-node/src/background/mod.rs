@@ -9,6 +9,7 @@ pub mod disk_monitor;
 pub mod expiry;
 pub mod gc;
 pub mod heartbeat;
+pub mod indexes;
 pub mod recovery;
 pub mod split;
 pub mod watchdog;

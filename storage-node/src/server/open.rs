@@ -4,6 +4,8 @@ use super::{OpenLog, StartError, unsynced};
 use crate::background::{damage, disk_monitor};
 use crate::settings::Settings;
 use rangedb_engine::{Engine, EngineError, EngineKind, EngineSettings};
+use rangedb_index::{IndexedEngine, Indexes};
+use rangedb_mvcc::MvccError;
 use rangedb_multiraft::transport::known_addresses::{self, KnownAddresses};
 use rangedb_raft_log::{CachedLog, EncryptedLog, RaftLog};
 use rangedb_service::DataDir;
@@ -24,7 +26,9 @@ pub(super) const SNAPSHOT_DIR: &str = "snapshots";
 /// The opened data folder and stores.
 pub(super) struct Opened {
     pub data_dir: Arc<DataDir>,
+    /// It maintains `indexes`.
     pub engine: Arc<dyn Engine>,
+    pub indexes: Arc<Indexes>,
     pub log: Arc<dyn RaftLog>,
     pub disk: Arc<DiskGuard>,
     /// The size of the engine's largest write buffer.
@@ -77,7 +81,8 @@ fn open_blocking(
     let memory = settings.memory()?;
     let keyring = data_dir.keyring().cloned();
     let engine_settings = EngineSettings { keyring, ..settings.engine_settings(&memory) };
-    let engine = damage::open_engine(&data_dir.files(), kind, &path, &engine_settings)
+    let (engine, indexes) = damage::open_engine(&data_dir.files(), kind, &path, &engine_settings)
+        .and_then(with_indexes)
         .map_err(|source| StartError::Engine { path: path.display().to_string(), source })?;
     let mut log = open_log(&data_dir.private_dir(LOG_DIR)?, &settings.raft_log)?;
     if let Some(keyring) = engine_settings.keyring {
@@ -92,7 +97,17 @@ fn open_blocking(
         known_addresses::load(data_dir.path())
     };
     let disk = Arc::new(disk_monitor::release_reserve(data_dir.path()));
-    Ok(Opened { data_dir, engine, log, disk, write_buffer_bytes: memory.write_buffer, addresses })
+    let write_buffer_bytes = memory.write_buffer;
+    Ok(Opened { data_dir, engine, indexes, log, disk, write_buffer_bytes, addresses })
+}
+
+/// Loads the secondary indexes, before any version is written.
+fn with_indexes(engine: Arc<dyn Engine>) -> Result<(Arc<dyn Engine>, Arc<Indexes>), EngineError> {
+    let indexes = Arc::new(Indexes::load(&*engine.snapshot()).map_err(|error| match error {
+        MvccError::Engine(error) => error,
+        error => EngineError::Corruption { detail: error.to_string() },
+    })?);
+    Ok((Arc::new(IndexedEngine::new(engine, Arc::clone(&indexes))), indexes))
 }
 
 fn is_empty(folder: &Path) -> bool {

@@ -14,6 +14,7 @@ use crate::background::heartbeat::{
     CommandHandler, Heartbeat, ManagedReplicas, Meter, PeerStatus, PlacementLinkError,
     ReplicaManager,
 };
+use crate::background::indexes::IndexUpkeep;
 use crate::background::recovery::{RecoveryExecutor, points};
 use crate::background::split::Splitter;
 use crate::background::watchdog::{Stall, Watchdog};
@@ -115,7 +116,7 @@ pub(super) async fn start_parts(
             Arc::clone(&context.placement),
             background.cancel.clone(),
         ),
-        states: Arc::new(ExecutionStates::starting()),
+        states: Arc::new(ExecutionStates::starting(Arc::clone(&opened.indexes))),
         abandoned: Arc::default(),
         requests: Tasks::default(),
         background,
@@ -275,6 +276,8 @@ impl SharedParts {
         let caches = CacheCollector::new(collector.clone(), &context.settings.raft_log);
         background.spawn(|stop| caches.run(stop));
         background.spawn(|stop| collector.run(stop));
+        let indexes = IndexUpkeep::new(store.clone(), self.engine(), Arc::clone(&states.indexes));
+        background.spawn(|stop| indexes.run(stop));
         background.spawn(|stop| points::keep(store.clone(), self.opened.data_dir.files(), stop));
         if let Some(keys) = self.opened.data_dir.keys() {
             background.spawn(|stop| Arc::clone(keys).maintain(KIND, stop));
@@ -363,6 +366,7 @@ impl SharedParts {
             replicas: Arc::new(manager) as Arc<dyn ManagedReplicas>,
             settings: context.cluster_settings.clone(),
             keyspaces: Arc::clone(&states.keyspaces),
+            indexes: Arc::clone(&states.indexes),
             write_guards: Arc::clone(&states.write_guards),
             addresses: Box::new(move |addresses| outbox.set_addresses(addresses)),
         };

@@ -345,19 +345,25 @@ impl Engine for RocksEngine {
     }
 
     fn compact(&self, start: &[u8], end: &[u8]) -> Result<()> {
+        for family in Family::ALL.into_iter().filter(|family| family.is_range_data()) {
+            self.compact_family(family, start, end)?;
+        }
+        // Log files remain until every family has flushed its part of them.
+        self.flush()
+    }
+
+    fn compact_family(&self, family: Family, start: &[u8], end: &[u8]) -> Result<()> {
         self.check_open()?;
         let mut options = CompactOptions::default();
         options.set_exclusive_manual_compaction(false);
         // The bottommost level must be included, because deleted keys may be only there. Files that this
         // compaction has written are not written again.
         options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
-        let families = Family::ALL.into_iter().filter(|family| family.is_range_data());
-        for family in families.filter(|family| self.database.may_compact(*family)) {
+        if self.database.may_compact(family) {
             let handle = self.database.handle(family);
             self.database.db().compact_range_cf_opt(handle, Some(start), Some(end), &options);
         }
-        // Log files remain until every family has flushed its part of them.
-        self.flush()
+        Ok(())
     }
 
     fn keyring(&self) -> Option<&Keyring> {

@@ -160,8 +160,8 @@ impl Tuning {
         options.set_bottommost_compression_options(WINDOW_BITS, level, 0, dictionary, true);
         options.set_bottommost_zstd_max_train_bytes(sample, true);
         let write_buffer = match family {
-            Family::Data | Family::Write => self.settings.write_buffer_bytes,
-            Family::Lock | Family::RangeTombstone | Family::Meta | Family::Expiry => {
+            Family::Data | Family::Write | Family::Expiry => self.settings.write_buffer_bytes,
+            Family::Lock | Family::RangeTombstone | Family::Meta => {
                 self.settings.write_buffer_bytes.min(SMALL_WRITE_BUFFER_BYTES)
             }
         };

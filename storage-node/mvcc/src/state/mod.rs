@@ -18,9 +18,11 @@
 //! | `06` id | [`DamageMark`] |
 //! | `08` id | [`SealedReplica`] |
 //! | `09` id | [`RejoiningReplica`] |
+//! | `0a` build id | [`BuildRecord`] |
 
 mod damage_mark;
 mod gc;
+mod index_build;
 mod range;
 mod rejoining;
 mod sealed;
@@ -28,6 +30,7 @@ mod store;
 
 pub use damage_mark::DamageMark;
 pub use gc::GcState;
+pub use index_build::{BuildId, BuildRecord, IndexDefinition};
 pub use range::{
     AppliedState, FreezeState, HistoryFloor, LevelState, PendingInstall, RangeState,
     ReplicaTombstone,
@@ -52,6 +55,7 @@ const PENDING_INSTALL: u8 = 4;
 const DAMAGE_MARK: u8 = 6;
 const SEALED_REPLICA: u8 = 8;
 const REJOINING_REPLICA: u8 = 9;
+const INDEX_BUILD: u8 = 10;
 
 const RANGE_STATE: u8 = 1;
 const APPLIED_STATE: u8 = 2;

@@ -6,7 +6,7 @@ use rangedb_engine::{
 };
 use rangedb_mvcc::MvccError;
 use rangedb_mvcc::key::bounds;
-use rangedb_mvcc::state::{DamageMark, RangeRecord as _, RangeState};
+use rangedb_mvcc::state::{BuildRecord, DamageMark, RangeRecord as _, RangeState};
 use rangedb_service::data_dir::FolderFiles;
 use rangedb_types::{RangeDescriptor, ReplicaId, ReplicaRole, Span};
 use std::path::Path;
@@ -80,6 +80,10 @@ fn mark_replicas(
     for file in &files {
         // Otherwise the data of removed replicas, which the file may have deleted, would return and stay.
         batch.delete_span(file.family, &file.start, &file.end);
+    }
+    if !files.is_empty() {
+        // Entries of indexes may be lost with the files, and versions may return without theirs.
+        BuildRecord::remove_all(&mut batch);
     }
     engine.write(&batch, Durability::Synced)?;
     Ok(files)

@@ -93,6 +93,7 @@ impl Reclaimer {
     /// # Errors
     /// The error of the engine as text.
     pub fn compact(&self, span: &Span) -> Result<(), String> {
+        self.states.indexes.reclaim(&*self.engine, span).map_err(|error| error.to_string())?;
         let bounds = rangedb_mvcc::bounds(span);
         let compacted = self.engine.compact(&bounds.lower, &bounds.upper);
         compacted.map_err(|error| error.to_string())

@@ -9,6 +9,7 @@ use crate::keyspaces::{Eviction, KeyspaceRule, KeyspaceTable};
 use crate::settings::ClusterSettings;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use rangedb_index::{Index, IndexDefinition, Indexes};
 use rangedb_multiraft::merge::{MergeCommand, Merger};
 use rangedb_multiraft::store::{HaltedReplica, ReplicaStatus, Store, StoreError};
 use rangedb_proto::convert::Malformed;
@@ -148,6 +149,7 @@ pub struct CommandHandler {
     pub replicas: Arc<dyn ManagedReplicas>,
     pub settings: watch::Sender<ClusterSettings>,
     pub keyspaces: Arc<KeyspaceTable>,
+    pub indexes: Arc<Indexes>,
     pub write_guards: Arc<WriteGuards>,
     /// Called with the addresses of all nodes after every change.
     pub addresses: Box<dyn Fn(HashMap<NodeId, String>) + Send + Sync>,
@@ -168,6 +170,7 @@ impl CommandHandler {
             Command::TransferLeader(command) => self.transfer_leader(command).map(|()| None),
             Command::Config(config) => {
                 metrics::COMMANDS.with_label_values(&["config"]).inc();
+                self.indexes.define(config.indexes.into_iter().filter_map(index_of).collect());
                 self.settings.send_replace(Arc::new(config.settings.into_iter().collect()));
                 Ok(None)
             }
@@ -317,4 +320,11 @@ impl CommandHandler {
         self.replicas.transfer_leader(range_id, epoch.into(), to);
         Ok(())
     }
+}
+
+/// `None` if this release cannot build the index. Queries then scan.
+fn index_of(index: public::Index) -> Option<Index> {
+    let public::Index { name, prefix, fields, id } = index;
+    let index = Index::new(IndexDefinition { id, name, prefix: prefix.into(), fields });
+    index.inspect_err(|error| tracing::warn!(id, %error, "ignored a secondary index")).ok()
 }

@@ -261,6 +261,7 @@ impl Heartbeat {
             // Read first: the reports must not be older than the round.
             keyspaces_round: self.commands.keyspaces.measured_round(),
             keyspaces: report::keyspaces(&self.commands.keyspaces),
+            indexes: self.commands.indexes.progress().iter().map(report::index).collect(),
             ..builder.build(&*self.commands.replicas, measurements)
         };
         let stalled = self.stall.borrow().map_or(0, |stall| stall.length.as_micros());

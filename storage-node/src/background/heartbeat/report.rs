@@ -4,6 +4,7 @@
 use super::measure::{Measurements, RangeToMeasure};
 use super::metrics;
 use crate::keyspaces::KeyspaceTable;
+use rangedb_index::IndexProgress;
 use rangedb_multiraft::store::{HaltedReplica, ReplicaStatus};
 use rangedb_proto::internal::v1::{self as wire, Heartbeat, PendingMerge, RangeReport};
 use rangedb_types::{DiskState, RangeId, ReplicaId};
@@ -141,6 +142,12 @@ pub(super) fn halted(replica: HaltedReplica) -> wire::HaltedReplica {
 /// The measured use of all key spaces with a byte limit.
 pub(super) fn keyspaces(table: &KeyspaceTable) -> Vec<wire::KeyspaceUse> {
     table.all().iter().filter(|it| it.rule.bytes_max > 0).filter_map(|it| it.report()).collect()
+}
+
+pub(super) fn index(progress: &IndexProgress) -> wire::IndexProgress {
+    let IndexProgress { index_id, replicas, ready_replicas, entries, needs_space } = *progress;
+    let problem = if needs_space { "its disk has too little free space for the index" } else { "" };
+    wire::IndexProgress { index_id, replicas, ready_replicas, entries, problem: problem.to_owned() }
 }
 
 fn micros(time: Duration) -> u64 {

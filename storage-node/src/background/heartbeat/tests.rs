@@ -293,6 +293,7 @@ impl Fixture {
                 replicas: Arc::clone(&store) as Arc<dyn ManagedReplicas>,
                 settings: watch::Sender::default(),
                 keyspaces: Arc::clone(&keyspaces),
+                indexes: Arc::default(),
                 write_guards: Arc::default(),
                 addresses: Box::new(move |all| *sink.lock() = all),
             },

@@ -24,6 +24,7 @@ pub use write_guards::{WriteGuard, WriteGuards};
 use crate::execution::latch::{Latches, Scope};
 use crate::keyspaces::KeyspaceTable;
 use parking_lot::{Mutex, RwLock};
+use rangedb_index::Indexes;
 use rangedb_mvcc::state::GcState;
 use rangedb_types::{RangeId, ReplicaId};
 use std::collections::HashMap;
@@ -79,14 +80,16 @@ pub struct ExecutionStates {
     intent_bytes: Arc<AtomicUsize>,
     /// The rules of key spaces.
     pub keyspaces: Arc<KeyspaceTable>,
+    /// The secondary indexes.
+    pub indexes: Arc<Indexes>,
     pub write_guards: Arc<WriteGuards>,
 }
 
 impl ExecutionStates {
     /// Those of a node that starts: it does not know its write guards.
     #[must_use]
-    pub fn starting() -> Self {
-        Self { write_guards: Arc::new(WriteGuards::unknown()), ..Self::default() }
+    pub fn starting(indexes: Arc<Indexes>) -> Self {
+        Self { indexes, write_guards: Arc::new(WriteGuards::unknown()), ..Self::default() }
     }
 
     /// The state of this replica. A range that was removed from this node and came back has another replica, which

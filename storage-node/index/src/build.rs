@@ -1,0 +1,141 @@
+//! An index, and one build of it.
+
+use rangedb_mvcc::key::encode_key;
+use rangedb_mvcc::state::{BuildId, BuildRecord, IndexDefinition};
+use rangedb_mvcc::{SpanBounds, bounds};
+use rangedb_query::{FieldPath, Fields, QueryError, encode_for_index};
+use rangedb_types::Span;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
+use std::sync::atomic::{AtomicBool, AtomicU64};
+
+/// Fewer removed versions are not worth a new build.
+const WORN_REMOVALS_MIN: u64 = 256;
+/// The length of the end of an encoded key.
+const TERMINATOR_BYTES: usize = 2;
+
+/// A definition, prepared for use.
+pub struct Index {
+    pub(crate) definition: IndexDefinition,
+    /// The encoded keys of the index begin with it.
+    pub(crate) encoded_prefix: Vec<u8>,
+    pub(crate) fields: Fields,
+}
+
+impl Index {
+    /// # Errors
+    /// A field is no path.
+    pub fn new(definition: IndexDefinition) -> Result<Self, QueryError> {
+        let paths = definition.fields.iter().map(|field| FieldPath::parse(field));
+        let fields = Fields::new(paths.collect::<Result<_, _>>()?);
+        let mut encoded_prefix = encode_key(&definition.prefix);
+        encoded_prefix.truncate(encoded_prefix.len() - TERMINATOR_BYTES);
+        Ok(Self { definition, encoded_prefix, fields })
+    }
+
+    /// Appends the encoded fields of a value.
+    pub(crate) fn encode_fields(&self, value: &[u8], entry: &mut Vec<u8>) {
+        let row = self.fields.extract(value);
+        for field in 0..self.fields.paths().len() {
+            encode_for_index(&row.value(field), entry);
+        }
+    }
+}
+
+/// One index for one span of keys.
+pub(crate) struct Build {
+    pub id: BuildId,
+    pub index: Arc<Index>,
+    pub span: Span,
+    pub bounds: SpanBounds,
+    /// Its record is written.
+    is_ready: AtomicBool,
+    /// As in the record.
+    entries: AtomicU64,
+    removals: AtomicU64,
+    /// The sum of both counts when they were last taken for the record.
+    stored_sum: AtomicU64,
+    /// It was made by an earlier run, whose last removals may not be counted.
+    is_loaded: bool,
+}
+
+impl Build {
+    pub fn new(id: BuildId, index: Arc<Index>, span: Span) -> Self {
+        Self {
+            id,
+            index,
+            bounds: bounds(&span),
+            span,
+            is_ready: AtomicBool::new(false),
+            entries: AtomicU64::new(0),
+            removals: AtomicU64::new(0),
+            stored_sum: AtomicU64::new(0),
+            is_loaded: false,
+        }
+    }
+
+    pub fn of_record(id: BuildId, index: Arc<Index>, record: BuildRecord) -> Self {
+        Self {
+            is_ready: AtomicBool::new(true),
+            entries: AtomicU64::new(record.entries),
+            removals: AtomicU64::new(record.removals),
+            stored_sum: AtomicU64::new(record.entries + record.removals),
+            is_loaded: true,
+            ..Self::new(id, index, record.span)
+        }
+    }
+
+    pub fn record(&self) -> BuildRecord {
+        BuildRecord {
+            definition: self.index.definition.clone(),
+            span: self.span.clone(),
+            entries: self.entries(),
+            removals: self.removals.load(Relaxed),
+        }
+    }
+
+    /// True if a count has changed since the last call.
+    pub fn take_has_changed(&self) -> bool {
+        let sum = self.entries() + self.removals.load(Relaxed);
+        self.stored_sum.swap(sum, Relaxed) != sum
+    }
+
+    pub fn overlaps(&self, other: &SpanBounds) -> bool {
+        self.bounds.lower < other.upper && other.lower < self.bounds.upper
+    }
+
+    pub fn is_ready(&self) -> bool {
+        self.is_ready.load(Acquire)
+    }
+
+    pub fn set_ready(&self) {
+        self.is_ready.store(true, Release);
+    }
+
+    /// The versions that got an entry. Those of one key may share theirs.
+    pub fn entries(&self) -> u64 {
+        self.entries.load(Relaxed)
+    }
+
+    pub fn count_entries(&self, count: u64) {
+        self.entries.fetch_add(count, Relaxed);
+    }
+
+    pub fn count_removal(&self) {
+        self.removals.fetch_add(1, Relaxed);
+    }
+
+    /// Counts the removal of an unknown number of versions.
+    pub fn wear_out(&self) {
+        self.removals.fetch_add(self.entries().max(WORN_REMOVALS_MIN), Relaxed);
+    }
+
+    /// True if half of its versions may be gone. A new build then reads no more versions than were removed.
+    pub fn is_worn(&self) -> bool {
+        self.removals.load(Relaxed) >= (self.entries() / 2).max(WORN_REMOVALS_MIN)
+    }
+
+    pub fn may_have_stale_entries(&self) -> bool {
+        self.is_loaded || self.removals.load(Relaxed) > 0
+    }
+}

@@ -1,0 +1,219 @@
+//! Makes and removes the builds of a node, in short steps.
+//!
+//! Owns: the ids of builds, the backfill, and the deletion of entries. Must not know: time; its caller paces the steps.
+//! A node has one builder.
+
+use crate::build::Build;
+use crate::entries::{self, FAMILY, HEAD_BYTES, PutVersion};
+use crate::indexes::{Indexes, compact_entries};
+use crate::review::{WantedBuild, review};
+use rangedb_engine::{Durability, Engine, Family, WriteBatch};
+use rangedb_mvcc::Result;
+use rangedb_mvcc::state::{BuildId, BuildRecord};
+use rangedb_types::Span;
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+/// Limits of one step. Other writes of a B+tree wait for it.
+const BACKFILL_RECORDS_MAX: usize = 4_096;
+const BACKFILL_BYTES_MAX: usize = 4 << 20;
+const DELETED_ENTRIES_MAX: usize = 16_384;
+
+/// What a step has done.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// Nothing is left to do until the next review.
+    Idle,
+    Worked,
+    /// A build became ready.
+    Built,
+}
+
+/// A build whose older versions are getting their entries.
+struct Backfill {
+    build: Arc<Build>,
+    /// The key of the write family at which it continues.
+    next: Vec<u8>,
+}
+
+/// Entries with their values, and where the versions after them begin.
+#[derive(Default)]
+struct BackfillPage {
+    entries: Vec<(Vec<u8>, [u8; 2])>,
+    next: Option<Vec<u8>>,
+}
+
+/// Keeps the builds of a node in line with its indexes and replicas. All calls block.
+pub struct Builder {
+    engine: Arc<dyn Engine>,
+    indexes: Arc<Indexes>,
+    /// Above that of every build with a record or an entry. `None` until the entries were searched.
+    next_id: Option<u64>,
+    wanted: VecDeque<WantedBuild>,
+    backfill: Option<Backfill>,
+    /// An index was dropped, and its space is not freed yet.
+    must_compact: bool,
+}
+
+impl Builder {
+    #[must_use]
+    pub fn new(engine: Arc<dyn Engine>, indexes: Arc<Indexes>) -> Self {
+        let wanted = VecDeque::new();
+        Self { engine, indexes, next_id: None, wanted, backfill: None, must_compact: false }
+    }
+
+    /// Removes the builds that are not needed, and plans the next steps. `replicas` returns the spans of the node's
+    /// replicas, first those that are to be served first; it is not called on a node without indexes.
+    ///
+    /// # Errors
+    /// Engine errors and damage. The call may be repeated.
+    pub fn review(&mut self, replicas: impl FnOnce() -> Vec<Span>, has_space: bool) -> Result<()> {
+        if self.next_id.is_none() {
+            self.next_id = Some(self.find_garbage()?);
+        }
+        let Some(defined) = self.indexes.defined() else { return Ok(()) };
+        let replicas = if defined.is_empty() { Vec::new() } else { replicas() };
+        let mut changes = self.indexes.lock_changes();
+        let table = self.indexes.table.read();
+        let review = review(&table, &defined, &replicas, has_space);
+        self.must_compact |= table.indexes.iter().any(|own| {
+            !defined.iter().any(|index| index.definition == own.index.definition)
+        });
+        let mut counts = WriteBatch::new();
+        for build in table.builds().filter(|build| build.is_ready() && build.take_has_changed()) {
+            counts.put(Family::Meta, &BuildRecord::key(build.id), &build.record().encode());
+        }
+        drop(table);
+        if !counts.is_empty() {
+            self.engine.write(&counts, Durability::Buffered)?;
+        }
+        let is_removed = |build: &Build| !review.kept.contains(&build.id);
+        self.indexes.remove(&*self.engine, &mut changes, Durability::Buffered, is_removed)?;
+        self.wanted = review.wanted.into();
+        *self.indexes.progress.lock() = review.progress;
+        Ok(())
+    }
+
+    /// Finds the entries that an earlier run has left without a build. Returns the first free id.
+    fn find_garbage(&self) -> Result<u64> {
+        let mut changes = self.indexes.lock_changes();
+        let mut known: Vec<_> = self.indexes.table.read().builds().map(|build| build.id).collect();
+        known.extend(&changes.garbage);
+        known.sort_unstable();
+        let (snapshot, all) = (self.engine.snapshot(), entries::all_bounds());
+        let mut iter = snapshot.iterator(FAMILY, &all.lower, &all.upper)?;
+        let (mut next_id, mut valid) = (1, iter.seek_to_first()?);
+        while valid {
+            let id = entries::build_of(iter.key())?;
+            if known.binary_search(&id).is_err() {
+                changes.garbage.push(id);
+            }
+            next_id = id.0 + 1;
+            valid = iter.seek(&entries::head(BuildId(next_id)))?;
+        }
+        Ok(known.last().map_or(next_id, |last| next_id.max(last.0 + 1)))
+    }
+
+    /// Does a part of what the last review has planned.
+    ///
+    /// # Errors
+    /// Engine errors and damage. A build that meets one is given up, and planned again by the next review.
+    pub fn step(&mut self) -> Result<Step> {
+        if self.delete_garbage()? {
+            return Ok(Step::Worked);
+        }
+        if std::mem::take(&mut self.must_compact) {
+            compact_entries(&*self.engine)?;
+            return Ok(Step::Worked);
+        }
+        let Some(backfill) = self.backfill.take().or_else(|| self.begin_build()) else {
+            return Ok(Step::Idle);
+        };
+        let id = backfill.build.id;
+        let continued = self.continue_build(backfill);
+        if continued.is_err() {
+            let mut changes = self.indexes.lock_changes();
+            let is_failed = |build: &Build| build.id == id;
+            self.indexes.remove(&*self.engine, &mut changes, Durability::Buffered, is_failed)?;
+        }
+        continued
+    }
+
+    /// Deletes some entries of a removed build. False if there is none.
+    fn delete_garbage(&self) -> Result<bool> {
+        let mut changes = self.indexes.lock_changes();
+        let Some(&id) = changes.garbage.last() else { return Ok(false) };
+        let (lower, upper) = (entries::head(id), entries::head(BuildId(id.0 + 1)));
+        let snapshot = self.engine.snapshot();
+        let mut iter = snapshot.iterator(FAMILY, &lower, &upper)?;
+        let (mut count, mut valid) = (0, iter.seek_to_first()?);
+        let first = iter.key().to_vec();
+        while valid && count < DELETED_ENTRIES_MAX {
+            (count, valid) = (count + 1, iter.next()?);
+        }
+        if count > 0 {
+            let mut batch = WriteBatch::new();
+            batch.delete_span(FAMILY, &first, if valid { iter.key() } else { &upper });
+            self.engine.write(&batch, Durability::Buffered)?;
+        }
+        if !valid {
+            changes.garbage.pop();
+        }
+        Ok(true)
+    }
+
+    fn begin_build(&mut self) -> Option<Backfill> {
+        let next_id = self.next_id.as_mut()?;
+        let WantedBuild { index, span, .. } = self.wanted.pop_front()?;
+        let build = Arc::new(Build::new(BuildId(*next_id), index, span));
+        *next_id += 1;
+        let _changes = self.indexes.lock_changes();
+        self.indexes.table.write().insert(Arc::clone(&build));
+        Some(Backfill { next: build.bounds.lower.clone(), build })
+    }
+
+    fn continue_build(&mut self, Backfill { build, next }: Backfill) -> Result<Step> {
+        let mut page = self.read_page(&build, &next)?;
+        // Neighbouring keys are cheaper to insert.
+        page.entries.sort_unstable();
+        let mut batch = WriteBatch::new();
+        for (entry, value) in &page.entries {
+            batch.put(FAMILY, entry, value);
+        }
+        let _changes = self.indexes.lock_changes();
+        if !self.indexes.table.read().builds().any(|known| known.id == build.id) {
+            return Ok(Step::Worked);
+        }
+        build.count_entries(page.entries.len() as u64);
+        if page.next.is_none() {
+            batch.put(Family::Meta, &BuildRecord::key(build.id), &build.record().encode());
+        }
+        self.engine.write(&batch, Durability::Buffered)?;
+        let Some(next) = page.next else {
+            build.set_ready();
+            return Ok(Step::Built);
+        };
+        self.backfill = Some(Backfill { build, next });
+        Ok(Step::Worked)
+    }
+
+    /// Each page has a snapshot of its own. A version that it lacks is removed, or gets its entry when it is written.
+    fn read_page(&self, build: &Build, from: &[u8]) -> Result<BackfillPage> {
+        let snapshot = self.engine.snapshot();
+        let mut iter = snapshot.iterator(Family::Write, from, &build.bounds.upper)?;
+        let (mut page, mut records, mut bytes) = (BackfillPage::default(), 0, 0);
+        let (mut entry, mut valid) = (Vec::new(), iter.seek_to_first()?);
+        while valid && records < BACKFILL_RECORDS_MAX && bytes < BACKFILL_BYTES_MAX {
+            let data = |key: &[u8]| snapshot.get(Family::Data, key).ok().flatten();
+            if let Some(version) = PutVersion::of_record(iter.key(), iter.value(), data) {
+                let value = version.encode(&build.index, &mut entry);
+                entry[..HEAD_BYTES].copy_from_slice(&entries::head(build.id));
+                page.entries.push((entry.clone(), value));
+                bytes += version.size_bytes();
+            }
+            (records, valid) = (records + 1, iter.next()?);
+        }
+        page.next = valid.then(|| iter.key().to_vec());
+        Ok(page)
+    }
+}

@@ -1,0 +1,202 @@
+//! The entries of builds: their bytes, and which ones a write needs.
+//!
+//! An entry is `ff`, the id of its build, the encoded fields and the encoded key. Its value is the length of the fields.
+//! It has no version, so the versions of a key share an entry as long as their fields are the same.
+//!
+//! Invariant: no write fails because of an index. A version whose value cannot be read gets an [`UNPARSED`] entry.
+
+use crate::build::{Build, Index};
+use crate::table::{IndexBuilds, Table};
+use bytes::Bytes;
+use rangedb_engine::{BatchOp, Engine, Family, VERSION_BYTES, WriteBatch};
+use rangedb_mvcc::key::encode_version;
+use rangedb_mvcc::record::{WriteKind, WriteRecord, decode_value};
+use rangedb_mvcc::state::BuildId;
+use rangedb_mvcc::{MvccError, Result, SpanBounds};
+use std::collections::HashMap;
+use std::sync::Arc;
+
+/// The family of the entries, in which all other keys begin with a timestamp.
+pub(crate) const FAMILY: Family = Family::Expiry;
+const MARK: u8 = 0xff;
+/// The mark and the id of a build.
+pub(crate) const HEAD_BYTES: usize = 9;
+/// Stands for the fields of a value that was not parsed. Every lookup includes these entries.
+pub(crate) const UNPARSED: u8 = 0xfe;
+/// Parsing a longer value would delay the other writes of its apply thread.
+const PARSED_BYTES_MAX: usize = 256 << 10;
+
+/// The first bytes of all entries of a build.
+pub(crate) fn head(id: BuildId) -> [u8; HEAD_BYTES] {
+    let mut head = [MARK; HEAD_BYTES];
+    head[1..].copy_from_slice(&id.0.to_be_bytes());
+    head
+}
+
+/// The entries of all builds.
+pub(crate) fn all_bounds() -> SpanBounds {
+    SpanBounds { lower: head(BuildId(0)).to_vec(), upper: head(BuildId(u64::MAX)).to_vec() }
+}
+
+/// The build of an entry.
+pub(crate) fn build_of(entry: &[u8]) -> Result<BuildId> {
+    let id = entry.get(1..).and_then(<[u8]>::first_chunk::<8>).ok_or_else(damaged)?;
+    Ok(BuildId(u64::from_be_bytes(*id)))
+}
+
+/// Splits an entry into everything up to its key, and the encoded key.
+pub(crate) fn split<'a>(entry: &'a [u8], value: &[u8]) -> Result<(&'a [u8], &'a [u8])> {
+    let length = <[u8; 2]>::try_from(value).map_err(|_| damaged())?;
+    entry.split_at_checked(HEAD_BYTES + usize::from(u16::from_be_bytes(length))).ok_or_else(damaged)
+}
+
+const fn damaged() -> MvccError {
+    MvccError::Damaged { family: FAMILY, detail: "an entry of an index has the wrong length" }
+}
+
+/// A version that needs an entry.
+pub(crate) struct PutVersion<'a> {
+    /// Encoded, without the version.
+    key: &'a [u8],
+    /// `None` if the value is not to be parsed.
+    value: Option<Bytes>,
+    short_value: Option<&'a [u8]>,
+    /// False for a primary that is written again when it is resolved.
+    pub is_final: bool,
+}
+
+impl<'a> PutVersion<'a> {
+    /// `None` if the record of the write family is no put. `data` reads a record of the data family.
+    pub fn of_record(
+        write_key: &'a [u8],
+        record: &'a [u8],
+        data: impl FnOnce(&[u8]) -> Option<Bytes>,
+    ) -> Option<Self> {
+        let key = &write_key[..write_key.len().saturating_sub(VERSION_BYTES)];
+        let Ok(record) = WriteRecord::decode(record) else {
+            return Some(Self { key, value: None, short_value: None, is_final: true });
+        };
+        if record.kind != WriteKind::Put {
+            return None;
+        }
+        let value = match record.short_value {
+            Some(_) => None,
+            None => data(&[key, &encode_version(record.start_ts)[..]].concat()),
+        };
+        let value = value.and_then(|record| decode_value(record).ok());
+        Some(Self { key, value, short_value: record.short_value, is_final: !record.unresolved })
+    }
+
+    /// The size of what was read for it.
+    pub fn size_bytes(&self) -> usize {
+        self.key.len() + self.bytes().map_or(0, <[u8]>::len)
+    }
+
+    fn bytes(&self) -> Option<&[u8]> {
+        self.short_value.or(self.value.as_deref())
+    }
+
+    /// Makes `entry` its entry in an index, with the head of build 0. Returns the entry's value.
+    pub fn encode(&self, index: &Index, entry: &mut Vec<u8>) -> [u8; 2] {
+        entry.clear();
+        entry.extend_from_slice(&head(BuildId(0)));
+        match self.bytes().filter(|bytes| bytes.len() <= PARSED_BYTES_MAX) {
+            Some(bytes) => index.encode_fields(bytes, entry),
+            None => entry.push(UNPARSED),
+        }
+        let length = u16::try_from(entry.len() - HEAD_BYTES).expect("few fields, and strings are cut");
+        entry.extend_from_slice(self.key);
+        length.to_be_bytes()
+    }
+}
+
+/// Adds the entries that the versions of one batch need.
+struct Extension<'a> {
+    table: &'a Table,
+    engine: &'a dyn Engine,
+    batch: &'a WriteBatch,
+    /// The batch with the entries so far; `None` before the first one.
+    extended: Option<WriteBatch>,
+    /// The puts of the batch into the data family, from their first use on.
+    long_values: Option<HashMap<&'a [u8], &'a [u8]>>,
+    entry: Vec<u8>,
+}
+
+/// The batch with the entries of its versions; `None` if it needs none. Also counts what it removes from builds.
+pub(crate) fn extend(table: &Table, engine: &dyn Engine, batch: &WriteBatch) -> Option<WriteBatch> {
+    let mut extension =
+        Extension { table, engine, batch, extended: None, long_values: None, entry: Vec::new() };
+    for op in batch.iter() {
+        match op {
+            BatchOp::Put { family: Family::Write, key, value }
+                if indexes_of(table, key).next().is_some() =>
+            {
+                extension.add(key, value);
+            }
+            BatchOp::Delete { family: Family::Write, key } => count_removal(table, key),
+            BatchOp::DeleteSpan { family: Family::Write, start, end } => {
+                let bounds = SpanBounds { lower: start.to_vec(), upper: end.to_vec() };
+                for build in table.indexes.iter().flat_map(|own| own.overlapping(&bounds)) {
+                    build.wear_out();
+                }
+            }
+            _ => {}
+        }
+    }
+    extension.extended
+}
+
+fn indexes_of<'a>(table: &'a Table, key: &'a [u8]) -> impl Iterator<Item = &'a IndexBuilds> {
+    table.indexes.iter().filter(move |own| key.starts_with(&own.index.encoded_prefix))
+}
+
+fn builds_of<'a>(table: &'a Table, key: &'a [u8]) -> impl Iterator<Item = &'a Arc<Build>> {
+    indexes_of(table, key).flat_map(move |own| own.containing(key))
+}
+
+fn count_removal(table: &Table, key: &[u8]) {
+    for build in builds_of(table, key) {
+        build.count_removal();
+    }
+}
+
+impl Extension<'_> {
+    fn add(&mut self, key: &[u8], record: &[u8]) {
+        let (table, batch) = (self.table, self.batch);
+        let Some(version) = PutVersion::of_record(key, record, |key| self.long_value(key)) else {
+            // Garbage collection replaces the version of an unresolved primary by such a record.
+            if WriteRecord::decode(record)
+                .is_ok_and(|it| it.kind == WriteKind::CommitOnly && it.unresolved)
+            {
+                count_removal(table, key);
+            }
+            return;
+        };
+        for own in indexes_of(table, key) {
+            let value = version.encode(&own.index, &mut self.entry);
+            for build in own.containing(key) {
+                self.entry[..HEAD_BYTES].copy_from_slice(&head(build.id));
+                self.extended.get_or_insert_with(|| batch.clone()).put(FAMILY, &self.entry, &value);
+                build.count_entries(u64::from(version.is_final));
+            }
+        }
+    }
+
+    /// A long value is in the batch of its write record, or was written before by a prewrite.
+    fn long_value(&mut self, key: &[u8]) -> Option<Bytes> {
+        let batch = self.batch;
+        let long_values = self.long_values.get_or_insert_with(|| {
+            let puts = batch.iter().filter_map(|op| match op {
+                BatchOp::Put { family: Family::Data, key, value } => Some((key, value)),
+                _ => None,
+            });
+            puts.collect()
+        });
+        match long_values.get(key) {
+            // The record has one byte more than its value.
+            Some(record) if record.len() > PARSED_BYTES_MAX + 1 => None,
+            Some(record) => Some(Bytes::copy_from_slice(record)),
+            None => self.engine.get(Family::Data, key).ok().flatten(),
+        }
+    }
+}

@@ -1,0 +1,157 @@
+//! The indexes of a node, as writers, queries and the builder share them.
+//!
+//! The life of a build, and the order that keeps the invariant of the crate:
+//!
+//! 1. It enters the table. Every write holds the table's read lock until it is in the engine, so a write either adds
+//!    its entries, or is in every later snapshot.
+//! 2. The backfill adds the entries of the versions in such snapshots.
+//! 3. Its record is written. A crash loses only the newest writes, so the record never survives an entry.
+//! 4. Its record is deleted. Then it leaves the table, and then its entries are deleted.
+
+use crate::build::{Build, Index};
+use crate::entries::{self, FAMILY};
+use crate::review::IndexProgress;
+use crate::table::Table;
+use parking_lot::{Mutex, MutexGuard, RwLock};
+use rangedb_engine::{Durability, Engine, EngineError, Family, Snapshot, WriteBatch};
+use rangedb_mvcc::state::{BuildId, BuildRecord};
+use rangedb_mvcc::{MvccError, Result, SpanBounds, bounds};
+use rangedb_types::Span;
+use std::collections::HashSet;
+use std::sync::Arc;
+
+/// The secondary indexes of one node. The default has none.
+#[derive(Default)]
+pub struct Indexes {
+    /// Locked after `changes`. Its write lock is never held during a call of the engine.
+    pub(crate) table: RwLock<Table>,
+    /// Held while a build is changed in the table or in the engine, and during a bulk load.
+    changes: Mutex<Changes>,
+    /// `None` until placement has sent them.
+    defined: Mutex<Option<Vec<Arc<Index>>>>,
+    pub(crate) progress: Mutex<Vec<IndexProgress>>,
+}
+
+/// What removed builds have left.
+#[derive(Default)]
+pub(crate) struct Changes {
+    /// The builds whose entries are still to be deleted.
+    pub garbage: Vec<BuildId>,
+}
+
+impl Indexes {
+    /// Loads the builds that were ready. The entries of all others are garbage, which the builder finds.
+    ///
+    /// # Errors
+    /// Engine errors and damage.
+    pub fn load(snapshot: &dyn Snapshot) -> Result<Self> {
+        let mut table = Table::default();
+        for (id, record) in BuildRecord::load_all(snapshot)? {
+            let index = Index::new(record.definition.clone()).map_err(|_| MvccError::Damaged {
+                family: Family::Meta,
+                detail: "a field of an index is no path",
+            })?;
+            table.insert(Arc::new(Build::of_record(id, Arc::new(index), record)));
+        }
+        Ok(Self { table: RwLock::new(table), ..Self::default() })
+    }
+
+    /// Sets the indexes that the node is to have. The builder follows them at its next review.
+    pub fn define(&self, indexes: Vec<Index>) {
+        *self.defined.lock() = Some(indexes.into_iter().map(Arc::new).collect());
+    }
+
+    pub(crate) fn defined(&self) -> Option<Vec<Arc<Index>>> {
+        self.defined.lock().clone()
+    }
+
+    /// How far each index was built at the last review.
+    #[must_use]
+    pub fn progress(&self) -> Vec<IndexProgress> {
+        self.progress.lock().clone()
+    }
+
+    pub(crate) fn lock_changes(&self) -> MutexGuard<'_, Changes> {
+        self.changes.lock()
+    }
+
+    /// Writes a batch together with the entries of its versions.
+    pub(crate) fn write(
+        &self,
+        engine: &dyn Engine,
+        batch: &WriteBatch,
+        durability: Durability,
+    ) -> Result<(), EngineError> {
+        let table = self.table.read();
+        if table.indexes.is_empty() {
+            return engine.write(batch, durability);
+        }
+        let extended = entries::extend(&table, engine, batch);
+        engine.write(extended.as_ref().unwrap_or(batch), durability)
+    }
+
+    /// Removes builds: step 4 above, except for their entries.
+    pub(crate) fn remove(
+        &self,
+        engine: &dyn Engine,
+        changes: &mut Changes,
+        durability: Durability,
+        is_removed: impl Fn(&Build) -> bool,
+    ) -> Result<(), EngineError> {
+        let removed: HashSet<_> =
+            self.table.read().builds().filter(|it| is_removed(it)).map(|it| it.id).collect();
+        if removed.is_empty() {
+            return Ok(());
+        }
+        let mut batch = WriteBatch::new();
+        for id in &removed {
+            batch.delete(Family::Meta, &BuildRecord::key(*id));
+        }
+        engine.write(&batch, durability)?;
+        self.table.write().retain(|build| !removed.contains(&build.id));
+        changes.garbage.extend(removed);
+        Ok(())
+    }
+
+    /// Runs a bulk load of versions within these bounds, which adds no entries. The builds there are removed before.
+    pub(crate) fn bulk_load(
+        &self,
+        engine: &dyn Engine,
+        loaded: &SpanBounds,
+        load: impl FnOnce() -> Result<(), EngineError>,
+    ) -> Result<(), EngineError> {
+        // Held to the end, so that no backfill passes the keys before they are there.
+        let mut changes = self.lock_changes();
+        self.remove(engine, &mut changes, Durability::Synced, |build| build.overlaps(loaded))?;
+        load()
+    }
+
+    /// Frees the entries of the versions that were removed from a span, which hold parts of their values. Queries scan
+    /// there until the builder has made new builds. Blocks for a long time.
+    ///
+    /// # Errors
+    /// Engine errors.
+    pub fn reclaim(&self, engine: &dyn Engine, span: &Span) -> Result<(), EngineError> {
+        let (span, mut changes) = (bounds(span), self.lock_changes());
+        let is_stale = |build: &Build| build.overlaps(&span) && build.may_have_stale_entries();
+        self.remove(engine, &mut changes, Durability::Buffered, is_stale)?;
+        if changes.garbage.is_empty() {
+            return Ok(());
+        }
+        while let Some(id) = changes.garbage.pop() {
+            let mut batch = WriteBatch::new();
+            batch.delete_span(FAMILY, &entries::head(id), &entries::head(BuildId(id.0 + 1)));
+            engine.write(&batch, Durability::Buffered)?;
+        }
+        drop(changes);
+        compact_entries(engine)
+    }
+}
+
+/// Returns the disk space of deleted entries.
+pub(crate) fn compact_entries(engine: &dyn Engine) -> Result<(), EngineError> {
+    let all = entries::all_bounds();
+    engine.compact_family(FAMILY, &all.lower, &all.upper)?;
+    // The engine's log has entries, too.
+    engine.flush()
+}

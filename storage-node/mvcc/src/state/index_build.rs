@@ -1,0 +1,94 @@
+//! The record of a secondary index that is complete for a span of keys. It belongs to the node, not to a range.
+
+use super::{FORMAT, INDEX_BUILD, open};
+use crate::codec::{Reader, put_bytes, seal};
+use crate::{MvccError, Result};
+use rangedb_engine::{Family, Snapshot, WriteBatch};
+use rangedb_types::Span;
+
+/// Identifies a build among those of one node. A later build has a greater id.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct BuildId(pub u64);
+
+/// A secondary index, as placement defines it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct IndexDefinition {
+    /// A recovery of placement may give it to another index, so definitions are compared as a whole.
+    pub id: u64,
+    pub name: String,
+    pub prefix: Vec<u8>,
+    pub fields: Vec<String>,
+}
+
+/// While it exists, every put version in the span has an entry. Feature level 2.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BuildRecord {
+    pub definition: IndexDefinition,
+    pub span: Span,
+    /// The versions that got an entry, and the records that were removed from the span since. Both may lag.
+    pub entries: u64,
+    pub removals: u64,
+}
+
+impl BuildRecord {
+    #[must_use]
+    pub fn key(id: BuildId) -> Vec<u8> {
+        [&[INDEX_BUILD][..], &id.0.to_be_bytes()].concat()
+    }
+
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        let Self { definition, span, entries, removals } = self;
+        let mut record = vec![FORMAT];
+        for number in [definition.id, *entries, *removals] {
+            record.extend_from_slice(&number.to_be_bytes());
+        }
+        let fixed: [&[u8]; 4] =
+            [&span.start, &span.end, &definition.prefix, definition.name.as_bytes()];
+        for bytes in fixed.into_iter().chain(definition.fields.iter().map(String::as_bytes)) {
+            put_bytes(&mut record, bytes);
+        }
+        seal(record)
+    }
+
+    /// # Errors
+    /// `Damaged` or `NewerFormat`.
+    pub fn decode(record: &[u8]) -> Result<Self> {
+        let mut reader = open(record)?;
+        let (id, entries, removals) = (reader.u64()?, reader.u64()?, reader.u64()?);
+        let span = Span { start: reader.bytes()?.to_vec(), end: reader.bytes()?.to_vec() };
+        let (prefix, name) = (reader.bytes()?.to_vec(), text(&mut reader)?);
+        let mut fields = Vec::new();
+        while reader.remaining() > 0 {
+            fields.push(text(&mut reader)?);
+        }
+        Ok(Self { definition: IndexDefinition { id, name, prefix, fields }, span, entries, removals })
+    }
+
+    /// All records of the node.
+    ///
+    /// # Errors
+    /// Engine errors and damage.
+    pub fn load_all(snapshot: &dyn Snapshot) -> Result<Vec<(BuildId, Self)>> {
+        let mut iter = snapshot.iterator(Family::Meta, &[INDEX_BUILD], &[INDEX_BUILD + 1])?;
+        let (mut records, mut valid) = (Vec::new(), iter.seek_to_first()?);
+        while valid {
+            let id = iter.key()[1..].try_into().map_err(|_| MvccError::Damaged {
+                family: Family::Meta,
+                detail: "the key of an index build has the wrong length",
+            })?;
+            records.push((BuildId(u64::from_be_bytes(id)), Self::decode(iter.value())?));
+            valid = iter.next()?;
+        }
+        Ok(records)
+    }
+
+    /// Appends the removal of all records to a batch. Only for a node that has not loaded them yet.
+    pub fn remove_all(batch: &mut WriteBatch) {
+        batch.delete_span(Family::Meta, &[INDEX_BUILD], &[INDEX_BUILD + 1]);
+    }
+}
+
+fn text(reader: &mut Reader<'_>) -> Result<String> {
+    String::from_utf8(reader.bytes()?.to_vec()).map_err(|_| reader.damaged("a name is not UTF-8"))
+}

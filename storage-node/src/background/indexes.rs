@@ -1,0 +1,137 @@
+//! Runs the builder of secondary indexes.
+//!
+//! Owns: its pace, the spans that it is given, and the metrics of indexes. Must not know: what a build is
+//! (`rangedb_index`).
+
+use parking_lot::Mutex;
+use prometheus::{IntCounter, IntGauge, register_int_counter, register_int_gauge};
+use rangedb_engine::Engine;
+use rangedb_index::{Builder, IndexProgress, Indexes, Step};
+use rangedb_multiraft::store::Store;
+use rangedb_mvcc::MvccError;
+use rangedb_types::{DiskState, Span};
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+
+/// How often the builds are compared with the indexes and the replicas.
+const REVIEW_INTERVAL: Duration = Duration::from_millis(500);
+/// The pause after a review that finds no work is at least this many times as long as the review.
+const IDLE_FACTOR: u32 = 100;
+/// The pause after a step is half as long as the step, up to this.
+const STEP_PAUSE_MAX: Duration = Duration::from_millis(50);
+const IDLE_PAUSE_MAX: Duration = Duration::from_secs(2);
+const ERROR_PAUSE: Duration = Duration::from_secs(10);
+const ONCE: &str = "every metric has a unique name";
+
+static BUILDS: LazyLock<IntCounter> = LazyLock::new(|| {
+    register_int_counter!(
+        "rangedb_node_index_builds_total",
+        "Builds of a secondary index for one replica that this node has completed"
+    )
+    .expect(ONCE)
+});
+
+static ENTRIES: LazyLock<IntGauge> = LazyLock::new(|| {
+    register_int_gauge!(
+        "rangedb_node_index_entries",
+        "Upper estimate of the entries of all secondary indexes on this node"
+    )
+    .expect(ONCE)
+});
+
+static WAITING: LazyLock<IntGauge> = LazyLock::new(|| {
+    register_int_gauge!(
+        "rangedb_node_index_builds_waiting",
+        "Pairs of a secondary index and a replica for which queries must scan until the index is built"
+    )
+    .expect(ONCE)
+});
+
+/// Builds the indexes of one node.
+#[derive(Clone)]
+pub struct IndexUpkeep {
+    store: Store,
+    indexes: Arc<Indexes>,
+    builder: Arc<Mutex<Builder>>,
+}
+
+impl IndexUpkeep {
+    #[must_use]
+    pub fn new(store: Store, engine: Arc<dyn Engine>, indexes: Arc<Indexes>) -> Self {
+        let builder = Arc::new(Mutex::new(Builder::new(engine, Arc::clone(&indexes))));
+        Self { store, indexes, builder }
+    }
+
+    /// Runs until it is cancelled.
+    pub async fn run(self, stop: CancellationToken) {
+        LazyLock::force(&BUILDS);
+        LazyLock::force(&ENTRIES);
+        LazyLock::force(&WAITING);
+        let rounds = async {
+            loop {
+                if let Err(error) = self.round().await {
+                    tracing::warn!(%error, "could not build a secondary index; queries scan meanwhile");
+                    sleep(ERROR_PAUSE).await;
+                }
+            }
+        };
+        stop.run_until_cancelled(rounds).await;
+    }
+
+    /// One review, and steps until the next one is due.
+    async fn round(&self) -> Result<(), MvccError> {
+        let (began, mut has_worked) = (Instant::now(), false);
+        self.run_blocking(Self::review).await?;
+        let review = began.elapsed();
+        while !has_worked || began.elapsed() < REVIEW_INTERVAL + review {
+            let step_began = Instant::now();
+            match self.run_blocking(|this| this.builder.lock().step()).await? {
+                Step::Idle => break,
+                Step::Built => BUILDS.inc(),
+                Step::Worked => {}
+            }
+            has_worked = true;
+            sleep((step_began.elapsed() / 2).min(STEP_PAUSE_MAX)).await;
+        }
+        if !has_worked {
+            sleep((review * IDLE_FACTOR).clamp(REVIEW_INTERVAL, IDLE_PAUSE_MAX)).await;
+        }
+        Ok(())
+    }
+
+    async fn run_blocking<T: Send + 'static>(&self, work: fn(&Self) -> T) -> T {
+        let this = self.clone();
+        match tokio::task::spawn_blocking(move || work(&this)).await {
+            Ok(result) => result,
+            Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+            // The runtime is shutting down.
+            Err(_) => std::future::pending().await,
+        }
+    }
+
+    fn review(&self) -> Result<(), MvccError> {
+        let waiting = |all: &[IndexProgress]| -> Vec<(u64, u64)> {
+            all.iter().map(|it| (it.index_id, it.replicas - it.ready_replicas)).collect()
+        };
+        let before = waiting(&self.indexes.progress());
+        let has_space = self.store.own_disk().state() < DiskState::Tight;
+        self.builder.lock().review(|| self.replica_spans(), has_space)?;
+        let progress = self.indexes.progress();
+        let now = waiting(&progress);
+        ENTRIES.set(progress.iter().map(|it| it.entries).sum::<u64>().cast_signed());
+        WAITING.set(now.iter().map(|(_, count)| count).sum::<u64>().cast_signed());
+        if now != before {
+            self.store.changed().notify_waiters();
+        }
+        Ok(())
+    }
+
+    /// Leaders come first, because they answer most queries.
+    fn replica_spans(&self) -> Vec<Span> {
+        let mut replicas = self.store.replicas();
+        replicas.sort_by_cached_key(|replica| !replica.is_leader());
+        replicas.iter().map(|replica| replica.descriptor().span.clone()).collect()
+    }
+}
