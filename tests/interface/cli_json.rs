@@ -82,6 +82,8 @@ const AGAINST_FULL_ANSWERS: &[(&str, &str)] = &[
     ("admin etcd list", ""),
     ("admin holds list", ""),
     ("admin holds renew", "1"),
+    ("admin indexes create", "i --prefix a --field b"),
+    ("admin indexes list", ""),
     ("admin keyspaces list", ""),
     ("admin keyspaces set", "a --bytes-max 1GiB"),
     ("admin meta get", "_/a"),

@@ -7,6 +7,7 @@ mod config;
 mod diagnosis;
 mod etcd;
 mod holds;
+mod indexes;
 mod keys;
 mod keyspaces;
 mod meta;
@@ -70,6 +71,9 @@ enum Subject {
     /// Key spaces: byte limits, eviction and times to live for all keys with a prefix
     #[command(subcommand)]
     Keyspaces(keyspaces::Command),
+    /// Secondary indexes, which make queries of fields of JSON values fast
+    #[command(subcommand)]
+    Indexes(indexes::Command),
     /// Stores of the etcd API, and moving the keys of a running etcd into one
     #[command(subcommand)]
     Etcd(etcd::Command),
@@ -113,6 +117,7 @@ pub async fn run(arguments: AdminArguments, options: &Options) -> Result<(), Fai
         Subject::Config(command) => config::run(command, admin()?).await,
         Subject::Holds(command) => holds::run(command, admin()?).await,
         Subject::Keyspaces(command) => keyspaces::run(command, admin()?).await,
+        Subject::Indexes(command) => indexes::run(command, admin()?).await,
         Subject::Etcd(command) => etcd::run(command, admin()?).await,
         Subject::Reclaim(arguments) => reclaim::run(arguments, admin()?).await,
         Subject::Backup(command) => backup::run(command, options).await,

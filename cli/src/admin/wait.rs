@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 use tonic::Request;
 
 /// Polling interval.
-const PAUSE: Duration = Duration::from_millis(250);
+pub const PAUSE: Duration = Duration::from_millis(250);
 /// Timeout of one poll.
 const POLL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Default maximum wait for a range job.
@@ -21,7 +21,7 @@ pub const RANGE_LIMIT: Duration = Duration::from_secs(60);
 /// Default maximum wait for a drain.
 pub const NODE_LIMIT: Duration = Duration::from_secs(600);
 
-fn poll_request<T>(message: T) -> Request<T> {
+pub fn poll_request<T>(message: T) -> Request<T> {
     crate::connect::request(message, POLL_TIMEOUT)
 }
 

@@ -23,6 +23,7 @@ pub use gateways::Gateway;
 pub(crate) use power_failure::power_failures;
 pub use sessions::Session;
 pub use state::LeaderState;
+pub(crate) use state::index_to_wire;
 pub use upgrade::{Process, Upgrade};
 
 use crate::consensus::Consensus;

@@ -9,7 +9,7 @@ use crate::metrics::HEARTBEATS;
 use crate::operator::OperatorController;
 use crate::range_jobs::RangeJobs;
 use crate::settings::Deployment;
-use crate::state::{NodeRecord, NodeState, State};
+use crate::state::{Index, NodeRecord, NodeState, State};
 use crate::view::{KeyspaceShares, View};
 use parking_lot::Mutex;
 use rangedb_planner::{ClusterView, Explanation, Operator};
@@ -343,7 +343,8 @@ impl LeaderState {
             raised
         });
         self.config.send_if_modified(|published| {
-            let differs = published.settings != config.settings;
+            let differs =
+                published.settings != config.settings || published.indexes != config.indexes;
             let changed = differs && config.revision >= published.revision;
             if changed {
                 *published = config;
@@ -371,7 +372,14 @@ fn config_and_addresses(consensus: &Consensus) -> (wire::ClusterConfig, wire::No
 
 fn config_of(state: &State) -> wire::ClusterConfig {
     let settings = state.settings().map(|setting| (setting.name, setting.value)).collect();
-    wire::ClusterConfig { settings, revision: state.revision() }
+    let indexes = state.indexes().map(index_to_wire).collect();
+    wire::ClusterConfig { settings, indexes, revision: state.revision() }
+}
+
+pub(crate) fn index_to_wire(index: &Index) -> rangedb_proto::v1::Index {
+    let Index { id, definition } = index.clone();
+    let prefix = definition.prefix.0.into();
+    rangedb_proto::v1::Index { name: definition.name, prefix, fields: definition.fields, id }
 }
 
 fn addresses_of(state: &State) -> wire::NodeAddresses {

@@ -1,6 +1,7 @@
 //! The `PlacementAdmin` service: requests of administrators, forwarded by gateways.
 
 use super::holds;
+use super::indexes;
 use super::levels;
 use super::namespace::{self, Namespace, setting_name};
 use super::status::membership_status;
@@ -378,6 +379,29 @@ impl PlacementAdmin for Services {
         let prefix = StoredKey(request.into_inner().prefix.into());
         self.propose(Command::RemoveKeyspace { prefix }).await?;
         Ok(Response::new(wire::RemoveKeyspaceResponse {}))
+    }
+
+    async fn create_index(
+        &self,
+        request: Request<wire::CreateIndexRequest>,
+    ) -> Result<Response<wire::IndexStatus>, Status> {
+        indexes::create(self, request.into_inner()).await.map(Response::new)
+    }
+
+    async fn list_indexes(
+        &self,
+        _request: Request<wire::ListIndexesRequest>,
+    ) -> Result<Response<wire::ListIndexesResponse>, Status> {
+        let leader = self.confirmed_leader_state().await?;
+        Ok(Response::new(wire::ListIndexesResponse { indexes: indexes::list(&leader) }))
+    }
+
+    async fn drop_index(
+        &self,
+        request: Request<wire::DropIndexRequest>,
+    ) -> Result<Response<wire::DropIndexResponse>, Status> {
+        indexes::remove(self, request.into_inner().name).await?;
+        Ok(Response::new(wire::DropIndexResponse {}))
     }
 
     async fn add_etcd_store(

@@ -142,6 +142,12 @@ impl PlacementBackups for Services {
                 keyspaces.push(super::keyspaces::to_wire(keyspace));
                 continue;
             }
+            if let Command::CreateIndex(index) = &command
+                && let Some(why) = self.consensus.read(super::indexes::level_refusal)
+            {
+                skipped.push(format!("the index `{}`, because {why}", index.name));
+                continue;
+            }
             let proposed = self.consensus.propose(command, Instant::now() + CALL_TIMEOUT).await;
             match proposed.map_err(|error| super::propose_status(&self.consensus, &error))? {
                 CommandResponse::Rejected(rejection) => skipped.push(rejection.to_string()),
@@ -239,6 +245,7 @@ fn imports(state: &State, source: &State, with_secrets: bool) -> Vec<Command> {
         .chain(
             tiers.map(|it| Command::SetKeyspaceTier { prefix: it.prefix.clone(), tier: it.tier }),
         )
+        .chain(source.indexes().map(|index| Command::CreateIndex(index.definition.clone())))
         .chain(auth.filter(|_| with_secrets))
         .collect()
 }

@@ -13,6 +13,7 @@ mod backups;
 mod convert;
 mod etcd_stores;
 mod holds;
+mod indexes;
 mod keyspaces;
 mod levels;
 mod lookup;

@@ -90,6 +90,7 @@ pub(super) fn rejection_status(rejection: &Rejection) -> Status {
         Rejection::Replication(rejection) => replication_code(rejection),
         Rejection::UnknownNode { .. }
         | Rejection::KeyspacesOverlap { .. }
+        | Rejection::IndexConflict { .. }
         | Rejection::EtcdStore { .. }
         | Rejection::Backup(_)
         | Rejection::Level(_)
@@ -104,6 +105,7 @@ pub(super) fn rejection_status(rejection: &Rejection) -> Status {
         Rejection::UnknownSetting { .. }
         | Rejection::UnknownRange { .. }
         | Rejection::UnknownKeyspace { .. }
+        | Rejection::UnknownIndex { .. }
         | Rejection::UnknownHold { .. } => Code::NotFound,
         Rejection::TooManyRangeJobs | Rejection::TooManyHolds | Rejection::TooManyKeyspaces => {
             Code::ResourceExhausted
@@ -113,6 +115,7 @@ pub(super) fn rejection_status(rejection: &Rejection) -> Status {
         | Rejection::TooManyRanges
         | Rejection::InvalidSetting { .. }
         | Rejection::InvalidKeyspace { .. }
+        | Rejection::InvalidIndex { .. }
         | Rejection::ReservedKey { .. }
         | Rejection::NotJson { .. }
         | Rejection::ValueTooLong { .. } => Code::InvalidArgument,

@@ -7,7 +7,7 @@ use super::hold::{HOLD_TTL_MAX, Hold};
 use super::meta::{Change, put};
 use super::replication::{EXPORTS, LINK_CREDENTIALS, LINKS};
 use super::{
-    BACKUP_JOBS, CONFIG, ETCD_STORES, HOLDS, KEYSPACES, META_PREFIX, NEXT_ID, SECRETS, State,
+    BACKUP_JOBS, CONFIG, ETCD_STORES, HOLDS, INDEXES, KEYSPACES, META_PREFIX, NEXT_ID, SECRETS, State,
     is_secret,
 };
 use rangedb_backup_jobs::{
@@ -17,7 +17,7 @@ use rangedb_backup_jobs::{
 use rangedb_types::Timestamp;
 
 /// The metadata that another cluster can import.
-const PORTABLE: [&str; 4] = [CONFIG, KEYSPACES, ETCD_STORES, rangedb_auth::AUTH_PREFIX];
+const PORTABLE: [&str; 5] = [CONFIG, KEYSPACES, INDEXES, ETCD_STORES, rangedb_auth::AUTH_PREFIX];
 
 fn key_of(job_id: impl std::fmt::Display) -> String {
     format!("{SECRETS}backup_keys/{job_id}")

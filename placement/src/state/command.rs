@@ -5,6 +5,7 @@
 //! The member stops before it would have to apply it.
 
 use super::hold::Hold;
+use super::index::IndexDefinition;
 use super::keyspace::Keyspace;
 use super::range_job::{RangeJob, StoredKey};
 use super::records::{Locality, NodeRecord, NodeState, StoreId};
@@ -138,6 +139,10 @@ pub enum Command {
     SetKeyspaceTier { prefix: StoredKey, tier: Option<Tier> },
     /// Removes the rules of a key space. Its keys stay.
     RemoveKeyspace { prefix: StoredKey },
+    /// Adds a secondary index, unless it exists. Feature level 2.
+    CreateIndex(IndexDefinition),
+    /// Removes a secondary index. Feature level 2.
+    DropIndex { name: String },
     /// Adds a store of the etcd API, or changes its retention, unless that is 0. Feature level 2.
     AddEtcdStore { prefix: StoredKey, retention_ms: u64, new_id: bool },
     /// Removes a store of the etcd API, if it exists. Feature level 2.
@@ -243,6 +248,12 @@ pub enum Rejection {
     UnknownKeyspace { prefix: String },
     #[error("there are too many key spaces; at most {} are allowed", super::KEYSPACES_MAX)]
     TooManyKeyspaces,
+    #[error("{why}")]
+    InvalidIndex { why: String },
+    #[error("{why}")]
+    IndexConflict { why: String },
+    #[error("there is no index `{name}`; `admin indexes list` shows them")]
+    UnknownIndex { name: String },
     #[error("{why}")]
     EtcdStore { why: String },
     #[error("at most {IDS_PER_CALL_MAX} ids can be allocated at once")]

@@ -107,6 +107,8 @@ impl State {
                     rejected(Rejection::UnknownKeyspace { prefix })
                 }
             },
+            Command::CreateIndex(definition) => changed(self.create_index(definition)),
+            Command::DropIndex { name } => changed(self.drop_index(name)),
             Command::AddEtcdStore { prefix, retention_ms, new_id } => self
                 .add_etcd_store(prefix, *retention_ms, *new_id)
                 .map_or_else(rejected, |change| (DONE, vec![change])),

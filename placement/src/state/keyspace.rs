@@ -126,6 +126,7 @@ impl State {
             return Err(Rejection::InvalidKeyspace { why });
         }
         self.check_beside_etcd_stores(keyspace)?;
+        self.check_beside_indexes(keyspace)?;
         let prefix = &keyspace.prefix.0;
         let is_other = |other: &&Vec<u8>| *other != prefix;
         let mut others = self.keyspaces.keys().filter(is_other);

@@ -13,6 +13,7 @@ mod etcd_store;
 mod generation;
 mod history;
 mod hold;
+mod index;
 mod keyspace;
 mod meta;
 mod range_job;
@@ -32,6 +33,7 @@ pub use etcd_store::{ETCD_STORES, EtcdStore};
 pub use generation::Generation;
 pub use history::{HISTORY_START, WINDOW_MS};
 pub use hold::{HOLD_PURPOSE_BYTES_MAX, HOLD_TTL_MAX, HOLDS_MAX, Hold};
+pub use index::{Index, IndexDefinition};
 pub use keyspace::{Eviction, KEYSPACES_MAX, Keyspace};
 pub use meta::{Compacted, HISTORY_EVENTS_MAX, META_VALUE_BYTES_MAX, MetaEntry, MetaEvent};
 pub use range_job::{
@@ -46,6 +48,7 @@ pub use settings::SettingView;
 pub use snapshot::SnapshotError;
 pub use write_guard::{GuardKind, GuardedPrefix};
 
+use index::INDEXES;
 use meta::MetaMap;
 use rangedb_auth::{AUTH_PREFIX, Directory};
 use rangedb_types::{
@@ -86,7 +89,7 @@ const KEYSPACES: &str = "_/keyspaces/";
 /// Backup jobs and the schedule, by id.
 pub const BACKUP_JOBS: &str = "_/backups/";
 /// Prefixes of keys that only typed commands write.
-const OWNED: [&str; 6] = ["_/cluster/", BACKUP_JOBS, RANGES, RANGE_JOBS, KEYSPACES, AUTH_PREFIX];
+const OWNED: [&str; 7] = ["_/cluster/", BACKUP_JOBS, RANGES, RANGE_JOBS, KEYSPACES, INDEXES, AUTH_PREFIX];
 
 /// Stored metadata that this program cannot read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -111,6 +114,8 @@ pub struct State {
     backup_jobs: BTreeMap<u64, rangedb_backup_jobs::Job>,
     /// By prefix.
     keyspaces: BTreeMap<Vec<u8>, Keyspace>,
+    /// By name.
+    indexes: BTreeMap<String, Index>,
     auth: Directory,
     levels: ClusterLevels,
     written_level: FeatureLevel,
@@ -451,6 +456,13 @@ impl State {
                 }
                 None => self.keyspaces.retain(|prefix, _| keyspace::meta_key(prefix) != key),
             },
+            _ if key.starts_with(INDEXES) => {
+                let name = key[INDEXES.len()..].to_owned();
+                match value {
+                    Some(json) => self.indexes.insert(name, read(key, json)?),
+                    None => self.indexes.remove(&name),
+                };
+            }
             (_, Some(json)) if key.starts_with(ETCD_STORES) => {
                 read::<EtcdStore>(key, json)?;
             }

@@ -83,6 +83,7 @@ struct ReportedNode {
     keyspaces: BTreeMap<Vec<u8>, wire::KeyspaceUse>,
     /// The round of `KeyspaceShares` that it had adopted before it measured them.
     keyspaces_round: u64,
+    indexes: Vec<wire::IndexProgress>,
 }
 
 /// A replica that stopped at a log entry which its node cannot apply.
@@ -207,6 +208,7 @@ impl View {
             snapshots: Vec::new(),
             keyspaces: BTreeMap::new(),
             keyspaces_round: 0,
+            indexes: Vec::new(),
         };
         self.nodes.insert(node_id, node);
         self.changes += 1;
@@ -265,6 +267,7 @@ impl View {
         node.snapshots.clone_from(&heartbeat.snapshots);
         node.keyspaces = keyspaces::reported_uses(heartbeat);
         node.keyspaces_round = heartbeat.keyspaces_round;
+        node.indexes.clone_from(&heartbeat.indexes);
         let first = !std::mem::replace(&mut node.full_report_received, true);
         let has_old_reports = first && node.is_reconnected;
         self.update_complete_uses();
@@ -313,6 +316,12 @@ impl View {
     #[must_use]
     pub fn damage(&self, node_id: NodeId) -> &[String] {
         self.nodes.get(&node_id).map_or(&[], |node| &node.damage)
+    }
+
+    /// How far a node has built a secondary index; `None` until it reports that.
+    #[must_use]
+    pub fn index_progress(&self, node_id: NodeId, index_id: u64) -> Option<&wire::IndexProgress> {
+        self.nodes.get(&node_id)?.indexes.iter().find(|progress| progress.index_id == index_id)
     }
 
     fn clear_leaderships(&mut self, node_id: NodeId) {

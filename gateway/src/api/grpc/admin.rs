@@ -33,6 +33,10 @@ use rangedb_proto::v1::{
     CreateEtcdStoreRequest, EtcdStore, ListEtcdStoresRequest, ListEtcdStoresResponse,
     RemoveEtcdStoreRequest, RemoveEtcdStoreResponse,
 };
+use rangedb_proto::v1::{
+    CreateIndexRequest, DropIndexRequest, DropIndexResponse, IndexStatus, ListIndexesRequest,
+    ListIndexesResponse,
+};
 use rangedb_proto::v1::{GetRecoveryRequest, RecoverRequest, RecoveryStatus};
 use rangedb_types::RangeId;
 use std::fmt::Debug;
@@ -331,6 +335,27 @@ impl Admin for AdminService {
         request: Request<RemoveKeyspaceRequest>,
     ) -> Result<Response<RemoveKeyspaceResponse>, Status> {
         pass_on!(self.change(request) => remove_keyspace)
+    }
+
+    async fn create_index(
+        &self,
+        request: Request<CreateIndexRequest>,
+    ) -> Result<Response<IndexStatus>, Status> {
+        pass_on!(self.change(request) => create_index)
+    }
+
+    async fn list_indexes(
+        &self,
+        request: Request<ListIndexesRequest>,
+    ) -> Result<Response<ListIndexesResponse>, Status> {
+        pass_on!(self.read(request) => list_indexes)
+    }
+
+    async fn drop_index(
+        &self,
+        request: Request<DropIndexRequest>,
+    ) -> Result<Response<DropIndexResponse>, Status> {
+        pass_on!(self.change(request) => drop_index)
     }
 
     async fn create_etcd_store(
