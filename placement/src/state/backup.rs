@@ -7,8 +7,8 @@ use super::hold::{HOLD_TTL_MAX, Hold};
 use super::meta::{Change, put};
 use super::replication::{EXPORTS, LINK_CREDENTIALS, LINKS};
 use super::{
-    BACKUP_JOBS, CONFIG, ETCD_STORES, HOLDS, INDEXES, KEYSPACES, META_PREFIX, NEXT_ID, SECRETS, State,
-    is_secret,
+    BACKUP_JOBS, CONFIG, ETCD_STORES, HOLDS, INDEXES, KEYSPACES, META_PREFIX, NEXT_ID, SECRETS,
+    State, is_secret,
 };
 use rangedb_backup_jobs::{
     Change as JobChange, Job, JobState, Rejection as JobRejection, StoredEncryptionKey, Task,

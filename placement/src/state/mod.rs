@@ -89,7 +89,8 @@ const KEYSPACES: &str = "_/keyspaces/";
 /// Backup jobs and the schedule, by id.
 pub const BACKUP_JOBS: &str = "_/backups/";
 /// Prefixes of keys that only typed commands write.
-const OWNED: [&str; 7] = ["_/cluster/", BACKUP_JOBS, RANGES, RANGE_JOBS, KEYSPACES, INDEXES, AUTH_PREFIX];
+const OWNED: [&str; 7] =
+    ["_/cluster/", BACKUP_JOBS, RANGES, RANGE_JOBS, KEYSPACES, INDEXES, AUTH_PREFIX];
 
 /// Stored metadata that this program cannot read.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

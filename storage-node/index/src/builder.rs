@@ -76,9 +76,10 @@ impl Builder {
         let mut changes = self.indexes.lock_changes();
         let table = self.indexes.table.read();
         let review = review(&table, &defined, &replicas, has_space);
-        self.must_compact |= table.indexes.iter().any(|own| {
-            !defined.iter().any(|index| index.definition == own.index.definition)
-        });
+        self.must_compact |= table
+            .indexes
+            .iter()
+            .any(|own| !defined.iter().any(|index| index.definition == own.index.definition));
         let mut counts = WriteBatch::new();
         for build in table.builds().filter(|build| build.is_ready() && build.take_has_changed()) {
             counts.put(Family::Meta, &BuildRecord::key(build.id), &build.record().encode());

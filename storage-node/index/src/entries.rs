@@ -104,7 +104,8 @@ impl<'a> PutVersion<'a> {
             Some(bytes) => index.encode_fields(bytes, entry),
             None => entry.push(UNPARSED),
         }
-        let length = u16::try_from(entry.len() - HEAD_BYTES).expect("few fields, and strings are cut");
+        let length =
+            u16::try_from(entry.len() - HEAD_BYTES).expect("few fields, and strings are cut");
         entry.extend_from_slice(self.key);
         length.to_be_bytes()
     }

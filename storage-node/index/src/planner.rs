@@ -78,18 +78,28 @@ impl Indexes {
                 continue;
             };
             let is_part = pieces.iter().any(|(build, piece)| build.bounds != *piece);
-            if is_part && !intervals.iter().all(|it| it.is_point) && !keys.reaches(SMALL_PART_KEYS)?
+            if is_part
+                && !intervals.iter().all(|it| it.is_point)
+                && !keys.reaches(SMALL_PART_KEYS)?
             {
                 why = FEW_KEYS;
                 continue;
             }
             lookups.push(Lookup { index, intervals, pieces });
         }
-        if lookups.is_empty() { Ok(Plan::Scan { reason: why }) } else { choose(snapshot, &lookups, keys) }
+        if lookups.is_empty() {
+            Ok(Plan::Scan { reason: why })
+        } else {
+            choose(snapshot, &lookups, keys)
+        }
     }
 
     /// The indexes whose prefix all keys of the span have, with their builds there.
-    fn builds_around(&self, span: &Span, bounds: &SpanBounds) -> Vec<(Arc<Index>, Vec<Arc<Build>>)> {
+    fn builds_around(
+        &self,
+        span: &Span,
+        bounds: &SpanBounds,
+    ) -> Vec<(Arc<Index>, Vec<Arc<Build>>)> {
         let defined = self.defined();
         // It does not queue behind a change of the table, which may wait for a write to a full disk.
         let table = self.table.read_recursive();
@@ -212,7 +222,8 @@ impl KeyCount<'_> {
     /// True if the span has at least so many keys.
     fn reaches(&mut self, wanted: usize) -> Result<bool> {
         if self.iter.is_none() && wanted > 0 {
-            let mut iter = self.snapshot.version_iterator(&self.bounds.lower, &self.bounds.upper)?;
+            let mut iter =
+                self.snapshot.version_iterator(&self.bounds.lower, &self.bounds.upper)?;
             iter.seek_to_first()?;
             self.iter = Some(iter);
         }

@@ -75,7 +75,8 @@ impl Table {
         let at = known.unwrap_or_else(|| {
             let at = self.indexes.partition_point(|it| it.index.definition.name < definition.name);
             let index = Arc::clone(&build.index);
-            self.indexes.insert(at, IndexBuilds { index, builds: Vec::new(), farthest: Vec::new() });
+            self.indexes
+                .insert(at, IndexBuilds { index, builds: Vec::new(), farthest: Vec::new() });
             at
         });
         let own = &mut self.indexes[at];

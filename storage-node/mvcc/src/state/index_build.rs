@@ -62,7 +62,12 @@ impl BuildRecord {
         while reader.remaining() > 0 {
             fields.push(text(&mut reader)?);
         }
-        Ok(Self { definition: IndexDefinition { id, name, prefix, fields }, span, entries, removals })
+        Ok(Self {
+            definition: IndexDefinition { id, name, prefix, fields },
+            span,
+            entries,
+            removals,
+        })
     }
 
     /// All records of the node.
