@@ -104,6 +104,8 @@ fn all_fields(out: &mut String, at: Timestamp) {
         ..record
     };
     line(out, "write record: unresolved, with intents from a to b", &record.encode());
+    let record = WriteRecord { unresolved: false, intent_spans: &[], origin: Timestamp(3), ..record };
+    line(out, "write record: of a link, with origin 3", &record.encode());
     let sums = [(REQUEST, 8), (RequestId(0xbb), 9)];
     let sums = sums.map(|(request_id, value)| rangedb_mvcc::record::Receipt { request_id, value });
     let combined = rangedb_mvcc::counter::put(b"k", &sums, None, at);
@@ -145,6 +147,9 @@ fn all_fields(out: &mut String, at: Timestamp) {
     line(out, "lock: a time to live of one second", &intent);
     let record = TombstoneRecord { request_id: REQUEST, intent: Some(&intent), end: b"m" };
     line(out, "range tombstone: an intent", &record.encode());
+    let origin = Some(rangedb_mvcc::record::Origin { version: Timestamp(3), expiry: Some(at) });
+    let record = LockRecord { ttl_ms: 0, origin, ..LockRecord::decode(&intent).expect("a lock") };
+    line(out, "lock: of a link, with origin 3 and an expiry", &record.encode());
 }
 
 /// A value that expires, its entry in the index of expiring keys, and its removal.

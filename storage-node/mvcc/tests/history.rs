@@ -1,6 +1,9 @@
 //! The history of spans against a model that keeps every change in memory: both ways to find the changes return exactly
 //! those of the model, page by page.
 
+#[path = "history/links.rs"]
+mod links;
+
 use bytes::Bytes;
 use proptest::prelude::*;
 use rangedb_engine::{Durability, Engine, EngineKind, EngineSettings, Family, WriteBatch, open};

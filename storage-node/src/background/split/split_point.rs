@@ -149,6 +149,18 @@ mod tests {
     }
 
     #[test]
+    fn no_range_begins_among_the_system_keys() {
+        let (_folder, engine) = engine();
+        for key in [b"_/r1", b"_/r2", b"_/r3"] {
+            put(&*engine, Family::Write, u32::from_be_bytes(*key), 200, 500);
+        }
+        let cut = split_by_size(&*engine.snapshot(), &Span::all()).unwrap().unwrap();
+        assert_eq!(cut.key, b"_0");
+        let left = Span { start: Vec::new(), end: cut.key };
+        assert!(split_by_size(&*engine.snapshot(), &left).unwrap().is_err());
+    }
+
+    #[test]
     fn versions_of_one_key_are_never_separated() {
         let (_folder, engine) = engine();
         put(&*engine, Family::Write, 1, 2_000, 500);

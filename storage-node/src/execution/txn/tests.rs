@@ -1,4 +1,5 @@
 mod from_memory;
+mod links;
 
 use super::*;
 use crate::execution::read::{Get, ReadAt};

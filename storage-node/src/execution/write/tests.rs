@@ -1,4 +1,5 @@
 mod cached_conditions;
+mod guards;
 mod increments;
 mod latest_reads;
 
