@@ -104,7 +104,8 @@ fn all_fields(out: &mut String, at: Timestamp) {
         ..record
     };
     line(out, "write record: unresolved, with intents from a to b", &record.encode());
-    let record = WriteRecord { unresolved: false, intent_spans: &[], origin: Timestamp(3), ..record };
+    let record =
+        WriteRecord { unresolved: false, intent_spans: &[], origin: Timestamp(3), ..record };
     line(out, "write record: of a link, with origin 3", &record.encode());
     let sums = [(REQUEST, 8), (RequestId(0xbb), 9)];
     let sums = sums.map(|(request_id, value)| rangedb_mvcc::record::Receipt { request_id, value });

@@ -28,7 +28,8 @@ impl Store {
     }
 
     fn read(&self, key: &[u8], read_ts: Timestamp) -> Option<Bytes> {
-        let found = get(&*self.engine.snapshot(), &self.tombstones(), key, ReadContext::at(read_ts));
+        let found =
+            get(&*self.engine.snapshot(), &self.tombstones(), key, ReadContext::at(read_ts));
         found.expect("no intent is in the way").map(|value| value.bytes)
     }
 
@@ -128,7 +129,8 @@ fn a_write_of_a_link_has_its_origin_and_its_expiry_and_no_conflicts() {
     ];
     store.prewrite(&transaction, writes);
     store.end(&transaction, Some(at(12)));
-    let changes: Vec<_> = store.changes(at(11)).into_iter().map(|it| (it.kind, it.origin)).collect();
+    let changes: Vec<_> =
+        store.changes(at(11)).into_iter().map(|it| (it.kind, it.origin)).collect();
     let expected = [
         (ChangeKind::Put { value: long, expiry: Some(at(50)) }, at(3)),
         (ChangeKind::Delete, at(4)),
@@ -151,7 +153,10 @@ fn a_write_must_beat_the_stamp_of_its_key() {
     assert_eq!(store.read(b"k", at(22)), Some("local".into()));
     assert_eq!(store.changes(at(10)), [], "a write that lost is no change");
     assert!(store.replicate(b"k", remote(10), ConflictRule { wins_ties: true, ..RULE }, 22));
-    assert!(store.replicate(b"k", remote(11), RULE, 23), "the stamp is the origin, not the version");
+    assert!(
+        store.replicate(b"k", remote(11), RULE, 23),
+        "the stamp is the origin, not the version"
+    );
 
     store.write(&delete(b"deleted", at(10), RequestId(1)));
     assert!(!store.replicate(b"deleted", remote(9), RULE, 24));

@@ -37,7 +37,8 @@ impl TestNode {
 
     async fn delete_guarded(&self, link: Option<Link>) -> Result<StepResult, RequestError> {
         let id = self.oracle.now();
-        let identity = crate::execution::write::WriteIdentity::first(rangedb_types::RequestId(1), id);
+        let identity =
+            crate::execution::write::WriteIdentity::first(rangedb_types::RequestId(1), id);
         let transaction = Transaction { link, ..transaction(id, "c") };
         self.execute(TransactionStep::DeleteSpan { transaction, span: guarded(), identity }).await
     }
@@ -103,7 +104,8 @@ async fn the_check_for_intents_waits_for_a_prewrite_that_passed_before_the_guard
         let release = async { node.replica.release_proposals() };
         tokio::join!(biased; node.execute(check), release).0
     };
-    let (prewritten, checked) = tokio::join!(node.prewrite(node.oracle.now(), &["k"], "1"), checking);
+    let (prewritten, checked) =
+        tokio::join!(node.prewrite(node.oracle.now(), &["k"], "1"), checking);
     assert!(prewritten.is_ok(), "{prewritten:?}");
     assert!(matches!(checked, Err(RequestError::KeyLocked { .. })), "{checked:?}");
 }
@@ -133,7 +135,8 @@ async fn the_writes_of_a_two_way_link_that_lose_are_counted() {
     let link = Link { id: 7, two_way: Some(rule) };
     for count in [2, 40] {
         let names: Vec<_> = (0..count).map(|number| format!("k{count}/{number:02}")).collect();
-        let (older, keys) = (node.oracle.now(), names.iter().map(String::as_str).collect::<Vec<_>>());
+        let (older, keys) =
+            (node.oracle.now(), names.iter().map(String::as_str).collect::<Vec<_>>());
         node.execute(one_phase_commit(node.oracle.now(), &keys, ReadSet::default())).await.unwrap();
         for key in &keys {
             assert_eq!(node.get(key, node.oracle.now()).await, Ok(Some(bytes("1"))));

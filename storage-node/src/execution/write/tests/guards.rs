@@ -25,7 +25,8 @@ impl TestNode {
 
     async fn increment_k(&self, identity: WriteIdentity) -> IncrementResult {
         let (target, deadline) = (self.target(), Instant::now() + SOON);
-        let request = Increment { target, key: "k".into(), delta: 1, ttl_ms: 0, identity, deadline };
+        let request =
+            Increment { target, key: "k".into(), delta: 1, ttl_ms: 0, identity, deadline };
         Incrementer::new(Arc::clone(&self.writer), TaskTracker::new()).submit(request).await
     }
 }
@@ -48,7 +49,9 @@ async fn a_read_only_span_refuses_every_write() {
     }
     assert!(is_read_only(&node.increment_k(node.identity()).await));
     node.put("l", "outside").await;
-    node.write(WriteOperation::DeleteRange { span: span("b", "k") }, node.identity()).await.unwrap();
+    node.write(WriteOperation::DeleteRange { span: span("b", "k") }, node.identity())
+        .await
+        .unwrap();
     assert_eq!(node.read("k", node.oracle.now()).await, Some(("1".into(), version)));
 }
 
