@@ -108,10 +108,9 @@ pub enum Failure {
     /// Replication between clusters restricts writes of the keys. Nothing was written.
     #[error("{message}")]
     ReadOnly { message: String },
-    #[error(
-        "these keys are closed while job {job_id} restores or rewinds them; `admin backup status` shows its progress"
-    )]
-    PrefixClosed { job_id: u64 },
+    /// A restore, a rewind or the copy of a link is replacing the keys.
+    #[error("{message}")]
+    PrefixClosed { message: String },
     #[error("internal error: {message}")]
     Internal { message: String },
 }

@@ -9,6 +9,7 @@
 //! * `api` translates public messages, and serves them over gRPC and HTTP;
 //! * `etcd` gives the calls of etcd's API their reads, commits and watches;
 //! * `console` has the pages for browsers, and surveys the cluster for them; `inspection` asks single processes;
+//! * `replication` executes links from other clusters, and serves their exports;
 //! * `backup` executes backups, restores and rewinds;
 //! * `stores` creates and removes the stores of the etcd API;
 //! * `auth` recognises callers, and checks what they may do;
@@ -33,6 +34,7 @@ mod metrics;
 mod nodes;
 mod operations;
 mod placement_watch;
+mod replication;
 mod routing;
 mod server;
 mod settings;

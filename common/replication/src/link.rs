@@ -18,7 +18,7 @@ pub struct Link {
     pub state: LinkState,
     pub direction: Direction,
     pub is_paused: bool,
-    /// Counts the copies that were requested. A position with a smaller number is void.
+    /// Grows with each copy that is requested. A position with another number is void.
     pub copy: u64,
     /// When the link was created, its last copy was requested, or its prefix was opened for both sides.
     pub since: Timestamp,

@@ -1,4 +1,4 @@
-//! The prefixes that no caller may use, because a restore or a rewind is replacing their keys.
+//! The prefixes that no caller may use, because a restore, a rewind or the copy of a link is replacing their keys.
 //!
 //! Invariant: all keys are closed until placement has reported the jobs once.
 
@@ -15,8 +15,8 @@ use std::time::Duration;
 /// The closed prefixes, as placement last reported them.
 #[derive(Default)]
 pub struct ClosedPrefixes {
-    /// With the ids of their jobs. `None` before the first report.
-    spans: RwLock<Option<Vec<(u64, Span)>>>,
+    /// With the texts for callers. `None` before the first report.
+    spans: RwLock<Option<Vec<(String, Span)>>>,
     /// True if `spans` is known and has none, so that requests usually take no lock.
     all_open: AtomicBool,
     /// Closed to native writes. They are replaced before `spans`, so they are known when those are.
@@ -24,8 +24,8 @@ pub struct ClosedPrefixes {
 }
 
 impl ClosedPrefixes {
-    pub fn replace<'a>(&self, prefixes: impl Iterator<Item = (u64, &'a [u8])>) {
-        let closed: Vec<_> = prefixes.map(|(job, prefix)| (job, Span::of_prefix(prefix))).collect();
+    pub fn replace<'a>(&self, prefixes: impl Iterator<Item = (String, &'a [u8])>) {
+        let closed: Vec<_> = prefixes.map(|(why, prefix)| (why, Span::of_prefix(prefix))).collect();
         let mut spans = self.spans.write();
         self.all_open.store(closed.is_empty(), Ordering::Release);
         *spans = Some(closed);
@@ -74,7 +74,7 @@ impl ClosedPrefixes {
             return Err(Failure::PlacementUnavailable { why: why.to_owned() });
         };
         match spans.iter().find(|(_, span)| overlaps(span)) {
-            Some((job_id, _)) => Err(Failure::PrefixClosed { job_id: *job_id }),
+            Some((why, _)) => Err(Failure::PrefixClosed { message: why.clone() }),
             None => Ok(()),
         }
     }

@@ -198,6 +198,14 @@ macro_rules! needs_identity {
 
 needs_identity!(BeginRequest, TakeSnapshotRequest, RenewRequest, WhoAmIRequest);
 
+// They name an export. `ExportCall` checks the permission to read its prefix, before and after each read.
+needs_identity!(
+    DescribeExportRequest,
+    HoldExportRequest,
+    ReadExportPagesRequest,
+    ReadExportChangesRequest
+);
+
 /// Requests about users: everybody may make them for themselves, administrators for everybody.
 macro_rules! needs_user {
     ($($message:ident: $user:expr;)*) => {$(
@@ -272,6 +280,16 @@ needs_admin!(
     GetBackupStatusRequest,
     ListBackupsRequest,
     DeleteBackupRequest,
+    AllowReplicationRequest,
+    CreateLinkRequest,
+    GetReplicationStatusRequest,
+    PauseLinkRequest,
+    ResumeLinkRequest,
+    ResyncLinkRequest,
+    PromoteLinkRequest,
+    RemoveReplicationRequest,
+    FreezeExportRequest,
+    ThawExportRequest,
     SetKeyspaceRequest,
     SetKeyspaceTierRequest,
     ListKeyspacesRequest,

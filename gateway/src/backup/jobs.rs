@@ -11,6 +11,7 @@ use rangedb_proto::internal::v1::placement_backups_client::PlacementBackupsClien
 use rangedb_proto::v1::{
     EtcdStore, Eviction, Keyspace, ListKeyspacesRequest, ListRangesRequest, SetKeyspaceRequest,
 };
+use rangedb_replication::Link;
 use rangedb_types::{Span, Timestamp};
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +24,9 @@ const EXPORT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The part of the byte limit of a key space that placement divides among the nodes.
 const FULL_PERCENT: u128 = 95;
 
-pub(super) fn deadline() -> Instant {
+/// The deadline of a call, a read or a write that begins now.
+#[must_use]
+pub fn deadline() -> Instant {
     Instant::now() + CALL_TIMEOUT
 }
 
@@ -39,6 +42,7 @@ pub(super) struct Listed {
     pub revision: u64,
     pub jobs: Vec<Job>,
     pub stores: Vec<EtcdStore>,
+    pub links: Vec<Link>,
 }
 
 /// How jobs name an archive.
@@ -46,13 +50,13 @@ pub(super) fn location_of(archive: &Archive) -> Location {
     Location { url: archive.url().to_owned(), cluster: archive.cluster().to_owned() }
 }
 
-fn decode(json: &str) -> Result<Job, Failure> {
+fn decode<T: serde::de::DeserializeOwned>(json: &str) -> Result<T, Failure> {
     let unknown = |error| Failure::Internal { message: format!("a job cannot be read: {error}") };
     serde_json::from_str(json).map_err(unknown)
 }
 
 impl Jobs {
-    async fn call<M: Clone, T, A>(
+    pub(crate) async fn call<M: Clone, T, A>(
         &self,
         message: M,
         method: impl Fn(PlacementBackupsClient<MemberChannel>, M) -> A,
@@ -80,7 +84,7 @@ impl Jobs {
         Ok(self.all_after(0).await?.jobs)
     }
 
-    /// All jobs and stores, as soon as one has changed after this revision or a second has passed.
+    /// All jobs, stores and links, as soon as one has changed after this revision or a second has passed.
     pub(super) async fn all_after(&self, after_revision: u64) -> Result<Listed, JobError> {
         let request = wire::ListJobsRequest { after_revision };
         let listed =
@@ -88,9 +92,10 @@ impl Jobs {
         // Before the keys of a restore are opened.
         self.dispatcher.history_start.raise(Timestamp(listed.history_start));
         let mut jobs =
-            listed.jobs.iter().map(|json| decode(json)).collect::<Result<Vec<_>, _>>()?;
+            listed.jobs.iter().map(|json| decode(json)).collect::<Result<Vec<Job>, _>>()?;
+        let links = listed.links.iter().map(|json| decode(json)).collect::<Result<_, _>>()?;
         jobs.sort_by_key(|job| job.id);
-        Ok(Listed { revision: listed.revision, jobs, stores: listed.etcd_stores })
+        Ok(Listed { revision: listed.revision, jobs, stores: listed.etcd_stores, links })
     }
 
     /// Returns the job after the change and, for a claim, its encryption key.
@@ -214,7 +219,7 @@ impl Jobs {
     }
 
     /// The first key and the estimated size of every range, in key order.
-    pub(super) async fn range_sizes(&self) -> Result<Vec<(Vec<u8>, u64)>, JobError> {
+    pub(crate) async fn range_sizes(&self) -> Result<Vec<(Vec<u8>, u64)>, JobError> {
         let (mut request, mut sizes) = (ListRangesRequest::default(), Vec::new());
         loop {
             let message = &request;

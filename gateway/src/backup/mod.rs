@@ -20,5 +20,7 @@ mod target;
 mod worker;
 
 pub use error::JobError;
-pub use jobs::Jobs;
+pub use jobs::{Jobs, deadline};
+pub use scan::{keys as keys_at, pages_at};
+pub use target::CLOSING_TIME;
 pub use worker::execute_jobs;

@@ -29,7 +29,7 @@ fn check_prefix(field: &'static str, prefix: &[u8]) -> Result<(), Failure> {
 }
 
 impl Jobs {
-    async fn cluster_id(&self) -> Result<String, JobError> {
+    pub(crate) async fn cluster_id(&self) -> Result<String, JobError> {
         // A timestamp proves that placement was found.
         self.now().await?;
         let unknown =

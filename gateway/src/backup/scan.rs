@@ -20,7 +20,7 @@ const PAGE_TIMEOUT: Duration = Duration::from_secs(10);
 const OVERLOAD_PAUSE: Duration = Duration::from_millis(250);
 
 /// Puts and deletes in key order.
-pub(super) type Entries<'a> = BoxStream<'a, Result<Entry, JobError>>;
+pub type Entries<'a> = BoxStream<'a, Result<Entry, JobError>>;
 
 fn query(span: &Span) -> RangeQuery {
     RangeQuery {
@@ -104,8 +104,17 @@ fn stored_entries<'a>(run: &'a Run, span: &Span, version: Timestamp) -> Entries<
     pages.try_flatten().boxed()
 }
 
+/// The keys and values of a span at a version, as they are stored.
+pub fn pages_at(
+    jobs: &Jobs,
+    span: &Span,
+    version: Timestamp,
+) -> BoxStream<'static, Result<Vec<Entry>, JobError>> {
+    pages(jobs, query(span), version)
+}
+
 /// The keys of a span at a version, without their values.
-pub(super) fn keys(jobs: &Jobs, span: &Span, version: Timestamp) -> Entries<'static> {
+pub fn keys(jobs: &Jobs, span: &Span, version: Timestamp) -> Entries<'static> {
     let query = RangeQuery { keys_only: true, ..query(span) };
     pages(jobs, query, version).map_ok(stream_of).try_flatten().boxed()
 }

@@ -27,7 +27,7 @@ const SMALL_BATCH_KEYS_MAX: usize = 256;
 const SMALL_BATCH_BYTES_MAX: u64 = 512 << 10;
 const CONCURRENT_BATCHES_MAX: usize = 4;
 /// The time in which gateways learn of a closed prefix, and calls that have passed their check end.
-const CLOSING_TIME: Duration = Duration::from_secs(1);
+pub const CLOSING_TIME: Duration = Duration::from_secs(1);
 /// How long a batch waits for space in a key space, and the pause between its attempts. Nodes measure deletes much sooner.
 const FULL_TIME_MAX: Duration = Duration::from_secs(20);
 const FULL_PAUSE: Duration = Duration::from_millis(250);

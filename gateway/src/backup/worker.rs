@@ -10,9 +10,11 @@ use crate::backoff::Backoff;
 use futures::FutureExt as _;
 use rangedb_backup::{Entry, Verifier};
 use rangedb_backup_jobs::{Job, JobState, LEASE, Location, Task};
+use rangedb_replication::Link;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use tonic::Code;
@@ -23,10 +25,12 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_secs(1);
 const CLAIM_TIME: Duration = Duration::from_secs(3);
 
 /// Runs until cancelled. Other gateways then continue the jobs of this one, whose `address` administrators see.
+/// `links` gets the links from other clusters that placement reports with the jobs.
 pub async fn execute_jobs(
     jobs: Jobs,
     auth: Arc<Auth>,
     address: String,
+    links: watch::Sender<Vec<Link>>,
     tasks: TaskTracker,
     cancel: CancellationToken,
 ) {
@@ -36,7 +40,8 @@ pub async fn execute_jobs(
         let mut all = listed.jobs;
         revision = listed.revision;
         auth.closed.stores.replace(listed.stores);
-        auth.closed.replace(all.iter().filter_map(|job| Some((job.id, job.closed_prefix()?))));
+        auth.closed.replace(closed_prefixes(&all, &listed.links));
+        links.send_replace(listed.links);
         all.retain(Job::is_running);
         running.retain(|id, task| !task.is_finished() && all.iter().any(|job| job.id == *id));
         let now = jobs.dispatcher.timestamps.latest_seen();
@@ -47,6 +52,25 @@ pub async fn execute_jobs(
             });
         }
     }
+}
+
+/// The closed prefixes, each with the text for callers.
+fn closed_prefixes<'a>(
+    jobs: &'a [Job],
+    links: &'a [Link],
+) -> impl Iterator<Item = (String, &'a [u8])> {
+    let of_jobs = jobs.iter().filter_map(|job| {
+        let (id, prefix) = (job.id, job.closed_prefix()?);
+        let why = format!("job {id} restores or rewinds them; `admin backup status`");
+        Some((why, prefix))
+    });
+    let of_links = links.iter().filter_map(|link| {
+        let (name, prefix) = (&link.name, link.closed_prefix()?);
+        let why = format!("the link `{name}` copies them; `admin replication status`");
+        Some((why, prefix))
+    });
+    let text = |why: String| format!("these keys are closed while {why} shows its progress");
+    of_jobs.chain(of_links).map(move |(why, prefix)| (text(why), prefix))
 }
 
 /// Asks placement until it answers.

@@ -10,7 +10,7 @@ use crate::api::Entrance;
 use crate::api::etcd::{EtcdParts, Members};
 use crate::api::grpc::{
     AdminService, AuthService, BackupsService, DiagnosticsService, GrpcRouter, KeyValueService,
-    PipelineLimits, ServiceLimits, TransactionsService,
+    PipelineLimits, ReplicationService, ServiceLimits, TransactionsService,
 };
 use crate::api::rest::{self, HttpCalls, Rest};
 use crate::auth::{AuditLog, Auth, AuthRecords, RecordWatch};
@@ -23,6 +23,7 @@ use crate::inspection::KnownProcesses;
 use crate::metrics::Metrics;
 use crate::nodes::Nodes;
 use crate::placement_watch;
+use crate::replication::{Replication, execute_links};
 use crate::routing::Routes;
 use crate::settings::{InvalidSetting, Settings};
 use crate::stores::Stores;
@@ -36,6 +37,8 @@ use rangedb_placement_client::{PlacementClient, TimestampClient};
 use rangedb_proto::v1::admin_server::AdminServer;
 use rangedb_proto::v1::auth_server::AuthServer;
 use rangedb_proto::v1::backups_server::BackupsServer;
+use rangedb_proto::v1::replication_server::ReplicationServer;
+use rangedb_proto::v1::replication_source_server::ReplicationSourceServer;
 use rangedb_proto::v1::transactions_server::TransactionsServer;
 use rangedb_proto::v1::{EtcdGateway, FILE_DESCRIPTOR_SET};
 use rangedb_service::calls::{CallLimits, CallMemory};
@@ -254,6 +257,7 @@ async fn start_server(
         request_timeout,
         stop.clone(),
     );
+    let replication = ReplicationService::new(Replication(jobs.clone()), stop.clone());
     let services = TonicRoutes::default()
         .add_service(
             TransactionsServer::from_arc(transactions).max_decoding_message_size(MESSAGE_BYTES_MAX),
@@ -261,6 +265,8 @@ async fn start_server(
         .add_service(AdminServer::new(admin))
         .add_service(AuthServer::from_arc(Arc::clone(&users)))
         .add_service(BackupsServer::new(BackupsService(jobs.clone())))
+        .add_service(ReplicationServer::new(replication.clone()))
+        .add_service(ReplicationSourceServer::new(replication))
         .add_service(health_service.clone())
         .add_service(diagnostics)
         .add_service(reflection()?.build_v1().map_err(StartError::Reflection)?)
@@ -271,10 +277,18 @@ async fn start_server(
     let http_calls = HttpCalls { entrance, open: TaskTracker::new(), stop: stop.clone() };
     let (failed, failure) = watch::channel(None);
     let levels = FeatureGate::new(supported, ClusterLevels::default());
+    let (listed_links, links) = watch::channel(Vec::new());
+    background.tracker.spawn(execute_links(
+        Replication(jobs.clone()),
+        links,
+        address.clone(),
+        background.tracker.clone(),
+    ));
     background.tracker.spawn(execute_jobs(
         jobs,
         Arc::clone(&auth),
         address.clone(),
+        listed_links,
         background.tracker.clone(),
         stop.clone(),
     ));

@@ -29,7 +29,21 @@ impl State {
     /// The guarded prefixes. They may overlap.
     #[must_use]
     pub fn guarded_prefixes(&self) -> Vec<GuardedPrefix> {
-        Vec::new()
+        let links = self.links().into_iter().filter(|link| !link.is_promoted());
+        let links = links.map(|link| GuardedPrefix {
+            kind: if link.is_two_way() { GuardKind::TwoWay } else { GuardKind::ReadOnly },
+            prefix: link.prefix,
+            link_id: link.id,
+            name: link.name,
+        });
+        let frozen = self.exports().into_iter().filter(|export| export.frozen.is_some());
+        let frozen = frozen.map(|export| GuardedPrefix {
+            prefix: export.prefix,
+            kind: GuardKind::ReadOnly,
+            link_id: 0,
+            name: export.name,
+        });
+        links.chain(frozen).collect()
     }
 
     /// The parts of a prefix that links copy: all but the key spaces that evict.

@@ -108,6 +108,14 @@ impl Files {
         Self { folder: folder.to_owned(), contents: names.map(read).collect() }
     }
 
+    /// The files of a client, from their contents. An empty one does not exist.
+    pub(super) fn of_client_texts(ca: &str, certificate: &str, key: &str) -> Self {
+        let names = [CA.to_owned(), certificate_file(CLIENT), key_file(CLIENT)];
+        let texts = names.into_iter().zip([ca, certificate, key]).filter(|it| !it.1.is_empty());
+        let contents = texts.map(|(name, text)| (name, Ok(text.as_bytes().to_vec()))).collect();
+        Self { folder: PathBuf::new(), contents }
+    }
+
     pub(super) fn path(&self, name: &str) -> String {
         text_file::find(&self.folder, name).display().to_string()
     }

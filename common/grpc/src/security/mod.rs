@@ -62,6 +62,8 @@ pub struct Security(Option<Arc<Shared>>);
 
 struct Shared {
     folder: PathBuf,
+    /// False for certificates that were not read from files.
+    is_reloaded: bool,
     role: Role,
     loaded: RwLock<Arc<Loaded>>,
     /// When the files were last to be read.
@@ -113,9 +115,29 @@ impl Security {
         let loaded = Loaded::new(&files, role, None)?;
         files.warn_about_permissions();
         loaded.warn_about_ignored();
+        Ok(Self::new(Some(folder), role, files, loaded))
+    }
+
+    /// The certificates of a client, from the contents of `ca.crt`, `client.crt` and `client.key`. The last two may be
+    /// empty.
+    ///
+    /// # Errors
+    /// One of them cannot be used.
+    pub fn of_client_texts(
+        ca: &str,
+        certificate: &str,
+        key: &str,
+    ) -> Result<Self, CertificateError> {
+        let files = Files::of_client_texts(ca, certificate, key);
+        let loaded = Loaded::new(&files, Role::Client, None)?;
+        Ok(Self::new(None, Role::Client, files, loaded))
+    }
+
+    fn new(folder: Option<&Path>, role: Role, files: Files, loaded: Loaded) -> Self {
         let checks = Checks { files, state: FilesState::Used, expiry_warned_at: None };
         let shared = Shared {
-            folder: folder.to_owned(),
+            folder: folder.map(Path::to_owned).unwrap_or_default(),
+            is_reloaded: folder.is_some(),
             role,
             loaded: RwLock::new(Arc::new(loaded)),
             checked_at: Mutex::new(Instant::now()),
@@ -123,7 +145,7 @@ impl Security {
             removals: watch::Sender::new(0),
         };
         shared.warn_about_expiry(&mut shared.checks.lock());
-        Ok(Self(Some(Arc::new(shared))))
+        Self(Some(Arc::new(shared)))
     }
 
     /// False for plain TCP.
@@ -199,7 +221,7 @@ impl Shared {
     /// True once in each interval.
     fn is_check_due(&self) -> bool {
         let mut checked_at = self.checked_at.lock();
-        let is_due = checked_at.elapsed() >= RELOAD_INTERVAL;
+        let is_due = self.is_reloaded && checked_at.elapsed() >= RELOAD_INTERVAL;
         if is_due {
             *checked_at = Instant::now();
         }

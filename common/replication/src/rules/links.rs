@@ -118,7 +118,9 @@ impl Records {
         if link.state != LinkState::Copying {
             link.since = now;
         }
-        (link.state, link.start, link.copy) = (LinkState::Copying, Start::Overwrite, copy + 1);
+        (link.state, link.start) = (LinkState::Copying, Start::Overwrite);
+        // A count could repeat itself after a recovery of placement.
+        link.copy = now.0.max(copy + 1);
         (link.is_paused, link.progress) = (false, LinkProgress::default());
         link.restart();
         // The writes of this side are given up, so the other side must not receive them later.
@@ -140,12 +142,7 @@ impl Link {
                 self.source.cluster_id, new.source.cluster_id
             ));
         }
-        if self.prefix != new.prefix {
-            return refuse(format!(
-                "the link `{name}` has the prefix `{}`, but the export now has another one; remove the link first",
-                excerpt(&self.prefix)
-            ));
-        }
+        self.check_prefix(&new.prefix)?;
         if new.two_way && self.direction == Direction::OneWay {
             if self.state != LinkState::Following {
                 return refuse(format!(
@@ -159,7 +156,25 @@ impl Link {
         Ok(())
     }
 
-    fn check_not_promoted(&self) -> Result<(), Rejection> {
+    /// Checks the prefix of the source's export.
+    ///
+    /// # Errors
+    /// The export was replaced by one with another prefix.
+    pub fn check_prefix(&self, exported: &[u8]) -> Result<(), Rejection> {
+        if self.prefix == exported {
+            return Ok(());
+        }
+        refuse(format!(
+            "the link `{}` has the prefix `{}`, but the source now exports `{}`; remove the link, and create it again",
+            self.name,
+            excerpt(&self.prefix),
+            excerpt(exported)
+        ))
+    }
+
+    /// # Errors
+    /// A promotion has begun.
+    pub fn check_not_promoted(&self) -> Result<(), Rejection> {
         let name = &self.name;
         match self.state {
             LinkState::Promoting => refuse(format!(

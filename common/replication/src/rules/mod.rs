@@ -114,20 +114,23 @@ impl Records {
             // A switch must not end without a copy.
             export.frozen = export.frozen.map(|_| Timestamp::ZERO);
         }
-        for link in self.links.iter_mut().filter(|link| !link.is_promoted()) {
+        for link in &mut self.links {
             link.restart();
-            if link.state == LinkState::Copying {
-                link.copy += 1;
-            } else {
-                link.state = LinkState::Damaged;
-                "a recovery of this cluster may have lost keys of the link"
-                    .clone_into(&mut link.progress.error);
+            match &mut link.state {
+                LinkState::Copying => link.copy = history_id.max(link.copy + 1),
+                // The former source cannot begin at this version any more.
+                LinkState::Promoted { local_version } => *local_version = Timestamp::ZERO,
+                state => {
+                    *state = LinkState::Damaged;
+                    "a recovery of this cluster may have lost keys of the link"
+                        .clone_into(&mut link.progress.error);
+                }
             }
         }
         self
     }
 
-    pub fn sort(&mut self) {
+    fn sort(&mut self) {
         self.links.sort_unstable_by(|a, b| a.name.cmp(&b.name));
         self.exports.sort_unstable_by(|a, b| a.name.cmp(&b.name));
     }

@@ -42,7 +42,7 @@ impl From<JobError> for Status {
 }
 
 /// Checks the permission of a request that changes something, and writes it into the audit log.
-async fn audited<M: Protected + Debug>(request: Request<M>) -> Result<M, Failure> {
+pub(super) async fn audited<M: Protected + Debug>(request: Request<M>) -> Result<M, Failure> {
     let (caller, message) = Authorized::check(request)?.into_parts();
     caller.record_change(M::NAME, &format!("{message:?}")).await?;
     Ok(message)
