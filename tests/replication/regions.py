@@ -145,7 +145,7 @@ class Region:
         assert code != 0, f"rangedb-cli {arguments} in {self.name}: {output}"
         return error
 
-    def call(self, method, path, body=None, gateway=None, **query):
+    def call(self, method, path, body=None, gateway=None, headers=None, **query):
         """One REST call, by default to a random gateway. A `dict` is sent as JSON."""
         address = random.choice(self.http) if gateway is None else self.http[gateway]
         connections = self.local.__dict__
@@ -153,7 +153,7 @@ class Region:
             connections[address] = http.client.HTTPSConnection(address, context=self.tls)
         connection, query = connections[address], {"timeout_ms": 30_000, **query}
         connection.timeout = query["timeout_ms"] / 1000 + 1
-        headers = {"Authorization": self.bearer, "Content-Type": "application/json"}
+        headers = {"Authorization": self.bearer, "Content-Type": "application/json", **(headers or {})}
         text = json.dumps(body) if isinstance(body, dict) else body
         try:
             if connection.sock:
