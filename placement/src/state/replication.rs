@@ -137,3 +137,78 @@ fn changed_records(old: &Records, new: &Records) -> Vec<Change> {
     }
     changes
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::{Command, Response, StoredKey};
+    use rangedb_backup_jobs::{Change as JobChange, StoredEncryptionKey, Task};
+    use rangedb_replication::{NewLink, Source, Start};
+    use std::time::Duration;
+
+    const fn at(seconds: u64) -> Timestamp {
+        Timestamp::new(seconds * 1_000, 0)
+    }
+
+    fn apply(state: &mut State, seconds: u64, change: ReplicationChange) {
+        let command = Command::ChangeReplication { change: Box::new(change), now: at(seconds) };
+        let (response, _) = state.apply(&command);
+        assert!(matches!(response, Response::Done { .. }), "{response:?}");
+    }
+
+    fn create(state: &mut State, start: Start) -> u64 {
+        let source = Source { cluster_id: "east".to_owned(), endpoints: Vec::new() };
+        let credentials = Credentials { api_key: "s3cret".to_owned(), ..Credentials::default() };
+        let (name, prefix, start) = ("l".to_owned(), b"a/".to_vec(), Some(start));
+        let new = NewLink { name, prefix, source, credentials, start, two_way: false };
+        apply(state, 1_000, ReplicationChange::Create(new));
+        state.links()[0].id
+    }
+
+    #[test]
+    fn an_export_keeps_versions_until_its_hold_ends_or_it_is_removed() {
+        let mut state = State::default();
+        let (name, hold_time) = ("e".to_owned(), Duration::from_secs(2_000));
+        let allow = ReplicationChange::Allow { name, prefix: Vec::new(), hold_time };
+        apply(&mut state, 1_000, allow.clone());
+        assert_eq!(state.safe_point(at(2_999)), at(1_000));
+        assert_eq!(state.safe_point(at(3_000)), at(2_400));
+        let id = state.exports()[0].id;
+        state.apply(&Command::ReleaseHold { hold_id: id });
+        assert!(!state.exports()[0].is_held(at(1_001)));
+        apply(&mut state, 1_002, allow);
+        assert_eq!(state.safe_point(at(2_999)), at(1_002));
+        apply(&mut state, 1_003, ReplicationChange::Remove { id });
+        assert_eq!(state.holds().count(), 0);
+    }
+
+    #[test]
+    fn credentials_are_in_no_backup_and_end_with_their_link() {
+        let mut state = State::default();
+        let id = create(&mut state, Start::Overwrite);
+        assert_eq!(state.link_credentials(id).unwrap().api_key, "s3cret");
+        let backup = String::from_utf8_lossy(&state.export(true, false)).into_owned();
+        assert!(!backup.contains("s3cret") && !backup.contains(LINKS), "{backup}");
+        apply(&mut state, 1_001, ReplicationChange::Remove { id });
+        assert_eq!((state.link_credentials(id), state.guarded_prefixes()), (None, Vec::new()));
+        assert_eq!(state.safe_point(at(5_000)), at(1_000), "the replaced keys can be rewound");
+    }
+
+    #[test]
+    fn the_prefix_of_a_link_is_not_rewound_and_gets_no_etcd_store() {
+        let mut state = State::default();
+        create(&mut state, Start::Empty);
+        let (task, key) =
+            (Task::Rewind { prefix: Vec::new(), to: at(999) }, StoredEncryptionKey::default());
+        let change = Box::new(JobChange::Start { request: 1, task, bytes_per_second: 0, key });
+        let prefix = StoredKey(b"a/e/".to_vec());
+        let store = Command::AddEtcdStore { prefix, retention_ms: 0, new_id: false };
+        for command in [Command::ChangeBackupJob { change, now: at(1_001) }, store] {
+            let (response, _) = state.apply(&command);
+            assert!(
+                matches!(response, Response::Rejected(Rejection::Replication(_))),
+                "{response:?}"
+            );
+        }
+    }
+}
