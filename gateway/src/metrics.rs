@@ -30,10 +30,11 @@ pub enum Method {
     Renew,
     Conditional,
     Watch,
+    Query,
 }
 
 impl Method {
-    const ALL: [Self; 17] = [
+    const ALL: [Self; 18] = [
         Self::Get,
         Self::BatchGet,
         Self::Put,
@@ -51,6 +52,7 @@ impl Method {
         Self::Renew,
         Self::Conditional,
         Self::Watch,
+        Self::Query,
     ];
 
     /// Label of metrics.
@@ -74,6 +76,7 @@ impl Method {
             Self::Renew => "renew",
             Self::Conditional => "conditional",
             Self::Watch => "watch",
+            Self::Query => "query",
         }
     }
 }
@@ -110,6 +113,9 @@ pub struct Metrics {
     pub pipeline_messages_in: IntCounter,
     pub pipeline_messages_out: IntCounter,
     pub range_pages: IntCounter,
+    /// It also decides how many ranges each of them reads at a time.
+    pub queries: IntGauge,
+    pub query_bytes: IntCounter,
     pub recent_timestamp: IntGauge,
     pub watches: IntGauge,
     pub watch_feeds: IntGauge,
@@ -274,6 +280,11 @@ impl Metrics {
             pipeline_messages_in: pipeline_messages.with_label_values(&["in"]),
             pipeline_messages_out: pipeline_messages.with_label_values(&["out"]),
             range_pages: counter("rangedb_gateway_range_pages_total", "Pages of range reads sent."),
+            queries: gauge("rangedb_gateway_queries", "Queries in progress."),
+            query_bytes: counter(
+                "rangedb_gateway_query_received_bytes_total",
+                "Size of the answers of storage nodes to queries.",
+            ),
             recent_timestamp: gauge(
                 "rangedb_gateway_recent_timestamp_seconds",
                 "Physical part of the newest timestamp known, seconds since 1970.",
@@ -397,6 +408,8 @@ mod tests {
             "rangedb_gateway_pipeline_messages_total",
             "rangedb_gateway_pipeline_operations_total",
             "rangedb_gateway_pipeline_streams",
+            "rangedb_gateway_queries",
+            "rangedb_gateway_query_received_bytes_total",
             "rangedb_gateway_range_pages_total",
             "rangedb_gateway_recent_timestamp_seconds",
             "rangedb_gateway_refused_total",

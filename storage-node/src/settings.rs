@@ -81,6 +81,8 @@ pub struct Settings {
     pub open_files_max: u32,
     /// Threads that read for requests; 0: one per processor, at least 2.
     pub read_threads: usize,
+    /// Threads on which queries read their rows; 0: half of `read_threads`, at least 1.
+    pub query_threads: usize,
     /// Threads that drive Raft, each with its own fsync.
     pub raft_threads: usize,
     /// The unit of Raft's time. A leader sends heartbeats every two ticks; followers start an election after ten.
@@ -133,6 +135,7 @@ impl Default for Settings {
             background_jobs: engine.background_jobs,
             open_files_max: engine.open_files_max,
             read_threads: 0,
+            query_threads: 0,
             raft_threads: store.raft_threads,
             raft_tick: Period(store.replica.tick),
             raft_retain: Bytes(store.replica.log_budget.retain_bytes),
@@ -219,6 +222,7 @@ impl Settings {
         let bounds = [
             ("raft_threads", (1..=64).contains(&self.raft_threads), "from 1 to 64"),
             ("read_threads", self.read_threads <= 256, "at most 256"),
+            ("query_threads", self.query_threads <= 256, "at most 256"),
             ("background_jobs", (1..=64).contains(&self.background_jobs), "from 1 to 64"),
             ("open_files_max", self.open_files_max >= 64, "at least 64"),
             ("memory_data", self.memory_data.is_none_or(|it| it.0 >= 16 << 20), "at least 16MiB"),
@@ -352,6 +356,13 @@ impl Settings {
             capacity => capacity,
         };
         self.raft_retain_total.map_or(disk / RETAIN_PARTS, |bytes| bytes.0)
+    }
+
+    pub(crate) fn query_threads(&self) -> usize {
+        match self.query_threads {
+            0 => (self.read_threads() / 2).max(1),
+            threads => threads,
+        }
     }
 
     pub(crate) fn read_threads(&self) -> usize {

@@ -361,11 +361,13 @@ impl TestNode {
         let replicas: Arc<dyn LocalReplicas> = Arc::new(OneReplica(Arc::clone(&replica)));
         let states = Arc::new(ExecutionStates::default());
         let pool = Arc::new(ReadPool::start(2).expect("threads"));
+        let query_pool = Arc::new(ReadPool::start_for_queries(1).expect("threads"));
         let timestamps = Arc::clone(&oracle) as Arc<dyn TimestampSource>;
         let tasks = TaskTracker::new();
         let reader = Reader::new(
             Arc::clone(&engine),
             Arc::clone(&pool),
+            Arc::clone(&query_pool),
             Arc::clone(&timestamps),
             tasks.clone(),
         );

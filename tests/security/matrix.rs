@@ -35,6 +35,7 @@ const METHODS: &[(&str, Needs)] = &[
     ("KeyValue/Watch", Read),
     ("KeyValue/CommitStatus", Write),
     ("KeyValue/Pipeline", Identity),
+    ("Queries/Query", Identity),
     ("Transactions/Begin", Identity),
     ("Transactions/Commit", Identity),
     ("Transactions/Rollback", Identity),
@@ -235,6 +236,8 @@ fn key_value_messages() -> Vec<Case> {
         ConditionalRequest { conditions: vec![condition], ..ConditionalRequest::default() };
     let read = ConditionalOperation { operation: Some(Operation::Get(key.clone())) };
     let read = ConditionalRequest { otherwise: vec![read], ..ConditionalRequest::default() };
+    let sql = "SELECT count(*) FROM 'vault/'".to_owned();
+    let query = rangedb_proto::v1::QueryRequest { sql, ..Default::default() };
     let status = CommitStatusRequest { key, ..CommitStatusRequest::default() };
     vec![
         named("KeyValue/Get", Read, &get),
@@ -244,6 +247,7 @@ fn key_value_messages() -> Vec<Case> {
         named("KeyValue/Increment", Write, &increment),
         named("KeyValue/Range", Read, &range),
         named("KeyValue/Watch", Read, &watch),
+        named("Queries/Query", Read, &query),
         named("KeyValue/DeleteRange", Write, &DeleteRangeRequest { start, end, context }),
         named("KeyValue/Batch", Write, &BatchRequest { writes: writes() }),
         named("KeyValue/Conditional", Read, &condition),

@@ -5,6 +5,7 @@ use crate::fields::{FieldPath, Fields};
 use crate::filter::{Filter, Source};
 use crate::restriction::Restriction;
 use rangedb_types::Span;
+use rangedb_types::limits::KEY_BYTES_MAX;
 
 /// A valid query. [`Query::parse`] makes one.
 #[derive(Clone, Debug)]
@@ -54,9 +55,11 @@ impl Query {
     #[must_use]
     pub fn span(&self) -> Option<Span> {
         let prefix = Span::of_prefix(&self.prefix);
-        let Some(keys) = Restriction::of(&self.filter, Source::Key) else { return Some(prefix) };
+        let Some(keys) = Restriction::of(&self.filter, Source::Key) else {
+            return shortened(prefix);
+        };
         let inside = keys.spans.iter().filter_map(|span| span.intersect(&prefix));
-        inside.reduce(|first, last| Span { start: first.start, end: last.end })
+        inside.reduce(|first, last| Span { start: first.start, end: last.end }).and_then(shortened)
     }
 
     /// The index encodings that a field can have in a matching row. `None`: any.
@@ -83,4 +86,11 @@ impl Query {
     pub fn rows_wanted(&self) -> Option<u64> {
         self.limit.filter(|limit| *limit == 0 || self.is_in_key_order())
     }
+}
+
+/// The same keys with bounds of at most one byte more than a key may have. `None` if there are none.
+fn shortened(mut span: Span) -> Option<Span> {
+    span.start.truncate(KEY_BYTES_MAX + 1);
+    span.end.truncate(KEY_BYTES_MAX + 1);
+    Span::new(span.start, span.end).ok()
 }

@@ -88,6 +88,15 @@ needs_span! {
     WatchRequest: Read, 1;
 }
 
+impl Protected for QueryRequest {
+    fn check(&self, caller: &Caller) -> Result<(), Failure> {
+        // A query that does not parse, or whose conditions leave no key, reads nothing.
+        let query = rangedb_query::Query::parse(&self.sql, &self.parameters).ok();
+        let Some(span) = query.and_then(|query| query.span()) else { return Ok(()) };
+        caller.may_in_span(Action::Read, &span.start, End::from_wire(&span.end))
+    }
+}
+
 impl Protected for BatchGetRequest {
     fn check(&self, caller: &Caller) -> Result<(), Failure> {
         check_keys(caller, Action::Read, &self.keys)

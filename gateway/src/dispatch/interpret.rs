@@ -154,6 +154,9 @@ fn interpret_error(
         {
             increment_refused(Reason::LevelInactive, message)
         }
+        Some(Kind::Invalid(_)) if matches!(operation, Operation::Query(_)) => {
+            query_refused(message)
+        }
         Some(Kind::Invalid(_)) => Failure::Invalid { field: "request", message },
         Some(Kind::Fenced(_)) => Failure::Fenced { message },
         Some(Kind::StorageFull(_)) => Failure::StorageFull { message },
@@ -177,6 +180,15 @@ fn condition_failed(current: Option<NodeValue>) -> Failure {
             (if fits { detached(&value) } else { Bytes::new() }, Timestamp(version))
         });
     Failure::ConditionFailed { current }
+}
+
+/// The gateway has parsed the query, so a node refuses it only if it knows no queries, or for the size of a row.
+fn query_refused(message: String) -> Failure {
+    if message != UNKNOWN_OPERATION {
+        return Failure::TooLarge { message };
+    }
+    let message = "a storage node runs a release without queries; upgrade all processes";
+    Failure::NotAvailable { feature: "query", message: message.to_owned() }
 }
 
 fn increment_refused(reason: Reason, message: String) -> Failure {

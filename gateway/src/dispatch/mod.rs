@@ -22,8 +22,8 @@ pub use history_start::HistoryStart;
 pub use intent_resolver::{IntentResolver, NewIntentResolver};
 pub use interpret::{AttemptResult, interpret};
 pub use operation::{
-    Condition, History, HistoryPosition, KeyBound, LogCursor, Operation, PutContent, ReadOptions,
-    ReadPolicy, Scan, TransactionStep, WriteIdentity, detached,
+    Condition, History, HistoryPosition, KeyBound, LogCursor, Operation, PutContent, QueryPage,
+    ReadOptions, ReadPolicy, Scan, TransactionStep, WriteIdentity, detached,
 };
 
 use crate::admission::Origin;
@@ -50,6 +50,9 @@ use tokio_util::task::TaskTracker;
 
 /// If memory is short, the value of a single key may use this much of the memory that every call has.
 const OWN_ANSWER_BYTES: u64 = CALL_BYTES / 2;
+
+/// The rows of a page of a query take at most so many times its bytes, and never more than was reserved for it.
+const QUERY_PAGE_GROWTH: usize = 20;
 
 /// Executes operations. One instance serves the whole gateway.
 pub struct Dispatcher {
@@ -107,6 +110,7 @@ pub fn value_bytes(answer: &Answer) -> u64 {
         Answer::Scan(page) => {
             page.entries.iter().map(|entry| entry.key.len() + entry.value.len()).sum()
         }
+        Answer::Query(page) => page.partial.len() * QUERY_PAGE_GROWTH,
         _ => 0,
     };
     bytes as u64

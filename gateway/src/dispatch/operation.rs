@@ -74,6 +74,7 @@ pub enum Operation {
     },
     TransactionStep(TransactionStep),
     History(History),
+    Query(Box<QueryPage>),
     /// Closes a timestamp in the range at this position, for reads from followers.
     CloseTimestamp {
         position: KeyPosition,
@@ -167,6 +168,14 @@ pub struct Scan {
     pub at: ReadOptions,
 }
 
+/// One page of a query.
+#[derive(Clone, Debug, PartialEq)]
+pub struct QueryPage {
+    /// Without the fields that come from `at`.
+    pub wire: wire::NodeQuery,
+    pub at: ReadOptions,
+}
+
 /// One page of the changes between two versions, in one range. The read version is the last one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct History {
@@ -226,6 +235,7 @@ impl Operation {
             Self::DeleteRange { start, .. } => KeyPosition::At(start.clone()),
             Self::Scan(scan) if scan.reverse => KeyPosition::Below(scan.end.clone()),
             Self::Scan(scan) => KeyPosition::At(scan.start.clone()),
+            Self::Query(page) => KeyPosition::At(page.wire.start.clone()),
             Self::History(history) => {
                 let first = history.spans.first();
                 KeyPosition::At(first.map(|(start, _)| start.clone()).unwrap_or_default())
@@ -258,6 +268,7 @@ impl Operation {
             | Self::CommitStatus { .. }
             | Self::TransactionStep(_)
             | Self::History(_)
+            | Self::Query(_)
             | Self::CloseTimestamp { .. } => None,
         }
     }
@@ -292,6 +303,7 @@ impl Operation {
                 Self::History(history) => {
                     history.spans.iter().map(|(start, end)| start.len() + end.len()).sum()
                 }
+                Self::Query(page) => prost::Message::encoded_len(&page.wire),
                 Self::CloseTimestamp { .. } => 0,
             }
     }
@@ -303,6 +315,7 @@ impl Operation {
         match self {
             Self::Get { .. } => SMALL_BYTES_MAX,
             Self::Scan(scan) => scan.bytes_max,
+            Self::Query(page) => page.wire.bytes_max,
             // The caller has its own limit for the changes that it holds.
             _ => 0,
         }
@@ -331,6 +344,7 @@ impl Operation {
                 identity: Some(identity.into_wire(repeated)),
             }),
             Self::History(history) => WireOperation::History(history.into_wire()),
+            Self::Query(page) => WireOperation::Query(page.into_wire()),
             Self::Delete { key, condition, identity } => WireOperation::Delete(wire::NodeDelete {
                 key,
                 condition: condition.map(Into::into),
@@ -371,6 +385,13 @@ impl Operation {
                 })
             }
         }
+    }
+}
+
+impl QueryPage {
+    fn into_wire(self) -> wire::NodeQuery {
+        let bypass = self.at.bypass.into_iter().map(Into::into).collect();
+        wire::NodeQuery { read_version: self.at.version.0, bypass, ..self.wire }
     }
 }
 
@@ -436,6 +457,7 @@ impl Operation {
             Self::Get { at, .. } => Some((at.version, at.policy)),
             Self::Scan(scan) => Some((scan.at.version, scan.at.policy)),
             Self::History(history) => Some((history.at.version, history.at.policy)),
+            Self::Query(page) => Some((page.at.version, page.at.policy)),
             _ => None,
         }
     }
@@ -446,6 +468,7 @@ impl Operation {
             Self::Get { at, .. } => Some(at),
             Self::Scan(scan) => Some(&mut scan.at),
             Self::History(history) => Some(&mut history.at),
+            Self::Query(page) => Some(&mut page.at),
             _ => None,
         }
     }

@@ -110,7 +110,7 @@ impl Dispatcher {
             .await
         {
             Ok(RequestOutcome::Answered(Some(
-                answer @ (Answer::Get(_) | Answer::Scan(_) | Answer::History(_)),
+                answer @ (Answer::Get(_) | Answer::Scan(_) | Answer::History(_) | Answer::Query(_)),
             ))) => ReplicaAnswer::Read(Box::new(answer)),
             Ok(RequestOutcome::Answered(Some(Answer::Error(error)))) => {
                 if let Some(Kind::AnswerTooLarge(answer)) = error.kind {

@@ -14,20 +14,26 @@ use rangedb_service::traces::TraceSpan;
 use rangedb_types::{NodeId, Span};
 use tokio::time::Instant;
 
-/// The operation as it is sent to a node. A scan is limited to the range of the route: after a split, a node may
-/// still have the old range, while the rest of the keys has another route by now.
+/// The operation as it is sent to a node. A scan or query is limited to the range of the route: after a split, a node
+/// may still have the old range, while the rest of the keys has another route by now.
 fn operation_in_range(operation: &Operation, route: &Route, repeated: bool) -> WireOperation {
     let mut wire = operation.to_wire(repeated);
-    if let WireOperation::Scan(scan) = &mut wire {
-        let Span { start, end } = &route.descriptor.span;
-        if scan.start[..] < start[..] {
-            scan.start = Bytes::copy_from_slice(start);
-        }
-        if !end.is_empty() && (scan.end.is_empty() || scan.end[..] > end[..]) {
-            scan.end = Bytes::copy_from_slice(end);
-        }
+    match &mut wire {
+        WireOperation::Scan(scan) => limit_to_range(&mut scan.start, &mut scan.end, route),
+        WireOperation::Query(query) => limit_to_range(&mut query.start, &mut query.end, route),
+        _ => {}
     }
     wire
+}
+
+fn limit_to_range(first: &mut Bytes, bound: &mut Bytes, route: &Route) {
+    let Span { start, end } = &route.descriptor.span;
+    if first[..] < start[..] {
+        *first = Bytes::copy_from_slice(start);
+    }
+    if !end.is_empty() && (bound.is_empty() || bound[..] > end[..]) {
+        *bound = Bytes::copy_from_slice(end);
+    }
 }
 
 /// The request of an attempt that starts now, and `expires`. The link adds its tag.

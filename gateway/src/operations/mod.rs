@@ -5,6 +5,7 @@
 
 mod batch_get;
 mod kept_version;
+mod query;
 mod range_read;
 mod reclaim;
 mod time_to_live;
@@ -12,6 +13,7 @@ mod verify_range;
 
 pub use batch_get::{KEY_ANSWER_BYTES, batch_get, batch_get_within};
 pub use kept_version::read_at_kept_version;
+pub use query::{EXPLAIN_COLUMNS, QueryReader};
 pub use range_read::{PageDeadline, RangePage, RangeQuery, RangeReader};
 pub use reclaim::reclaim;
 pub use time_to_live::ttl_ms;

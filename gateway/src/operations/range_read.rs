@@ -338,7 +338,7 @@ impl RangeReader {
 }
 
 /// True if the exclusive bound `range_end` is at or after `end`; empty is unbounded.
-fn reaches(range_end: &[u8], end: &[u8]) -> bool {
+pub(super) fn reaches(range_end: &[u8], end: &[u8]) -> bool {
     range_end.is_empty() || (!end.is_empty() && end <= range_end)
 }
 

@@ -10,7 +10,7 @@ use crate::api::Entrance;
 use crate::api::etcd::{EtcdParts, Members};
 use crate::api::grpc::{
     AdminService, AuthService, BackupsService, DiagnosticsService, GrpcRouter, KeyValueService,
-    PipelineLimits, ReplicationService, ServiceLimits, TransactionsService,
+    PipelineLimits, QueryService, ReplicationService, ServiceLimits, TransactionsService,
 };
 use crate::api::rest::{self, HttpCalls, Rest};
 use crate::auth::{AuditLog, Auth, AuthRecords, RecordWatch};
@@ -37,6 +37,7 @@ use rangedb_placement_client::{PlacementClient, TimestampClient};
 use rangedb_proto::v1::admin_server::AdminServer;
 use rangedb_proto::v1::auth_server::AuthServer;
 use rangedb_proto::v1::backups_server::BackupsServer;
+use rangedb_proto::v1::queries_server::QueriesServer;
 use rangedb_proto::v1::replication_server::ReplicationServer;
 use rangedb_proto::v1::replication_source_server::ReplicationSourceServer;
 use rangedb_proto::v1::transactions_server::TransactionsServer;
@@ -262,6 +263,7 @@ async fn start_server(
         .add_service(
             TransactionsServer::from_arc(transactions).max_decoding_message_size(MESSAGE_BYTES_MAX),
         )
+        .add_service(QueriesServer::new(QueryService::new(Arc::clone(&key_value))))
         .add_service(AdminServer::new(admin))
         .add_service(AuthServer::from_arc(Arc::clone(&users)))
         .add_service(BackupsServer::new(BackupsService(jobs.clone())))

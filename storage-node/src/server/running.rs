@@ -77,6 +77,7 @@ struct SharedParts {
     connections: PeerConnections,
     store: Store,
     pool: Arc<ReadPool>,
+    query_pool: Arc<ReadPool>,
     timestamps: Arc<TimestampClient>,
     states: Arc<ExecutionStates>,
     abandoned: Arc<Abandoned>,
@@ -107,11 +108,13 @@ pub(super) async fn start_parts(
     let connections = connections(context, &opened)?;
     heartbeat::metrics::NODE_ID.set(connections.identity.node_id.get().cast_signed());
     let background = Tasks::default();
+    let query_pool = ReadPool::start_for_queries(context.settings.query_threads());
     let parts = SharedParts {
         store: start_store(context, &opened, &connections).await?,
         pool: Arc::new(
             ReadPool::start(context.settings.read_threads()).map_err(StartError::Thread)?,
         ),
+        query_pool: Arc::new(query_pool.map_err(StartError::Thread)?),
         timestamps: TimestampClient::start(
             Arc::clone(&context.placement),
             background.cancel.clone(),
@@ -172,6 +175,7 @@ impl SharedParts {
         let reader = Reader::new(
             self.engine(),
             Arc::clone(&self.pool),
+            Arc::clone(&self.query_pool),
             self.oracle(),
             requests.tracker.clone(),
         );
@@ -517,7 +521,15 @@ impl RunningNode {
     /// store and its connections, and last the engine.
     pub(super) async fn stop(self, is_store_working: bool) {
         let SharedParts {
-            opened, connections, store, pool, timestamps, requests, background, ..
+            opened,
+            connections,
+            store,
+            pool,
+            query_pool,
+            timestamps,
+            requests,
+            background,
+            ..
         } = self.parts;
         if is_store_working {
             store.drain_leaders(TRANSFER_LIMIT).await;
@@ -543,7 +555,8 @@ impl RunningNode {
         }
         background.stop().await;
         timestamps.stopped().await;
-        if let Err(error) = tokio::task::spawn_blocking(move || pool.stop()).await {
+        let stop_pools = move || [pool, query_pool].iter().for_each(|pool| pool.stop());
+        if let Err(error) = tokio::task::spawn_blocking(stop_pools).await {
             tracing::error!(%error, "stopping the read pool panicked");
         }
         opened.close().await;

@@ -3,7 +3,7 @@
 use super::fields::{invalid, key, span};
 use super::metrics::Kind;
 use crate::execution::RequestError;
-use crate::execution::read::{HistoryOptions, LogCursor, ReadAt};
+use crate::execution::read::{HistoryOptions, LogCursor, QueryOptions, ReadAt};
 use crate::execution::txn::TransactionStep;
 use crate::execution::write::{WriteIdentity, WriteOperation};
 use crate::keyspaces::{KeyspaceAdmission, KeyspaceTable, LedRange};
@@ -51,6 +51,7 @@ pub(super) enum DataOperation {
     TransactionStep(TransactionStep),
     CloseTimestamp { version: Timestamp },
     History { options: HistoryOptions, at: ReadAt },
+    Query { span: Span, options: Box<QueryOptions>, at: ReadAt },
 }
 
 impl DataOperation {
@@ -69,6 +70,7 @@ impl DataOperation {
             Self::TransactionStep(_) => Kind::TransactionStep,
             Self::CloseTimestamp { .. } => Kind::CloseTimestamp,
             Self::History { .. } => Kind::History,
+            Self::Query { .. } => Kind::Query,
         }
     }
 
@@ -120,9 +122,10 @@ impl DataOperation {
 
     const fn is_read_at_version(&self) -> bool {
         match self {
-            Self::Get { at, .. } | Self::Scan { at, .. } | Self::History { at, .. } => {
-                !at.version.is_zero()
-            }
+            Self::Get { at, .. }
+            | Self::Scan { at, .. }
+            | Self::History { at, .. }
+            | Self::Query { at, .. } => !at.version.is_zero(),
             _ => false,
         }
     }
@@ -136,6 +139,7 @@ impl DataOperation {
                 Span { start: first, end: last.end }
             }
             Self::Scan { span, .. }
+            | Self::Query { span, .. }
             | Self::Write { operation: WriteOperation::DeleteRange { span }, .. } => span.clone(),
             Self::Write {
                 operation:
@@ -208,6 +212,7 @@ pub(super) fn decode(request: wire::DataRequest) -> Result<DecodedRequest, Reque
             DataOperation::CloseTimestamp { version: Timestamp(close.version) }
         }
         Operation::History(history) => decode_history(history)?,
+        Operation::Query(query) => decode_query(query)?,
     };
     let replica = request.replica.map(|replica| replica.index);
     if replica.is_some() && !operation.is_read_at_version() {
@@ -264,6 +269,21 @@ fn decode_history(history: wire::NodeHistory) -> Result<DataOperation, RequestEr
     };
     let at = read_at(history.read_version, history.bypass, 0);
     Ok(DataOperation::History { options, at })
+}
+
+fn decode_query(query: wire::NodeQuery) -> Result<DataOperation, RequestError> {
+    if query.read_version == 0 {
+        return Err(invalid("a query needs a version"));
+    }
+    let options = Box::new(QueryOptions {
+        sql: query.sql,
+        parameters: query.parameters,
+        no_index: query.no_index,
+        bytes_max: usize::try_from(query.bytes_max).unwrap_or(usize::MAX),
+        rows_max: query.rows_max,
+    });
+    let at = read_at(query.read_version, query.bypass, 0);
+    Ok(DataOperation::Query { span: span(&query.start, &query.end)?, options, at })
 }
 
 fn read_at(version: u64, bypass: Vec<wire::TransactionId>, reader: u64) -> ReadAt {

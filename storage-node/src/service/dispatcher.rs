@@ -7,7 +7,7 @@ use super::flow_control::{InFlightRequests, ResponseSender, ResponseStream, chan
 use super::metrics::Kind;
 use super::traced::{self, RequestSpan};
 use super::{encode, metrics, steps};
-use crate::execution::read::{FollowerRead, Get, GetResult, ReadAt, Reader, Scan};
+use crate::execution::read::{FollowerRead, Get, GetResult, QueryRead, ReadAt, Reader, Scan};
 use crate::execution::state::ExecutionStates;
 use crate::execution::txn::{TransactionExecutor, TransactionStep};
 use crate::execution::write::{
@@ -352,6 +352,16 @@ impl RequestDispatcher {
                     encode::page(page, version, bytes_max)
                 });
             }
+            DataOperation::Query { span, options, at } => {
+                let inside = target.span().intersect(&span);
+                let span = inside.ok_or_else(|| target.epoch_mismatch(&span))?;
+                target.state().traffic.record_read(&Bytes::copy_from_slice(&span.start));
+                let indexes = Arc::clone(&self.states.indexes);
+                let read = QueryRead { span, options: *options, at, indexes };
+                self.read(tag, kind, message, move |reader| async move {
+                    reader.query(&target, read, deadline).await.map(encode::query_page)
+                });
+            }
             DataOperation::Write { operation, identity } => {
                 target.check_scope(&operation.scope())?;
                 let (key, bytes) = operation.first_key_and_size();
@@ -448,6 +458,7 @@ impl RequestDispatcher {
         let DecodedRequest { range_id, epoch, operation, answer_bytes_max: bytes_max, .. } =
             decoded;
         let (replica, epoch_version) = (self.replicas.replica(range_id), epoch.version);
+        let indexes = Arc::clone(&self.states.indexes);
         self.read(tag, operation.kind(), message, move |reader| async move {
             let replica = replica.ok_or(RequestError::RangeNotFound(range_id))?;
             let read = |at| FollowerRead { replica, epoch_version, index, at, bytes_max, deadline };
@@ -462,6 +473,10 @@ impl RequestDispatcher {
                 }
                 DataOperation::History { options, at } => {
                     reader.history_from_follower(read(at), options).await.map(encode::history)
+                }
+                DataOperation::Query { span, options, at } => {
+                    let query = QueryRead { span, options: *options, at: at.clone(), indexes };
+                    reader.query_from_follower(read(at), query).await.map(encode::query_page)
                 }
                 _ => Err(super::fields::invalid("only reads may be sent to any replica")),
             }

@@ -1,8 +1,10 @@
 //! Encodes the answers to requests.
 
+use crate::execution::read::QueryPage;
 use crate::execution::write::Incremented;
 use crate::execution::{IncrementRefusal, RequestError};
 use bytes::Bytes;
+use rangedb_index::Plan;
 use rangedb_mvcc::history::{Change, ChangeKind, HistoryPage};
 use rangedb_mvcc::record::LockRecord;
 use rangedb_mvcc::{Page, Value};
@@ -86,6 +88,22 @@ pub(super) fn page(
         read_version: read_version.0,
         count: page.count as u64,
     }))
+}
+
+pub(super) fn query_page(page: QueryPage) -> Answer {
+    let (index, candidates, reason) = match page.plan {
+        Plan::Scan { reason } => (String::new(), 0, reason),
+        Plan::Index { name, keys } => (name, keys.len() as u64, ""),
+    };
+    Answer::Query(wire::NodeQueryResult {
+        partial: page.partial.into(),
+        resume: page.resume.map(Into::into),
+        rows_examined: page.examined,
+        index,
+        candidates,
+        scan_reason: reason.to_owned(),
+        bytes_wanted: page.bytes_wanted as u64,
+    })
 }
 
 pub(super) fn written(version: Option<Timestamp>) -> Answer {

@@ -96,7 +96,8 @@ impl ResponseSender {
         if bytes <= SMALL_ANSWER_BYTES {
             return QueuedResponse { response, bytes, _memory: Reservation::none() };
         }
-        let read = matches!(response.result, Some(Answer::Get(_) | Answer::Scan(_)));
+        let read =
+            matches!(response.result, Some(Answer::Get(_) | Answer::Scan(_) | Answer::Query(_)));
         match self.admission.reserve_answer(bytes) {
             None if read => {
                 let error = RequestError::Overloaded("the node has no memory for this answer now");

@@ -21,12 +21,13 @@ pub enum Kind {
     TransactionStep,
     CloseTimestamp,
     History,
+    Query,
     /// A request that could not be decoded.
     Invalid,
 }
 
 impl Kind {
-    const ALL: [Self; 11] = [
+    const ALL: [Self; 12] = [
         Self::Get,
         Self::Put,
         Self::Delete,
@@ -37,6 +38,7 @@ impl Kind {
         Self::TransactionStep,
         Self::CloseTimestamp,
         Self::History,
+        Self::Query,
         Self::Invalid,
     ];
 
@@ -52,6 +54,7 @@ impl Kind {
             Self::TransactionStep => "transaction_step",
             Self::CloseTimestamp => "close_timestamp",
             Self::History => "history",
+            Self::Query => "query",
             Self::Invalid => "invalid",
         }
     }

@@ -60,6 +60,7 @@ fn attempt(
             Ok((steps::encode_result(result), mutations))
         }
         DataOperation::Scan { .. }
+        | DataOperation::Query { .. }
         | DataOperation::Write { .. }
         | DataOperation::Increment { .. }
         | DataOperation::CommitStatus { .. }

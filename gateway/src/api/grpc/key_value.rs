@@ -60,9 +60,9 @@ pub struct ServiceLimits {
 
 /// The service for applications.
 pub struct KeyValueService {
-    dispatcher: Arc<Dispatcher>,
+    pub(super) dispatcher: Arc<Dispatcher>,
     tokens: Arc<TokenSigner>,
-    limits: ServiceLimits,
+    pub(super) limits: ServiceLimits,
     /// Tracks Pipeline operations that need more than one attempt.
     tasks: TaskTracker,
     /// Cancelled when the gateway stops; ends open streams.
@@ -86,6 +86,14 @@ impl KeyValueService {
 
     fn deadline(&self, metadata: &MetadataMap) -> Result<Instant, Failure> {
         deadline::for_call(metadata, self.limits.request_timeout)
+    }
+
+    pub(super) fn page_deadline(&self, metadata: &MetadataMap) -> Result<PageDeadline, Failure> {
+        let default = self.limits.request_timeout;
+        if !deadline::is_given(metadata) {
+            return Ok(PageDeadline::PerPage(default));
+        }
+        deadline::for_long_call(metadata, default).map(PageDeadline::Until)
     }
 
     async fn identity(
@@ -118,7 +126,7 @@ impl KeyValueService {
         }
     }
 
-    async fn read_options(
+    pub(super) async fn read_options(
         &self,
         caller: &Caller,
         context: Option<&RequestContext>,
@@ -329,12 +337,7 @@ impl KeyValueService {
         &self,
         request: Authorized<RangeRequest>,
     ) -> Result<(RangeReader, OpenCall<RangeRequest>), Failure> {
-        let page_deadline = if deadline::is_given(request.metadata()) {
-            let default = self.limits.request_timeout;
-            PageDeadline::Until(deadline::for_long_call(request.metadata(), default)?)
-        } else {
-            PageDeadline::PerPage(self.limits.request_timeout)
-        };
+        let page_deadline = self.page_deadline(request.metadata())?;
         let (caller, request) = request.into_parts();
         let open = OpenCall::new(caller.clone(), request.clone());
         validation::span(&request.start, &request.end)?;

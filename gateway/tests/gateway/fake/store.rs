@@ -237,7 +237,7 @@ impl Store {
                 refusal(Kind::Invalid(wire::node_error::Invalid::default()))
             }
             // As a node of feature level 1 does.
-            Operation::Increment(_) => Answer::Error(wire::NodeError {
+            Operation::Increment(_) | Operation::Query(_) => Answer::Error(wire::NodeError {
                 message: "the request has no operation".to_owned(),
                 kind: Some(Kind::Invalid(wire::node_error::Invalid::default())),
             }),

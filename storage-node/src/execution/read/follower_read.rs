@@ -20,7 +20,8 @@ const PAUSE_MAX: Duration = Duration::from_millis(16);
 
 const NOT_CLOSED: RequestError =
     RequestError::NotReady("the replica has not closed the read version");
-const OTHER_BOUNDS: RequestError = RequestError::NotReady("the replica has other bounds");
+pub(super) const OTHER_BOUNDS: RequestError =
+    RequestError::NotReady("the replica has other bounds");
 
 /// A read that any replica may execute.
 pub struct FollowerRead {

@@ -26,6 +26,30 @@ pub static POOL_WAIT: LazyLock<Histogram> = LazyLock::new(|| {
     .expect(ONCE)
 });
 
+pub static QUERY_QUEUED: LazyLock<IntGauge> = LazyLock::new(|| {
+    register_int_gauge!("rangedb_node_query_pool_queued", "Pages of queries that wait for a thread")
+        .expect(ONCE)
+});
+
+pub static QUERY_WAIT: LazyLock<Histogram> = LazyLock::new(|| {
+    register_histogram!(
+        "rangedb_node_query_pool_wait_seconds",
+        "Time pages of queries wait for a thread",
+        buckets()
+    )
+    .expect(ONCE)
+});
+
+/// By how the rows were found: `scan` or `index`.
+pub static QUERY_ROWS: LazyLock<IntCounterVec> = LazyLock::new(|| {
+    register_int_counter_vec!(
+        "rangedb_node_query_rows_examined_total",
+        "Rows on which queries have evaluated their filter, by how they were found",
+        &["by"]
+    )
+    .expect(ONCE)
+});
+
 /// Reads by how their leadership was confirmed: `lease` or `read_index`.
 pub static CONFIRMED: LazyLock<IntCounterVec> = LazyLock::new(|| {
     register_int_counter_vec!(
@@ -78,6 +102,11 @@ pub fn register() {
     }
     LazyLock::force(&POOL_QUEUED);
     LazyLock::force(&POOL_WAIT);
+    LazyLock::force(&QUERY_QUEUED);
+    LazyLock::force(&QUERY_WAIT);
+    for label in ["scan", "index"] {
+        let _ = QUERY_ROWS.with_label_values(&[label]);
+    }
     for label in ["lease", "read_index"] {
         let _ = CONFIRMED.with_label_values(&[label]);
     }

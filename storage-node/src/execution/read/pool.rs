@@ -7,6 +7,7 @@ use super::metrics;
 use crate::execution::error::RequestError;
 use crossbeam_channel::{Receiver, Sender, TrySendError};
 use parking_lot::Mutex;
+use prometheus::{Histogram, IntGauge};
 use rangedb_service::traces::{self, TraceContext, TraceSpan};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -28,12 +29,21 @@ struct Queued {
     waiting: TraceSpan,
 }
 
+/// The metrics of a queue.
+#[derive(Clone, Copy)]
+struct QueueMetrics {
+    length: &'static IntGauge,
+    wait: &'static Histogram,
+}
+
 /// The pool. Dropping it stops it.
 pub struct ReadPool {
     /// `None` once stopped.
     queue: Mutex<Option<Sender<Queued>>>,
     threads: Mutex<Vec<JoinHandle<()>>>,
+    thread_count: usize,
     jobs_begun: Arc<AtomicU64>,
+    metrics: QueueMetrics,
 }
 
 impl ReadPool {
@@ -42,6 +52,20 @@ impl ReadPool {
     /// # Errors
     /// The operating system cannot create a thread.
     pub fn start(threads: usize) -> std::io::Result<Self> {
+        let metrics = QueueMetrics { length: &metrics::POOL_QUEUED, wait: &metrics::POOL_WAIT };
+        Self::start_named("read", threads, metrics)
+    }
+
+    /// Starts the threads on which queries read their rows.
+    ///
+    /// # Errors
+    /// As [`Self::start`].
+    pub fn start_for_queries(threads: usize) -> std::io::Result<Self> {
+        let metrics = QueueMetrics { length: &metrics::QUERY_QUEUED, wait: &metrics::QUERY_WAIT };
+        Self::start_named("query", threads, metrics)
+    }
+
+    fn start_named(name: &str, threads: usize, metrics: QueueMetrics) -> std::io::Result<Self> {
         let count = threads.max(1);
         let (queue, jobs) = crossbeam_channel::bounded(count * QUEUED_PER_THREAD_MAX);
         let jobs_begun = Arc::new(AtomicU64::new(0));
@@ -49,11 +73,18 @@ impl ReadPool {
             .map(|number| {
                 let (jobs, begun) = (jobs.clone(), Arc::clone(&jobs_begun));
                 std::thread::Builder::new()
-                    .name(format!("read-{number}"))
-                    .spawn(move || work(&jobs, &begun))
+                    .name(format!("{name}-{number}"))
+                    .spawn(move || work(&jobs, &begun, metrics))
             })
             .collect::<Result<_, _>>()?;
-        Ok(Self { queue: Mutex::new(Some(queue)), threads: Mutex::new(threads), jobs_begun })
+        let (queue, threads) = (Mutex::new(Some(queue)), Mutex::new(threads));
+        Ok(Self { queue, threads, thread_count: count, jobs_begun, metrics })
+    }
+
+    /// The number of jobs that wait, for each thread.
+    #[must_use]
+    pub fn queued_per_thread(&self) -> usize {
+        self.queue.lock().as_ref().map_or(0, Sender::len) / self.thread_count
     }
 
     /// The number of jobs that the threads have begun; `None` while no job waits.
@@ -75,7 +106,7 @@ impl ReadPool {
         let queue = queue.as_ref().ok_or(RequestError::NotReady("the node is stopping"))?;
         match queue.try_send(queued) {
             Ok(()) => {
-                metrics::POOL_QUEUED.set(i64::try_from(queue.len()).unwrap_or(i64::MAX));
+                self.metrics.length.set(i64::try_from(queue.len()).unwrap_or(i64::MAX));
                 Ok(())
             }
             Err(TrySendError::Full(_)) => Err(RequestError::NodeOverloaded("too many reads wait")),
@@ -120,11 +151,11 @@ impl Drop for ReadPool {
     }
 }
 
-fn work(jobs: &Receiver<Queued>, begun: &AtomicU64) {
+fn work(jobs: &Receiver<Queued>, begun: &AtomicU64, metrics: QueueMetrics) {
     for queued in jobs {
         begun.fetch_add(1, Ordering::Relaxed);
-        metrics::POOL_QUEUED.set(i64::try_from(jobs.len()).unwrap_or(i64::MAX));
-        metrics::POOL_WAIT.observe(queued.since.elapsed().as_secs_f64());
+        metrics.length.set(i64::try_from(jobs.len()).unwrap_or(i64::MAX));
+        metrics.wait.observe(queued.since.elapsed().as_secs_f64());
         drop(queued.waiting);
         let _span = traces::enter(queued.trace, || TraceSpan::step("engine_read"));
         // A panic must not end the thread, which serves other requests.

@@ -93,6 +93,7 @@ pub struct LocalRead<T> {
 pub struct Reader {
     pub(super) engine: Arc<dyn Engine>,
     pub(super) pool: Arc<ReadPool>,
+    pub(super) query_pool: Arc<ReadPool>,
     pub(super) timestamps: Arc<dyn TimestampSource>,
     /// Owns the tasks of gets that have to wait.
     pub(super) tasks: TaskTracker,
@@ -105,11 +106,12 @@ impl Reader {
     pub fn new(
         engine: Arc<dyn Engine>,
         pool: Arc<ReadPool>,
+        query_pool: Arc<ReadPool>,
         timestamps: Arc<dyn TimestampSource>,
         tasks: TaskTracker,
     ) -> Arc<Self> {
         let runtime = tokio::runtime::Handle::current();
-        Arc::new(Self { engine, pool, timestamps, tasks, runtime })
+        Arc::new(Self { engine, pool, query_pool, timestamps, tasks, runtime })
     }
 
     /// Reads some keys at a timestamp.

@@ -13,6 +13,7 @@ use rangedb_types::{RangeDescriptor, Span, Timestamp};
 use std::sync::Arc;
 
 /// One range at one moment.
+#[derive(Clone)]
 pub struct RangeSnapshot {
     pub snapshot: Arc<dyn Snapshot>,
     pub metadata: Arc<RangeMetadata>,

@@ -1,0 +1,84 @@
+//! Executes pages of queries.
+//!
+//! Owns: the threads on which they run, and how long a page may take. Must not know: what a query means
+//! (`rangedb_query`), how a plan is chosen (`rangedb_index`).
+//!
+//! A page is a read at a version like any other until it has its snapshot. Its rows are then read on the query threads,
+//! so other reads never wait behind it. The more pages wait there, the shorter each becomes, so queries take turns.
+
+mod page;
+
+pub use page::{QueryOptions, QueryPage, QueryRead};
+
+use super::FollowerRead;
+use super::reader::{DEADLINE_PASSED, Reader};
+use super::view::RangeSnapshot;
+use crate::execution::error::RequestError;
+use crate::execution::target::Target;
+use rangedb_types::Span;
+use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
+
+/// The time in which all waiting pages should have had their turn. It is far below the time limit of an attempt.
+const TURNS_TIME: Duration = Duration::from_millis(400);
+const PAGE_TIME_MAX: Duration = Duration::from_millis(100);
+/// The pages that may wait for each thread.
+const QUEUED_PER_THREAD_MAX: usize = 256;
+
+impl Reader {
+    /// Executes a page on the leader. Its span lies inside the range.
+    ///
+    /// # Errors
+    /// Any error of a read; `Invalid` if the query is.
+    pub async fn query(
+        &self,
+        target: &Target,
+        read: QueryRead,
+        deadline: Instant,
+    ) -> Result<QueryPage, RequestError> {
+        self.await_writes(target, read.at.version, deadline).await?;
+        let view = self.read_confirmed(target, deadline, |view| Ok(view.clone())).await?;
+        self.run_page(view, read, deadline).await
+    }
+
+    /// Executes a page on any replica.
+    ///
+    /// # Errors
+    /// As [`Self::get_from_follower`]; `Invalid` if the query is.
+    pub async fn query_from_follower(
+        &self,
+        request: FollowerRead,
+        read: QueryRead,
+    ) -> Result<QueryPage, RequestError> {
+        let (span, deadline) = (read.span.clone(), request.deadline);
+        let open = move |view: &RangeSnapshot, whole: &Span| {
+            let span = whole.intersect(&span).ok_or(super::follower_read::OTHER_BOUNDS)?;
+            Ok((view.clone(), span))
+        };
+        let (view, span) = self.read_from_follower(request, open).await?;
+        self.run_page(view, QueryRead { span, ..read }, deadline).await
+    }
+
+    async fn run_page(
+        &self,
+        view: RangeSnapshot,
+        request: QueryRead,
+        deadline: Instant,
+    ) -> Result<QueryPage, RequestError> {
+        view.check_version(request.at.version, &[], std::slice::from_ref(&request.span))?;
+        let queued = self.query_pool.queued_per_thread();
+        if queued >= QUEUED_PER_THREAD_MAX {
+            // Not `NodeOverloaded`, which would make gateways hold back other requests.
+            return Err(RequestError::Overloaded("too many queries wait"));
+        }
+        let time = (TURNS_TIME / (queued as u32 + 1)).min(PAGE_TIME_MAX);
+        let job = self.query_pool.run(move || {
+            let left = deadline.saturating_duration_since(Instant::now());
+            if left.is_zero() {
+                return Err(DEADLINE_PASSED);
+            }
+            page::execute(&view, &request, time.min(left / 2))
+        });
+        timeout_at(deadline, job).await.map_err(|_| DEADLINE_PASSED)??
+    }
+}
