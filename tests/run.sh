@@ -88,6 +88,14 @@ case $part in
         RANGEDB_TEST_SECONDS=${RANGEDB_TEST_SECONDS:-450} run_long 'test(versions_order_all_writes_of_one_key)
             | test(watches_deliver_every_change_once)'
         ;;
+    indexes)
+        build_tests long
+        RANGEDB_TEST_SECONDS=${RANGEDB_TEST_SECONDS:-450} run_long 'test(indexes_change_no_answer_under_all_faults)'
+        RANGEDB_TEST_ROUNDS=1000000 run_long 'test(an_equality_examines_only_its_rows)'
+        for engine in btree memory; do
+            RANGEDB_TEST_ENGINE=$engine run_long 'test(an_equality_examines_only_its_rows) | test(overwrites_leave_an_index_bounded_and_drop)'
+        done
+        ;;
     rounds)
         build_tests dev
         RANGEDB_TEST_ROUNDS=${RANGEDB_TEST_ROUNDS:-20} run_long '(binary(faults) & test(/^(kills|placement|power)::/))

@@ -53,6 +53,7 @@ async fn users_and_settings_come_back_and_secrets_are_stored_only_encrypted() ->
     admin.run("config set range_merge_size 1MiB").await?;
     admin.run("config set range_split_size 4MiB").await?;
     admin.run("keyspaces set sessions/ --ttl-default 1h").await?;
+    admin.run("indexes create by-user --prefix sessions/ --field user.id").await?;
     let url = folder_of(&source);
     let encrypted = format!("{url}/encrypted {}", key_option(&source, "5")?);
     for (place, has_secrets) in [(&format!("{url}/plain"), false), (&encrypted, true)] {
@@ -79,6 +80,7 @@ async fn users_and_settings_come_back_and_secrets_are_stored_only_encrypted() ->
     admin.run(&format!("backup restore {encrypted} --metadata")).await?;
     ensure!(admin.run("config get range_split_size").await?["value"] == "4MiB");
     ensure!(admin.run("keyspaces list").await?[0]["prefix"] == "sessions/");
+    ensure!(admin.run("indexes list").await?[0]["fields"][0] == "user.id");
     let caller = target.caller(0).await?;
     wait::until("ann can log in", READY_LIMIT, async || {
         Ok(caller.login("ann", PASSWORD, 0).await?)

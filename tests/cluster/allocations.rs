@@ -8,7 +8,9 @@ use anyhow::{Result, ensure};
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use rangedb_client::RangeQuery;
-use rangedb_tests::InProcessCluster;
+use rangedb_client::proto::CreateIndexRequest;
+use rangedb_tests::processes::READY_LIMIT;
+use rangedb_tests::{InProcessCluster, wait};
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -94,6 +96,14 @@ async fn a_get_a_scan_and_a_put_make_few_allocations() -> Result<()> {
         client.put("k000", VALUE).await?;
         Ok(())
     };
-    check("a put", PUT_MAX, put).await?;
+    check("a put", PUT_MAX, &put).await?;
+    let (name, fields) = ("other".to_owned(), vec!["a".to_owned()]);
+    let index = CreateIndexRequest { name, prefix: "other/".into(), fields };
+    wait::until("the index is built", READY_LIMIT, async || {
+        ensure!(client.admin().create_index(index.clone()).await?.get_ref().ready);
+        Ok(())
+    })
+    .await?;
+    check("a put beside an index", PUT_MAX, &put).await?;
     cluster.finish(&[]).await
 }

@@ -16,6 +16,7 @@ mod etcd;
 mod full_disk;
 mod hostile;
 mod increments;
+mod indexes;
 mod interval_sync;
 mod isolated_leader;
 mod kills;

@@ -5,6 +5,7 @@
 mod clocks;
 mod etcd_stores;
 mod failures;
+mod indexes;
 mod keyspaces;
 mod nodes;
 mod requests;

@@ -17,6 +17,8 @@ mod intervals;
 mod planner;
 mod review;
 mod table;
+#[cfg(test)]
+mod tests;
 
 pub use build::Index;
 pub use builder::{Builder, Step};

@@ -9,7 +9,8 @@ use rangedb_mvcc::record::{
     LockKind, LockRecord, TombstoneRecord, WriteKind, WriteRecord, encode_spans,
 };
 use rangedb_mvcc::state::{
-    AppliedState, PendingInstall, RangeRecord, RangeState, ReplicaTombstone, StoreRecord,
+    AppliedState, BuildId, BuildRecord, IndexDefinition, PendingInstall, RangeRecord, RangeState,
+    ReplicaTombstone, StoreRecord,
 };
 use rangedb_mvcc::{Mutation, delete, delete_range, expire, expiry, fence, put};
 use rangedb_types::{
@@ -193,6 +194,13 @@ fn state(out: &mut String, at: Timestamp) {
         staged: "snapshots/22".to_owned(),
     };
     line(out, "pending install", &install.encode());
+    line(out, "index build: key", &BuildRecord::key(BuildId(3)));
+    let (name, fields) = ("i".to_owned(), vec!["a.b".to_owned()]);
+    let definition = IndexDefinition { id: 9, name, prefix: b"o/".to_vec(), fields };
+    let span = Span { start: b"o/".to_vec(), end: b"o/m".to_vec() };
+    let build = BuildRecord { definition, span, entries: 5, removals: 2 };
+    assert_eq!(BuildRecord::decode(&build.encode()).as_ref(), Ok(&build));
+    line(out, "index build", &build.encode());
 }
 
 #[test]

@@ -1,0 +1,147 @@
+//! Tests of indexes on every engine.
+
+mod histories;
+mod plans;
+mod upkeep;
+
+use crate::entries::{self, FAMILY};
+use crate::{Builder, Index, IndexDefinition, IndexedEngine, Indexes, Plan, Step};
+use rangedb_engine::{Durability, Engine, EngineKind, EngineSettings, Family, WriteBatch};
+use rangedb_mvcc::key::versioned_key;
+use rangedb_query::Query;
+use rangedb_types::{RequestId, Span, Timestamp};
+use std::sync::Arc;
+use tempfile::TempDir;
+
+const PREFIX: &str = "r/";
+
+/// The engine and the indexes of a node, with the spans of its replicas.
+struct Node {
+    inner: Arc<dyn Engine>,
+    engine: Arc<dyn Engine>,
+    indexes: Arc<Indexes>,
+    builder: Builder,
+    replicas: Vec<Span>,
+    version: u64,
+    folder: TempDir,
+}
+
+fn key(number: usize) -> String {
+    format!("{PREFIX}{number:06}")
+}
+
+fn span(start: usize, end: usize) -> Span {
+    Span { start: key(start).into(), end: key(end).into() }
+}
+
+fn add_put(batch: &mut WriteBatch, key: &str, value: &str, version: u64) {
+    let at = Timestamp(version);
+    for mutation in rangedb_mvcc::put(key.as_bytes(), value.as_bytes(), 0, at, RequestId(1)) {
+        mutation.add_to(batch);
+    }
+}
+
+impl Node {
+    fn new(kind: EngineKind) -> Self {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("engine");
+        std::fs::create_dir(&path).unwrap();
+        let inner = rangedb_engine::open(kind, &path, &EngineSettings::default()).unwrap();
+        let (engine, indexes, builder) = Self::start(&inner);
+        Self { inner, engine, indexes, builder, replicas: vec![Span::all()], version: 0, folder }
+    }
+
+    fn start(inner: &Arc<dyn Engine>) -> (Arc<dyn Engine>, Arc<Indexes>, Builder) {
+        let indexes = Arc::new(Indexes::load(&*inner.snapshot()).unwrap());
+        let engine: Arc<dyn Engine> =
+            Arc::new(IndexedEngine::new(Arc::clone(inner), Arc::clone(&indexes)));
+        let builder = Builder::new(Arc::clone(&engine), Arc::clone(&indexes));
+        (engine, indexes, builder)
+    }
+
+    /// Loses all that is not in the engine.
+    fn restart(&mut self) {
+        (self.engine, self.indexes, self.builder) = Self::start(&self.inner);
+    }
+
+    /// Each index is named after its fields, which are separated by commas.
+    fn define(&self, names: &[&str]) {
+        let index = |name: &&str| {
+            let fields = name.split(',').map(str::to_owned).collect();
+            let (name, prefix) = ((*name).to_owned(), PREFIX.into());
+            Index::new(IndexDefinition { id: 1, name, prefix, fields }).unwrap()
+        };
+        self.indexes.define(names.iter().map(index).collect());
+    }
+
+    fn review(&mut self, has_space: bool) {
+        let replicas = self.replicas.clone();
+        self.builder.review(|| replicas, has_space).unwrap();
+    }
+
+    /// Runs the builder until it has nothing to do.
+    fn settle(&mut self) {
+        loop {
+            self.review(true);
+            if self.builder.step().unwrap() == Step::Idle {
+                return;
+            }
+        }
+    }
+
+    fn write(&self, batch: &WriteBatch) {
+        self.engine.write(batch, Durability::Buffered).unwrap();
+    }
+
+    /// Writes the keys with these numbers at a new version.
+    fn put(&mut self, numbers: std::ops::Range<usize>, value: impl Fn(usize) -> String) {
+        self.version += 1;
+        let mut batch = WriteBatch::new();
+        for number in numbers {
+            add_put(&mut batch, &key(number), &value(number), self.version);
+        }
+        self.write(&batch);
+    }
+
+    /// Removes versions as garbage collection does.
+    fn collect(&self, numbers: std::ops::Range<usize>, version: u64) {
+        let mut batch = WriteBatch::new();
+        for number in numbers {
+            batch.delete(Family::Write, &versioned_key(key(number).as_bytes(), Timestamp(version)));
+        }
+        self.write(&batch);
+    }
+
+    fn plan(&self, span: &Span, filter: &str) -> Plan {
+        self.indexes.plan(&*self.engine.snapshot(), span, &query(filter)).unwrap()
+    }
+
+    /// The plan for all keys of the prefix.
+    fn explain(&self, filter: &str) -> String {
+        describe(&self.plan(&Span::of_prefix(PREFIX.as_bytes()), filter))
+    }
+
+    /// The keys of all entries in the engine.
+    fn entries(&self) -> Vec<Vec<u8>> {
+        let (snapshot, all) = (self.engine.snapshot(), entries::all_bounds());
+        let mut iter = snapshot.iterator(FAMILY, &all.lower, &all.upper).unwrap();
+        let (mut keys, mut valid) = (Vec::new(), iter.seek_to_first().unwrap());
+        while valid {
+            keys.push(iter.key().to_vec());
+            valid = iter.next().unwrap();
+        }
+        keys
+    }
+}
+
+fn query(filter: &str) -> Query {
+    Query::parse(&format!("SELECT _key FROM '{PREFIX}' WHERE {filter}"), &[]).unwrap()
+}
+
+/// The index and the number of its candidates, or the reason for a scan.
+fn describe(plan: &Plan) -> String {
+    match plan {
+        Plan::Scan { reason } => (*reason).to_owned(),
+        Plan::Index { name, keys } => format!("{name}: {}", keys.len()),
+    }
+}

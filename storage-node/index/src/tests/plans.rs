@@ -1,0 +1,68 @@
+//! The choices of the planner.
+
+use super::{Node, describe, span};
+use rangedb_engine::EngineKind;
+
+const ROWS: usize = 3_000;
+
+fn row(number: usize) -> String {
+    let (a, b, c) = (number % 300, number % 10, number % 7);
+    format!(r#"{{"a":{a},"b":{b},"every":true,"s":"name {number}","o":{{"c":{c}}}}}"#)
+}
+
+#[test]
+fn the_index_with_the_fewest_candidates_is_chosen_unless_a_scan_is_cheaper() {
+    let mut node = Node::new(EngineKind::RocksDb);
+    node.put(0..ROWS, row);
+    assert_eq!(node.explain("a = 1"), "no index covers the keys");
+    node.define(&["a", "every", "b", "o.c,b", "s"]);
+    assert_eq!(node.explain("a = 1"), "the index is being built");
+    node.settle();
+    for (filter, plan) in [
+        ("a = 1", "a: 10"),
+        ("a = 1.0 AND b = 1", "a: 10"),
+        ("a < 200 AND b = 1", "b: 300"),
+        ("a IN (1, 2, 2) OR a = 299", "a: 30"),
+        ("a BETWEEN 10 AND 14", "a: 50"),
+        ("a = 'text'", "a: 0"),
+        ("a IS NULL", "a: 0"),
+        ("s LIKE 'name 299%'", "s: 11"),
+        ("o.c = 0 AND b = 0", "o.c,b: 43"),
+        ("o.c IN (0, 1) AND b >= 9", "o.c,b: 86"),
+        ("o.c = 6", "o.c,b: 428"),
+        ("a < 100", "the filter matches too many rows"),
+        ("every = TRUE", "the filter matches too many rows"),
+        ("a != 1", "no index fits the filter"),
+        ("a = 1 OR b = 1", "no index fits the filter"),
+        ("other = 1", "no index fits the filter"),
+    ] {
+        assert_eq!(node.explain(filter), plan, "{filter}");
+    }
+}
+
+#[test]
+fn the_plan_of_a_span_does_not_depend_on_the_keys_outside() {
+    let plans = |outside: &'static str| {
+        let mut node = Node::new(EngineKind::RocksDb);
+        node.put(0..ROWS, |it| if (1_000..1_600).contains(&it) { row(it) } else { outside.into() });
+        node.define(&["a"]);
+        node.settle();
+        ["a = 1", "a = 777", "a > 298"].map(|it| describe(&node.plan(&span(1_000, 1_600), it)))
+    };
+    for outside in [r#"{"a":1}"#, r#"{"a":777}"#, "no JSON"] {
+        assert_eq!(plans(outside), ["a: 2", "a: 0", "the span has few keys"], "{outside}");
+    }
+}
+
+#[test]
+fn the_work_of_a_lookup_follows_its_candidates() {
+    let mut node = Node::new(EngineKind::RocksDb);
+    node.put(0..ROWS, row);
+    node.define(&["a", "every"]);
+    node.settle();
+    let before = node.engine.stats().iterator_moves;
+    assert_eq!(node.explain("a = 1"), "a: 10");
+    assert_eq!(describe(&node.plan(&span(1_500, 1_505), "every = TRUE")), "every: 5");
+    let moves = node.engine.stats().iterator_moves - before;
+    assert!((15..100).contains(&moves), "{moves}");
+}

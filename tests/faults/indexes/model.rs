@@ -1,0 +1,190 @@
+//! Random rows and queries, and their answers by an evaluation that shares no code with the database.
+
+use rand::Rng as _;
+use rand::rngs::StdRng;
+use rangedb_client::Entry;
+use serde_json::{Value, json};
+use std::cmp::Ordering;
+
+pub const PREFIX: &str = "r/";
+pub const KEYS: usize = 1_200;
+const FIELDS: [&str; 2] = ["a", "b.c"];
+const OPERATORS: [&str; 6] = ["=", "<", "<=", ">", ">=", "!="];
+
+pub fn key(number: usize) -> String {
+    format!("{PREFIX}{number:04}")
+}
+
+/// Mostly small numbers and short strings. Large integers and long strings share their encoding in an index.
+fn scalar(random: &mut StdRng) -> Value {
+    match random.random_range(0..20) {
+        0 => Value::Null,
+        1 => json!(random.random_bool(0.5)),
+        2 => json!((1_i64 << 53) + random.random_range(-1..3_i64)),
+        3 => json!(format!("{}{}", "s".repeat(255), random.random_range(8..12))),
+        4..10 => json!(format!("s{}", random.random_range(0..40))),
+        _ => json!(random.random_range(-10..40)),
+    }
+}
+
+/// A value. Some are long, too long to be parsed for an index, or no JSON. `n` tells the writes of a key apart.
+pub fn value(random: &mut StdRng) -> String {
+    let n = random.random_range(0..1_000_000);
+    let length = match random.random_range(0..1_000) {
+        0..2 => 300_000,
+        2..100 => 1_500,
+        100..130 => return format!(r#"{{"a": 1, "n": {n}"#),
+        130..160 => return json!({"a": [1], "b": 2, "n": n}).to_string(),
+        _ => 0,
+    };
+    json!({"a": scalar(random), "b": {"c": scalar(random)}, "n": n, "pad": "p".repeat(length)})
+        .to_string()
+}
+
+enum Filter {
+    Compare(&'static str, &'static str, Value),
+    In(&'static str, Vec<Value>),
+    IsNull(&'static str),
+    Prefix(&'static str, String),
+    And(Box<Self>, Box<Self>),
+    Or(Box<Self>, Box<Self>),
+    Not(Box<Self>),
+}
+
+fn literal(value: &Value) -> String {
+    value.as_str().map_or_else(|| value.to_string(), |text| format!("'{text}'"))
+}
+
+fn field<'a>(row: &'a Value, path: &str) -> &'a Value {
+    path.split('.').fold(row, |value, name| &value[name])
+}
+
+/// `None` is unknown.
+fn order(left: &Value, right: &Value) -> Option<Ordering> {
+    match (left, right) {
+        (Value::Bool(left), Value::Bool(right)) => Some(left.cmp(right)),
+        (Value::Number(left), Value::Number(right)) => Some(left.as_i64().cmp(&right.as_i64())),
+        (Value::String(left), Value::String(right)) => Some(left.cmp(right)),
+        _ => None,
+    }
+}
+
+fn either(left: Option<bool>, right: Option<bool>) -> Option<bool> {
+    if left == Some(true) || right == Some(true) { Some(true) } else { left.and(right) }
+}
+
+impl Filter {
+    fn random(random: &mut StdRng, depth: usize) -> Self {
+        let path = FIELDS[random.random_range(0..FIELDS.len())];
+        let inner = |random: &mut StdRng| Box::new(Self::random(random, depth - 1));
+        match random.random_range(0..if depth == 0 { 10 } else { 18 }) {
+            0..4 => Self::Compare(path, "=", scalar(random)),
+            4..7 => {
+                let operator = OPERATORS[random.random_range(0..OPERATORS.len())];
+                Self::Compare(path, operator, scalar(random))
+            }
+            7 => Self::In(path, (0..3).map(|_| scalar(random)).collect()),
+            8 => Self::IsNull(path),
+            9 => Self::Prefix(path, format!("s{}", random.random_range(0..10))),
+            10..15 => Self::And(inner(random), inner(random)),
+            15..17 => Self::Or(inner(random), inner(random)),
+            _ => Self::Not(inner(random)),
+        }
+    }
+
+    fn sql(&self) -> String {
+        match self {
+            Self::Compare(path, operator, value) => format!("{path} {operator} {}", literal(value)),
+            Self::In(path, values) => {
+                format!("{path} IN ({})", values.iter().map(literal).collect::<Vec<_>>().join(", "))
+            }
+            Self::IsNull(path) => format!("{path} IS NULL"),
+            Self::Prefix(path, prefix) => format!("{path} LIKE '{prefix}%'"),
+            Self::And(left, right) => format!("({} AND {})", left.sql(), right.sql()),
+            Self::Or(left, right) => format!("({} OR {})", left.sql(), right.sql()),
+            Self::Not(inner) => format!("NOT ({})", inner.sql()),
+        }
+    }
+
+    fn holds(&self, row: &Value) -> Option<bool> {
+        let not = |truth: Option<bool>| truth.map(|truth| !truth);
+        match self {
+            Self::Compare(path, operator, value) => {
+                let order = order(field(row, path), value)?;
+                Some(match *operator {
+                    "=" => order.is_eq(),
+                    "<" => order.is_lt(),
+                    "<=" => order.is_le(),
+                    ">" => order.is_gt(),
+                    ">=" => order.is_ge(),
+                    _ => order.is_ne(),
+                })
+            }
+            Self::In(path, values) => {
+                let equal =
+                    values.iter().map(|it| order(field(row, path), it).map(Ordering::is_eq));
+                equal.fold(Some(false), either)
+            }
+            Self::IsNull(path) => Some(field(row, path).is_null()),
+            Self::Prefix(path, prefix) => Some(field(row, path).as_str()?.starts_with(prefix)),
+            Self::And(left, right) => not(either(not(left.holds(row)), not(right.holds(row)))),
+            Self::Or(left, right) => either(left.holds(row), right.holds(row)),
+            Self::Not(inner) => not(inner.holds(row)),
+        }
+    }
+}
+
+/// The rows of one version, in key order. A value that is no JSON is null.
+pub struct Rows(Vec<(String, Value)>);
+
+impl Rows {
+    pub fn new(entries: &[Entry]) -> Self {
+        let row = |entry: &Entry| {
+            let key = String::from_utf8_lossy(&entry.key).into_owned();
+            (key, serde_json::from_slice(&entry.value).unwrap_or_default())
+        };
+        Self(entries.iter().map(row).collect())
+    }
+}
+
+pub struct RandomQuery {
+    filter: Filter,
+    /// Only keys from this one on.
+    start: String,
+    /// `None`: a count and a sum.
+    limit: Option<usize>,
+}
+
+impl RandomQuery {
+    pub fn new(random: &mut StdRng) -> Self {
+        let start = if random.random_bool(0.2) { random.random_range(0..KEYS) } else { 0 };
+        let start = if start == 0 { PREFIX.to_owned() } else { key(start) };
+        let limit = [None, Some(3), Some(KEYS), Some(KEYS)][random.random_range(0..4_usize)];
+        Self { filter: Filter::random(random, 2), start, limit }
+    }
+
+    pub fn sql(&self) -> String {
+        let rows =
+            format!("FROM '{PREFIX}' WHERE _key >= '{}' AND {}", self.start, self.filter.sql());
+        match self.limit {
+            Some(limit) => format!("SELECT _key, n {rows} LIMIT {limit}"),
+            None => format!("SELECT count(*), sum(n) {rows}"),
+        }
+    }
+
+    pub fn answer(&self, rows: &Rows) -> Vec<String> {
+        let matching = rows
+            .0
+            .iter()
+            .filter(|(key, row)| *key >= self.start && self.filter.holds(row) == Some(true));
+        if let Some(limit) = self.limit {
+            return matching
+                .take(limit)
+                .map(|(key, row)| format!("\"{key}\" {}", row["n"]))
+                .collect();
+        }
+        let numbers: Vec<_> = matching.map(|(_, row)| row["n"].as_i64()).collect();
+        let sum = numbers.iter().flatten().copied().reduce(|sum, n| sum + n);
+        vec![format!("{} {}", numbers.len(), json!(sum))]
+    }
+}
