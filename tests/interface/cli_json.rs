@@ -107,6 +107,14 @@ const AGAINST_FULL_ANSWERS: &[(&str, &str)] = &[
     ("admin reclaim", "a"),
     ("admin recover cancel", ""),
     ("admin recover status", ""),
+    ("admin replication allow", "a --prefix a"),
+    ("admin replication create", "a --from 127.0.0.1:1"),
+    ("admin replication pause", "a"),
+    ("admin replication promote", "a"),
+    ("admin replication remove", "a"),
+    ("admin replication resume", "a"),
+    ("admin replication resync", "a"),
+    ("admin replication status", ""),
     ("admin rewind", "a --to 1000000000000000000 --no-wait"),
     ("admin upgrade finalise", ""),
     ("admin upgrade status", ""),
@@ -195,10 +203,20 @@ impl Cli {
         self.run("admin rewind", &format!("p --to {to} --dry-run")).await.map(drop)
     }
 
-    async fn start_dev(&self) -> Result<Child> {
-        let (grpc, http) = (&self.address, ports::free_address()?);
-        let line = format!("dev --data-dir @/data --listen {grpc} --http-listen {http}");
-        let log = self.folder.path().join("dev.log");
+    /// Makes the database the standby of `source`, and switches to it.
+    async fn switch_from(&mut self, source: &str) -> Result<()> {
+        let own = std::mem::replace(&mut self.address, source.to_owned());
+        self.run("admin replication allow", "copy --prefix copy/").await?;
+        self.address = own;
+        self.run("admin replication create", &format!("copy --from {source} --wait")).await?;
+        self.run("admin replication switch", "copy --abort").await?;
+        self.run("admin replication switch", "copy").await.map(drop)
+    }
+
+    async fn start_dev(&self, name: &str, grpc: &str) -> Result<Child> {
+        let http = ports::free_address()?;
+        let line = format!("dev --data-dir @/{name} --listen {grpc} --http-listen {http}");
+        let log = self.folder.path().join(format!("{name}.log"));
         let mut dev = Child::spawn("rangedb-cli", &self.words(&line), &log)?;
         let client = HttpClient::default();
         let settled = async || {
@@ -221,10 +239,14 @@ async fn no_json_field_or_cluster_setting_disappears() -> Result<()> {
     std::fs::write(cli.folder.path().join("expiring.jsonl"), expiring)?;
     let create_ca = cli.words("cert create-ca --certs-dir @/certs --cluster test");
     child::run("rangedb-cli", &create_ca, COMMAND_LIMIT).await?;
-    let mut dev = cli.start_dev().await?;
+    let source = ports::free_address()?;
+    let (mut dev, second) =
+        tokio::try_join!(cli.start_dev("data", &cli.address), cli.start_dev("source", &source))?;
     cli.run_all(AGAINST_DEV).await?;
     cli.watch_changes().await?;
     cli.plan_rewind().await?;
+    cli.switch_from(&source).await?;
+    drop(second);
     let settings = cli.run("admin config list", "").await?;
     let names = settings.as_array().into_iter().flatten().filter_map(|it| it["name"].as_str());
     let settings = names.map(str::to_owned).collect();

@@ -110,6 +110,9 @@ fn text(json: &StatusJson, status: &ClusterStatusResponse) -> String {
     if !status.backup_warnings.is_empty() {
         parts.push(format!("\nBACKUPS\n{}", status.backup_warnings.join("\n")));
     }
+    if !status.replication_warnings.is_empty() {
+        parts.push(format!("\nREPLICATION\n{}", status.replication_warnings.join("\n")));
+    }
     if !json.operators.is_empty() {
         let rows = json.operators.iter().map(|operator| {
             vec![
@@ -143,6 +146,7 @@ mod tests {
         let status = ClusterStatusResponse {
             cluster_id: "c".into(),
             backup_warnings: Vec::new(),
+            replication_warnings: Vec::new(),
             placement: vec![PlacementMember {
                 id: 1,
                 address: "h:1".into(),

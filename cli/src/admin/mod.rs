@@ -19,6 +19,7 @@ mod ranges;
 mod reclaim;
 mod recover;
 mod recover_placement;
+mod replication;
 mod upgrade;
 mod wait;
 
@@ -84,6 +85,9 @@ enum Subject {
     Backup(backup::Command),
     /// Give all keys with a prefix the values of an earlier moment that the cluster still keeps
     Rewind(backup::RewindArguments),
+    /// Replication to and from another cluster: a standby, switching to it, and two ways
+    #[command(subcommand)]
+    Replication(replication::Command),
     /// Metadata of the system (keys that start with `_/`)
     #[command(subcommand)]
     Meta(meta::Command),
@@ -122,6 +126,7 @@ pub async fn run(arguments: AdminArguments, options: &Options) -> Result<(), Fai
         Subject::Reclaim(arguments) => reclaim::run(arguments, admin()?).await,
         Subject::Backup(command) => backup::run(command, options).await,
         Subject::Rewind(arguments) => backup::rewind(arguments, options).await,
+        Subject::Replication(command) => replication::run(command, options).await,
         Subject::Meta(command) => meta::run(command, admin()?).await,
         Subject::Placement(command) => placement::run(command, admin()?).await,
         Subject::Upgrade(command) => upgrade::run(command, admin()?).await,
