@@ -271,3 +271,15 @@ groups:
         annotations:
           summary: 'The last restorable moment is {{ $value | humanizeDuration }} older than the schedule allows'
           runbook: 'Read the error in `rangedb-cli admin backup status`, and make the destination writable.'
+
+      - alert: RangeDBReplicationBehind
+        expr: |
+          max by (cluster) (
+            rangedb_placement_replication_lag_seconds
+            and on (cluster, instance) rangedb_placement_is_leader == 1
+          ) > 30
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: 'A link is {{ $value | humanizeDuration }} behind its source'
+          runbook: 'Read its state and error in `rangedb-cli admin replication status`. Promote it only if the source is lost.'

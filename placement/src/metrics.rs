@@ -42,6 +42,13 @@ fn seconds(name: &str, help: &str) -> Histogram {
 pub(crate) static IS_LEADER: LazyLock<IntGauge> =
     LazyLock::new(|| gauge("rangedb_placement_is_leader", "1 while this member leads and serves."));
 
+pub(crate) static REPLICATION_LAG: LazyLock<IntGauge> = LazyLock::new(|| {
+    gauge(
+        "rangedb_placement_replication_lag_seconds",
+        "How far the slowest link is behind its source; 0 without a link.",
+    )
+});
+
 pub(crate) static BACKUP_OVERDUE: LazyLock<IntGauge> = LazyLock::new(|| {
     gauge(
         "rangedb_placement_backup_overdue_seconds",
@@ -180,6 +187,7 @@ pub(crate) fn show_all() {
         &RANGES_UNDER_REPLICATED,
         &RANGES_MISPLACED,
         &RANGES_MISPLACED_BLOCKED,
+        &REPLICATION_LAG,
         &NODES_UNREACHABLE,
         &OPERATORS,
         &PENDING,
@@ -265,6 +273,7 @@ mod tests {
             "rangedb_placement_ranges",
             "rangedb_placement_ranges_under_replicated",
             "rangedb_placement_ranges_without_leader",
+            "rangedb_placement_replication_lag_seconds",
             "rangedb_placement_registrations_total",
             "rangedb_placement_streams",
             "rangedb_placement_timestamp_seconds",

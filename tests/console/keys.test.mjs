@@ -199,6 +199,7 @@ test("a role sees only its prefixes, and nothing of the cluster", async (t) => {
     "/console/api/overview",
     "/console/api/ranges",
     "/console/api/backups",
+    "/console/api/replication",
   ]) {
     assert.equal((await admin.get(url, { headers })).status(), 403, url);
   }

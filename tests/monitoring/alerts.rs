@@ -11,7 +11,9 @@ use rangedb_engine::{EngineKind, EngineSettings};
 use rangedb_tests::certificates::write_pair;
 use rangedb_tests::logs::UNDER_FAULTS;
 use rangedb_tests::network::Link;
-use rangedb_tests::{ProcessCluster, ServerProcess, Topology, admin, child, http, wait};
+use rangedb_tests::{
+    InProcessCluster, ProcessCluster, ServerProcess, Topology, admin, child, http, wait,
+};
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 use tokio_util::task::AbortOnDropHandle;
@@ -46,7 +48,7 @@ const EXHAUSTED: &[&str] = &[
     "DiskFull",
     "ProcessRestarting",
 ];
-const DATA: &[&str] = &["DamageDetected", "BackupOverdue"];
+const DATA: &[&str] = &["DamageDetected", "BackupOverdue", "ReplicationBehind"];
 const ALL: &[&[&str]] = &[SLOW, LOST, EXHAUSTED, DATA, storage_states::ALERTS];
 
 #[test]
@@ -248,8 +250,13 @@ async fn dangers_to_data_raise_their_alerts() -> Result<()> {
     let mut drill = Drill::start(&cluster).await?;
     let backups = cluster.folder().join("backups");
     schedule_backups(&cluster, &backups).await?;
+    let source = InProcessCluster::start(1, 1, 1).await?;
+    let (from, standby) = (source.endpoints().join(","), cluster.gateways[0].grpc.clone());
+    replication(&from, "allow orders --prefix orders/").await?;
+    replication(&standby, &format!("create orders --from {from} --wait")).await?;
     drill.expect_quiet(DATA).await?;
 
+    replication(&standby, "pause orders").await?;
     replace_by_file(&backups).await?;
     flip_bit_in_table_file(&drill, &mut cluster.nodes[0]).await?;
     drill.expect_firing("DamageDetected", Some(&cluster.nodes[0])).await?;
@@ -261,11 +268,21 @@ async fn dangers_to_data_raise_their_alerts() -> Result<()> {
     })
     .await?;
     drill.expect_firing("BackupOverdue", None).await?;
+    drill.expect_firing("ReplicationBehind", None).await?;
 
     drill.finish(DATA).await?;
+    source.finish(&[]).await?;
     cluster
         .finish(&[UNDER_FAULTS, &["damaged", "corrupt data", "a backup job is delayed"]].concat())
         .await
+}
+
+async fn replication(endpoints: &str, command: &str) -> Result<()> {
+    let line = format!("--endpoints {endpoints} admin replication {command}");
+    let arguments: Vec<_> = line.split(' ').map(str::to_owned).collect();
+    let output = child::run("rangedb-cli", &arguments, LIMIT).await?;
+    ensure!(output.code == Some(0), "{output:?}");
+    Ok(())
 }
 
 async fn schedule_backups(cluster: &ProcessCluster, folder: &Path) -> Result<()> {

@@ -69,6 +69,7 @@ const CONSOLE_ROWS: &[Row] = &[
     Row("", Admin, "GET /console/api/overview", ""),
     Row("", Admin, "GET /console/api/ranges", ""),
     Row("", Admin, "GET /console/api/backups", ""),
+    Row("", Admin, "GET /console/api/replication", ""),
 ];
 
 /// Compares the answers to every caller with the table.

@@ -234,6 +234,8 @@ impl Diagnoses {
         self.add_sentences(Warning, "blocked_change", &blocked, remedy);
         let remedy = "`admin backup status` shows the jobs and their errors (docs/backup.md)";
         self.add_sentences(Warning, "backup", &cluster.status.backup_warnings, remedy);
+        let remedy = "`admin replication status` shows the links and exports (docs/replication.md)";
+        self.add_sentences(Warning, "replication", &cluster.status.replication_warnings, remedy);
     }
 
     fn check_upgrade(&mut self, cluster: &ClusterFacts) {

@@ -121,6 +121,35 @@ interface BackupJob {
   closed_prefix_base64: string | null;
 }
 
+/** replication.rs */
+interface Replication {
+  links: ReplicationLink[];
+  exports: ReplicationExport[];
+}
+
+interface ReplicationLink {
+  name: string;
+  prefix_base64: string;
+  endpoints: string[];
+  state: "copying" | "following" | "joining" | "paused" | "needs_resync" | "promoting" | "promoted";
+  two_way: boolean;
+  closed: boolean;
+  source_version: string;
+  lag_ms: number;
+  copied_bytes: number;
+  total_bytes: number;
+  error: string;
+}
+
+interface ReplicationExport {
+  name: string;
+  prefix_base64: string;
+  target_cluster_id: string;
+  /** Null if the hold has expired. */
+  held_age_ms: number | null;
+  frozen: boolean;
+}
+
 /** The documents of REST (docs/rest.md). */
 interface WhoAmI {
   identity: string;

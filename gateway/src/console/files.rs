@@ -42,6 +42,7 @@ const FILES: &[(&str, &str)] = embed![
     "range-map.js",
     "ranges.js",
     "rates.js",
+    "replication.js",
     "value.js",
     "watch.js",
 ];

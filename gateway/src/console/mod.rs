@@ -7,10 +7,12 @@ mod backups;
 mod files;
 mod overview;
 mod range_map;
+mod replication;
 mod surveyor;
 
 pub use backups::backups_json;
 pub use files::{file_routes, url};
 pub use overview::overview_json;
 pub use range_map::range_map_json;
+pub use replication::replication_json;
 pub use surveyor::Surveyor;

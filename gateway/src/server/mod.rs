@@ -238,11 +238,13 @@ async fn start_server(
     ));
     let users = AuthService::new(Arc::clone(&auth), Arc::clone(&placement), request_timeout);
     let users = Arc::new(users);
+    let replication = ReplicationService::new(Replication(jobs.clone()), stop.clone());
     let rest = Rest {
         key_value: Arc::clone(&key_value),
         transactions: Arc::clone(&transactions),
         auth: Arc::clone(&users),
         backups: BackupsService(jobs.clone()),
+        replication: replication.clone(),
         surveyor: Surveyor::new(
             Arc::clone(&placement),
             processes,
@@ -258,7 +260,6 @@ async fn start_server(
         request_timeout,
         stop.clone(),
     );
-    let replication = ReplicationService::new(Replication(jobs.clone()), stop.clone());
     let services = TonicRoutes::default()
         .add_service(
             TransactionsServer::from_arc(transactions).max_decoding_message_size(MESSAGE_BYTES_MAX),

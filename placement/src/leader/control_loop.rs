@@ -98,6 +98,7 @@ impl ControlLoop<'_> {
         self.confirm_leadership().await?;
         self.leader.consensus.read(super::backups::update_metrics);
         self.leader.consensus.read(super::power_failure::update_metrics);
+        self.leader.consensus.read(super::replication::update_metrics);
         self.leader.publish_changes();
         self.store_reported_ranges().await?;
         self.create_first_range().await?;

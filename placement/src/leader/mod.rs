@@ -13,6 +13,7 @@ mod idle_plan;
 mod power_failure;
 mod recovery;
 mod recovery_progress;
+mod replication;
 mod sessions;
 mod state;
 mod upgrade;
@@ -21,6 +22,7 @@ mod write_guards;
 pub(crate) use backups::backup_warnings;
 pub use gateways::Gateway;
 pub(crate) use power_failure::power_failures;
+pub(crate) use replication::replication_warnings;
 pub use sessions::Session;
 pub use state::LeaderState;
 pub(crate) use state::index_to_wire;
@@ -92,6 +94,7 @@ pub(crate) async fn run(
         }
         backups::reset_metrics();
         power_failure::reset_metrics();
+        replication::reset_metrics();
         ended.cancel();
         current.send_replace(None);
         IS_LEADER.set(0);

@@ -131,6 +131,7 @@ impl PlacementAdmin for Services {
             placement: self.members(),
             nodes: convert::nodes(&leader),
             backup_warnings: self.consensus.read(crate::leader::backup_warnings),
+            replication_warnings: self.consensus.read(crate::leader::replication_warnings),
             ranges: self.consensus.read(State::range_count) as u64,
             operators,
             pending,

@@ -6,7 +6,7 @@ use super::call::Call;
 use super::problem::Problem;
 use super::{Rest, answer};
 use crate::auth::Authorized;
-use crate::console::{backups_json, overview_json, range_map_json};
+use crate::console::{backups_json, overview_json, range_map_json, replication_json};
 use crate::errors::Failure;
 use axum::Router;
 use axum::extract::{Request, State};
@@ -14,7 +14,10 @@ use axum::response::Response;
 use axum::routing::get;
 use rangedb_diagnosis::Survey;
 use rangedb_proto::v1::backups_server::Backups as _;
-use rangedb_proto::v1::{ClusterStatusRequest, GetBackupStatusRequest};
+use rangedb_proto::v1::replication_server::Replication as _;
+use rangedb_proto::v1::{
+    ClusterStatusRequest, GetBackupStatusRequest, GetReplicationStatusRequest,
+};
 use std::sync::Arc;
 use tonic::Status;
 
@@ -27,6 +30,7 @@ pub fn routes() -> Router<Arc<Rest>> {
         .route("/console/api/overview", get(overview))
         .route("/console/api/ranges", get(ranges))
         .route("/console/api/backups", get(backups))
+        .route("/console/api/replication", get(replication))
 }
 
 async fn overview(State(rest): State<Arc<Rest>>, request: Request) -> Result<Response, Problem> {
@@ -50,6 +54,13 @@ async fn backups(State(rest): State<Arc<Rest>>, request: Request) -> Result<Resp
     let (call, _) = Call::new(request, &[])?;
     let status = rest.backups.get_backup_status(call.request(GetBackupStatusRequest {})).await?;
     answer::document(&backups_json(status.get_ref()), DOCUMENT_BYTES, &rest.memory).await
+}
+
+async fn replication(State(rest): State<Arc<Rest>>, request: Request) -> Result<Response, Problem> {
+    let (call, _) = Call::new(request, &[])?;
+    let request = call.request(GetReplicationStatusRequest {});
+    let status = rest.replication.get_replication_status(request).await?;
+    answer::document(&replication_json(status.get_ref()), DOCUMENT_BYTES, &rest.memory).await
 }
 
 /// All calls of a survey need the same permission as its first one.

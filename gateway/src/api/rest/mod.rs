@@ -35,7 +35,8 @@ pub use cors::allow_origins;
 pub use parsers::parse_rest_input;
 
 use super::grpc::{
-    AuthService, BackupsService, KeyValueService, SEEN_VERSION_METADATA, TransactionsService,
+    AuthService, BackupsService, KeyValueService, ReplicationService, SEEN_VERSION_METADATA,
+    TransactionsService,
 };
 use super::{Entrance, Interface};
 use crate::console::Surveyor;
@@ -62,6 +63,7 @@ pub struct Rest {
     pub transactions: Arc<TransactionsService>,
     pub auth: Arc<AuthService>,
     pub backups: BackupsService,
+    pub replication: ReplicationService,
     pub surveyor: Arc<Surveyor>,
     /// The memory of all calls of the server.
     pub memory: CallMemory,

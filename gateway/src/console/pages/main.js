@@ -11,10 +11,12 @@ import { nodePanel } from "./nodes.js";
 import { poll } from "./panel.js";
 import { startRanges } from "./ranges.js";
 import { nextSample } from "./rates.js";
+import { showReplication } from "./replication.js";
 
 /** Longer than the second for which the gateway shares a survey. */
 const OVERVIEW_PAUSE_MS = 1200;
 const BACKUPS_PAUSE_MS = 3000;
+const REPLICATION_PAUSE_MS = 2000;
 const CONNECT_PAUSE_MS = 2000;
 const THEME = "rangedb-theme";
 
@@ -91,6 +93,13 @@ function startCluster() {
   return [
     startRanges(isWanted),
     poll({ sections: ["backups"], pauseMs: BACKUPS_PAUSE_MS, load, show: showBackups, isWanted }),
+    poll({
+      sections: ["replication"],
+      pauseMs: REPLICATION_PAUSE_MS,
+      load: () => getJson("console/api/replication"),
+      show: showReplication,
+      isWanted,
+    }),
   ];
 }
 
