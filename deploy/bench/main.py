@@ -12,6 +12,7 @@ import chart
 import etcd_api
 import instructions
 import rates
+import replication
 import storage
 import tables
 from results import Results
@@ -28,6 +29,7 @@ PARTS = {
     "overload": bulk.run_overload,
     "instructions": instructions.run,
     "storage": storage.run,
+    "replication": replication.run,
 }
 
 

@@ -6,6 +6,7 @@ import statistics
 from dataclasses import dataclass
 
 import etcd_api
+import replication
 from rates import CEILINGS, ROWS
 from results import Record, Results, median
 from settings import STORAGE_CONFIGURATIONS
@@ -132,6 +133,12 @@ def storage(results: Results) -> str:
     return table(["work", *(f"`{name}`" for name in STORAGE_CONFIGURATIONS)], rows)
 
 
+def replication_section(results: Results) -> dict[str, str]:
+    rows = [[it, number(median(results.rounds(it, "server"), "figure"))] for it in results.rows(replication.PART)]
+    caption = "[Replication](replication.md) between two clusters of three `server`, each on half of the processors:"
+    return {caption: table(["what", "result"], rows)}
+
+
 def etcd_api_section(results: Results) -> dict[str, str]:
     rows, systems = comparisons(results, etcd_api.PART), ("etcd", *COLUMNS)
     cells = [[row.title, str(row.clients), *(rate(row, system) for system in systems)] for row in rows]
@@ -159,6 +166,7 @@ def markdown(results: Results) -> str:
         **etcd_api_section(results),
         "Other work:": other_work(results),
         "One `server` with each way to store data, and values of 100 bytes:": storage(results),
+        **replication_section(results),
         "Instructions for each operation, with one replica:": table(["work", "instructions"], counts),
     }
     return "\n\n".join(f"{caption}\n\n{body}" for caption, body in sections.items() if body)
