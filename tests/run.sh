@@ -131,6 +131,14 @@ case $part in
         build_tests dev
         tests/etcd/run.sh "${part#etcd-}" "$programs"
         ;;
+    replication-drill)
+        build_tests dev
+        tests/replication/run.sh "$programs" test_smoke
+        ;;
+    replication)
+        build_tests dev
+        tests/replication/run.sh "$programs"
+        ;;
     etcd-compare)
         build_tests dev
         tests/etcd/run.sh compare "$programs" --calls 400 --seeds 2 --seed "${RANGEDB_TEST_SEED:-1}"

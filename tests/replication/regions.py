@@ -53,6 +53,7 @@ class Region:
         # The gateways, as the other region reaches them.
         self.remote = [wan.proxy(it) for it in self.native]
         self.processes, self.nodes, self.gateways, self.local = [], [], [], threading.local()
+        self.usable = range(gateways)
         folder.mkdir()
 
     def start(self):
@@ -113,8 +114,18 @@ class Region:
             process.start()
         self.wait_until_ready()
 
+    @contextlib.contextmanager
+    def without_gateway(self, index):
+        """Within the block, commands and calls avoid this gateway."""
+        self.usable = [it for it in range(len(self.native)) if it != index]
+        try:
+            yield
+        finally:
+            self.usable = range(len(self.native))
+
     def cli_environment(self):
-        settings = {"RANGEDB_ENDPOINTS": ",".join(self.native), "RANGEDB_CERTS_DIR": str(self.certs)}
+        endpoints = ",".join(self.native[it] for it in self.usable)
+        settings = {"RANGEDB_ENDPOINTS": endpoints, "RANGEDB_CERTS_DIR": str(self.certs)}
         key = {"RANGEDB_API_KEY_FILE": str(self.admin_key)} if self.admin_key.exists() else {}
         return ENVIRONMENT | settings | key | {"RANGEDB_OUTPUT": "json", "XDG_CONFIG_HOME": str(self.folder)}
 
@@ -147,7 +158,7 @@ class Region:
 
     def call(self, method, path, body=None, gateway=None, headers=None, **query):
         """One REST call, by default to a random gateway. A `dict` is sent as JSON."""
-        address = random.choice(self.http) if gateway is None else self.http[gateway]
+        address = self.http[random.choice(self.usable) if gateway is None else gateway]
         connections = self.local.__dict__
         if address not in connections:
             connections[address] = http.client.HTTPSConnection(address, context=self.tls)
@@ -263,8 +274,14 @@ class Region:
         self.replication("create", name, *source.from_flags(name, prefix), *flags)
         return self.catch_up(name, source)
 
+    def make_two_way(self, source, name, prefix):
+        """Opens this standby, and lets its source follow it."""
+        self.replication("allow", name, "--prefix", prefix)
+        source.replication("create", name, *self.from_flags(name, prefix), "--two-way")
+        return self.replication("create", name, *source.from_flags(name, prefix), "--two-way", "--wait")
+
     def reverse_flags(self, source, name, prefix):
-        """The flags with which `switch` and `two-way` in this standby reach its source, and the source reaches it."""
+        """The flags with which `switch` in this standby reach its source, and the source reaches it."""
         flags = ["--source-certs-dir", source.certs, "--source-api-key-file", source.admin_key]
         flags += ["--reverse-from", ",".join(self.remote)]
         return [*flags, "--reverse-api-key-file", self.reader_key(name, prefix)]
