@@ -35,7 +35,7 @@ struct ImportBorder {
     why: &'static str,
 }
 
-const CRATES: [CrateBorder; 13] = [
+const CRATES: [CrateBorder; 14] = [
     CrateBorder {
         folder: "common/diagnosis",
         forbidden: &["tokio", "tonic", "rangedb-client", "rangedb-placement-client", "rand"],
@@ -55,6 +55,11 @@ const CRATES: [CrateBorder; 13] = [
         folder: "storage-node/mvcc",
         forbidden: &["raft", "raft-engine", "rocksdb", "tokio", "tonic", "rangedb-proto", "rand"],
         why: "the versioned store is pure",
+    },
+    CrateBorder {
+        folder: "storage-node/index",
+        forbidden: &["raft", "rangedb-multiraft", "rangedb-replica", "rangedb-proto", "tokio"],
+        why: "indexes lie below replication, and their builder is paced by its caller",
     },
     CrateBorder {
         folder: "storage-node/raft-log",
