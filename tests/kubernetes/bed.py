@@ -181,9 +181,12 @@ class Bed:
     def gateway(self, release):
         return f"{release}-gateway.{self.namespace}.svc.{DOMAIN}"
 
+    def cli_command(self, release):
+        own = ["--endpoints", f"{self.gateway(release)}:8081", "--certs-dir", self.credentials(release)]
+        return [program("rangedb-cli"), *own, "--output", "json"]
+
     def cli(self, release, *arguments, stdin="", check=True):
         """The JSON output of `rangedb-cli` as `admin`, through the service. Without `check`, None after a failure."""
-        own = ["--endpoints", f"{self.gateway(release)}:8081", "--certs-dir", self.credentials(release)]
-        result = self.run([program("rangedb-cli"), *own, "--output", "json", *arguments], stdin, check=False)
+        result = self.run([*self.cli_command(release), *arguments], stdin, check=False)
         assert result.returncode == 0 or not check, f"rangedb-cli {arguments}: {result.stdout}{result.stderr}"
         return json.loads(result.stdout or "{}") if result.returncode == 0 else None

@@ -1,4 +1,4 @@
-"""Stand-ins for a volume provisioner, and for the kubelet's volumes. Every volume is a folder; sizes are not enforced."""
+"""Stand-ins for a volume provisioner, and for the kubelet's volumes. A volume is a folder of any size."""
 
 import base64
 import os
