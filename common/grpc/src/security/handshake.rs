@@ -5,7 +5,7 @@
 use super::files;
 use super::identity::{ConnectionInfo, ProcessKinds};
 use super::loaded::Loaded;
-use super::stream::{EndSignal, Stream};
+use super::stream::Stream;
 use super::{Security, Shared};
 use std::io;
 use std::sync::Arc;
@@ -105,7 +105,7 @@ impl Security {
                         },
                     }
                 };
-                (Some(peer), Some(Box::pin(end) as EndSignal))
+                (Some(peer), Some(Box::pin(end) as super::stream::EndSignal))
             }
         };
         Some(Stream::encrypted(io.into(), ConnectionInfo { address, peer }, end))
