@@ -112,9 +112,10 @@ fn documents_name_only_files_tests_and_targets_that_exist() {
 #[test]
 fn every_dependency_is_justified() {
     let repository = Repository::open();
-    let manifest = repository.text("Cargo.toml");
+    let mut manifests = repository.texts_named("Cargo.toml");
+    manifests.retain(|it| rules::dependencies::MANIFESTS.contains(&it.path.as_str()));
     let page = repository.text(rules::dependencies::PAGE);
-    let mut findings = rules::dependencies::check_page(&manifest, &page);
+    let mut findings = rules::dependencies::check_page(&manifests, &page);
     // The fuzz package is not a member.
     for member in repository
         .texts_named("Cargo.toml")

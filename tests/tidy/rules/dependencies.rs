@@ -6,19 +6,25 @@ use crate::repository::Text;
 
 pub const PAGE: &str = "docs/dependencies.md";
 
-/// Compares the root manifest with the page: every dependency has a table row, and every row a dependency.
-pub fn check_page(manifest: &str, page: &str) -> Vec<Finding> {
+/// The manifests that declare dependencies: that of the workspace, and that of the operator, which is no member.
+pub const MANIFESTS: [&str; 2] = ["Cargo.toml", "deploy/operator/Cargo.toml"];
+
+/// Compares the manifests with the page: every dependency has a table row, and every row a dependency.
+pub fn check_page(manifests: &[Text], page: &str) -> Vec<Finding> {
     let rows = rows(page);
     let mut findings = Vec::new();
-    let declared = workspace_dependencies(manifest);
-    for (line, name) in &declared {
-        if !rows.iter().any(|(_, row, _)| row == name) {
-            let what = format!("{name} has no row in {PAGE}: add one with the reason");
-            findings.push(Finding::new("Cargo.toml", *line, what));
+    let mut declared = Vec::new();
+    for manifest in manifests {
+        for (line, name) in external_dependencies(&manifest.content) {
+            if !rows.iter().any(|(_, row, _)| *row == name) {
+                let what = format!("{name} has no row in {PAGE}: add one with the reason");
+                findings.push(Finding::new(&manifest.path, line, what));
+            }
+            declared.push(name);
         }
     }
     for (line, row, reason) in &rows {
-        if !declared.iter().any(|(_, name)| name == row) {
+        if !declared.contains(row) {
             let what = format!("{row} is not a dependency of the workspace: remove its row");
             findings.push(Finding::new(PAGE, *line, what));
         } else if reason.split_whitespace().count() < 3 {
@@ -31,7 +37,7 @@ pub fn check_page(manifest: &str, page: &str) -> Vec<Finding> {
 
 /// Requires that members inherit every dependency from the workspace, so that none is missing on the page.
 pub fn check_member(manifest: &Text) -> Vec<Finding> {
-    if manifest.path == "Cargo.toml" {
+    if MANIFESTS.contains(&manifest.path.as_str()) {
         return Vec::new();
     }
     let mut findings = Vec::new();
@@ -54,12 +60,12 @@ pub fn check_member(manifest: &Text) -> Vec<Finding> {
 }
 
 /// The line and name of each external dependency.
-fn workspace_dependencies(manifest: &str) -> Vec<(usize, String)> {
+fn external_dependencies(manifest: &str) -> Vec<(usize, String)> {
     let mut found = Vec::new();
     let mut inside = false;
     for (index, line) in manifest.lines().enumerate() {
         if line.starts_with('[') {
-            inside = line.trim() == "[workspace.dependencies]";
+            inside = line.trim().ends_with("dependencies]");
         } else if let Some((name, value)) = line.split_once('=').filter(|_| inside) {
             let ours = value.replace(' ', "").contains("path=");
             if !ours && !line.starts_with('#') && !line.starts_with(char::is_whitespace) {
@@ -85,10 +91,14 @@ mod tests {
 
     const MANIFEST: &str = "[workspace.dependencies]\nours = { path = \"x\" }\n# Theirs\nserde = \"1\"\nraft = { version = \"1\" }\n[profile.dev]\ndebug = 1\n";
 
+    fn manifests() -> [Text; 1] {
+        [Text { path: "Cargo.toml".to_owned(), content: MANIFEST.to_owned() }]
+    }
+
     #[test]
     fn a_dependency_without_row_is_found() {
         let page = "| crate | why |\n| `serde` | settings and JSON output |\n";
-        let found = check_page(MANIFEST, page);
+        let found = check_page(&manifests(), page);
         assert_eq!(found.len(), 1);
         assert!(found[0].to_string().starts_with("Cargo.toml:5: raft"), "{}", found[0]);
     }
@@ -98,7 +108,7 @@ mod tests {
         let page =
             "| `serde` | |\n| `raft` | consensus of each range |\n| `gone` | it was of use |\n";
         let found: Vec<String> =
-            check_page(MANIFEST, page).iter().map(ToString::to_string).collect();
+            check_page(&manifests(), page).iter().map(ToString::to_string).collect();
         assert_eq!(found.len(), 2, "{found:?}");
         assert!(found[0].contains("no reason") && found[1].contains("gone"), "{found:?}");
     }
