@@ -100,5 +100,12 @@ monitoring:
   # Labels by which Prometheus selects the first two.
   labels: {}
 
+# The operator drains nodes, upgrades by the rules of `admin upgrade check`, and replaces lost volumes. It needs
+# deploy/operator/crd.yaml. The last three values are fields of its resource, which `kubectl explain rangedb.spec` describes.
 operator:
   enabled: false
+  # The image that `make operator-image` builds.
+  image: rangedb-operator:local
+  finaliseImage: ""
+  allowDowntime: false
+  paused: false
