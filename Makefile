@@ -17,12 +17,15 @@ ifeq ($(origin RUSTC_WRAPPER),undefined)
 WITH_CACHE = $(if $(shell command -v sccache 2>/dev/null),env RUSTC_WRAPPER=sccache)
 endif
 RUN_CARGO = $(WITH_CACHE) deploy/cargo.sh
+# The operator is a workspace of its own, and needs no RocksDB.
+OPERATOR := --manifest-path deploy/operator/Cargo.toml
+OPERATOR_CARGO = CARGO_TARGET_DIR=$(TARGET_DIR) $(WITH_CACHE) $(CARGO)
 RUN_TESTS = $(WITH_CACHE) tests/run.sh
 # A script that cannot run on this machine says so and exits with 77. That fails only in continuous integration.
 OR_SKIPPED = || { code=$$?; [[ $$code -eq 77 && $${CI:-} != true ]] || exit $$code; }
 
 .PHONY: help setup setup-test setup-compose run build-quick demo check test test-long chaos sim python-test typescript-test verify fix bench \
-	cluster clean deny blackbox image up down compose-test systemd-test load-test upgrade-test package package-test
+	cluster clean deny blackbox image operator-image up down compose-test systemd-test load-test upgrade-test package package-test
 # The steps of `test` share the processors and one build.
 .NOTPARALLEL:
 
@@ -54,6 +57,9 @@ cluster: setup ## Start 3 placement, 3 storage-node and 2 gateway processes on l
 image: setup-compose ## Build container images without pulling anything
 	@exec $(WITH_CACHE) deploy/image.sh
 
+operator-image: setup-compose ## Build the image of the operator for Kubernetes
+	@exec $(WITH_CACHE) deploy/image.sh operator
+
 up: setup-compose ## Start a cluster with TLS, login and a load balancer in containers (Docker)
 	@exec $(WITH_CACHE) deploy/compose/cluster.sh up
 
@@ -75,15 +81,19 @@ package: setup ## Write an archive, a Debian package and the Python and npm pack
 verify: setup-test ## Check format, lints and types
 	$(CARGO) fmt --all --check
 	$(CARGO) fmt --check --manifest-path tests/fuzz/Cargo.toml
+	$(CARGO) fmt --check $(OPERATOR)
 	deploy/lint.sh $(OR_SKIPPED)
 	$(RUN_CARGO) clippy --workspace --all-targets --locked -- -D warnings
+	$(OPERATOR_CARGO) clippy $(OPERATOR) --profile operator --all-targets --locked -- -D warnings
 
 check: verify ## Lints, house rules, unit tests and simulations
 	@$(RUN_TESTS) unit
+	@$(RUN_TESTS) operator-unit
 
 test: verify ## Those, and the tests of whole clusters and of the Python and TypeScript clients
 	@$(RUN_TESTS) short
 	@$(RUN_TESTS) model-short
+	@$(RUN_TESTS) operator-unit
 	@$(RUN_TESTS) replication-drill
 	@$(RUN_TESTS) etcd-port $(OR_SKIPPED)
 	@$(RUN_TESTS) etcd-compare $(OR_SKIPPED)
@@ -91,7 +101,7 @@ test: verify ## Those, and the tests of whole clusters and of the Python and Typ
 	@$(RUN_TESTS) typescript $(OR_SKIPPED)
 
 LONG_PARTS := remaining chaos-transactions chaos-keys indexes rounds engines load blackbox replication openapi console model sim fuzz upgrade packages install \
-	without-rocksdb typescript-long etcd-stores kubernetes etcd etcd-patroni etcd-clients compose systemd
+	without-rocksdb typescript-long etcd-stores kubernetes operator etcd etcd-patroni etcd-clients compose systemd
 test-long: setup-test ## The remaining tests and the long forms; PART=name runs one part of at most 30 minutes
 	@for part in $(or $(PART),$(LONG_PARTS)); do $(RUN_TESTS) "$$part" $(OR_SKIPPED); done
 
@@ -129,10 +139,12 @@ fix: setup ## Format, and apply what the linter can mend by itself
 	$(CARGO) fmt --all
 	$(RUN_CARGO) clippy --workspace --all-targets --fix --allow-dirty --allow-staged
 	$(CARGO) fmt --all
+	$(CARGO) fmt $(OPERATOR)
 
 deny: ## Check licences, bans and sources of all dependencies
 	@$(CARGO) deny --version >/dev/null 2>&1 || $(CARGO) install --locked cargo-deny
 	$(CARGO) deny --locked check licenses bans sources
+	$(CARGO) deny --locked $(OPERATOR) check --config deny.toml licenses bans sources
 
 clean: ## Remove build output; data is left alone
 	$(CARGO) clean

@@ -2,6 +2,7 @@
 # Builds two container images from programs of this machine, without a base image: nothing is pulled.
 #   rangedb:local           the servers and rangedb-cli
 #   rangedb-haproxy:local   HAProxy; not built if RANGEDB_HAPROXY_IMAGE names another image
+# `image.sh operator` builds rangedb-operator:local instead.
 # An image holds its programs, the shared libraries that they need, and a user without privileges. It has no shell and
 # no package manager. An unchanged image is kept, so that containers are not replaced without a reason.
 set -euo pipefail
@@ -61,6 +62,14 @@ image() { # NAME PROGRAM…
     say "image: $name:local, $(($(stat -c %s "$archive") / 1048576)) MiB"
     rm -rf "$root" "$archive"
 }
+
+if [ "${1:-}" = operator ]; then
+    operator_cargo build --release
+    image rangedb-operator "$target_dir/release/rangedb-operator"
+    docker run --rm --network none rangedb-operator:local rangedb-operator --version >/dev/null ||
+        die "the program does not run in the image rangedb-operator:local"
+    exit
+fi
 
 build
 image rangedb "${servers[@]/#/$binaries/}" "$binaries/rangedb-cli"

@@ -27,6 +27,11 @@ build() {
     "$repository/deploy/build.sh"
 }
 
+# Cargo in the workspace of the operator.
+operator_cargo() { # COMMAND ARGUMENT…
+    "${CARGO:-cargo}" "$1" --manifest-path "$repository/deploy/operator/Cargo.toml" --target-dir "$target_dir" --locked "${@:2}"
+}
+
 # The command-line client, without the endpoints and settings of the caller's shell.
 cli() { env -u RANGEDB_ENDPOINTS -u RANGEDB_OUTPUT "$binaries/rangedb-cli" "$@"; }
 

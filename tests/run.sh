@@ -57,6 +57,9 @@ case $part in
         run_tests -E "not ($(listed remaining)) & $available"
         deploy/cargo.sh test --workspace --locked --doc --quiet
         ;;
+    operator-unit)
+        operator_cargo test --profile operator --quiet
+        ;;
     python)
         build_tests dev
         CARGO_TARGET_DIR=$target_dir tests/python/run.sh debug
@@ -122,6 +125,14 @@ case $part in
     blackbox)
         build_tests dev
         RANGEDB_BIN_DIR=$programs python3 -B tests/blackbox/main.py --doctor --seconds "${RANGEDB_TEST_SECONDS:-120}"
+        ;;
+    operator)
+        RANGEDB_PREVIOUS_BIN_DIR=$(deploy/build-commit.sh c098985)
+        export RANGEDB_PREVIOUS_BIN_DIR
+        build_tests dev
+        RANGEDB_TEST_ROUNDS=500 operator_cargo test --profile operator --quiet
+        operator_cargo build --profile operator
+        tests/kubernetes/run.sh test_operator "$programs" --operator "$(realpath "$target_dir/operator/rangedb-operator")"
         ;;
     kubernetes)
         build_tests dev
