@@ -1,5 +1,6 @@
 //! Starts and stops the parts of a node that has its id.
 
+use super::failure::failure_message;
 use super::open::{ENGINE_DIR, KIND, LOG_DIR, Opened, SNAPSHOT_DIR};
 use super::readiness::{self, LocalReplicaProgress};
 use super::{Context, StartError, folder_check, inspection, metrics, unsynced};
@@ -41,7 +42,6 @@ use rangedb_service::grpc::{self, ProcessKind};
 use rangedb_service::inspection::Inspector;
 use rangedb_service::server::{DirectOffer, GrpcPort, Messages, Tasks};
 use rangedb_types::SystemClock;
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 use std::time::Duration;
@@ -563,17 +563,6 @@ impl RunningNode {
     }
 }
 
-/// The message about why the node ended, and what to do.
-fn failure_message(reason: &str, panicked: bool, data_dir: &Path) -> String {
-    let advice = if panicked {
-        "this is a bug in RangeDB: restart the node, and report the bug with the log".to_owned()
-    } else {
-        let folder = data_dir.display();
-        format!("check that the disk of {folder} works, then restart the node")
-    };
-    format!("{reason}; the node stopped so that no acknowledged write is lost: {advice}")
-}
-
 /// Waits for a task, and clears it so that it is not polled again.
 async fn ended<T>(task: &mut Option<JoinHandle<T>>) -> Result<T, JoinError> {
     let ended = match task {
@@ -592,18 +581,5 @@ async fn finish<T>(what: &str, task: Option<JoinHandle<T>>) {
         task.abort();
         // What the task owns is dropped only when it has really ended.
         let _ = task.await;
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_message_about_a_panic_does_not_blame_the_disk() {
-        let [disk, panic] =
-            [false, true].map(|panicked| failure_message("x", panicked, Path::new("/d")));
-        assert!(disk.contains("disk of /d works"), "{disk}");
-        assert!(!panic.contains("disk") && panic.contains("report"), "{panic}");
     }
 }
