@@ -17,6 +17,7 @@ mod input;
 mod limits;
 mod live_data_examples;
 mod operations;
+mod query_execution;
 mod refusals;
 mod rest;
 mod rest_live_data;

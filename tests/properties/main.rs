@@ -56,6 +56,11 @@ fn the_bounded_codec_agrees_with_the_plain_decoder() {
 }
 
 #[test]
+fn queries_read_any_value_as_serde_json_does() {
+    check(&checks::queries::SUBJECT, 3000);
+}
+
+#[test]
 fn stored_records_survive_encoding_or_are_refused() {
     check(&checks::records::SUBJECT, 10_000);
 }

@@ -13,6 +13,7 @@ mod matrix;
 mod original;
 mod overload;
 mod passwords;
+mod queries;
 mod report;
 mod revocation;
 mod rotation;
@@ -44,6 +45,7 @@ async fn only_permitted_calls_are_served() -> Result<()> {
     report.add("every REST route", routes::check(&cluster, &columns).await);
     report.add("spans", attacks::spans(&cluster).await);
     report.add("forbidden keys beside permitted ones", attacks::mixed_keys(&cluster).await);
+    report.add("queries", queries::check(&cluster).await);
     report.add("cursors", attacks::cursors(&cluster).await);
     report.add("transactions of others", transactions::check(&cluster).await);
     report.add("invented transaction ids", transactions::invented_ids(&cluster).await);

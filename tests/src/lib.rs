@@ -22,6 +22,7 @@ pub mod network;
 pub mod ports;
 pub mod processes;
 pub mod pty;
+pub mod queries;
 pub mod secured;
 pub mod small_disk;
 pub mod speed;

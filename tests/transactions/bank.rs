@@ -11,7 +11,7 @@ use rangedb_client::{
 use rangedb_tests::admin::{check_contiguous_ranges, split_at};
 use rangedb_tests::logs::UNDER_FAULTS;
 use rangedb_tests::spread::{CommitOutcome, Gateways, SpreadTransaction, is_too_old};
-use rangedb_tests::{ProcessCluster, Topology, admin, chaos, seconds, seed};
+use rangedb_tests::{ProcessCluster, Topology, admin, chaos, queries, seconds, seed, wait};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -37,6 +37,7 @@ struct Counts {
     refused: AtomicU64,
     unknown: AtomicU64,
     audits_done: AtomicU64,
+    sums_done: AtomicU64,
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -68,6 +69,8 @@ async fn transfers_keep_the_total_balance() -> Result<()> {
     }
     let auditor =
         tokio::spawn(audit_repeatedly(client.clone(), Arc::clone(&counts), Arc::clone(&stop)));
+    let adder =
+        tokio::spawn(sum_repeatedly(cluster.endpoints(), Arc::clone(&counts), Arc::clone(&stop)));
     chaos::inject(&mut cluster, seed, seconds(SECONDS), &all).await?;
     stop.store(true, Ordering::Relaxed);
     let mut transfers = Transfers::default();
@@ -77,13 +80,15 @@ async fn transfers_keep_the_total_balance() -> Result<()> {
         transfers.refused.extend(refused);
     }
     auditor.await??;
+    adder.await??;
     let summary = check_balances(&client, &transfers).await?;
     println!(
-        "{} transfers, {} refused, {} unknown, {} audits; {summary} transfers in total",
+        "{} transfers, {} refused, {} unknown, {} audits, {} sums; {summary} transfers in total",
         counts.done.load(Ordering::Relaxed),
         counts.refused.load(Ordering::Relaxed),
         counts.unknown.load(Ordering::Relaxed),
-        counts.audits_done.load(Ordering::Relaxed)
+        counts.audits_done.load(Ordering::Relaxed),
+        counts.sums_done.load(Ordering::Relaxed)
     );
     check_contiguous_ranges(&client).await?;
     admin::verify_replicas(&client).await?;
@@ -221,6 +226,45 @@ async fn audit_repeatedly(
             ensure!(total == expected, "{total} in all at version {}", entries.version());
             counts.audits_done.fetch_add(1, Ordering::Relaxed);
         }
+    }
+    Ok(())
+}
+
+/// Lets the nodes add up the accounts and count the transfers, through each gateway in turn, until that has succeeded at
+/// least once and the test stops.
+async fn sum_repeatedly(
+    endpoints: Vec<String>,
+    counts: Arc<Counts>,
+    stop: Arc<AtomicBool>,
+) -> Result<()> {
+    let channels = endpoints.iter().map(|it| queries::channel(it)).collect::<Result<Vec<_>>>()?;
+    let expected = format!("{ACCOUNTS},{}", BALANCE * i64::try_from(ACCOUNTS)?);
+    for channel in channels.iter().cycle() {
+        let is_last = stop.load(Ordering::Relaxed);
+        if is_last && counts.sums_done.load(Ordering::Relaxed) > 0 {
+            break;
+        }
+        let rows = |sql: &'static str| {
+            let channel = channel.clone();
+            async move {
+                let result = queries::run(&channel, queries::request(sql));
+                anyhow::Ok(tokio::time::timeout(CALL_LIMIT, result).await??.rows.concat())
+            }
+        };
+        let acknowledged = counts.done.load(Ordering::Relaxed);
+        let sum = rows("SELECT count(*), sum(_value) FROM 'account/'").await;
+        match (sum, rows("SELECT count(*) FROM 'transfer/'").await) {
+            (Ok(sum), Ok(noted)) => {
+                ensure!(sum == expected, "the number of accounts and their sum are {sum}");
+                ensure!(
+                    noted.parse::<u64>()? >= acknowledged,
+                    "{noted} of {acknowledged} transfers"
+                );
+                counts.sums_done.fetch_add(1, Ordering::Relaxed);
+            }
+            (Err(error), _) | (_, Err(error)) => ensure!(!is_last, "no query succeeded: {error}"),
+        }
+        wait::pause().await;
     }
     Ok(())
 }

@@ -22,6 +22,8 @@ mod query;
 mod restriction;
 mod sql;
 mod sum;
+#[cfg(test)]
+mod tests;
 mod value;
 
 pub use collector::{Collector, Progress};

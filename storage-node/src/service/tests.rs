@@ -144,6 +144,33 @@ async fn the_pages_of_a_scan_show_one_version() {
 }
 
 #[tokio::test]
+async fn no_other_request_waits_for_the_threads_of_queries() {
+    let node = TestNode::start();
+    let (mut queries, mut others) = (Gateway::connect(&node), Gateway::connect(&node));
+    others.one(put(&node, "k", "1")).await;
+    let (release, gate) = std::sync::mpsc::channel::<()>();
+    node.query_pool.submit(move || gate.recv().expect("the test opens the gate")).unwrap();
+    let query = Operation::Query(wire::NodeQuery {
+        sql: "SELECT _value FROM ''".to_owned(),
+        read_version: node.oracle.now().0,
+        bytes_max: 1024,
+        ..wire::NodeQuery::default()
+    });
+    let meanwhile = async {
+        crate::testing::until("the pages wait", || node.query_pool.queued_per_thread() >= 8).await;
+        let answers = others.ask(vec![put(&node, "k", "2"), get(&["l"]), scan("", "", 0, 0)]).await;
+        assert!(answers.iter().all(|answer| !matches!(answer, Answer::Error(_))), "{answers:?}");
+        release.send(()).unwrap();
+    };
+    for answer in tokio::join!(queries.ask(vec![query; 8]), meanwhile).0 {
+        assert!(
+            matches!(&answer, Answer::Query(page) if page.partial.ends_with(b"1")),
+            "{answer:?}"
+        );
+    }
+}
+
+#[tokio::test]
 async fn errors_contain_what_the_gateway_needs() {
     let node = TestNode::start();
     let mut gateway = Gateway::connect(&node);

@@ -9,6 +9,7 @@ pub mod codec;
 pub mod etcd_json;
 pub mod imports;
 pub mod master_keys;
+pub mod queries;
 pub mod records;
 pub mod rest_json;
 pub mod tokens;

@@ -42,6 +42,11 @@ const CRATES: [CrateBorder; 14] = [
         why: "a diagnosis is a function of a survey, which the CLI and the gateway collect",
     },
     CrateBorder {
+        folder: "common/query",
+        forbidden: &["tokio", "tonic", "rangedb-proto", "rangedb-engine", "rand"],
+        why: "a query is a function of its text and of rows",
+    },
+    CrateBorder {
         folder: "common/types",
         forbidden: &["tokio", "tonic", "rocksdb", "raft", "openraft", "rangedb-proto", "prost"],
         why: "the shared types use no runtime, wire format or storage",
