@@ -61,6 +61,11 @@ class Api(ControlPlane):
             "kube-scheduler", "--kubeconfig", self.folder / "kubeconfig", "--secure-port=0", "--leader-elect=false"
         )
 
+    def call(self, *arguments, **options):
+        """Tries twice, because the server closes idle connections."""
+        status, answer = super().call(*arguments, **options)
+        return (status, answer) if status else super().call(*arguments, **options)
+
     def launch(self, name, *flags):
         super().launch(name, *flags, *FLAGS.get(name, []))
 

@@ -52,6 +52,14 @@ def wait_until_healthy(bed, release):
     bed.wait("`admin doctor` finds nothing", lambda: bed.cli(release, "admin", "doctor", check=False))
 
 
+def wait_until_replicated(bed, release):
+    def voters():
+        ranges = bed.cli(release, "admin", "ranges", "list", check=False) or []
+        return {sum(it["role"] == "voter" for it in each["replicas"]) for each in ranges}
+
+    bed.wait("every range has three replicas", lambda: voters() == {3})
+
+
 def node_in(bed, release, pod):
     nodes = bed.cli(release, "admin", "nodes", "list")
     return min(it["node_id"] for it in nodes if it["address"].startswith(f"{pod}.") and it["state"] != "removed")
@@ -107,11 +115,9 @@ def test_an_installation_serves_a_put_over_tls(bed):
     assert all(it["zone"] == f"test/{zones[it['rack']]}" for it in nodes), nodes
     assert len({it["zone"] for it in nodes}) == 3, nodes
     assert len({zones[it["spec"]["nodeName"]] for it in pods(bed, "db", "placement")}) == 3
-    limit = pods(bed, "db", "storage")[0]["spec"]["containers"][0]["resources"]["limits"]["memory"]
-    metrics = fetch(
-        f"https://db-storage-0.db-storage.{bed.namespace}.svc.cluster.local:8180/metrics", None, trusted / "ca.crt"
-    )
-    assert limit == "4Gi" and re.search(rf"^rangedb_process_memory_limit_bytes\S* {3 << 30}$", metrics, re.MULTILINE)
+    assert pods(bed, "db", "gateway")[0]["spec"]["containers"][0]["resources"]["limits"]["memory"] == "1Gi"
+    metrics = bed.wait("metrics", lambda: fetch("https://db-gateway:8080/metrics", None, trusted / "ca.crt"))
+    assert re.search(rf"^rangedb_process_memory_limit_bytes\S* {768 << 20}$", metrics, re.MULTILINE)
     wait_until_healthy(bed, "db")
 
     # The budget permits one eviction at a time.
@@ -175,7 +181,7 @@ def test_harmful_changes_are_refused_and_change_nothing(bed):
 
 def test_an_upgrade_fails_no_write(bed):
     install(bed, "old", "image.tag=0.1.0")
-    wait_until_healthy(bed, "old")
+    wait_until_replicated(bed, "old")
     with Writer(bed, "old"):
         upgrade(bed, "old", "image.tag=0.2.0")
         servers = [it for component in ("placement", "storage", "gateway") for it in pods(bed, "old", component)]
@@ -269,10 +275,7 @@ def test_the_options_work_together(bed):
 
     bed.wait("the key is restored from the scheduled backup", is_restored)
     upgrade(bed, "all", "backup.keep=30d")
-    print(
-        in_gateway(bed, "all", "admin", "backup", "status"),
-        in_gateway(bed, "all", "admin", "backup", "list", "/backups", "--key-file", "/etc/rangedb/backup/key"),
-    )
+    assert "running" in in_gateway(bed, "all", "admin", "backup", "status")
 
     monitoring = f"/apis/monitoring.coreos.com/v1/namespaces/{bed.namespace}"
     monitors = bed.api("GET", f"{monitoring}/podmonitors")["items"]
