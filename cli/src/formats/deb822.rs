@@ -2,10 +2,14 @@
 //! empty lines.
 //!
 //! Owns: the key of a paragraph, `/packages/NAME/VERSION`. Invariant: the value consists of the bytes of the paragraph
-//! with a line feed for each line end, without the empty line after it.
+//! with a line feed for each line end, without the empty line after it, unless it is asked for as JSON.
 
-use super::lines::too_long;
-use super::{Lines, Parsed, RECORD_BYTES_MAX, ReadError, Record};
+use super::lines::{NOT_UTF_8, too_long};
+use super::object::{json_object, json_string};
+use super::{COLUMNS_MAX, Lines, Parsed, RECORD_BYTES_MAX, ReadError, Record, excerpt};
+
+/// The fields that become numbers in JSON. Others stay text even if they are digits, such as a version.
+const NUMBER_FIELDS: [&str; 2] = ["size", "installed_size"];
 
 /// Reads a paragraph.
 pub fn next(lines: &mut Lines) -> Parsed {
@@ -28,6 +32,44 @@ pub fn next(lines: &mut Lines) -> Parsed {
     let key = key_of(&paragraph)
         .ok_or_else(|| ReadError::bad(first_line, "the paragraph has no Package or no Version"))?;
     Ok(Some((first_line, Record { key: key.into(), value: paragraph.into(), ttl: None })))
+}
+
+/// Reads a paragraph as a JSON object, for queries. `Installed-Size` becomes the member `installed_size`.
+pub fn next_as_json(lines: &mut Lines) -> Parsed {
+    let Some((line, record)) = next(lines)? else { return Ok(None) };
+    let value = to_json(&record.value).map_err(|why| ReadError::bad(line, why))?;
+    Ok(Some((line, Record { value: value.into(), ..record })))
+}
+
+fn to_json(paragraph: &[u8]) -> Result<Vec<u8>, String> {
+    let text = std::str::from_utf8(paragraph).map_err(|_| NOT_UTF_8.to_owned())?;
+    let mut fields: Vec<(String, String)> = Vec::new();
+    for line in text.lines().filter(|line| !line.starts_with('#')) {
+        if let (Some(rest), Some((_, value))) = (line.strip_prefix([' ', '\t']), fields.last_mut())
+        {
+            value.extend((!value.is_empty()).then_some('\n'));
+            value.push_str(rest);
+            continue;
+        }
+        let (name, value) = line.split_once(':').ok_or_else(|| {
+            format!("the paragraph has a line that is no field: `{}`", excerpt(line.as_bytes()))
+        })?;
+        let name = name.trim().to_ascii_lowercase().replace('-', "_");
+        if fields.iter().any(|(earlier, _)| *earlier == name) {
+            return Err(format!(
+                "the paragraph has the field `{}` twice",
+                excerpt(name.as_bytes())
+            ));
+        }
+        if fields.len() == COLUMNS_MAX {
+            return Err(format!("the paragraph has more than {COLUMNS_MAX} fields"));
+        }
+        fields.push((name, value.trim().to_owned()));
+    }
+    Ok(json_object(fields.iter().map(|(name, value)| {
+        let number = value.parse::<u64>().ok().filter(|_| NUMBER_FIELDS.contains(&name.as_str()));
+        (name.as_str(), number.map_or_else(|| json_string(value), |it| it.to_string().into_bytes()))
+    })))
 }
 
 /// The key of a paragraph.
@@ -71,6 +113,17 @@ mod tests {
         );
         assert!(all("").unwrap().is_empty());
         assert!(all("\n\n").unwrap().is_empty());
+    }
+
+    #[test]
+    fn a_paragraph_becomes_an_object_with_numbers_for_sizes() {
+        let json = |text: &str| to_json(text.as_bytes()).map(|it| String::from_utf8(it).unwrap());
+        assert_eq!(
+            json("Version: 3\nInstalled-Size: 012\nSize: big\nTag: \"a\",\n b: c\n").unwrap(),
+            r#"{"version":"3","installed_size":12,"size":"big","tag":"\"a\",\nb: c"}"#
+        );
+        assert!(json("Size: 1\nsize: 2\n").unwrap_err().contains("`size` twice"));
+        assert!(json("Size: 1\nmore\n").unwrap_err().contains("no field: `more`"));
     }
 
     #[test]

@@ -104,6 +104,7 @@ pub fn read(
     let format = choose_format(&mut lines, options)?;
     options.check(format)?;
     let parser = match format {
+        Some(Format::Deb822) if options.row_as_json => Parser::Deb822AsJson(lines),
         Some(Format::Deb822) => Parser::Deb822(lines),
         Some(Format::Tsv) if options.is_literal_tsv() => Parser::Tsv(lines),
         None | Some(Format::Tsv | Format::Csv) => {
@@ -145,6 +146,7 @@ fn choose_format(lines: &mut Lines, options: &ReadOptions) -> Result<Option<Form
 
 enum Parser {
     Deb822(Lines),
+    Deb822AsJson(Lines),
     Json(Box<stores::JsonRecords>),
     Table(Box<table::Table>),
     Tsv(Lines),
@@ -166,6 +168,7 @@ impl Records {
     pub fn form(&self) -> String {
         let format = match &self.parser {
             Parser::Deb822(_) => "a Debian package index".to_owned(),
+            Parser::Deb822AsJson(_) => "a Debian package index with JSON values".to_owned(),
             Parser::Json(json) => json.form(),
             Parser::Table(table) => table.form(),
             Parser::Tsv(_) => "literal TSV".to_owned(),
@@ -186,6 +189,7 @@ impl Records {
     fn parse(&mut self) -> Result<Option<Record>, ReadError> {
         let parsed = match &mut self.parser {
             Parser::Deb822(lines) => deb822::next(lines)?,
+            Parser::Deb822AsJson(lines) => deb822::next_as_json(lines)?,
             Parser::Json(json) => json.next_record(&mut self.notes)?,
             Parser::Table(table) => table.next_record(&mut self.notes)?,
             Parser::Tsv(lines) => tsv::next(lines)?,

@@ -91,7 +91,7 @@ pub struct ReadOptions {
     #[arg(long, value_name = "COLUMN")]
     pub value_column: Option<String>,
 
-    /// Store each whole row as a JSON object
+    /// Store each whole row, or paragraph of a package index, as a JSON object
     #[arg(long, conflicts_with = "value_column")]
     pub row_as_json: bool,
 
@@ -138,8 +138,11 @@ impl ReadOptions {
             _ if self.describes_table() => {
                 "--separator, --header, --quoting, --escapes and --trim apply only to CSV and TSV"
             }
-            Some(Format::Etcd | Format::Consul | Format::Deb822) if self.selects_columns() => {
-                "--key-column, --value-column and --row-as-json apply only to CSV, TSV and JSON"
+            Some(Format::Deb822) if self.key_column.is_some() || self.value_column.is_some() => {
+                "--key-column and --value-column apply only to CSV, TSV and JSON"
+            }
+            Some(Format::Etcd | Format::Consul) if self.selects_columns() => {
+                "--key-column, --value-column and --row-as-json do not apply to the files of etcd and Consul"
             }
             _ => return Ok(()),
         };
