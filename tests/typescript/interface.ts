@@ -41,6 +41,15 @@ export async function reads(db: rangedb.Client, key: types.Data): Promise<void> 
   (await db.get(key)).length;
 }
 
+export async function queries(db: rangedb.Client): Promise<number | undefined> {
+  const parameters: types.QueryParameter[] = ["a", 1, 1n, true, null, Uint8Array.of(1), ["a", 1n]];
+  const options: types.QueryOptions = { ...read, noIndex: true };
+  const { columns, rows, version, rowsExamined, indexes }: types.QueryResult = await db.query("", parameters, options);
+  [columns, version, rowsExamined, indexes] satisfies [string[], bigint, number, string[]];
+  rows satisfies Record<string, types.Cell>[];
+  return (await db.query<{ total: number }>("")).rows[0]?.total;
+}
+
 export async function writes(db: rangedb.Client, all: types.Writes): Promise<bigint[]> {
   const conditions: types.Condition[] = [
     { key: "a", version: 1n },

@@ -182,6 +182,16 @@ impl Error {
         matches!(self, Self::Invalid { field, .. } if field == READ_ONLY_FIELD)
     }
 
+    /// The line and the column, if this is the [`Error::Invalid`] of a query whose text is wrong or not supported. Both
+    /// count characters from 1.
+    #[must_use]
+    pub fn query_position(&self) -> Option<(usize, usize)> {
+        let Self::Invalid { field, message } = self else { return None };
+        let (place, _) = message.split_once(": ").filter(|_| field == "sql")?;
+        let (line, column) = place.strip_prefix("line ")?.split_once(", column ")?;
+        Some((line.parse().ok()?, column.parse().ok()?))
+    }
+
     /// The equivalent gRPC status code.
     #[must_use]
     pub fn code(&self) -> Code {

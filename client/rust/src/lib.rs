@@ -18,7 +18,7 @@
 //!
 //! Keys can expire ([`Client::put_with_ttl`]), and [`Client::watch`] returns every change of a span of keys as it is
 //! committed. The examples reload a configuration and keep a cache current with them. [`Client::lock`] and
-//! [`Client::elect`] coordinate processes.
+//! [`Client::elect`] coordinate processes. [`Client::query`] filters and aggregates JSON values where they are stored.
 //!
 //! For a cluster with TLS and identity, pass [`Credentials`] to [`Client::connect_as`].
 //!
@@ -39,9 +39,11 @@ mod increment;
 mod limits;
 mod lock;
 mod pipeline;
+mod query;
 mod range;
 mod read;
 mod retry_budget;
+mod row;
 mod trace;
 mod transaction;
 mod ttl;
@@ -62,8 +64,10 @@ pub use hold::HeldVersion;
 pub use increment::{IncrementOptions, Incremented};
 pub use lock::{Election, Leader, Leadership, Lock, LockError, LockOptions};
 pub use pipeline::Pipeline;
+pub use query::{Query, QueryStatistics, Rows};
 pub use range::{Entries, Entry, RangeQuery};
 pub use read::GetOptions;
+pub use row::Row;
 pub use trace::with_traceparent;
 pub use transaction::{
     Isolation, PessimisticTransaction, SavedLocks, SavedTransaction, Transaction,

@@ -7,7 +7,7 @@ use crate::value::expires_in;
 use crate::{Client, Consistency, Version, limits};
 use bytes::Bytes;
 use futures::stream::{self, Stream, StreamExt as _};
-use rangedb_proto::v1::{KeyValueEntry, RangeRequest, RangeResponse, RequestContext};
+use rangedb_proto::v1::{KeyValueEntry, RangeRequest, RequestContext};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -269,12 +269,11 @@ pub(crate) async fn first_message<T>(
     }
 }
 
-type Page = Result<RangeResponse, Error>;
-
-async fn next_page(
-    pages: Option<Streaming<RangeResponse>>,
+/// The next message, and the stream unless it has failed. `None` at the end.
+pub(crate) async fn next_page<T>(
+    pages: Option<Streaming<T>>,
     time: Duration,
-) -> Option<(Page, Option<Streaming<RangeResponse>>)> {
+) -> Option<(Result<T, Error>, Option<Streaming<T>>)> {
     let mut pages = pages?;
     match tokio::time::timeout(time, pages.message()).await {
         Ok(Ok(Some(page))) => Some((Ok(page), Some(pages))),

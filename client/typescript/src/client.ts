@@ -9,6 +9,7 @@ import { InvalidArgumentError } from "./errors.js";
 import { CALL_OPTIONS, type CallOptions, Gateways } from "./gateways.js";
 import { lockKeysOf } from "./lease.js";
 import type { Lock } from "./lock.js";
+import { type Cell, type QueryOptions, type QueryParameter, type QueryResult, queryCall } from "./query.js";
 import {
   type Entries,
   entriesOf,
@@ -79,6 +80,19 @@ export class Client implements AsyncDisposable {
   async count(options: Bounds & ReadOptions = {}): Promise<number> {
     checkOptions(options, [...BOUNDS, ...READ_OPTIONS]);
     return readCount(this.#gateways, toSpan(options), options);
+  }
+
+  /**
+   * Runs a `SELECT` or an `EXPLAIN` over the JSON values of a prefix, at one version, and returns all its rows. Text of
+   * users belongs into `parameters`, which are `$1`, `$2` and so on. `Row` is not checked.
+   */
+  async query<Row = Record<string, Cell>>(
+    sql: string,
+    parameters: readonly QueryParameter[] = [],
+    options: QueryOptions = {},
+  ): Promise<QueryResult<Row>> {
+    checkOptions(options, ["noIndex", ...READ_OPTIONS]);
+    return this.#gateways.call(queryCall<Row>(sql, parameters, options), this.#gateways.limit(options));
   }
 
   /** Begins a watch. It has every change that is committed after the promise is fulfilled, or after `after`. */

@@ -39,6 +39,16 @@ export interface Failure {
   unreachable?: boolean;
 }
 
+/** Thrown by the reader of an answer that began with status 200 and ended with an error. */
+export class FailedAnswer extends Error {
+  readonly failure: Failure;
+
+  constructor(failure: Failure) {
+    super(failure.error.message);
+    this.failure = failure;
+  }
+}
+
 const CLASSES: Record<string, typeof RangeDBError | undefined> = {
   not_authenticated: NotAuthenticatedError,
   unauthenticated: NotAuthenticatedError,
@@ -110,6 +120,7 @@ export async function failureOfResponse(response: Response, gateway: string): Pr
 
 /** The failure of an exchange that threw. `answered`: the head of an answer had arrived. */
 export function failureOfException(thrown: unknown, gateway: string, answered: boolean): Failure {
+  if (thrown instanceof FailedAnswer) return thrown.failure;
   if (thrown instanceof SyntaxError) {
     const message = `${gateway} does not answer like a RangeDB gateway`;
     const error = new NotSupportedError("not_implemented", message, { cause: thrown });

@@ -35,7 +35,7 @@ export const READ_OPTIONS = ["at", "maxAgeMs", ...CALL_OPTIONS];
 export const RANGE_QUERY = [...BOUNDS, "limit", "reverse", "keysOnly"];
 const PAGE_ENTRIES_MAX = 1000;
 
-function momentOf({ at, maxAgeMs }: ReadOptions): Record<string, bigint | number | undefined> {
+export function momentOf({ at, maxAgeMs }: ReadOptions): Record<string, bigint | number | undefined> {
   return {
     at: at === undefined ? undefined : toVersion(at, "at"),
     max_age_ms: maxAgeMs === undefined ? undefined : toMs(maxAgeMs, "maxAgeMs"),

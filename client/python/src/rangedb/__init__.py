@@ -5,6 +5,7 @@ generated interface.
 """
 
 from rangedb._data import Entry
+from rangedb._query import QueryResult
 from rangedb._range import AsyncEntries
 from rangedb._watch import AsyncWatch, Change, Watch
 from rangedb.async_client import AsyncClient
@@ -64,6 +65,7 @@ __all__ = [
     "Overflow",
     "Overloaded",
     "PermissionDenied",
+    "QueryResult",
     "QuotaExceeded",
     "RangeDBError",
     "ReadOnly",

@@ -19,6 +19,7 @@ import grpc
 from rangedb._runtime import Runtime
 from rangedb.errors import Failure, InvalidArgument, Overloaded, RangeDBError, classify
 from rangedb.v1.key_value_pb2_grpc import KeyValueStub
+from rangedb.v1.queries_pb2_grpc import QueriesStub
 from rangedb.v1.transactions_pb2 import CommitRequest, CommitResponse
 from rangedb.v1.transactions_pb2_grpc import TransactionsStub
 
@@ -68,6 +69,7 @@ class Gateway:
         self.address = address
         self.channel = runtime.channel(address, credentials, _OPTIONS)
         self.key_value = KeyValueStub(self.channel)
+        self.queries = QueriesStub(self.channel)
         self.transactions = TransactionsStub(self.channel)
         # A Commit with only one message is identical to a unary call on the wire. Unary calls are faster, because gRPC
         # starts a thread for each request stream.

@@ -14,6 +14,7 @@ from rangedb._credentials import Folder, channel_credentials
 from rangedb._data import TTL_SECONDS_MAX, Data, Entry, to_key, to_seconds, to_span, to_ttl_ms, to_value
 from rangedb._gateways import Gateway, Gateways
 from rangedb._lease import TTL_DEFAULT, Lease, Leases
+from rangedb._query import QueryResult, query_request, run_query
 from rangedb._range import AsyncEntries, count_range, read_range
 from rangedb._runtime import Result, Runtime
 from rangedb._watch import AsyncWatch, watch
@@ -90,6 +91,22 @@ class AsyncClient:
     async def count(self, start: Data = b"", end: Data = b"", *, prefix: Data | None = None) -> int:
         """Returns the number of keys from `start` to `end` (exclusive), or with `prefix`."""
         return await count_range(self._gateways, self._timeout, to_span(start, end, prefix))
+
+    async def query(
+        self,
+        sql: str,
+        parameters: Sequence[object] = (),
+        *,
+        at: int | None = None,
+        max_age: float | None = None,
+        no_index: bool = False,
+        timeout: float | None = None,
+    ) -> QueryResult:
+        """Runs a SELECT or an EXPLAIN over the JSON values of a prefix, and returns all rows. See `Client.query`."""
+        if timeout is not None and not timeout > 0:
+            raise InvalidArgument("the timeout must be positive", "timeout")
+        request = query_request(sql, parameters, self._read_context(at, max_age), no_index)
+        return await run_query(self._gateways, timeout or self._timeout, request)
 
     def watch(
         self,

@@ -14,6 +14,7 @@ from rangedb._blocking import BlockingRuntime, block_on
 from rangedb._credentials import Folder
 from rangedb._data import Data, Entry
 from rangedb._lease import TTL_DEFAULT
+from rangedb._query import QueryResult
 from rangedb._runtime import Result, Runtime
 from rangedb._watch import Watch
 from rangedb.async_client import AsyncClient
@@ -95,6 +96,24 @@ class Client:
     def count(self, start: Data = b"", end: Data = b"", *, prefix: Optional[Data] = None) -> int:
         """Returns the number of keys from `start` to `end` (exclusive), or with `prefix`."""
         return block_on(self._client.count(start, end, prefix=prefix))
+
+    def query(
+        self,
+        sql: str,
+        parameters: Sequence[object] = (),
+        *,
+        at: Optional[int] = None,
+        max_age: Optional[float] = None,
+        no_index: bool = False,
+        timeout: Optional[float] = None,
+    ) -> QueryResult:
+        """Runs a SELECT or an EXPLAIN over the JSON values of a prefix, at one version, and returns all its rows.
+
+        Text of users belongs into `parameters`, which are `$1`, `$2` and so on: strings, bytes, numbers, booleans,
+        `None`, and for `IN ($1)` lists. `at` and `max_age` work as in `get`. `no_index` scans every range. `timeout`
+        replaces that of the client, and applies to the whole result.
+        """
+        return block_on(self._client.query(sql, parameters, at=at, max_age=max_age, no_index=no_index, timeout=timeout))
 
     def watch(
         self,

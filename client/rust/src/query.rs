@@ -1,0 +1,259 @@
+//! Queries: a subset of SQL over JSON values. Invariant: a parameter never becomes a part of the text.
+
+use crate::client::RESPONSE_BYTES_MAX;
+use crate::range::{first_message, next_page};
+use crate::{Client, Consistency, Error, Row, Version};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use futures::future::BoxFuture;
+use futures::stream::Stream;
+use rangedb_proto::v1::queries_client::QueriesClient;
+use rangedb_proto::v1::{QueryRequest, QueryResponse, QueryRow};
+use serde::Serialize;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+use tonic::Streaming;
+
+/// A `SELECT` or an `EXPLAIN` with the values of its parameters. `docs/queries.md` has the language.
+///
+/// ```
+/// use rangedb_client::Query;
+///
+/// let orders = Query::new(r#"SELECT _key FROM "orders/" WHERE customer = $1 AND total > $2"#).bind("ann").bind(100);
+/// # let _ = orders;
+/// ```
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Query {
+    sql: String,
+    /// JSON texts, or why a value has none.
+    parameters: Vec<Result<String, String>>,
+    no_index: bool,
+    at: Version,
+    consistency: Consistency,
+}
+
+impl Query {
+    /// Text of users belongs into parameters, never into `sql`.
+    #[must_use]
+    pub fn new(sql: impl Into<String>) -> Self {
+        Self { sql: sql.into(), ..Self::default() }
+    }
+
+    /// Sets the next of `$1`, `$2` and so on to the JSON of a value: text, a number, a `bool`, `None`, or for `IN ($1)`
+    /// a list. A float that is not finite is `NULL`. For bytes use [`Query::bind_bytes`].
+    #[must_use]
+    pub fn bind(mut self, value: impl Serialize) -> Self {
+        self.parameters.push(serde_json::to_string(&value).map_err(|error| error.to_string()));
+        self
+    }
+
+    /// Sets the next parameter to a string of any bytes, such as a key or a prefix.
+    #[must_use]
+    pub fn bind_bytes(self, bytes: impl AsRef<[u8]>) -> Self {
+        match std::str::from_utf8(bytes.as_ref()) {
+            Ok(text) => self.bind(text),
+            Err(_) => {
+                self.bind_json(format!(r#"{{"base64":"{}"}}"#, BASE64.encode(bytes.as_ref())))
+            }
+        }
+    }
+
+    /// Sets the next parameter to a value that is JSON already, such as a [`Row::json`]. The server checks it.
+    #[must_use]
+    pub fn bind_json(mut self, json: impl Into<String>) -> Self {
+        self.parameters.push(Ok(json.into()));
+        self
+    }
+
+    /// Scans every range, also if an index fits. The result is the same.
+    #[must_use]
+    pub const fn no_index(mut self) -> Self {
+        self.no_index = true;
+        self
+    }
+
+    /// Reads at an earlier version. Versions are readable for the time set by `gc_retention`.
+    #[must_use]
+    pub const fn at(mut self, version: Version) -> Self {
+        self.at = version;
+        self
+    }
+
+    /// The consistency of the read.
+    #[must_use]
+    pub const fn consistency(mut self, consistency: Consistency) -> Self {
+        self.consistency = consistency;
+        self
+    }
+}
+
+impl From<&str> for Query {
+    fn from(sql: &str) -> Self {
+        Self::new(sql)
+    }
+}
+
+impl From<String> for Query {
+    fn from(sql: String) -> Self {
+        Self::new(sql)
+    }
+}
+
+/// The work that a query has taken.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct QueryStatistics {
+    /// The rows that storage nodes have read to evaluate the filter.
+    pub rows_examined: u64,
+    /// The ranges that were asked.
+    pub ranges: u64,
+    /// The size of the answers of storage nodes.
+    pub bytes_received: u64,
+    /// The indexes that at least one range has used.
+    pub indexes: Vec<String>,
+}
+
+type NextPart = Option<(Result<QueryResponse, Error>, Option<Streaming<QueryResponse>>)>;
+
+/// The rows of a query, all at the same version. They are fetched as fast as they are consumed. The stream ends after
+/// an error.
+pub struct Rows {
+    columns: Arc<[String]>,
+    version: Version,
+    statistics: Option<QueryStatistics>,
+    ready: std::vec::IntoIter<QueryRow>,
+    /// `None` after the end.
+    next: Option<BoxFuture<'static, NextPart>>,
+    part_time: Duration,
+}
+
+impl Rows {
+    /// The names of the columns, which differ from each other.
+    #[must_use]
+    pub fn columns(&self) -> &[String] {
+        &self.columns
+    }
+
+    /// The version of the read.
+    #[must_use]
+    pub const fn version(&self) -> Version {
+        self.version
+    }
+
+    /// Known at the latest when the stream has ended without an error.
+    #[must_use]
+    pub const fn statistics(&self) -> Option<&QueryStatistics> {
+        self.statistics.as_ref()
+    }
+
+    fn take_part(&mut self, part: QueryResponse, rest: Option<Streaming<QueryResponse>>) {
+        self.ready = part.rows.into_iter();
+        self.next = Some(Box::pin(next_page(rest, self.part_time)));
+        if let Some(it) = part.statistics {
+            self.statistics = Some(QueryStatistics {
+                rows_examined: it.rows_examined,
+                ranges: it.ranges,
+                bytes_received: it.bytes_received,
+                indexes: it.indexes,
+            });
+        }
+    }
+}
+
+impl std::fmt::Debug for Rows {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let mut rows = f.debug_struct("Rows");
+        rows.field("columns", &self.columns).field("version", &self.version).finish_non_exhaustive()
+    }
+}
+
+impl Stream for Rows {
+    type Item = Result<Row, Error>;
+
+    fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let rows = self.get_mut();
+        loop {
+            if let Some(row) = rows.ready.next() {
+                return Poll::Ready(Some(Row::new(Arc::clone(&rows.columns), row.cells)));
+            }
+            let Some(next) = &mut rows.next else { return Poll::Ready(None) };
+            let arrived = ready!(next.as_mut().poll(context));
+            rows.next = None;
+            match arrived {
+                Some((Ok(part), rest)) => rows.take_part(part, rest),
+                Some((Err(error), _)) => return Poll::Ready(Some(Err(error))),
+                None if rows.statistics.is_some() => return Poll::Ready(None),
+                None => return Poll::Ready(Some(Err(Error::Protocol("a query has no end")))),
+            }
+        }
+    }
+}
+
+impl Client {
+    /// Runs a query over the JSON values of a prefix, at one version. The timeout of the client applies to each part
+    /// of the result.
+    ///
+    /// ```no_run
+    /// # async fn run(client: rangedb_client::Client) -> Result<(), rangedb_client::Error> {
+    /// use futures::TryStreamExt as _;
+    /// use rangedb_client::Query;
+    ///
+    /// let sql = r#"SELECT state, count(*) AS orders FROM "orders/" WHERE customer = $1 GROUP BY state"#;
+    /// let mut rows = client.query(Query::new(sql).bind("ann")).await?;
+    /// while let Some(row) = rows.try_next().await? {
+    ///     println!("{}: {}", row.get::<String>("state")?, row.get::<u64>("orders")?);
+    /// }
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// `Invalid` if the text is wrong, with an [`Error::query_position`], or if the query meets a limit. See [`Error`].
+    /// Errors of later parts are returned by the stream.
+    pub async fn query(&self, query: impl Into<Query>) -> Result<Rows, Error> {
+        let Query { sql, parameters, no_index, at, consistency } = query.into();
+        let parameters = parameters.into_iter().collect::<Result<_, _>>().map_err(|why| {
+            let message = format!("a parameter has no form in JSON: {why}");
+            Error::Invalid { field: "parameters".to_owned(), message }
+        })?;
+        let context = self.complete_session(consistency).await.context_at(self, at);
+        let request = QueryRequest { sql, parameters, context, no_index };
+        let opened = self.repeat(|gateway, time| {
+            let rpc = QueriesClient::new(gateway.channel.clone());
+            let (mut rpc, request) =
+                (rpc.max_decoding_message_size(RESPONSE_BYTES_MAX), request.clone());
+            // Without a `grpc-timeout` header, because the whole query may take longer than one part.
+            async move { first_message(rpc.query(request), time).await }
+        });
+        let (first, rest) = opened.await.map_err(|end| end.error)?;
+        let mut first = first.ok_or(Error::Protocol("a query returned no columns"))?;
+        let version = Version(first.version);
+        self.record_version(version);
+        self.record_session_version(version);
+        let mut rows = Rows {
+            columns: std::mem::take(&mut first.columns).into(),
+            version,
+            statistics: None,
+            ready: Vec::new().into_iter(),
+            next: None,
+            part_time: self.options().timeout,
+        };
+        rows.take_part(first, Some(rest));
+        Ok(rows)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parameters_are_exact_json() {
+        let query = Query::new("").bind("a'\"").bind(i128::MIN).bind([Some(1.5), None]);
+        let query = query.bind_bytes("é").bind_bytes(b"\xff");
+        let texts: Vec<String> = query.parameters.into_iter().map(Result::unwrap).collect();
+        let smallest = i128::MIN.to_string();
+        assert_eq!(texts, [r#""a'\"""#, &smallest, "[1.5,null]", r#""é""#, r#"{"base64":"/w=="}"#]);
+    }
+}
