@@ -188,7 +188,8 @@ test("a role sees only its prefixes, and nothing of the cluster", async (t) => {
   await page.fill("#prefix", "");
   await shows(page, "#list-problem", "cannot read this prefix");
   await page.evaluate(() => location.assign("#nodes"));
-  for (const hidden of ["#cluster", "#navigation", "#edit"]) assert.equal(await page.isVisible(hidden), false, hidden);
+  for (const hidden of ["#cluster", "#verdict", "#edit"]) assert.equal(await page.isVisible(hidden), false, hidden);
+  assert.deepEqual(await page.locator("nav a:visible").allTextContents(), ["Keys", "Query"]);
   assert.doesNotMatch(await page.content(), /secret/);
 
   // The gateway refuses what the page does not offer.

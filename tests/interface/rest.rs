@@ -43,6 +43,7 @@ const BODIES: &[(&str, &str, &str)] = &[
     ("POST /batch", ".then[].", r#"{"then":[{"?":0}]}"#),
     ("POST /batch", ".writes[].", r#"{"writes":[{"?":0}]}"#),
     ("POST /batch", ".writes[].op = ", r#"{"writes":[{"op":"?"}]}"#),
+    ("POST /query", ".", r#"{"?":0}"#),
     ("POST /transactions", ".", r#"{"?":0}"#),
     ("POST /transactions", ".isolation = ", r#"{"isolation":"?"}"#),
     ("POST /transactions/commit", ".", r#"{"?":0}"#),
@@ -52,6 +53,8 @@ const BODIES: &[(&str, &str, &str)] = &[
     ("PUT /auth/roles/a", ".", r#"{"?":0}"#),
     ("PUT /auth/users/a", ".", r#"{"?":0}"#),
 ];
+
+const QUERY: &str = r#"{"sql":"SELECT count(*) FROM 'a'"}"#;
 
 /// Requests that succeed, in their order, and their bodies.
 const REQUESTS: &[(&str, &str)] = &[
@@ -68,6 +71,7 @@ const REQUESTS: &[(&str, &str)] = &[
     ("GET /keys", ""),
     ("GET /keys?limit=1", ""),
     ("GET /keys?count", ""),
+    ("POST /query", QUERY),
     ("PUT /keys/a", "2"),
     ("PUT /keys/%ff", "2"),
     ("DELETE /keys/%ff", ""),
@@ -190,6 +194,9 @@ impl Rest {
             let response = self.send(request, Some(header), "").await?;
             self.add(request, &response);
         }
+        let lines =
+            self.send("POST /query", Some(("Accept", "application/x-ndjson")), QUERY).await?;
+        self.add("POST /query", &lines);
         let version = self.add_success("PUT /keys/a", "3").await?.json()?["version"].to_string();
         let unchanged = self.send("GET /keys/a", Some(("If-None-Match", &version)), "").await?;
         self.add("GET /keys/a", &unchanged);

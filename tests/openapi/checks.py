@@ -24,6 +24,9 @@ BEYOND_THE_SCHEMA = re.compile(
             "is written twice",
             "conditions and operations; at most",
             "must contain its reads",
+            # The language of queries.
+            r"^line \d+, column \d+: ",
+            "parameter",
             # Values that only the server can make.
             "cursor",
             "token",

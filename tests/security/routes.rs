@@ -29,6 +29,8 @@ const ROWS: &[Row] = &[
     Row("get /keys", Read, "GET /keys?prefix=vault/", ""),
     Row("get /keys", Read, "GET /keys", ""),
     Row("delete /keys", Write, "DELETE /keys?prefix=vault/", ""),
+    Row("post /query", Read, "POST /query", r#"{"sql":"SELECT * FROM 'vault/'"}"#),
+    Row("post /query", Read, "POST /query", r#"{"sql":"EXPLAIN SELECT count(*) FROM ''"}"#),
     Row("post /batch", Write, "POST /batch", r#"{"writes":[WRITE]}"#),
     Row(
         "post /batch",

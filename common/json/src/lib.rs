@@ -1,4 +1,4 @@
-//! The JSON that the REST interface and `rangedb-cli` share: entries, changes, operations, conditions and batches.
+//! The JSON that the REST interface and `rangedb-cli` share: entries, changes, operations, conditions, batches and queries.
 //!
 //! Owns: the names of their members, their JSON Schemas, and how documents are read. Must not know: HTTP, wire
 //! messages, the command line. Invariants: bytes that are not UTF-8 are in a member whose name ends in `_base64`;
@@ -10,6 +10,7 @@ mod change;
 mod entry;
 mod forms;
 mod operation;
+mod query;
 pub mod schema;
 mod strict;
 
@@ -24,4 +25,5 @@ pub use entry::{
     milliseconds,
 };
 pub use operation::{Operation, OperationJson, Write, WriteJson, WriteOp};
+pub use query::{QueryJson, StatisticsJson};
 pub use strict::{ELEMENTS_MAX, from_slice};

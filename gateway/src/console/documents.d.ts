@@ -173,3 +173,9 @@ interface KeyChange extends KeyEntry {
   end?: string;
   end_base64?: string;
 }
+
+interface QueryStatistics {
+  rows_examined: number;
+  ranges: number;
+  indexes: string[];
+}

@@ -39,6 +39,7 @@ const FILES: &[(&str, &str)] = embed![
     "nodes.js",
     "panel.js",
     "panels.css",
+    "query.js",
     "range-map.js",
     "ranges.js",
     "rates.js",

@@ -241,6 +241,7 @@ async fn start_server(
     let replication = ReplicationService::new(Replication(jobs.clone()), stop.clone());
     let rest = Rest {
         key_value: Arc::clone(&key_value),
+        queries: QueryService::new(Arc::clone(&key_value)),
         transactions: Arc::clone(&transactions),
         auth: Arc::clone(&users),
         backups: BackupsService(jobs.clone()),

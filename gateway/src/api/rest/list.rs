@@ -70,7 +70,8 @@ pub async fn list(State(rest): State<Arc<Rest>>, request: Request) -> Result<Res
     }
 }
 
-fn accepts_lines(headers: &HeaderMap) -> bool {
+/// True if the request asks for a stream of lines.
+pub fn accepts_lines(headers: &HeaderMap) -> bool {
     let lines = accept::weight(headers, LINES_TYPE);
     lines > 0.0 && lines >= accept::weight(headers, "application/json")
 }

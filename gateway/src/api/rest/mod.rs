@@ -27,6 +27,7 @@ mod parameters;
 mod parsers;
 mod problem;
 mod query;
+mod sql;
 mod transactions;
 mod unread;
 mod watch;
@@ -35,8 +36,8 @@ pub use cors::allow_origins;
 pub use parsers::parse_rest_input;
 
 use super::grpc::{
-    AuthService, BackupsService, KeyValueService, ReplicationService, SEEN_VERSION_METADATA,
-    TransactionsService,
+    AuthService, BackupsService, KeyValueService, QueryService, ReplicationService,
+    SEEN_VERSION_METADATA, TransactionsService,
 };
 use super::{Entrance, Interface};
 use crate::console::Surveyor;
@@ -60,6 +61,7 @@ use tonic::Status;
 /// What the routes use.
 pub struct Rest {
     pub key_value: Arc<KeyValueService>,
+    pub queries: QueryService,
     pub transactions: Arc<TransactionsService>,
     pub auth: Arc<AuthService>,
     pub backups: BackupsService,
@@ -134,12 +136,13 @@ pub fn protect(router: Router, calls: &HttpCalls, is_loopback: bool) -> Router {
         .layer(from_fn_with_state(receivers, unread::receive_rest))
 }
 
-fn routes() -> [(&'static str, MethodRouter<Arc<Rest>>); 17] {
+fn routes() -> [(&'static str, MethodRouter<Arc<Rest>>); 18] {
     [
         ("/keys", get(list::list).delete(list::delete)),
         ("/keys/{*key}", key_methods()),
         ("/increment/{*key}", post(increment::increment)),
         ("/batch", post(batch::apply)),
+        ("/query", post(sql::query)),
         ("/transactions", post(transactions::begin)),
         ("/transactions/commit", post(transactions::commit)),
         ("/transactions/rollback", post(transactions::roll_back)),

@@ -3,7 +3,7 @@
 //! Owns: what all operations have in common. Must not know: what any of them does.
 
 use super::parameters::{TimeoutHeader, TimeoutMs};
-use super::{HTTP, auth, batch, events, increment, keys, list, transactions, watch};
+use super::{HTTP, auth, batch, events, increment, keys, list, sql, transactions, watch};
 use axum::http::header;
 use axum::response::{IntoResponse as _, Response};
 use rangedb_json::schema::{self, reference};
@@ -24,6 +24,7 @@ static TEXT: LazyLock<String> = LazyLock::new(|| format!("{:#}\n", document()));
     list::list,
     list::delete,
     batch::apply,
+    sql::query,
     transactions::begin,
     transactions::commit,
     transactions::roll_back,

@@ -14,6 +14,7 @@ use super::{etag, idempotency, list, watch};
 use crate::errors::Failure;
 use axum::body::Body;
 use axum::http::{HeaderValue, Request};
+use rangedb_json::QueryJson;
 
 /// Parses the input as the body of each route, as a query, a key in a path, a cursor, and as the value of each header,
 /// such as the id of an event. Returns the problem documents of the parsers that refuse it; each has less than 4 KiB.
@@ -25,6 +26,7 @@ pub fn parse_rest_input(input: &[u8]) -> Vec<String> {
         decode(input).and_then(CommitJson::into_request).map(drop),
         decode(input).and_then(RollbackJson::into_request).map(drop),
         decode::<BeginJson>(input).map(drop),
+        decode::<QueryJson>(input).map(drop),
         decode::<LoginJson>(input).map(drop),
         decode::<PutUserJson>(input).map(drop),
         decode::<PutRoleJson>(input).map(drop),

@@ -9,6 +9,7 @@ import { KeyBrowser } from "./keys.js";
 import { showMoves } from "./moves.js";
 import { nodePanel } from "./nodes.js";
 import { poll } from "./panel.js";
+import { startQueries } from "./query.js";
 import { startRanges } from "./ranges.js";
 import { nextSample } from "./rates.js";
 import { showReplication } from "./replication.js";
@@ -19,6 +20,8 @@ const BACKUPS_PAUSE_MS = 3000;
 const REPLICATION_PAUSE_MS = 2000;
 const CONNECT_PAUSE_MS = 2000;
 const THEME = "rangedb-theme";
+/** The views beside that of the cluster, each with the field that gets the focus. Every caller has them. */
+const DATA_VIEWS = new Map(Object.entries({ keys: "prefix", query: "sql" }));
 
 const login = find("login", HTMLDialogElement);
 const help = find("help", HTMLDialogElement);
@@ -43,31 +46,34 @@ function start(who) {
   notify(find("connecting"), "");
   fill(find("identity"), who.identity !== "anonymous" && who.identity.replace(/^user:/, ""));
   find("log-out").hidden = !hasToken();
-  find("navigation").hidden = find("verdict").hidden = !isAdministrator;
+  find("navigation").hidden = false;
+  find("verdict").hidden = !isAdministrator;
+  for (const link of links) link.hidden = !isAdministrator && !DATA_VIEWS.has(link.hash.slice(1));
+  const offered = links.filter((link) => !link.hidden);
+  startQueries();
   const keys = new KeyBrowser(who.grants);
   const refreshers = isAdministrator ? startCluster() : [];
 
   function navigate() {
-    const link = links.find((it) => it.hash === (isAdministrator ? location.hash : "#keys")) ?? links[0];
-    const showsKeys = link.hash === "#keys";
-    const isOtherView = find(showsKeys ? "keys" : "cluster").hidden;
-    find("keys").hidden = !showsKeys;
-    find("cluster").hidden = showsKeys;
+    const link = offered.find((it) => it.hash === location.hash) ?? offered[0];
+    const section = find(link.hash.slice(1));
+    const view = DATA_VIEWS.has(section.id) ? section.id : "cluster";
+    const isOtherView = find(view).hidden;
+    for (const id of ["cluster", ...DATA_VIEWS.keys()]) find(id).hidden = id !== view;
     for (const other of links) other.ariaCurrent = other === link ? "true" : null;
     if (isOtherView) {
-      keys.setShown(showsKeys);
+      keys.setShown(view === "keys");
       for (const refresh of refreshers) refresh();
     }
-    const section = find(link.hash.slice(1));
     section.scrollIntoView();
     if (!section.contains(document.activeElement))
-      find(showsKeys ? "prefix" : section.id).focus({ preventScroll: true });
+      find(DATA_VIEWS.get(view) ?? section.id).focus({ preventScroll: true });
   }
   addEventListener("hashchange", navigate);
   navigate();
 }
 
-/** The verdict in the bar stays live in the key browser; the other panels pause there. */
+/** The verdict in the bar stays live in the views of data; the other panels pause there. */
 function startCluster() {
   /** @type {import("./rates.js").Sample[]} */
   const history = [];
@@ -128,10 +134,12 @@ function switchTheme() {
 
 /** @param {KeyboardEvent} event */
 function handleShortcut(event) {
-  const isTyping = event.target instanceof Element && event.target.matches("input[type=search], dialog *, dialog");
-  if (isTyping && event.key === "Escape" && event.target === find("prefix")) {
+  const fields = "#prefix, #sql, #query-parameters";
+  const target = event.target instanceof Element ? event.target : null;
+  const isTyping = target?.matches(`${fields}, dialog *, dialog`);
+  if (event.key === "Escape" && target?.matches(fields)) {
     event.preventDefault();
-    find("keys").focus();
+    target.closest("section")?.focus();
   }
   if (isTyping || event.ctrlKey || event.metaKey || event.altKey) return;
   const buttons = new Map(Object.entries({ t: "theme", "?": "show-help", e: "edit", n: "new-key" }));

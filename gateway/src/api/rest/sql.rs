@@ -1,0 +1,270 @@
+//! `/query`: a query, whose result is one document or a stream of lines.
+//!
+//! Owns: these two forms. Must not know: the language. Invariants: cells keep their text, so no number is rounded;
+//! memory for a text is reserved before it is made; a stream that does not end with `end` or `error` was cut off.
+
+use super::call::Call;
+use super::entries::LINES_TYPE;
+use super::parameters::{At, MaxAgeMs};
+use super::problem::{Document, Problem};
+use super::{Rest, answer, body, keys, list};
+use crate::errors::Failure;
+use axum::body::Body;
+use axum::extract::{Request, State};
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse as _, Response};
+use futures::stream::{self, BoxStream, StreamExt as _};
+use rangedb_json::{ENTRY_BYTES, QueryJson, StatisticsJson, VersionNumber, string_bytes_max};
+use rangedb_proto::v1::queries_server::Queries as _;
+use rangedb_proto::v1::{QueryRequest, QueryResponse, QueryRow, QueryStatistics};
+use rangedb_service::calls::{
+    CALL_BYTES, CallMemory, CallReservation, RESERVATION_TIMEOUT, ResponseReservation,
+};
+use serde::Serialize;
+use serde_json::value::RawValue;
+use std::convert::Infallible;
+use std::sync::Arc;
+use tokio::time::Instant;
+use tonic::Status;
+use utoipa::ToSchema;
+
+/// Maximum length of the rows of one document. A stream has no limit.
+const ROWS_BYTES_MAX: usize = 16 << 20;
+/// Length of the line of a row beside its cells.
+const ROW_BYTES: usize = r#"{"row":[]}"#.len() + 1;
+
+/// The result of a query. All rows show the snapshot of `version`.
+#[derive(Serialize, ToSchema)]
+#[schema(as = QueryResult)]
+struct ResultJson<'a> {
+    columns: Vec<String>,
+    /// A value for each column. Integers may exceed 2^53, and bytes that are not UTF-8 are `{"base64": "…"}`.
+    #[schema(value_type = Vec<Vec<serde_json::Value>>)]
+    rows: &'a RawValue,
+    version: VersionNumber,
+    statistics: StatisticsJson,
+}
+
+/// A line of a stream. The first one has `columns`, and the last one `end` or `error`; a stream without either was cut
+/// off.
+#[derive(Serialize, ToSchema)]
+#[serde(untagged)]
+#[schema(as = QueryLine)]
+enum LineJson<'a> {
+    Columns {
+        columns: Vec<String>,
+        version: VersionNumber,
+    },
+    Row {
+        #[schema(value_type = Vec<serde_json::Value>)]
+        row: &'a RawValue,
+    },
+    End {
+        end: bool,
+        statistics: StatisticsJson,
+    },
+    Error {
+        error: &'a Document,
+    },
+}
+
+impl LineJson<'_> {
+    fn append_to(&self, text: &mut Vec<u8>) {
+        answer::write(text, self);
+        text.push(b'\n');
+    }
+}
+
+/// Runs a SELECT or an EXPLAIN over the JSON values of a prefix, at one version. docs/queries.md has the language.
+#[utoipa::path(post, path = "/query", operation_id = "query", params(At, MaxAgeMs), request_body = QueryJson,
+    responses(
+        (status = 200, description = "The result; with `Accept: application/x-ndjson` a stream of lines",
+            content((ResultJson = "application/json"), (LineJson = "application/x-ndjson"))),
+        (status = 400, description = "With the `field` `sql`, `detail` begins with `line L, column C: `"),
+        (status = 413, description = "The query meets a limit, or its result is too large for one document"),
+    ))]
+pub async fn query(State(rest): State<Arc<Rest>>, request: Request) -> Result<Response, Problem> {
+    let (call, body) = Call::new(request, &["at", "max_age_ms"])?;
+    let context = keys::read_context(&call.query)?;
+    let QueryJson { sql, parameters, no_index } =
+        body::receive_json(&call, body, &rest.memory).await?;
+    let parameters = parameters.into_iter().map(|json| json.get().to_owned()).collect();
+    let message = QueryRequest { sql, parameters, context, no_index };
+    let mut response = rest.queries.query(call.request(message)).await?;
+    let received = response.extensions_mut().remove::<ResponseReservation>().unwrap_or_default();
+    let parts = Parts { parts: response.into_inner(), received, memory: rest.memory.clone() };
+    if list::accepts_lines(&call.headers) {
+        return Ok(parts.into_lines());
+    }
+    parts.into_document().await
+}
+
+/// The responses of the service.
+struct Parts {
+    parts: BoxStream<'static, Result<QueryResponse, Status>>,
+    /// The memory of those that have arrived.
+    received: ResponseReservation,
+    memory: CallMemory,
+}
+
+impl Parts {
+    /// Each part becomes text at once, because short rows take many times more memory as messages.
+    async fn into_document(mut self) -> Result<Response, Problem> {
+        let (mut rows, mut reserved) = (String::from("["), CallReservation::default());
+        let mut rest = QueryResponse::default();
+        while let Some(part) = self.parts.next().await.transpose()? {
+            let more = rows_bytes_max(&part);
+            self.reserve_rows(&mut reserved, rows.len() + more).await?;
+            rows.reserve_exact(more);
+            for row in part.rows {
+                rows.extend((rows.len() > 1).then_some(','));
+                append_row(&mut rows, &row);
+            }
+            rest.columns.extend(part.columns);
+            (rest.version, rest.statistics) = (part.version, part.statistics.or(rest.statistics));
+            drop(self.received.take());
+        }
+        rows.push(']');
+        let length = rows.len() + other_bytes_max(&rest);
+        let result = ResultJson {
+            columns: rest.columns,
+            rows: as_json(&rows)?,
+            version: VersionNumber(rest.version),
+            statistics: statistics_json(rest.statistics.ok_or_else(Failure::unexpected_answer)?),
+        };
+        answer::document(&result, length, &self.memory).await
+    }
+
+    // A stream is not `Sync`, so a shared reference to it cannot wait in a handler.
+    async fn reserve_rows(
+        &mut self,
+        reserved: &mut CallReservation,
+        bytes: usize,
+    ) -> Result<(), Problem> {
+        if bytes > ROWS_BYTES_MAX {
+            let message = format!(
+                "the result has more than {} MiB; add a LIMIT, or ask for a stream with the header Accept: {LINES_TYPE}",
+                ROWS_BYTES_MAX >> 20
+            );
+            return Err(Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "too_large", message));
+        }
+        if bytes as u64 > CALL_BYTES.max(reserved.bytes()) {
+            let deadline = Instant::now() + RESERVATION_TIMEOUT;
+            let more = self.memory.wait_for(bytes as u64, reserved.bytes(), deadline).await;
+            reserved.merge(more.map_err(Failure::from)?);
+        }
+        Ok(())
+    }
+
+    fn into_lines(self) -> Response {
+        let sent = ResponseReservation::of_stream();
+        let lines = stream::unfold(Some((self, sent.clone())), |state| async move {
+            let (mut parts, sent) = state?;
+            match parts.next_lines(&sent).await {
+                Ok(lines) => Some((Ok::<_, Infallible>(lines?), Some((parts, sent)))),
+                Err(problem) => {
+                    let mut line = Vec::new();
+                    LineJson::Error { error: problem.document() }.append_to(&mut line);
+                    Some((Ok(line), None))
+                }
+            }
+        });
+        let body = Body::from_stream(lines);
+        let mut response = ([(header::CONTENT_TYPE, LINES_TYPE)], body).into_response();
+        response.extensions_mut().insert(sent);
+        response
+    }
+
+    /// The lines of the next part that has any; `None` after the last one.
+    async fn next_lines(&mut self, sent: &ResponseReservation) -> Result<Option<Vec<u8>>, Problem> {
+        while let Some(part) = self.parts.next().await.transpose()? {
+            let length = rows_bytes_max(&part) + other_bytes_max(&part);
+            let reservation = answer::reserve(&self.memory, length).await?;
+            let text = lines_of(part, length)?;
+            drop(self.received.take());
+            if !text.is_empty() {
+                sent.add(reservation);
+                return Ok(Some(text));
+            }
+        }
+        Ok(None)
+    }
+}
+
+fn lines_of(part: QueryResponse, bytes_max: usize) -> Result<Vec<u8>, Failure> {
+    let (mut text, mut cells) = (Vec::with_capacity(bytes_max), String::new());
+    if !part.columns.is_empty() {
+        let version = VersionNumber(part.version);
+        LineJson::Columns { columns: part.columns, version }.append_to(&mut text);
+    }
+    for row in part.rows {
+        cells.clear();
+        append_row(&mut cells, &row);
+        drop(row);
+        LineJson::Row { row: as_json(&cells)? }.append_to(&mut text);
+    }
+    if let Some(statistics) = part.statistics {
+        LineJson::End { end: true, statistics: statistics_json(statistics) }.append_to(&mut text);
+    }
+    Ok(text)
+}
+
+fn append_row(text: &mut String, row: &QueryRow) {
+    text.push('[');
+    for (at, cell) in row.cells.iter().enumerate() {
+        text.extend((at > 0).then_some(','));
+        text.push_str(cell);
+    }
+    text.push(']');
+}
+
+fn as_json(text: &str) -> Result<&RawValue, Failure> {
+    serde_json::from_str(text)
+        .map_err(|error| Failure::Internal { message: format!("a cell is not JSON: {error}") })
+}
+
+fn statistics_json(statistics: QueryStatistics) -> StatisticsJson {
+    let QueryStatistics { rows_examined, ranges, bytes_received, indexes } = statistics;
+    StatisticsJson { rows_examined, ranges, bytes_received, indexes }
+}
+
+fn rows_bytes_max(part: &QueryResponse) -> usize {
+    let cells = part.rows.iter().flat_map(|row| &row.cells);
+    part.rows.len() * ROW_BYTES + cells.map(|cell| cell.len() + 1).sum::<usize>()
+}
+
+fn other_bytes_max(part: &QueryResponse) -> usize {
+    let indexes = part.statistics.iter().flat_map(|statistics| &statistics.indexes);
+    let names = part.columns.iter().chain(indexes);
+    let quoted = |name: &String| string_bytes_max(name.as_bytes()) + r#""","#.len();
+    2 * ENTRY_BYTES + names.map(quoted).sum::<usize>()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lines_keep_the_text_of_cells_and_are_not_longer_than_estimated() {
+        let cells = ["123456789012345678901234567890", r#"{"a":[1.50]}"#].map(str::to_owned);
+        let most = u64::MAX;
+        let part = QueryResponse {
+            columns: vec!["n".to_owned(), "\"".to_owned()],
+            rows: vec![QueryRow { cells: cells.to_vec() }],
+            version: most,
+            statistics: Some(QueryStatistics {
+                rows_examined: most,
+                ranges: most,
+                bytes_received: most,
+                indexes: vec!["by-n".to_owned()],
+            }),
+        };
+        let bytes_max = rows_bytes_max(&part) + other_bytes_max(&part);
+        let text = String::from_utf8(lines_of(part, bytes_max).unwrap()).unwrap();
+        assert!(text.len() <= bytes_max, "{text}");
+        let lines: Vec<&str> = text.lines().collect();
+        assert_eq!(lines[0], format!(r#"{{"columns":["n","\""],"version":"{most}"}}"#));
+        assert_eq!(lines[1], r#"{"row":[123456789012345678901234567890,{"a":[1.50]}]}"#);
+        assert!(lines[2].starts_with(r#"{"end":true,"statistics":{"#) && lines.len() == 3);
+    }
+}

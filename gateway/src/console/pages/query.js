@@ -1,0 +1,151 @@
+// The view for queries: runs one at a time, and shows its first rows. Invariants: parameters never become a part of the
+// text; cells are shown with the digits that the gateway has sent.
+
+import { explain, Problem, request } from "./api.js";
+import { fill, find, make, notify } from "./dom.js";
+import { count, counted, latency } from "./format.js";
+
+const SHOWN_ROWS_MAX = 1000;
+const CELL_CHARACTERS_MAX = 2000;
+/** Strings, and the characters that give JSON its structure. */
+const STRUCTURE = /"[^"\\]*(?:\\.[^"\\]*)*"|[[\]{},]/g;
+const POSITION = /^line (\d+), column (\d+): /;
+const ROW_START = '{"row":';
+
+const sqlInput = find("sql", HTMLTextAreaElement);
+const form = find("query-form", HTMLFormElement);
+let running = new AbortController();
+
+export function startQueries() {
+  form.addEventListener("submit", (event) => {
+    event.preventDefault();
+    run("");
+  });
+  form.addEventListener("keydown", (event) => {
+    if (event.key !== "Enter" || !(event.ctrlKey || event.metaKey)) return;
+    event.preventDefault();
+    form.requestSubmit();
+  });
+  find("explain").addEventListener("click", () => {
+    if (form.reportValidity()) run(/^\s*explain\b/i.test(sqlInput.value) ? "" : "EXPLAIN ");
+  });
+  find("stop-query").addEventListener("click", () => running.abort());
+}
+
+/** @param {string} start Is put before the text. */
+async function run(start) {
+  running.abort();
+  const own = new AbortController();
+  running = own;
+  const [sql, began] = [sqlInput.value, performance.now()];
+  find("query-result").hidden = true;
+  find("stop-query").hidden = false;
+  notify(find("query-problem"), "");
+  notify(find("query-summary"), "Running…");
+  try {
+    const result = await load(start + sql, own.signal);
+    if (own === running) show(result, (performance.now() - began) / 1000);
+  } catch (error) {
+    if (own !== running) return;
+    notify(find("query-summary"), own.signal.aborted ? "Stopped." : "");
+    if (!own.signal.aborted) showProblem(explain(error), start.length);
+  } finally {
+    // Ends a stream whose rest is not shown.
+    own.abort();
+    if (own === running) find("stop-query").hidden = true;
+  }
+}
+
+/** @typedef {{columns: string[], rows: string[][], statistics?: QueryStatistics}} Result Without statistics if cut. */
+
+/** @param {string} sql @param {AbortSignal} signal @returns {Promise<Result>} */
+async function load(sql, signal) {
+  const parameters = `[${find("query-parameters", HTMLInputElement).value}]`;
+  try {
+    JSON.parse(parameters);
+  } catch {
+    throw new Error('the parameters are JSON values with commas between them, such as "text", 100');
+  }
+  const noIndex = find("no-index", HTMLInputElement).checked;
+  const body = `{"sql":${JSON.stringify(sql)},"parameters":${parameters},"no_index":${noIndex}}`;
+  const headers = { "Content-Type": "application/json", Accept: "application/x-ndjson" };
+  const response = await request("query", { method: "POST", headers, body, signal, timeoutMs: 0 });
+  /** @type {Result} */
+  const result = { columns: [], rows: [] };
+  for await (const line of lines(response)) {
+    if (line.startsWith(ROW_START)) {
+      if (result.rows.length === SHOWN_ROWS_MAX) return result;
+      result.rows.push(elements(line.slice(ROW_START.length)).map(cellText));
+      continue;
+    }
+    const { columns, statistics, error } = JSON.parse(line);
+    if (error) throw new Problem(error.status, error);
+    if (statistics) return { ...result, statistics };
+    result.columns = columns ?? result.columns;
+  }
+  throw new Error("the answer was cut off");
+}
+
+/** @param {Response} response @returns {AsyncGenerator<string>} */
+async function* lines(response) {
+  const reader = response.body?.pipeThrough(new TextDecoderStream()).getReader();
+  let rest = "";
+  for (let chunk = await reader?.read(); chunk && !chunk.done; chunk = await reader?.read()) {
+    const parts = chunk.value.split("\n");
+    parts[0] = rest + parts[0];
+    rest = parts.pop() ?? "";
+    yield* parts;
+  }
+}
+
+/** The texts of the elements of the JSON array with which the text begins. @param {string} json */
+function elements(json) {
+  const found = [];
+  let [depth, start] = [0, 1];
+  for (const { 0: token, index } of json.matchAll(STRUCTURE)) {
+    if (token === "[" || token === "{") depth++;
+    else if (token === "]" || token === "}") depth--;
+    if (depth > (token === "," ? 1 : 0)) continue;
+    found.push(json.slice(start, index));
+    start = index + 1;
+    if (depth === 0) break;
+  }
+  return found;
+}
+
+/** The JSON of a cell, or that of a string with its start. @param {string} json */
+function cellText(json) {
+  if (json.length <= CELL_CHARACTERS_MAX) return json;
+  return JSON.stringify(`${(json.startsWith('"') ? JSON.parse(json) : json).slice(0, CELL_CHARACTERS_MAX)}…`);
+}
+
+/** @param {Result} result @param {number} seconds */
+function show({ columns, rows, statistics }, seconds) {
+  const isNumeric = (/** @type {number} */ at) => rows.length > 0 && rows.every((row) => /^[-\dn]/.test(row[at]));
+  const classes = columns.map((_, at) => (isNumeric(at) ? ".number" : ""));
+  const cell = (/** @type {string} */ json, /** @type {number} */ at) =>
+    make(`td${classes[at]}`, json === "null" ? make("span.muted", "NULL") : json[0] === '"' ? JSON.parse(json) : json);
+  fill(find("query-columns"), ...columns.map((name, at) => make(`th${classes[at]}`, name)));
+  fill(find("query-rows"), ...rows.map((row) => make("tr", ...row.map(cell))));
+  find("query-result").hidden = false;
+  const work = statistics && [
+    `${counted(rows.length, "row")} in ${latency(seconds)}`,
+    `examined ${count(statistics.rows_examined)} in ${counted(statistics.ranges, "range")}`,
+    ...statistics.indexes.map((name) => `index ${name}`),
+  ];
+  notify(find("query-summary"), work?.join(" · ") ?? `The first ${count(rows.length)} rows; there are more.`);
+}
+
+/** Puts the cursor at the position of an error. @param {string} message @param {number} shift Of the first line. */
+function showProblem(message, shift) {
+  const found = POSITION.exec(message);
+  if (!found) return notify(find("query-problem"), `Not run: ${message}`);
+  const line = Number(found[1]);
+  const column = Math.max(1, Number(found[2]) - (line === 1 ? shift : 0));
+  notify(find("query-problem"), `Line ${line}, column ${column}: ${message.slice(found[0].length)}`);
+  const texts = sqlInput.value.split("\n");
+  const before = [...texts.slice(0, line - 1), [...(texts[line - 1] ?? "")].slice(0, column - 1).join("")].join("\n");
+  const word = /^(?:\w+|.?)/u.exec(sqlInput.value.slice(before.length))?.[0] ?? "";
+  sqlInput.focus();
+  sqlInput.setSelectionRange(before.length, before.length + word.length);
+}
