@@ -5,7 +5,7 @@ use crate::exit::{Exit, Failure};
 use crate::options::Options;
 use crate::{
     admin, auth, batch, bench, cert, data, export, health, help, import, increment, login, migrate,
-    txn, watch,
+    query, txn, watch,
 };
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args as _, FromArgMatches as _, Subcommand as _};
@@ -25,6 +25,8 @@ pub enum Command {
     Increment(increment::IncrementArguments),
     /// Read the keys of a range in order
     Range(data::RangeArguments),
+    /// Filter, sort and aggregate JSON values with SQL
+    Query(query::QueryArguments),
     /// Print the changes of keys as they are committed
     Watch(watch::WatchArguments),
     /// Write or delete several keys atomically
@@ -56,7 +58,10 @@ pub enum Command {
 impl Command {
     /// False if the command surely changes nothing in the cluster.
     const fn may_write(&self) -> bool {
-        !matches!(self, Self::Get(_) | Self::Range(_) | Self::Watch(_) | Self::Health(_))
+        !matches!(
+            self,
+            Self::Get(_) | Self::Range(_) | Self::Query(_) | Self::Watch(_) | Self::Health(_)
+        )
     }
 }
 
@@ -122,6 +127,7 @@ async fn dispatch(command: Command, options: &Options) -> Result<(), Failure> {
         Command::Delete(arguments) => data::delete(arguments, options).await,
         Command::Increment(arguments) => increment::run(arguments, options).await,
         Command::Range(arguments) => data::range(arguments, options).await,
+        Command::Query(arguments) => query::run(arguments, options).await,
         Command::Watch(arguments) => watch::run(arguments, options).await,
         Command::Batch(arguments) => batch::run(arguments, options).await,
         Command::Txn(arguments) => txn::run(arguments, options).await,

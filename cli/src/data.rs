@@ -160,7 +160,7 @@ impl Span {
 
 /// The consistency of a read.
 #[derive(Clone, Copy, Debug, clap::Args)]
-struct Freshness {
+pub(crate) struct Freshness {
     /// Permit data of this age, from any replica
     #[arg(long, value_name = "TIME", value_parser = timeout, conflicts_with_all = ["at", "follower"])]
     max_age: Option<Duration>,
@@ -170,7 +170,7 @@ struct Freshness {
 }
 
 impl Freshness {
-    const fn consistency(self) -> Consistency {
+    pub(crate) const fn consistency(self) -> Consistency {
         match self.max_age {
             Some(age) => Consistency::Stale(age),
             None if self.follower => Consistency::Follower,

@@ -33,6 +33,7 @@ mod options;
 mod output;
 mod password;
 mod progress;
+mod query;
 mod server;
 mod shell;
 mod txn;

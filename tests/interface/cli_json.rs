@@ -23,6 +23,7 @@ const AGAINST_DEV: &[(&str, &str)] = &[
     ("range", "--base64 AA== //8="),
     ("incr", "a"),
     ("range", "a b --count"),
+    ("query", "--file @/query.sql"),
     ("batch put", "b 1 c 2"),
     ("batch delete", "b c"),
     ("batch apply", "@/batch.jsonl"),
@@ -235,6 +236,7 @@ async fn no_json_field_or_cluster_setting_disappears() -> Result<()> {
     std::fs::write(cli.folder.path().join("batch.jsonl"), r#"{"op":"put","key":"b","value":"1"}"#)?;
     let script = "BENCHMARK 2 shell/ 1\nSTATS\nBEGIN\nTRANSACTIONS\nROLLBACK\n";
     std::fs::write(cli.folder.path().join("script"), script)?;
+    std::fs::write(cli.folder.path().join("query.sql"), "EXPLAIN SELECT * FROM 'a'")?;
     let expiring = r#"{"key":"a","value":"1","ttl_ms":1}"#;
     std::fs::write(cli.folder.path().join("expiring.jsonl"), expiring)?;
     let create_ca = cli.words("cert create-ca --certs-dir @/certs --cluster test");

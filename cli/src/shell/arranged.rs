@@ -1,6 +1,6 @@
 //! Turns the words of a line into arguments for clap.
 //!
-//! Owns: letter case, which words are options, and the value of `PUT`. Must not know: what commands do. Invariant: a
+//! Owns: letter case, which words are options, the value of `PUT`, and the text of a query. Must not know: what commands do. Invariant: a
 //! quoted word is never a command or an option.
 //!
 //! `Put k hello  world --TTL 5s` becomes `put --ttl 5s -- k "hello  world"`.
@@ -21,9 +21,9 @@ pub struct Arranged<'a> {
     pub positionals: Vec<Word>,
     /// The last option, if the line ends before its values.
     pub unfinished: Option<&'a Arg>,
-    /// A word in the value of `PUT` that looks like an option.
+    /// A word in the value of `PUT`, or in a query, that looks like an option.
     pub doubtful: Option<Word>,
-    /// False if a quote is not closed, except in the value of `PUT`.
+    /// False if a quote is not closed, except in the value of `PUT` or in a query.
     pub is_closed: bool,
 }
 
@@ -41,7 +41,10 @@ impl<'a> Arranged<'a> {
         };
         let mut has_options = true;
         while let Some(word) = words.first() {
-            let is_value = arranged.path == ["put"] && arranged.positionals.len() == 1;
+            let is_value = matches!(
+                (&arranged.path[..], arranged.positionals.len()),
+                (["put"], 1) | (["query"], 0)
+            );
             let taken = if has_options && word.is("--") {
                 has_options = false;
                 1
@@ -126,7 +129,7 @@ impl<'a> Arranged<'a> {
         length
     }
 
-    /// Takes the rest of the line, up to an end that consists only of options of `put`.
+    /// Takes the rest of the line, up to an end that consists only of options of the command.
     fn take_value(&mut self, line: &str, words: &[Word], has_options: bool) -> usize {
         let are_options = |from: &usize| {
             let mut rest = &words[*from..];

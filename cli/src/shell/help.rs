@@ -1,7 +1,7 @@
 //! `HELP`. Owns: the overview, and what it adds to the help of the CLI's commands.
 
 use super::arranged::subcommand;
-use super::grammar::Grammar;
+use super::grammar::{Grammar, begins_query};
 use super::words;
 use crate::exit::Failure;
 use rangedb_types::text::excerpt;
@@ -14,6 +14,7 @@ const OVERVIEW: &str = r#"Keys
   RANGE [start [end]]          list keys and values; also --prefix, --limit, --count
   WATCH [prefix]               print changes until Ctrl-C
   BATCH PUT k1 v1 DELETE k2    write and delete atomically
+  SELECT … FROM "prefix" …     query JSON values; EXPLAIN SELECT … shows the plan
 
 Transactions
   BEGIN [name]                 PUT, GET, DELETE, RANGE and BATCH then belong to it
@@ -38,7 +39,7 @@ Ctrl-C ends the running command. A line that begins with # is a comment.
 The other commands of rangedb-cli work too, for example `admin cluster status`:"#;
 
 /// The commands that the overview explains.
-const EXPLAINED: [&str; 17] = [
+const EXPLAINED: [&str; 18] = [
     "put",
     "get",
     "delete",
@@ -46,6 +47,7 @@ const EXPLAINED: [&str; 17] = [
     "range",
     "watch",
     "batch",
+    "query",
     "begin",
     "commit",
     "rollback",
@@ -66,6 +68,10 @@ A value that is one quoted word loses its quotes: PUT k "  two\nlines""#;
 const BATCH: &str = r#"In the shell one batch can both write and delete. Quote values that contain blanks:
   BATCH PUT k1 v1 PUT k2 "v 2" DELETE k3"#;
 
+const QUERY: &str = r#"In the shell a line that begins with SELECT or EXPLAIN is a query, without the options at its end:
+  SELECT state, count(*), sum(total) FROM "orders/" GROUP BY state
+  SELECT * FROM "orders/" WHERE customer.name = $1 LIMIT 10 --param Ann"#;
+
 /// The help for the command with these names, or the overview.
 pub fn text(grammar: &Grammar, names: &[String]) -> Result<String, Failure> {
     if names.is_empty() {
@@ -75,7 +81,10 @@ pub fn text(grammar: &Grammar, names: &[String]) -> Result<String, Failure> {
         return Ok(format!("{OVERVIEW}\n  {}", others.join(", ")));
     }
     let names = names.join(" ");
-    let words = words::split(&names);
+    let mut words = words::split(&names);
+    if words.first().is_some_and(begins_query) {
+        words = words::split("query");
+    }
     let command = words.iter().try_fold(&grammar.root, subcommand).ok_or_else(|| {
         Failure::usage(format!("`{}` is not a command; HELP lists them", excerpt(names.as_bytes())))
     })?;
@@ -83,6 +92,7 @@ pub fn text(grammar: &Grammar, names: &[String]) -> Result<String, Failure> {
     Ok(match command.get_name() {
         "put" if words.len() == 1 => format!("{text}\n{PUT}"),
         "batch" if words.len() == 1 => format!("{text}\n{BATCH}"),
+        "query" => format!("{text}\n{QUERY}"),
         _ => text,
     })
 }

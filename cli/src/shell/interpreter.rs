@@ -244,6 +244,7 @@ fn needs_connection(action: &Action) -> bool {
                 | Command::Get(_)
                 | Command::Delete(_)
                 | Command::Range(_)
+                | Command::Query(_)
         ),
         _ => false,
     }

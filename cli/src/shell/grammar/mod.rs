@@ -4,7 +4,7 @@
 //! statement, so no part of it runs.
 
 use super::arranged::{Arranged, subcommand};
-use super::words::{self, Word};
+use super::words::{self, Quoting, Word};
 use crate::batch::{self, Write};
 use crate::bench::CountedArguments;
 use crate::command::{self, Command};
@@ -21,8 +21,8 @@ use std::time::Duration;
 const OUTSIDE: [&str; 5] = ["server", "dev", "shell", "completions", "man-pages"];
 /// Commands that become steps of the current transaction.
 const STEPS: [&str; 4] = ["put", "get", "delete", "range"];
-/// Commands that write keys, and that a rollback would not undo.
-const NOT_IN_TRANSACTIONS: [&str; 5] = ["incr", "import", "bench", "benchmark", "txn"];
+/// Commands that write keys, and that a rollback would not undo; and queries, which would not see the transaction.
+const NOT_IN_TRANSACTIONS: [&str; 6] = ["incr", "import", "bench", "benchmark", "txn", "query"];
 const LEAVE_HINT: &str = "COMMIT or ROLLBACK ends it, and USE without a name leaves it open";
 
 /// The statements that exist only in the shell.
@@ -119,7 +119,10 @@ impl Grammar {
         if line.trim_start().is_empty() || line.trim_start().starts_with('#') {
             return Ok(None);
         }
-        let words = words::split(line);
+        let mut words = words::split(line);
+        if begins_query(&words[0]) {
+            words.insert(0, Word { bytes: b"query".to_vec(), quoting: Quoting::Plain, span: 0..0 });
+        }
         // A line from the manual can be pasted as it is.
         let words = &words[usize::from(words.len() > 1 && words[0].is("rangedb-cli"))..];
         if !words[0].is_option() && subcommand(&self.root, &words[0]).is_none() {
@@ -163,7 +166,14 @@ fn note(arranged: &Arranged<'_>, action: &Action) -> Option<String> {
         return Some(format!("the batch has {count} keys; the second is `{second}`"));
     }
     let word = excerpt(&arranged.doubtful.as_ref()?.bytes);
-    Some(format!("`{word}` was taken as a part of the value; `HELP PUT` lists the options"))
+    let (whole, help) =
+        if arranged.path == ["query"] { ("query", "QUERY") } else { ("value", "PUT") };
+    Some(format!("`{word}` was taken as a part of the {whole}; `HELP {help}` lists the options"))
+}
+
+/// True for the first word of a query, which needs no command before it.
+pub fn begins_query(word: &Word) -> bool {
+    word.is("select") || word.is("explain")
 }
 
 /// True for a word that begins a write of a batch.
@@ -174,6 +184,7 @@ pub fn is_operation(word: &Word) -> bool {
 fn reads_stdin(arranged: &Arranged<'_>) -> bool {
     let file = match arranged.path[..] {
         ["import"] | ["batch", "apply"] => arranged.positionals.first().map(|word| &word.bytes[..]),
+        ["query"] => arranged.value_of("file"),
         _ => arranged.value_of("value-file"),
     };
     matches!(file, Some(b"-" | b"/dev/stdin" | b"/dev/fd/0"))

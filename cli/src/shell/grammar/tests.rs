@@ -43,6 +43,29 @@ fn the_value_of_put_is_the_rest_of_the_line_before_its_options() {
 }
 
 #[test]
+fn a_query_is_the_rest_of_the_line_before_its_options() {
+    let grammar = Grammar::new();
+    for (line, expected) in [
+        (r#"QUERY select a  FROM "o/" --no-index"#, r#"query|--no-index|--|select a  FROM "o/""#),
+        ("query 'SELECT a FROM $1' --param 'a b'", "query|--param|a b|--|SELECT a FROM $1"),
+        ("query SELECT 'it''s', a='b c';", "query|--|SELECT 'it''s', a='b c';"),
+    ] {
+        assert_eq!(arguments(&grammar, line), expected, "{line}");
+    }
+    for line in [r#"Select * FROM "o/" WHERE a = $1 --param-json -1"#, "EXPLAIN SELECT a FROM 'b'"]
+    {
+        let statement = parsed(&grammar, line, false).unwrap();
+        assert!(
+            matches!(statement.action, Action::Command(it) if matches!(*it, Command::Query(_)))
+        );
+        assert!(parsed(&grammar, line, true).unwrap_err().message.contains("transaction"));
+    }
+    let note = parsed(&grammar, "SELECT a FROM 'b' --noindex", false).unwrap().note.unwrap();
+    assert!(note.contains("`--noindex`") && note.contains("HELP QUERY"), "{note}");
+    assert!(parsed(&grammar, "query --file -", false).unwrap().reads_stdin);
+}
+
+#[test]
 fn commands_and_options_have_any_letter_case_and_data_keeps_its_own() {
     let grammar = Grammar::new();
     for (line, expected) in [
