@@ -36,6 +36,8 @@ WORK = {
     "batch": "batch of 10 puts",
     "batch --prefix /spread/": "batch of 10 puts, three ranges",
 }
+# Measured after the rows above, with an index of other keys in the same range.
+WORK_BESIDE_INDEX = {"put": "put outside an indexed prefix"}
 
 
 def run(settings: Settings, results: Results) -> None:
@@ -50,7 +52,8 @@ def run(settings: Settings, results: Results) -> None:
             cli(settings, [endpoint], "admin", "ranges", "split", "--at", key, "--wait", "--timeout", "60s")
         if subprocess.run(["vgdb", f"--pid={pid}", "instrumentation", "on"], capture_output=True).returncode != 0:
             raise BenchError("vgdb cannot switch the counting on")
-        for work, title in WORK.items():
+
+        def measure(work: str, title: str) -> None:
             load = ["bench", *work.split(), *keys, "--no-fill", "--clients", 1, "--channels", 1, "--seconds", 600]
             windows = count_windows(processes, settings.programs / "rangedb-cli", "--endpoints", endpoint, *load)
             counts = [window.total() for window in windows]
@@ -58,6 +61,13 @@ def run(settings: Settings, results: Results) -> None:
             figure = sum(median_low(window[function] for window in windows) for function in functions)
             results.add("instructions", title, "dev", figure=figure, windows=counts)
             say(f"{title}: {figure:,} instructions; windows from {min(counts):,} to {max(counts):,}")
+
+        for work, title in WORK.items():
+            measure(work, title)
+        index = ["beside", "--prefix", "/indexed/", "--field", "customer", "--wait", "--timeout", "120s"]
+        cli(settings, [endpoint], "admin", "indexes", "create", *index)
+        for work, title in WORK_BESIDE_INDEX.items():
+            measure(work, title)
 
 
 def start(settings: Settings, processes: Processes) -> tuple[str, int]:

@@ -11,6 +11,7 @@ import bulk
 import chart
 import etcd_api
 import instructions
+import queries
 import rates
 import replication
 import storage
@@ -29,6 +30,7 @@ PARTS = {
     "overload": bulk.run_overload,
     "instructions": instructions.run,
     "storage": storage.run,
+    "queries": queries.run,
     "replication": replication.run,
 }
 

@@ -133,6 +133,23 @@ def storage(results: Results) -> str:
     return table(["work", *(f"`{name}`" for name in STORAGE_CONFIGURATIONS)], rows)
 
 
+def queries_section(results: Results) -> dict[str, str]:
+    def rows(columns: list[str]) -> list[list[str]]:
+        groups = {title: [results.rounds(title, it) for it in columns] for title in results.rows("queries")}
+        return [
+            [title, *(number(median(it, "figure")) if it else NOTHING for it in rounds)]
+            for title, rounds in groups.items()
+            if any(rounds)
+        ]
+
+    measured = {record["system"] for record in results.records if record["part"] == "queries"}
+    sizes = sorted(measured - {"puts"}, key=lambda size: (len(size), size))
+    return {
+        "Queries on one `server`, with JSON values of about 100 bytes:": table(["work", *sizes], rows(sizes)),
+        "Puts of such values into that `server`:": table(["work", "figure"], rows(["puts"])),
+    }
+
+
 def replication_section(results: Results) -> dict[str, str]:
     rows = [[it, number(median(results.rounds(it, "server"), "figure"))] for it in results.rows(replication.PART)]
     caption = "[Replication](replication.md) between two clusters of three `server`, each on half of the processors:"
@@ -166,6 +183,7 @@ def markdown(results: Results) -> str:
         **etcd_api_section(results),
         "Other work:": other_work(results),
         "One `server` with each way to store data, and values of 100 bytes:": storage(results),
+        **queries_section(results),
         **replication_section(results),
         "Instructions for each operation, with one replica:": table(["work", "instructions"], counts),
     }
