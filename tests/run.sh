@@ -134,6 +134,14 @@ case $part in
         operator_cargo build --profile operator
         tests/kubernetes/run.sh test_operator "$programs" --operator "$(realpath "$target_dir/operator/rangedb-operator")"
         ;;
+    queries-short)
+        build_tests dev
+        tests/queries/run.sh short "$programs"
+        ;;
+    queries)
+        build_tests long
+        tests/queries/run.sh long "$target_dir/long"
+        ;;
     kubernetes)
         build_tests dev
         tests/etcd/run.sh kubernetes "$programs"

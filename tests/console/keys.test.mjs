@@ -212,3 +212,35 @@ test("a role sees only its prefixes, and nothing of the cluster", async (t) => {
   await page.keyboard.press("Enter");
   await shows(page, "#login-problem", "Not logged in");
 });
+
+test("a query shows exact numbers and text as text, and an error moves the cursor", async (t) => {
+  const name = '<img src=x onerror=alert(1)> "],[';
+  await put("sales/1", `{"name":${JSON.stringify(name)},"total":18446744073709551617,"tags":[1,{"a":","}]}`);
+  await send("/auth/roles/sales", { grants: ["read:sales/"] });
+  await send("/auth/users/sam", { password: "correct horse", roles: ["sales"] });
+  const page = await logIn(t, "sam", "correct horse");
+  await page.click("nav >> text=Query");
+  await page.type("#sql", 'SELECT name, total, tags, t1 FROM "sales/" WHERE name = $1');
+  await page.fill("#query-parameters", JSON.stringify(name));
+  await page.keyboard.press("Control+Enter");
+  await shows(page, "#query-summary", "examined 1 in 1 range");
+  const cells = await page.locator("#query-rows td").allTextContents();
+  assert.deepEqual(cells, [name, "18446744073709551617", '[1,{"a":","}]', "NULL"]);
+  await page.click("#explain");
+  await shows(page, "#query-rows", "scan");
+
+  await page.fill("#query-parameters", "");
+  await page.fill("#sql", "SELECT * FROM '😀' JOIN b");
+  await page.click("#explain");
+  await shows(page, "#query-problem", "Line 1, column 19");
+  assert.equal(await page.$eval("#sql", (it) => it.value.slice(it.selectionStart, it.selectionEnd)), "JOIN");
+  await page.fill("#sql", "SELECT * FROM ''");
+  await page.click("#run-query");
+  await shows(page, "#query-problem", "permission");
+
+  const writes = Array.from({ length: 1001 }, (_, at) => ({ op: "put", key: `sales/many/${at}`, value: "1" }));
+  assert.ok((await admin.post("/batch", { data: { writes } })).ok());
+  await page.fill("#sql", "SELECT * FROM 'sales/many/'");
+  await page.click("#run-query");
+  await shows(page, "#query-summary", "The first 1,000 rows");
+});

@@ -1,0 +1,54 @@
+// Queries: parameters, exact numbers, options, and answers that break off.
+
+import { deepEqual, equal, rejects } from "node:assert/strict";
+import { describe, it } from "node:test";
+import { Client, InvalidArgumentError } from "rangedb";
+import { database, newPrefix } from "./processes.mjs";
+
+const BIG = 2n ** 64n + 1n;
+const ODD = `x' OR 'a' = 'a" -- \0é😀 12345678901234567890`;
+
+describe("queries", { concurrency: true }, () => {
+  it("keeps the types and digits of parameters and cells", async () => {
+    const [db, prefix] = [new Client((await database()).url), newPrefix()];
+    const binary = Uint8Array.of(...new TextEncoder().encode(prefix), 0xff);
+    const numbers = `[9007199254740991,-9007199254740992,0.12345678901234567,{"__proto__":${BIG}}]`;
+    await db.put(`${prefix}1`, `{"name":${JSON.stringify(ODD)},"total":${BIG},"numbers":${numbers}}`);
+    await db.put(binary, '{"total":1}');
+    const count = async (condition, value) =>
+      (await db.query(`SELECT count(*) AS n FROM $1 WHERE ${condition}`, [prefix, value])).rows[0].n;
+    const counts = [count("name = $2", ODD), count("total = $2", BIG), count("_key = $2", binary)];
+    counts.push(count("total IN ($2)", [1, BIG]), count("total = $2", BIG - 1n), count("total = $2", "1"));
+    deepEqual(await Promise.all(counts), [1, 1, 1, 2, 0, 0]);
+
+    const sql = 'SELECT _key, name AS "__proto__", total, numbers FROM $1';
+    const { columns, rows, rowsExamined } = await db.query(sql, [prefix]);
+    deepEqual([columns, rowsExamined], [["_key", "__proto__", "total", "numbers"], 2]);
+    const exact = [2 ** 53 - 1, -(2n ** 53n), Number("0.12345678901234567"), { ["__proto__"]: BIG }];
+    deepEqual(Object.values(rows[0]), [`${prefix}1`, ODD, BIG, exact]);
+    equal(await count("_key = $2", rows[1]._key), 1);
+  });
+
+  it("reads an old version, and begins again after an answer that breaks off", async () => {
+    const ends = ['{"row":[', '{"error":{"code":"range_unavailable","detail":"","retry":"safe"}}\n'];
+    const breaking = async (url, init) => {
+      const response = await fetch(url, init);
+      if (!url.includes("/query") || ends.length === 0) return response;
+      return new Response((await response.text()).replace(/\{"end".*/s, ends.pop()));
+    };
+    const [db, prefix] = [new Client((await database()).url, { fetch: breaking }), newPrefix()];
+    const at = await db.put(`${prefix}a`, "1");
+    await db.put(`${prefix}a`, "2");
+    const { rows, version } = await db.query("SELECT _value FROM $1", [prefix], { at, noIndex: true });
+    deepEqual([rows, version, ends], [[{ _value: 1 }], at, []]);
+  });
+
+  it("refuses wrong queries and parameters", async () => {
+    const db = new Client((await database()).url);
+    await rejects(db.query("SELECT DISTINCT a FROM 'b'"), { field: "sql", message: /^line 1, column 8: .*DISTINCT/ });
+    for (const parameters of ["a", [undefined], [Number.NaN], [new Date()], ["\ud800"], ["a", "unused"]]) {
+      await rejects(db.query("SELECT * FROM 'b' WHERE a = $1", parameters), InvalidArgumentError);
+    }
+    await rejects(db.query("SELECT * FROM 'b'", [], { noindex: true }), InvalidArgumentError);
+  });
+});
