@@ -1,0 +1,159 @@
+"""Mistakes of administrators: each gets a clear error, and loses nothing."""
+
+import subprocess
+from pathlib import Path
+
+from harness import Process, fetch, free_address, wait_until
+from regions import Region, RegionsTest
+
+PREVIOUS_RELEASE = "c098985"
+MIB = 1 << 20
+
+
+def create(name, *flags):
+    return ["admin", "replication", "create", name, *flags]
+
+
+class BadInput(RegionsTest):
+    DELAY = 0
+
+    def offer(self, name, prefix=None):
+        """Gives the east a key and an export. Returns the command that creates its link."""
+        prefix = prefix or f"{name}/"
+        self.east.put(f"{prefix}key", "east")
+        self.east.replication("allow", name, "--prefix", prefix)
+        return create(name, *self.east.from_flags(name, prefix))
+
+    def assert_follows(self, name):
+        self.east.put(f"{name}/later", str(self.east.now()))
+        self.assertEqual(self.west.catch_up(name, self.east)["state"], "following")
+        self.assertEqual(self.west.dump(f"{name}/"), self.east.dump(f"{name}/"))
+
+    def assert_no_link(self, region, name):
+        self.assertEqual(region.link(name), {})
+        region.put(f"{name}/writable", "yes")
+
+    def test_a_link_to_itself(self):
+        self.assertIn("from itself", self.east.refusal(*self.offer("itself"), "--overwrite"))
+        self.assertEqual(self.east.get("itself/key"), "east")
+        self.assert_no_link(self.east, "itself")
+
+    def test_a_link_to_another_cluster_than_before(self):
+        east, west = self.east, self.west
+        command = self.offer("other")
+        west.cli(*command, "--wait")
+        north = Region(east.folder.with_name("north"), self.wan)
+        self.addCleanup(north.kill)
+        north.start()
+        north.replication("allow", "other", "--prefix", "other/")
+        for flags in ([], ["--overwrite"]):
+            error = west.refusal(*create("other", *north.from_flags("other", "other/"), *flags))
+            self.assertIn("follows another cluster", error)
+        # The export belongs to the first target.
+        self.assertIn("uses the export", north.refusal(*command))
+        self.assert_follows("other")
+
+    def test_overlapping_links(self):
+        self.west.cli(*self.offer("lap"), "--wait")
+        for name, prefix in (("inner", "lap/in/"), ("outer", "la")):
+            command = self.offer(name, prefix)
+            for flags in ([], ["--overwrite"]):
+                self.assertIn("the link `lap` writes", self.west.refusal(*command, *flags))
+        self.assert_follows("lap")
+
+    def test_a_link_from_its_own_standby(self):
+        self.west.cli(*self.offer("cycle"), "--wait")
+        self.west.replication("allow", "cycle", "--prefix", "cycle/")
+        error = self.east.refusal(*create("cycle", *self.west.from_flags("cycle", "cycle/"), "--overwrite"))
+        self.assertIn("is a standby of this cluster", error)
+        self.assert_follows("cycle")
+
+    def test_a_target_that_has_keys(self):
+        command = self.offer("used")
+        self.west.put_many({"used/key": "west", "used/own": "west"})
+        self.assertIn("--overwrite", self.west.refusal(*command))
+        self.assertEqual(self.west.dump("used/"), {"used/key": "west", "used/own": "west"})
+        self.assert_no_link(self.west, "used")
+        self.west.cli(*command, "--overwrite", "--wait")
+        self.assert_follows("used")
+
+    def test_a_revoked_key(self):
+        east, west = self.east, self.west
+        command = self.offer("revoked")
+        west.cli(*command, "--wait")
+        (key,) = (it for it in east.cli("auth", "api-key", "list") if it["roles"] == ["replicate-revoked"])
+        east.cli("auth", "api-key", "delete", key["id"])
+        link = west.wait_for_link("revoked", lambda it: "API key" in it["error"], "names the key")
+        self.assertEqual(link["state"], "following")
+        east.put("revoked/key", "later")
+        for refused in (command, ["admin", "replication", "resync", "revoked"]):
+            self.assertIn("API key", west.refusal(*refused))
+        self.assertEqual(west.get("revoked/key"), "east")
+        new = east.cli("auth", "api-key", "create", "--role", "replicate-revoked")["key"]
+        east.reader_key("revoked", "revoked/").write_text(new)
+        west.cli(*command)
+        self.assert_follows("revoked")
+
+    def test_a_key_that_may_read_only_a_part(self):
+        self.offer("part")
+        error = self.west.refusal(*create("part", *self.east.from_flags("narrow", "part/k")))
+        self.assertIn("may read the prefix", error)
+        self.assert_no_link(self.west, "part")
+
+    def test_a_source_of_another_release(self):
+        script = Path(__file__).parents[2] / "deploy/build-commit.sh"
+        programs = Path(subprocess.check_output([script, PREVIOUS_RELEASE], text=True).splitlines()[-1])
+        folder, address, http = self.east.folder, free_address(), free_address()
+        own = ["--data-dir", folder / "old", "--listen", address, "--http-listen", http]
+        old = Process(folder, "old", programs / "rangedb-cli", "dev", *own)
+        self.addCleanup(old.kill)
+        wait_until("the old release serves", lambda: old.check_alive() and fetch(f"http://{http}/health/ready"))
+        self.assertIn("another release", self.west.refusal(*create("old", "--from", address)))
+        self.assert_no_link(self.west, "old")
+
+    def test_a_source_that_is_wrongly_named(self):
+        east, west = self.east, self.west
+        self.offer("named")
+        key = ["--from-api-key-file", east.reader_key("named", "named/")]
+        for flags, text in (
+            (["--from", free_address(), "--from-certs-dir", east.certs, *key], "cannot be reached"),
+            (["--from", east.remote[0], "--from-certs-dir", west.certs, *key], "certificate"),
+            (["--from", east.remote[0]], "TLS"),
+        ):
+            self.assertIn(text, west.refusal(*create("named", *flags)))
+        self.assertIn("allow unknown", west.refusal(*create("unknown", *east.from_flags("named", "named/"))))
+        self.assertIn("standby", west.refusal(*create("named", *east.from_flags("named", "named/"), "--two-way")))
+        for command in ("pause", "resume", "resync", "promote", "remove"):
+            self.assertIn("has no link", west.refusal("admin", "replication", command, "named"))
+        self.assert_no_link(west, "named")
+
+    def stall_copy(self, name, *flags):
+        """Begins a copy that stops after its first chunk, because a key space of the target is full."""
+        for key in [*(f"a{it}" for it in range(5)), "z/1", "z/2"]:
+            self.east.put(f"{name}/{key}", key * (MIB // len(key)))
+        self.west.cli("admin", "keyspaces", "set", f"{name}/z/", "--bytes-max", "1MiB")
+        self.west.cli(*self.offer(name), *flags)
+        return self.west.wait_for_link(name, lambda it: it["copied_keys"] and it["error"], "has stalled")
+
+    def test_a_promotion_during_the_first_copy(self):
+        west = self.west
+        self.assertEqual(self.stall_copy("early")["state"], "copying")
+        self.assertIn("before its copy has ended", west.refusal("admin", "replication", "promote", "early"))
+        west.replication("pause", "early")
+        self.assertIn("before its copy has ended", west.refusal("admin", "replication", "promote", "early"))
+        self.assertIn("the link `early` copies", west.call("GET", "/keys/early/a0", timeout_ms=1000).text)
+        west.cli("admin", "keyspaces", "remove", "early/z/")
+        west.replication("resume", "early")
+        self.assert_follows("early")
+        self.assertEqual(west.link("early")["copied_keys"], 8)
+        west.replication("promote", "early")
+
+    def test_keys_that_an_unfinished_copy_has_replaced_can_be_rewound(self):
+        own = {"undo/a": "west", "undo/a0": "west", "undo/y": "west"}
+        self.west.put_many(own)
+        version = self.stall_copy("undo", "--overwrite")["replaced_version"]
+        self.west.replication("remove", "undo")
+        self.west.cli("admin", "reclaim", "undo/")
+        self.assertNotEqual(self.west.dump("undo/"), own)
+        self.west.cli("admin", "rewind", "undo/", "--to", version)
+        self.assertEqual(self.west.dump("undo/"), own)
