@@ -1,4 +1,4 @@
-"""A link catches up as long as the source holds its versions. Otherwise it asks for a resync, and never skips a change."""
+"""A link catches up while the source holds its versions. Otherwise it needs a resync, and never skips a change."""
 
 from harness import wait_until
 from regions import RegionsTest

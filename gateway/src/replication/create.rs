@@ -11,7 +11,9 @@ use rangedb_proto::v1::replication_link::State;
 use rangedb_proto::v1::{
     CreateLinkRequest, DescribeExportResponse, Eviction, LinkCredentials, ReplicationLink,
 };
-use rangedb_replication::{Change, Credentials, NewLink, Source, Start, check_name};
+use rangedb_replication::{
+    Change, Credentials, Link, LinkState, NewLink, Source, Start, check_name,
+};
 use rangedb_service::grpc::text_file::decode_pem;
 use rangedb_types::Timestamp;
 use rangedb_types::text::excerpt;
@@ -37,6 +39,13 @@ impl Replication {
             let Source { cluster_id: source_cluster_id, endpoints } = source;
             let (prefix, rest) = (export.prefix, ReplicationLink::default());
             return Ok(ReplicationLink { name, prefix, endpoints, source_cluster_id, ..rest });
+        }
+        let is_stopped =
+            |it: &Link| matches!(it.state, LinkState::NeedsResync | LinkState::Damaged);
+        if request.overwrite && known.is_some_and(is_stopped) {
+            return Err(LinkError::refused(format!(
+                "the link `{name}` exists; copy its keys again with `admin replication resync {name}`"
+            )));
         }
         let start = known.is_none().then(|| start(&request, &export)).transpose()?;
         let prefix = export.prefix.to_vec();

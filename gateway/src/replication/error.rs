@@ -10,7 +10,10 @@ use tonic::Code;
 pub enum LinkError {
     #[error(transparent)]
     Local(#[from] JobError),
-    /// The source cannot be reached, or refuses the link. That may pass.
+    /// The source cannot be reached, or cannot serve the link at present.
+    #[error("{0}")]
+    Unavailable(String),
+    /// The source refuses the link, until an administrator has changed something.
     #[error("{0}")]
     Source(String),
     /// Only a new copy can make the keys equal again.

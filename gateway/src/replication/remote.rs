@@ -4,6 +4,7 @@
 
 use super::error::LinkError;
 use crate::errors::Failure;
+use futures::stream::{FuturesUnordered, StreamExt as _};
 use rangedb_proto::error::detail_of;
 use rangedb_proto::v1::error_detail::Kind;
 use rangedb_proto::v1::replication_source_client::ReplicationSourceClient;
@@ -18,7 +19,7 @@ use rangedb_types::text::{printable, shortened};
 use rangedb_types::{Random as _, SystemRandom, Timestamp};
 use std::error::Error as _;
 use std::time::Duration;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status, Streaming};
@@ -27,6 +28,8 @@ use tonic::{Code, Request, Response, Status, Streaming};
 pub(super) const PROTOCOL: u32 = 1;
 const ENDPOINTS_MAX: usize = 16;
 const ENDPOINT_BYTES_MAX: usize = 300;
+/// After this time without a connection, a further gateway is asked.
+const ENDPOINT_DELAY: Duration = Duration::from_millis(400);
 const CALL_TIMEOUT: Duration = Duration::from_secs(6);
 /// Keepalives detect a lost connection sooner. This limit is for a source that answers them and sends nothing.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -85,8 +88,8 @@ impl Remote {
     pub(super) async fn connect(&self) -> Result<(Session, DescribeExportResponse), LinkError> {
         let first = SystemRandom.next_u64() as usize % self.endpoints.len();
         let (before, after) = self.endpoints.split_at(first);
-        let mut failed: Option<(Session, Status)> = None;
-        for (address, endpoint) in after.iter().chain(before) {
+        let mut asking = FuturesUnordered::new();
+        for ((address, endpoint), turn) in after.iter().chain(before).zip(0_u32..) {
             let client = ReplicationSourceClient::new(endpoint.connect_lazy());
             let session = Session {
                 address: address.clone(),
@@ -94,7 +97,15 @@ impl Remote {
                 authorization: self.authorization.clone(),
                 reader: self.reader.clone(),
             };
-            match session.try_describe(false).await {
+            asking.push(async move {
+                sleep(ENDPOINT_DELAY * turn).await;
+                let described = session.try_describe(false).await;
+                (session, described)
+            });
+        }
+        let mut failed: Option<(Session, Status)> = None;
+        while let Some((session, described)) = asking.next().await {
+            match described {
                 Ok(described) => return Ok((session, described)),
                 // A refusal says more than a gateway that is down.
                 Err(status) if failed.is_none() || !is_unreachable(&status) => {
@@ -216,27 +227,29 @@ impl Session {
                     .to_owned(),
             );
         }
-        LinkError::Source(match status.code() {
+        match status.code() {
             _ if is_unreachable(status) => {
-                let advice = if self.authorization.is_none() {
-                    " (if it uses TLS, the link needs its ca.crt and an API key)"
-                } else {
-                    ""
+                let advice = match self.authorization {
+                    None => " (if it uses TLS, the link needs its ca.crt and an API key)",
+                    Some(_) => "",
                 };
-                format!("the source cannot be reached at {address}: {text}{advice}")
+                LinkError::Unavailable(format!(
+                    "the source cannot be reached at {address}: {text}{advice}"
+                ))
             }
-            Code::NotFound => {
-                return LinkError::Gap(format!(
-                    "the source has no export `{name}`; run `admin replication allow {name}` there"
-                ));
-            }
-            Code::Unimplemented => format!(
+            Code::NotFound => LinkError::Gap(format!(
+                "the source has no export `{name}`; run `admin replication allow {name}` there"
+            )),
+            Code::Unimplemented => LinkError::Source(format!(
                 "{address} does not serve replication: it runs another release of RangeDB, or is no gateway; upgrade the source, or correct the address"
-            ),
-            Code::Unauthenticated | Code::PermissionDenied => format!(
+            )),
+            Code::Unauthenticated | Code::PermissionDenied => LinkError::Source(format!(
                 "the source does not accept the link's API key ({text}); repeat `admin replication create {name}` with a key that may read the prefix"
-            ),
-            _ => format!("the source at {address} answers: {text}"),
-        })
+            )),
+            Code::Unavailable | Code::ResourceExhausted | Code::Cancelled | Code::Unknown => {
+                LinkError::Unavailable(format!("the source at {address} is unavailable: {text}"))
+            }
+            _ => LinkError::Source(format!("the source at {address} answers: {text}")),
+        }
     }
 }

@@ -31,6 +31,9 @@ impl From<LinkError> for Status {
     fn from(error: LinkError) -> Self {
         match error {
             LinkError::Local(error) => error.into(),
+            LinkError::Unavailable(message) => {
+                Failure::ChangeRefused { code: Code::Unavailable, message }.into()
+            }
             LinkError::Source(message) | LinkError::Gap(message) => {
                 Failure::ChangeRefused { code: Code::FailedPrecondition, message }.into()
             }
