@@ -133,11 +133,12 @@ impl Indexes {
     /// Engine errors.
     pub fn reclaim(&self, engine: &dyn Engine, span: &Span) -> Result<(), EngineError> {
         let (span, mut changes) = (bounds(span), self.lock_changes());
-        let is_stale = |build: &Build| build.overlaps(&span) && build.may_have_stale_entries();
-        self.remove(engine, &mut changes, Durability::Buffered, is_stale)?;
-        if changes.garbage.is_empty() {
+        // Also the entries of a build that was just replaced are still in the engine's files.
+        if changes.garbage.is_empty() && !self.table.read().builds().any(|it| it.overlaps(&span)) {
             return Ok(());
         }
+        let is_stale = |build: &Build| build.overlaps(&span) && build.may_have_stale_entries();
+        self.remove(engine, &mut changes, Durability::Buffered, is_stale)?;
         while let Some(id) = changes.garbage.pop() {
             let mut batch = WriteBatch::new();
             batch.delete_span(FAMILY, &entries::head(id), &entries::head(BuildId(id.0 + 1)));

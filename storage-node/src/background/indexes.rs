@@ -72,7 +72,10 @@ impl IndexUpkeep {
         let rounds = async {
             loop {
                 if let Err(error) = self.round().await {
-                    tracing::warn!(%error, "could not build a secondary index; queries scan meanwhile");
+                    // The damage monitor reports what the engine has found.
+                    if !matches!(&error, MvccError::Engine(error) if error.is_corruption()) {
+                        tracing::warn!(%error, "could not build a secondary index; queries scan meanwhile");
+                    }
                     sleep(ERROR_PAUSE).await;
                 }
             }

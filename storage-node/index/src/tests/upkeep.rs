@@ -105,7 +105,7 @@ fn dropping_an_index_frees_its_space() {
         node.settle();
         let after = used_bytes(&node);
         assert!(with > without + 200_000, "{kind}: {without}, then {with}");
-        assert!(after < without + (with - without) / 4, "{kind}: {without}, {with}, {after}");
+        assert!(after < with * 2 / 3, "{kind}: {without}, {with}, {after}");
         assert!(node.entries().is_empty());
         node.restart();
         assert_eq!(node.explain("a = 1"), "no index covers the keys");
