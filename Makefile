@@ -98,11 +98,12 @@ test: verify ## Those, and the tests of whole clusters and of the Python and Typ
 	@$(RUN_TESTS) etcd-port $(OR_SKIPPED)
 	@$(RUN_TESTS) etcd-compare $(OR_SKIPPED)
 	@$(RUN_TESTS) queries-short
+	@$(RUN_TESTS) helm-values $(OR_SKIPPED)
 	@$(RUN_TESTS) python $(OR_SKIPPED)
 	@$(RUN_TESTS) typescript $(OR_SKIPPED)
 
 LONG_PARTS := remaining chaos-transactions chaos-keys queries indexes rounds engines load blackbox replication openapi console model sim fuzz upgrade packages install \
-	without-rocksdb typescript-long etcd-stores kubernetes operator etcd etcd-patroni etcd-clients compose systemd
+	without-rocksdb typescript-long etcd-stores kubernetes helm operator etcd etcd-patroni etcd-clients compose systemd
 test-long: setup-test ## The remaining tests and the long forms; PART=name runs one part of at most 30 minutes
 	@for part in $(or $(PART),$(LONG_PARTS)); do $(RUN_TESTS) "$$part" $(OR_SKIPPED); done
 

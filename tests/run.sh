@@ -126,6 +126,13 @@ case $part in
         build_tests dev
         RANGEDB_BIN_DIR=$programs python3 -B tests/blackbox/main.py --doctor --seconds "${RANGEDB_TEST_SECONDS:-120}"
         ;;
+    helm-values) tests/kubernetes/run.sh test_values ;;
+    helm)
+        RANGEDB_PREVIOUS_BIN_DIR=$(deploy/build-commit.sh c098985)
+        export RANGEDB_PREVIOUS_BIN_DIR
+        build_tests dev
+        tests/kubernetes/run.sh test_chart "$programs"
+        ;;
     operator)
         RANGEDB_PREVIOUS_BIN_DIR=$(deploy/build-commit.sh c098985)
         export RANGEDB_PREVIOUS_BIN_DIR

@@ -168,6 +168,7 @@ def test_harmful_changes_are_refused_and_change_nothing(bed):
         "storage.volume.size=1Ti": "--cascade=orphan",
         "storage.engine=btree": "keeps its first engine",
         "tls.mode=none": "could not connect",
+        "operator.enabled=true": "Helm would delete the pods",
     }.items():
         result = upgrade(bed, "held", values, check=False)
         assert result.returncode != 0 and reason in result.stderr, (values, result.stderr)

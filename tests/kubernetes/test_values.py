@@ -38,7 +38,7 @@ def render(*arguments, release="db"):
 
 class Values(unittest.TestCase):
     def test_helm_lint_passes(self):
-        for values in ("tls.mode=chart", "tls.mode=none", EVERYTHING):
+        for values in ("tls.mode=chart", "tls.mode=none,operator.enabled=true", EVERYTHING):
             result = helm("lint", "--strict", CHART, "--set", values)
             self.assertEqual(result.returncode, 0, result.stdout + result.stderr)
 

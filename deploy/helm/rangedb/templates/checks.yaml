@@ -46,9 +46,13 @@ templates before it changes anything. Without access to the cluster `lookup` fin
   {{- $volume := (get $values $component).volume }}
   {{- $bytes := include "rangedb.bytes" $volume.size | int64 }}
 
-  {{- /* Claims outlive their StatefulSet. */}}
+  {{- if and $set (ne $values.operator.enabled (dig "metadata" "ownerReferences" list $set | empty | not)) }}
+    {{- fail "operator.enabled would change, and Helm would delete the pods: uninstall the release, which keeps the data, and install it again" }}
+  {{- end }}
+
+  {{- /* Claims outlive their StatefulSet, and the operator enlarges them. */}}
   {{- $claim := lookup "v1" "PersistentVolumeClaim" $namespace (printf "data-%s-0" $name) }}
-  {{- if $set }}{{ $claim = first $set.spec.volumeClaimTemplates }}{{ end }}
+  {{- if and $set (not $values.operator.enabled) }}{{ $claim = first $set.spec.volumeClaimTemplates }}{{ end }}
   {{- with $claim }}
     {{- $size := .spec.resources.requests.storage }}
     {{- $installed := include "rangedb.bytes" $size | int64 }}
@@ -60,13 +64,13 @@ templates before it changes anything. Without access to the cluster `lookup` fin
     {{- end }}
   {{- end }}
 
-  {{- /* Pods of an unfinished upgrade count, too. */}}
+  {{- /* Pods of an unfinished upgrade count, too. The operator asks the image itself. */}}
   {{- $running := list $set }}
   {{- $count := dig "spec" "replicas" 0 $set | int }}
   {{- range $ordinal := until $count }}
     {{- $running = append $running (lookup "v1" "Pod" $namespace (printf "%s-%d" $name $ordinal)) }}
   {{- end }}
-  {{- range $object := $running }}
+  {{- range $object := $values.operator.enabled | ternary list $running }}
     {{- with dig "metadata" "labels" "app.kubernetes.io/version" "" $object }}
       {{- $pair := lt ($wanted.Compare (semver .)) 0 | ternary (list $wanted (semver .)) (list (semver .) $wanted) }}
       {{- $majors := sub (last $pair).Major (first $pair).Major }}
