@@ -87,6 +87,9 @@ async fn pages(database: &Database) -> Result<()> {
     let sorted =
         database.run(request("SELECT id FROM 'order/' ORDER BY id DESC LIMIT 10000")).await?;
     ensure!(sorted.rows.iter().cloned().eq((2000..ORDERS).rev().map(|at| at.to_string())));
+    let sql = "SELECT id FROM '' WHERE _key IN ('order/09000', 'order/00007', 'order/x', '')";
+    let listed = database.run(request(sql)).await?;
+    ensure!(listed.rows == ["7", "9000"] && listed.statistics.rows_examined == 2, "{listed:?}");
     database.expect("SELECT count(*) FROM 'none/'", "0").await?;
     database.expect("SELECT count(*) FROM 'order/' WHERE _key = 'x'", "0").await?;
     let plan = database.run(request("EXPLAIN SELECT id FROM 'order/' WHERE id = 1")).await?;
@@ -173,6 +176,9 @@ async fn refusals(database: &Database) -> Result<()> {
             database.run(request(&sql)).await.err().with_context(|| format!("{sql:.60}"))?;
         ensure!(status.code() == code && status.message().contains(text), "{status:?}");
     }
+    let context = Some(RequestContext { at_version: u64::MAX >> 1, ..RequestContext::default() });
+    let future = database.run(QueryRequest { context, ..request("SELECT * FROM ''") }).await;
+    ensure!(future.as_ref().is_err_and(|it| it.code() == Code::InvalidArgument), "{future:?}");
     Ok(())
 }
 

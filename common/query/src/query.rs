@@ -62,6 +62,13 @@ impl Query {
         inside.reduce(|first, last| Span { start: first.start, end: last.end }).and_then(shortened)
     }
 
+    /// The only keys that can match, in order, if the filter lists them: `_key IN (…)`.
+    #[must_use]
+    pub fn listed_keys(&self) -> Option<Vec<Vec<u8>>> {
+        let keys = Restriction::of(&self.filter, Source::Key).filter(|keys| keys.is_points)?;
+        Some(keys.spans.into_iter().map(|span| span.start).collect())
+    }
+
     /// The index encodings that a field can have in a matching row. `None`: any.
     #[must_use]
     pub fn restriction(&self, field: &FieldPath) -> Option<Restriction> {

@@ -182,10 +182,12 @@ fn condition_failed(current: Option<NodeValue>) -> Failure {
     Failure::ConditionFailed { current }
 }
 
-/// The gateway has parsed the query, so a node refuses it only if it knows no queries, or for the size of a row.
 fn query_refused(message: String) -> Failure {
-    if message != UNKNOWN_OPERATION {
+    if message == rangedb_query::ResultError::RowTooLarge.to_string() {
         return Failure::TooLarge { message };
+    }
+    if message != UNKNOWN_OPERATION {
+        return Failure::Invalid { field: "request", message };
     }
     let message = "a storage node runs a release without queries; upgrade all processes";
     Failure::NotAvailable { feature: "query", message: message.to_owned() }

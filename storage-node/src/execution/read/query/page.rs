@@ -11,7 +11,7 @@ use crate::execution::error::RequestError;
 use bytes::Bytes;
 use rangedb_index::{Indexes, Plan};
 use rangedb_mvcc::history::check_settled;
-use rangedb_mvcc::{ReadContext, ScanOptions, multi_get};
+use rangedb_mvcc::{ReadContext, ScanOptions, get};
 use rangedb_query::{Collector, Progress, Query};
 use rangedb_types::key::{SYSTEM_PREFIX, next_key};
 use rangedb_types::{Span, Timestamp};
@@ -27,8 +27,8 @@ const ROW_BYTES: usize = 256;
 const FIRST_CHUNK_ROWS: usize = 64;
 const CHUNK_ROWS_MAX: usize = 2048;
 const CHUNK_BYTES: usize = 1 << 20;
-/// The keys from an index that are read together, unless their values are large.
-const KEYS_PER_READ: usize = 16;
+/// The name under which a lookup of listed keys is reported, like an index.
+const KEY_INDEX: &str = "_key";
 
 /// What a page executes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -67,16 +67,10 @@ pub(super) fn execute(
     request: &QueryRead,
     time: Duration,
 ) -> Result<QueryPage, RequestError> {
-    let QueryRead { span, options, at, indexes } = request;
+    let QueryRead { span, options, at, .. } = request;
     let query = Query::parse(&options.sql, &options.parameters).map_err(invalid)?;
     let began = Instant::now();
-    let mut plan = match options.no_index {
-        true => Plan::Scan { reason: "indexes are turned off for this query" },
-        false => indexes.plan(&*view.snapshot, span, &query)?,
-    };
-    if let Plan::Index { keys, .. } = &mut plan {
-        keys.retain(|key| !key.starts_with(SYSTEM_PREFIX));
-    }
+    let plan = plan(view, request, &query)?;
     let mut rows = Rows {
         view,
         context: at.context(),
@@ -102,6 +96,23 @@ pub(super) fn execute(
     let resume = resume.filter(|key| span.contains(key));
     let bytes_wanted = if rows.is_full { options.bytes_max } else { 0 };
     Ok(QueryPage { partial, resume, examined: rows.examined, bytes_wanted, plan })
+}
+
+fn plan(view: &RangeSnapshot, request: &QueryRead, query: &Query) -> Result<Plan, RequestError> {
+    if request.options.no_index {
+        return Ok(Plan::Scan { reason: "indexes are turned off for this query" });
+    }
+    let mut plan = match query.listed_keys() {
+        Some(keys) => {
+            let keys = keys.into_iter().filter(|key| request.span.contains(key)).map(Bytes::from);
+            Plan::Index { name: KEY_INDEX.to_owned(), keys: keys.collect() }
+        }
+        None => request.indexes.plan(&*view.snapshot, &request.span, query)?,
+    };
+    if let Plan::Index { keys, .. } = &mut plan {
+        keys.retain(|key| !key.starts_with(SYSTEM_PREFIX));
+    }
+    Ok(plan)
 }
 
 fn invalid(error: impl ToString) -> RequestError {
@@ -152,26 +163,20 @@ impl Rows<'_> {
     }
 
     /// `keys` are sorted.
-    fn look_up(&mut self, span: &Span, mut keys: &[Bytes]) -> Resume {
+    fn look_up(&mut self, span: &Span, keys: &[Bytes]) -> Resume {
         let (snapshot, tombstones) = (&*self.view.snapshot, &self.view.metadata.tombstones);
         // An intent has no entries in an index, and may become a row that matches.
         check_settled(snapshot, tombstones, std::slice::from_ref(span), &self.context)?;
-        let mut count = 1;
-        while let Some(next) = keys.split_off(..count.min(keys.len())).filter(|it| !it.is_empty()) {
-            let next: Vec<&[u8]> = next.iter().map(|key| &key[..]).collect();
-            let values = multi_get(snapshot, tombstones, &next, self.context)?;
-            let mut largest = 0;
-            for (key, value) in next.iter().zip(values) {
-                let Some(value) = value else { continue };
-                largest = largest.max(value.bytes.len());
-                if let Some(resume) = self.examine(key, &value.bytes, value.version)? {
-                    return Ok(Some(resume));
-                }
+        // One at a time, because any of them may have a large value.
+        for key in keys {
+            if let Some(value) = get(snapshot, tombstones, key, self.context)?
+                && let Some(resume) = self.examine(key, &value.bytes, value.version)?
+            {
+                return Ok(Some(resume));
             }
             if Instant::now() >= self.ends_at {
-                return Ok(keys.first().map(|key| key.to_vec()));
+                return Ok(Some(next_key(key)));
             }
-            count = if largest * KEYS_PER_READ <= CHUNK_BYTES { KEYS_PER_READ } else { 1 };
         }
         Ok(None)
     }
