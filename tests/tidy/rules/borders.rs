@@ -35,7 +35,12 @@ struct ImportBorder {
     why: &'static str,
 }
 
-const CRATES: [CrateBorder; 14] = [
+const CRATES: [CrateBorder; 15] = [
+    CrateBorder {
+        folder: "common/replication",
+        forbidden: &["tokio", "tonic", "rangedb-proto", "rand"],
+        why: "every placement member must decide a change of a link alike",
+    },
     CrateBorder {
         folder: "common/diagnosis",
         forbidden: &["tokio", "tonic", "rangedb-client", "rangedb-placement-client", "rand"],
