@@ -162,7 +162,9 @@ class SkewedTest(TwoWayTest):
         self.write_all_conflicts(writes)
         # A write that follows a replicated one must win, although its cluster is behind.
         writes.write(ahead, "seen", "put")
-        wait_until("the write has arrived", lambda: behind.get("skew/seen"))
+        # Newer changes, which the other side cannot apply yet, must not hold it up.
+        with Background([lambda _: writes.write(ahead, "steady", "put")], 1):
+            wait_until("the write has arrived", lambda: behind.get("skew/seen"))
         writes.write(behind, "seen", "put")
         self.assertTrue(writes.state()["skew/seen"].startswith(behind.name))
         self.assert_converged("skew", writes)

@@ -37,8 +37,8 @@ pub use delete_range::delete_range;
 pub use digest::digest;
 pub use intent_conflict::intent_resolver;
 pub use link::{
-    Chunk, ChunkContent, LinkWrite, TwoWay, await_guards, commit_chunk, final_version,
-    read_position,
+    Chunk, ChunkContent, LinkWrite, TwoWay, await_guards, await_oracle, commit_chunk,
+    final_version, read_position,
 };
 pub use outcome::{decide_outcome, resolve_failed_commit, roll_back};
 pub use pessimistic::{acquire, commit_pessimistic, renew, roll_back_pessimistic};

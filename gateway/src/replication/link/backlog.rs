@@ -89,7 +89,12 @@ impl Backlog {
 
     /// True if a whole version waits.
     pub(super) fn has_changes(&self) -> bool {
-        self.changes.front().is_some_and(|first| first.version <= self.complete.0)
+        self.oldest_version().is_some()
+    }
+
+    /// The oldest whole version that waits.
+    pub(super) fn oldest_version(&self) -> Option<Timestamp> {
+        self.changes.front().map(|first| Timestamp(first.version)).filter(|it| *it <= self.complete)
     }
 
     /// True if further changes would not fit into the next chunk.
@@ -98,10 +103,10 @@ impl Backlog {
             && (self.changes.len() >= CHUNK_KEYS_MAX || self.bytes >= CHUNK_BYTES_MAX)
     }
 
-    /// The next chunk, which may be empty, and the version that the keys show after it.
-    pub(super) fn take_chunk(&mut self) -> (ChunkContent, Timestamp) {
+    /// The next chunk of versions below `before`, which may be empty, and the version that the keys show after it.
+    pub(super) fn take_chunk(&mut self, before: Timestamp) -> (ChunkContent, Timestamp) {
         let (mut writes, mut bytes, mut spans) = (Vec::new(), 0, Vec::new());
-        while self.has_changes() && spans.is_empty() {
+        while self.oldest_version().is_some_and(|it| it < before) && spans.is_empty() {
             let version = self.changes[0].version;
             let count = self.changes.partition_point(|change| change.version == version);
             let is_deletion = |change: &ExportedChange| change.kind() == Kind::DeleteRange;
@@ -155,7 +160,7 @@ mod tests {
     /// The numbers of writes and of deleted spans in each chunk, and its version.
     fn chunks(backlog: &mut Backlog) -> Vec<(usize, usize, u64)> {
         let next = || {
-            Some(match backlog.has_changes().then(|| backlog.take_chunk())? {
+            Some(match backlog.has_changes().then(|| backlog.take_chunk(Timestamp::MAX))? {
                 (ChunkContent::Writes(writes), version) => (writes.len(), 0, version.0),
                 (ChunkContent::DeleteSpans(spans), version) => (0, spans.len(), version.0),
             })
@@ -167,10 +172,17 @@ mod tests {
     fn a_chunk_has_only_whole_versions() {
         let mut backlog = backlog(vec![put(3, "x", 1), put(5, "x", 1), put(8, "x", 1)], 6).unwrap();
         assert_eq!(chunks(&mut backlog), [(2, 0, 6)]);
-        assert_eq!(backlog.take_chunk().1, Timestamp(6));
+        assert_eq!(backlog.take_chunk(Timestamp::MAX).1, Timestamp(6));
         backlog.add(ExportChanges { changes: vec![put(8, "y", 1)], complete_version: 20 }).unwrap();
         assert_eq!(chunks(&mut backlog), [(2, 0, 20)]);
         assert_eq!(backlog.bytes, 0);
+    }
+
+    #[test]
+    fn versions_that_the_oracle_has_not_passed_wait_for_a_later_chunk() {
+        let mut backlog = backlog(vec![put(3, "x", 1), put(8, "x", 1)], 9).unwrap();
+        assert_eq!(backlog.take_chunk(Timestamp(8)).1, Timestamp(7));
+        assert_eq!(backlog.oldest_version(), Some(Timestamp(8)));
     }
 
     #[test]

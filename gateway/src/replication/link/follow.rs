@@ -2,10 +2,11 @@
 
 use super::backlog::Backlog;
 use super::run::Run;
+use crate::backup::deadline;
 use crate::replication::error::LinkError;
 use crate::replication::position::Cursor;
 use crate::replication::remote::Session;
-use crate::transaction::{ChunkContent, TwoWay};
+use crate::transaction::{ChunkContent, TwoWay, await_oracle};
 use futures::FutureExt as _;
 use rangedb_proto::v1::replication_link::State;
 use rangedb_replication::{Phase, Position};
@@ -47,7 +48,12 @@ pub(super) async fn follow(
             backlog.add(message?)?;
         }
         let has_changes = backlog.has_changes();
-        let (content, version) = backlog.take_chunk();
+        // With a source whose clock is ahead, a chunk of all changes would always end in the future.
+        let before = match backlog.oldest_version().filter(|_| sent_after.is_some()) {
+            Some(oldest) => await_oracle(&run.cluster.0.dispatcher, oldest, deadline()).await?,
+            None => Timestamp::MAX,
+        };
+        let (content, version) = backlog.take_chunk(before);
         if !has_changes && (version <= reached || Instant::now() < idle_commit_at) {
             continue;
         }

@@ -12,7 +12,7 @@ use rangedb_placement_client::PlacementClient;
 use rangedb_proto::internal::v1::placement_backups_client::PlacementBackupsClient;
 use rangedb_proto::internal::v1::transaction_step::{CheckIntents, Kind};
 use rangedb_proto::internal::v1::{CheckWriteGuardsRequest, CheckWriteGuardsResponse};
-use rangedb_types::{NodeId, Span, Timestamp};
+use rangedb_types::{NodeId, RangeId, Span, Timestamp};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -57,7 +57,15 @@ pub async fn final_version(
         Kind::CheckIntents(CheckIntents { start: start.clone(), end: end.clone(), version })
     };
     let spans = [(Bytes::from(span.start.clone()), Bytes::from(span.end.clone()))];
-    Box::pin(for_each_range(dispatcher, &spans, deadline, &step)).await?;
+    let checked = Box::pin(for_each_range(dispatcher, &spans, deadline, &step)).await;
+    checked.map_err(|failure| match failure {
+        // The step writes nothing.
+        Failure::OutcomeUnknown { .. } => Failure::RangeUnavailable {
+            range_id: RangeId(0),
+            why: "its open transactions could not be checked".to_owned(),
+        },
+        failure => failure,
+    })?;
     // The transactions of the last intents may have committed above the first timestamp.
     dispatcher.timestamp(deadline).await
 }
