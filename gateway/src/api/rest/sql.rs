@@ -25,7 +25,7 @@ use serde_json::value::RawValue;
 use std::convert::Infallible;
 use std::sync::Arc;
 use tokio::time::Instant;
-use tonic::Status;
+use tonic::{Code, Status};
 use utoipa::ToSchema;
 
 /// Maximum length of the rows of one document. A stream has no limit.
@@ -90,13 +90,21 @@ pub async fn query(State(rest): State<Arc<Rest>>, request: Request) -> Result<Re
         body::receive_json(&call, body, &rest.memory).await?;
     let parameters = parameters.into_iter().map(|json| json.get().to_owned()).collect();
     let message = QueryRequest { sql, parameters, context, no_index };
-    let mut response = rest.queries.query(call.request(message)).await?;
+    let mut response = rest.queries.query(call.request(message)).await.map_err(problem_of)?;
     let received = response.extensions_mut().remove::<ResponseReservation>().unwrap_or_default();
     let parts = Parts { parts: response.into_inner(), received, memory: rest.memory.clone() };
     if list::accepts_lines(&call.headers) {
         return Ok(parts.into_lines());
     }
     parts.into_document().await
+}
+
+/// A query writes nothing, so its timeout leaves no outcome unknown.
+fn problem_of(status: Status) -> Problem {
+    if status.code() == Code::DeadlineExceeded {
+        return Problem::new(StatusCode::GATEWAY_TIMEOUT, "timeout", status.message());
+    }
+    status.into()
 }
 
 /// The responses of the service.
@@ -112,7 +120,7 @@ impl Parts {
     async fn into_document(mut self) -> Result<Response, Problem> {
         let (mut rows, mut reserved) = (String::from("["), CallReservation::default());
         let mut rest = QueryResponse::default();
-        while let Some(part) = self.parts.next().await.transpose()? {
+        while let Some(part) = self.parts.next().await.transpose().map_err(problem_of)? {
             let more = rows_bytes_max(&part);
             self.reserve_rows(&mut reserved, rows.len() + more).await?;
             rows.reserve_exact(more);
@@ -177,7 +185,7 @@ impl Parts {
 
     /// The lines of the next part that has any; `None` after the last one.
     async fn next_lines(&mut self, sent: &ResponseReservation) -> Result<Option<Vec<u8>>, Problem> {
-        while let Some(part) = self.parts.next().await.transpose()? {
+        while let Some(part) = self.parts.next().await.transpose().map_err(problem_of)? {
             let length = rows_bytes_max(&part) + other_bytes_max(&part);
             let reservation = answer::reserve(&self.memory, length).await?;
             let text = lines_of(part, length)?;
