@@ -77,7 +77,7 @@ class Generator:
         items = keys + self.aggregates()
         order = random.sample([it for it in items if not it[0].startswith("avg")], random.randint(0, 1))
         ours, theirs = f"{ours} GROUP BY {', '.join(paths)}", f"{theirs} GROUP BY {', '.join(columns)}"
-        return self.select(items, ours, theirs, order, list(columns), random.choice([None, None, 1, 10]))
+        return self.select(items, ours, theirs, order, list(columns), random.choice([None, None, None, 0, 1, 10]))
 
     def select(self, items, ours, theirs, order, ties, limit):
         ours = f"SELECT {', '.join(it[0] for it in items)} {ours}"
