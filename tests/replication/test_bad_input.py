@@ -128,12 +128,12 @@ class BadInput(RegionsTest):
         self.assert_no_link(west, "named")
 
     def stall_copy(self, name, *flags):
-        """Begins a copy that stops after its first chunk, because a key space of the target is full."""
-        for key in [*(f"a{it}" for it in range(5)), "z/1", "z/2"]:
-            self.east.put(f"{name}/{key}", key * (MIB // len(key)))
-        self.west.cli("admin", "keyspaces", "set", f"{name}/z/", "--bytes-max", "1MiB")
+        """Begins a copy that loses its source after the first chunk."""
+        for number in range(8):
+            self.east.put(f"{name}/a{number}", str(number) * MIB)
+        self.wan.cut_after(6 * MIB)
         self.west.cli(*self.offer(name), *flags)
-        return self.west.wait_for_link(name, lambda it: it["copied_keys"] and it["error"], "has stalled")
+        return self.west.wait_for_link(name, lambda it: it["copied_keys"], "has copied a chunk")
 
     def test_a_promotion_during_the_first_copy(self):
         west = self.west
@@ -142,10 +142,10 @@ class BadInput(RegionsTest):
         west.replication("pause", "early")
         self.assertIn("before its copy has ended", west.refusal("admin", "replication", "promote", "early"))
         self.assertIn("the link `early` copies", west.call("GET", "/keys/early/a0", timeout_ms=1000).text)
-        west.cli("admin", "keyspaces", "remove", "early/z/")
+        self.wan.heal()
         west.replication("resume", "early")
         self.assert_follows("early")
-        self.assertEqual(west.link("early")["copied_keys"], 8)
+        self.assertEqual(west.link("early")["copied_keys"], 9)
         west.replication("promote", "early")
 
     def test_keys_that_an_unfinished_copy_has_replaced_can_be_rewound(self):

@@ -78,6 +78,27 @@ class Features(RegionsTest):
         west.catch_up("mixed", east)
         self.assertEqual(west.dump("mixed/"), {"mixed/cache/own": "west", "mixed/z": "east"})
 
+    def test_a_key_space_that_begins_or_ceases_to_evict_leaves_no_unnoticed_difference(self):
+        east, west = self.east, self.west
+        both, one = (
+            ["admin", "keyspaces", "set", f"late/{it}/", "--bytes-max", "8MiB", "--evict", "lru"] for it in "ab"
+        )
+        east.put("late/b/key", "1")
+        west.follow(east, "late", "late/")
+        east.cli(*both)
+        self.assertIn("pause it", west.refusal(*both))
+        for cache, state in ((both, "following"), (one, "needs_resync")):
+            west.replication("pause", "late")
+            west.cli(*cache)
+            west.replication("resume", "late")
+            link = west.catch_up("late", east) if cache is both else west.wait_for_state("late", state)
+            self.assertEqual(link["state"], state)
+        self.assertIn("need a new copy", east.refusal("admin", "keyspaces", "remove", "late/a/"))
+        self.assertIn("evicts keys here", west.refusal("admin", "replication", "resync", "late"))
+        west.cli("admin", "keyspaces", "remove", "late/b/")
+        west.replication("resync", "late", "--wait")
+        self.assertEqual(self.assert_equal("late"), {"late/b/key": "1"})
+
     def test_rewinds_and_restores_of_the_source_arrive_and_those_of_the_standby_are_refused(self):
         east, west, backups = self.east, self.west, self.east.folder / "backups"
         moment = east.put_many({"past/a": "1", "past/b": "1"})

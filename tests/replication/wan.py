@@ -4,6 +4,7 @@ Must not know: what is sent. Threads block on sockets and queues, so an idle lin
 """
 
 import contextlib
+import math
 import queue
 import socket
 import threading
@@ -33,7 +34,7 @@ class Wan:
         self.delay, self.sent_bytes, self.cuts = delay, 0, 0
         self.refuses, self.flows = False, threading.Event()
         self.listeners, self.connections = [], set()
-        self.flows.set()
+        self.heal()
 
     def proxy(self, target):
         """The address at which the other region reaches `target`."""
@@ -52,8 +53,12 @@ class Wan:
         for connection in list(self.connections):
             hang_up(connection)
 
+    def cut_after(self, more_bytes):
+        """Stops the data silently, once so many more bytes are delivered."""
+        self.bytes_max = self.sent_bytes + more_bytes
+
     def heal(self):
-        self.refuses = False
+        self.refuses, self.bytes_max = False, None
         self.flows.set()
 
     def close(self):
@@ -98,4 +103,6 @@ class Wan:
             with contextlib.suppress(OSError):
                 sink.sendall(data)
                 self.sent_bytes += len(data)
+            if self.sent_bytes >= (self.bytes_max or math.inf):
+                self.flows.clear()
         hang_up(sink)

@@ -1,6 +1,6 @@
 //! The requests of administrators about links and exports that exist. Each may be repeated after any failure.
 
-use super::create::check_no_cycle;
+use super::create::{check_keyspaces, check_no_cycle};
 use super::error::LinkError;
 use super::position::Cursor;
 use super::registry::Replication;
@@ -61,11 +61,13 @@ impl Replication {
     pub async fn resync(&self, name: String) -> Result<ReplicationLink, LinkError> {
         let link = self.stored().await?.records.link(&name)?.clone();
         link.check_not_promoted()?;
-        let credentials = self.stored_with(link.id).await?.credentials;
-        let remote = Remote::new(&name, &link.source, &credentials, self.0.cluster_id().await?)?;
+        let stored = self.stored_with(link.id).await?;
+        let remote =
+            Remote::new(&name, &link.source, &stored.credentials, self.0.cluster_id().await?)?;
         let (_, export) = remote.connect().await?;
         link.check_prefix(&export.prefix)?;
         check_no_cycle(&export)?;
+        check_keyspaces(&stored, &export, false)?;
         let stored = self.change(&Change::Resync { id: link.id, copy: link.copy }).await?;
         self.link_status(&stored.records, &name).await
     }

@@ -94,7 +94,7 @@ fn credentials(given: LinkCredentials) -> Result<Credentials, Failure> {
     })
 }
 
-fn check_keyspaces(
+pub(super) fn check_keyspaces(
     stored: &Stored,
     export: &DescribeExportResponse,
     two_way: bool,

@@ -101,7 +101,10 @@ impl State {
                 changed(self.set_keyspace_tier(prefix, *tier))
             }
             Command::RemoveKeyspace { prefix } => match self.keyspace(&prefix.0) {
-                Some(_) => (DONE, vec![(keyspace::meta_key(&prefix.0), None)]),
+                Some(_) => changed(
+                    self.check_replicated_eviction(&prefix.0, keyspace::Eviction::None)
+                        .map(|()| (keyspace::meta_key(&prefix.0), None)),
+                ),
                 None => {
                     let prefix = prefix.0.escape_ascii().to_string();
                     rejected(Rejection::UnknownKeyspace { prefix })

@@ -97,6 +97,7 @@ impl State {
 
     pub(super) fn set_keyspace(&self, rules: &Keyspace) -> Result<Change, Rejection> {
         self.check_keyspace(rules)?;
+        self.check_replicated_eviction(&rules.prefix.0, rules.eviction)?;
         let tier = self.keyspace(&rules.prefix.0).and_then(|known| known.tier);
         Ok(put(meta_key(&rules.prefix.0), &Keyspace { tier, ..rules.clone() }))
     }

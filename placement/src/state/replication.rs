@@ -6,7 +6,7 @@
 use super::command::Rejection;
 use super::hold::{HOLD_TTL_MAX, Hold};
 use super::meta::{Change, put};
-use super::{HOLDS, NEXT_ID, State};
+use super::{Eviction, HOLDS, NEXT_ID, State};
 use rangedb_replication::{
     Change as ReplicationChange, Context, Credentials, Export, Link, LinkState, Records,
 };
@@ -101,6 +101,19 @@ impl State {
         let is_renewed = link.progress.error.is_empty() || self.hold(link.id).is_none();
         (is_renewed && version >= context.oldest_kept)
             .then(|| put_hold(&Hold { hold_id: link.id, version, expires, purpose }))
+    }
+
+    /// Checks the eviction that a key space is to have; `Eviction::None` also for its removal.
+    pub(super) fn check_replicated_eviction(
+        &self,
+        prefix: &[u8],
+        eviction: Eviction,
+    ) -> Result<(), Rejection> {
+        let evicts = eviction != Eviction::None;
+        if evicts == self.keyspace(prefix).is_some_and(|it| it.eviction != Eviction::None) {
+            return Ok(());
+        }
+        self.replication().check_eviction_change(prefix, evicts).map_err(Rejection::Replication)
     }
 
     /// Stops the links and exports that must not continue across a recovery.

@@ -182,6 +182,29 @@ impl Records {
         }
     }
 
+    /// Checks that a key space may begin or cease to evict. Links leave out those that do.
+    ///
+    /// # Errors
+    /// The keys of the two clusters would differ, and no link would report it.
+    pub fn check_eviction_change(&self, prefix: &[u8], evicts: bool) -> Result<(), Rejection> {
+        // A link compares the key spaces of both clusters when it is resumed.
+        let is_ready = |it: &Link| match it.state {
+            LinkState::NeedsResync | LinkState::Damaged | LinkState::Promoted { .. } => true,
+            _ => evicts && it.is_paused,
+        };
+        let link = self.links.iter().find(|it| !is_ready(it) && overlaps(&it.prefix, prefix));
+        let export = self.exports.iter().find(|it| !evicts && overlaps(&it.prefix, prefix));
+        match (link.map(|it| &it.name), export.map(|it| &it.name)) {
+            (Some(name), _) if evicts => refuse(format!(
+                "the link `{name}` writes these keys; pause it, let the key space evict in both clusters, and resume it"
+            )),
+            (Some(name), _) | (_, Some(name)) => refuse(format!(
+                "`{name}` leaves this key space out because it evicts, so its keys would need a new copy; first end the replication with `admin replication remove {name}`"
+            )),
+            (None, None) => Ok(()),
+        }
+    }
+
     /// A link that writes keys with this prefix.
     fn link_at(&self, prefix: &[u8]) -> Option<&Link> {
         self.links.iter().find(|link| !link.is_promoted() && overlaps(&link.prefix, prefix))

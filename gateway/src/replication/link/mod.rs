@@ -5,6 +5,7 @@ mod copy;
 mod follow;
 mod run;
 
+use super::create::check_keyspaces;
 use super::error::LinkError;
 use super::position::Cursor;
 use super::registry::Replication;
@@ -107,6 +108,8 @@ async fn attempt(run: &Run, is_copy_void: &mut bool) -> Result<(), LinkError> {
     let is_copying = run.state() == LinkState::Copying;
     let position = cursor.position.as_ref().filter(|position| position.copy == link.copy);
     link.check_prefix(&export.prefix)?;
+    let same_caches = check_keyspaces(&run.cluster.stored().await?, &export, false);
+    same_caches.map_err(|error| LinkError::Gap(error.to_string()))?;
     if is_copying && (*is_copy_void || position.is_none_or(|it| it.history_id != export.history_id))
     {
         copy::begin(run, &mut cursor, &source).await?;
