@@ -35,7 +35,7 @@ struct ImportBorder {
     why: &'static str,
 }
 
-const CRATES: [CrateBorder; 15] = [
+const CRATES: [CrateBorder; 16] = [
     CrateBorder {
         folder: "common/replication",
         forbidden: &["tokio", "tonic", "rangedb-proto", "rand"],
