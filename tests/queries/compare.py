@@ -139,8 +139,9 @@ def compare(db, data, count, seed):
         expected = sqlite.execute(query.theirs).fetchall()
         statistics = check(db, query, expected, no_index=False)
         check(db, query, expected, no_index=True)
-        used.update(statistics["indexes"])
-        seen["used an index"] += bool(statistics["indexes"])
+        indexes = set(statistics["indexes"]) - {"_key"}
+        used |= indexes
+        seen["used an index"] += bool(indexes)
         seen["read several ranges"] += statistics["ranges"] > 1
         seen["returned several rows"] += len(expected) > 1
     print(f"{count} queries on {written} rows are equal to SQLite {sqlite3.sqlite_version}: {dict(seen)}")
