@@ -1,9 +1,10 @@
 //! The patterns of `LIKE`, `starts_with` and `contains`.
 //!
 //! A pattern is cut at each `%`. Its first part must begin the string and its last part must end it. Each of the others
-//! takes its leftmost match, so nothing is tried twice.
+//! takes its leftmost match, so the time is linear in the length of the string.
 
 use crate::limits::WILDCARD_PART_BYTES_MAX;
+use std::iter::once;
 
 /// A pattern without `%`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -90,9 +91,7 @@ impl Part {
 
     fn strip_start<'a>(&self, text: &'a [u8]) -> Option<&'a [u8]> {
         self.tails.iter().try_fold(text.strip_prefix(&self.head[..])?, |rest, tail| {
-            let rest = rest.get(1..)?;
-            let more = rest.iter().take(3).take_while(|byte| !begins_character(**byte)).count();
-            rest[more..].strip_prefix(&tail[..])
+            after_character(rest.get(1..)?).strip_prefix(&tail[..])
         })
     }
 
@@ -111,7 +110,26 @@ impl Part {
         if self.tails.is_empty() {
             return memchr::memmem::find(text, &self.head).map(|at| &text[at + self.head.len()..]);
         }
-        let mut starts = (0..text.len()).filter(|at| begins_character(text[*at]));
-        starts.find_map(|at| self.strip_start(&text[at..]))
+        // Shift-And (Baeza-Yates and Gonnet): bit n of the state is set if the last bytes match n + 1 of the part.
+        let (mut literals, mut wildcards) = ([0_u64; 256], 0_u64);
+        let tails = self.tails.iter().flat_map(|tail| once(None).chain(tail.iter().map(Some)));
+        for (at, byte) in self.head.iter().map(Some).chain(tails).enumerate() {
+            *byte.map_or(&mut wildcards, |byte| &mut literals[usize::from(*byte)]) |= 1 << at;
+        }
+        let (mut state, whole) = (0_u64, 1_u64 << (self.size() - 1));
+        let end = text.iter().position(|byte| {
+            let advanced = (state << 1) | 1;
+            // A wildcard takes the first byte of a character, and stays on its other bytes.
+            let any = wildcards & if begins_character(*byte) { advanced } else { state };
+            state = (advanced & literals[usize::from(*byte)]) | any;
+            state & whole != 0
+        })?;
+        let rest = &text[end + 1..];
+        Some(if wildcards & whole == 0 { rest } else { after_character(rest) })
     }
+}
+
+/// The text without the bytes that belong to a character before it.
+fn after_character(text: &[u8]) -> &[u8] {
+    &text[text.iter().take(3).take_while(|byte| !begins_character(**byte)).count()..]
 }

@@ -22,5 +22,5 @@ pub const ROW_BYTES_MAX: usize = 20 << 20;
 pub const JSON_DEPTH_MAX: usize = 100;
 /// An index holds so many bytes of a string.
 pub const INDEXED_STRING_BYTES_MAX: usize = 256;
-/// A part of a `LIKE` pattern between two `%` that contains `_`. It is tried at every position of a string.
+/// A part of a `LIKE` pattern between two `%` that contains `_`. The state of its search is a `u64`.
 pub const WILDCARD_PART_BYTES_MAX: usize = 64;

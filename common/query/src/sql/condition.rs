@@ -3,7 +3,8 @@
 use super::lexer::Kind;
 use super::parameters::Parameter;
 use super::parser::{Parsed, Parser};
-use crate::filter::{Comparison, Filter, Operand};
+use super::unsupported;
+use crate::filter::{Comparison, Filter, Operand, Source};
 use crate::like::Pattern;
 use crate::limits::NESTING_MAX;
 use crate::value::Value;
@@ -52,6 +53,16 @@ impl Parser<'_> {
     }
 
     fn predicate(&mut self) -> Parsed<Filter> {
+        let first = self.peek();
+        let filter = self.any_predicate()?;
+        match mismatch(&filter) {
+            Some(message) => Err(self.error(first, message)),
+            None => Ok(filter),
+        }
+    }
+
+    fn any_predicate(&mut self) -> Parsed<Filter> {
+        let first = self.peek();
         let left = self.operand()?;
         if let Some(comparison) = comparison(self.peek().text) {
             self.advance();
@@ -75,6 +86,13 @@ impl Parser<'_> {
             Filter::Like(left, self.pattern()?)
         } else if is_negated {
             return Err(self.unexpected("IN, BETWEEN or LIKE"));
+        } else if matches!(left, Operand::Constant(Value::Number(_) | Value::String(_))) {
+            return Err(match unsupported::refusal(&self.peek()) {
+                Some(_) => self.unexpected("a comparison"),
+                None => {
+                    self.error(first, "a number or a string is no condition; write TRUE or FALSE")
+                }
+            });
         } else {
             Filter::Compare(left, Comparison::EQUAL, Operand::Constant(Value::Boolean(true)))
         };
@@ -129,6 +147,22 @@ impl Parser<'_> {
         }
         Pattern::like(&pattern, escape).map_err(|message| self.error(token, message))
     }
+}
+
+/// Refuses a comparison of `_version` with a string, which never holds: JSON shows versions as strings elsewhere.
+fn mismatch(filter: &Filter) -> Option<&'static str> {
+    let is_version = |operand: &Operand| *operand == Operand::Source(Source::Version);
+    let is_string = |operand: &Operand| matches!(operand, Operand::Constant(Value::String(_)));
+    let is_wrong = match filter {
+        Filter::Compare(a, _, b) => {
+            (is_version(a) && is_string(b)) || (is_string(a) && is_version(b))
+        }
+        Filter::In(a, values) => is_version(a) && matches!(values.last(), Some(Value::String(_))),
+        Filter::Not(filter) => return mismatch(filter),
+        Filter::And(filters) => return filters.iter().find_map(mismatch),
+        _ => false,
+    };
+    is_wrong.then_some("_version is a number, and cannot be compared with a string")
 }
 
 fn joined(mut filters: Vec<Filter>, join: fn(Vec<Filter>) -> Filter) -> Filter {

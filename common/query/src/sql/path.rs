@@ -27,6 +27,10 @@ impl Parser<'_> {
                 return Ok(if first.text == KEY { Source::Key } else { Source::Version });
             }
             Kind::Word if first.text == VALUE => Vec::new(),
+            Kind::Word if [KEY, VERSION, VALUE].iter().any(|name| first.is(name)) => {
+                let message = "write _key, _version and _value in lower case, and a field of such a name in double quotes";
+                return Err(self.error(first, message));
+            }
             Kind::Word if !is_reserved(first.text) => vec![Step::Member(first.content())],
             Kind::Name => vec![Step::Member(first.content())],
             _ => return Err(self.unexpected("a field")),
@@ -134,7 +138,10 @@ impl FieldPath {
 
 fn needs_quotes(name: &str, is_first: bool) -> bool {
     let is_word = name.starts_with(begins_word) && name.chars().all(continues_word);
-    !is_word || (is_first && (is_reserved(name) || [KEY, VERSION, VALUE].contains(&name)))
+    !is_word
+        || (is_first
+            && (is_reserved(name)
+                || [KEY, VERSION, VALUE].iter().any(|it| it.eq_ignore_ascii_case(name))))
 }
 
 impl fmt::Display for FieldPath {
