@@ -15,6 +15,7 @@ const INDEXES_MAX: usize = 100;
 const INDEXES_PER_KEY_MAX: usize = 8;
 const FIELDS_MAX: usize = 4;
 const NAME_BYTES_MAX: usize = 64;
+const KEY_LOOKUP: &str = "_key";
 /// Of the prefix, and of a field.
 const PART_BYTES_MAX: usize = 256;
 
@@ -45,6 +46,8 @@ impl IndexDefinition {
             format!(
                 "the name of an index has from 1 to {NAME_BYTES_MAX} letters, digits, `_`, `-` and `.`"
             )
+        } else if name == KEY_LOOKUP {
+            format!("plans use the name `{KEY_LOOKUP}` for lookups of keys; choose another one")
         } else if prefix.starts_with(SYSTEM_PREFIX) {
             "keys that begin with `_/` belong to the system; choose another prefix".to_owned()
         } else if !(1..=FIELDS_MAX).contains(&fields.len()) {
@@ -186,6 +189,7 @@ mod tests {
         for (name, prefix, fields, words) in [
             ("", "p", "a", "from 1 to 64"),
             ("a/b", "p", "a", "letters"),
+            ("_key", "p", "a", "choose another"),
             ("j", "_/x", "a", "system"),
             ("j", "p", "", "has 0"),
             ("j", "p", "a b c d e", "has 5"),
