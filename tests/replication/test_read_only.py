@@ -74,13 +74,8 @@ class ReadOnly(RegionsTest):
         east, west = self.east, self.west
         east.put("nodes/a", "1")
         west.must("GET", "/keys", prefix="nodes/", gateway=1)
-        with paused(west.gateways[1]):
-            addresses = west.native, west.http
-            west.native, west.http = west.native[:1], west.http[:1]
-            try:
-                west.follow(east, "nodes", "nodes/")
-            finally:
-                west.native, west.http = addresses
+        with paused(west.gateways[1]), west.without_gateway(1):
+            west.follow(east, "nodes", "nodes/")
         self.assert_refused("PUT", "/keys/nodes/a", "x", gateway=1)
         for node in west.nodes:
             node.kill()
@@ -123,7 +118,7 @@ class Position(RegionsTest):
         archive.mkdir()
         west.cli("admin", "backup", "schedule", archive, "--log")
 
-        east.must("DELETE", "/keys", prefix="")
+        east.cli("delete", "--range", "", "")
         self.assert_keys({})
         last = {"B": "3", "b": "4"}
         east.put_many(last)
@@ -142,7 +137,7 @@ class Position(RegionsTest):
 
         west.catch_up("all", east)
         promoted = west.replication("promote", "all")
-        west.must("DELETE", "/keys", prefix="")
+        west.cli("delete", "--range", "", "")
         west.cli("admin", "reclaim", "")
         self.assertEqual(west.dump(), {})
         self.assertEqual(west.replication("promote", "all"), promoted)

@@ -20,14 +20,16 @@ use axum::extract::{Request, State};
 use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use rangedb_json::VersionJson;
+use rangedb_proto::error::detail_of;
 use rangedb_proto::v1::consistency::{Level, Stale};
+use rangedb_proto::v1::error_detail::Kind;
 use rangedb_proto::v1::key_value_server::KeyValue as _;
 use rangedb_proto::v1::{Consistency, DeleteRequest, GetRequest, PutRequest, RequestContext};
 use rangedb_service::Period;
 use rangedb_service::calls::ResponseReservation;
 use rangedb_types::limits::VALUE_BYTES_MAX;
 use std::sync::Arc;
-use tonic::Code;
+use tonic::Status;
 
 /// The time until a key expires, in milliseconds. Missing if it does not.
 const EXPIRES_HEADER: &str = "expires-in-ms";
@@ -143,11 +145,13 @@ pub async fn patch(State(rest): State<Arc<Rest>>, request: Request) -> Result<Re
         PutRequest { key, condition, context, ttl_ms, keep_value: true, ..PutRequest::default() };
     match rest.key_value.put(call.request(message)).await {
         // The service treats a missing key like a condition that does not hold.
-        Err(status) if !is_conditional && status.code() == Code::FailedPrecondition => {
-            Err(absent().into())
-        }
+        Err(status) if !is_conditional && is_failed_condition(&status) => Err(absent().into()),
         written => Ok(written_response(written?.into_inner().version)),
     }
+}
+
+fn is_failed_condition(status: &Status) -> bool {
+    matches!(detail_of(status).and_then(|detail| detail.kind), Some(Kind::ConditionFailed(_)))
 }
 
 /// The time to live in the query; 0: the key does not expire.
