@@ -24,6 +24,8 @@ isolate=(unshare --net --mount --pid --fork --kill-child --mount-proc)
 "$repository/deploy/setup.sh" etcd
 "$repository/deploy/setup.sh" kubernetes
 TMPDIR=$(mktemp -d)
-trap 'rm -rf "$TMPDIR"' EXIT
 export RANGEDB_BIN_DIR TMPDIR
-"${isolate[@]}" python3 "$script" "${@:3}"
+"${isolate[@]}" python3 "$script" "${@:3}" &
+# `unshare` ignores SIGINT and SIGTERM.
+trap 'jobs -p | xargs -r kill -KILL; wait; rm -rf "$TMPDIR"' EXIT
+wait $!

@@ -211,10 +211,10 @@ def test_scaling_and_repairs_by_hand_lose_no_write(bed):
         bed.cli("hand", "admin", "nodes", "remove", last)
         bed.kubectl("delete", "pvc", "data-hand-storage-3")
 
-        delete_volume(bed, "hand-placement-0")
+        bed.lose_volume("data-hand-placement-0")
         bed.wait("the lost member is removed", lambda: bed.cli("hand", "admin", "placement", "remove", 1, check=False))
         upgrade(bed, "hand", "placement.ids={4,2,3}", wait=())
-        bed.kubectl("delete", "pod", "hand-placement-0")
+        delete_volume(bed, "hand-placement-0")
         address = f"hand-placement-0.hand-placement.{bed.namespace}.svc.cluster.local:8281"
         bed.wait("the member is added", lambda: bed.cli("hand", "admin", "placement", "add", 4, address, check=False))
         wait_until_ready(bed, "hand-placement-0")
