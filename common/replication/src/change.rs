@@ -1,6 +1,6 @@
 //! Changes of links and exports, and why placement refuses one.
 
-use crate::link::{LinkProgress, LinkState, Source};
+use crate::link::{LinkProgress, LinkState, Source, Start};
 use rangedb_types::Timestamp;
 use rangedb_types::text::excerpt;
 use serde::{Deserialize, Serialize};
@@ -22,20 +22,6 @@ impl fmt::Debug for Credentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Credentials(..)")
     }
-}
-
-/// How a link gets its first position.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Start {
-    /// By a copy into a prefix without keys.
-    Empty,
-    /// By a copy that replaces the keys.
-    Overwrite,
-    /// At the end of a switch. The source was promoted with the keys that this cluster had at `received`.
-    Switch { version: Timestamp, history_id: u64, received: Timestamp },
-    /// The source is a standby of this cluster, and both will be written.
-    TwoWay { version: Timestamp, history_id: u64 },
 }
 
 /// What a link is created with.

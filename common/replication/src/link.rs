@@ -1,6 +1,5 @@
 //! The record of a link, which the target stores.
 
-use crate::change::Start;
 use rangedb_backup_jobs::Lease;
 use rangedb_types::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -28,6 +27,20 @@ pub struct Link {
     pub switch_id: u64,
     pub lease: Lease,
     pub progress: LinkProgress,
+}
+
+/// How a link gets its first position.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Start {
+    /// By a copy into a prefix without keys.
+    Empty,
+    /// By a copy that replaces the keys.
+    Overwrite,
+    /// At the end of a switch. The source was promoted with the keys that this cluster had at `received`.
+    Switch { version: Timestamp, history_id: u64, received: Timestamp },
+    /// The source is a standby of this cluster, and both will be written.
+    TwoWay { version: Timestamp, history_id: u64 },
 }
 
 /// The cluster from which a link pulls.

@@ -1,8 +1,8 @@
 //! The changes of links that administrators request.
 
 use super::{Context, RECORDS_MAX, Records, refuse};
-use crate::change::{NewLink, Rejection, Start, check_name};
-use crate::link::{Direction, Link, LinkProgress, LinkState};
+use crate::change::{NewLink, Rejection, check_name};
+use crate::link::{Direction, Link, LinkProgress, LinkState, Start};
 use rangedb_backup_jobs::Lease;
 use rangedb_types::Timestamp;
 use rangedb_types::text::excerpt;
@@ -133,7 +133,7 @@ impl Records {
 }
 
 impl Link {
-    /// Takes the endpoints of a repeated creation, and its wish for two ways.
+    /// Takes the endpoints of a repeated creation, and its request for two ways.
     fn update(&mut self, new: &NewLink) -> Result<(), Rejection> {
         let name = &self.name;
         if self.source.cluster_id != new.source.cluster_id {
