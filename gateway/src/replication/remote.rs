@@ -220,7 +220,9 @@ impl Session {
         let (address, name) = (&self.address, &self.reader.name);
         let cause = std::iter::successors(status.source(), |error| (*error).source()).last();
         let text = cause.map_or_else(|| status.message().to_owned(), ToString::to_string);
-        let text = printable(&shortened(&text, TEXT_BYTES_MAX)).into_owned();
+        // The TLS library appends the address of its manual.
+        let text = text.split_once(": https://").map_or(text.as_str(), |(before, _)| before);
+        let text = printable(&shortened(text, TEXT_BYTES_MAX)).into_owned();
         if let Some(Kind::VersionTooOld(_)) = detail_of(status).and_then(|detail| detail.kind) {
             return LinkError::Gap(
                 "the source no longer has the changes that the link needs: its hold has ended, or it was recovered"
