@@ -53,7 +53,7 @@ class Region:
         # The gateways, as the other region reaches them.
         self.remote = [wan.proxy(it) for it in self.native]
         self.processes, self.nodes, self.gateways, self.local = [], [], [], threading.local()
-        self.usable = range(gateways)
+        self.usable, self.connections = range(gateways), []
         folder.mkdir()
 
     def start(self):
@@ -108,6 +108,8 @@ class Region:
         """The loss of the region."""
         for process in self.processes:
             process.kill()
+        for connection in self.connections:
+            connection.close()
 
     def restart(self):
         for process in self.processes:
@@ -162,6 +164,7 @@ class Region:
         connections = self.local.__dict__
         if address not in connections:
             connections[address] = http.client.HTTPSConnection(address, context=self.tls)
+            self.connections.append(connections[address])
         connection, query = connections[address], {"timeout_ms": 30_000, **query}
         connection.timeout = query["timeout_ms"] / 1000 + 1
         headers = {"Authorization": self.bearer, "Content-Type": "application/json", **(headers or {})}

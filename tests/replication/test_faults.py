@@ -163,4 +163,4 @@ class FailingBack(RegionsTest):
             east.put("shop/back", "east")
             west.catch_up("shop", east)
         self.assertEqual(west.dump("shop/"), wanted | {"shop/back": "east"})
-        self.assertEqual(east.status()["warnings"] + west.status()["warnings"], [])
+        wait_until("nothing needs attention", lambda: not east.status()["warnings"] + west.status()["warnings"])

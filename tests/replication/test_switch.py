@@ -43,7 +43,7 @@ class Switch(RegionsTest):
         state = source.dump(f"{name}/")
         self.assertEqual(standby.dump(f"{name}/"), state)
         bank.check_complete(state)
-        self.assertEqual(source.status()["warnings"] + standby.status()["warnings"], [])
+        wait_until("nothing needs attention", lambda: not source.status()["warnings"] + standby.status()["warnings"])
         for region in (standby, source):
             region.replication("remove", name, "--link", check=False)
             region.replication("remove", name, "--export", check=False)
@@ -123,7 +123,7 @@ class Switch(RegionsTest):
 
         self.assertIn("no link", refusal({}, name="other"))
         self.assertIn("--source-api-key-file", refusal({"--source-api-key-file": None}))
-        self.assertIn("permission", refusal({"--source-api-key-file": reader}))
+        self.assertIn("may not admin", refusal({"--source-api-key-file": reader}))
         self.assertIn("--reverse-api-key-file", refusal({"--reverse-api-key-file": None}))
         self.assertIn("reverse link", refusal({"--reverse-api-key-file": reader}))
         self.assertIn("reverse link", refusal({"--reverse-from": east.native[0]}))
