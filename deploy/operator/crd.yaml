@@ -50,6 +50,14 @@ spec:
                     back after that.
                   type: string
                   maxLength: 512
+                firstMemberIds:
+                  description: >-
+                    The id of the member in each pod of placement, for claims of a cluster that ran without the operator.
+                    Read only while the operator has recorded no ids. Default: 1, 2, 3 …
+                  type: array
+                  maxItems: 5
+                  x-kubernetes-list-type: set
+                  items: {type: integer, minimum: 1}
                 replicationFactor:
                   description: Replicas of each range. The operator keeps the cluster's setting at this value.
                   type: integer

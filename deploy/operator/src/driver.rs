@@ -50,7 +50,9 @@ impl Driver {
             let mut group = Group {
                 kind,
                 name: name(manifest).to_owned(),
-                workload: workload.is_object().then(|| objects::read_workload(workload, resource)),
+                workload: workload
+                    .is_object()
+                    .then(|| objects::read_workload(workload, resource, manifest)),
                 pods: Default::default(),
                 claims: Default::default(),
             };

@@ -6,12 +6,13 @@
 use crate::resource::quantity_bytes;
 use crate::state::{Claim, Leaving, Members, ObjectId, Pod, Workload};
 use serde_json::{Value, json};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 
 pub const INSTANCE_LABEL: &str = "app.kubernetes.io/instance";
 const COMPONENT_LABEL: &str = "app.kubernetes.io/component";
 /// On a claim: `CLUSTER_ID/ID`.
 pub const LEAVING: &str = "rangedb.io/leaving";
-/// On a workload and the trial pod: the UID and the generation of the resource from which it was made.
+/// On a workload and the trial pod: a hash of what it was made from.
 const APPLIED: &str = "rangedb.io/applied";
 /// On a workload: the image as the resource names it. Admission controllers may rewrite that of a container.
 const IMAGE: &str = "rangedb.io/image";
@@ -44,11 +45,17 @@ fn is_deleted(object: &Value) -> bool {
     !object["metadata"]["deletionTimestamp"].is_null()
 }
 
-fn version(resource: &Value) -> String {
-    format!("{}/{}", id(resource).uid, resource["metadata"]["generation"])
+/// Another build may hash differently, which only repeats a write that changes nothing.
+fn version(resource: &Value, manifest: &Value) -> String {
+    let inputs = (id(resource).uid, text(&resource["spec"]["image"]), manifest);
+    format!("{:016x}", BuildHasherDefault::<DefaultHasher>::new().hash_one(inputs))
 }
 
-pub fn read_workload(object: &Value, resource: &Value) -> Workload {
+fn gateway_manifest(resource: &Value) -> &Value {
+    &resource["spec"]["workloads"]["gateway"]
+}
+
+pub fn read_workload(object: &Value, resource: &Value, manifest: &Value) -> Workload {
     let (metadata, spec, status) = (&object["metadata"], &object["spec"], &object["status"]);
     let replicas = count(&spec["replicas"]);
     let is_rolling = object["kind"] == "Deployment"
@@ -57,7 +64,7 @@ pub fn read_workload(object: &Value, resource: &Value) -> Workload {
         replicas,
         ready: count(&status["readyReplicas"]),
         image: text(&metadata["annotations"][IMAGE]).to_owned(),
-        is_applied: metadata["annotations"][APPLIED] == version(resource),
+        is_applied: metadata["annotations"][APPLIED] == version(resource, manifest),
         is_observed: status["observedGeneration"] == metadata["generation"] && !is_rolling,
     }
 }
@@ -81,7 +88,8 @@ pub fn read_pod(object: &Value, workload: &Value) -> Pod {
 }
 
 pub fn read_trial(object: &Value, resource: &Value) -> Pod {
-    let is_outdated = object["metadata"]["annotations"][APPLIED] != version(resource);
+    let is_outdated =
+        object["metadata"]["annotations"][APPLIED] != version(resource, gateway_manifest(resource));
     Pod { is_outdated, ..read_pod(object, &Value::Null) }
 }
 
@@ -180,7 +188,7 @@ fn template(resource: &Value, manifest: &Value) -> Value {
 pub fn workload(resource: &Value, manifest: &Value, existing: &Value, replicas: u32) -> Value {
     let mut object = manifest.clone();
     object["metadata"]["ownerReferences"] = json!([reference(resource)]);
-    object["metadata"]["annotations"][APPLIED] = version(resource).into();
+    object["metadata"]["annotations"][APPLIED] = version(resource, manifest).into();
     object["metadata"]["annotations"][IMAGE] = resource["spec"]["image"].clone();
     let spec = &mut object["spec"];
     spec["replicas"] = replicas.into();
@@ -204,11 +212,11 @@ pub fn trial_name(resource: &Value) -> String {
 
 /// A gateway that neither the Service nor the Deployment selects, and that placement lists under the name of its pod.
 pub fn trial_pod(resource: &Value) -> Value {
-    let mut pod = template(resource, &resource["spec"]["workloads"]["gateway"]);
+    let mut pod = template(resource, gateway_manifest(resource));
     (pod["apiVersion"], pod["kind"]) = ("v1".into(), "Pod".into());
     pod["metadata"]["name"] = trial_name(resource).into();
     pod["metadata"]["labels"][COMPONENT_LABEL] = "trial".into();
-    pod["metadata"]["annotations"][APPLIED] = version(resource).into();
+    pod["metadata"]["annotations"][APPLIED] = version(resource, gateway_manifest(resource)).into();
     pod["metadata"]["ownerReferences"] = json!([reference(resource)]);
     if let Some(arguments) =
         pod.pointer_mut("/spec/containers/0/args").and_then(Value::as_array_mut)
@@ -219,4 +227,67 @@ pub fn trial_pod(resource: &Value) -> Value {
         arguments.extend(["--advertise".into(), format!("{}:8081", trial_name(resource)).into()]);
     }
     pod
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn resource(image: &str) -> Value {
+        let containers = json!([{ "image": "old", "args": ["--advertise", "a:1", "--x"] }, { "image": "proxy" }]);
+        let template = json!({ "spec": { "containers": containers } });
+        let storage = json!({ "kind": "StatefulSet", "spec": { "template": template, "volumeClaimTemplates": [2] } });
+        let workloads =
+            json!({ "storage": storage, "gateway": { "spec": { "template": template } } });
+        json!({ "metadata": { "name": "db", "uid": "u" }, "spec": { "image": image, "workloads": workloads } })
+    }
+
+    #[test]
+    fn a_workload_gets_the_image_and_keeps_other_containers_and_its_claim_templates() {
+        let (first, second) = (resource("first"), resource("second"));
+        let manifest = &first["spec"]["workloads"]["storage"];
+        let object =
+            workload(&first, manifest, &json!({ "spec": { "volumeClaimTemplates": [1] } }), 4);
+        let images = items(&object["spec"]["template"]["spec"]["containers"])
+            .iter()
+            .map(|it| text(&it["image"]));
+        assert_eq!(images.collect::<Vec<_>>(), ["first", "proxy"]);
+        assert_eq!(object["spec"]["volumeClaimTemplates"], json!([1]));
+        assert_eq!(
+            [&first, &second].map(|it| read_workload(&object, it, manifest).is_applied),
+            [true, false]
+        );
+    }
+
+    #[test]
+    fn the_trial_is_no_gateway_of_the_service_and_advertises_its_name() {
+        let pod = trial_pod(&resource("new"));
+        assert_eq!(pod["metadata"]["labels"][COMPONENT_LABEL], "trial");
+        assert_eq!(
+            pod["spec"]["containers"][0]["args"],
+            json!(["--x", "--advertise", "db-trial:8081"])
+        );
+        assert_eq!(
+            ["new", "newer"].map(|it| read_trial(&pod, &resource(it)).is_outdated),
+            [false, true]
+        );
+    }
+
+    #[test]
+    fn the_failure_of_a_container_is_the_last_line_of_its_program() {
+        let ended = |message| {
+            failure(
+                &json!({ "lastState": { "terminated": { "message": message, "exitCode": 137 } } }),
+            )
+        };
+        assert_eq!(
+            ended("INFO a\nrangedb-placement: why\nINFO b\n").unwrap(),
+            "rangedb-placement: why"
+        );
+        assert_eq!(ended("").unwrap(), "it ended with exit code 137");
+        assert_eq!(
+            failure(&json!({ "state": { "waiting": { "reason": "ContainerCreating" } } })),
+            None
+        );
+    }
 }

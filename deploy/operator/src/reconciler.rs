@@ -25,13 +25,13 @@ pub struct Reconciler {
     /// The name of the resource.
     name: String,
     generation: Value,
-    /// The last step, and why it has failed.
-    last: Option<(Step, Option<String>)>,
+    /// The steps of the last round, with their results.
+    last: Vec<(Step, Event)>,
 }
 
 impl Reconciler {
     pub const fn new(driver: Driver, name: String) -> Self {
-        Self { driver, name, generation: Value::Null, last: None }
+        Self { driver, name, generation: Value::Null, last: Vec::new() }
     }
 
     /// Never returns. It may be dropped at any moment.
@@ -71,26 +71,33 @@ impl Reconciler {
         }
         let state = self.driver.observe(&resource).await?;
         let plan = plan(&state);
-        let repeated = self.last.take().filter(|(step, _)| plan.step.as_ref() == Some(step));
+        let mut repeated = std::mem::take(&mut self.last);
+        repeated.retain(|(step, _)| plan.steps.contains(step));
         let now = format!("{:.0}", Timestamp::now());
-        let failure = repeated.as_ref().and_then(|(_, failure)| failure.as_deref());
+        let failure =
+            repeated.iter().find(|(_, result)| result.is_warning).map(|it| &*it.1.message);
         let status = status::status(&state, &plan, failure, &now);
-        if status != state.status || plan.step.is_some() {
+        if status != state.status || !plan.steps.is_empty() {
             resource["status"] = json!(status);
             self.driver.kubernetes.replace_status(&self.name, &resource).await?;
         }
         let mut events = status::events(&state.status, &status);
-        let mut pause = if plan.blockers.is_empty() { IDLE } else { WAITING };
-        if let Some(step) = plan.step {
+        let pause = match plan.steps.len() {
+            0 if plan.blockers.is_empty() => IDLE,
+            0 => WAITING,
+            count if count == repeated.len() => REPEATING,
+            _ => Duration::ZERO,
+        };
+        for step in plan.steps {
             let failure = match self.driver.execute(&resource, &state, &step.action).await {
                 Ok(()) | Err(Error::Conflict(_)) => None,
                 Err(error) => Some(error.to_string()),
             };
-            if repeated.as_ref().is_none_or(|(_, before)| *before != failure) {
-                events.push(event_of(&step, failure.as_deref()));
+            let result = event_of(&step, failure.as_deref());
+            if repeated.iter().all(|(_, before)| *before != result) {
+                events.push(result.clone());
             }
-            pause = if repeated.is_some() { REPEATING } else { Duration::ZERO };
-            self.last = Some((step, failure));
+            self.last.push((step, result));
         }
         for event in &events {
             self.driver.publish(&resource, event, &now).await;

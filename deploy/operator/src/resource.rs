@@ -14,6 +14,8 @@ pub struct Spec {
     pub image: String,
     #[serde(default)]
     pub finalise_image: String,
+    #[serde(default)]
+    pub first_member_ids: Vec<u64>,
     pub replication_factor: u32,
     pub allow_downtime: bool,
     pub paused: bool,

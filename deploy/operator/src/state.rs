@@ -38,7 +38,7 @@ pub struct Workload {
     pub replicas: u32,
     pub ready: u32,
     pub image: String,
-    /// It was made from this generation of the resource.
+    /// It has the manifest and the image of the resource.
     pub is_applied: bool,
     /// Its controller has seen the last change. For gateways: and has replaced all pods.
     pub is_observed: bool,

@@ -24,7 +24,7 @@ pub fn one_line(message: &str) -> String {
     shortened(&printable(&message.replace('\n', "; ")), MESSAGE_BYTES_MAX).into_owned()
 }
 
-/// `failure`: why the step of the plan has failed the last time. `now` is in the format of RFC 3339.
+/// `failure`: the words for a step of the plan that has failed the last time. `now` is in the format of RFC 3339.
 pub fn status(state: &State, plan: &Plan, failure: Option<&str>, now: &str) -> Status {
     let (previous, cluster) = (&state.status, state.cluster());
     let problems = problems(state);
@@ -59,7 +59,7 @@ pub fn status(state: &State, plan: &Plan, failure: Option<&str>, now: &str) -> S
         gateway: ready(&state.gateway, state.spec.gateway.replicas),
         conditions: conditions.into(),
         problems,
-        skipped_release: match plan.step.as_ref().map(|step| &step.action) {
+        skipped_release: match plan.steps.first().map(|step| &step.action) {
             Some(Action::RecordSkippedRelease(skipped)) => Some(skipped.clone()),
             _ => previous.skipped_release.clone().filter(|it| it.image == state.spec.image),
         },
@@ -89,8 +89,8 @@ fn accepted(plan: &Plan) -> Verdict {
 
 fn reconciled(state: &State, plan: &Plan, failure: Option<&str>) -> Verdict {
     let upgrade = state.cluster().map(|cluster| &cluster.upgrade);
-    let (holds, reason, message) = match (&plan.step, failure, &plan.refusal) {
-        (Some(step), Some(why), _) => (false, "Failing", format!("cannot {}: {why}", step.message)),
+    let (holds, reason, message) = match (plan.steps.first(), failure, &plan.refusal) {
+        (_, Some(failure), _) => (false, "Failing", failure.to_owned()),
         (Some(step), None, _) => (false, step.reason, step.message.clone()),
         (None, _, Some(why)) => (false, "ImageRefused", why.clone()),
         _ if !plan.blockers.is_empty() => (false, "Waiting", plan.blockers.join("; ")),
@@ -123,6 +123,10 @@ fn event_of(problem: &Problem) -> Event {
 
 /// One event for each rule of the doctor that begins to warn, for a refusal, and for each condition that holds again.
 pub fn events(before: &Status, after: &Status) -> Vec<Event> {
+    // While a new cluster starts, everything is missing.
+    if after.cluster_id.is_empty() {
+        return Vec::new();
+    }
     let is_new = |problem: &&Problem| {
         before
             .problems

@@ -3,9 +3,6 @@
 {{- $name := .Release.Name }}
 {{- $this := list . "operator" }}
 {{- $metadata := include "rangedb.metadata" (append $this "operator") }}
-{{- if .Values.placement.ids }}
-  {{- fail "placement.ids is set, but the operator chooses the ids of the members: remove it" }}
-{{- end }}
 apiVersion: rangedb.io/v1alpha1
 kind: RangeDBCluster
 metadata:
@@ -16,6 +13,7 @@ metadata:
 spec:
   image: {{ include "rangedb.image" . | quote }}
   finaliseImage: {{ .Values.operator.finaliseImage | quote }}
+  firstMemberIds: {{ toJson .Values.placement.ids }}
   replicationFactor: {{ .Values.replicationFactor }}
   allowDowntime: {{ .Values.operator.allowDowntime }}
   paused: {{ .Values.operator.paused }}

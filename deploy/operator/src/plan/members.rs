@@ -1,7 +1,7 @@
 //! The members of placement. The ids in their ConfigMap change first, and the quorum then follows them.
 //!
-//! With ids 1, 2, 3 and an empty volume under pod 0: the ids become 4, 2, 3; member 1 is removed; pod 0 restarts as
-//! member 4; member 4 is added.
+//! With ids 1, 2, 3 and an empty volume under pod 0: the ids become 4, 2, 3; member 1 is removed; its claim is deleted,
+//! because the start as member 1 has written that id to the new folder; pod 0 returns, and member 4 is added.
 
 use super::{Planner, Stage, step};
 use crate::action::Action;
@@ -38,6 +38,9 @@ impl<'a> Planner<'a> {
         let State { spec, placement, members, .. } = self.state;
         let mut ids = match members {
             Some(members) => members.ids.clone(),
+            None if placement.workload.is_none() && !spec.first_member_ids.is_empty() => {
+                spec.first_member_ids.clone()
+            }
             None if placement.workload.is_none() => (1..=spec.placement.replicas.into()).collect(),
             None if self.state.cluster().is_some() => (1..=placement.replicas().into()).collect(),
             None => {
@@ -75,8 +78,11 @@ impl<'a> Planner<'a> {
             let (name, pod) = (placement.pod_name(ordinal), placement.pods.get(&ordinal));
             let refused = pod.filter(|it| !it.is_running && !it.is_deleted).and_then(refused_id);
             let listed = self.quorum().find(|(at, _)| *at == ordinal).map(|(_, member)| member);
+            let claim = placement.claims.get(&ordinal);
+            let has_claim = claim.is_some_and(|it| it.leaving.is_none() && !it.is_deleted);
             match (listed, pod) {
                 (Some(old), _) if old.id != id => {
+                    self.mark_claim(placement, ordinal, old.id)?;
                     let message =
                         format!("remove placement member {}, whose volume is lost", old.id);
                     return step(Action::RemoveMember(old.id), "ReplacingMember", message);
@@ -88,12 +94,7 @@ impl<'a> Planner<'a> {
                     return self.write_members(ids, "ReplacingMember", &change);
                 }
                 (Some(member), _) if member.role != "learner" => {}
-                // A new pod reads the ConfigMap at once, and does not wait for the back-off of the old one.
-                (_, Some(pod)) if refused.is_some_and(|old| old != id) => {
-                    let message = format!("restart pod {name} as placement member {id}");
-                    return step(Action::DeletePod(pod.id.clone()), "ReplacingMember", message);
-                }
-                (_, Some(pod)) if pod.is_running && !pod.is_deleted => {
+                (_, Some(pod)) if pod.is_running && !pod.is_deleted && has_claim => {
                     let message = format!("add pod {name} as placement member {id}");
                     return step(Action::AddMember { ordinal, id }, "AddingMember", message);
                 }

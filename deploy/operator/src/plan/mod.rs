@@ -21,7 +21,9 @@ use std::ops::ControlFlow::{self, Break, Continue};
 /// The resource is fulfilled if there is no step, blocker or refusal.
 #[derive(Debug, Default)]
 pub struct Plan {
-    pub step: Option<Step>,
+    /// The first is the next step of a change. The others depend on no step and may fail for long, so they are made
+    /// beside it.
+    pub steps: Vec<Step>,
     /// What the operator waits for.
     pub blockers: Vec<String>,
     /// Why the image of the resource is not used.
@@ -33,14 +35,17 @@ type Stage = ControlFlow<Option<Step>>;
 
 struct Planner<'a> {
     state: &'a State,
+    side_steps: Vec<Step>,
     blockers: Vec<String>,
     refusal: Option<String>,
 }
 
 pub fn plan(state: &State) -> Plan {
-    let mut planner = Planner { state, blockers: Vec::new(), refusal: None };
+    let mut planner =
+        Planner { state, side_steps: Vec::new(), blockers: Vec::new(), refusal: None };
     let step = planner.run_stages().break_value().flatten();
-    Plan { step, blockers: planner.blockers, refusal: planner.refusal }
+    let steps = step.into_iter().chain(planner.side_steps).collect();
+    Plan { steps, blockers: planner.blockers, refusal: planner.refusal }
 }
 
 fn step(action: Action, reason: &'static str, message: String) -> Stage {
@@ -64,6 +69,7 @@ impl Planner<'_> {
         self.replace_members()?;
         self.delete_unused_claims()?;
         if accepted.is_continue() {
+            self.grow_claims();
             self.apply_workloads()?;
             self.restart_stopped_pods()?;
             self.add_nodes()?;
@@ -76,7 +82,7 @@ impl Planner<'_> {
         self.unless_blocked(Self::restart_outdated_pod)?;
         self.unless_blocked(Self::replace_gateways)?;
         self.unless_blocked(Self::finalise)?;
-        self.grow_claims()
+        Continue(())
     }
 
     fn unless_blocked(&mut self, stage: fn(&mut Self) -> Stage) -> Stage {
@@ -87,7 +93,10 @@ impl Planner<'_> {
     fn apply_workloads(&mut self) -> Stage {
         let State { spec, placement, storage, gateway, members, .. } = self.state;
         let Some(members) = members else { return Continue(()) };
-        let first_replicas = [members.ids.len() as u32, spec.storage.replicas];
+        // After a new installation, the claims of the previous one may have replicas.
+        let used = storage.claims.iter().filter(|(_, it)| it.leaving.is_none() && !it.is_deleted);
+        let nodes = used.map(|(ordinal, _)| ordinal + 1).fold(spec.storage.replicas, u32::max);
+        let first_replicas = [members.ids.len() as u32, nodes];
         for (group, replicas) in [placement, storage].into_iter().zip(first_replicas) {
             match &group.workload {
                 None => self.apply(group.kind, replicas)?,

@@ -1,7 +1,7 @@
 //! Storage nodes. One leaves in this order: mark its claim, drain it, stop its pod, remove it, delete the claim.
 
 use super::{Planner, Stage, step};
-use crate::action::Action;
+use crate::action::{Action, Step};
 use crate::state::State;
 use rangedb_diagnosis::{ServerKind, is_live};
 use rangedb_proto::v1::NodeStatus;
@@ -60,12 +60,20 @@ impl<'a> Planner<'a> {
             let Some((_, successor)) = others.next() else { continue };
             let (id, pod) = (lost.node_id, self.state.storage.pod_name(ordinal));
             let cause = format!("pod {pod} has a new volume and is node {} now", successor.node_id);
-            return if self.replicas_on(lost) == 0 {
-                step(Action::RemoveNode(id), "ReplacingNode", format!("remove node {id}: {cause}"))
-            } else {
-                let message = format!("rebuild the replicas of node {id}: {cause}");
-                step(Action::DrainNode(id), "ReplacingNode", message)
-            };
+            if self.replicas_on(lost) == 0 {
+                let message = format!("remove node {id}: {cause}");
+                return step(Action::RemoveNode(id), "ReplacingNode", message);
+            }
+            let mut pending = self.state.cluster().into_iter().flat_map(|it| &it.status.pending);
+            let obstacle = pending.next().map(|it| format!("; {}", it.reason)).unwrap_or_default();
+            let message = format!("rebuild the replicas of node {id}: {cause}{obstacle}");
+            self.blockers.push(format!("node {id} is lost"));
+            // The drain does not show in the state of a silent node, so it is repeated.
+            self.side_steps.push(Step {
+                action: Action::DrainNode(id),
+                reason: "ReplacingNode",
+                message,
+            });
         }
         Continue(())
     }

@@ -1,9 +1,10 @@
 //! Claims: those whose volume is lost, those that are no longer used, and those that are too small.
 
 use super::{Planner, Stage, step};
-use crate::action::Action;
+use crate::action::{Action, Step};
 use crate::resource::quantity_bytes;
 use crate::state::{Claim, Group, Leaving, State};
+use rangedb_diagnosis::ServerKind;
 use rangedb_diagnosis::rolling::majority_blocker;
 use std::ops::ControlFlow::Continue;
 
@@ -57,7 +58,7 @@ impl Planner<'_> {
         let silent = self.state.survey.of_kind(group.kind).filter(|it| it.report.is_err());
         let mut others = silent.filter(|it| group.ordinal(&it.address) != Some(ordinal));
         let is_counted = |id| match cluster.node(id) {
-            _ if group.kind == self.state.placement.kind => {
+            _ if group.kind == ServerKind::Placement => {
                 cluster.status.placement.iter().any(|it| it.id == id && it.role != "down")
             }
             node => node.is_some_and(rangedb_diagnosis::is_live),
@@ -69,8 +70,10 @@ impl Planner<'_> {
     pub(super) fn delete_unused_claims(&self) -> Stage {
         for group in [&self.state.placement, &self.state.storage] {
             for (&ordinal, claim) in group.claims.iter().filter(|(_, claim)| !claim.is_deleted) {
-                let is_in_use =
-                    ordinal < group.replicas() && group.kind == self.state.placement.kind;
+                // The StatefulSet would make a new claim for a member's pod that is about to go.
+                let members = self.state.members.as_ref().map_or(0, |it| it.ids.len() as u32);
+                let is_in_use = group.kind == ServerKind::Placement
+                    && (members..group.replicas()).contains(&ordinal);
                 if let Some(id) = self.removed_owner(group, ordinal, claim).filter(|_| !is_in_use) {
                     let (name, kind) = (&claim.id.name, group.kind.name());
                     let message = format!("delete claim {name}, since {kind}/{id} was removed");
@@ -100,24 +103,26 @@ impl Planner<'_> {
         if claim.leaving.as_ref() == Some(&leaving) {
             return Continue(());
         }
-        let message = format!("mark claim {} for deletion after its data has moved", claim.id.name);
-        step(Action::MarkClaim(claim.id.clone(), leaving), "Scaling", message)
+        let message = format!(
+            "mark claim {} for deletion once {}/{id} is removed",
+            claim.id.name,
+            group.kind.name()
+        );
+        step(Action::MarkClaim(claim.id.clone(), leaving), "MarkingClaim", message)
     }
 
-    /// The last stage, because a storage class may refuse it for good.
-    pub(super) fn grow_claims(&self) -> Stage {
+    pub(super) fn grow_claims(&mut self) {
         let State { spec, placement, storage, .. } = self.state;
         for (group, wanted) in [(placement, &spec.placement), (storage, &spec.storage)] {
             let size = &wanted.volume_size;
-            for (_, claim) in group.claims.range(..wanted.replicas) {
-                let is_small = claim.size_bytes.is_some_and(|it| Some(it) < quantity_bytes(size));
-                if is_small && !claim.is_deleted {
-                    let message = format!("grow claim {} to {size}", claim.id.name);
-                    let action = Action::GrowClaim(claim.id.clone(), size.clone());
-                    return step(action, "GrowingClaim", message);
-                }
-            }
+            let mut claims = group.claims.range(..wanted.replicas).map(|(_, claim)| claim);
+            let is_small = |bytes| Some(bytes) < quantity_bytes(size);
+            let small = claims.find(|it| it.size_bytes.is_some_and(is_small) && !it.is_deleted);
+            self.side_steps.extend(small.map(|claim| Step {
+                action: Action::GrowClaim(claim.id.clone(), size.clone()),
+                reason: "GrowingClaim",
+                message: format!("grow claim {} to {size}", claim.id.name),
+            }));
         }
-        Continue(())
     }
 }

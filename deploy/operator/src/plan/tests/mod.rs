@@ -1,3 +1,5 @@
+//! Scenarios for the decisions, each run to its end in the model of `world`.
+
 mod world;
 
 use super::plan;
@@ -86,10 +88,7 @@ fn pods_with_replicas_return_after_their_statefulset_was_scaled_by_hand() {
     let mut world = five_nodes(2);
     world.spec.storage.replicas = 3;
     world.workloads.get_mut(&Node).unwrap().replicas = 3;
-    assert_eq!(
-        plan(&world.state()).step.unwrap().action,
-        Action::Scale { kind: Node, replicas: 5 }
-    );
+    assert_eq!(plan(&world.state()).steps[0].action, Action::Scale { kind: Node, replicas: 5 });
 }
 
 #[test]
@@ -104,11 +103,11 @@ fn a_claim_stays_unless_this_cluster_has_removed_its_node() {
         (mark("c", 999), true),
     ] {
         world.claims.entry((Node, 7)).or_default().0.leaving = leaving;
-        assert_eq!(plan(&world.state()).step.is_some(), goes);
+        assert_eq!(plan(&world.state()).steps.is_empty(), !goes);
     }
     let mut state = world.state();
     state.survey.cluster = Err("no leader".into());
-    assert_eq!(plan(&state).step, None);
+    assert_eq!(plan(&state).steps, []);
 }
 
 #[test]
@@ -202,7 +201,10 @@ fn a_deleted_claim_is_kept_while_a_majority_needs_it_even_if_downtime_is_allowed
     world.workloads.values_mut().for_each(|it| (it.image, it.is_applied) = ("v2".into(), true));
     world.lagging.insert(world.claims[&(Node, 1)].1);
     let plan = plan(&world.state());
-    assert!(plan.step.is_none() && plan.blockers[0].contains("would have no majority"), "{plan:?}");
+    assert!(
+        plan.steps.is_empty() && plan.blockers[0].contains("would have no majority"),
+        "{plan:?}"
+    );
 }
 
 #[test]
@@ -215,7 +217,13 @@ fn the_ids_of_members_are_not_reused_and_survive_the_loss_of_their_configmap() {
     assert_eq!(world.ids(Placement), [1, 2, 3, 6, 7]);
     world.members = None;
     complete(&mut world);
-    assert_eq!(world.members.unwrap().ids, [1, 2, 3, 6, 7]);
+    assert_eq!(world.members.take().unwrap().ids, [1, 2, 3, 6, 7]);
+    // A new installation on the claims of one without the operator.
+    world.workloads.clear();
+    world.spec.first_member_ids = vec![1, 2, 3, 6, 7];
+    world.pods.clear();
+    complete(&mut world);
+    assert_eq!(world.ids(Placement), [1, 2, 3, 6, 7]);
 }
 
 #[test]
@@ -228,6 +236,23 @@ fn claims_grow_and_a_pause_holds_everything() {
     complete(&mut world);
     let sizes: Vec<_> = world.claims.values().map(|(claim, _)| claim.size_bytes.unwrap()).collect();
     assert_eq!(sizes, [1024, 1024, 1024, 2048, 2048, 2048]);
+}
+
+#[test]
+fn a_rebuild_that_is_stuck_does_not_keep_claims_from_growing_or_nodes_from_joining() {
+    let mut world = World::new(12);
+    world.wipe((Node, 0));
+    while world.ids(Node).len() < 4 {
+        world.tick();
+    }
+    world.change(|spec| (spec.storage.volume_size, spec.storage.replicas) = ("2Ki".into(), 4));
+    world.workloads.values_mut().for_each(|workload| workload.is_applied = true);
+    let reasons = |world: &World| -> Vec<_> {
+        plan(&world.state()).steps.iter().map(|it| it.reason).collect()
+    };
+    assert_eq!(reasons(&world), ["Scaling", "GrowingClaim"]);
+    world.spec.storage.replicas = 3;
+    assert_eq!(reasons(&world), ["GrowingClaim", "ReplacingNode"]);
 }
 
 #[test]

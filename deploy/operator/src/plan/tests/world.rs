@@ -41,6 +41,8 @@ pub struct World {
     pub level: u32,
     pub actions: Vec<Action>,
     pub random: Option<StdRng>,
+    /// The claims on which a member was refused, by UID, with the id that it has left there.
+    refused: BTreeMap<String, u64>,
     counter: u64,
 }
 
@@ -222,8 +224,8 @@ impl World {
         let (state, had_majorities) = (self.state(), self.has_majorities());
         let plan = plan(&state);
         self.status = status(&state, &plan, None, "now");
-        // The operator may be killed between the status and the step.
-        if let Some(step) = plan.step.as_ref().filter(|_| self.below(4) != 0) {
+        // The operator may be killed before each step.
+        for step in plan.steps.iter().take(self.below(4) as usize) {
             self.actions.push(step.action.clone());
             self.execute(step.action.clone());
         }
@@ -242,7 +244,7 @@ impl World {
         let mut idle = 0;
         for _ in 0..TICKS_MAX {
             let plan = self.tick();
-            idle = if plan.step.is_some() { 0 } else { idle + 1 };
+            idle = if plan.steps.is_empty() { idle + 1 } else { 0 };
             let is_full = self.replicas.len() == self.spec.replication_factor as usize
                 && self.lagging.is_empty();
             if idle > 300
@@ -340,7 +342,7 @@ impl World {
     fn start(&mut self, slot: Slot) {
         let is_founded = !self.status.cluster_id.is_empty() && !self.replicas.is_empty();
         let (pod, image) = self.pods.get_mut(&slot).unwrap();
-        let owner = &mut self.claims.get_mut(&slot).unwrap().1;
+        let (claim, owner) = self.claims.get_mut(&slot).unwrap();
         let id =
             self.members.as_ref().unwrap().ids.get(slot.1 as usize).copied().unwrap_or_default();
         let is_member = self.listed.contains_key(&(Placement, id));
@@ -350,7 +352,11 @@ impl World {
                 *owner = self.counter;
                 self.listed.insert((Node, *owner), slot.1);
             }
+            Placement if self.refused.get(&claim.id.uid).is_some_and(|old| *old != id) => {
+                return pod.failure = Some("the data folder belongs to another id".into());
+            }
             Placement if *owner == 0 && is_member && is_founded => {
+                self.refused.insert(claim.id.uid.clone(), id);
                 let line = format!(
                     "placement member {id} is known to its cluster with another data folder (…)"
                 );
