@@ -88,7 +88,7 @@ class Killer(Background):
 
     def __init__(self, cluster, random):
         super().__init__(cluster)
-        self.random, self.kills = random, 0
+        self.random, self.kills, self.fruitless = random, 0, 0
 
     def step(self):
         pods = [it for it in list(self.bed.kubelet.pods.values()) if it.name.startswith(f"{RELEASE}-operator-")]
@@ -96,13 +96,20 @@ class Killer(Background):
         process = container.process
         if not process or process.poll() is not None:
             return
-        after_step, deadline = self.random.random() < 0.6, time.monotonic() + self.random.uniform(0, 3)
-        while time.monotonic() < deadline and not self.stopped.wait(0.005):
-            if after_step and b"event" in container.log.read_bytes()[container.log_start :]:
+
+        def has_event():
+            return b"event" in container.log.read_bytes()[container.log_start :]
+
+        # On a busy machine a round takes seconds, so the limit grows until one has ended.
+        deadline = time.monotonic() + self.random.uniform(0, 2 * 1.5**self.fruitless)
+        after_step = self.random.random() < 0.6
+        while time.monotonic() < deadline and not self.stopped.wait(0.02):
+            if after_step and has_event():
                 self.stopped.wait(self.random.choice([0, self.random.uniform(0, 0.3)]))
                 break
+        self.fruitless = 0 if has_event() else self.fruitless + 1
         # Without the pauses between restarts.
-        container.starts = 0
+        container.starts = 1
         process.send_signal(signal.SIGKILL)
         process.wait()
         self.kills += 1

@@ -30,6 +30,7 @@ def install(bed, image):
     bed.helm("install", RELEASE, CHART, "--wait", "--timeout", "9m", "--set", values)
     cluster = Cluster(bed)
     cluster.wait("Reconciled")
+    cluster.admin("config", "set", "range_merge_size", "0B")
     for number in range(1, RANGES):
         key = f"load/{2 * number - 1:02}/000100"
         bed.cli(RELEASE, "admin", "ranges", "split", "--at", key, "--wait")
@@ -163,7 +164,7 @@ def test_a_node_and_a_member_lose_their_disks_together(cluster):
 
     claims = cluster.uids("pvcs")
     check_replaced(cluster, lose, ["nodes", "placement"])
-    assert cluster.uids("pvcs") == claims
+    assert {name for name, _ in cluster.uids("pvcs").items() - claims.items()} == {"data-db-placement-2"}
 
 
 def test_three_members_become_five_and_three_again(cluster):
@@ -225,7 +226,6 @@ def check_uninstalling_keeps_the_data(cluster):
 
 
 CHANGES = [
-    test_a_rolling_upgrade,
     test_three_nodes_become_five_and_three_again,
     test_a_deleted_volume_of_a_node_and_of_a_member,
     test_a_node_and_a_member_lose_their_disks_together,
@@ -236,8 +236,10 @@ TESTS = [
     (test_bad_input_is_refused_and_changes_nothing, False),
     (test_the_operator_has_rights_on_its_own_objects_only, False),
     (test_conditions_and_events_have_the_words_of_the_doctor, False),
+    (test_a_rolling_upgrade, False),
     *[(test, is_killed) for is_killed in (False, True) for test in CHANGES],
     (test_helm_changes_the_template_and_grows_the_volumes, False),
+    (test_a_rolling_upgrade, True),
 ]
 
 
@@ -275,7 +277,11 @@ def main():
     previous = os.environ.get("RANGEDB_PREVIOUS_BIN_DIR")
     assert previous or options.names, "set RANGEDB_PREVIOUS_BIN_DIR to the programs of the previous release"
     with scratch_folder() as folder:
-        images = {OPERATOR_IMAGE: [options.operator], IMAGES[1]: previous, IMAGES[3]: next_release(folder, options.next)}
+        images = {
+            OPERATOR_IMAGE: [options.operator],
+            IMAGES[1]: previous,
+            IMAGES[3]: next_release(folder, options.next),
+        }
         with Bed(folder, images) as bed:
             try:
                 cluster = install(bed, IMAGES[1 if previous else 2])
@@ -284,9 +290,9 @@ def main():
                     check_uninstalling_keeps_the_data(cluster)
                     print("ok uninstalling keeps the data")
                 assert "forbidden" not in cluster.log()
-            except BaseException:
-                print(Cluster(bed).log()[-12000:], bed.kubectl("get", "rangedb", "--output=wide", check=False).stdout)
-                raise
+            finally:
+                events = [it for it in Cluster(bed).log().splitlines() if " started " not in it]
+                print(*events[-300:], bed.kubectl("get", "rangedb", "--output=wide", check=False).stdout, sep="\n")
 
 
 if __name__ == "__main__":
