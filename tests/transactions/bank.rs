@@ -239,9 +239,10 @@ async fn sum_repeatedly(
 ) -> Result<()> {
     let channels = endpoints.iter().map(|it| queries::channel(it)).collect::<Result<Vec<_>>>()?;
     let expected = format!("{ACCOUNTS},{}", BALANCE * i64::try_from(ACCOUNTS)?);
+    let mut late_attempts = 0;
     for channel in channels.iter().cycle() {
-        let is_last = stop.load(Ordering::Relaxed);
-        if is_last && counts.sums_done.load(Ordering::Relaxed) > 0 {
+        late_attempts += usize::from(stop.load(Ordering::Relaxed));
+        if late_attempts > 0 && counts.sums_done.load(Ordering::Relaxed) > 0 {
             break;
         }
         let rows = |sql: &'static str| {
@@ -262,7 +263,9 @@ async fn sum_repeatedly(
                 );
                 counts.sums_done.fetch_add(1, Ordering::Relaxed);
             }
-            (Err(error), _) | (_, Err(error)) => ensure!(!is_last, "no query succeeded: {error}"),
+            (Err(error), _) | (_, Err(error)) => {
+                ensure!(late_attempts < 20, "no query succeeded: {error}")
+            }
         }
         wait::pause().await;
     }

@@ -2,8 +2,8 @@
 
 use crate::encoding::{decode_exact, encode_exact};
 use crate::filter::Source;
+use crate::framing::{take_array, take_part, write_part};
 use crate::number::Number;
-use crate::partial::{take_array, take_part, write_part};
 use crate::sum::{SUM_BYTES_MAX, Sum};
 use crate::value::Value;
 

@@ -6,8 +6,9 @@ use crate::aggregate::{Aggregate, State};
 use crate::encoding::encode_sorted;
 use crate::error::ResultError;
 use crate::filter::{Input, Source};
+use crate::framing::write_part;
 use crate::limits::ROW_BYTES_MAX;
-use crate::partial::{Groups, OVERHEAD_BYTES, SortedRows, write_part};
+use crate::partial::{Groups, OVERHEAD_BYTES, SortedRows};
 use crate::query::{Query, Shape, Sort};
 
 /// What has become of a row.

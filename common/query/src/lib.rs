@@ -12,6 +12,7 @@ mod encoding;
 mod error;
 mod fields;
 mod filter;
+mod framing;
 mod json;
 mod like;
 pub mod limits;

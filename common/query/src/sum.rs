@@ -3,8 +3,8 @@
 //! A sum is an integer of 128 bits, plus a fixed-point number that is wide enough for all doubles (Kulisch's
 //! accumulator), of which only the digits in use are kept. It is rounded once, at the end.
 
+use crate::framing::{take_array, take_part, write_part};
 use crate::number::Number;
-use crate::partial::{take_array, take_part, write_part};
 
 /// Digits have 32 bits. This many lie below the binary point: the smallest double is 2^-1074.
 const FRACTION_DIGITS: usize = 34;

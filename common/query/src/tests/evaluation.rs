@@ -1,3 +1,5 @@
+//! Filters, order, aggregates, and the restrictions from which indexes are read.
+
 use super::{matching, paged, parse, result};
 use crate::{FieldPath, Fields, ResultError, encode_for_index};
 

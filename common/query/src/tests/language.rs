@@ -1,3 +1,5 @@
+//! What the parser accepts, and how it refuses the rest.
+
 use super::{parse, result, result_with};
 use crate::FieldPath;
 use rangedb_types::Span;

@@ -1,3 +1,5 @@
+//! How stored bytes become values, and how those are encoded.
+
 use super::{matching, result};
 use crate::encoding::{decode_exact, encode_exact};
 use crate::{Value, encode_for_index, index_encoding_len};
