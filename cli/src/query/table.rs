@@ -14,8 +14,8 @@ const NULL: &str = "NULL";
 
 struct Column {
     width: usize,
-    /// All cells of the sample are numbers or null.
-    is_numeric: bool,
+    /// Whether all cells of the sample that are not null are numbers; `None` if there are none.
+    is_numeric: Option<bool>,
 }
 
 pub struct Table {
@@ -29,7 +29,7 @@ impl Table {
     pub fn new(names: &[String]) -> Self {
         let names: Vec<String> = names.iter().map(|name| escape(name.as_bytes())).collect();
         let column =
-            |name: &String| Column { width: name.width().min(WIDTH_MAX), is_numeric: true };
+            |name: &String| Column { width: name.width().min(WIDTH_MAX), is_numeric: None };
         Self { columns: names.iter().map(column).collect(), sample: vec![names], sample_bytes: 0 }
     }
 
@@ -41,7 +41,10 @@ impl Table {
         }
         for ((column, json), text) in self.columns.iter_mut().zip(cells).zip(&texts) {
             column.width = column.width.max(text.width().min(WIDTH_MAX));
-            column.is_numeric &= matches!(json.as_bytes().first(), Some(b'-' | b'0'..=b'9' | b'n'));
+            if json != "null" {
+                let is_number = matches!(json.as_bytes().first(), Some(b'-' | b'0'..=b'9'));
+                column.is_numeric = Some(is_number && column.is_numeric != Some(false));
+            }
             self.sample_bytes += text.len();
         }
         self.sample.push(texts);
@@ -60,7 +63,8 @@ impl Table {
         let mut blanks = 0;
         for (column, text) in self.columns.iter().zip(texts) {
             let padding = column.width.saturating_sub(text.width());
-            let (before, after) = if column.is_numeric { (padding, 0) } else { (0, padding) };
+            let (before, after) =
+                if column.is_numeric == Some(true) { (padding, 0) } else { (0, padding) };
             line.extend(std::iter::repeat_n(' ', blanks + before));
             line.push_str(text);
             blanks = after + 2;

@@ -121,7 +121,8 @@ function cellText(json) {
 
 /** @param {Result} result @param {number} seconds */
 function show({ columns, rows, statistics }, seconds) {
-  const isNumeric = (/** @type {number} */ at) => rows.length > 0 && rows.every((row) => /^[-\dn]/.test(row[at]));
+  const isNumeric = (/** @type {number} */ at) =>
+    rows.some((row) => row[at] !== "null") && rows.every((row) => /^[-\dn]/.test(row[at]));
   const classes = columns.map((_, at) => (isNumeric(at) ? ".number" : ""));
   const cell = (/** @type {string} */ json, /** @type {number} */ at) =>
     make(`td${classes[at]}`, json === "null" ? make("span.muted", "NULL") : json[0] === '"' ? JSON.parse(json) : json);
