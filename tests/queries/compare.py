@@ -128,10 +128,15 @@ def compare(db, data, count, seed):
     db.cli("admin", "config", "set", "range_merge_size", "0B")
     for key in data.splits:
         db.cli("admin", "ranges", "split", "--at", data.prefix + key, "--wait")
-    for number, paths in enumerate(data.indexes, start=1):
-        definition = [f"index-{number}", "--prefix", data.prefix, *(f"--field={path}" for path in paths.split())]
-        db.cli("admin", "indexes", "create", *definition, "--wait")
+    creations = [
+        ["admin", "indexes", "create", f"index-{number}", "--prefix", data.prefix, *(f"--field={it}" for it in paths)]
+        for number, paths in enumerate(map(str.split, data.indexes), start=1)
+    ]
+    for creation in creations:
+        db.cli(*creation)
     sqlite = copy_to_sqlite(db, data)
+    for creation in creations:
+        db.cli(*creation, "--wait")
     assert sqlite.execute("SELECT count(*) FROM rows").fetchone() == (written,)
     queries, seen, used = generator_for(sqlite, data, generator), Counter(), set()
     for _ in range(count):
