@@ -122,7 +122,8 @@ class Orders:
         self.add(column, f"equality with {ROWS_PER_CUSTOMER} rows by scan, ms", 1000 * scan_seconds)
         self.add(column, "the same by index, ms", 1000 * index_seconds)
         self.add(column, "the index is faster by a factor of", scan_seconds / index_seconds)
-        self.add(column, "rows examined with the index", max(answer["examined"] for answer, _ in lookups))
+        examined = max(answer["statistics"]["rows_examined"] for answer, _ in lookups)
+        self.add(column, "rows examined with the index", examined)
         self.system.cli("admin", "indexes", "drop", "by-customer", "--yes")
 
     def create_index(self, prefix: str) -> None:
