@@ -24,7 +24,8 @@ pub enum RoundTrip {
     Measured(WindowClass),
     /// The request is large, and takes long by itself.
     Ignored,
-    /// The request may wait for locks, or must not wait in the gateway. It does not count as in flight.
+    /// The request may wait for locks or for the threads of queries, or must not wait in the gateway. It does not count
+    /// as in flight, so it takes no place from others.
     Unlimited,
 }
 
@@ -38,6 +39,7 @@ impl RoundTrip {
             {
                 Self::Unlimited
             }
+            Some(Operation::Query(_)) => Self::Unlimited,
             _ if cost_bytes as u64 > SMALL_BYTES_MAX => Self::Ignored,
             Some(Operation::Get(_)) => Self::Measured(WindowClass::Read),
             Some(Operation::Put(_) | Operation::Delete(_) | Operation::Increment(_)) => {
@@ -363,6 +365,8 @@ mod tests {
         assert_eq!(of(get(), Priority::System, 100), RoundTrip::Unlimited);
         let scan = Operation::Scan(NodeScan::default());
         assert_eq!(of(scan, Priority::Normal, 100), RoundTrip::Ignored);
+        let query = Operation::Query(rangedb_proto::internal::v1::NodeQuery::default());
+        assert_eq!(of(query, Priority::Normal, 100), RoundTrip::Unlimited);
         let kind = Some(Kind::Acquire(transaction_step::Acquire::default()));
         let acquire = Operation::TransactionStep(TransactionStep { kind });
         assert_eq!(of(acquire, Priority::Normal, 100), RoundTrip::Unlimited);

@@ -157,7 +157,8 @@ async fn no_other_request_waits_for_the_threads_of_queries() {
         ..wire::NodeQuery::default()
     });
     let meanwhile = async {
-        crate::testing::until("the pages wait", || node.query_pool.queued_per_thread() >= 8).await;
+        crate::testing::until("the pages wait", || node.query_pool.length().per_thread() >= 8)
+            .await;
         let answers = others.ask(vec![put(&node, "k", "2"), get(&["l"]), scan("", "", 0, 0)]).await;
         assert!(answers.iter().all(|answer| !matches!(answer, Answer::Error(_))), "{answers:?}");
         release.send(()).unwrap();

@@ -36,12 +36,27 @@ struct QueueMetrics {
     wait: &'static Histogram,
 }
 
+/// Tells the length of a queue. A job may hold it, but not the pool, which waits for its threads when it is dropped.
+#[derive(Clone)]
+pub struct QueueLength {
+    jobs: Receiver<Queued>,
+    threads: usize,
+}
+
+impl QueueLength {
+    /// The number of jobs that wait, for each thread.
+    #[must_use]
+    pub fn per_thread(&self) -> usize {
+        self.jobs.len() / self.threads
+    }
+}
+
 /// The pool. Dropping it stops it.
 pub struct ReadPool {
     /// `None` once stopped.
     queue: Mutex<Option<Sender<Queued>>>,
     threads: Mutex<Vec<JoinHandle<()>>>,
-    thread_count: usize,
+    length: QueueLength,
     jobs_begun: Arc<AtomicU64>,
     metrics: QueueMetrics,
 }
@@ -78,13 +93,18 @@ impl ReadPool {
             })
             .collect::<Result<_, _>>()?;
         let (queue, threads) = (Mutex::new(Some(queue)), Mutex::new(threads));
-        Ok(Self { queue, threads, thread_count: count, jobs_begun, metrics })
+        Ok(Self {
+            queue,
+            threads,
+            length: QueueLength { jobs, threads: count },
+            jobs_begun,
+            metrics,
+        })
     }
 
-    /// The number of jobs that wait, for each thread.
     #[must_use]
-    pub fn queued_per_thread(&self) -> usize {
-        self.queue.lock().as_ref().map_or(0, Sender::len) / self.thread_count
+    pub const fn length(&self) -> &QueueLength {
+        &self.length
     }
 
     /// The number of jobs that the threads have begun; `None` while no job waits.

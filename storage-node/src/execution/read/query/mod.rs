@@ -66,17 +66,20 @@ impl Reader {
         deadline: Instant,
     ) -> Result<QueryPage, RequestError> {
         view.check_version(request.at.version, &[], std::slice::from_ref(&request.span))?;
-        let queued = self.query_pool.queued_per_thread();
+        let length = self.query_pool.length().clone();
+        let queued = length.per_thread();
         if queued >= QUEUED_PER_THREAD_MAX {
             // Not `NodeOverloaded`, which would make gateways hold back other requests.
             return Err(RequestError::Overloaded("too many queries wait"));
         }
-        let time = (TURNS_TIME / (queued as u32 + 1)).min(PAGE_TIME_MAX);
         let job = self.query_pool.run(move || {
             let left = deadline.saturating_duration_since(Instant::now());
             if left.is_zero() {
                 return Err(DEADLINE_PASSED);
             }
+            // The first pages of a burst found no queue, and the last ones leave none.
+            let sharing = queued.max(length.per_thread()) as u32 + 1;
+            let time = (TURNS_TIME / sharing).min(PAGE_TIME_MAX);
             page::execute(&view, &request, time.min(left / 2))
         });
         timeout_at(deadline, job).await.map_err(|_| DEADLINE_PASSED)??
