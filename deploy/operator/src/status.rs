@@ -78,16 +78,16 @@ fn problems(state: &State) -> Vec<Problem> {
 }
 
 /// Whether a condition holds, with its reason and message.
-type Verdict = (bool, String, String);
+type ConditionValue = (bool, String, String);
 
-fn accepted(plan: &Plan) -> Verdict {
+fn accepted(plan: &Plan) -> ConditionValue {
     match &plan.refusal {
         Some(why) => (false, "ImageRefused".to_owned(), why.clone()),
         None => (true, "Accepted".to_owned(), "nothing in the resource is refused".to_owned()),
     }
 }
 
-fn reconciled(state: &State, plan: &Plan, failure: Option<&str>) -> Verdict {
+fn reconciled(state: &State, plan: &Plan, failure: Option<&str>) -> ConditionValue {
     let upgrade = state.cluster().map(|cluster| &cluster.upgrade);
     let (holds, reason, message) = match (plan.steps.first(), failure, &plan.refusal) {
         (_, Some(failure), _) => (false, "Failing", failure.to_owned()),
@@ -104,7 +104,7 @@ fn reconciled(state: &State, plan: &Plan, failure: Option<&str>) -> Verdict {
     (holds, reason.to_owned(), message)
 }
 
-fn healthy(problems: &[Problem]) -> Verdict {
+fn healthy(problems: &[Problem]) -> ConditionValue {
     match problems.iter().find(|it| it.severity != "note").map(event_of) {
         Some(worst) => (false, worst.reason, worst.message),
         None => (true, "Healthy".to_owned(), "the cluster is healthy".to_owned()),
