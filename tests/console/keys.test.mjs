@@ -236,7 +236,7 @@ test("a query shows exact numbers and text as text, and an error moves the curso
   assert.equal(await page.$eval("#sql", (it) => it.value.slice(it.selectionStart, it.selectionEnd)), "JOIN");
   await page.fill("#sql", "SELECT * FROM ''");
   await page.click("#run-query");
-  await shows(page, "#query-problem", "permission");
+  await shows(page, "#query-problem", "may not read");
 
   const writes = Array.from({ length: 1001 }, (_, at) => ({ op: "put", key: `sales/many/${at}`, value: "1" }));
   assert.ok((await admin.post("/batch", { data: { writes } })).ok());
