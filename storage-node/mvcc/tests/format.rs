@@ -128,6 +128,10 @@ fn all_fields(out: &mut String, at: Timestamp) {
     line(out, "write record: rollback", &record.encode());
     let record = TombstoneRecord { request_id: RequestId(0), intent: None, end: b"" };
     line(out, "range tombstone: no request id, no end", &record.encode());
+    locks(out, at);
+}
+
+fn locks(out: &mut String, at: Timestamp) {
     let record = LockRecord {
         kind: LockKind::Put,
         pessimistic: true,

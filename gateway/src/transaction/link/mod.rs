@@ -72,7 +72,7 @@ pub async fn commit_chunk(
     deadline: Instant,
 ) -> Result<CommittedChunk, Failure> {
     chunk.normalize();
-    // Otherwise a later write of this cluster could have a smaller stamp: it would win here, and lose there.
+    // Otherwise a later write of this cluster could have a smaller version: it would win here, and lose there.
     let origin = if chunk.two_way.is_some() { chunk.greatest_origin() } else { Timestamp::ZERO };
     let mut id = await_oracle(dispatcher, origin, deadline).await?;
     let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);

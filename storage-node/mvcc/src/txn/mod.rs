@@ -15,8 +15,8 @@ mod key_status;
 mod prewrite;
 mod resolve;
 mod run;
-mod stamp;
 mod status;
+mod two_way;
 
 pub use acquire::{AcquiredLock, acquire};
 pub use check_reads::{CheckedReads, check_reads};
@@ -30,10 +30,10 @@ pub use resolve::{
     scan_intents, transaction_intents,
 };
 pub use run::untouched_keys;
-pub use stamp::{ConflictRule, Link};
 pub use status::{
     PrimaryStatus, PrimaryStatusQuery, SecondaryStatus, check_primary, check_secondaries, renew,
 };
+pub use two_way::{ConflictRule, Link};
 
 use crate::MvccError;
 use crate::record::LockRecord;

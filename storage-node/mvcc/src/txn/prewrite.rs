@@ -4,7 +4,7 @@
 //! becomes an intent ([`PreparedWrite::into_intent`]) or directly a version ([`PreparedWrite::into_version`]).
 
 use super::key_status::{KeyHistory, KeyOutcome, load_key_history};
-use super::stamp::beats_stamp;
+use super::two_way::beats_local;
 use super::{ActionError, Result, Transaction};
 use crate::key::{encode_key, versioned_key};
 use crate::read::expiry_at;
@@ -118,7 +118,7 @@ pub fn prepare_write(
     let content = match (&own, origin.zip(txn.two_way())) {
         // An earlier call has prewritten the key.
         (Some(lock), _) if !lock.pessimistic => Content::Existing,
-        (_, Some((origin, rule))) if !beats_stamp(snapshot, &key, origin.version, rule)? => {
+        (_, Some((origin, rule))) if !beats_local(snapshot, &key, origin.version, rule)? => {
             Content::New(WriteOp::Check)
         }
         _ => Content::New(write_op),

@@ -62,7 +62,7 @@ impl Store {
         let (transaction, commit_ts) = (of_link(at(now), key, Some(rule)), at(now).next());
         let (snapshot, tombstones) = (self.engine.snapshot(), self.tombstones());
         let untouched = untouched_keys(&*snapshot, &tombstones, &transaction, &[key]);
-        assert_eq!(untouched, Ok(vec![false]), "every stamp must be read");
+        assert_eq!(untouched, Ok(vec![false]), "every original version must be read");
         let key = Bytes::copy_from_slice(key);
         let write = prepare_write(&*snapshot, &tombstones, &transaction, key, write).expect("free");
         let has_won = !write.is_check();
@@ -143,7 +143,7 @@ fn a_write_of_a_link_has_its_origin_and_its_expiry_and_no_conflicts() {
 }
 
 #[test]
-fn a_write_must_beat_the_stamp_of_its_key() {
+fn a_write_must_beat_the_original_version_of_its_key() {
     let mut store = Store::open();
     let remote = |ms| replicated(Some("remote".into()), at(ms), None);
     assert!(store.replicate(b"new", remote(1), RULE, 2));
@@ -153,17 +153,17 @@ fn a_write_must_beat_the_stamp_of_its_key() {
     assert_eq!(store.read(b"k", at(22)), Some("local".into()));
     assert_eq!(store.changes(at(10)), [], "a write that lost is no change");
     assert!(store.replicate(b"k", remote(10), ConflictRule { wins_ties: true, ..RULE }, 22));
-    assert!(
-        store.replicate(b"k", remote(11), RULE, 23),
-        "the stamp is the origin, not the version"
-    );
+    assert!(store.replicate(b"k", remote(11), RULE, 23), "the origin counts, not the version");
 
     store.write(&delete(b"deleted", at(10), RequestId(1)));
     assert!(!store.replicate(b"deleted", remote(9), RULE, 24));
     store.put(b"expired", "local", 10);
     store.write(&[expire(b"expired", at(15))]);
     assert!(!store.replicate(b"expired", remote(9), RULE, 25));
-    assert!(store.replicate(b"expired", remote(12), RULE, 26), "an expire record has no stamp");
+    assert!(
+        store.replicate(b"expired", remote(12), RULE, 26),
+        "an expire record has no original version"
+    );
     store.put(b"unsent", "local", 10);
     assert!(store.replicate(b"unsent", remote(9), ConflictRule { sent_after: at(10), ..RULE }, 27));
 }

@@ -42,7 +42,7 @@ impl TransactionStep {
     ) -> Option<Evaluation> {
         let recent = &target.state().recent_transactions;
         match self {
-            // The stamps of keys are only in the engine.
+            // The original versions of keys are only in the engine.
             Self::OnePhaseCommit { transaction, .. } | Self::Prewrite { transaction, .. }
                 if transaction.two_way().is_some() =>
             {

@@ -126,7 +126,7 @@ async fn only_its_own_link_passes_a_guard_and_only_at_the_second_level() {
     node.delete_guarded(Some(link)).await.unwrap();
 }
 
-/// Few keys could be evaluated from memory, and many could be checked together. Both would skip the stamps.
+/// Few keys could be evaluated from memory, and many could be checked together. Both would skip the conflict rule.
 #[tokio::test]
 async fn the_writes_of_a_two_way_link_that_lose_are_counted() {
     let node = TestNode::start();

@@ -1,10 +1,10 @@
 //! The conflict rule of two-way replication: for each key, the write with the greater original version wins.
 //!
-//! The *stamp* of a key is the origin of its newest put or delete, or the version of that record if it was written in
-//! this cluster. Expire records have none: each cluster removes expired values by itself.
+//! The *original version* of a key is the origin of its newest put or delete, or the version of that record if it was
+//! written in this cluster. Expire records have none: each cluster removes expired values by itself.
 //!
-//! Cluster A writes a key at version 10, and cluster B at version 12. On A the write of B beats the stamp 10, and leaves
-//! the stamp 12. On B the write of A does not beat the stamp 12. Both clusters end with the value of B.
+//! Cluster A writes a key at version 10, and cluster B at version 12. On A the write of B beats 10, and is stored with
+//! the origin 12. On B the write of A does not beat 12. Both clusters end with the value of B.
 
 use crate::Result;
 use crate::key::{split_version, versioned_key};
@@ -20,7 +20,7 @@ pub struct Link {
     pub two_way: Option<ConflictRule>,
 }
 
-/// How the writes of a two-way link compare with the stamps of their keys.
+/// How the writes of a two-way link compare with the original versions of their keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConflictRule {
     /// The other cluster has the greater id.
@@ -30,8 +30,8 @@ pub struct ConflictRule {
 }
 
 /// True if a write of the other cluster replaces what the key has. The caller holds the versions above the origins that
-/// may still arrive, so a key without a record has no stamp that could win.
-pub(super) fn beats_stamp(
+/// may still arrive, so a key without a record has no original version that could win.
+pub(super) fn beats_local(
     snapshot: &dyn Snapshot,
     key: &[u8],
     origin: Timestamp,
