@@ -135,14 +135,17 @@ class Auditor(Background):
 
 
 class Cuts(Background):
-    """Cuts the link at random moments: for up to `seconds`, about a quarter of the time."""
+    """Cuts the link at random moments, for up to `seconds`.
+
+    Every fifth pause between cuts is five times as long, because a busy machine needs many seconds to reconnect.
+    """
 
     def __init__(self, wan, seconds=2):
         super().__init__([self.cut], 0)
-        self.wan, self.seconds = wan, seconds
+        self.wan, self.seconds, self.factors = wan, seconds, itertools.cycle((1, 1, 1, 1, 5))
 
     def cut(self, generator):
-        if not self.stopped.wait(generator.uniform(1, 2) * self.seconds):
+        if not self.stopped.wait(generator.uniform(1, 2) * self.seconds * next(self.factors)):
             self.wan.cut(silently=generator.random() < 0.5)
             self.stopped.wait(generator.uniform(0.05, 1) * self.seconds)
             self.wan.heal()

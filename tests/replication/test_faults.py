@@ -3,6 +3,7 @@
 import itertools
 import json
 import os
+import time
 
 from bank import Auditor, Background, Bank, Cuts, kill_for, pause_for
 from harness import wait_until
@@ -36,6 +37,17 @@ class Shelf(Background):
             self.sizes.add(len(values))
 
 
+def split(region, *keys):
+    """A split is refused while its range has no leader."""
+
+    def is_split(key):
+        region.cli("admin", "ranges", "split", "--at", key, "--wait", check=False)
+        return key in [it["start"] for it in region.cli("admin", "ranges", "list", check=False) or []]
+
+    for key in keys:
+        wait_until(f"a range begins at {key}", lambda key=key: is_split(f"bank/{key}"))
+
+
 class Faults(RegionsTest):
     EAST = WEST = {"nodes": 3, "gateways": 2}
 
@@ -51,10 +63,6 @@ class Faults(RegionsTest):
         for region in (east, west):
             region.cli("admin", "config", "set", "range_merge_size", "0B")
 
-        def split(region, *keys):
-            for key in keys:
-                region.cli("admin", "ranges", "split", "--at", f"bank/{key}", "--wait", "--timeout", "100s")
-
         with bank, Auditor(bank, west, 0.1) as auditor, Shelf("bank/shelf/", east, west) as shelf, Cuts(self.wan, 3):
             for number in range(ROUNDS):
                 faults = [
@@ -68,7 +76,8 @@ class Faults(RegionsTest):
                     lambda: self.pause_until_replaced("bank"),
                     lambda n=number: kill_for((west, east)[n % 2].placement, 1),
                 ]
-                for fault in faults:
+                for index, fault in enumerate(faults):
+                    print(f"{time.strftime('%H:%M:%S', time.gmtime())} round {number}, fault {index}", flush=True)
                     fault()
                     bank.wait_for_transfers(2)
                     auditor.wait_for_states(1)

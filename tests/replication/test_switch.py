@@ -55,7 +55,7 @@ class Switch(RegionsTest):
         with bank, Cuts(self.wan):
             for _ in range(2 * ROUNDS):
                 bank.wait_for_transfers(3, source)
-                standby.cli(*switch_command(standby, source, "bank"))
+                standby.cli(*switch_command(standby, source, "bank"), "--timeout", "100s")
                 source, standby = standby, source
                 self.assertEqual([takes_writes(it, "bank/") for it in (source, standby)], [True, False])
             bank.wait_for_transfers(3, source)
@@ -141,6 +141,6 @@ class Switch(RegionsTest):
             self.assertIn("takes writes again", lines.read())
         self.assertTrue(takes_writes(east, "bad/"))
         self.wan.heal()
-        west.replication("remove", "bad", "--link")
-        for region in (east, west):
-            region.replication("remove", "bad", "--export")
+        self.assertNotIn("bad", [it["name"] for it in west.status()["exports"]])
+        for region in (west, east):
+            region.replication("remove", "bad")
