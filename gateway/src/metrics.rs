@@ -413,6 +413,7 @@ mod tests {
             "rangedb_gateway_range_pages_total",
             "rangedb_gateway_recent_timestamp_seconds",
             "rangedb_gateway_refused_total",
+            "rangedb_gateway_replication_lost_writes_total",
             "rangedb_gateway_request_seconds",
             "rangedb_gateway_requests_total",
             "rangedb_gateway_retries_total",
