@@ -140,6 +140,8 @@ def test_an_installation_serves_a_put_over_tls(bed):
         "a volume cannot shrink"
         in bed.helm("install", "db", CHART, "--set=storage.volume.size=1Gi", check=False).stderr
     )
+    fewer = bed.helm("install", "db", CHART, "--set=storage.replicas=1,replicationFactor=1", check=False)
+    assert "would fall from 3 to 1" in fewer.stderr, fewer.stderr
     install(bed, "db")
     writer.check_stored()
     assert bed.run([*secure, "get", "order"], RANGEDB_API_KEY=key.strip()).strip() == "17"

@@ -18,6 +18,7 @@ REFUSALS = {
     "placement.ids={2,2,3}": "/placement/ids",
     "storage.replicas=2": "each replica of a range needs a node of its own",
     "replicationFactor=5": "storage.replicas is 3, but replicationFactor is 5",
+    "storage.replicas=5,storage.drainedTo=3": "without a drain",
     "storage.replica=5": "'replica' not allowed",
     "storage.volume.size=10GB": "/storage/volume/size",
     "gateway.memory=100Mi": "at least 256Mi",

@@ -28,7 +28,8 @@ placement:
 
 storage:
   replicas: 3
-  # Without the operator, `replicas` may be lowered only to this number. Set it after the nodes above it are drained.
+  # Without the operator, `replicas` may be lowered only to this number. Set it after the nodes above it are drained,
+  # and to 0 when `replicas` rises again.
   drainedTo: 0
   engine: rocksdb
   memory: 4Gi

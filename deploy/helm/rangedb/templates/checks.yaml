@@ -20,6 +20,9 @@ templates before it changes anything. Without access to the cluster `lookup` fin
 {{- if lt $nodes (int $values.replicationFactor) }}
   {{- fail (printf "storage.replicas is %d, but replicationFactor is %d: each replica of a range needs a node of its own" $nodes (int $values.replicationFactor)) }}
 {{- end }}
+{{- if and $values.storage.drainedTo (ne $nodes (int $values.storage.drainedTo)) }}
+  {{- fail (printf "storage.drainedTo is %d, but storage.replicas is %d: set it to 0, or it would permit a later change without a drain" (int $values.storage.drainedTo) $nodes) }}
+{{- end }}
 {{- if or (and $values.backup.url $values.backup.claim) (and $values.backup.enabled (not $values.backup.url) (not $values.backup.claim)) }}
   {{- fail "backups need one location: set either backup.url or backup.claim" }}
 {{- end }}
@@ -81,7 +84,12 @@ templates before it changes anything. Without access to the cluster `lookup` fin
     {{- end }}
   {{- end }}
 
-  {{- if and $set (not $values.operator.enabled) }}
+  {{- /* After an uninstallation, the claims tell how many pods there were. */}}
+  {{- range $ordinal := untilStep $count (empty $set | ternary 1000 0) 1 }}
+    {{- if not (lookup "v1" "PersistentVolumeClaim" $namespace (printf "data-%s-%d" $name $ordinal)) }}{{ break }}{{ end }}
+    {{- $count = add1 $ordinal | int }}
+  {{- end }}
+  {{- if and $count (not $values.operator.enabled) }}
     {{- if and (eq $component "storage") (lt $nodes $count) (ne $nodes (int $values.storage.drainedTo)) }}
       {{- fail (printf "storage.replicas would fall from %d to %d, and the nodes in the last pods may hold replicas: drain them with `admin nodes drain`, then also set storage.drainedTo=%d; or let the operator do it" $count $nodes $nodes) }}
     {{- end }}
