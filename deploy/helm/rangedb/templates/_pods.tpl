@@ -68,6 +68,16 @@ topologySpreadConstraints:
       matchLabels:
         {{- include "rangedb.selector" $ | nindent 8 }}
   {{- end }}
+# Preferred constraints spread nothing over machines without the label of a zone.
+affinity:
+  podAntiAffinity:
+    preferredDuringSchedulingIgnoredDuringExecution:
+      - weight: 100
+        podAffinityTerm:
+          topologyKey: kubernetes.io/hostname
+          labelSelector:
+            matchLabels:
+              {{- include "rangedb.selector" . | nindent 14 }}
 {{- end }}
 
 {{/* (root, component): the beginning of a server's container. It ends within `env`, so that more can follow. */}}
@@ -194,7 +204,8 @@ env:
 {{- $own := get (first .).Values (last .) -}}
 replicas: {{ $own.replicas }}
 serviceName: {{ (first .).Release.Name }}-{{ last . }}
-# No placement member is ready before a majority runs. Updates still replace one pod at a time.
+# No placement member is ready before a majority runs. An update replaces one pod at a time, from the last one, and
+# waits only for those that it has replaced.
 podManagementPolicy: Parallel
 selector:
   matchLabels:
