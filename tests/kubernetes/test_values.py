@@ -16,6 +16,8 @@ REFUSALS = {
     "placement.replicas=0": "/placement/replicas",
     "placement.ids={4,2}": "2 ids for 3 members",
     "placement.ids={2,2,3}": "/placement/ids",
+    "operator.enabled=true,placement.replicas=7": "at most 5 members",
+    "operator.enabled=true,operator.finaliseImage=0.2.0": "name the whole image, such as rangedb:local",
     "storage.replicas=2": "each replica of a range needs a node of its own",
     "replicationFactor=5": "storage.replicas is 3, but replicationFactor is 5",
     "storage.replicas=5,storage.drainedTo=3": "without a drain",
@@ -51,6 +53,12 @@ class Values(unittest.TestCase):
                 self.assertEqual((result.returncode, result.stdout), (1, ""))
                 self.assertIn(reason, result.stderr)
         self.assertIn("is part of host names", render(release="1.db").stderr)
+
+    def test_a_key_without_entries_is_an_empty_one(self):
+        keys = [f"storage.{it}" for it in ("settings", "nodeSelector", "tolerations", "podAnnotations")]
+        keys += ["imagePullSecrets", "gateway.service.annotations", "monitoring.labels"]
+        result = render("--set", ",".join(f"{it}=null" for it in keys))
+        self.assertEqual((result.returncode, result.stdout), (0, render().stdout), result.stderr)
 
     def test_settings_stay_text_and_numbers_stay_whole(self):
         settings = r'gateway.settings={"routes_max": 2000000, "log.filter": "a: \"$(POD_IP)\"\n- b"}'

@@ -50,7 +50,8 @@ gateway:
   tolerations: []
   podAnnotations: {}
 
-# Pods of one kind are spread over zones and machines. With `required`, a pod waits if that is not possible.
+# Pods of one kind are spread over zones and machines. With `required`, a pod waits if that is not possible, and
+# runs only on machines with the label `topology.kubernetes.io/zone`.
 spread: preferred
 priorityClassName: ""
 clusterDomain: cluster.local

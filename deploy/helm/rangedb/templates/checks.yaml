@@ -14,6 +14,12 @@ templates before it changes anything. Without access to the cluster `lookup` fin
 {{- if eq (mod $members 2) 0 }}
   {{- fail (printf "placement.replicas is %d: an even number of members survives no more failures than one member less; use 1, 3 or 5" $members) }}
 {{- end }}
+{{- if and $values.operator.enabled (or (gt $members 5) (gt $nodes 100)) }}
+  {{- fail (printf "placement.replicas is %d and storage.replicas is %d: the operator manages at most 5 members and 100 nodes" $members $nodes) }}
+{{- end }}
+{{- if and $values.operator.finaliseImage (not (contains ":" $values.operator.finaliseImage)) }}
+  {{- fail (printf "operator.finaliseImage is %s: name the whole image, such as %s" $values.operator.finaliseImage (include "rangedb.image" .)) }}
+{{- end }}
 {{- if and $values.placement.ids (ne (len $values.placement.ids) $members) }}
   {{- fail (printf "placement.ids has %d ids for %d members: give one for each pod" (len $values.placement.ids) $members) }}
 {{- end }}
@@ -36,7 +42,7 @@ templates before it changes anything. Without access to the cluster `lookup` fin
     {{- fail (printf "%s.memory is %s: give the process at least 256Mi" $component $own.memory) }}
   {{- end }}
   {{- range $name := $ownSettings }}
-    {{- if hasKey $own.settings $name }}
+    {{- if hasKey ($own.settings | default dict) $name }}
       {{- fail (printf "%s.settings has %s, which the chart derives from its other values: remove it" $component $name) }}
     {{- end }}
   {{- end }}

@@ -30,7 +30,7 @@ spec:
             - $(POD_NAME).{{ include "rangedb.host" $this }}:8181
             - --placement
             - {{ include "rangedb.members" . }}
-            {{- if not (hasKey .Values.storage.settings "locality") }}
+            {{- if not (hasKey (.Values.storage.settings | default dict) "locality") }}
             # One value for region and zone: either label may be missing, and a node refuses an empty value.
             - --locality
             - zone=$(REGION)/$(ZONE),rack=$(MACHINE)
