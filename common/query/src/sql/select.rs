@@ -194,6 +194,9 @@ impl<'a> Parser<'a> {
         let token = self.peek();
         let limit = match self.constant()? {
             Some(Value::Number(Number::Integer(limit))) => u64::try_from(limit).ok(),
+            Some(Value::String(_)) => {
+                return Err(self.error(token, "LIMIT takes a number, but this is a string"));
+            }
             _ => None,
         };
         if self.peek().is(",") {

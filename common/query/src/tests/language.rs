@@ -68,6 +68,7 @@ fn mistakes_are_explained() {
         ("SELECT a FROM '' WHERE a = 1x", "not a number"),
         ("SELECT a FROM '' WHERE a = $1", "$1 has no value"),
         ("SELECT a FROM '' LIMIT -1", "not negative"),
+        ("SELECT a FROM '' LIMIT '2'", "this is a string"),
         ("SELECT a FROM '' LIMIT 1 WHERE a", "in this order"),
         ("\u{feff}SELECT \"ü\"\r\nFROM 'ü' \u{1b}", "line 2, column 10: "),
     ] {
