@@ -44,7 +44,8 @@ impl Driver {
         // A claim is older than its pod, so in this order a pod never seems to lack one.
         let labels = format!("{INSTANCE_LABEL}={}", name(resource));
         let pods = self.kubernetes.list(Kind::Pod, &labels).await?;
-        let claims = self.kubernetes.list(Kind::Claim, &labels).await?;
+        // A claim that was made by hand, for a restored volume, has no labels.
+        let claims = self.kubernetes.list(Kind::Claim, "").await?;
         let group = |kind, workload: &Value| {
             let manifest = manifest(&spec, kind).1;
             let mut group = Group {

@@ -90,6 +90,8 @@ pub fn read_pod(object: &Value, workload: &Value) -> Pod {
 pub fn read_trial(object: &Value, resource: &Value) -> Pod {
     let is_outdated =
         object["metadata"]["annotations"][APPLIED] != version(resource, gateway_manifest(resource));
+    // An evicted pod is never started again.
+    let is_outdated = is_outdated || object["status"]["phase"] == "Failed";
     Pod { is_outdated, ..read_pod(object, &Value::Null) }
 }
 

@@ -75,7 +75,7 @@ pub struct ObjectId {
     pub uid: String,
 }
 
-/// The mark on a claim whose node or member is leaving this cluster. It is set while placement still lists the id.
+/// The mark on a claim whose node or member is leaving this cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Leaving {
     pub cluster_id: String,

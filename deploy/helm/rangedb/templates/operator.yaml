@@ -6,7 +6,7 @@
 apiVersion: rangedb.io/v1alpha1
 kind: RangeDBCluster
 metadata:
-  name: {{ $name }}
+  name: {{ quote $name }}
   namespace: {{ .Release.Namespace | quote }}
   labels:
     {{- include "rangedb.labels" $this | nindent 4 }}

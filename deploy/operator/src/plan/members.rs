@@ -69,7 +69,7 @@ impl<'a> Planner<'a> {
     }
 
     pub(super) fn replace_members(&mut self) -> Stage {
-        let State { placement, members, .. } = self.state;
+        let State { spec, placement, members, .. } = self.state;
         let (Some(members), Some(_)) = (members, self.state.cluster()) else { return Continue(()) };
         if placement.replicas() < members.ids.len() as u32 {
             self.scale(ServerKind::Placement, members.ids.len() as u32)?;
@@ -79,7 +79,8 @@ impl<'a> Planner<'a> {
             let refused = pod.filter(|it| !it.is_running && !it.is_deleted).and_then(refused_id);
             let listed = self.quorum().find(|(at, _)| *at == ordinal).map(|(_, member)| member);
             let claim = placement.claims.get(&ordinal);
-            let has_claim = claim.is_some_and(|it| it.leaving.is_none() && !it.is_deleted);
+            let has_claim = claim
+                .is_some_and(|it| !it.is_deleted && it.leaving.iter().all(|mark| mark.id == id));
             match (listed, pod) {
                 (Some(old), _) if old.id != id => {
                     self.mark_claim(placement, ordinal, old.id)?;
@@ -94,6 +95,8 @@ impl<'a> Planner<'a> {
                     return self.write_members(ids, "ReplacingMember", &change);
                 }
                 (Some(member), _) if member.role != "learner" => {}
+                // Its addition was taken back, perhaps because its pod cannot be scheduled.
+                _ if ordinal >= spec.placement.replicas => {}
                 (_, Some(pod)) if pod.is_running && !pod.is_deleted && has_claim => {
                     let message = format!("add pod {name} as placement member {id}");
                     return step(Action::AddMember { ordinal, id }, "AddingMember", message);
@@ -129,7 +132,10 @@ impl<'a> Planner<'a> {
         let mut ids = members.ids.clone();
         match count.cmp(&spec.placement.replicas) {
             Ordering::Equal => return Continue(()),
-            Ordering::Greater => drop(ids.pop()),
+            Ordering::Greater => {
+                let id = ids.pop().expect("there are more ids than members are wanted");
+                self.mark_claim(placement, count - 1, id)?;
+            }
             Ordering::Less => {
                 ids.push(self.next_id(members));
                 let claim = placement.claims.get(&count);

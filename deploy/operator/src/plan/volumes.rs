@@ -70,10 +70,12 @@ impl Planner<'_> {
     pub(super) fn delete_unused_claims(&self) -> Stage {
         for group in [&self.state.placement, &self.state.storage] {
             for (&ordinal, claim) in group.claims.iter().filter(|(_, claim)| !claim.is_deleted) {
-                // The StatefulSet would make a new claim for a member's pod that is about to go.
-                let members = self.state.members.as_ref().map_or(0, |it| it.ids.len() as u32);
+                // The StatefulSet would make a new claim, which only a member with a new id needs.
+                let id = self.state.members.as_ref().and_then(|it| it.ids.get(ordinal as usize));
+                let has_new_id = id.is_some_and(|id| claim.leaving.iter().all(|it| it.id != *id));
                 let is_in_use = group.kind == ServerKind::Placement
-                    && (members..group.replicas()).contains(&ordinal);
+                    && ordinal < group.replicas()
+                    && !has_new_id;
                 if let Some(id) = self.removed_owner(group, ordinal, claim).filter(|_| !is_in_use) {
                     let (name, kind) = (&claim.id.name, group.kind.name());
                     let message = format!("delete claim {name}, since {kind}/{id} was removed");

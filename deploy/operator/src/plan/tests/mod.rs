@@ -227,6 +227,20 @@ fn the_ids_of_members_are_not_reused_and_survive_the_loss_of_their_configmap() {
 }
 
 #[test]
+fn a_member_whose_pod_cannot_be_scheduled_can_be_taken_back_and_added_later() {
+    let mut world = World::new(13);
+    world.unschedulable = Some((Placement, 3));
+    world.change(|spec| spec.placement.replicas = 5);
+    assert_eq!(world.settle().blockers, ["pod placement-3 does not run as member 4 yet"]);
+    world.change(|spec| spec.placement.replicas = 3);
+    complete(&mut world);
+    world.unschedulable = None;
+    world.change(|spec| spec.placement.replicas = 5);
+    complete(&mut world);
+    assert_eq!(world.ids(Placement), [1, 2, 3, 5, 6]);
+}
+
+#[test]
 fn claims_grow_and_a_pause_holds_everything() {
     let mut world = World::new(10);
     world.change(|spec| (spec.storage.volume_size, spec.paused) = ("2Ki".into(), true));

@@ -38,6 +38,7 @@ pub struct World {
     pub replicas: BTreeSet<u64>,
     /// Nodes that have started and not caught up.
     pub lagging: BTreeSet<u64>,
+    pub unschedulable: Option<Slot>,
     pub level: u32,
     pub actions: Vec<Action>,
     pub random: Option<StdRng>,
@@ -340,6 +341,9 @@ impl World {
     }
 
     fn start(&mut self, slot: Slot) {
+        if self.unschedulable == Some(slot) {
+            return;
+        }
         let is_founded = !self.status.cluster_id.is_empty() && !self.replicas.is_empty();
         let (pod, image) = self.pods.get_mut(&slot).unwrap();
         let (claim, owner) = self.claims.get_mut(&slot).unwrap();
