@@ -31,9 +31,15 @@ def install(bed, image):
     cluster = Cluster(bed)
     cluster.wait("Reconciled")
     cluster.admin("config", "set", "range_merge_size", "0B")
-    for number in range(1, RANGES):
-        key = f"load/{2 * number - 1:02}/000100"
-        bed.cli(RELEASE, "admin", "ranges", "split", "--at", key, "--wait")
+
+    def has_all_ranges():
+        count = len(cluster.admin("ranges", "list"))
+        if count < RANGES:
+            key = f"load/{2 * count - 1:02}/000100"
+            bed.cli(RELEASE, "admin", "ranges", "split", "--at", key, "--wait", check=False)
+        return count >= RANGES
+
+    bed.wait("the keys are split", has_all_ranges)
     return cluster
 
 
