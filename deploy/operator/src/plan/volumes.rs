@@ -54,7 +54,7 @@ impl Planner<'_> {
         let processes = self.state.processes(group, ordinal);
         let mut blockers: Vec<_> =
             processes.filter_map(|it| majority_blocker(cluster, it)).collect();
-        // Placement counts a process as live for some seconds after its end.
+        // Placement counts a process as live for some seconds after its end, and after each election.
         let silent = self.state.survey.of_kind(group.kind).filter(|it| it.report.is_err());
         let mut others = silent.filter(|it| group.ordinal(&it.address) != Some(ordinal));
         let is_counted = |id| match cluster.node(id) {

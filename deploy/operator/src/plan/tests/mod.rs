@@ -208,6 +208,18 @@ fn a_deleted_claim_is_kept_while_a_majority_needs_it_even_if_downtime_is_allowed
 }
 
 #[test]
+fn a_deleted_claim_is_kept_while_a_new_leader_of_placement_counts_a_lost_node_as_up() {
+    let mut world = World::new(14);
+    world.claims.get_mut(&(Node, 1)).unwrap().0.is_deleted = true;
+    let mut state = world.state();
+    assert!(matches!(plan(&state).steps[0].action, Action::DeletePod(_)));
+    let lost = state.survey.processes.iter_mut().find(|it| it.address.starts_with("node-0"));
+    lost.unwrap().report = Err("another node answers".into());
+    let plan = plan(&state);
+    assert!(plan.steps.is_empty() && plan.blockers[0].contains("another node answers"), "{plan:?}");
+}
+
+#[test]
 fn the_ids_of_members_are_not_reused_and_survive_the_loss_of_their_configmap() {
     let mut world = World::new(9);
     for count in [5, 3, 5] {
