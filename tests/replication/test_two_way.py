@@ -136,6 +136,20 @@ class TwoWay(TwoWayTest):
                 self.assertIn("both ways", answer.json()["detail"])
         self.assert_converged("spans", writes)
 
+    def test_after_a_promotion_only_a_resync_makes_the_other_side_a_standby(self):
+        east, west, command = self.east, self.west, ["admin", "replication"]
+        self.join("ended")
+        west.replication("promote", "ended")
+        east.put("ended/lost", "east")
+        west.put("ended/kept", "west")
+        error = west.refusal(*command, "switch", "ended", *west.reverse_flags(east, "ended", "ended/"))
+        self.assertIn("may have writes that this cluster lacks", error)
+        error = east.refusal(*command, "create", "ended", *west.from_flags("ended", "ended/"), "--overwrite")
+        self.assertIn("resync ended", error)
+        east.replication("resync", "ended", "--wait")
+        self.assertEqual(east.dump("ended/"), {"ended/kept": "west"})
+        self.assertTrue(east.call("PUT", "/keys/ended/lost", "east").is_refusal())
+
 
 class SkewedTest(TwoWayTest):
     """The clock of one region is a minute ahead."""

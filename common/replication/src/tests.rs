@@ -218,6 +218,27 @@ fn an_aborted_switch_cannot_freeze_and_a_later_one_is_not_thawed() {
 }
 
 #[test]
+fn keys_are_switched_to_one_standby_at_a_time() {
+    let mut cluster = Cluster::default();
+    let freeze_of = |name: &str| Change::Freeze {
+        name: name.to_owned(),
+        switch_id: 1,
+        version: Timestamp::ZERO,
+    };
+    for (name, prefix) in [("l", "a/"), ("same", "a/"), ("inner", "a/b"), ("apart", "b/")] {
+        cluster.apply(allow(name, prefix)).unwrap();
+    }
+    cluster.apply(freeze_of("l")).unwrap();
+    for name in ["same", "inner"] {
+        cluster.refuses(freeze_of(name), "a switch of `l`");
+    }
+    cluster.apply(freeze_of("apart")).unwrap();
+    cluster.apply(freeze(1, at(5))).unwrap();
+    cluster.apply(thaw(2)).unwrap();
+    cluster.apply(freeze_of("same")).unwrap();
+}
+
+#[test]
 fn a_link_begins_without_a_copy_only_if_the_other_side_has_every_write() {
     let mut cluster = Cluster::default();
     let switch =

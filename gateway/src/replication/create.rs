@@ -40,9 +40,12 @@ impl Replication {
             let (prefix, rest) = (export.prefix, ReplicationLink::default());
             return Ok(ReplicationLink { name, prefix, endpoints, source_cluster_id, ..rest });
         }
-        let is_stopped =
-            |it: &Link| matches!(it.state, LinkState::NeedsResync | LinkState::Damaged);
-        if request.overwrite && known.is_some_and(is_stopped) {
+        // A repeated creation copies nothing, so these links would keep keys that the source lacks.
+        let may_differ = |it: &Link| {
+            matches!(it.state, LinkState::NeedsResync | LinkState::Damaged)
+                || (it.is_two_way() && !request.two_way)
+        };
+        if request.overwrite && known.is_some_and(may_differ) {
             return Err(LinkError::refused(format!(
                 "the link `{name}` exists; copy its keys again with `admin replication resync {name}`"
             )));

@@ -118,7 +118,7 @@ impl Switch<'_> {
         let export = source.exports.iter().find(|export| export.name == link.name);
         self.hold_ms = export.map_or(0, |export| export.hold_ms);
         let (promoted, read_only) = match (link.state(), source.links.iter().find(is_reverse)) {
-            (State::Promoted, Some(reverse_link)) => {
+            (State::Promoted, Some(reverse_link)) if !reverse_link.two_way => {
                 return Ok(SwitchJson::new(link.clone(), reverse_link.clone(), None));
             }
             (State::Promoted | State::Promoting, _) => (self.resume_promotion(export).await?, None),

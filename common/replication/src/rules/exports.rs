@@ -1,6 +1,6 @@
 //! The changes of exports.
 
-use super::{Context, RECORDS_MAX, Records, refuse};
+use super::{Context, RECORDS_MAX, Records, overlaps, refuse};
 use crate::change::{Rejection, check_name};
 use crate::export::{Export, HOLD_MAX, HOLD_MIN};
 use rangedb_types::Timestamp;
@@ -92,6 +92,14 @@ impl Records {
             return refuse(format!(
                 "this cluster receives these keys by the link `{}`; only their one source can be switched",
                 link.name
+            ));
+        }
+        // Two standbys of the same keys would both be promoted.
+        let mut others = self.exports.iter().filter(|it| it.id != *id && it.frozen.is_some());
+        if let Some(other) = others.find(|it| overlaps(&it.prefix, prefix)) {
+            return refuse(format!(
+                "a switch of `{}` is giving these keys to another standby; complete or abort that one",
+                other.name
             ));
         }
         let export = self.export_with(*id)?;
