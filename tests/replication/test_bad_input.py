@@ -3,7 +3,7 @@
 import subprocess
 from pathlib import Path
 
-from harness import Process, fetch, free_address, wait_until
+from harness import ENVIRONMENT, Process, fetch, free_address, program, wait_until
 from regions import Region, RegionsTest
 
 PREVIOUS_RELEASE = "c098985"
@@ -110,6 +110,25 @@ class BadInput(RegionsTest):
         wait_until("the old release serves", lambda: old.check_alive() and fetch(f"http://{http}/health/ready"))
         self.assertIn("another release", self.west.refusal(*create("old", "--from", address)))
         self.assert_no_link(self.west, "old")
+
+        def run(*arguments):
+            command = [program("rangedb-cli"), "--endpoints", address, *arguments]
+            return subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True, check=False)
+
+        # The new programs take writes on its folder, but store no export until the upgrade is finalised.
+        allow = ["admin", "replication", "allow", "old", "--prefix", "old/"]
+        old.stop()
+        new = Process(folder, "new", program("rangedb-cli"), "dev", *own)
+        self.addCleanup(new.kill)
+        wait_until(
+            "the new release takes writes", lambda: new.check_alive() and not run("put", "old/a", "1").returncode
+        )
+        self.assertIn("feature level 2", run(*allow).stderr)
+        new.stop()
+        old.start()
+        wait_until(
+            "the old release has the key", lambda: old.check_alive() and run("get", "old/a").stdout.strip() == "1"
+        )
 
     def test_a_source_that_is_wrongly_named(self):
         east, west = self.east, self.west

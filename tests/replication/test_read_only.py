@@ -99,6 +99,7 @@ class Position(RegionsTest):
         west.catch_up("all", self.east)
         self.assertEqual(west.dump(), wanted)
         self.assertEqual(west.must("GET", "/keys", count="true")["count"], len(wanted))
+        self.assertEqual(west.must("POST", "/query", {"sql": 'SELECT count(*) FROM ""'})["rows"], [[len(wanted)]])
         for reverse in ("false", "true"):
             page = west.must("GET", "/keys", limit=2, reverse=reverse)["entries"]
             self.assertEqual([it["key"] for it in page], sorted(wanted, reverse=reverse == "true")[:2])
