@@ -2,6 +2,7 @@
 
 import contextlib
 import http.client
+import itertools
 import json
 import ssl
 import threading
@@ -9,9 +10,9 @@ import threading
 from control_plane import CONNECTION_ERRORS
 from objects import spawn
 
-PAUSE_SECONDS = 0.1
-# A write may have to wait for an election, also on a busy machine.
-TIMEOUT_MS = 60_000
+CLIENTS, PAUSE_SECONDS = 4, 0.1
+# A write may have to wait for an election, but not for a quorum that was lost.
+TIMEOUT_MS = 15_000
 
 
 class Writer:
@@ -28,7 +29,8 @@ class Writer:
         self.written, self.failures, self.stopped = {}, [], threading.Event()
 
     def __enter__(self):
-        self.thread = spawn(self.run)
+        self.numbers = itertools.count()
+        self.threads = [spawn(self.run) for _ in range(CLIENTS)]
         self.wait_for_writes()
         return self
 
@@ -38,7 +40,8 @@ class Writer:
                 self.wait_for_writes()
         finally:
             self.stopped.set()
-            self.thread.join()
+            for thread in self.threads:
+                thread.join()
         if not failure:
             assert not self.failures, f"{len(self.failures)} writes failed: {self.failures[:5]}"
             self.check_stored()
@@ -55,7 +58,7 @@ class Writer:
 
     def run(self):
         while not self.stopped.wait(PAUSE_SECONDS):
-            number = len(self.written) + len(self.failures)
+            number = next(self.numbers)
             key, value = f"{self.prefix}/{number:06}", f"value {number}"
             status, answer = self.put(key, value)
             if status == 200:

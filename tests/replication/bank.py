@@ -146,9 +146,8 @@ class Cuts(Background):
 
     def cut(self, generator):
         if not self.stopped.wait(generator.uniform(1, 2) * self.seconds * next(self.factors)):
-            self.wan.cut(silently=generator.random() < 0.5)
-            self.stopped.wait(generator.uniform(0.05, 1) * self.seconds)
-            self.wan.heal()
+            with self.wan.interruption(silently=generator.random() < 0.5):
+                self.stopped.wait(generator.uniform(0.05, 1) * self.seconds)
 
 
 def kill_for(process, seconds):

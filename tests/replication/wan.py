@@ -33,7 +33,7 @@ class Wan:
     def __init__(self, delay):
         self.delay, self.sent_bytes, self.cuts = delay, 0, 0
         self.refuses, self.flows = False, threading.Event()
-        self.listeners, self.connections = [], set()
+        self.listeners, self.connections, self.lock = [], set(), threading.RLock()
         self.heal()
 
     def proxy(self, target):
@@ -45,13 +45,26 @@ class Wan:
 
     def cut(self, silently=False):
         """Ends all connections and refuses new ones. `silently` only stops the data, as a lost route does."""
-        self.cuts += 1
-        if silently:
-            self.flows.clear()
-            return
-        self.refuses = True
-        for connection in list(self.connections):
-            hang_up(connection)
+        with self.lock:
+            self.cuts += 1
+            if silently:
+                self.flows.clear()
+                return
+            self.refuses = True
+            for connection in list(self.connections):
+                hang_up(connection)
+
+    @contextlib.contextmanager
+    def interruption(self, silently):
+        """A cut for the block. It does not end one that began before it or during it."""
+        with self.lock:
+            was_whole, cuts = self.flows.is_set() and not self.refuses, self.cuts + 1
+            if was_whole:
+                self.cut(silently)
+        yield
+        with self.lock:
+            if was_whole and self.cuts == cuts:
+                self.heal()
 
     def cut_after(self, more_bytes):
         """Stops the data silently, once so many more bytes are delivered."""
