@@ -65,8 +65,8 @@ impl<'a> Planner<'a> {
                 return step(Action::RemoveNode(id), "ReplacingNode", message);
             }
             let mut pending = self.state.cluster().into_iter().flat_map(|it| &it.status.pending);
-            let obstacle = pending.next().map(|it| format!("; {}", it.reason)).unwrap_or_default();
-            let message = format!("rebuild the replicas of node {id}: {cause}{obstacle}");
+            let reason = pending.next().map(|it| format!("; {}", it.reason)).unwrap_or_default();
+            let message = format!("rebuild the replicas of node {id}: {cause}{reason}");
             self.blockers.push(format!("node {id} is lost"));
             // The drain does not show in the state of a silent node, so it is repeated.
             self.side_steps.push(Step {
