@@ -35,7 +35,8 @@ fn repository() -> PathBuf {
 
 /// Why the command does not parse. A placeholder may stand for a value of any type.
 fn parse_error(command: &DocumentedCommand) -> Option<String> {
-    let arguments = command.arguments.iter().map(String::as_str).take_while(|word| *word != "…");
+    let words = command.arguments.iter().map(String::as_str);
+    let arguments = words.take_while(|word| !matches!(*word, "…" | "$@"));
     let is_complete = !command.is_inline && arguments.clone().count() == command.arguments.len();
     let error =
         rangedb_cli::Arguments::try_parse_from(["rangedb-cli"].into_iter().chain(arguments))
