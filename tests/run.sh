@@ -82,17 +82,17 @@ case $part in
         run_tests -E "($(listed remaining)) & not test(transaction::model) & $available"
         ;;
     chaos-transactions)
-        build_tests long
+        build_tests dev
         RANGEDB_TEST_SECONDS=${RANGEDB_TEST_SECONDS:-450} run_long 'test(every_acknowledged_commit_is_complete)
             | test(transfers_keep_the_total_balance) | test(no_isolation_level_shows_an_anomaly_that_it_forbids)'
         ;;
     chaos-keys)
-        build_tests long
+        build_tests dev
         RANGEDB_TEST_SECONDS=${RANGEDB_TEST_SECONDS:-450} run_long 'test(versions_order_all_writes_of_one_key)
             | test(watches_deliver_every_change_once)'
         ;;
     indexes)
-        build_tests long
+        build_tests dev
         RANGEDB_TEST_SECONDS=${RANGEDB_TEST_SECONDS:-450} run_long 'test(indexes_change_no_answer_under_all_faults)'
         RANGEDB_TEST_ROUNDS=1000000 run_long 'test(an_equality_examines_only_its_rows)'
         for engine in btree memory; do
@@ -114,7 +114,7 @@ case $part in
         RANGEDB_TEST_ENCRYPTED=1 run_tests -E "$suites | (binary(faults) & test(/^(damage|disk_states|full_disk)::/))"
         ;;
     load)
-        build_tests long
+        build_tests dev
         RANGEDB_TEST_SECONDS=60 run_long 'test(twice_the_possible_load)'
         RANGEDB_TEST_ROUNDS=5000 run_long 'test(many_watches)'
         RANGEDB_TEST_ROUNDS=1000 run_long 'test(a_watch_of_idle_ranges)'
@@ -146,8 +146,8 @@ case $part in
         tests/queries/run.sh short "$programs"
         ;;
     queries)
-        build_tests long
-        tests/queries/run.sh long "$target_dir/long"
+        build_tests dev
+        tests/queries/run.sh long "$programs"
         ;;
     kubernetes)
         build_tests dev
@@ -170,9 +170,9 @@ case $part in
         tests/etcd/run.sh compare "$programs" --calls 400 --seeds 2 --seed "${RANGEDB_TEST_SEED:-1}"
         ;;
     etcd)
-        build_tests long
-        tests/etcd/run.sh compare "$target_dir/long"
-        tests/etcd/run.sh transactions "$target_dir/long"
+        build_tests dev
+        tests/etcd/run.sh compare "$programs"
+        tests/etcd/run.sh transactions "$programs"
         RANGEDB_TEST_SECONDS=${RANGEDB_TEST_SECONDS:-450} run_long 'test(an_etcd_store_is_linearizable)'
         ;;
     etcd-large)
@@ -192,8 +192,7 @@ case $part in
     model)
         deploy/setup.sh model
         tests/models/run.sh long
-        build_tests long
-        RANGEDB_TEST_ROUNDS=${RANGEDB_TEST_ROUNDS:-1} run_tests --profile long -E 'test(transaction::model)'
+        RANGEDB_TEST_ROUNDS=${RANGEDB_TEST_ROUNDS:-1} deploy/cargo.sh test --locked --profile long -p rangedb-gateway --lib transaction::model
         ;;
     sim)
         export RANGEDB_SIM_SEEDS=${RANGEDB_SIM_SEEDS:-1000}
