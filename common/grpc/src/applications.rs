@@ -1,4 +1,4 @@
-//! The server for applications: HTTP/2 connections whose calls go to one function.
+//! The server for applications: connections whose calls go to one function.
 //!
 //! tonic's server and router put about ten layers before a service. That is of no account for the long streams between
 //! servers, but each unary call of an application would pass them.
@@ -11,43 +11,55 @@ use crate::{
     ClientKind, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, Security,
 };
 use futures::FutureExt as _;
-use hyper::body::{Body, Bytes, Incoming};
-use hyper::server::conn::http2::Builder;
+use futures::future::BoxFuture;
+use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::server::conn::auto::Builder;
 use std::convert::Infallible;
 use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use tonic::codegen::StdError;
+use tonic::service::AxumBody as Body;
 use tonic::transport::server::Connected as _;
 
-/// Serves applications until `stop` is cancelled, then waits for open calls. The caller must limit this wait. Each
-/// request has the [`ConnectionInfo`](crate::ConnectionInfo) in its extensions.
-pub async fn serve_applications<S, F, B>(
-    serve: S,
+/// An HTTP/1 connection is closed if the head of its next request has not arrived within this time.
+const HEAD_TIMEOUT: Duration = Duration::from_secs(90);
+const HEAD_BYTES_MAX: usize = 64 << 10;
+
+/// Answers the requests of a port. Each has the [`ConnectionInfo`](crate::ConnectionInfo) in its extensions.
+pub trait ApplicationService: Send + Sync {
+    /// True if the port also takes HTTP/1, as that of etcd does.
+    fn has_http1(&self) -> bool {
+        false
+    }
+
+    fn serve(self: Arc<Self>, request: Request<Body>) -> BoxFuture<'static, Response<Body>>;
+}
+
+/// Serves applications until `stop` is cancelled, then waits for open calls. The caller must limit this wait.
+pub fn serve_applications(
+    service: Arc<dyn ApplicationService>,
     listener: TcpListener,
     security: Security,
     stop: CancellationToken,
-) where
-    S: Fn(Request<Incoming>) -> F + Clone + Send + 'static,
-    F: Future<Output = Response<B>> + Send + 'static,
-    B: Body<Data = Bytes, Error: Into<StdError>> + Send + 'static,
-{
+) -> BoxFuture<'static, ()> {
     let acceptor =
         Acceptor::new(listener, ClientKind::Applications, security.clone(), stop.clone());
-    let serve = move |io, end| serve_connection(io, serve.clone(), end);
-    serve_connections(acceptor, serve, security, stop).await;
+    let acceptor = if service.has_http1() { acceptor.with_http1() } else { acceptor };
+    // Boxed, so that the server is compiled once, in this crate.
+    serve_connections(acceptor, service, security, stop).boxed()
 }
 
-/// Serves each connection in a task, until `stop` is cancelled and all have ended. The token of a connection is
-/// cancelled when its client shall leave.
-pub async fn serve_connections<F: Future<Output = ()> + Send + 'static>(
+/// Serves each connection in a task, until `stop` is cancelled and all have ended.
+async fn serve_connections(
     mut acceptor: Acceptor,
-    mut serve: impl FnMut(AcceptedConnection, CancellationToken) -> F,
+    service: Arc<dyn ApplicationService>,
     security: Security,
     stop: CancellationToken,
 ) {
@@ -58,7 +70,7 @@ pub async fn serve_connections<F: Future<Output = ()> + Send + 'static>(
         let end = stop.child_token();
         let start_connections = async {
             while let Some(io) = incoming.recv().await {
-                connections.spawn(serve(io, end.clone()));
+                connections.spawn(serve_connection(io, Arc::clone(&service), end.clone()));
             }
         };
         tokio::select! {
@@ -76,19 +88,24 @@ pub async fn serve_connections<F: Future<Output = ()> + Send + 'static>(
 }
 
 /// After `end`, the client is asked to leave, and its open calls are completed.
-async fn serve_connection<S, F, B>(io: AcceptedConnection, serve: S, end: CancellationToken)
-where
-    S: Fn(Request<Incoming>) -> F + Send + 'static,
-    F: Future<Output = Response<B>> + Send + 'static,
-    B: Body<Data = Bytes, Error: Into<StdError>> + Send + 'static,
-{
+async fn serve_connection(
+    io: AcceptedConnection,
+    service: Arc<dyn ApplicationService>,
+    end: CancellationToken,
+) {
+    let builder = Builder::new(TokioExecutor::new());
+    let mut builder = if service.has_http1() { builder } else { builder.http2_only() };
     let info = io.connect_info();
     let service = service_fn(move |mut request: Request<Incoming>| {
         request.extensions_mut().insert(info.clone());
-        serve(request).map(Ok::<_, Infallible>)
+        Arc::clone(&service).serve(request.map(Body::new)).map(Ok::<_, Infallible>)
     });
-    let mut builder = Builder::new(TokioExecutor::new());
     builder
+        .http1()
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEAD_TIMEOUT)
+        .max_buf_size(HEAD_BYTES_MAX)
+        .http2()
         .timer(TokioTimer::new())
         .auto_date_header(false)
         .keep_alive_interval(KEEPALIVE_INTERVAL)

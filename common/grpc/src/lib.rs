@@ -22,21 +22,19 @@ mod connection;
 pub mod connections;
 mod connector;
 mod corked;
-#[cfg(feature = "server")]
-mod mixed;
 mod security;
 #[cfg(feature = "server")]
 mod server;
+#[cfg(test)]
+mod testing;
 pub mod text_file;
 
 #[cfg(feature = "server")]
 pub use accept::{ACCEPT_RETRY_INTERVAL, ClientKind, is_connection_error};
 #[cfg(feature = "server")]
-pub use applications::serve_applications;
+pub use applications::{ApplicationService, serve_applications};
 #[cfg(feature = "server")]
 pub use connection::Connection;
-#[cfg(feature = "server")]
-pub use mixed::{MixedService, serve_mixed};
 pub use security::{
     CertificateError, ConnectionInfo, PeerIdentity, ProcessKind, ProcessKinds, SUPPORTED_KEYS,
     Security, Stream, unsupported_key_kind,

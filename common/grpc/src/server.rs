@@ -137,7 +137,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let stop = CancellationToken::new();
-        let serve = |_| async { tonic::Status::unimplemented("").into_http::<String>() };
+        let serve = crate::testing::no_services();
         let plain = Security::default();
         let server = tokio::spawn(crate::serve_applications(serve, listener, plain, stop.clone()));
         for authority in [

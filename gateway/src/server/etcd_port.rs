@@ -86,7 +86,7 @@ impl EtcdListener {
         let (address, url) = (self.address, self.url);
         tracing::info!(%address, url, store = %settings.etcd_store, "etcd port listens");
         let port = EtcdPort::new(parts, settings, calls, address.ip().is_loopback(), origins);
-        calls.open.spawn(grpc::serve_mixed(
+        calls.open.spawn(grpc::serve_applications(
             Arc::new(port),
             self.listener,
             security,

@@ -277,7 +277,7 @@ async fn start_server(
         .add_service(reflection()?.build_v1alpha().map_err(StartError::Reflection)?);
 
     let entrance = Entrance::new(Arc::clone(&auth), call_limits(memory.clone()));
-    let services = GrpcRouter::new(entrance.clone(), key_value, services);
+    let services = Arc::new(GrpcRouter::new(entrance.clone(), key_value, services));
     let http_calls = HttpCalls { entrance, open: TaskTracker::new(), stop: stop.clone() };
     let (failed, failure) = watch::channel(None);
     let levels = FeatureGate::new(supported, ClusterLevels::default());
@@ -318,9 +318,8 @@ async fn start_server(
     }
     let follower = FeatureLevelSync { levels, address, etcd: served_store };
     background.spawn(|stop| async move { follower.run(&placement, failed, stop).await });
-    let serve = move |request| services.serve(request);
     let grpc =
-        grpc::serve_applications(serve, grpc.into_listener(), security.clone(), stop.clone());
+        grpc::serve_applications(services, grpc.into_listener(), security.clone(), stop.clone());
     let grpc = tokio::spawn(grpc);
     let open_http_calls = http_calls.open.clone();
     let rest_routes = rest::router(rest, http_calls, http_address.ip().is_loopback());

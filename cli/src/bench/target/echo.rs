@@ -4,16 +4,18 @@ use super::{Answer, OperationError};
 use crate::connect::request;
 use crate::exit::Failure;
 use futures::channel::{mpsc, oneshot};
+use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt as _, StreamExt as _};
 use rangedb_client::AuthenticatedChannel;
-use rangedb_service::grpc::{self, Security};
-use std::convert::Infallible;
+use rangedb_service::grpc::{self, ApplicationService, Security};
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tonic::codegen::{Service as _, http};
+use tonic::service::AxumBody;
 use tonic::{Request, Response, Status, Streaming};
 use wire::Nothing;
 use wire::echo_client::EchoClient;
@@ -32,15 +34,20 @@ pub async fn serve(address: SocketAddr) -> Result<(), Failure> {
     let listener = TcpListener::bind(address)
         .await
         .map_err(|error| Failure::other(format!("cannot listen on {address}: {error}")))?;
-    let server = EchoServer::new(EchoService);
-    let answer = move |request: http::Request<_>| server.clone().call(request).map(infallible);
-    grpc::serve_applications(answer, listener, Security::default(), Default::default()).await;
+    let port = Arc::new(EchoPort(EchoServer::new(EchoService)));
+    grpc::serve_applications(port, listener, Security::default(), Default::default()).await;
     Ok(())
 }
 
-fn infallible<T>(result: Result<T, Infallible>) -> T {
-    let Ok(value) = result;
-    value
+struct EchoPort(EchoServer<EchoService>);
+
+impl ApplicationService for EchoPort {
+    fn serve(
+        self: Arc<Self>,
+        request: http::Request<AxumBody>,
+    ) -> BoxFuture<'static, http::Response<AxumBody>> {
+        self.0.clone().call(request).map(|Ok(response)| response.map(AxumBody::new)).boxed()
+    }
 }
 
 struct EchoService;

@@ -84,8 +84,8 @@ impl Server {
                 let routes = server_builder().add_routes(Routes::default());
                 return serve_clients(routes, listener, clients, security, stopped).await;
             }
-            let serve = |_| async { tonic::Status::unimplemented("").into_http::<String>() };
-            crate::serve_applications(serve, listener, security, stopped).await;
+            crate::serve_applications(crate::testing::no_services(), listener, security, stopped)
+                .await;
             Ok(())
         });
         Self { address, stop, task }

@@ -29,11 +29,10 @@ use rangedb_etcd::port::{Chunks, ROUTES, Schema};
 use rangedb_etcd::{Error, Store};
 use rangedb_service::Health;
 use rangedb_service::calls::{CallMemory, Protocol};
-use rangedb_service::grpc::MixedService;
+use rangedb_service::grpc::ApplicationService;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
-use tonic::body::Body as GrpcBody;
 use tonic::codegen::Service as _;
 use tonic::service::Routes;
 use tonic::{Code, Status};
@@ -102,19 +101,18 @@ impl EtcdPort {
     }
 }
 
-impl MixedService for EtcdPort {
-    fn serve(
-        self: Arc<Self>,
-        request: Request<GrpcBody>,
-    ) -> BoxFuture<'static, Response<GrpcBody>> {
-        let mut request = request.map(Body::new);
+impl ApplicationService for EtcdPort {
+    fn has_http1(&self) -> bool {
+        true
+    }
+
+    fn serve(self: Arc<Self>, mut request: Request) -> BoxFuture<'static, Response> {
         let content = request.headers().get(header::CONTENT_TYPE).map(HeaderValue::as_bytes);
         // A page in a browser can name any content type, but uses HTTP/2 only with a certificate for its own host.
         let is_grpc = request.version() == Version::HTTP_2
             && content.is_some_and(|content| content.starts_with(b"application/grpc"));
         if is_grpc {
-            let served = grpc::serve(Arc::clone(&self.port), request);
-            return served.map(|response| response.map(GrpcBody::new)).boxed();
+            return grpc::serve(Arc::clone(&self.port), request).boxed();
         }
         // The connection has replaced the authority of HTTP/2 by a dummy, which the check for pages would refuse.
         if request.version() == Version::HTTP_2
@@ -122,7 +120,7 @@ impl MixedService for EtcdPort {
         {
             *request.uri_mut() = path.into();
         }
-        self.json.clone().call(request).map(|Ok(response)| response.map(GrpcBody::new)).boxed()
+        self.json.clone().call(request).map(|Ok(response)| response).boxed()
     }
 }
 

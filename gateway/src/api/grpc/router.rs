@@ -4,18 +4,19 @@
 
 use super::{KeyValueService, deadline};
 use crate::api::{Entrance, Interface};
-use axum::body::{Body, Bytes, HttpBody};
+use axum::body::Body;
 use axum::http::{Request, Response};
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Either};
 use rangedb_proto::v1::key_value_server::KeyValueServer;
 use rangedb_service::calls::Protocol;
+use rangedb_service::grpc::ApplicationService;
 use rangedb_types::limits::MESSAGE_BYTES_MAX;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
 use tonic::Status;
-use tonic::codegen::{Service as _, StdError};
+use tonic::codegen::Service as _;
 use tonic::service::Routes;
 
 const KEY_VALUE: &str = "/rangedb.v1.KeyValue/";
@@ -32,11 +33,8 @@ static GRPC: Interface = Interface {
     refuse: Status::into_http,
 };
 
-/// All services of the gRPC port. Cheap to clone.
-#[derive(Clone)]
-pub struct GrpcRouter(Arc<Services>);
-
-struct Services {
+/// All services of the gRPC port.
+pub struct GrpcRouter {
     entrance: Entrance,
     key_value: KeyValueServer<KeyValueService>,
     others: Routes,
@@ -48,22 +46,9 @@ impl GrpcRouter {
         let key_value = KeyValueServer::from_arc(key_value)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(usize::MAX);
-        Self(Arc::new(Services { entrance, key_value, others: others.prepare() }))
+        Self { entrance, key_value, others: others.prepare() }
     }
 
-    /// The future is boxed here, because the server would move it several times.
-    pub fn serve(
-        &self,
-        request: Request<impl HttpBody<Data = Bytes, Error: Into<StdError>> + Send + 'static>,
-    ) -> BoxFuture<'static, Response<Body>> {
-        let (services, request) = (Arc::clone(&self.0), request.map(Body::new));
-        Box::pin(async move {
-            services.entrance.serve(&GRPC, request, (), |request| services.call(request)).await
-        })
-    }
-}
-
-impl Services {
     fn call(&self, request: Request<Body>) -> impl Future<Output = Response<Body>> + use<> {
         if request.uri().path().starts_with(KEY_VALUE) {
             let served = self.key_value.clone().call(request);
@@ -78,5 +63,11 @@ impl Services {
             Ok(Ok(response)) => response.map(Body::new),
             Err(_elapsed) => Status::cancelled("Timeout expired").into_http(),
         })))
+    }
+}
+
+impl ApplicationService for GrpcRouter {
+    fn serve(self: Arc<Self>, request: Request<Body>) -> BoxFuture<'static, Response<Body>> {
+        Box::pin(async move { self.entrance.serve(&GRPC, request, (), |it| self.call(it)).await })
     }
 }
