@@ -3,7 +3,7 @@
 
 use super::memory::{CallMemory, CallMemoryExhausted, CallReservation};
 use super::metrics;
-use super::request_body::{MessageRules, RequestBody, RequestReservation};
+use super::request_body::{RequestBody, RequestReservation};
 use super::response_body::{ResponseBody, ResponseReservation};
 use crate::grpc::MESSAGE_BYTES_MAX;
 use axum::body::{Body, HttpBody as _};
@@ -22,7 +22,7 @@ pub const ADMINISTRATION: &str = "/rangedb.v1.Admin/";
 
 /// A login needs no identity, so these calls must not reserve much memory.
 const ACCOUNTS: &str = "/rangedb.v1.Auth/";
-const ACCOUNT_MESSAGE_BYTES_MAX: usize = 256 << 10;
+const ACCOUNT_CALLS: Protocol = Protocol::Grpc { message_bytes_max: 256 << 10 };
 
 /// The length of an error message before it is percent-encoded, which may triple it.
 const ERROR_BYTES_MAX: usize = 768;
@@ -74,19 +74,15 @@ impl CallLimits {
             }
         };
         let reservation = RequestReservation::new(reservation);
-        let (is_stream, is_account) = (self.streams.contains(&path), path.starts_with(ACCOUNTS));
-        let (body, limits) = (std::mem::take(request.body_mut()), self.clone());
-        *request.body_mut() = Body::new(match protocol {
-            Protocol::Http => RequestBody::of_http(body, reservation.clone(), limits),
-            Protocol::Grpc { message_bytes_max: most } => {
-                let message_bytes_max = if is_account { ACCOUNT_MESSAGE_BYTES_MAX } else { most };
-                let rules = MessageRules { is_stream, message_bytes_max };
-                RequestBody::new(body, reservation.clone(), limits, rules)
-            }
-        });
+        let (is_http, is_stream) = (protocol == Protocol::Http, self.streams.contains(&path));
+        let protocol =
+            if !is_http && path.starts_with(ACCOUNTS) { ACCOUNT_CALLS } else { protocol };
+        let (body, limits, may_pause) =
+            (std::mem::take(request.body_mut()), self.clone(), is_stream && !is_http);
+        *request.body_mut() =
+            Body::new(RequestBody::new(body, reservation.clone(), limits, protocol, may_pause));
         request.extensions_mut().insert(reservation.clone());
-        let (memory, is_http) = (self.memory.clone(), protocol == Protocol::Http);
-        Ok(LimitedCall { reservation, memory, is_stream, is_http })
+        Ok(LimitedCall { reservation, memory: self.memory.clone(), is_stream, is_http })
     }
 }
 

@@ -4,7 +4,7 @@
 //! for an HTTP body of unknown length, step by step as it arrives.
 //! Must not know: what a message contains.
 
-use super::layer::CallLimits;
+use super::layer::{CallLimits, Protocol};
 use super::memory::{CallMemoryExhausted, CallReservation, RESERVATION_TIMEOUT};
 use super::transfers::{Transfer, TransferGuard};
 use super::{CALL_BYTES, metrics};
@@ -75,11 +75,7 @@ impl RequestReservation {
     pub fn take(&self) -> CallReservation {
         let mut held = self.0.lock();
         held.used = 0;
-        if held.reservation.bytes() > CALL_BYTES {
-            held.reservation.split_surplus(CALL_BYTES)
-        } else {
-            CallReservation::default()
-        }
+        held.reservation.split_surplus(CALL_BYTES)
     }
 }
 
@@ -115,10 +111,7 @@ impl Framing {
 
     /// The framing of an HTTP request: one message without a prefix, whose length is known.
     const fn of_body(length: usize) -> Self {
-        let mut framing = Self::new(length);
-        framing.missing = length;
-        framing.announced = length as u64;
-        framing
+        Self { missing: length, announced: length as u64, ..Self::new(length) }
     }
 
     /// The framing of an HTTP request whose length is known only at its end.
@@ -204,20 +197,13 @@ impl Transfer for RequestTransfer {
     }
 }
 
-/// The messages that a call accepts.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct MessageRules {
-    /// The client may pause before the first message and between messages.
-    pub is_stream: bool,
-    pub message_bytes_max: usize,
-}
-
 /// The body of a request.
 pub(super) struct RequestBody {
     body: Body,
     reservation: RequestReservation,
     limits: CallLimits,
     framing: Framing,
+    /// The client may pause before the first message and between messages.
     is_stream: bool,
     /// As in [`IncompleteRequest`].
     message_due: Option<Instant>,
@@ -231,21 +217,16 @@ impl RequestBody {
         body: Body,
         reservation: RequestReservation,
         limits: CallLimits,
-        expected: MessageRules,
+        protocol: Protocol,
+        is_stream: bool,
     ) -> Self {
-        let MessageRules { is_stream, message_bytes_max } = expected;
-        let framing = Framing::new(message_bytes_max);
+        let length = || body.size_hint().exact().and_then(|length| usize::try_from(length).ok());
+        let framing = match protocol {
+            Protocol::Grpc { message_bytes_max } => Framing::new(message_bytes_max),
+            Protocol::Http => length().map_or_else(Framing::of_steps, Framing::of_body),
+        };
         let (message_due, waiting, transfer) = (None, None, None);
         Self { body, reservation, limits, framing, is_stream, message_due, waiting, transfer }
-    }
-
-    /// The body of an HTTP request without gRPC's framing. Its reader limits the length.
-    pub(super) fn of_http(body: Body, reservation: RequestReservation, limits: CallLimits) -> Self {
-        let length = body.size_hint().exact().and_then(|length| usize::try_from(length).ok());
-        let framing = length.map_or_else(Framing::of_steps, Framing::of_body);
-        let expected =
-            MessageRules { is_stream: false, message_bytes_max: framing.message_bytes_max };
-        Self { framing, ..Self::new(body, reservation, limits, expected) }
     }
 
     /// Sets the deadline for the rest of a message that has its reservation.

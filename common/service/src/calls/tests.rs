@@ -1,5 +1,5 @@
 use super::layer::CallLimits;
-use super::request_body::{MessageRules, RequestBody};
+use super::request_body::RequestBody;
 use super::response_body::ResponseBody;
 use super::*;
 use crate::{Bytes as Size, MemoryLimit, MemoryUsage};
@@ -18,7 +18,7 @@ use tonic::Status;
 use tonic::codegen::Service as _;
 
 const STREAM: &str = "/a/Stream";
-const OF_STREAM: MessageRules = MessageRules { is_stream: true, message_bytes_max: 24 << 20 };
+const GRPC: super::Protocol = super::Protocol::Grpc { message_bytes_max: 24 << 20 };
 
 fn limits() -> CallLimits {
     let limit = MemoryLimit::resolve(Some(Size(1 << 30)), 1).unwrap();
@@ -57,7 +57,7 @@ async fn a_stalled_request_is_cancelled_and_its_memory_released() {
     let watching = tokio::spawn(limits.memory.clone().watch("test", stop.clone()));
     let reservation = RequestReservation::new(CallReservation::default());
     let mut body =
-        RequestBody::new(unfinished(8 << 20, 100), reservation.clone(), limits.clone(), OF_STREAM);
+        RequestBody::new(unfinished(8 << 20, 100), reservation.clone(), limits.clone(), GRPC, true);
     assert_eq!(next(&mut body).await, Some(Ok(105)));
     assert!(used(&limits.memory) >= 8 << 20, "memory is reserved before the rest arrives");
     let began = Instant::now();
@@ -76,8 +76,7 @@ async fn a_request_that_does_not_end_after_its_message_is_cancelled() {
     let stop = CancellationToken::new();
     let watching = tokio::spawn(limits.memory.clone().watch("test", stop.clone()));
     let reservation = RequestReservation::new(CallReservation::default());
-    let expected = MessageRules { is_stream: false, ..OF_STREAM };
-    let mut body = RequestBody::new(unfinished(100, 100), reservation, limits, expected);
+    let mut body = RequestBody::new(unfinished(100, 100), reservation, limits, GRPC, false);
     assert_eq!(next(&mut body).await, Some(Ok(105)));
     let ended = tokio::time::timeout(Duration::from_secs(30), next(&mut body)).await;
     assert!(matches!(ended, Ok(Some(Err(_)))), "{ended:?}");
@@ -90,10 +89,9 @@ async fn a_message_without_memory_is_refused_unread() {
     let limits = limits();
     let mut others = CallReservation::default();
     limits.memory.try_grow(&mut others, limits.memory.large_bytes_max()).unwrap();
-    let expected = MessageRules { is_stream: false, ..OF_STREAM };
     let body = |claimed| {
         let reservation = RequestReservation::new(CallReservation::default());
-        RequestBody::new(unfinished(claimed, 100), reservation, limits.clone(), expected)
+        RequestBody::new(unfinished(claimed, 100), reservation, limits.clone(), GRPC, false)
     };
     let refused = next(&mut body(1 << 20)).await.unwrap().unwrap_err();
     assert!(refused.contains("bytes of memory"), "{refused}");
@@ -119,7 +117,7 @@ async fn a_slow_request_is_cancelled_if_others_wait_for_memory() {
     });
     let body = Body::from_stream(stream::iter([Ok::<_, Infallible>(first)]).chain(rest));
     let reservation = RequestReservation::new(CallReservation::default());
-    let mut trickling = RequestBody::new(body, reservation.clone(), limits, OF_STREAM);
+    let mut trickling = RequestBody::new(body, reservation.clone(), limits, GRPC, true);
     assert_eq!(next(&mut trickling).await, Some(Ok(5)));
     for _ in 0..100 {
         assert_eq!(next(&mut trickling).await, Some(Ok(1)), "no other call waits for memory");

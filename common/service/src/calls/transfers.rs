@@ -6,7 +6,6 @@ use super::CallMemory;
 use super::metrics;
 use parking_lot::Mutex;
 use std::collections::HashMap;
-use std::fmt;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior, interval};
@@ -25,21 +24,15 @@ pub(super) trait Transfer: Send + Sync {
     fn end(&self);
 }
 
-#[derive(Default)]
+#[derive(Debug, Default)]
 struct State {
     next: u64,
     open: HashMap<u64, Weak<dyn Transfer>>,
 }
 
 /// The transfers that hold much memory or wait for their client.
-#[derive(Clone, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Transfers(Arc<Mutex<State>>);
-
-impl fmt::Debug for Transfers {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Transfers").field("open", &self.0.lock().open.len()).finish()
-    }
-}
 
 /// Removes a transfer from the registry when dropped.
 pub(super) struct TransferGuard {
@@ -83,20 +76,13 @@ impl CallMemory {
     pub async fn watch(self, server: &'static str, stop: CancellationToken) {
         let mut checks = interval(CHECK_INTERVAL);
         checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        loop {
-            tokio::select! {
-                () = stop.cancelled() => return,
-                now = checks.tick() => self.check_transfers(server, now),
+        while let Some(now) = stop.run_until_cancelled(checks.tick()).await {
+            let ended = self.transfers().end_stalled(now, self.is_short());
+            if ended > 0 {
+                metrics::TRANSFERS_ENDED.with_label_values(&[server]).inc_by(ended);
+                tracing::info!(ended, "cancelled calls whose clients stopped sending or receiving");
             }
+            metrics::update(server, &self);
         }
-    }
-
-    fn check_transfers(&self, server: &'static str, now: Instant) {
-        let ended = self.transfers().end_stalled(now, self.is_short());
-        if ended > 0 {
-            metrics::TRANSFERS_ENDED.with_label_values(&[server]).inc_by(ended);
-            tracing::info!(ended, "cancelled calls whose clients stopped sending or receiving");
-        }
-        metrics::update(server, self);
     }
 }
