@@ -123,17 +123,6 @@ impl Target {
         Err(self.epoch_mismatch(&Span::of_key(key)))
     }
 
-    /// As `check_key`, for a whole span.
-    ///
-    /// # Errors
-    /// `EpochMismatch`.
-    pub fn check_span(&self, span: &Span) -> Result<(), RequestError> {
-        if self.span().covers(span) {
-            return Ok(());
-        }
-        Err(self.epoch_mismatch(span))
-    }
-
     /// As `check_key`, for what a write latches.
     ///
     /// # Errors
@@ -142,7 +131,8 @@ impl Target {
         match scope {
             Scope::Key(key) => self.check_key(key),
             Scope::Keys(keys) => keys.iter().try_for_each(|key| self.check_key(key)),
-            Scope::Span(span) => self.check_span(span),
+            Scope::Span(span) if self.span().covers(span) => Ok(()),
+            Scope::Span(span) => Err(self.epoch_mismatch(span)),
         }
     }
 

@@ -104,6 +104,7 @@ pub(super) async fn start_parts(
     heartbeat::metrics::register();
     read::metrics::register();
     service::metrics::register();
+    std::sync::LazyLock::force(&service::metrics::KINDS);
     write::metrics::register();
     let connections = connections(context, &opened)?;
     heartbeat::metrics::NODE_ID.set(connections.identity.node_id.get().cast_signed());

@@ -4,36 +4,19 @@
 //! executed. Invariants: a refused request was not started; requests that free memory or end transactions are never
 //! refused; an idle node accepts the largest request.
 
+use super::metrics::REFUSED;
 use crate::memory::MemoryPlan;
-use prometheus::IntCounterVec;
 use prost::Message as _;
 use rangedb_proto::internal::v1::DataRequest;
 use rangedb_proto::internal::v1::data_request::Operation;
 use rangedb_proto::internal::v1::transaction_step::Kind;
 use rangedb_service::memory::{ByteBudget, MemoryUsage, Reservation};
-use std::sync::LazyLock;
 
 /// Percentage of the memory limit above which new data is refused.
 const NEW_DATA_PERCENT_MAX: u64 = 75;
 /// Requests in flight still need this many times their size: they are copied into a log entry, messages to followers, a
 /// write batch and a write buffer.
 const GROWTH: u64 = 6;
-
-static REFUSED: LazyLock<IntCounterVec> = LazyLock::new(|| {
-    prometheus::register_int_counter_vec!(
-        "rangedb_node_refused_for_memory_total",
-        "Requests that were not started, and answers that were not sent, because of memory_limit",
-        &["what"]
-    )
-    .expect("the name is used once")
-});
-
-/// Registers the metric at zero.
-pub fn register() {
-    for what in ["request", "answer"] {
-        REFUSED.with_label_values(&[what]);
-    }
-}
 
 /// The memory budgets of requests and answers.
 #[derive(Clone, Debug)]
@@ -186,7 +169,7 @@ mod tests {
 
     #[test]
     fn refusals_are_counted_by_kind() {
-        register();
+        crate::service::metrics::register();
         rangedb_replica::InvalidMessage::register();
         let mut shown = Vec::new();
         for family in prometheus::gather() {

@@ -59,10 +59,7 @@ impl DataOperation {
         match self {
             Self::Get { .. } => Kind::Get,
             Self::Scan { .. } => Kind::Scan,
-            Self::Write {
-                operation: WriteOperation::Put { .. } | WriteOperation::Renew { .. },
-                ..
-            } => Kind::Put,
+            Self::Write { operation: WriteOperation::Put { .. }, .. } => Kind::Put,
             Self::Write { operation: WriteOperation::Delete { .. }, .. } => Kind::Delete,
             Self::Write { operation: WriteOperation::DeleteRange { .. }, .. } => Kind::DeleteRange,
             Self::Increment { .. } => Kind::Increment,
@@ -77,10 +74,9 @@ impl DataOperation {
     /// True if it adds data to the range. Deletes, and steps that end transactions, do not.
     pub(super) fn adds_data(&self) -> bool {
         match self {
-            Self::Write { operation, .. } => {
-                matches!(operation, WriteOperation::Put { .. } | WriteOperation::Renew { .. })
+            Self::Write { operation: WriteOperation::Put { .. }, .. } | Self::Increment { .. } => {
+                true
             }
-            Self::Increment { .. } => true,
             Self::TransactionStep(step) => step.adds_data(),
             _ => false,
         }
@@ -101,10 +97,10 @@ impl DataOperation {
         );
         keyspaces.admit(range, is_retry, |data| match self {
             Self::Write { operation: WriteOperation::Put { key, value, ttl_ms, .. }, .. } => {
-                data.put(key, value, ttl_ms);
-            }
-            Self::Write { operation: WriteOperation::Renew { key, ttl_ms, .. }, .. } => {
-                data.renew(key, ttl_ms);
+                match value {
+                    Some(value) => data.put(key, value, ttl_ms),
+                    None => data.renew(key, ttl_ms),
+                }
             }
             Self::Increment { key, ttl_ms, .. } => data.put(key, &[0; NUMBER_BYTES_MAX], ttl_ms),
             Self::TransactionStep(
@@ -142,10 +138,7 @@ impl DataOperation {
             | Self::Query { span, .. }
             | Self::Write { operation: WriteOperation::DeleteRange { span }, .. } => span.clone(),
             Self::Write {
-                operation:
-                    WriteOperation::Put { key, .. }
-                    | WriteOperation::Renew { key, .. }
-                    | WriteOperation::Delete { key, .. },
+                operation: WriteOperation::Put { key, .. } | WriteOperation::Delete { key, .. },
                 ..
             }
             | Self::Increment { key, .. }
@@ -170,14 +163,11 @@ pub(super) fn decode(request: wire::DataRequest) -> Result<DecodedRequest, Reque
         Operation::Get(get) => decode_get(get)?,
         Operation::Put(put) => DataOperation::Write {
             identity: identity(put.identity)?,
-            operation: {
-                let (key, condition, ttl_ms) =
-                    (key(put.key)?, condition(put.condition), put.ttl_ms);
-                if put.keep_value {
-                    WriteOperation::Renew { key, ttl_ms, condition }
-                } else {
-                    WriteOperation::Put { key, value: put.value, ttl_ms, condition }
-                }
+            operation: WriteOperation::Put {
+                key: key(put.key)?,
+                value: (!put.keep_value).then_some(put.value),
+                ttl_ms: put.ttl_ms,
+                condition: condition(put.condition),
             },
         },
         Operation::Delete(delete) => DataOperation::Write {
@@ -187,7 +177,12 @@ pub(super) fn decode(request: wire::DataRequest) -> Result<DecodedRequest, Reque
             },
             identity: identity(delete.identity)?,
         },
-        Operation::Increment(increment) => decode_increment(increment)?,
+        Operation::Increment(increment) => DataOperation::Increment {
+            key: key(increment.key)?,
+            delta: increment.delta,
+            ttl_ms: increment.ttl_ms,
+            identity: identity(increment.identity)?,
+        },
         Operation::DeleteRange(delete) => DataOperation::Write {
             operation: WriteOperation::DeleteRange { span: span(&delete.start, &delete.end)? },
             identity: identity(delete.identity)?,
@@ -237,15 +232,6 @@ fn decode_get(get: wire::NodeGet) -> Result<DataOperation, RequestError> {
     }
     let at = read_at(get.read_version, get.bypass, get.reader);
     Ok(DataOperation::Get { keys: get.keys, at: ReadAt { independent: get.independent, ..at } })
-}
-
-fn decode_increment(increment: wire::NodeIncrement) -> Result<DataOperation, RequestError> {
-    Ok(DataOperation::Increment {
-        key: key(increment.key)?,
-        delta: increment.delta,
-        ttl_ms: increment.ttl_ms,
-        identity: identity(increment.identity)?,
-    })
 }
 
 fn decode_history(history: wire::NodeHistory) -> Result<DataOperation, RequestError> {
@@ -389,7 +375,7 @@ mod tests {
         let granted = wire::KeyspaceAllowance { growth_bytes_max: 6, ..Default::default() };
         table.update(1, vec![(rule, Some(granted))]);
         let write = |key: &'static str, ttl_ms, retry| {
-            let (key, value) = (Bytes::from_static(key.as_bytes()), Bytes::new());
+            let (key, value) = (Bytes::from_static(key.as_bytes()), Some(Bytes::new()));
             let operation = WriteOperation::Put { key, value, ttl_ms, condition: Condition::None };
             let request_id = RequestId(1);
             let identity =

@@ -3,20 +3,11 @@
 
 use super::decode::DecodedRequest;
 use crate::execution::RequestError;
-use std::time::Duration;
 use tokio::time::Instant;
 
 /// The pauses between retries. After the last one the request is refused. An election after a split takes a few writes
 /// to disk.
-pub(super) const RETRY_PAUSES: [Duration; 7] = [
-    Duration::from_millis(1),
-    Duration::from_millis(2),
-    Duration::from_millis(4),
-    Duration::from_millis(8),
-    Duration::from_millis(12),
-    Duration::from_millis(20),
-    Duration::from_millis(30),
-];
+pub(super) const RETRY_PAUSES_MS: [u64; 7] = [1, 2, 4, 8, 12, 20, 30];
 
 /// A deferred request. Their number is bounded by the requests that a stream may have in flight.
 pub(super) struct DeferredRequest {
@@ -33,7 +24,7 @@ pub(super) const SPLIT_RETRIES_MAX: usize = 4;
 pub(super) const fn is_transient(error: &RequestError, retries: usize) -> bool {
     match error {
         RequestError::NotReady(_) | RequestError::NotLeader { leader: None, .. } => {
-            retries < RETRY_PAUSES.len()
+            retries < RETRY_PAUSES_MS.len()
         }
         RequestError::EpochMismatch { ranges } => ranges.is_empty() && retries < SPLIT_RETRIES_MAX,
         _ => false,

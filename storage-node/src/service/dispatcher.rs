@@ -2,17 +2,17 @@
 
 use super::admission::Admission;
 use super::decode::{DataOperation, DecodedRequest, decode};
-use super::deferred::{DeferredRequest, RETRY_PAUSES, SPLIT_RETRIES_MAX, is_transient};
-use super::flow_control::{InFlightRequests, ResponseSender, ResponseStream, channel, response};
+use super::deferred::{DeferredRequest, RETRY_PAUSES_MS, SPLIT_RETRIES_MAX, is_transient};
+use super::flow_control::{InFlightRequests, ResponseSender, ResponseStream, channel};
 use super::metrics::Kind;
 use super::traced::{self, RequestSpan};
 use super::{encode, metrics, steps};
-use crate::execution::read::{FollowerRead, Get, GetResult, QueryRead, ReadAt, Reader, Scan};
+use crate::execution::read::{FollowerRead, Get, QueryRead, ReadAt, Reader, Scan};
 use crate::execution::state::ExecutionStates;
 use crate::execution::txn::{TransactionExecutor, TransactionStep};
 use crate::execution::write::{
-    Batch, CommitStatusQuery, Increment, IncrementResult, Incrementer, Write, WriteIdentity,
-    WriteRequest, WriteResult, Writer,
+    Batch, CommitStatusQuery, Increment, Incrementer, Write, WriteIdentity, WriteRequest,
+    WriteResult, Writer,
 };
 use crate::execution::{LocalReplicas, RequestError, Target, resolve_target};
 use crate::keyspaces::CacheReads;
@@ -24,13 +24,16 @@ use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::{DataRequests, DataResponse};
 use rangedb_service::memory::Reservation;
 use rangedb_service::traces;
-use rangedb_types::{Epoch, RangeId};
+use rangedb_types::RangeId;
 use std::sync::Arc;
-use std::time::Instant as StdInstant;
+use std::time::{Duration, Instant as StdInstant};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::Status;
+
+const NO_MEMORY: RequestError =
+    RequestError::Overloaded("the node has no memory for this write now");
 
 /// Dispatches data requests.
 pub struct RequestDispatcher {
@@ -58,8 +61,8 @@ struct Message {
     _in_flight: Arc<InFlightRequests>,
 }
 
-/// A step of a transaction, with its tag and its deadline.
-type RoutedStep = (u64, Target, TransactionStep, Instant);
+/// The result of a request, with its tag.
+type Tagged<T> = (u64, Result<T, RequestError>);
 
 /// The requests of one message, by the module that executes them.
 #[derive(Default)]
@@ -70,7 +73,8 @@ struct RoutedRequests {
     writes: Vec<(usize, WriteRequest)>,
     /// Tag and kind of each element of `writes`.
     kinds: Vec<(u64, Kind)>,
-    steps: Vec<RoutedStep>,
+    /// With their tags and deadlines.
+    steps: Vec<(u64, Target, TransactionStep, Instant)>,
     /// With their tags.
     increments: Vec<(u64, Increment)>,
     answers: Vec<DataResponse>,
@@ -79,7 +83,7 @@ struct RoutedRequests {
     /// ranges, so it is not repeated for the other requests.
     incomplete_ranges: Vec<(RangeId, u64)>,
     /// The targets found so far. A message usually has requests for one or two ranges.
-    targets: Vec<(RangeId, Epoch, Target)>,
+    targets: Vec<((RangeId, u64), Target)>,
 }
 
 impl RoutedRequests {
@@ -145,16 +149,9 @@ impl RequestDispatcher {
                 () = answers.disconnected() => break,
                 message = next => message,
             };
-            match message {
-                Some(Ok(message)) => {
-                    traced::split(message, |part, span| self.dispatch(part, span, &answers));
-                }
-                Some(Err(status)) => {
-                    tracing::debug!(%status, "a data stream failed");
-                    break;
-                }
-                None => break,
-            }
+            let log = |status: &Status| tracing::debug!(%status, "a data stream failed");
+            let Some(Ok(message)) = message.map(|it| it.inspect_err(log)) else { break };
+            traced::split(message, |part, span| self.dispatch(part, span, &answers));
         }
         metrics::STREAMS.dec();
     }
@@ -185,29 +182,18 @@ impl RequestDispatcher {
         let mut routed = RoutedRequests::default();
         for (at, request) in requests.requests.into_iter().enumerate() {
             let tag = request.tag;
-            match decode(request) {
-                Ok(decoded) if admitted.is_refused(at) => {
-                    let error =
-                        RequestError::Overloaded("the node has no memory for this write now");
-                    let kind = decoded.operation.kind();
-                    routed.answers.push(message.answer(tag, kind, Err(error)));
+            let (kind, error) = match decode(request) {
+                Ok(decoded) if !admitted.is_refused(at) => {
+                    let request = DeferredRequest { tag, deadline: now + decoded.timeout, decoded };
+                    self.route(request, 0, &message, &mut routed);
+                    continue;
                 }
-                Ok(decoded) => {
-                    let deadline = now + decoded.timeout;
-                    self.route(
-                        DeferredRequest { tag, decoded, deadline },
-                        0,
-                        &message,
-                        &mut routed,
-                    );
-                }
-                Err(error) => {
-                    routed.answers.push(message.answer(tag, Kind::Invalid, Err(error)));
-                }
-            }
+                Ok(decoded) => (decoded.operation.kind(), NO_MEMORY),
+                Err(error) => (Kind::Invalid, error),
+            };
+            routed.answers.push(message.answer(tag, kind, Err(error)));
         }
-        let deferred = std::mem::take(&mut routed.deferred);
-        self.start(routed, &message);
+        let deferred = self.start(routed, &message);
         if !deferred.is_empty() {
             self.spawn(Arc::clone(self).retry_deferred(deferred, message));
         }
@@ -215,63 +201,65 @@ impl RequestDispatcher {
 
     /// Retries deferred requests after pauses, and answers with the error after the last one.
     async fn retry_deferred(self: Arc<Self>, mut deferred: Vec<DeferredRequest>, message: Message) {
-        for (number, pause) in RETRY_PAUSES.into_iter().enumerate() {
+        for (retries, pause) in (1..).zip(RETRY_PAUSES_MS.map(Duration::from_millis)) {
             tokio::time::sleep(pause).await;
-            let retries = number + 1;
-            let now = Instant::now();
-            let mut routed = RoutedRequests::default();
-            for request in deferred.drain(..) {
-                let retries =
-                    if now + pause * 2 < request.deadline { retries } else { RETRY_PAUSES.len() };
+            let (now, mut routed) = (Instant::now(), RoutedRequests::default());
+            for request in deferred {
+                let has_time = now + pause * 2 < request.deadline;
+                let retries = if has_time { retries } else { RETRY_PAUSES_MS.len() };
                 self.route(request, retries, &message, &mut routed);
             }
-            deferred = std::mem::take(&mut routed.deferred);
-            self.start(routed, &message);
+            deferred = self.start(routed, &message);
             if deferred.is_empty() {
                 return;
             }
         }
     }
 
-    /// Starts the routed requests.
-    fn start(&self, routed: RoutedRequests, message: &Message) {
-        let RoutedRequests {
-            gets, cache_reads, writes, kinds, increments, answers: errors, ..
-        } = routed;
-        if !errors.is_empty() {
-            message.answers.send(errors);
+    /// Starts the routed requests, and returns the deferred ones.
+    fn start(&self, routed: RoutedRequests, message: &Message) -> Vec<DeferredRequest> {
+        if !routed.answers.is_empty() {
+            message.answers.send(routed.answers);
         }
-        if !routed.steps.is_empty() {
-            self.execute_steps(routed.steps, message.clone());
-        }
-        if !gets.is_empty() {
-            let (message, cache_reads) = (message.clone(), Arc::new(cache_reads));
-            self.reader.get_batch(gets, move |results| {
+        let steps = routed.steps.into_iter().map(|(tag, target, step, deadline)| {
+            let executor = Arc::clone(&self.executor);
+            async move { (tag, executor.execute(target, step, deadline).await) }
+        });
+        self.run_together(steps, Kind::TransactionStep, steps::encode_result, message);
+        if !routed.gets.is_empty() {
+            let (message, cache_reads) = (message.clone(), Arc::new(routed.cache_reads));
+            self.reader.get_batch(routed.gets, move |results| {
                 cache_reads.record(&results);
-                message.answer_gets(results);
+                message.answer_all(results, Kind::Get, encode::values);
             });
         }
-        if !writes.is_empty() {
-            let (batch, message) = (Batch::new(&self.writer, writes), message.clone());
-            self.spawn(batch.run(move |results| message.answer_writes(results, &kinds)));
+        if !routed.writes.is_empty() {
+            let (batch, message) = (Batch::new(&self.writer, routed.writes), message.clone());
+            self.spawn(batch.run(move |results| message.answer_writes(results, &routed.kinds)));
         }
-        if !increments.is_empty() {
-            self.increment(increments, message.clone());
-        }
-    }
-
-    /// Executes the increments of a message. Those of one round end together, so they are answered together.
-    fn increment(&self, increments: Vec<(u64, Increment)>, message: Message) {
-        let count = increments.len();
-        let submit = |(tag, increment): (u64, Increment)| {
+        let increments = routed.increments.into_iter().map(|(tag, increment)| {
             increment.target.state().traffic.record_write(&increment.key, increment.key.len());
             self.incrementer.submit(increment).map(move |result| (tag, result))
-        };
-        let running: FuturesUnordered<_> = increments.into_iter().map(submit).collect();
+        });
+        self.run_together(increments, Kind::Increment, encode::incremented, message);
+        routed.deferred
+    }
+
+    /// Executes requests concurrently, in one task. Those that end together, as with one Raft entry, are answered
+    /// together.
+    fn run_together<T: Send + 'static>(
+        &self,
+        requests: impl ExactSizeIterator<Item: Future<Output = Tagged<T>> + Send + 'static>,
+        kind: Kind,
+        encode: fn(T) -> Answer,
+        message: &Message,
+    ) {
+        let count @ 1.. = requests.len() else { return };
+        let mut ended = requests.collect::<FuturesUnordered<_>>().ready_chunks(count);
+        let message = message.clone();
         self.spawn(async move {
-            let mut ended = running.ready_chunks(count);
             while let Some(results) = ended.next().await {
-                message.answer_increments(results);
+                message.answer_all(results, kind, encode);
             }
         });
     }
@@ -286,13 +274,11 @@ impl RequestDispatcher {
     ) {
         let (tag, kind) = (request.tag, request.decoded.operation.kind());
         if let Some(index) = request.decoded.replica {
-            self.read_any_replica(request, index, message);
-            return;
+            return self.read_any_replica(request, index, message);
         }
         let range = (request.decoded.range_id, request.decoded.epoch.version);
         if routed.incomplete_ranges.contains(&range) && retries < SPLIT_RETRIES_MAX {
-            routed.deferred.push(request);
-            return;
+            return routed.deferred.push(request);
         }
         let result = match self.target(&request.decoded, routed) {
             Ok(target) => self.check_and_route(request, target, message, routed),
@@ -300,8 +286,7 @@ impl RequestDispatcher {
                 if matches!(error, RequestError::EpochMismatch { .. }) {
                     routed.incomplete_ranges.push(range);
                 }
-                routed.deferred.push(request);
-                return;
+                return routed.deferred.push(request);
             }
             Err(error) => Err(error),
         };
@@ -408,36 +393,14 @@ impl RequestDispatcher {
         routed: &mut RoutedRequests,
     ) -> Result<Target, RequestError> {
         let (range_id, epoch) = (request.range_id, request.epoch);
-        let known = routed
-            .targets
-            .iter()
-            .find(|(id, known, _)| *id == range_id && known.version == epoch.version);
-        if let Some((_, _, target)) = known {
+        let range = (range_id, epoch.version);
+        if let Some((_, target)) = routed.targets.iter().find(|(known, _)| *known == range) {
             return Ok(target.clone());
         }
         let span = || request.operation.span();
         let target = resolve_target(&self.replicas, &self.states, range_id, epoch, span)?;
-        routed.targets.push((range_id, epoch, target.clone()));
+        routed.targets.push((range, target.clone()));
         Ok(target)
-    }
-
-    /// Executes the steps of one message concurrently, in one task. Those of one Raft entry are answered together.
-    fn execute_steps(&self, routed: Vec<RoutedStep>, message: Message) {
-        let executor = Arc::clone(&self.executor);
-        self.spawn(async move {
-            let (count, running) = (routed.len(), FuturesUnordered::new());
-            for (tag, target, step, deadline) in routed {
-                let (executor, message) = (&executor, &message);
-                running.push(async move {
-                    let result = executor.execute(target, step, deadline).await;
-                    message.answer(tag, Kind::TransactionStep, result.map(steps::encode_result))
-                });
-            }
-            let mut ready = running.ready_chunks(count);
-            while let Some(answers) = ready.next().await {
-                message.answers.send(answers);
-            }
-        });
     }
 
     fn get_at(&self, get: Get, at: ReadAt, message: Message) {
@@ -448,7 +411,7 @@ impl RequestDispatcher {
             let tag = get.tag;
             let results = vec![(tag, reader.get_at(get, at).await)];
             cache_reads.record(&results);
-            message.answer_gets(results);
+            message.answer_all(results, Kind::Get, encode::values);
         });
     }
 
@@ -494,11 +457,9 @@ impl RequestDispatcher {
 }
 
 impl Message {
-    fn answer_gets(&self, results: Vec<(u64, GetResult)>) {
-        let answers = results
-            .into_iter()
-            .map(|(tag, result)| self.answer(tag, Kind::Get, result.map(encode::values)));
-        self.answers.send(answers.collect());
+    fn answer_all<T>(&self, results: Vec<Tagged<T>>, kind: Kind, encode: fn(T) -> Answer) {
+        let answer = |(tag, result): Tagged<T>| self.answer(tag, kind, result.map(encode));
+        self.answers.send(results.into_iter().map(answer).collect());
     }
 
     fn answer_writes(&self, results: Vec<(usize, WriteResult)>, kinds: &[(u64, Kind)]) {
@@ -513,29 +474,17 @@ impl Message {
         self.answers.send(answers.collect());
     }
 
-    fn answer_increments(&self, results: Vec<(u64, IncrementResult)>) {
-        let answers = results.into_iter().map(|(tag, result)| {
-            self.answer(tag, Kind::Increment, result.map(encode::incremented))
-        });
-        self.answers.send(answers.collect());
-    }
-
     /// Counts an answer and encodes it.
     fn answer(&self, tag: u64, kind: Kind, answer: Result<Answer, RequestError>) -> DataResponse {
         if let Some(span) = &self.span {
             span.end(kind, answer.as_ref().err());
         }
-        let metrics = metrics::for_kind(kind);
+        let metrics = &metrics::KINDS[kind as usize];
         metrics.seconds.observe(self.received_at.elapsed().as_secs_f64());
-        match answer {
-            Ok(answer) => {
-                metrics.done.inc();
-                response(tag, answer)
-            }
-            Err(error) => {
-                metrics.count_error(error.label());
-                response(tag, encode::error(error))
-            }
+        match &answer {
+            Ok(_) => metrics.done.inc(),
+            Err(error) => metrics.count_error(error.label()),
         }
+        DataResponse { tag, result: Some(answer.unwrap_or_else(encode::error)) }
     }
 }

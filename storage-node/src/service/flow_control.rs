@@ -75,7 +75,7 @@ pub(super) struct ResponseSender {
 struct QueuedResponse {
     response: DataResponse,
     bytes: usize,
-    _memory: Reservation,
+    _memory: Option<Reservation>,
 }
 
 impl ResponseSender {
@@ -92,23 +92,18 @@ impl ResponseSender {
     /// Reserves memory for an answer. If there is none, the values of a read are dropped and the read is refused; the
     /// gateway may repeat it.
     fn reserve(&self, mut response: DataResponse) -> QueuedResponse {
-        let bytes = response.encoded_len();
-        if bytes <= SMALL_ANSWER_BYTES {
-            return QueuedResponse { response, bytes, _memory: Reservation::none() };
-        }
-        let read =
-            matches!(response.result, Some(Answer::Get(_) | Answer::Scan(_) | Answer::Query(_)));
-        match self.admission.reserve_answer(bytes) {
-            None if read => {
+        let (mut bytes, mut memory) = (response.encoded_len(), None);
+        if bytes > SMALL_ANSWER_BYTES {
+            memory = self.admission.reserve_answer(bytes);
+            if let (None, Some(Answer::Get(_) | Answer::Scan(_) | Answer::Query(_))) =
+                (&memory, &response.result)
+            {
                 let error = RequestError::Overloaded("the node has no memory for this answer now");
                 response.result = Some(super::encode::error(error));
-                let bytes = response.encoded_len();
-                QueuedResponse { response, bytes, _memory: Reservation::none() }
-            }
-            room => {
-                QueuedResponse { response, bytes, _memory: room.unwrap_or(Reservation::none()) }
+                bytes = response.encoded_len();
             }
         }
+        QueuedResponse { response, bytes, _memory: memory }
     }
 
     /// Counts the requests of a message. They keep their memory until their outcome is settled.
@@ -121,12 +116,8 @@ impl ResponseSender {
         let bytes = bytes + requests * REQUEST_OVERHEAD_BYTES;
         self.usage.bytes.fetch_add(bytes, Ordering::AcqRel);
         metrics::IN_FLIGHT.add(i64::try_from(requests).unwrap_or(i64::MAX));
-        Arc::new(InFlightRequests {
-            usage: Arc::clone(&self.usage),
-            requests,
-            bytes,
-            _memory: memory,
-        })
+        let usage = Arc::clone(&self.usage);
+        Arc::new(InFlightRequests { usage, requests, bytes, _memory: memory })
     }
 
     /// Resolves when another message may be read.
@@ -198,17 +189,16 @@ impl Stream for ResponseStream {
     }
 }
 
-/// An answer with its tag.
-pub(super) fn response(tag: u64, result: Answer) -> DataResponse {
-    DataResponse { tag, result: Some(result) }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use bytes::Bytes;
     use futures::{FutureExt as _, StreamExt as _};
     use rangedb_proto::internal::v1::{NodeGetResult, NodeValue, NodeWriteResult};
+
+    fn response(tag: u64, result: Answer) -> DataResponse {
+        DataResponse { tag, result: Some(result) }
+    }
 
     fn channel() -> (ResponseSender, ResponseStream) {
         super::channel(Admission::unlimited())

@@ -1,14 +1,9 @@
 //! Metrics of data requests.
 
-use prometheus::{
-    Histogram, HistogramVec, IntCounter, IntCounterVec, IntGauge, exponential_buckets,
-    register_histogram, register_histogram_vec, register_int_counter_vec, register_int_gauge,
-};
+use prometheus::{Histogram, IntCounter, exponential_buckets};
 use std::sync::LazyLock;
 
-const ONCE: &str = "every metric has a unique name";
-
-/// The kind of a request.
+/// The kind of a request. Invariant: in the order of [`LABELS`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Get,
@@ -26,58 +21,46 @@ pub enum Kind {
     Invalid,
 }
 
-impl Kind {
-    const ALL: [Self; 12] = [
-        Self::Get,
-        Self::Put,
-        Self::Delete,
-        Self::Increment,
-        Self::DeleteRange,
-        Self::Scan,
-        Self::CommitStatus,
-        Self::TransactionStep,
-        Self::CloseTimestamp,
-        Self::History,
-        Self::Query,
-        Self::Invalid,
-    ];
+const LABELS: [&str; Kind::Invalid as usize + 1] = [
+    "get",
+    "put",
+    "delete",
+    "increment",
+    "delete_range",
+    "scan",
+    "commit_status",
+    "transaction_step",
+    "close_timestamp",
+    "history",
+    "query",
+    "invalid",
+];
 
+impl Kind {
     pub(super) const fn label(self) -> &'static str {
-        match self {
-            Self::Get => "get",
-            Self::Put => "put",
-            Self::Delete => "delete",
-            Self::Increment => "increment",
-            Self::DeleteRange => "delete_range",
-            Self::Scan => "scan",
-            Self::CommitStatus => "commit_status",
-            Self::TransactionStep => "transaction_step",
-            Self::CloseTimestamp => "close_timestamp",
-            Self::History => "history",
-            Self::Query => "query",
-            Self::Invalid => "invalid",
-        }
+        LABELS[self as usize]
     }
 }
 
-static REQUESTS: LazyLock<IntCounterVec> = LazyLock::new(|| {
-    register_int_counter_vec!(
-        "rangedb_node_requests_total",
-        "Data requests by kind and result",
-        &["kind", "result"]
-    )
-    .expect(ONCE)
-});
+fn buckets(start: f64, factor: f64, count: usize) -> Vec<f64> {
+    exponential_buckets(start, factor, count).expect("start, factor and count are positive")
+}
 
-static SECONDS: LazyLock<HistogramVec> = LazyLock::new(|| {
-    register_histogram_vec!(
-        "rangedb_node_request_seconds",
-        "Time from a data request's receipt to its answer",
-        &["kind"],
-        exponential_buckets(0.000_05, 2.5, 14).expect("start, factor and count are positive")
-    )
-    .expect(ONCE)
-});
+metrics! {
+    static REQUESTS: IntCounterVec("rangedb_node_requests_total", &["kind", "result"]),
+        "Data requests by kind and result";
+    static SECONDS: HistogramVec("rangedb_node_request_seconds", &["kind"], buckets(0.000_05, 2.5, 14)),
+        "Time from a data request's receipt to its answer";
+    pub static STREAMS: IntGauge("rangedb_node_data_streams"), "Open data streams of gateways";
+    pub static IN_FLIGHT: IntGauge("rangedb_node_requests_in_flight"), "Data requests whose outcome is not settled yet";
+    /// Shows how well answers are combined into messages.
+    pub static ANSWERS_PER_MESSAGE: Histogram("rangedb_node_answers_per_message_count", buckets(1.0, 2.0, 11)),
+        "Answers in one message";
+    pub static REQUESTS_PER_MESSAGE: Histogram("rangedb_node_requests_per_message_count", buckets(1.0, 2.0, 11)),
+        "Requests in one message";
+    pub static REFUSED: IntCounterVec("rangedb_node_refused_for_memory_total", &["what"]) for ["request", "answer"],
+        "Requests that were not started, and answers that were not sent, because of memory_limit";
+}
 
 /// The metrics of one kind.
 pub struct KindMetrics {
@@ -92,58 +75,11 @@ impl KindMetrics {
     }
 }
 
-static KINDS: LazyLock<Vec<KindMetrics>> = LazyLock::new(|| {
-    let new = |kind: &Kind| KindMetrics {
-        done: REQUESTS.with_label_values(&[kind.label(), "ok"]),
-        seconds: SECONDS.with_label_values(&[kind.label()]),
-        label: kind.label(),
-    };
-    Kind::ALL.iter().map(new).collect()
+/// The metrics of all kinds, by their number. The first use exports them at zero.
+pub static KINDS: LazyLock<[KindMetrics; LABELS.len()]> = LazyLock::new(|| {
+    LABELS.map(|label| KindMetrics {
+        done: REQUESTS.with_label_values(&[label, "ok"]),
+        seconds: SECONDS.with_label_values(&[label]),
+        label,
+    })
 });
-
-/// The metrics of a kind.
-#[must_use]
-pub fn for_kind(kind: Kind) -> &'static KindMetrics {
-    &KINDS[kind as usize]
-}
-
-pub static STREAMS: LazyLock<IntGauge> = LazyLock::new(|| {
-    register_int_gauge!("rangedb_node_data_streams", "Open data streams of gateways").expect(ONCE)
-});
-
-pub static IN_FLIGHT: LazyLock<IntGauge> = LazyLock::new(|| {
-    register_int_gauge!(
-        "rangedb_node_requests_in_flight",
-        "Data requests whose outcome is not settled yet"
-    )
-    .expect(ONCE)
-});
-
-/// Shows how well answers are combined into messages.
-pub static ANSWERS_PER_MESSAGE: LazyLock<Histogram> = LazyLock::new(|| {
-    register_histogram!(
-        "rangedb_node_answers_per_message_count",
-        "Answers in one message",
-        vec![1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1024.0]
-    )
-    .expect(ONCE)
-});
-
-pub static REQUESTS_PER_MESSAGE: LazyLock<Histogram> = LazyLock::new(|| {
-    register_histogram!(
-        "rangedb_node_requests_per_message_count",
-        "Requests in one message",
-        vec![1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1024.0]
-    )
-    .expect(ONCE)
-});
-
-/// Registers every metric at zero.
-pub fn register() {
-    LazyLock::force(&KINDS);
-    LazyLock::force(&STREAMS);
-    LazyLock::force(&IN_FLIGHT);
-    LazyLock::force(&ANSWERS_PER_MESSAGE);
-    LazyLock::force(&REQUESTS_PER_MESSAGE);
-    super::admission::register();
-}

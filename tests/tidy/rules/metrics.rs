@@ -48,7 +48,7 @@ const WRONG_UNITS: [&str; 19] = [
 /// Suffixes that the exposition format adds to the parts of histograms.
 const RESERVED_ENDINGS: [&str; 2] = ["_sum", "_bucket"];
 /// The constructor of a metric, whose first argument is the name. Longer names first.
-const CONSTRUCTORS: [(&str, Kind); 10] = [
+const CONSTRUCTORS: [(&str, Kind); 15] = [
     ("register_int_counter", Kind::Counter),
     ("register_counter", Kind::Counter),
     ("register_int_gauge", Kind::Other),
@@ -59,6 +59,12 @@ const CONSTRUCTORS: [(&str, Kind); 10] = [
     ("IntGauge::new", Kind::Other),
     ("Gauge::new", Kind::Other),
     ("HistogramOpts::new", Kind::Other),
+    // The types in the storage node's `metrics!`.
+    (": IntCounter", Kind::Counter),
+    (": IntCounterVec", Kind::Counter),
+    (": IntGauge", Kind::Other),
+    (": Histogram", Kind::Other),
+    (": HistogramVec", Kind::Other),
 ];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -185,6 +191,7 @@ mod tests {
         for (code, words) in [
             ("register_int_counter!(\"requests_total\", \"x\")", "begin with rangedb_"),
             ("register_int_counter!(\"rangedb_gateway_requests\", \"x\")", "ends in _total"),
+            ("static A: IntCounterVec(\"rangedb_node_reads\", &[\"by\"])", "ends in _total"),
             ("IntGauge::new(\"rangedb_gateway_streams_total\", \"x\")", "only a counter"),
             ("gauge(\"rangedb_gateway_delay_ms\", \"x\")", "not a base unit"),
             ("seconds(\"rangedb_node_sync_duration_seconds\", \"x\")", "means a duration"),

@@ -1,13 +1,12 @@
 //! Reads on replicas that do not lead: see `docs/closed-timestamps.md`.
 
-use super::reader::{DEADLINE_PASSED, ReadAt, Reader};
+use super::reader::{DEADLINE_PASSED, ReadAt, Reader, confirm_by_quorum};
 use super::values::{GetResult, page, values};
 use super::view::RangeSnapshot;
 use crate::execution::error::RequestError;
 use crate::execution::replica::LocalReplica;
 use crate::execution::target::Target;
 use bytes::Bytes;
-use rangedb_multiraft::store::ReadError;
 use rangedb_mvcc::{Page, ScanOptions};
 use rangedb_types::{Backoff, Span, Timestamp};
 use std::sync::Arc;
@@ -72,15 +71,11 @@ impl Reader {
         .await
     }
 
-    pub(super) async fn read_from_follower<T, F>(
+    pub(super) async fn read_from_follower<T: Send + 'static>(
         &self,
         request: FollowerRead,
-        read: F,
-    ) -> Result<T, RequestError>
-    where
-        T: Send + 'static,
-        F: FnOnce(&RangeSnapshot, &Span) -> Result<T, RequestError> + Send + 'static,
-    {
+        read: impl FnOnce(&RangeSnapshot, &Span) -> Result<T, RequestError> + Send + 'static,
+    ) -> Result<T, RequestError> {
         let deadline = request.deadline;
         wait_until_applied(&*request.replica, request.index, deadline).await?;
         let engine = Arc::clone(&self.engine);
@@ -121,15 +116,9 @@ impl Reader {
         self.await_writes(target, version, deadline).await?;
         let index = target.replica().applied_index();
         // The round is needed even with a lease: it sends the commit index to the followers.
-        match timeout_at(deadline, target.replica().read_index()).await {
-            // Everything committed before the round is applied by now, including a change of bounds.
-            Ok(Ok(())) if target.is_current() => Ok(index),
-            Ok(Ok(())) => Err(target.outdated()),
-            Ok(Err(ReadError::NotLeader)) => Err(target.not_leader()),
-            Ok(Err(_)) | Err(_) => {
-                Err(RequestError::NotReady("the leadership could not be confirmed"))
-            }
-        }
+        confirm_by_quorum(target, deadline).await?;
+        // A change of bounds that was committed before the round is applied by now.
+        if target.is_current() { Ok(index) } else { Err(target.outdated()) }
     }
 }
 

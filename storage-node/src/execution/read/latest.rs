@@ -8,10 +8,9 @@ use super::cached::report_read;
 use super::metrics;
 use super::reader::{DEADLINE_PASSED, Get, ReadAt, Reader};
 use super::values::{GetResult, JOB_BYTES_MAX, value_bytes, values, values_within_job};
-use super::view::{LeadershipCheck, RangeSnapshot};
+use super::view::RangeSnapshot;
 use crate::execution::error::RequestError;
 use crate::execution::latch::{ReadKeys, Writers};
-use crate::execution::state::SnapshotGenerations;
 use crate::execution::target::Target;
 use rangedb_mvcc::ReadContext;
 use rangedb_mvcc::state::{AppliedState, RangeRecord as _};
@@ -117,27 +116,23 @@ impl Reader {
 
     /// Takes one snapshot. Returns its views of the ranges, and for each get the index of its view.
     fn leased_views(&self, gets: &[Get]) -> (Vec<LeasedView>, Vec<usize>) {
-        let mut ranges: Vec<(&Target, SnapshotGenerations, bool)> = Vec::new();
+        let holds = |target: &Target| target.replica().lease_holds(target.term());
+        let mut ranges: Vec<(&Target, _, _, bool)> = Vec::new();
         let mut at = Vec::with_capacity(gets.len());
         for Get { target, .. } in gets {
             let known = ranges.iter().position(|(known, ..)| is_same_target(known, target));
             at.push(known.unwrap_or(ranges.len()));
             if known.is_none() {
-                let before = target.replica().metadata_generation();
-                let leased = target.replica().lease_holds(target.term());
-                ranges.push((target, SnapshotGenerations { before, after: before }, leased));
+                let generation = target.replica().metadata_generation();
+                ranges.push((target, generation, target.replica().index_cursor(), holds(target)));
             }
         }
-        let cursors: Vec<_> =
-            ranges.iter().map(|(target, ..)| target.replica().index_cursor()).collect();
         let snapshot = self.engine.snapshot();
-        let views =
-            ranges.into_iter().zip(&cursors).map(|((target, mut generations, leased), cursor)| {
-                generations.after = target.replica().metadata_generation();
-                (leased && target.replica().lease_holds(target.term())).then(|| {
-                    RangeSnapshot::from_snapshot(Arc::clone(&snapshot), target, generations, cursor)
-                })
-            });
+        let views = ranges.into_iter().map(|(target, generation, cursor, was_leased)| {
+            let view =
+                || RangeSnapshot::from_snapshot(snapshot.clone(), target, generation, &cursor);
+            (was_leased && holds(target)).then(view)
+        });
         (views.collect(), at)
     }
 
@@ -235,9 +230,7 @@ impl Reader {
                         return;
                     }
                     let some = move |view: &RangeSnapshot| Ok(values_within_job(view, rest));
-                    read = reader
-                        .run_on_view(&target, deadline, LeadershipCheck::Confirmed, some)
-                        .await;
+                    read = reader.run_on_view(&target, deadline, some).await;
                 }
             };
             self.tasks.spawn_on(traces::follow(read), &self.runtime);

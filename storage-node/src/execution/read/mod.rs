@@ -30,4 +30,4 @@ pub use pool::ReadPool;
 pub use query::{QueryOptions, QueryPage, QueryRead};
 pub use reader::{Get, LocalRead, ReadAt, Reader, Scan, ScanResult};
 pub use values::GetResult;
-pub use view::{LeadershipCheck, RangeSnapshot};
+pub use view::RangeSnapshot;

@@ -5,7 +5,7 @@
 
 use super::metrics;
 use crate::execution::error::RequestError;
-use crossbeam_channel::{Receiver, Sender, TrySendError};
+use crossbeam_channel::{Receiver, Sender};
 use parking_lot::Mutex;
 use prometheus::{Histogram, IntGauge};
 use rangedb_service::traces::{self, TraceContext, TraceSpan};
@@ -93,13 +93,8 @@ impl ReadPool {
             })
             .collect::<Result<_, _>>()?;
         let (queue, threads) = (Mutex::new(Some(queue)), Mutex::new(threads));
-        Ok(Self {
-            queue,
-            threads,
-            length: QueueLength { jobs, threads: count },
-            jobs_begun,
-            metrics,
-        })
+        let length = QueueLength { jobs, threads: count };
+        Ok(Self { queue, threads, length, jobs_begun, metrics })
     }
 
     #[must_use]
@@ -124,16 +119,10 @@ impl ReadPool {
         // Held only for a `try_send`, which never blocks.
         let queue = self.queue.lock();
         let queue = queue.as_ref().ok_or(RequestError::NotReady("the node is stopping"))?;
-        match queue.try_send(queued) {
-            Ok(()) => {
-                self.metrics.length.set(i64::try_from(queue.len()).unwrap_or(i64::MAX));
-                Ok(())
-            }
-            Err(TrySendError::Full(_)) => Err(RequestError::NodeOverloaded("too many reads wait")),
-            Err(TrySendError::Disconnected(_)) => {
-                Err(RequestError::NotReady("the node is stopping"))
-            }
-        }
+        // The pool holds a receiver, so the queue can only be full.
+        queue.try_send(queued).map_err(|_| RequestError::NodeOverloaded("too many reads wait"))?;
+        self.metrics.length.set(i64::try_from(queue.len()).unwrap_or(i64::MAX));
+        Ok(())
     }
 
     /// Runs a job and returns its result.

@@ -4,7 +4,7 @@ use super::ReadPool;
 use super::cached::{report_page, report_read};
 use super::metrics;
 use super::values::{GetResult, page, values};
-use super::view::{LeadershipCheck, RangeSnapshot};
+use super::view::{RangeSnapshot, ReadFn};
 use crate::execution::error::RequestError;
 use crate::execution::latch::{ReadKeys, Writers};
 use crate::execution::state::{ReadStart, TimestampGateError};
@@ -307,39 +307,25 @@ impl Reader {
                 return Err(target.outdated());
             }
         };
-        let began = std::time::Instant::now();
-        let outcome = timeout_at(deadline, ended).await;
-        metrics::WRITES_AWAITED.observe(began.elapsed().as_secs_f64());
-        match outcome {
-            Ok(Ok(())) => Ok(()),
-            Ok(Err(_)) => Err(target.outdated()),
-            Err(_) => {
-                Err(RequestError::NotReady("writes below the read version did not end in time"))
-            }
-        }
+        let _timer = metrics::WRITES_AWAITED.start_timer();
+        let late = RequestError::NotReady("writes below the read version did not end in time");
+        timeout_at(deadline, ended).await.map_err(|_| late)?.map_err(|_| target.outdated())
     }
 
     /// Runs `read` on the latest state of the range, confirmed by the lease or by a ReadIndex round.
     ///
     /// # Errors
     /// Any error of a read, or what `read` returns.
-    pub async fn read_confirmed<T, F>(
+    pub async fn read_confirmed<T: Send + 'static>(
         &self,
         target: &Target,
         deadline: Instant,
-        read: F,
-    ) -> Result<T, RequestError>
-    where
-        T: Send + 'static,
-        F: FnOnce(&RangeSnapshot) -> Result<T, RequestError> + Send + 'static,
-    {
+        read: impl ReadFn<T>,
+    ) -> Result<T, RequestError> {
         let (engine, leased) = (Arc::clone(&self.engine), target.clone());
-        let attempt = self.pool.run(move || {
-            match RangeSnapshot::open(&*engine, &leased, LeadershipCheck::Lease) {
-                Ok(Some(view)) => Ok(read(&view)),
-                Ok(None) => Err(read),
-                Err(error) => Ok(Err(error)),
-            }
+        let attempt = self.pool.run(move || match RangeSnapshot::open_leased(&*engine, &leased) {
+            Some(view) => Ok(view.and_then(|view| read(&view))),
+            None => Err(read),
         });
         match timeout_at(deadline, attempt).await.map_err(|_| DEADLINE_PASSED)?? {
             Ok(result) => {
@@ -355,70 +341,55 @@ impl Reader {
     ///
     /// # Errors
     /// Any error of a read.
-    pub async fn read_local<T, F>(
+    pub async fn read_local<T: Send + 'static>(
         &self,
         target: &Target,
         deadline: Instant,
-        read: F,
-    ) -> Result<LocalRead<T>, RequestError>
-    where
-        T: Send + 'static,
-        F: FnOnce(&RangeSnapshot) -> T + Send + 'static,
-    {
+        read: impl FnOnce(&RangeSnapshot) -> T + Send + 'static,
+    ) -> Result<LocalRead<T>, RequestError> {
         let (engine, target) = (Arc::clone(&self.engine), target.clone());
         let job = self.pool.run(move || {
-            let leased = RangeSnapshot::open(&*engine, &target, LeadershipCheck::Lease)?;
+            let leased = RangeSnapshot::open_leased(&*engine, &target);
             let is_confirmed = leased.is_some();
-            let view = match leased {
-                Some(view) => view,
-                None => RangeSnapshot::open(&*engine, &target, LeadershipCheck::Skip)?
-                    .expect("only `LeadershipCheck::Lease` can return no view"),
-            };
+            let view = leased.unwrap_or_else(|| RangeSnapshot::open(&*engine, &target))?;
             Ok(LocalRead { value: read(&view), is_confirmed })
         });
         timeout_at(deadline, job).await.map_err(|_| DEADLINE_PASSED)??
     }
 
-    pub(super) async fn read_after_read_index<T, F>(
+    pub(super) async fn read_after_read_index<T: Send + 'static>(
         &self,
         target: &Target,
         deadline: Instant,
-        read: F,
-    ) -> Result<T, RequestError>
-    where
-        T: Send + 'static,
-        F: FnOnce(&RangeSnapshot) -> Result<T, RequestError> + Send + 'static,
-    {
+        read: impl ReadFn<T>,
+    ) -> Result<T, RequestError> {
         metrics::CONFIRMED.with_label_values(&["read_index"]).inc();
-        match timeout_at(deadline, target.replica().read_index()).await {
-            Ok(Ok(())) => {}
-            Ok(Err(ReadError::NotLeader)) => return Err(target.not_leader()),
-            Ok(Err(ReadError::NotReady)) | Err(_) => {
-                return Err(RequestError::NotReady("the leadership could not be confirmed"));
-            }
-            Ok(Err(ReadError::Stopping)) => {
-                return Err(RequestError::NotReady("the node is stopping"));
-            }
-        }
-        self.run_on_view(target, deadline, LeadershipCheck::Confirmed, read).await
+        confirm_by_quorum(target, deadline).await?;
+        self.run_on_view(target, deadline, read).await
     }
 
-    pub(super) async fn run_on_view<T, F>(
+    /// Runs `read` after a ReadIndex round.
+    pub(super) async fn run_on_view<T: Send + 'static>(
         &self,
         target: &Target,
         deadline: Instant,
-        check: LeadershipCheck,
-        read: F,
-    ) -> Result<T, RequestError>
-    where
-        T: Send + 'static,
-        F: FnOnce(&RangeSnapshot) -> Result<T, RequestError> + Send + 'static,
-    {
+        read: impl ReadFn<T>,
+    ) -> Result<T, RequestError> {
         let (engine, target) = (Arc::clone(&self.engine), target.clone());
-        let job = self.pool.run(move || {
-            let view = RangeSnapshot::open(&*engine, &target, check)?;
-            read(&view.expect("only `LeadershipCheck::Lease` can return no view"))
-        });
+        let job = self.pool.run(move || read(&RangeSnapshot::open(&*engine, &target)?));
         timeout_at(deadline, job).await.map_err(|_| DEADLINE_PASSED)??
     }
+}
+
+/// Confirms the leadership by a ReadIndex round. Everything that was committed before it is applied afterwards.
+pub(super) async fn confirm_by_quorum(
+    target: &Target,
+    deadline: Instant,
+) -> Result<(), RequestError> {
+    let confirmed = timeout_at(deadline, target.replica().read_index()).await;
+    confirmed.unwrap_or(Err(ReadError::NotReady)).map_err(|error| match error {
+        ReadError::NotLeader => target.not_leader(),
+        ReadError::NotReady => RequestError::NotReady("the leadership could not be confirmed"),
+        ReadError::Stopping => RequestError::NotReady("the node is stopping"),
+    })
 }

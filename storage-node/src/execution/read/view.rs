@@ -3,7 +3,7 @@
 use super::metrics;
 use crate::execution::error::RequestError;
 use crate::execution::replica::LocalReplica;
-use crate::execution::state::{RangeMetadata, SnapshotGenerations};
+use crate::execution::state::RangeMetadata;
 use crate::execution::target::Target;
 use bytes::Bytes;
 use rangedb_engine::{Engine, Snapshot};
@@ -19,16 +19,10 @@ pub struct RangeSnapshot {
     pub metadata: Arc<RangeMetadata>,
 }
 
-/// How the leadership behind a snapshot is confirmed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LeadershipCheck {
-    /// By the lease, before and after the snapshot is taken.
-    Lease,
-    /// A ReadIndex round has already confirmed it.
-    Confirmed,
-    /// Not at all: the result is only used for a proposal, which consensus checks.
-    Skip,
-}
+/// Reads a snapshot on a thread of the pool.
+pub trait ReadFn<T>: FnOnce(&RangeSnapshot) -> Result<T, RequestError> + Send + 'static {}
+
+impl<T, F: FnOnce(&RangeSnapshot) -> Result<T, RequestError> + Send + 'static> ReadFn<T> for F {}
 
 impl RangeSnapshot {
     /// A snapshot of a store that holds one range without metadata and that no replica changes.
@@ -38,25 +32,17 @@ impl RangeSnapshot {
         Self { snapshot, metadata: Arc::default() }
     }
 
-    /// Takes a snapshot; `None` if the lease does not hold. Blocks on the engine.
-    pub fn open(
-        engine: &dyn Engine,
-        target: &Target,
-        check: LeadershipCheck,
-    ) -> Result<Option<Self>, RequestError> {
+    /// Takes a snapshot after a ReadIndex round, or for a proposal, which consensus checks. Blocks on the engine.
+    pub fn open(engine: &dyn Engine, target: &Target) -> Result<Self, RequestError> {
         let replica = target.replica();
-        let may_read = || check != LeadershipCheck::Lease || replica.lease_holds(target.term());
-        if !may_read() {
-            return Ok(None);
-        }
         let (before, cursor) = (replica.metadata_generation(), replica.index_cursor());
-        let snapshot = engine.snapshot();
-        let after = replica.metadata_generation();
-        if !may_read() {
-            return Ok(None);
-        }
-        Self::from_snapshot(snapshot, target, SnapshotGenerations { before, after }, &cursor)
-            .map(Some)
+        Self::from_snapshot(engine.snapshot(), target, before, &cursor)
+    }
+
+    /// Takes a snapshot; `None` unless the lease holds before and afterwards. Blocks on the engine.
+    pub fn open_leased(engine: &dyn Engine, target: &Target) -> Option<Result<Self, RequestError>> {
+        let holds = || target.replica().lease_holds(target.term());
+        holds().then(|| Self::open(engine, target)).filter(|_| holds())
     }
 
     /// Takes a snapshot of one replica, whether it leads or not. Its bounds and its applied index are read from the same
@@ -100,18 +86,20 @@ impl RangeSnapshot {
         if read_version >= oldest { Ok(()) } else { Err(RequestError::TooOld { oldest }) }
     }
 
-    /// Adds the metadata to a snapshot that was taken under confirmed leadership, and after the cursor.
+    /// Adds the metadata to a snapshot of a leader. The cursor and `generation`, that of the metadata, were read before
+    /// the snapshot was taken.
     pub fn from_snapshot(
         snapshot: Arc<dyn Snapshot>,
         target: &Target,
-        generations: SnapshotGenerations,
+        generation: u64,
         cursor: &IndexCursor,
     ) -> Result<Self, RequestError> {
         if !target.is_current() {
             return Err(target.outdated());
         }
         let cache = &target.state().metadata;
-        let generation = generations.metadata();
+        let is_unchanged = generation == target.replica().metadata_generation();
+        let generation = (is_unchanged && generation.is_multiple_of(2)).then_some(generation);
         if let Some(metadata) = generation.and_then(|generation| cache.get(generation)) {
             return Ok(Self { snapshot, metadata });
         }

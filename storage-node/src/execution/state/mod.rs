@@ -14,7 +14,7 @@ mod write_guards;
 
 pub use intent_table::{AWAITED_AGE_MAX, IntentChange, IntentLoad, IntentTable};
 pub use lock_waits::{LockWaitGuard, LockWaitQueues};
-pub use range_metadata::{RangeMetadata, RangeMetadataCache, SnapshotGenerations};
+pub use range_metadata::{RangeMetadata, RangeMetadataCache};
 pub use recent_transactions::RecentTransactions;
 pub use timestamp_gate::{InFlightWrite, ReadStart, TimestampGate, TimestampGateError};
 pub use traffic::{Traffic, TrafficTotals};

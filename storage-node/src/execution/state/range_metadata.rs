@@ -39,18 +39,3 @@ impl RangeMetadataCache {
         *self.cached.lock() = Some((generation, metadata));
     }
 }
-
-/// The generations just before and just after a snapshot was taken.
-#[derive(Clone, Copy)]
-pub struct SnapshotGenerations {
-    pub before: u64,
-    pub after: u64,
-}
-
-impl SnapshotGenerations {
-    /// The generation of the snapshot; `None` if a change was applied while it was taken.
-    #[must_use]
-    pub fn metadata(self) -> Option<u64> {
-        (self.before == self.after && self.before.is_multiple_of(2)).then_some(self.before)
-    }
-}

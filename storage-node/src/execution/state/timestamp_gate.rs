@@ -184,7 +184,6 @@ impl TimestampGate {
     }
 
     fn end_write(&self, term: u64, version: Timestamp) {
-        let mut freed = Vec::new();
         let mut state = self.state.lock();
         if state.term != term {
             return;
@@ -195,20 +194,11 @@ impl TimestampGate {
                 state.in_flight.remove(&version);
             }
         }
-        if state.waiting_reads.is_empty() {
-            return;
-        }
         let first = state.in_flight.first_key_value().map(|(version, _)| *version);
-        let mut at = 0;
-        while at < state.waiting_reads.len() {
-            if first.is_none_or(|first| first > state.waiting_reads[at].0) {
-                freed.push(state.waiting_reads.swap_remove(at).1);
-            } else {
-                at += 1;
-            }
-        }
+        let may_start = |(read, _): &mut (Timestamp, _)| first.is_none_or(|first| first > *read);
+        let freed: Vec<_> = state.waiting_reads.extract_if(.., may_start).collect();
         drop(state);
-        for wake in freed {
+        for (_, wake) in freed {
             // The read may have timed out; the send error is ignored.
             let _ = wake.send(());
         }

@@ -94,10 +94,7 @@ impl Batch {
         };
         let latch = match target.state().latches.enqueue(scope, mode) {
             Ok(latch) => latch,
-            Err(error) => {
-                self.answers.push((id, Err(error.into())));
-                return;
-            }
+            Err(error) => return self.answers.push((id, Err(error.into()))),
         };
         let slot = self.slots.len();
         let deadline = deadline + DEADLINE_GRACE;
@@ -173,25 +170,23 @@ impl Batch {
 
     fn handle(&mut self, event: Event) {
         match event {
-            Event::Done { slot, result } => {
-                let slot = &mut self.slots[slot];
-                if !slot.answered {
-                    slot.answered = true;
-                    self.answers.push((slot.id, result));
-                }
-            }
+            Event::Done { slot, result } => self.answer(slot, result),
             Event::Settled { slots, result } => {
                 self.answers.reserve(slots.len());
-                for slot in slots {
-                    self.handle(Event::Done { slot, result: result.clone() });
-                }
+                slots.into_iter().for_each(|slot| self.answer(slot, result.clone()));
             }
             Event::Timestamped { plain, versions: Ok(versions) } => self.propose(plain, &versions),
             Event::Timestamped { plain, versions: Err(error) } => {
-                for PlainWrite { slot, .. } in plain {
-                    self.handle(Event::Done { slot, result: Err(error.clone()) });
-                }
+                plain.into_iter().for_each(|write| self.answer(write.slot, Err(error.clone())));
             }
+        }
+    }
+
+    /// Keeps the first result of a request.
+    fn answer(&mut self, slot: usize, result: WriteResult) {
+        let slot = &mut self.slots[slot];
+        if !std::mem::replace(&mut slot.answered, true) {
+            self.answers.push((slot.id, result));
         }
     }
 
@@ -221,9 +216,7 @@ impl Batch {
                     };
                     self.running.push(retry.boxed());
                 }
-                Err(NotProposed::Refused(error)) => {
-                    self.handle(Event::Done { slot, result: Err(error) });
-                }
+                Err(NotProposed::Refused(error)) => self.answer(slot, Err(error)),
             }
         }
         for (proposal, slots) in proposals {
@@ -236,17 +229,13 @@ impl Batch {
     /// themselves at the deadline, so the remaining writes may be in a log.
     fn expire(&mut self) -> Option<Instant> {
         let now = Instant::now();
-        let mut next = None;
-        for slot in self.slots.iter_mut().filter(|slot| !slot.answered) {
-            if slot.deadline <= now {
-                slot.answered = true;
-                let error = RequestError::OutcomeUnknown("the deadline passed during the proposal");
-                self.answers.push((slot.id, Err(error)));
-            } else {
-                next = Some(next.map_or(slot.deadline, |next: Instant| next.min(slot.deadline)));
+        let error = RequestError::OutcomeUnknown("the deadline passed during the proposal");
+        for slot in 0..self.slots.len() {
+            if self.slots[slot].deadline <= now {
+                self.answer(slot, Err(error.clone()));
             }
         }
-        next
+        self.slots.iter().filter(|slot| !slot.answered).map(|slot| slot.deadline).min()
     }
 }
 

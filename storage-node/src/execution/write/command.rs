@@ -22,10 +22,8 @@ pub(super) fn of_write(
     let request_id = identity.request_id;
     let mutations = match operation {
         WriteOperation::Put { key, value, ttl_ms, .. } => {
+            let value = value.as_ref().expect("a renewal has read the present value");
             rangedb_mvcc::put(key, value, *ttl_ms, version, request_id)
-        }
-        WriteOperation::Renew { .. } => {
-            unreachable!("it became a put when the present value was read")
         }
         WriteOperation::Delete { key, .. } => rangedb_mvcc::delete(key, version, request_id),
         WriteOperation::DeleteRange { span } => {

@@ -51,9 +51,9 @@ pub(super) fn admit(write: &Write, version: Timestamp) -> Result<AdmittedWrite, 
 pub(super) fn check_guards(write: &Write) -> Result<(), RequestError> {
     let guards = &write.target.state().write_guards;
     match &write.operation {
-        WriteOperation::Put { key, .. }
-        | WriteOperation::Renew { key, .. }
-        | WriteOperation::Delete { key, .. } => guards.check_key(key, None),
+        WriteOperation::Put { key, .. } | WriteOperation::Delete { key, .. } => {
+            guards.check_key(key, None)
+        }
         WriteOperation::DeleteRange { span } => guards.check_span(span, None),
     }
 }

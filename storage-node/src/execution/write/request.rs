@@ -13,14 +13,9 @@ use tokio::time::Instant;
 pub enum WriteOperation {
     Put {
         key: Bytes,
-        value: Bytes,
+        /// `None`: the present value is written again.
+        value: Option<Bytes>,
         /// How long after the write the value expires. Zero: it does not.
-        ttl_ms: u64,
-        condition: Condition,
-    },
-    /// Writes the present value again, with another time to live.
-    Renew {
-        key: Bytes,
         ttl_ms: u64,
         condition: Condition,
     },
@@ -38,9 +33,7 @@ impl WriteOperation {
     #[must_use]
     pub fn scope(&self) -> Scope {
         match self {
-            Self::Put { key, .. } | Self::Renew { key, .. } | Self::Delete { key, .. } => {
-                Scope::Key(key.clone())
-            }
+            Self::Put { key, .. } | Self::Delete { key, .. } => Scope::Key(key.clone()),
             Self::DeleteRange { span } => Scope::Span(span.clone()),
         }
     }
@@ -49,24 +42,22 @@ impl WriteOperation {
     #[must_use]
     pub fn first_key_and_size(&self) -> (Bytes, usize) {
         match self {
-            Self::Put { key, value, .. } => (key.clone(), key.len() + value.len()),
-            Self::Renew { key, .. } | Self::Delete { key, .. } => (key.clone(), key.len()),
+            Self::Put { key, value: Some(value), .. } => (key.clone(), key.len() + value.len()),
+            Self::Put { key, .. } | Self::Delete { key, .. } => (key.clone(), key.len()),
             Self::DeleteRange { span } => (Bytes::copy_from_slice(&span.start), 0),
         }
     }
 
     pub(super) const fn condition(&self) -> Condition {
         match self {
-            Self::Put { condition, .. }
-            | Self::Renew { condition, .. }
-            | Self::Delete { condition, .. } => *condition,
+            Self::Put { condition, .. } | Self::Delete { condition, .. } => *condition,
             Self::DeleteRange { .. } => Condition::None,
         }
     }
 
     /// True if the write depends on the present value of its key.
     pub(super) fn reads_value(&self) -> bool {
-        matches!(self, Self::Renew { .. }) || self.condition() != Condition::None
+        matches!(self, Self::Put { value: None, .. }) || self.condition() != Condition::None
     }
 }
 
@@ -87,6 +78,12 @@ impl WriteIdentity {
     #[must_use]
     pub const fn first(request_id: RequestId, seen_version: Timestamp) -> Self {
         Self { request_id, seen_version, retry: false, search_kept_only: false }
+    }
+
+    /// True if an earlier attempt must be searched for. Call it under the latch of the write.
+    pub(super) fn needs_lookup(&self, target: &Target) -> bool {
+        self.retry
+            || target.state().timestamp_gate.needs_lookup(target.leadership, self.seen_version)
     }
 
     /// Called after a search has found no earlier attempt.

@@ -20,7 +20,7 @@ const SOON: Duration = Duration::from_secs(10);
 
 fn put(key: &str, value: &str, condition: Condition) -> WriteOperation {
     let bytes = |text: &str| Bytes::copy_from_slice(text.as_bytes());
-    WriteOperation::Put { key: bytes(key), value: bytes(value), ttl_ms: 0, condition }
+    WriteOperation::Put { key: bytes(key), value: Some(bytes(value)), ttl_ms: 0, condition }
 }
 
 fn first(request_id: u128, seen_version: Timestamp) -> WriteIdentity {
@@ -44,7 +44,7 @@ impl TestNode {
         timeout: Duration,
     ) -> WriteRequest {
         let mut target = self.target();
-        if let WriteOperation::Renew { key, .. } = &operation {
+        if let WriteOperation::Put { key, value: None, .. } = &operation {
             let (keyspaces, range) = (&self.states.keyspaces, target.led_range());
             target.keyspaces = keyspaces.admit(range, false, |it| it.renew(key, &mut 0)).unwrap();
         }
@@ -517,7 +517,7 @@ async fn a_write_that_exceeds_a_log_entry_is_refused_with_the_limit() {
     let node = TestNode::start();
     let value = Bytes::from(vec![0; 16 << 20]);
     let (key, condition) = (Bytes::from_static(b"k"), Condition::None);
-    let operation = WriteOperation::Put { key, value, ttl_ms: 0, condition };
+    let operation = WriteOperation::Put { key, value: Some(value), ttl_ms: 0, condition };
     let Err(RequestError::Invalid(message)) =
         node.write(operation, first(1, node.oracle.now())).await
     else {
@@ -553,7 +553,8 @@ async fn renewals_in_a_cache_wait_for_disk_space() {
     node.states.keyspaces.update(1, vec![(rule, None)]);
     node.states.keyspaces.all()[0].limit_write_rate(Some(50), false);
     let key = Bytes::from("cache/k");
-    let renew = WriteOperation::Renew { key, ttl_ms: 60_000, condition: Condition::None };
+    let renew =
+        WriteOperation::Put { key, value: None, ttl_ms: 60_000, condition: Condition::None };
     let identity = first(1, node.oracle.now());
     let version = node.write(renew.clone(), identity).await.unwrap();
     let second = node.write(renew.clone(), first(2, version)).await;

@@ -50,13 +50,12 @@ impl Writer {
     /// True if it is known without reading the engine that the write passes all preconditions.
     fn passes_in_memory(&self, write: &Write) -> bool {
         let Write { target, operation, identity, .. } = write;
-        let gate = &target.state().timestamp_gate;
-        if identity.retry || gate.needs_lookup(target.leadership, identity.seen_version) {
+        if identity.needs_lookup(target) {
             return false;
         }
         let metadata = match operation {
             _ if !operation.reads_value() => target.metadata_without_intents(&operation.scope()),
-            WriteOperation::Put { key, condition, .. }
+            WriteOperation::Put { key, condition, value: Some(_), .. }
             | WriteOperation::Delete { key, condition } => {
                 let current = self.reader.get_latched(target, key);
                 current
@@ -99,13 +98,12 @@ impl Writer {
             Ok(WriteDecision::Propose) => {}
             Ok(WriteDecision::ProposeBefore(expiry)) => expires = Some(expiry),
             Ok(WriteDecision::Renew { value, expiry }) => {
-                renewed_bytes = value.len() as u64;
-                expires = expiry;
-                write.operation = renewed(write.operation, value);
+                (renewed_bytes, expires) = (value.len() as u64, expiry);
+                if let WriteOperation::Put { value: missing, .. } = &mut write.operation {
+                    *missing = Some(value);
+                }
             }
-            Ok(WriteDecision::TimeNeeded) => {
-                unreachable!("the time was given")
-            }
+            Ok(WriteDecision::TimeNeeded) => unreachable!("the time was given"),
             Ok(WriteDecision::ProposeRest(span)) => {
                 write.operation = WriteOperation::DeleteRange { span }
             }
@@ -132,9 +130,7 @@ impl Writer {
         now: Timestamp,
     ) -> Result<WriteDecision, RequestError> {
         let Write { target, operation, identity, deadline, .. } = write;
-        let gate = &target.state().timestamp_gate;
-        let lookup = identity.retry || gate.needs_lookup(target.leadership, identity.seen_version);
-        let is_blind = !operation.reads_value();
+        let (lookup, is_blind) = (identity.needs_lookup(target), !operation.reads_value());
         if self.passes_in_memory(write) {
             return Ok(WriteDecision::Propose);
         }
@@ -279,16 +275,6 @@ enum WriteDecision {
     AlreadyApplied(Timestamp),
 }
 
-/// The put that renews a value.
-fn renewed(operation: WriteOperation, value: Bytes) -> WriteOperation {
-    match operation {
-        WriteOperation::Renew { key, ttl_ms, condition } => {
-            WriteOperation::Put { key, value, ttl_ms, condition }
-        }
-        operation => operation,
-    }
-}
-
 /// Blocks on the engine.
 fn evaluate_preconditions(
     view: &RangeSnapshot,
@@ -300,9 +286,8 @@ fn evaluate_preconditions(
     let RangeSnapshot { snapshot, metadata, .. } = view;
     let mut decision = WriteDecision::Propose;
     if lookup {
-        if let Some(found) = find_earlier(&**snapshot, &metadata.tombstones, operation, identity)? {
-            decision = found;
-        }
+        let earlier = find_earlier(&**snapshot, &metadata.tombstones, operation, identity)?;
+        decision = earlier.unwrap_or(decision);
         if let WriteDecision::AlreadyApplied(_) = decision {
             return Ok(decision);
         }
@@ -339,7 +324,7 @@ fn check_value(
     now: Timestamp,
 ) -> Result<WriteDecision, ConditionError> {
     let expires = check_condition(snapshot, tombstones, key, operation.condition(), now)?;
-    if let WriteOperation::Renew { .. } = operation {
+    if let WriteOperation::Put { value: None, .. } = operation {
         let current = current_value(snapshot, tombstones, key, now)?;
         let current = current.ok_or(ConditionError::Failed { current: None })?;
         return Ok(WriteDecision::Renew { value: current.bytes, expiry: current.expiry });
@@ -356,9 +341,7 @@ fn find_earlier(
 ) -> Result<Option<WriteDecision>, RequestError> {
     let WriteIdentity { request_id, seen_version, .. } = *identity;
     Ok(match operation {
-        WriteOperation::Put { key, .. }
-        | WriteOperation::Renew { key, .. }
-        | WriteOperation::Delete { key, .. } => {
+        WriteOperation::Put { key, .. } | WriteOperation::Delete { key, .. } => {
             find_request(snapshot, key, request_id, seen_version)?
                 .map(WriteDecision::AlreadyApplied)
         }
@@ -379,9 +362,9 @@ fn check_intents(
     operation: &WriteOperation,
 ) -> Result<(), RequestError> {
     let found = match operation {
-        WriteOperation::Put { key, .. }
-        | WriteOperation::Renew { key, .. }
-        | WriteOperation::Delete { key, .. } => return check_intent(snapshot, tombstones, key),
+        WriteOperation::Put { key, .. } | WriteOperation::Delete { key, .. } => {
+            return check_intent(snapshot, tombstones, key);
+        }
         WriteOperation::DeleteRange { span } => {
             let found = intents_below(snapshot, span, Timestamp::MAX, 1)?.intents.pop();
             let found = found.map(|(key, lock)| (Bytes::from(key), lock));

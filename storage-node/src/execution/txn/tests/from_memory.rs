@@ -3,7 +3,7 @@
 use super::*;
 use crate::execution::Target;
 use crate::execution::latch::Scope;
-use crate::execution::read::{LeadershipCheck, RangeSnapshot};
+use crate::execution::read::RangeSnapshot;
 use crate::execution::txn::evaluate::StepDecision;
 use rangedb_types::{Random, SeededRandom};
 use std::collections::HashSet;
@@ -219,8 +219,8 @@ async fn an_evaluation_from_memory_equals_that_on_a_snapshot() {
         };
         let from_memory = step.evaluate_from_memory(&node.reader, &target, &step.scope().unwrap());
         if let Some(from_memory) = from_memory {
-            let view = RangeSnapshot::open(&*node.engine, &target, LeadershipCheck::Skip);
-            let on_snapshot = step.evaluate(&view.unwrap().unwrap(), Timestamp::ZERO);
+            let view = RangeSnapshot::open(&*node.engine, &target);
+            let on_snapshot = step.evaluate(&view.unwrap(), Timestamp::ZERO);
             assert_eq!(proposal(Ok(from_memory)), proposal(on_snapshot), "{round}: {step:?}");
             let has_snapshot = matches!(&step,
                 TransactionStep::Prewrite { transaction, .. }

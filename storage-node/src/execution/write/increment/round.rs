@@ -95,10 +95,8 @@ impl<'a> Round<'a> {
     /// Reads the key, answers repeated attempts, and fetches the timestamp. `None` if no member is left.
     async fn prepare(&mut self, deadline: Instant) -> Result<Option<Prepared>, RequestError> {
         self.target.refresh()?;
-        let (gate, leadership) = (&self.target.state().timestamp_gate, self.target.leadership);
         let needs_lookup = |it: WriteIdentity| {
-            let is_needed = it.retry || gate.needs_lookup(leadership, it.seen_version);
-            is_needed.then_some((it.request_id, it.seen_version))
+            it.needs_lookup(&self.target).then_some((it.request_id, it.seen_version))
         };
         let lookups: Vec<_> =
             self.members.iter().map(|it| needs_lookup(it.increment.identity)).collect();

@@ -40,7 +40,7 @@ async fn a_read_only_span_refuses_every_write() {
     for operation in [
         put("k", "2", Condition::None),
         put("k", "2", Condition::Absent),
-        WriteOperation::Renew { key: key.clone(), ttl_ms: 1_000, condition },
+        WriteOperation::Put { key: key.clone(), value: None, ttl_ms: 1_000, condition },
         WriteOperation::Delete { key, condition },
         WriteOperation::DeleteRange { span: span("b", "k0") },
     ] {
