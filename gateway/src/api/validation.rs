@@ -3,7 +3,7 @@
 //! Owns: the limits of the public interface. Must not know: routes, nodes. Invariant: an operation made of checked
 //! values exceeds no limit and touches no system key.
 
-use crate::dispatch::{Condition, PutContent, WriteIdentity};
+use crate::dispatch::{Condition, Operation, PutContent, WriteIdentity};
 use crate::errors::Failure;
 use bytes::Bytes;
 use rangedb_proto::v1::condition::Predicate;
@@ -142,14 +142,14 @@ pub fn ttl_ms(field: &'static str, ttl_ms: u64) -> Result<u64, Failure> {
     Ok(ttl_ms)
 }
 
-/// The parts of a put; `key_field` names its key in the error.
+/// Checks a put, which then only lacks its identity; `key_field` names its key in the error.
 ///
 /// # Errors
 /// `SystemKey`, or `Invalid` with the field.
 pub fn put(
     key_field: &'static str,
     request: &v1::PutRequest,
-) -> Result<(Bytes, PutContent, Option<Condition>), Failure> {
+) -> Result<impl FnOnce(WriteIdentity) -> Operation + use<>, Failure> {
     key(key_field, &request.key)?;
     let ttl_ms = ttl_ms("ttl_ms", request.ttl_ms)?;
     let value = if request.keep_value {
@@ -162,20 +162,36 @@ pub fn put(
         value(&request.value)?;
         Some(request.value.clone())
     };
-    let condition = condition(request.condition)?;
-    Ok((request.key.clone(), PutContent { value, ttl_ms }, condition))
+    let (key, condition) = (request.key.clone(), condition(request.condition)?);
+    let content = PutContent { value, ttl_ms };
+    Ok(move |identity| Operation::Put { key, content, condition, identity })
 }
 
-/// The key, the delta and the time to live of an increment; `key_field` names its key in the error.
+/// As [`put`], for a delete.
+///
+/// # Errors
+/// As [`put`].
+pub fn delete(
+    key_field: &'static str,
+    request: &v1::DeleteRequest,
+) -> Result<impl FnOnce(WriteIdentity) -> Operation + use<>, Failure> {
+    key(key_field, &request.key)?;
+    let (key, condition) = (request.key.clone(), condition(request.condition)?);
+    Ok(move |identity| Operation::Delete { key, condition, identity })
+}
+
+/// As [`put`], for an increment.
 ///
 /// # Errors
 /// `SystemKey`, or `Invalid` with the field.
 pub fn increment(
     key_field: &'static str,
     request: &v1::IncrementRequest,
-) -> Result<(Bytes, i64, u64), Failure> {
+) -> Result<impl FnOnce(WriteIdentity) -> Operation + use<>, Failure> {
     key(key_field, &request.key)?;
-    Ok((request.key.clone(), request.delta.unwrap_or(1), ttl_ms("ttl_ms", request.ttl_ms)?))
+    let (key, delta) = (request.key.clone(), request.delta.unwrap_or(1));
+    let ttl_ms = ttl_ms("ttl_ms", request.ttl_ms)?;
+    Ok(move |identity| Operation::Increment { key, delta, ttl_ms, identity })
 }
 
 /// # Errors

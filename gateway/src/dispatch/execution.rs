@@ -51,39 +51,27 @@ pub enum RetryReason {
 }
 
 impl RetryReason {
-    /// Label of the retry metric.
-    #[must_use]
-    pub const fn label(self) -> &'static str {
+    /// The label of the retry metric, and why a range is unavailable.
+    const fn texts(self) -> (&'static str, &'static str) {
         match self {
-            Self::NotLeader => "not_leader",
-            Self::EpochMismatch => "epoch_mismatch",
-            Self::RangeNotFound => "range_not_found",
-            Self::NotReady => "not_ready",
-            Self::Overloaded => "overloaded",
-            Self::Refused => "refused",
-            Self::NoTimestamp => "no_timestamp",
-            Self::NoRoute => "no_route",
-            Self::NotSent => "not_sent",
-            Self::Lost => "lost",
-            Self::TimedOut => "timed_out",
-            Self::OutcomeUnknown => "outcome_unknown",
+            Self::NotLeader => ("not_leader", "no leader was found"),
+            Self::EpochMismatch => ("epoch_mismatch", "its bounds kept changing"),
+            Self::RangeNotFound => ("range_not_found", "its replicas were not found"),
+            Self::NotReady => ("not_ready", "its leader is not ready yet"),
+            Self::Overloaded => ("overloaded", "its node is overloaded"),
+            Self::Refused => ("refused", "its node is overloaded"),
+            Self::NoTimestamp => ("no_timestamp", "its node received no timestamp from placement"),
+            Self::NoRoute => ("no_route", "no route was found"),
+            Self::NotSent => ("not_sent", "its node cannot be reached"),
+            Self::Lost => ("lost", "the connection to its node broke"),
+            Self::TimedOut => ("timed_out", "its node did not answer in time"),
+            Self::OutcomeUnknown => ("outcome_unknown", "its leader changed during the request"),
         }
     }
 
-    const fn description(self) -> &'static str {
-        match self {
-            Self::NotLeader => "no leader was found",
-            Self::EpochMismatch => "its bounds kept changing",
-            Self::RangeNotFound => "its replicas were not found",
-            Self::NotReady => "its leader is not ready yet",
-            Self::Overloaded | Self::Refused => "its node is overloaded",
-            Self::NoTimestamp => "its node received no timestamp from placement",
-            Self::NoRoute => "no route was found",
-            Self::NotSent => "its node cannot be reached",
-            Self::Lost => "the connection to its node broke",
-            Self::TimedOut => "its node did not answer in time",
-            Self::OutcomeUnknown => "its leader changed during the request",
-        }
+    #[must_use]
+    pub const fn label(self) -> &'static str {
+        self.texts().0
     }
 
     /// True if the attempt may have applied a write.
@@ -161,7 +149,7 @@ impl Retry {
 
     /// The failure of the operation, if this was its last attempt and nothing was applied.
     fn failure(&self) -> Failure {
-        let why = self.why.clone().unwrap_or_else(|| self.reason.description().to_owned());
+        let why = self.why.clone().unwrap_or_else(|| self.reason.texts().1.to_owned());
         match self.reason {
             RetryReason::Overloaded | RetryReason::Refused => Failure::Overloaded,
             RetryReason::NoTimestamp | RetryReason::NoRoute => {
@@ -342,10 +330,7 @@ impl Execution {
             return Failure::OutcomeUnknown { request_id, seen };
         }
         let reported = self.failed.as_ref().and_then(|failed| failed.failures.reported());
-        reported.cloned().unwrap_or_else(|| {
-            let why = RetryReason::TimedOut.description().to_owned();
-            Failure::RangeUnavailable { range_id: RangeId(0), why }
-        })
+        reported.cloned().unwrap_or_else(|| Retry::new(RetryReason::TimedOut, RangeId(0)).failure())
     }
 }
 

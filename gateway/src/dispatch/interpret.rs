@@ -44,8 +44,11 @@ pub fn interpret(
     outcome: RequestOutcome,
 ) -> AttemptResult {
     let range_id = route.descriptor.range_id;
-    let again = |reason, redirected| {
-        AttemptResult::Retry(Retry { redirected, ..Retry::new(reason, range_id) })
+    let again = |reason| AttemptResult::Retry(Retry::new(reason, range_id));
+    let node_failed = |reason| {
+        route.leader_failed(node);
+        let redirected = reason == RetryReason::NotSent;
+        AttemptResult::Retry(Retry { reason, why: None, range_id, redirected })
     };
     match outcome {
         RequestOutcome::Answered(Some(Answer::Error(error))) => {
@@ -63,21 +66,12 @@ pub fn interpret(
             AttemptResult::Done(answer)
         }
         // The result is of a type that this release does not know: a write may have been applied.
-        RequestOutcome::Answered(None) => again(RetryReason::OutcomeUnknown, false),
-        RequestOutcome::Overloaded => again(RetryReason::Overloaded, false),
-        RequestOutcome::Refused => again(RetryReason::Refused, false),
-        RequestOutcome::NotSent => {
-            route.leader_failed(node);
-            again(RetryReason::NotSent, true)
-        }
-        RequestOutcome::Lost => {
-            route.leader_failed(node);
-            again(RetryReason::Lost, false)
-        }
-        RequestOutcome::TimedOut => {
-            route.leader_failed(node);
-            again(RetryReason::TimedOut, false)
-        }
+        RequestOutcome::Answered(None) => again(RetryReason::OutcomeUnknown),
+        RequestOutcome::Overloaded => again(RetryReason::Overloaded),
+        RequestOutcome::Refused => again(RetryReason::Refused),
+        RequestOutcome::NotSent => node_failed(RetryReason::NotSent),
+        RequestOutcome::Lost => node_failed(RetryReason::Lost),
+        RequestOutcome::TimedOut => node_failed(RetryReason::TimedOut),
     }
 }
 
@@ -101,10 +95,8 @@ fn interpret_error(
             return Err((RetryReason::NotLeader, update_leader(routes, route, node, &not_leader)));
         }
         Some(Kind::EpochMismatch(mismatch)) => {
-            return Err((
-                RetryReason::EpochMismatch,
-                update_ranges(routes, route, node, operation, &mismatch),
-            ));
+            let redirected = update_ranges(routes, route, node, operation, &mismatch);
+            return Err((RetryReason::EpochMismatch, redirected));
         }
         Some(Kind::RangeNotFound(_)) => {
             route.leader_failed(node);
@@ -221,15 +213,10 @@ fn update_leader(
         routes.insert(descriptor, named);
     }
     match named {
-        Some(leader) => {
-            route.set_leader(leader);
-            true
-        }
-        None => {
-            route.leader_failed(node);
-            false
-        }
+        Some(leader) => route.set_leader(leader),
+        None => route.leader_failed(node),
     }
+    named.is_some()
 }
 
 /// Inserts the ranges that a node returned. Returns true if the operation has a new route now.

@@ -29,7 +29,7 @@ pub use operation::{
 use crate::admission::Origin;
 use crate::errors::Failure;
 use crate::metrics::Metrics;
-use crate::nodes::{Nodes, RequestOutcome, Submission, oneshot_waiter};
+use crate::nodes::{Nodes, RequestOutcome, oneshot_waiter};
 use crate::routing::{KeyPosition, Route, Routes};
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -95,10 +95,9 @@ pub struct OperationAnswer {
 }
 
 impl OperationAnswer {
-    fn new(answer: Answer, route: Arc<Route>, execution: Execution) -> Self {
-        let Execution { mut reservation, .. } = execution;
-        reservation.shrink_to(value_bytes(&answer));
-        Self { answer, route, reservation }
+    fn new(answer: Answer, route: Arc<Route>, mut execution: Execution) -> Self {
+        execution.reservation.shrink_to(value_bytes(&answer));
+        Self { answer, route, reservation: execution.reservation }
     }
 }
 
@@ -114,6 +113,10 @@ pub fn value_bytes(answer: &Answer) -> u64 {
         _ => 0,
     };
     bytes as u64
+}
+
+const fn no_route(range_id: RangeId) -> AttemptResult {
+    AttemptResult::Retry(Retry::new(RetryReason::NoRoute, range_id))
 }
 
 fn timestamp_failure(error: PlacementError) -> Failure {
@@ -351,15 +354,13 @@ impl Dispatcher {
         operation: &Operation,
         execution: &Execution,
     ) -> (AttemptResult, Option<Arc<Route>>) {
-        let route = match self.routes.find(&operation.position(), execution.deadline).await {
-            Ok(route) => route,
+        match self.routes.find(&operation.position(), execution.deadline).await {
+            Ok(route) => (self.attempt_on(&route, operation, execution).await, Some(route)),
             Err(error) => {
                 tracing::debug!(%error, "no route for an operation");
-                return (AttemptResult::Retry(Retry::new(RetryReason::NoRoute, RangeId(0))), None);
+                (no_route(RangeId(0)), None)
             }
-        };
-        let result = self.attempt_on(&route, operation, execution).await;
-        (result, Some(route))
+        }
     }
 
     async fn attempt_on(
@@ -370,19 +371,10 @@ impl Dispatcher {
     ) -> AttemptResult {
         if let Some(failure) = out_of_range(operation, route) {
             // The range may have been split after an earlier attempt was applied.
-            let is_open = execution.maybe_applied();
-            return AttemptResult::Failed(if is_open {
-                execution.final_failure(operation)
-            } else {
-                failure
-            });
+            let unknown = execution.maybe_applied().then(|| execution.final_failure(operation));
+            return AttemptResult::Failed(unknown.unwrap_or(failure));
         }
-        let Some(node) = route.target() else {
-            return AttemptResult::Retry(Retry::new(
-                RetryReason::NoRoute,
-                route.descriptor.range_id,
-            ));
-        };
+        let Some(node) = route.target() else { return no_route(route.descriptor.range_id) };
         let mut span = attempt_span(route, node);
         // The link completes every waiter. If it was dropped because the process is ending, the request may have been
         // sent.
@@ -412,24 +404,6 @@ impl Dispatcher {
         outcome
     }
 
-    /// The request of an attempt that starts now, with its time limit.
-    #[must_use]
-    pub fn submission(
-        &self,
-        operation: &Operation,
-        route: &Route,
-        execution: &Execution,
-        now: Instant,
-    ) -> Submission {
-        request::submission(
-            operation,
-            route,
-            execution,
-            now,
-            self.attempt_end(now, execution.deadline),
-        )
-    }
-
     /// The end of the range at this position, according to the cached route.
     ///
     /// # Errors
@@ -439,11 +413,8 @@ impl Dispatcher {
         position: &KeyPosition,
         deadline: Instant,
     ) -> Result<Bytes, Failure> {
-        let route = self
-            .routes
-            .find(position, deadline)
-            .await
-            .map_err(|error| Failure::PlacementUnavailable { why: error.to_string() })?;
+        let found = self.routes.find(position, deadline).await;
+        let route = found.map_err(|it| Failure::PlacementUnavailable { why: it.to_string() })?;
         Ok(Bytes::copy_from_slice(&route.descriptor.span.end))
     }
 }

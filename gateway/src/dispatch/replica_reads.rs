@@ -7,23 +7,15 @@ use super::request::{attempt_span, out_of_range};
 use super::{Dispatcher, Execution};
 use crate::nodes::RequestOutcome;
 use crate::routing::Route;
-use rangedb_proto::internal::v1::ReplicaRead;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::node_error::Kind;
+use rangedb_proto::internal::v1::{NodeError, ReplicaRead};
 use rangedb_types::{NodeId, Timestamp};
 use std::sync::Arc;
 use tokio::time::Instant;
 
 /// Replicas that are tried before the read goes to the leader.
 const REPLICAS_ASKED_MAX: usize = 2;
-
-/// What a replica answered.
-enum ReplicaAnswer {
-    Read(Box<Answer>),
-    /// The answer needs this much memory.
-    TooLarge(u64),
-    Refused,
-}
 
 impl Dispatcher {
     /// Tries to read from replicas that do not lead, if the read allows it. `None`: the leader must answer, at the
@@ -64,13 +56,13 @@ impl Dispatcher {
         for node in route.followers().into_iter().take(REPLICAS_ASKED_MAX) {
             let mut answered = self.ask_replica(operation, &route, node, index, execution).await;
             // If the memory is not available immediately, the read goes to the leader, which can wait for it.
-            if let ReplicaAnswer::TooLarge(bytes) = answered
+            if let Err(Some(bytes)) = answered
                 && self.try_reserve_answer(execution, bytes)
             {
                 answered = self.ask_replica(operation, &route, node, index, execution).await;
             }
-            if let ReplicaAnswer::Read(answer) = answered {
-                return Some((*answer, route));
+            if let Ok(answer) = answered {
+                return Some((answer, route));
             }
         }
         None
@@ -95,7 +87,8 @@ impl Dispatcher {
         }
     }
 
-    /// Sends the read to one replica. Any failure leads to a fallback, so its reason does not matter.
+    /// Sends the read to one replica. A failure leads to a fallback, and only has the memory that the answer needs, if
+    /// that was its reason.
     async fn ask_replica(
         &self,
         operation: &Operation,
@@ -103,23 +96,20 @@ impl Dispatcher {
         node: NodeId,
         index: u64,
         execution: &Execution,
-    ) -> ReplicaAnswer {
-        let span = attempt_span(route, node);
-        match self
-            .send(operation, (route, node), execution, &span, Some(ReplicaRead { index }))
-            .await
-        {
-            Ok(RequestOutcome::Answered(Some(
-                answer @ (Answer::Get(_) | Answer::Scan(_) | Answer::History(_) | Answer::Query(_)),
-            ))) => ReplicaAnswer::Read(Box::new(answer)),
-            Ok(RequestOutcome::Answered(Some(Answer::Error(error)))) => {
-                if let Some(Kind::AnswerTooLarge(answer)) = error.kind {
-                    return ReplicaAnswer::TooLarge(answer.bytes);
-                }
-                tracing::debug!(%node, error = error.message, "a replica did not answer a read");
-                ReplicaAnswer::Refused
+    ) -> Result<Answer, Option<u64>> {
+        let (span, replica) = (attempt_span(route, node), Some(ReplicaRead { index }));
+        let outcome = self.send(operation, (route, node), execution, &span, replica).await;
+        let Ok(RequestOutcome::Answered(Some(answer))) = outcome else { return Err(None) };
+        match answer {
+            Answer::Get(_) | Answer::Scan(_) | Answer::History(_) | Answer::Query(_) => Ok(answer),
+            Answer::Error(NodeError { kind: Some(Kind::AnswerTooLarge(it)), .. }) => {
+                Err(Some(it.bytes))
             }
-            _ => ReplicaAnswer::Refused,
+            Answer::Error(error) => {
+                tracing::debug!(%node, error = error.message, "a replica did not answer a read");
+                Err(None)
+            }
+            _ => Err(None),
         }
     }
 }

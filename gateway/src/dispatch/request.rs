@@ -2,8 +2,7 @@
 //!
 //! Owns: the comparison of an operation's keys with the bounds of the range. Must not know: links.
 
-use super::execution::Execution;
-use super::operation::{KeyBound, Operation};
+use super::{Dispatcher, Execution, KeyBound, Operation};
 use crate::errors::Failure;
 use crate::nodes::Submission;
 use crate::routing::Route;
@@ -36,28 +35,32 @@ fn limit_to_range(first: &mut Bytes, bound: &mut Bytes, route: &Route) {
     }
 }
 
-/// The request of an attempt that starts now, and `expires`. The link adds its tag.
-pub(super) fn submission(
-    operation: &Operation,
-    route: &Route,
-    execution: &Execution,
-    now: Instant,
-    expires: Instant,
-) -> Submission {
-    let timeout = expires.saturating_duration_since(now);
-    Submission {
-        caller: execution.caller,
-        priority: operation.priority(execution.priority),
-        request: DataRequest {
-            range_id: route.descriptor.range_id.get(),
-            epoch: Some(route.descriptor.epoch.into()),
-            timeout_ms: u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1),
-            operation: Some(operation_in_range(operation, route, execution.maybe_applied())),
-            answer_bytes_max: execution.answer_bytes_max,
-            ..DataRequest::default()
-        },
-        expires,
-        cost_bytes: operation.cost_bytes(),
+impl Dispatcher {
+    /// The request of an attempt that starts now, with its time limit. The link adds its tag.
+    #[must_use]
+    pub fn submission(
+        &self,
+        operation: &Operation,
+        route: &Route,
+        execution: &Execution,
+        now: Instant,
+    ) -> Submission {
+        let expires = self.attempt_end(now, execution.deadline);
+        let timeout = expires.saturating_duration_since(now);
+        Submission {
+            caller: execution.caller,
+            priority: operation.priority(execution.priority),
+            request: DataRequest {
+                range_id: route.descriptor.range_id.get(),
+                epoch: Some(route.descriptor.epoch.into()),
+                timeout_ms: u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1),
+                operation: Some(operation_in_range(operation, route, execution.maybe_applied())),
+                answer_bytes_max: execution.answer_bytes_max,
+                ..DataRequest::default()
+            },
+            expires,
+            cost_bytes: operation.cost_bytes(),
+        }
     }
 }
 

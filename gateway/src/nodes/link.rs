@@ -290,11 +290,7 @@ impl Link {
             let unanswered = expired.iter().any(PendingRequest::is_sent);
             // They have left their places in the window.
             self.output.wake();
-            let ended = expired.into_iter().map(|pending| {
-                let outcome = pending.outcome_if_expired(is_held_back);
-                (pending.waiter, outcome)
-            });
-            complete_all(ended, now);
+            complete_all(expired.into_iter().map(|it| it.end_expired(is_held_back)), now);
             if up && unanswered && now.duration_since(last_received) > self.stall_timeout {
                 return LinkError::Stalled;
             }
@@ -320,11 +316,7 @@ impl Link {
         }
         // Wakes the output of the old stream, so that it ends.
         self.output.wake();
-        let ended = ended.into_iter().map(|pending| {
-            let outcome = pending.outcome_if_broken();
-            (pending.waiter, outcome)
-        });
-        complete_all(ended, Instant::now());
+        complete_all(ended.into_iter().map(PendingRequest::end_broken), Instant::now());
     }
 
     /// Gauges are updated with each sweep, so that requests do not pay for them.

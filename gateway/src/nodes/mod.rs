@@ -12,7 +12,7 @@ mod waiter;
 pub use link::Link;
 pub use pending::{SMALL_ANSWER_BYTES_MAX, Submission};
 pub use queue::CallerId;
-pub use waiter::{RequestOutcome, RequestWaiter, StreamWaiter, Wake, Wakes, oneshot_waiter};
+pub use waiter::{RequestOutcome, RequestWaiter, StreamWaiter, Wakes, oneshot_waiter};
 
 use crate::metrics::Metrics;
 use crate::placement_watch::{self, Watch};

@@ -88,19 +88,20 @@ impl PendingRequest {
         self.request.is_none()
     }
 
-    /// The outcome if the stream breaks now.
+    /// The waiter and its outcome if the stream breaks now.
     #[must_use]
-    pub const fn outcome_if_broken(&self) -> RequestOutcome {
-        if self.request.is_some() { RequestOutcome::NotSent } else { RequestOutcome::Lost }
+    pub fn end_broken(self) -> (RequestWaiter, RequestOutcome) {
+        let outcome = if self.is_sent() { RequestOutcome::Lost } else { RequestOutcome::NotSent };
+        (self.waiter, outcome)
     }
 
-    /// The outcome if the request expires now. `is_held_back`: the queue waits for a place in the window.
+    /// The same if the request expires now. `is_held_back`: the queue waits for a place in the window.
     #[must_use]
-    pub const fn outcome_if_expired(&self, is_held_back: bool) -> RequestOutcome {
-        match (&self.request, is_held_back) {
-            (None, _) => RequestOutcome::TimedOut,
-            (Some(_), true) => RequestOutcome::Overloaded,
-            (Some(_), false) => RequestOutcome::NotSent,
+    pub fn end_expired(self, is_held_back: bool) -> (RequestWaiter, RequestOutcome) {
+        match (self.request, is_held_back) {
+            (None, _) => (self.waiter, RequestOutcome::TimedOut),
+            (Some(_), true) => (self.waiter, RequestOutcome::Overloaded),
+            (Some(_), false) => (self.waiter, RequestOutcome::NotSent),
         }
     }
 
@@ -108,12 +109,8 @@ impl PendingRequest {
     /// take long without any load.
     pub fn record_answer(&self, window: &mut Window, answer: Option<&Answer>, now: Instant) {
         let is_comparable = match answer {
-            Some(Answer::Error(error)) => {
-                if is_refused_by_node(error) {
-                    return window.record_refusal(now);
-                }
-                false
-            }
+            Some(Answer::Error(it)) if is_refused_by_node(it) => return window.record_refusal(now),
+            Some(Answer::Error(_)) => false,
             Some(Answer::Get(page)) => {
                 let bytes: usize = page.values.iter().map(|value| value.value.len()).sum();
                 bytes as u64 <= SMALL_BYTES_MAX
@@ -211,9 +208,7 @@ impl PendingTable {
 
     /// Takes a request out to pass it to the stream.
     pub fn send(&mut self, tag: u64, now: Instant) -> Option<DataRequest> {
-        let (index, generation) = split(tag);
-        let slot = self.slots.get_mut(index).filter(|slot| slot.generation == generation)?;
-        let pending = slot.pending.as_mut().filter(|pending| !pending.is_sent())?;
+        let pending = slot_of(&mut self.slots, tag)?.as_mut().filter(|it| !it.is_sent())?;
         self.load.remove(pending);
         let request = pending.request.take();
         pending.since = now;
@@ -246,20 +241,13 @@ impl PendingTable {
     }
 
     pub fn get_mut(&mut self, tag: u64) -> Option<&mut PendingRequest> {
-        let (index, generation) = split(tag);
-        let slot = self.slots.get_mut(index)?;
-        if slot.generation == generation { slot.pending.as_mut() } else { None }
+        slot_of(&mut self.slots, tag)?.as_mut()
     }
 
     pub fn remove(&mut self, tag: u64) -> Option<PendingRequest> {
-        let (index, generation) = split(tag);
-        let slot = self.slots.get_mut(index)?;
-        if slot.generation != generation {
-            return None;
-        }
-        let pending = slot.pending.take()?;
+        let pending = slot_of(&mut self.slots, tag)?.take()?;
         self.load.remove(&pending);
-        self.free.push(u32::try_from(index).expect("an index came out of 32 bits"));
+        self.free.push(tag as u32);
         Some(pending)
     }
 
@@ -286,10 +274,10 @@ impl PendingTable {
     }
 }
 
-fn split(tag: u64) -> (usize, u32) {
-    let index = u32::try_from(tag & u64::from(u32::MAX)).expect("masked to 32 bits");
-    let generation = u32::try_from(tag >> 32).expect("shifted to 32 bits");
-    (index as usize, generation)
+/// The lower half of a tag is the index of its slot, the upper half the generation.
+fn slot_of(slots: &mut [Slot], tag: u64) -> Option<&mut Option<PendingRequest>> {
+    let slot = slots.get_mut(tag as u32 as usize)?;
+    (u64::from(slot.generation) == tag >> 32).then_some(&mut slot.pending)
 }
 
 #[cfg(test)]

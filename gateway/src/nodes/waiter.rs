@@ -2,6 +2,7 @@
 //!
 //! Owns: how an outcome reaches its task or stream. Must not know: links.
 
+use futures::task::AtomicWaker;
 use rangedb_proto::internal::v1::data_response;
 use std::sync::Arc;
 use tokio::sync::oneshot;
@@ -60,26 +61,17 @@ pub trait StreamWaiter: Send {
     fn is_abandoned(&self) -> bool;
 }
 
-/// A stream that can be woken to send finished results.
-pub trait Wake: Send + Sync {
-    fn wake(&self);
-}
-
 /// The streams to wake after a batch of answers.
 #[derive(Default)]
 pub struct Wakes {
-    streams: Vec<Arc<dyn Wake>>,
+    streams: Vec<Arc<AtomicWaker>>,
 }
 
 impl Wakes {
     /// Adds a stream. Answers of one stream are usually adjacent, so only the last entry is compared.
-    pub fn add<W: Wake + 'static>(&mut self, stream: &Arc<W>) {
-        let known = self
-            .streams
-            .last()
-            .is_some_and(|last| std::ptr::addr_eq(Arc::as_ptr(last), Arc::as_ptr(stream)));
-        if !known {
-            self.streams.push(Arc::clone(stream) as Arc<dyn Wake>);
+    pub fn add(&mut self, stream: &Arc<AtomicWaker>) {
+        if self.streams.last().is_none_or(|last| !Arc::ptr_eq(last, stream)) {
+            self.streams.push(Arc::clone(stream));
         }
     }
 }

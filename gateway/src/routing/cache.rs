@@ -49,14 +49,17 @@ impl RouteCache {
     /// The route of the range that contains a key.
     #[must_use]
     pub fn at(&self, key: &[u8]) -> Option<&Arc<Route>> {
-        let (_, route) =
-            self.routes.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back()?;
+        let route = self.backwards(Bound::Included(key)).next()?;
         route.descriptor.span.contains(key).then_some(route)
     }
 
+    /// The routes that start up to a bound, the last one first.
+    fn backwards(&self, upper: Bound<&[u8]>) -> impl Iterator<Item = &Arc<Route>> + use<'_> {
+        self.routes.range::<[u8], _>((Bound::Unbounded, upper)).rev().map(|(_, route)| route)
+    }
+
     fn below(&self, end: &[u8]) -> Option<&Arc<Route>> {
-        let upper = if end.is_empty() { Bound::Unbounded } else { Bound::Excluded(end) };
-        let (_, route) = self.routes.range::<[u8], _>((Bound::Unbounded, upper)).next_back()?;
+        let route = self.backwards(before(end)).next()?;
         let known_end = &route.descriptor.span.end;
         let reaches = known_end.is_empty() || (!end.is_empty() && end <= known_end.as_slice());
         reaches.then_some(route)
@@ -73,11 +76,9 @@ impl RouteCache {
     pub fn gap_start(&self, position: &KeyPosition) -> Vec<u8> {
         let upper = match position {
             KeyPosition::At(key) => Bound::Included(key.as_ref()),
-            KeyPosition::Below(end) if end.is_empty() => Bound::Unbounded,
-            KeyPosition::Below(end) => Bound::Excluded(end.as_ref()),
+            KeyPosition::Below(end) => before(end),
         };
-        let before = self.routes.range::<[u8], _>((Bound::Unbounded, upper)).next_back();
-        before.map(|(_, route)| route.descriptor.span.end.clone()).unwrap_or_default()
+        self.backwards(upper).next().map(|it| it.descriptor.span.end.clone()).unwrap_or_default()
     }
 
     /// Inserts a descriptor with its leader, if known. Returns false if a newer one is cached.
@@ -134,16 +135,7 @@ impl RouteCache {
     }
 
     fn overlapping<'a>(&'a self, span: &'a Span) -> impl Iterator<Item = &'a Arc<Route>> {
-        let upper = if span.end.is_empty() {
-            Bound::Unbounded
-        } else {
-            Bound::Excluded(span.end.as_slice())
-        };
-        self.routes
-            .range::<[u8], _>((Bound::Unbounded, upper))
-            .rev()
-            .map(|(_, route)| route)
-            .take_while(|route| route.descriptor.span.overlaps(span))
+        self.backwards(before(&span.end)).take_while(|route| route.descriptor.span.overlaps(span))
     }
 
     /// Removes a route by the CLOCK algorithm (second chance): the first one that was not used since the last pass.
@@ -161,6 +153,11 @@ impl RouteCache {
             self.routes.remove(&victim.descriptor.span.start);
         }
     }
+}
+
+/// An exclusive end as a bound; an empty one is unbounded.
+const fn before(end: &[u8]) -> Bound<&[u8]> {
+    if end.is_empty() { Bound::Unbounded } else { Bound::Excluded(end) }
 }
 
 /// After a split, the old range keeps its first keys. Until the new range of the other keys is known, requests for

@@ -81,29 +81,19 @@ impl Routes {
     /// The cached route for a position.
     #[must_use]
     pub fn cached(&self, position: &KeyPosition) -> Option<Arc<Route>> {
-        let found = self.cache.read().find(position).cloned();
-        self.count(found.is_some());
-        found
+        self.count(self.cache.read().find(position))
     }
 
     /// The cached route of a key.
     #[must_use]
     pub fn cached_at(&self, key: &[u8]) -> Option<Arc<Route>> {
-        let cache = self.cache.read();
-        let found = cache.at(key);
-        if let Some(route) = found {
-            route.mark_used();
-        }
-        self.count(found.is_some());
-        found.cloned()
+        self.count(self.cache.read().at(key).inspect(|route| route.mark_used()))
     }
 
-    fn count(&self, found: bool) {
-        if found {
-            self.metrics.route_hits.inc();
-        } else {
-            self.metrics.route_misses.inc();
-        }
+    fn count(&self, found: Option<&Arc<Route>>) -> Option<Arc<Route>> {
+        let Metrics { route_hits, route_misses, .. } = &*self.metrics;
+        found.map_or(route_misses, |_| route_hits).inc();
+        found.cloned()
     }
 
     /// The cached route of a range.

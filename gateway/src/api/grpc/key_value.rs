@@ -15,7 +15,7 @@ use crate::api::read_options::read_options;
 use crate::api::transaction_buffers::WriteBuffer;
 use crate::api::values::{get_response, get_responses, range_response};
 use crate::api::{conditional, validation};
-use crate::auth::{Authorized, Caller, OpenCall, authorized, caller_of};
+use crate::auth::{Authorized, Caller, OpenCall, Protected, authorized, caller_of};
 use crate::dispatch::{
     Dispatcher, Execution, Operation, OperationAnswer, ReadOptions, WriteIdentity,
 };
@@ -82,6 +82,17 @@ impl KeyValueService {
         watches: Arc<Hub>,
     ) -> Self {
         Self { dispatcher, tokens, limits, tasks, stop, watches, batches: Arc::default() }
+    }
+
+    /// Checks the permission of a call, serves it, and records it.
+    async fn unary<T: Protected, R, F: Future<Output = Result<R, Failure>>>(
+        &self,
+        method: Method,
+        request: Request<T>,
+        serve: impl FnOnce(Authorized<T>) -> F,
+    ) -> Result<Response<R>, Status> {
+        let call = CallTimer::start(&self.dispatcher.metrics, method);
+        call.finish(authorized(request, serve).await)
     }
 
     fn deadline(&self, metadata: &MetadataMap) -> Result<Instant, Failure> {
@@ -165,22 +176,17 @@ impl KeyValueService {
         };
         let (OperationAnswer { answer, reservation, .. }, version) =
             read_at_kept_version(&self.dispatcher, at, deadline, read).await?;
-        match answer {
-            Answer::Get(mut page) => {
-                let value = page.values.pop().ok_or_else(Failure::unexpected_answer)?;
-                let answer = get_response(value, &self.dispatcher.timestamps);
-                Ok(ReadAnswer { answer, version, reservation })
-            }
-            _ => Err(Failure::unexpected_answer()),
-        }
+        let Answer::Get(mut page) = answer else { return Err(Failure::unexpected_answer()) };
+        let value = page.values.pop().ok_or_else(Failure::unexpected_answer)?;
+        let answer = get_response(value, &self.dispatcher.timestamps);
+        Ok(ReadAnswer { answer, version, reservation })
     }
 
     async fn handle_put(&self, request: Authorized<PutRequest>) -> Result<PutResponse, Failure> {
         let deadline = self.deadline(request.metadata())?;
         let request = request.into_inner();
-        let (key, content, condition) = validation::put("key", &request)?;
-        let identity = self.identity(request.context.as_ref(), deadline).await?;
-        let operation = Operation::Put { key, content, condition, identity };
+        let put = validation::put("key", &request)?;
+        let operation = put(self.identity(request.context.as_ref(), deadline).await?);
         Ok(PutResponse { version: self.write(&operation, deadline).await? })
     }
 
@@ -190,10 +196,8 @@ impl KeyValueService {
     ) -> Result<DeleteResponse, Failure> {
         let deadline = self.deadline(request.metadata())?;
         let request = request.into_inner();
-        validation::key("key", &request.key)?;
-        let condition = validation::condition(request.condition)?;
-        let identity = self.identity(request.context.as_ref(), deadline).await?;
-        let operation = Operation::Delete { key: request.key, condition, identity };
+        let delete = validation::delete("key", &request)?;
+        let operation = delete(self.identity(request.context.as_ref(), deadline).await?);
         Ok(DeleteResponse { version: self.write(&operation, deadline).await? })
     }
 
@@ -203,9 +207,8 @@ impl KeyValueService {
     ) -> Result<IncrementResponse, Failure> {
         let deadline = self.deadline(request.metadata())?;
         let request = request.into_inner();
-        let (key, delta, ttl_ms) = validation::increment("key", &request)?;
-        let identity = self.identity(request.context.as_ref(), deadline).await?;
-        let operation = Operation::Increment { key, delta, ttl_ms, identity };
+        let increment = validation::increment("key", &request)?;
+        let operation = increment(self.identity(request.context.as_ref(), deadline).await?);
         match self.execute(&operation, deadline).await?.answer {
             Answer::Increment(sum) => {
                 Ok(IncrementResponse { value: sum.value, version: sum.version })
@@ -245,11 +248,8 @@ impl KeyValueService {
         let read = |at| batch_get(&self.dispatcher, &request.keys, at, deadline, false);
         let ((values, reservation), version) =
             read_at_kept_version(&self.dispatcher, at, deadline, read).await?;
-        Ok(ReadAnswer {
-            answer: BatchGetResponse { values: get_responses(values, &self.dispatcher.timestamps) },
-            version,
-            reservation,
-        })
+        let values = get_responses(values, &self.dispatcher.timestamps);
+        Ok(ReadAnswer { answer: BatchGetResponse { values }, version, reservation })
     }
 
     async fn handle_batch(
@@ -429,63 +429,50 @@ impl KeyValue for KeyValueService {
     type PipelineStream = BoxStream<'static, Result<PipelineResponse, Status>>;
 
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
-        let call = CallTimer::start(&self.dispatcher.metrics, Method::Get);
-        let result = authorized(request, |request| self.handle_get(request)).await;
-        call.finish(result).map(ReadAnswer::response)
+        self.unary(Method::Get, request, |it| self.handle_get(it)).await.map(ReadAnswer::response)
     }
 
     async fn batch_get(
         &self,
         request: Request<BatchGetRequest>,
     ) -> Result<Response<BatchGetResponse>, Status> {
-        let call = CallTimer::start(&self.dispatcher.metrics, Method::BatchGet);
-        let result = authorized(request, |request| self.handle_batch_get(request)).await;
-        let seen = self.dispatcher.timestamps.latest_seen();
-        let mut response = call.finish(result).map(ReadAnswer::response)?;
+        let served = self.unary(Method::BatchGet, request, |it| self.handle_batch_get(it)).await?;
+        let (mut response, seen) =
+            (ReadAnswer::response(served), self.dispatcher.timestamps.latest_seen());
         set_version_metadata(&mut response, SEEN_VERSION_METADATA, seen);
         Ok(response)
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
-        let call = CallTimer::start(&self.dispatcher.metrics, Method::Put);
-        let result = authorized(request, |request| self.handle_put(request)).await;
-        call.finish(result)
+        self.unary(Method::Put, request, |it| self.handle_put(it)).await
     }
 
     async fn delete(
         &self,
         request: Request<DeleteRequest>,
     ) -> Result<Response<DeleteResponse>, Status> {
-        let call = CallTimer::start(&self.dispatcher.metrics, Method::Delete);
-        let result = authorized(request, |request| self.handle_delete(request)).await;
-        call.finish(result)
+        self.unary(Method::Delete, request, |it| self.handle_delete(it)).await
     }
 
     async fn increment(
         &self,
         request: Request<IncrementRequest>,
     ) -> Result<Response<IncrementResponse>, Status> {
-        let call = CallTimer::start(&self.dispatcher.metrics, Method::Increment);
-        let result = authorized(request, |request| self.handle_increment(request)).await;
-        call.finish(result)
+        self.unary(Method::Increment, request, |it| self.handle_increment(it)).await
     }
 
     async fn delete_range(
         &self,
         request: Request<DeleteRangeRequest>,
     ) -> Result<Response<DeleteRangeResponse>, Status> {
-        let call = CallTimer::start(&self.dispatcher.metrics, Method::DeleteRange);
-        let result = authorized(request, |request| self.handle_delete_range(request)).await;
-        call.finish(result)
+        self.unary(Method::DeleteRange, request, |it| self.handle_delete_range(it)).await
     }
 
     async fn batch(
         &self,
         request: Request<BatchRequest>,
     ) -> Result<Response<BatchResponse>, Status> {
-        let call = CallTimer::start(&self.dispatcher.metrics, Method::Batch);
-        let result = authorized(request, |request| self.handle_batch(request)).await;
-        call.finish(result)
+        self.unary(Method::Batch, request, |it| self.handle_batch(it)).await
     }
 
     async fn range(
@@ -539,18 +526,16 @@ impl KeyValue for KeyValueService {
         &self,
         request: Request<ConditionalRequest>,
     ) -> Result<Response<ConditionalResponse>, Status> {
-        let call = CallTimer::start(&self.dispatcher.metrics, Method::Conditional);
-        let result = authorized(request, |request| self.handle_conditional(request)).await;
-        call.finish(result).map(ReadAnswer::response)
+        self.unary(Method::Conditional, request, |it| self.handle_conditional(it))
+            .await
+            .map(ReadAnswer::response)
     }
 
     async fn commit_status(
         &self,
         request: Request<CommitStatusRequest>,
     ) -> Result<Response<CommitStatusResponse>, Status> {
-        let call = CallTimer::start(&self.dispatcher.metrics, Method::CommitStatus);
-        let result = authorized(request, |request| self.handle_commit_status(request)).await;
-        call.finish(result)
+        self.unary(Method::CommitStatus, request, |it| self.handle_commit_status(it)).await
     }
 
     async fn pipeline(

@@ -18,16 +18,13 @@ mod waiters;
 use crate::admission::Priority;
 use crate::api::validation;
 use crate::auth::Caller;
-use crate::dispatch::{Dispatcher, Operation};
+use crate::dispatch::Dispatcher;
 use crate::errors::Failure;
 use batch::RequestBatch;
 use futures::Stream;
 use futures::future::{BoxFuture, FutureExt as _};
 use rangedb_proto::v1::pipeline_operation::Operation as WireOperation;
-use rangedb_proto::v1::{
-    DeleteRequest, GetRequest, IncrementRequest, PipelineOperation, PipelineRequest,
-    PipelineResponse, PutRequest,
-};
+use rangedb_proto::v1::{PipelineOperation, PipelineRequest, PipelineResponse, RequestContext};
 use rangedb_service::calls::{
     CallMemoryExhausted, CallReservation, RESERVATION_TIMEOUT, RequestReservation,
     ResponseReservation, SMALL_BYTES_MAX,
@@ -94,12 +91,6 @@ pub struct PipelineStream {
     stopped: Pin<Box<WaitForCancellationFutureOwned>>,
 }
 
-fn caller_check() -> Interval {
-    let mut interval = interval(CALLER_CHECK_INTERVAL);
-    interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    interval
-}
-
 impl PipelineStream {
     #[must_use]
     pub fn new(
@@ -114,11 +105,13 @@ impl PipelineStream {
         let bytes_max = usize::try_from(dispatcher.memory.large_bytes_max() / FULL_STREAMS_MIN);
         let bytes_max = limits.bytes_max.min(bytes_max.unwrap_or(usize::MAX));
         let limits = PipelineLimits { bytes_max, ..limits };
+        let mut caller_check = interval(CALLER_CHECK_INTERVAL);
+        caller_check.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let context = StreamContext {
             dispatcher,
             priority: Priority::current(),
             caller_trace: CallerTrace::of_call(requests.metadata().as_ref()),
-            results: Arc::new(ResultBuffer::default()),
+            results: ResultBuffer::default(),
             tasks,
             ended: CancellationToken::new(),
         };
@@ -131,7 +124,7 @@ impl PipelineStream {
             context: Arc::new(context),
             limits,
             caller,
-            caller_check: caller_check(),
+            caller_check,
             response_reservation: ResponseReservation::of_stream(),
             pending_memory: None,
             stopped: Box::pin(stop.cancelled_owned()),
@@ -219,18 +212,15 @@ impl PipelineStream {
         context: &mut Context<'_>,
     ) -> Poll<Result<usize, CallMemoryExhausted>> {
         let Self { context: stream, pending_memory, .. } = self;
-        if let Some(waiting) = pending_memory {
-            let made = ready!(waiting.as_mut().poll(context));
-            *pending_memory = None;
-            match made {
-                Ok(reservation) => stream.results.add_reservation(reservation, 0),
-                Err(exhausted) => return Poll::Ready(Err(exhausted)),
-            }
-        }
         let one = OPERATION_OVERHEAD_BYTES + KEY_BYTES_MAX + answer_bytes;
         let memory = &stream.dispatcher.memory;
         let all = (self.backlog.len() + self.deferred.len()).saturating_mul(one) as u64;
         loop {
+            if let Some(waiting) = pending_memory {
+                let reserved = ready!(waiting.as_mut().poll(context));
+                *pending_memory = None;
+                stream.results.add_reservation(reserved?, 0);
+            }
             let (free, held) = stream.results.free_bytes();
             let step = RESERVATION_STEP_BYTES.max(one as u64);
             if free as u64 >= step.min(all)
@@ -245,15 +235,7 @@ impl PipelineStream {
             let memory = memory.clone();
             let deadline = Instant::now() + RESERVATION_TIMEOUT;
             let wait = async move { memory.wait_for(held + one as u64, held, deadline).await };
-            let mut wait = wait.boxed();
-            match wait.as_mut().poll(context) {
-                Poll::Ready(Ok(reservation)) => stream.results.add_reservation(reservation, 0),
-                Poll::Ready(Err(exhausted)) => return Poll::Ready(Err(exhausted)),
-                Poll::Pending => {
-                    *pending_memory = Some(wait);
-                    return Poll::Pending;
-                }
-            }
+            *pending_memory = Some(wait.boxed());
         }
     }
 
@@ -313,67 +295,42 @@ impl PipelineStream {
         operation: PipelineOperation,
         recent: Timestamp,
     ) -> Result<(), Failure> {
-        let history_start = &self.context.dispatcher.history_start;
-        match operation.operation {
-            None => {
-                return Err(Failure::invalid("operation", "the operation is missing or unknown"));
-            }
-            Some(WireOperation::BatchGet(request)) => {
+        let identity = |context: &Option<RequestContext>| {
+            self.context.dispatcher.history_start.check_retry(context.as_ref())?;
+            validation::write_identity(context.as_ref(), require_timestamp(recent)?)
+        };
+        let missing = || Failure::invalid("operation", "the operation is missing or unknown");
+        match operation.operation.ok_or_else(missing)? {
+            WireOperation::BatchGet(request) => {
                 self.caller.authorize(&request)?;
                 validation::batch_get(&request)?;
                 validation::plain_context(request.context.as_ref())?;
                 batch.batch_get(ticket, request.keys);
             }
-            Some(WireOperation::Get(request)) => {
+            WireOperation::Get(request) => {
                 self.caller.authorize(&request)?;
-                batch.get(ticket, checked_get(request)?);
+                validation::key("get.key", &request.key)?;
+                validation::plain_context(request.context.as_ref())?;
+                batch.get(ticket, request.key);
             }
-            Some(WireOperation::Put(request)) => {
+            WireOperation::Put(request) => {
                 self.caller.authorize(&request)?;
-                history_start.check_retry(request.context.as_ref())?;
-                batch.write(ticket, checked_put(request, recent)?);
+                let put = validation::put("put.key", &request)?;
+                batch.write(ticket, put(identity(&request.context)?));
             }
-            Some(WireOperation::Delete(request)) => {
+            WireOperation::Delete(request) => {
                 self.caller.authorize(&request)?;
-                history_start.check_retry(request.context.as_ref())?;
-                batch.write(ticket, checked_delete(request, recent)?);
+                let delete = validation::delete("delete.key", &request)?;
+                batch.write(ticket, delete(identity(&request.context)?));
             }
-            Some(WireOperation::Increment(request)) => {
+            WireOperation::Increment(request) => {
                 self.caller.authorize(&request)?;
-                history_start.check_retry(request.context.as_ref())?;
-                batch.write(ticket, checked_increment(&request, recent)?);
+                let increment = validation::increment("increment.key", &request)?;
+                batch.write(ticket, increment(identity(&request.context)?));
             }
         }
         Ok(())
     }
-}
-
-fn checked_get(request: GetRequest) -> Result<bytes::Bytes, Failure> {
-    validation::key("get.key", &request.key)?;
-    validation::plain_context(request.context.as_ref())?;
-    Ok(request.key)
-}
-
-fn checked_put(request: PutRequest, recent: Timestamp) -> Result<Operation, Failure> {
-    let (key, content, condition) = validation::put("put.key", &request)?;
-    let identity =
-        validation::write_identity(request.context.as_ref(), require_timestamp(recent)?)?;
-    Ok(Operation::Put { key, content, condition, identity })
-}
-
-fn checked_delete(request: DeleteRequest, recent: Timestamp) -> Result<Operation, Failure> {
-    validation::key("delete.key", &request.key)?;
-    let condition = validation::condition(request.condition)?;
-    let identity =
-        validation::write_identity(request.context.as_ref(), require_timestamp(recent)?)?;
-    Ok(Operation::Delete { key: request.key, condition, identity })
-}
-
-fn checked_increment(request: &IncrementRequest, recent: Timestamp) -> Result<Operation, Failure> {
-    let (key, delta, ttl_ms) = validation::increment("increment.key", request)?;
-    let identity =
-        validation::write_identity(request.context.as_ref(), require_timestamp(recent)?)?;
-    Ok(Operation::Increment { key, delta, ttl_ms, identity })
 }
 
 /// A gateway that has not received a timestamp yet is not ready and cannot write.
@@ -390,7 +347,7 @@ impl Stream for PipelineStream {
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();
-        this.context.results.register(context.waker());
+        this.context.results.stream.register(context.waker());
         if matches!(this.input, InputState::Open) && this.stopped.as_mut().poll(context).is_ready()
         {
             // The gateway is stopping: received operations are finished, and the client sends further ones to another

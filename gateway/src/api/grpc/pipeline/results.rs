@@ -6,7 +6,6 @@
 //! that the stream holds.
 
 use super::ticket::OperationTicket;
-use crate::nodes::Wake;
 use bytes::Bytes;
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
@@ -15,8 +14,8 @@ use rangedb_proto::v1::pipeline_result::Result as WireResult;
 use rangedb_service::calls::{CALL_BYTES, CallMemory, CallReservation};
 use rangedb_types::limits::VALUE_BYTES_MAX;
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::Waker;
 
 /// Limits of one message; a single result may exceed the bytes.
 const MESSAGE_RESULTS_MAX: usize = 2048;
@@ -81,17 +80,13 @@ impl State {
 #[derive(Default)]
 pub struct ResultBuffer {
     state: Mutex<State>,
-    stream: AtomicWaker,
+    /// Must be registered before the state is read, so that no change is missed.
+    pub stream: Arc<AtomicWaker>,
     /// The stream has been dropped.
     abandoned: AtomicBool,
 }
 
 impl ResultBuffer {
-    /// Registers the stream's waker. Must be called before the state is read, so that no change is missed.
-    pub fn register(&self, waker: &Waker) {
-        self.stream.register(waker);
-    }
-
     /// Drops all results; the client has disconnected.
     pub fn abandon(&self) {
         self.abandoned.store(true, Ordering::Relaxed);
@@ -235,12 +230,6 @@ impl ResultBuffer {
     pub fn is_idle(&self) -> bool {
         let state = self.state.lock();
         state.admitted == 0 && state.deferred.is_empty()
-    }
-}
-
-impl Wake for ResultBuffer {
-    fn wake(&self) {
-        self.stream.wake();
     }
 }
 

@@ -13,7 +13,7 @@ use crate::dispatch::{
 };
 use crate::errors::Failure;
 use crate::metrics::Method;
-use crate::nodes::{CallerId, RequestOutcome, StreamWaiter, Wake as _, Wakes};
+use crate::nodes::{CallerId, RequestOutcome, StreamWaiter, Wakes};
 use crate::operations::batch_get_within;
 use crate::routing::Route;
 use bytes::Bytes;
@@ -37,7 +37,7 @@ pub struct StreamContext {
     pub priority: Priority,
     /// Applies to each operation of the stream.
     pub caller_trace: CallerTrace,
-    pub results: Arc<ResultBuffer>,
+    pub results: ResultBuffer,
     pub tasks: TaskTracker,
     /// Cancelled when the stream ends, to end its operations.
     pub ended: CancellationToken,
@@ -132,7 +132,7 @@ impl StreamContext {
                 }
             };
             context.finish_with(&ticket, result, reservation, Instant::now());
-            context.results.wake();
+            context.results.stream.wake();
         });
     }
 
@@ -199,7 +199,7 @@ impl StreamWaiter for FirstAttempt<OperationTicket> {
             failed => return context.run_operation(ticket, operation, Some(failed)),
         };
         context.finish(&ticket, result, now);
-        wakes.add(&context.results);
+        wakes.add(&context.results.stream);
     }
 
     fn is_abandoned(&self) -> bool {
@@ -245,7 +245,7 @@ impl StreamWaiter for FirstAttempt<Vec<OperationTicket>> {
                 context.run_operation(ticket, Operation::get(vec![key]), None);
             }),
         }
-        wakes.add(&context.results);
+        wakes.add(&context.results.stream);
     }
 
     fn is_abandoned(&self) -> bool {
