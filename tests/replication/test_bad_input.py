@@ -115,8 +115,11 @@ class BadInput(RegionsTest):
             command = [program("rangedb-cli"), "--endpoints", address, *arguments]
             return subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True, check=False)
 
-        # The new programs take writes on its folder, but store no export until the upgrade is finalised.
         allow = ["admin", "replication", "allow", "old", "--prefix", "old/"]
+        self.assertIn("older release", run(*allow).stderr)
+        self.assertIn("5 seconds to 24 hours", run(*allow, "--hold", "0s").stderr)
+
+        # The new programs take writes on its folder, but store no export until the upgrade is finalised.
         old.stop()
         new = Process(folder, "new", program("rangedb-cli"), "dev", *own)
         self.addCleanup(new.kill)

@@ -1,7 +1,7 @@
 //! The arguments of `admin replication`.
 
 use crate::confirm::Confirmation;
-use crate::options::timeout;
+use rangedb_service::Period;
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -16,7 +16,7 @@ pub enum Command {
         #[arg(long, value_name = "PREFIX", allow_hyphen_values = true)]
         prefix: OsString,
         /// How long versions are kept while the link is down; 5s to 24h [default: 24h]
-        #[arg(long, value_name = "TIME", value_parser = timeout)]
+        #[arg(long, value_name = "TIME", value_parser = hold)]
         hold: Option<Duration>,
     },
     /// On the standby: copy the prefix of an export and follow it; for an existing link, replace its addresses and key
@@ -108,4 +108,14 @@ pub struct SwitchArguments {
     /// File with an API key of this cluster that can read the prefix, for the reverse link
     #[arg(long, value_name = "FILE")]
     pub reverse_api_key_file: Option<PathBuf>,
+}
+
+/// The cluster checks the bounds, but takes zero for the default.
+fn hold(text: &str) -> Result<Duration, String> {
+    let time = text.parse::<Period>().map_err(|error| error.to_string())?.get();
+    if time.as_millis() == 0 {
+        Err("a hold lasts from 5 seconds to 24 hours".to_owned())
+    } else {
+        Ok(time)
+    }
 }

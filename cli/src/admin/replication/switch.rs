@@ -318,7 +318,8 @@ impl Switch<'_> {
     async fn abort_after(&mut self, failure: &Failure) -> Failure {
         match self.abort().await {
             Ok(_) => {
-                with_outcome(failure, "the switch was aborted, and the source takes writes again")
+                let outcome = "the switch was aborted; the source takes writes again, unless another switch has stopped them";
+                with_outcome(failure, outcome)
             }
             Err(second) if second.exit == Exit::NotMet => {
                 Failure::new(Exit::OutcomeUnknown, format!("{failure}\n{second}"))
