@@ -5,7 +5,8 @@
 //! an election, does not make a ready gateway unready.
 //!
 //! A gateway becomes ready after a successful linearizable read. From then on the probe asks only placement, because
-//! reads would keep idle ranges from becoming quiescent.
+//! reads would keep idle ranges from becoming quiescent. It reads again only if placement names no leader: a new leader
+//! of placement knows none until the nodes have connected to it.
 
 use crate::admission::Priority;
 use crate::auth::Auth;
@@ -41,6 +42,8 @@ const RANGES_A_LOOKUP: u32 = 64;
 const LOOKUPS_MAX: usize = 16;
 /// Ranges that are read in parallel to become ready; one answer is enough.
 const READS_MAX: usize = 4;
+
+const NO_LEADER: &str = "no range has a leader that can be reached";
 
 /// Updates `health` until cancelled.
 pub async fn watch(
@@ -118,10 +121,13 @@ impl Probe {
         } else {
             self.expect_timestamps()?;
         }
-        let routes = self.reachable_routes(deadline).await?;
-        if !reads {
-            return Ok(());
-        }
+        let routes = match self.reachable_routes(deadline).await {
+            Ok(_) if !reads => return Ok(()),
+            Err(reason) if !reads && reason == NO_LEADER => {
+                return self.read_any(deadline).await.map_err(|_| reason);
+            }
+            routes => routes?,
+        };
         let reads = routes.iter().map(|route| self.read(route, deadline));
         select_ok(reads).await?;
         if !self.auth.closed.is_known() {
@@ -169,12 +175,18 @@ impl Probe {
             }
             passed_end |= is_end;
         }
-        let reason = if has_ranges {
-            "no range has a leader that can be reached"
-        } else {
-            "the cluster has no range yet"
-        };
-        Err(reason.to_owned())
+        Err(if has_ranges { NO_LEADER } else { "the cluster has no range yet" }.to_owned())
+    }
+
+    /// Reads from one of the first ranges, whichever replica leads it.
+    async fn read_any(&self, deadline: Instant) -> Result<(), String> {
+        let routes =
+            self.dispatcher.routes.lookup_uncached(Bytes::new(), READS_MAX as u32, deadline);
+        let routes = routes.await.map_err(|error| error.to_string())?;
+        if routes.is_empty() {
+            return Err(NO_LEADER.to_owned());
+        }
+        select_ok(routes.iter().map(|route| self.read(route, deadline))).await.map(drop)
     }
 
     /// Reads a key that is hardly ever written: the one just after the range's start.
