@@ -7,6 +7,7 @@ use crate::progress::Progress;
 use rangedb_proto::v1::range_job_status::State;
 use rangedb_proto::v1::{
     DrainNodeRequest, GetRangeRequest, GetRangeResponse, ListNodesRequest, RangeStatus,
+    RemoveNodeRequest,
 };
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -135,6 +136,10 @@ async fn drained(
         "node {node_id} ({}): {left} replicas and {} leaders left",
         node.state, node.leaders
     ));
+    if node.state == "suspect" && left == 0 {
+        let rehearsal = poll_request(RemoveNodeRequest { node_id, dry_run: true });
+        return Ok(admin.client.remove_node(rehearsal).await.is_ok());
+    }
     Ok(node.state == "down" && left == 0)
 }
 

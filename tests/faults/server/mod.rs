@@ -106,6 +106,29 @@ async fn three_servers_survive_a_kill_and_a_pause_and_grow_to_five() -> Result<(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn gateways_stay_ready_while_the_nodes_wait_for_a_frozen_leader_of_placement() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let mut servers = Server::three(folder.path(), "")?;
+    start_all(&mut servers).await?;
+    let leader = admin::placement_leader(&Client::connect(endpoints(&servers)).await?).await?;
+    let at = servers.iter().position(|server| server.peer == leader).context("it is a server")?;
+    let mut frozen = servers.remove(at);
+    frozen.child()?.signal("-STOP")?;
+    let client = Client::connect(endpoints(&servers)).await?;
+    wait::until("the new leader has the reports of the nodes", READY_LIMIT, async || {
+        let nodes = admin::nodes(&client).await?;
+        ensure!(nodes.iter().any(|node| node.state == "up" && node.leaders > 0), "{nodes:?}");
+        Ok(())
+    })
+    .await?;
+    for server in &servers {
+        let log = server.log()?;
+        ensure!(!log.contains("no longer ready to serve"), "{log}");
+    }
+    frozen.child()?.signal("-CONT")
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn each_server_is_killed_and_paused_in_turn_and_all_restart() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let mut servers = Server::three(folder.path(), "")?;
@@ -158,6 +181,16 @@ async fn a_server_that_lost_its_folder_founds_no_second_cluster_and_is_replaced(
     servers[0].wait_for_log("the cluster to add this member").await?;
     cli(&format!("{placement} add 4 {}", servers[0].peer)).await?;
     servers[0].wait_until_ready().await?;
+
+    // The drain of the lost node ends long before the node counts as down.
+    let lost = wait::until("the lost node is suspect", READY_LIMIT, async || {
+        let nodes = admin::nodes(&client).await?;
+        let lost: Vec<_> = nodes.iter().filter(|node| node.state == "suspect").collect();
+        ensure!(nodes.len() == 4 && lost.len() == 1, "{nodes:?}");
+        Ok(lost[0].node_id)
+    })
+    .await?;
+    cli(&format!("--endpoints {} admin nodes drain {lost} --wait", servers[1].client)).await?;
 
     // The command line of the others still has the address, which now belongs to another member.
     servers[1].stop().await?;
