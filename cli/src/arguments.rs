@@ -11,7 +11,7 @@ Exit codes:
   1 not found, a condition that does not hold, or a conflict
   2 usage or invalid argument
   3 unavailable or timed out, surely not applied
-  4 not logged in, no permission, or a reserved key
+  4 not logged in, no permission, or a reserved or read-only key
   5 anything else
   6 a write whose outcome is unknown
 

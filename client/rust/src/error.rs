@@ -373,7 +373,8 @@ fn error_of_code(status: Status) -> Error {
         Code::PermissionDenied => Error::Refused { message },
         Code::Unauthenticated => Error::NotAuthenticated { message, expired: false },
         Code::Unimplemented if message.is_empty() => {
-            let message = "the server does not know this call; it may run an older release";
+            let message =
+                "the server does not know this call; it may run an older release, or be no gateway";
             Error::NotImplemented { message: message.to_owned() }
         }
         Code::Unimplemented => Error::NotImplemented { message },

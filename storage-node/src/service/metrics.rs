@@ -75,7 +75,7 @@ impl KindMetrics {
     }
 }
 
-/// The metrics of all kinds, by their number. The first use exports them at zero.
+/// The metrics of all kinds, by their number. The first use exports them at zero; `register` does not.
 pub static KINDS: LazyLock<[KindMetrics; LABELS.len()]> = LazyLock::new(|| {
     LABELS.map(|label| KindMetrics {
         done: REQUESTS.with_label_values(&[label, "ok"]),
