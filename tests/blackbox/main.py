@@ -148,7 +148,8 @@ class Run:
             self.client.read_span_with_retries("wait", steady.span).expires_in_ms.values(), default=60_000) > 30_000)
         time.sleep(2)
         last = self.read_all("last")
-        self.client.call("DELETE", f"/keys/{DATA}none")  # The watches need not wait for a progress event.
+        # The watches connect again before a progress event is due, so they need a change.
+        wait_for("a last change", lambda: self.client.call("DELETE", f"/keys/{DATA}none").status in (200, 204))
         wait_for("the watches", lambda: all(watch.last_id() >= last for watch in (steady, resumed, replay)))
         self.watchers.stop.set()
 
