@@ -35,6 +35,8 @@ pub const UNDER_FAULTS: &[&str] = &[
     "placement member",
     // A node that was killed while it installed a snapshot may have lost the files.
     "dropping a snapshot that changed nothing yet",
+    // A node may start while another replica is cut off.
+    "ready although some ranges have no leader",
     // A paused process finds calls that were cancelled in the meantime.
     "remotely-reset pending-accept streams reached limit",
 ];
