@@ -72,12 +72,17 @@ def run(settings: Settings, results: Results) -> None:
 
 def start(settings: Settings, processes: Processes) -> tuple[str, int]:
     endpoint, http = address(settings, 8081), address(settings, 8080)
+    # With line tables callgrind writes so slowly that timers fall into every window.
+    program = processes.data / "rangedb-cli"
+    stripping = ["strip", "--strip-debug", "-o", str(program), str(settings.programs / "rangedb-cli")]
+    if not shutil.which("strip") or subprocess.run(stripping).returncode != 0:
+        raise BenchError("strip cannot remove the debug information of rangedb-cli")
     server = processes.start(
         "dev-1",
         *["env", ALLOCATOR_SETTINGS],
         *["valgrind", "--tool=callgrind", "--instr-atstart=no", f"--dump-before={BOUNDARY}", "--dump-line=no"],
         *["--read-inline-info=no", "--fair-sched=yes", f"--callgrind-out-file={processes.data / 'window'}"],
-        *[settings.programs / "rangedb-cli", "dev", "--data-dir", processes.data / "dev"],
+        *[program, "dev", "--data-dir", processes.data / "dev"],
         *["--listen", endpoint, "--http-listen", http],
     )
     wait_until_ready(processes, [http])
