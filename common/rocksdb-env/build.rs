@@ -1,11 +1,15 @@
-//! Compiles `src/provider.cc` against the headers that `librocksdb-sys` bundles. A prebuilt RocksDB has the same
+//! Compiles the C++ in `src` against the headers that `librocksdb-sys` bundles. A prebuilt RocksDB has the same
 //! version, and so the same headers.
 
 use std::env::var_os;
 use std::path::PathBuf;
 
+const SOURCES: [&str; 2] = ["src/log_start.cc", "src/provider.cc"];
+
 fn main() {
-    println!("cargo:rerun-if-changed=src/provider.cc");
+    for file in SOURCES.into_iter().chain(["src/log_start.h"]) {
+        println!("cargo:rerun-if-changed={file}");
+    }
     println!("cargo:rerun-if-env-changed=ROCKSDB_INCLUDE_DIR");
     let bundled = var_os("DEP_ROCKSDB_CARGO_MANIFEST_DIR").expect("librocksdb-sys sets it");
     let headers = var_os("ROCKSDB_INCLUDE_DIR")
@@ -19,6 +23,6 @@ fn main() {
         .debug(false)
         .flag("-isystem")
         .flag(headers)
-        .file("src/provider.cc")
+        .files(SOURCES)
         .compile("encryption_provider");
 }

@@ -14,6 +14,7 @@ mod encryption;
 mod engines;
 mod etcd;
 mod full_disk;
+mod full_engine;
 mod hostile;
 mod increments;
 mod indexes;

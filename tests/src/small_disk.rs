@@ -77,6 +77,19 @@ impl SmallDisk {
         }
     }
 
+    /// Limits the disk to the files that it has, and one of other data.
+    ///
+    /// # Errors
+    /// The limit cannot be set.
+    pub fn use_up_inodes(&self) -> Result<()> {
+        File::create(self.path.join(OTHER_DATA))?;
+        let used = nix::sys::statvfs::statvfs(&self.path).map(|it| it.files() - it.files_free())?;
+        let option = format!("remount,nr_inodes={used}");
+        let status = Command::new("mount").args(["-o", &option]).arg(&self.path).status()?;
+        ensure!(status.success(), "mount -o {option}: {status}");
+        Ok(())
+    }
+
     /// Deletes the other data.
     ///
     /// # Errors

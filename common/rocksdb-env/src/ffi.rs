@@ -25,6 +25,14 @@ unsafe extern "C" {
         callbacks: *const Callbacks,
         keyring: *mut c_void,
     ) -> *mut rocksdb_env_t;
+    fn rangedb_plain_env() -> *mut rocksdb_env_t;
+}
+
+/// The environment of a database that is not encrypted.
+#[must_use]
+pub fn plain_env() -> Env {
+    // SAFETY: the result is a new environment, which has no other owner.
+    unsafe { Env::from_raw(rangedb_plain_env()) }
 }
 
 pub(crate) fn encrypted_env(keyring: Keyring) -> Env {

@@ -1,4 +1,4 @@
-//! Makes RocksDB encrypt its files (`docs/encryption.md`).
+//! Makes RocksDB encrypt its files (`docs/encryption.md`), and start a log on a full disk (`docs/disk-states.md`).
 //!
 //! Owns: the connection of [`FileCipher`] to RocksDB, and files that a power failure has torn. Must not know: what a
 //! database holds. Invariant: every file names its key in its own header, so there is no registry of files, and
@@ -7,6 +7,7 @@
 mod ffi;
 mod torn_files;
 
+pub use ffi::plain_env;
 pub use torn_files::{empty_logs_without_header, trim_torn_files};
 
 use rangedb_encryption::{FileCipher, HEADER_BYTES, Keyring};

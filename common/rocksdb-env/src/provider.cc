@@ -1,10 +1,11 @@
-// An EncryptionProvider of RocksDB, which its C interface cannot make. It passes every call to `ffi.rs`.
+// Environments of RocksDB that its C interface cannot make. The EncryptionProvider passes every call to `ffi.rs`.
 
 #include <cstddef>
 #include <cstdint>
 #include <memory>
 #include <string>
 
+#include "log_start.h"
 #include "rocksdb/env.h"
 #include "rocksdb/env_encryption.h"
 
@@ -97,5 +98,10 @@ class Provider final : public rocksdb::EncryptionProvider {
 // The environment takes over `keyring`, and copies `callbacks`.
 extern "C" rocksdb_env_t* rangedb_encrypted_env(const RangedbCallbacks* callbacks, void* keyring) noexcept {
   const auto provider = std::make_shared<Provider>(*callbacks, keyring);
-  return new rocksdb_env_t{rocksdb::NewEncryptedEnv(rocksdb::Env::Default(), provider), false};
+  const auto files = rocksdb::NewEncryptedFS(NewLogStartFileSystem(callbacks->header_bytes), provider);
+  return new rocksdb_env_t{rocksdb::NewCompositeEnv(files).release(), false};
+}
+
+extern "C" rocksdb_env_t* rangedb_plain_env() noexcept {
+  return new rocksdb_env_t{rocksdb::NewCompositeEnv(NewLogStartFileSystem(0)).release(), false};
 }

@@ -19,6 +19,11 @@ pub enum EngineError {
     /// RocksDB recovers only from `ENOSPC`. After `EDQUOT` it refuses every write until it is opened again.
     #[error("the disk quota is used up: {detail}; raise it or free some space, then start again")]
     DiskQuota { detail: String },
+    /// RocksDB does not recover if a full disk kept it from creating the file of its next log.
+    #[error(
+        "the disk has space again, but RocksDB still refuses writes: {detail}; start the process again"
+    )]
+    NotResumed { detail: String },
     #[error("the engine in {path} is in use by another process; stop that one first")]
     Locked { path: PathBuf },
     #[error("the engine in {path} cannot be written: {detail}; make it writable for this user")]

@@ -10,6 +10,7 @@ mod bulk;
 mod compaction_size;
 mod damaged_files;
 mod error;
+mod full_disk;
 mod long_runs;
 mod manifest;
 mod open;
@@ -25,6 +26,7 @@ use crate::{
 };
 use bulk::RocksBulkLoader;
 use bytes::Bytes;
+use full_disk::FullDiskWaits;
 use options::Tuning;
 use rangedb_encryption::Keyring;
 use rocksdb::properties::AGGREGATED_TABLE_PROPERTIES;
@@ -37,13 +39,8 @@ use snapshot::RocksSnapshot;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 use synced_sequence::SyncedSequence;
 
-/// The interval at which writes are retried while the disk is full.
-const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// With less free space than this, the next write to the log may fail because the disk is full.
-const LOW_SPACE_BYTES: u64 = 64 << 20;
 /// A key in the meta family that no record uses. Deleting it is a write without effect.
 const SYNC_KEY: &[u8] = &[0xff];
 
@@ -97,7 +94,7 @@ pub(crate) struct RocksEngine {
     /// The options that the database was opened with. They own its counters.
     counters: Options,
     closed: AtomicBool,
-    full_disk_retries: AtomicU64,
+    full_disk: FullDiskWaits,
     /// The number of runs for which a file was begun. It names their folders.
     long_runs: AtomicU64,
     /// The limit of all compactions together, and the present `max_compaction_bytes`.
@@ -131,7 +128,7 @@ impl RocksEngine {
             synced_sequence,
             counters,
             closed: AtomicBool::new(false),
-            full_disk_retries: AtomicU64::new(0),
+            full_disk: FullDiskWaits::default(),
             long_runs: AtomicU64::new(0),
             compactions_total_bytes: AtomicU64::new(u64::MAX),
             compaction_bytes_max: AtomicU64::new(compaction_size::COMPACTION_BYTES_MAX),
@@ -145,24 +142,6 @@ impl RocksEngine {
 
     fn check_open(&self) -> Result<()> {
         if self.closed.load(Ordering::Acquire) { Err(EngineError::Closed) } else { Ok(()) }
-    }
-
-    /// Retries an operation as long as it fails because the disk is full.
-    fn retry_while_disk_full<T>(&self, attempt: impl Fn() -> Result<T>) -> Result<T> {
-        loop {
-            match attempt() {
-                Err(EngineError::Full { .. }) => std::thread::sleep(DISK_FULL_RETRY_INTERVAL),
-                result => return result,
-            }
-            self.check_open()?;
-            self.full_disk_retries.fetch_add(1, Ordering::Relaxed);
-        }
-    }
-
-    /// True if the next write may fail because the disk is full.
-    fn is_low_on_space(&self) -> bool {
-        let space = rustix::fs::statvfs(&self.path);
-        space.is_ok_and(|it| it.f_bavail.saturating_mul(it.f_frsize) < LOW_SPACE_BYTES)
     }
 
     fn write_once(&self, batch: &WriteBatch, durability: Durability) -> Result<()> {
@@ -409,7 +388,7 @@ impl Engine for RocksEngine {
     }
 
     fn full_disk_retries(&self) -> u64 {
-        self.full_disk_retries.load(Ordering::Relaxed)
+        self.full_disk.retries()
     }
 
     fn damage(&self) -> EngineDamage {

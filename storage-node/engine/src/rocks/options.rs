@@ -3,7 +3,7 @@
 use super::compaction_size::level0_files_max;
 use crate::newest::VersionCache;
 use crate::{EngineSettings, Family, VERSION_BYTES, without_version};
-use rangedb_rocksdb_env::EncryptedEnv;
+use rangedb_rocksdb_env::{EncryptedEnv, plain_env};
 use rocksdb::{
     BlockBasedOptions, Cache, DBCompressionType, DBRecoveryMode, LogLevel, Options, SliceTransform,
     WriteBufferManager,
@@ -116,8 +116,9 @@ impl Tuning {
         let mut options = Options::default()
             .get_options_from_string(format!("{more}{direct_io}"))
             .expect("RocksDB knows its own options");
-        if let Some(env) = &self.env {
-            env.apply(&mut options);
+        match &self.env {
+            Some(env) => env.apply(&mut options),
+            None => options.set_env(&plain_env()),
         }
         options.create_if_missing(true);
         options.create_missing_column_families(true);
