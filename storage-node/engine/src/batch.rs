@@ -1,7 +1,7 @@
 //! A list of changes that an engine applies atomically.
 
 use crate::{Family, VERSION_BYTES};
-use std::collections::HashMap;
+use foldhash::HashMap;
 
 /// Changes in the order in which they were added; a later change of the same key overrides an earlier one.
 ///

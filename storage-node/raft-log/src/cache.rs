@@ -6,11 +6,12 @@
 
 use super::metrics::Metrics;
 use super::{LogChange, LogError, LogState, LogWrite, RaftLog};
+use foldhash::HashMap;
 use parking_lot::Mutex;
 use protobuf::Message as _;
 use raft::eraftpb::Entry;
 use rangedb_types::ReplicaId;
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -21,13 +21,13 @@ use super::records::{
 use super::recover::{LogBounds, load_bounds};
 use super::zero_fill::ZeroFillFileSystem;
 use super::{LogChange, LogError, LogPosition, LogState, LogWrite, RaftLog, RaftLogSettings};
+use foldhash::HashMap;
 use parking_lot::{Mutex, RwLock};
 use raft::eraftpb::{Entry, HardState};
 use raft_engine::env::{DefaultFileSystem, FileSystem};
 use raft_engine::{Command, Config, Engine, LogBatch, MessageExt, ReadableSize, RecoveryMode};
 use rangedb_service::disk::{Reserve, is_full};
 use rangedb_types::ReplicaId;
-use std::collections::HashMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::Arc;
@@ -133,7 +133,7 @@ impl<F: FileSystem> EngineLog<F> {
             catch_unwind(AssertUnwindSafe(|| Engine::open_with_file_system(config, file_system)))
                 .map_err(|panic| refuse(panic_text(panic.as_ref())))?
                 .map_err(|error| refuse(error.to_string()))?;
-        let mut bounds = HashMap::new();
+        let mut bounds = HashMap::default();
         for group in engine.raft_groups() {
             let replica_id = ReplicaId(group);
             let loaded = load_bounds(&engine, replica_id);
@@ -165,7 +165,7 @@ impl<F: FileSystem> EngineLog<F> {
         let bounds = self.bounds.lock();
         let batch =
             if changes.is_empty() { barrier() } else { LogBatch::with_capacity(changes.len() * 3) };
-        let mut builder = BatchBuilder { batch, after: HashMap::new() };
+        let mut builder = BatchBuilder { batch, after: HashMap::default() };
         for change in changes {
             builder.add(change, &bounds)?;
         }

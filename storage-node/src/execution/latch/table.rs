@@ -7,9 +7,10 @@
 
 use super::scope::{LatchError, Mode, Part, ReadKeys, Scope};
 use bytes::Bytes;
+use foldhash::HashMap;
 use futures::future::{FutureExt as _, Shared};
 use rangedb_types::Span;
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use tokio::sync::oneshot;
 
 /// The order of arrival.

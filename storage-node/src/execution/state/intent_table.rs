@@ -12,12 +12,12 @@
 
 use crate::execution::latch::Scope;
 use bytes::Bytes;
+use foldhash::HashMap;
 use parking_lot::Mutex;
 use rangedb_multiraft::store::Leadership;
 use rangedb_mvcc::key::encode_key;
 use rangedb_mvcc::record::LockRecord;
 use rangedb_types::Timestamp;
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -247,7 +247,7 @@ impl Table {
     }
 
     fn clear(&mut self) {
-        (self.phase, self.entries, self.bytes) = (Phase::Unknown, HashMap::new(), 0);
+        (self.phase, self.entries, self.bytes) = (Phase::Unknown, HashMap::default(), 0);
     }
 
     /// An intent that replaces another one is of the same transaction, and keeps its age.

@@ -23,11 +23,11 @@ pub use write_guards::{WriteGuard, WriteGuards};
 
 use crate::execution::latch::{Latches, Scope};
 use crate::keyspaces::KeyspaceTable;
+use foldhash::HashMap;
 use parking_lot::{Mutex, RwLock};
 use rangedb_index::Indexes;
 use rangedb_mvcc::state::GcState;
 use rangedb_types::{RangeId, ReplicaId};
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
