@@ -258,7 +258,8 @@ impl<'a> WriteRecord<'a> {
 /// Encodes the `intent_spans` of a write record.
 #[must_use]
 pub fn encode_spans(spans: &[Span]) -> Vec<u8> {
-    let mut encoded = Vec::new();
+    let bytes = spans.iter().map(|span| 4 + span.start.len() + 4 + span.end.len()).sum();
+    let mut encoded = Vec::with_capacity(bytes);
     for span in spans {
         put_bytes(&mut encoded, &span.start);
         put_bytes(&mut encoded, &span.end);

@@ -361,14 +361,12 @@ pub fn commit_intent(
     commit_ts: Timestamp,
     unresolved: Option<&[Span]>,
 ) -> Vec<Mutation> {
-    let mut mutations = vec![Mutation::remove(Family::Lock, encode_key(key))];
     let record = commit_record(lock.kind, lock.id(), lock.short_value.as_deref());
     let (expiry, origin) = expiry_and_origin(commit_ts, lock.ttl_ms, lock.origin);
     let intent_spans = &encode_spans(unresolved.unwrap_or_default());
     let record =
         WriteRecord { unresolved: unresolved.is_some(), intent_spans, expiry, origin, ..record };
-    mutations.push(put_record(key, &record, commit_ts));
-    mutations
+    vec![Mutation::remove(Family::Lock, encode_key(key)), put_record(key, &record, commit_ts)]
 }
 
 /// These fields of the record that is committed at `commit_ts`. Its expiry is always above that timestamp.
