@@ -1,7 +1,6 @@
 //! A list of changes that an engine applies atomically.
 
 use crate::{Family, VERSION_BYTES};
-use foldhash::HashMap;
 
 /// Changes in the order in which they were added; a later change of the same key overrides an earlier one.
 ///
@@ -52,11 +51,11 @@ pub enum BatchOp<'a> {
 
 impl<'a> BatchOp<'a> {
     /// The key, if this changes one key of the lock family.
-    const fn lock_key(self) -> Option<&'a [u8]> {
+    /// `None` for the deletion of a span.
+    const fn key(self) -> Option<(Family, &'a [u8])> {
         match self {
-            Self::Put { family: Family::Lock, key, .. }
-            | Self::Delete { family: Family::Lock, key } => Some(key),
-            _ => None,
+            Self::Put { family, key, .. } | Self::Delete { family, key } => Some((family, key)),
+            Self::DeleteSpan { .. } => None,
         }
     }
 }
@@ -146,14 +145,21 @@ impl WriteBatch {
         self.iter_from(0)
     }
 
-    /// [`Self::iter`] without the changes of locks that a later change replaces. Locks are short-lived, so a large batch
-    /// removes most of those that it puts.
-    pub(crate) fn iter_without_replaced_locks(&self) -> impl Iterator<Item = BatchOp<'_>> {
-        let keys = self.iter().enumerate().filter_map(|(at, op)| Some((op.lock_key()?, at)));
-        let last: HashMap<_, _> = keys.collect();
-        self.iter().enumerate().filter_map(move |(at, op)| {
-            op.lock_key().is_none_or(|key| last[key] == at).then_some(op)
-        })
+    /// Changes with the effect of [`Self::iter`]: between two deletions of spans, the last change of each key, in the order
+    /// of the keys. An engine inserts sorted keys faster, and a large batch removes most of the locks that it puts.
+    pub(crate) fn sorted_changes(&self) -> Vec<BatchOp<'_>> {
+        let mut ops: Vec<_> = self.iter().collect();
+        for run in ops.split_mut(|op| op.key().is_none()) {
+            run.sort_by_key(|op| op.key());
+        }
+        ops.dedup_by(|later, earlier| {
+            let is_replaced = later.key().is_some() && later.key() == earlier.key();
+            if is_replaced {
+                *earlier = *later;
+            }
+            is_replaced
+        });
+        ops
     }
 
     /// The changes that were added since the batch had the length `first`, in order.
@@ -199,14 +205,17 @@ mod tests {
     }
 
     #[test]
-    fn only_the_last_change_of_a_lock_remains() {
+    fn only_the_last_change_of_a_key_remains_and_none_passes_the_deletion_of_a_span() {
         let mut batch = WriteBatch::new();
-        batch.put(Family::Lock, b"a", b"1");
-        batch.delete(Family::Lock, b"b");
-        batch.put(Family::Meta, b"a", b"2");
+        batch.put(Family::Lock, b"b", b"1");
         batch.delete(Family::Lock, b"a");
-        batch.put(Family::Lock, b"b", b"3");
+        batch.delete(Family::Lock, b"b");
+        batch.put(Family::Lock, b"a", b"2");
         batch.delete_span(Family::Lock, b"a", b"c");
-        assert!(batch.iter_without_replaced_locks().eq(batch.iter_from(2)));
+        batch.delete_span(Family::Meta, b"a", b"c");
+        batch.put(Family::Lock, b"a", b"3");
+        batch.put(Family::Meta, b"a", b"4");
+        let ops: Vec<_> = batch.iter().collect();
+        assert_eq!(batch.sorted_changes(), [3, 2, 4, 5, 6, 7].map(|at| ops[at]));
     }
 }

@@ -14,7 +14,7 @@ pub(super) fn apply(
 ) -> Result<Footprint, redb::Error> {
     let mut tables: [Option<Table<'_, Raw, Raw>>; Family::ALL.len()] = Default::default();
     let mut samples = SampleChanges::default();
-    for op in batch.iter_without_replaced_locks() {
+    for op in batch.sorted_changes() {
         let (BatchOp::Put { family, .. }
         | BatchOp::Delete { family, .. }
         | BatchOp::DeleteSpan { family, .. }) = op;

@@ -177,7 +177,7 @@ impl RocksEngine {
         let mut native = rocksdb::WriteBatch::with_capacity_bytes(
             batch.byte_size() + batch.len() * OVERHEAD_BYTES + OVERHEAD_BYTES,
         );
-        for op in batch.iter_without_replaced_locks() {
+        for op in batch.sorted_changes() {
             match op {
                 BatchOp::Put { family, key, value } => {
                     native.put_cf(self.database.handle(family), key, value);

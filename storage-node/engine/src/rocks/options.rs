@@ -33,6 +33,8 @@ const WITHOUT_LOG: &str = "allow_fallocate=false;track_and_verify_wals=false";
 /// Flushes and compactions bypass the page cache, where they would displace the files that are read.
 const DIRECT_IO: &str =
     ";use_direct_io_for_flush_and_compaction=true;use_direct_io_for_compaction_reads=true";
+/// The search for the place of a key in a write buffer begins at the previous key, because batches are sorted.
+const INSERT_HINTS: &str = ";memtable_insert_with_hint_prefix_extractor=capped:1";
 /// The manifest grows with every flush and compaction. It is rewritten at this size, or later if it lists many files.
 const MANIFEST_BYTES: usize = 1 << 20;
 const INFO_LOG_BYTES_MAX: usize = 8 << 20;
@@ -114,7 +116,7 @@ impl Tuning {
         let settings = &self.settings;
         let direct_io = if self.has_direct_io { DIRECT_IO } else { "" };
         let mut options = Options::default()
-            .get_options_from_string(format!("{more}{direct_io}"))
+            .get_options_from_string(format!("{more}{direct_io}{INSERT_HINTS}"))
             .expect("RocksDB knows its own options");
         match &self.env {
             Some(env) => env.apply(&mut options),
