@@ -50,8 +50,7 @@ pub enum BatchOp<'a> {
 }
 
 impl<'a> BatchOp<'a> {
-    /// The key, if this changes one key of the lock family.
-    /// `None` for the deletion of a span.
+    /// The changed key; `None` for the deletion of a span.
     const fn key(self) -> Option<(Family, &'a [u8])> {
         match self {
             Self::Put { family, key, .. } | Self::Delete { family, key } => Some((family, key)),

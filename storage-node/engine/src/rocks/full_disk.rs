@@ -1,15 +1,16 @@
 //! Waits until RocksDB has recovered from a full disk (`docs/disk-states.md`).
 
 use super::RocksEngine;
-use crate::{EngineError, Result};
+use crate::{EngineError, Family, Result};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// With less free space than this, the next write to the log may fail because the disk is full.
 const LOW_SPACE_BYTES: u64 = 64 << 20;
-/// How long RocksDB may refuse writes although it has space. It tries to recover every five seconds.
-const RECOVERY_TIME_MAX: Duration = Duration::from_secs(60);
+/// How often in a row an idle RocksDB may refuse a write although it has space: for a minute. It tries to recover every
+/// five seconds. Retries are counted, because the time of a paused process must not count.
+const REFUSALS_MAX: u32 = 1200;
 
 #[derive(Default)]
 pub(super) struct FullDiskWaits {
@@ -39,7 +40,7 @@ impl RocksEngine {
 
     fn retry<T>(&self, attempt: impl Fn() -> Result<T>) -> Result<T> {
         let recovery_bytes = LOW_SPACE_BYTES + self.tuning.settings().write_buffer_bytes;
-        let mut last_full = Instant::now();
+        let mut refusals = 0;
         loop {
             std::thread::sleep(RETRY_INTERVAL);
             self.check_open()?;
@@ -48,12 +49,19 @@ impl RocksEngine {
                 Err(EngineError::Full { detail }) => detail,
                 result => return result,
             };
-            if self.has_less_space_than(recovery_bytes) {
-                last_full = Instant::now();
-            } else if last_full.elapsed() > RECOVERY_TIME_MAX {
+            let may_recover = self.has_less_space_than(recovery_bytes) || self.is_working();
+            refusals = if may_recover { 0 } else { refusals + 1 };
+            if refusals > REFUSALS_MAX {
                 return Err(EngineError::NotResumed { detail });
             }
         }
+    }
+
+    /// A recovery waits for running compactions, and then flushes.
+    fn is_working(&self) -> bool {
+        ["rocksdb.num-running-compactions", "rocksdb.num-running-flushes"]
+            .into_iter()
+            .any(|name| self.property(Family::Meta, name) > 0)
     }
 
     /// True if a write to the log may fail, or has failed and RocksDB has not recovered yet.
