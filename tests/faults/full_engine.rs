@@ -84,8 +84,12 @@ async fn writes_resume_after_a_log_was_started_on_a_full_disk() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_log_that_got_no_inode_is_an_error_that_asks_for_a_restart() -> Result<()> {
     let Some(small) = SmallEngine::open(None).await? else { return Ok(()) };
+    // The restart needs more inodes than that of the other data.
+    let spare = (0..32).map(|_| tempfile::tempdir_in(small.folder.path()));
+    let spare = spare.collect::<Result<Vec<_>, _>>()?;
     small.disk.use_up_inodes()?;
     let error = small.start_log_and_free_disk().await?.expect_err("RocksDB has resumed");
     ensure!(error.is_fatal() && error.to_string().contains("start the process again"), "{error}");
+    drop(spare);
     small.check_after_restart(&["before"])
 }
