@@ -44,6 +44,7 @@ disk_reserve = "1MiB"
 const ALLOWED: &[&str] = &[
     "the disk is filling up",
     "waits for free disk space",
+    "writes to the raft log wait for free space",
     "the disk cannot be probed",
     "could not flush the engine",
     "a snapshot was not sent",
