@@ -37,8 +37,6 @@ pub const UNDER_FAULTS: &[&str] = &[
     "dropping a snapshot that changed nothing yet",
     // A node may start while another replica is cut off.
     "ready although some ranges have no leader",
-    // A paused process finds calls that were cancelled in the meantime.
-    "remotely-reset pending-accept streams reached limit",
 ];
 
 /// Messages that are expected while a majority is missing, and when a lost process returns.

@@ -113,6 +113,8 @@ async fn serve_connection(
         .initial_stream_window_size(APPLICATION_STREAM_WINDOW_BYTES)
         .initial_connection_window_size(APPLICATION_CONNECTION_WINDOW_BYTES)
         .max_concurrent_streams(APPLICATION_STREAMS_MAX)
+        // All calls of a client may time out while this process is busy. Past this limit the connection is closed.
+        .max_pending_accept_reset_streams(APPLICATION_STREAMS_MAX as usize)
         // The count never falls, so a limit would close connections that merely live long.
         .max_local_error_reset_streams(None);
     let mut connection = pin!(builder.serve_connection(TokioIo::new(io), service));

@@ -25,6 +25,7 @@ pub fn server_builder() -> Server {
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_concurrent_streams(CONCURRENT_STREAMS_MAX)
+        .http2_max_pending_accept_reset_streams(Some(CONCURRENT_STREAMS_MAX as usize))
         .max_frame_size(FRAME_BYTES_MAX)
 }
 
@@ -83,7 +84,8 @@ pub async fn serve_clients(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::endpoint;
+    use crate::{APPLICATION_STREAMS_MAX, endpoint};
+    use std::net::SocketAddr;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpStream;
     use tonic::service::Routes;
@@ -105,8 +107,20 @@ mod tests {
         drop((silent, speaking));
     }
 
-    /// Sends a request for an unknown method and returns the type of the first frame of the response.
-    async fn answered(address: std::net::SocketAddr, authority: Option<&[u8]>) -> u8 {
+    const HEADERS: u8 = 1;
+    const RST_STREAM: u8 = 3;
+    const GOAWAY: u8 = 7;
+
+    fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+        let length = u8::try_from(payload.len()).unwrap();
+        [&[0, 0, length, kind, flags][..], &stream.to_be_bytes(), payload].concat()
+    }
+
+    /// Sends requests for an unknown method in one write, and cancels all but the last. Returns the type of the first
+    /// frame of its response, or [`GOAWAY`].
+    async fn answered(address: SocketAddr, authority: Option<&[u8]>, cancelled: u32) -> u8 {
+        const WHOLE_REQUEST: u8 = 0x5;
+        const CANCEL: u32 = 8;
         // Header fields without table updates: POST, http, /x/Y.
         let mut block = vec![0x83, 0x86, 0x04, 4];
         block.extend_from_slice(b"/x/Y");
@@ -114,18 +128,22 @@ mod tests {
             block.extend_from_slice(&[0x01, u8::try_from(authority.len()).unwrap()]);
             block.extend_from_slice(authority);
         }
-        let length = u8::try_from(block.len()).unwrap();
-        // A HEADERS frame that ends the stream.
-        let head = [0, 0, length, 1, 0x5, 0, 0, 0, 1];
-        let mut client = TcpStream::connect(address).await.unwrap();
         let opening = [&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &[0, 0, 0, 4, 0, 0, 0, 0, 0]];
-        client.write_all(&[&opening.concat()[..], &head, &block].concat()).await.unwrap();
+        let mut bytes = opening.concat();
+        let last = 2 * cancelled + 1;
+        for stream in (1..last).step_by(2) {
+            bytes.extend(frame(HEADERS, WHOLE_REQUEST, stream, &block));
+            bytes.extend(frame(RST_STREAM, 0, stream, &CANCEL.to_be_bytes()));
+        }
+        bytes.extend(frame(HEADERS, WHOLE_REQUEST, last, &block));
+        let mut client = TcpStream::connect(address).await.unwrap();
+        client.write_all(&bytes).await.unwrap();
         loop {
             let mut head = [0; 9];
             client.read_exact(&mut head).await.unwrap();
             let length = usize::from(head[1]) << 8 | usize::from(head[2]);
             client.read_exact(&mut vec![0; length]).await.unwrap();
-            if head[8] == 1 {
+            if head[3] == GOAWAY || head[5..] == last.to_be_bytes() {
                 return head[3];
             }
         }
@@ -133,7 +151,6 @@ mod tests {
 
     #[tokio::test]
     async fn applications_may_send_any_authority() {
-        const HEADERS: u8 = 1;
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let stop = CancellationToken::new();
@@ -148,9 +165,35 @@ mod tests {
             Some(b"%2Frun%2Frangedb.sock"),
             Some(b"my cluster"),
         ] {
-            assert_eq!(answered(address, authority).await, HEADERS, "{authority:?}");
+            assert_eq!(answered(address, authority, 0).await, HEADERS, "{authority:?}");
         }
         stop.cancel();
         server.await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn an_application_may_cancel_all_its_calls_before_they_are_accepted() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let stop = CancellationToken::new();
+        let serve = crate::testing::no_services();
+        let plain = Security::default();
+        let server = tokio::spawn(crate::serve_applications(serve, listener, plain, stop.clone()));
+        assert_eq!(answered(address, None, APPLICATION_STREAMS_MAX).await, HEADERS);
+        assert_eq!(answered(address, None, APPLICATION_STREAMS_MAX + 1).await, GOAWAY);
+        stop.cancel();
+        server.await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_server_may_cancel_many_calls_before_they_are_accepted() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let stop = CancellationToken::new();
+        let server = server_builder().add_routes(Routes::default());
+        let server = tokio::spawn(serve(server, listener, stop.clone()));
+        assert_eq!(answered(address, None, 1_000).await, HEADERS);
+        stop.cancel();
+        server.await.unwrap().unwrap();
     }
 }

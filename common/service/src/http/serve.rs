@@ -141,6 +141,7 @@ async fn serve_connection(
         .keep_alive_interval(KEEPALIVE_INTERVAL)
         .keep_alive_timeout(KEEPALIVE_TIMEOUT)
         .max_concurrent_streams(STREAMS_MAX)
+        .max_pending_accept_reset_streams(STREAMS_MAX as usize)
         .max_header_list_size(HEAD_BYTES_MAX);
     let service = TowerToHyperService::new(router);
     let io = TokioIo::new(Lingering::new(io, cancel.clone()));
