@@ -26,8 +26,12 @@ use tokio_util::sync::CancellationToken;
 
 /// How often the index is searched. Without expired keys this reads one entry.
 const INTERVAL: Duration = Duration::from_millis(250);
-/// How often entries are visited again that were left: those of other leaders, and of keys that were locked.
-const REVISIT_INTERVAL: Duration = Duration::from_secs(10);
+/// How often the index is searched from its start, for entries that were left or added late: those of other leaders, of
+/// keys that were locked, and of intents that were resolved after their expiry.
+const REVISIT_INTERVAL_MIN: Duration = Duration::from_secs(1);
+const REVISIT_INTERVAL_MAX: Duration = Duration::from_secs(10);
+/// Such a search passes all entries that were removed and not compacted. The pause after it is this many times as long.
+const REVISIT_PAUSE_FACTOR: u32 = 50;
 /// Entries that are handled together, and the keys of one proposal.
 const PAGE: usize = 4096;
 const KEYS_PER_PROPOSAL: usize = 256;
@@ -66,20 +70,25 @@ impl ExpirySweeper {
         LazyLock::force(&REMOVED);
         let mut ticks = interval(INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        // Everything up to here was visited since `revisited_at`.
-        let (mut visited, mut revisited_at) = (None, Instant::now());
+        // Everything up to here was visited since the last search from the start.
+        let (mut visited, mut revisit_at) = (None, Instant::now());
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
                 _ = ticks.tick() => {}
             }
-            if revisited_at.elapsed() >= REVISIT_INTERVAL {
-                (visited, revisited_at) = (None, Instant::now());
+            let began = Instant::now();
+            let is_revisit = began >= revisit_at;
+            if is_revisit {
+                visited = None;
             }
             let swept = tokio::select! {
                 () = stop.cancelled() => return,
                 swept = self.sweep(&mut visited) => swept,
             };
+            if is_revisit {
+                revisit_at = began + revisit_interval(began.elapsed());
+            }
             if let Err(error) = swept {
                 tracing::debug!(%error, "could not remove expired keys");
             }
@@ -196,9 +205,25 @@ impl ExpirySweeper {
     }
 }
 
+/// The time between the beginnings of two searches from the start, if the first one took `search`.
+fn revisit_interval(search: Duration) -> Duration {
+    (search * REVISIT_PAUSE_FACTOR).clamp(REVISIT_INTERVAL_MIN, REVISIT_INTERVAL_MAX)
+}
+
 async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, MvccError> + Send + 'static,
 ) -> Result<T, RequestError> {
     let done = tokio::task::spawn_blocking(work).await;
     Ok(done.map_err(|_| RequestError::NotReady("the node is stopping"))??)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn entries_that_were_left_are_visited_again_soon_unless_that_is_expensive() {
+        let interval = |search_ms| revisit_interval(Duration::from_millis(search_ms)).as_millis();
+        assert_eq!([0, 20, 100, 5_000].map(interval), [1_000, 1_000, 5_000, 10_000]);
+    }
 }
