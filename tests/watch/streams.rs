@@ -4,6 +4,7 @@ use crate::gateway::Gateway;
 use anyhow::{Context as _, Result, ensure};
 use rangedb_client::proto::{RetryAdvice, WatchRequest, WatchResponse};
 use rangedb_proto::error::detail_of;
+use rangedb_tests::speed;
 use rangedb_tests::watch_history::{StreamRecord, WatchRecord};
 use rangedb_types::Span;
 use std::time::Duration;
@@ -31,6 +32,15 @@ impl OpenStream {
         watch: &WatchRecord,
         after_version: u64,
     ) -> Result<Self, Status> {
+        Self::open_within(OPEN_TIMEOUT, gateway, watch, after_version).await
+    }
+
+    async fn open_within(
+        limit: Duration,
+        gateway: &Gateway,
+        watch: &WatchRecord,
+        after_version: u64,
+    ) -> Result<Self, Status> {
         let request = WatchRequest {
             start: watch.span.start.clone().into(),
             end: watch.span.end.clone().into(),
@@ -39,7 +49,7 @@ impl OpenStream {
             ..WatchRequest::default()
         };
         let mut keys = gateway.keys.clone();
-        let opened = timeout(OPEN_TIMEOUT, keys.watch(request)).await;
+        let opened = timeout(limit, keys.watch(request)).await;
         let opened = opened.map_err(|_| Status::cancelled("the gateway does not respond"))?;
         let record = StreamRecord { after_version, responses: Vec::new() };
         Ok(Self { responses: opened?.into_inner(), record, complete: after_version })
@@ -79,8 +89,9 @@ pub fn watch(span: Span, previous_values: bool) -> WatchRecord {
 /// # Errors
 /// The gateway refuses, or does not respond.
 pub async fn open_now(gateway: &Gateway, watch: &WatchRecord) -> Result<OpenStream> {
-    let mut stream = OpenStream::open(gateway, watch, 0).await?;
-    let first = timeout(OPEN_TIMEOUT, stream.receive()).await;
+    let limit = speed::limit(OPEN_TIMEOUT);
+    let mut stream = OpenStream::open_within(limit, gateway, watch, 0).await?;
+    let first = timeout(limit, stream.receive()).await;
     first.context("the first response does not come at once")??;
     Ok(stream)
 }
