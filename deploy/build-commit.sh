@@ -11,6 +11,11 @@ commit=$(git -C "$repository" rev-parse --quiet --verify "$1^{commit}") ||
 releases=${XDG_CACHE_HOME:-$HOME/.cache}/rangedb/releases
 programs=$releases/${commit:0:7}
 
+# Tests that run at the same time share the folder of the source.
+mkdir -p "$releases"
+exec 9>"$releases/lock"
+! command -v flock >/dev/null || flock 9
+
 if [ ! -d "$programs" ]; then
     source=$releases/source
     rm -rf "$source" "$programs.partial"
@@ -23,7 +28,7 @@ if [ ! -d "$programs" ]; then
             --config 'profile.dev.opt-level=0' --config 'profile.dev.debug=false' \
             --config 'profile.dev.package."*".opt-level=0' \
             --config 'profile.dev.package.argon2.opt-level=1' \
-            -p rangedb-cli -p rangedb-placement -p rangedb-storage-node -p rangedb-gateway </dev/null >&2
+            -p rangedb-cli -p rangedb-placement -p rangedb-storage-node -p rangedb-gateway </dev/null >&2 9>&-
     )
     for program in rangedb-cli "${servers[@]}"; do
         cp "$releases/target/debug/$program" "$programs.partial/"
