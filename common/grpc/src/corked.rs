@@ -7,6 +7,11 @@
 //! data. No timer is involved: if no other task is ready, it runs again immediately. The name refers to the `TCP_CORK`
 //! option of Linux.
 //!
+//! The HTTP/2 library also flushes after each frame of 256 bytes or more, which it writes in two parts, before it takes
+//! the next one. A yield there would let a connection send two such frames for each pass through the run queue, and the
+//! fewer the busier its process is. So the flush after a write in two parts is skipped. Invariant: the task is then
+//! woken, and its owner flushes whenever it is polled, as hyper does with HTTP/1 and HTTP/2.
+//!
 //! Owns: when to write. Must not know: the data.
 
 use std::io::{self, IoSlice};
@@ -25,12 +30,14 @@ pub struct Corked<T> {
     io: BufWriter<T>,
     /// True from the first flush request until the flush is complete.
     has_yielded: bool,
+    /// True from a write in two parts until the next flush request.
+    skips_flush: bool,
 }
 
 impl<T: AsyncWrite> Corked<T> {
     #[must_use]
     pub fn new(io: T) -> Self {
-        Self { io: BufWriter::with_capacity(BYTES_MAX, io), has_yielded: false }
+        Self { io: BufWriter::with_capacity(BYTES_MAX, io), has_yielded: false, skips_flush: false }
     }
 }
 
@@ -48,6 +55,8 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Corked<T> {
         cx: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        // A chunk of HTTP/1 has three parts, and no second flush follows it.
+        self.skips_flush = parts.len() == 2;
         Pin::new(&mut self.io).poll_write_vectored(cx, parts)
     }
 
@@ -56,7 +65,12 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Corked<T> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if !self.has_yielded && !self.io.buffer().is_empty() {
+        let has_data = !self.io.buffer().is_empty();
+        if std::mem::take(&mut self.skips_flush) && has_data {
+            cx.waker().wake_by_ref();
+            return Poll::Ready(Ok(()));
+        }
+        if !self.has_yielded && has_data {
             self.has_yielded = true;
             // Waking itself moves a task to the end of the run queue.
             cx.waker().wake_by_ref();
@@ -96,7 +110,8 @@ mod tests {
     use super::*;
     use std::future::poll_fn;
     use std::sync::{Arc, Mutex};
-    use tokio::io::AsyncWriteExt as _;
+    use std::task::Waker;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     /// Records each write separately and accepts at most `most` bytes at a time.
     #[derive(Clone, Debug)]
@@ -168,6 +183,42 @@ mod tests {
         });
         owner.await.unwrap().unwrap();
         assert_eq!(writes.lengths(), [30]);
+    }
+
+    #[tokio::test]
+    async fn long_frames_of_http2_are_written_together_after_one_yield() {
+        let (writes, (silent, _peer)) = (Writes::new(usize::MAX), tokio::io::duplex(1));
+        let corked = Corked::new(tokio::io::join(silent, writes.clone()));
+        let (client, mut connection) = h2::client::handshake(corked).await.unwrap();
+        let send = |_| {
+            let request = hyper::Request::post("http://server/").body(()).unwrap();
+            let (response, mut body) = client.clone().send_request(request, false).unwrap();
+            body.send_data(vec![7; 500].into(), true).unwrap();
+            response
+        };
+        let _responses: Vec<_> = (0..20).map(send).collect();
+        let mut cx = Context::from_waker(Waker::noop());
+        for _ in 0..2 {
+            assert!(Pin::new(&mut connection).poll(&mut cx).is_pending());
+        }
+        let lengths = writes.lengths();
+        assert!(matches!(lengths[..], [length] if length > 20 * 500), "{lengths:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_response_of_http1_is_sent_although_its_flush_is_skipped() {
+        let (mut client, server) = tokio::io::duplex(BYTES_MAX);
+        let answer = |_| async { io::Result::Ok(hyper::Response::new("the end".to_owned())) };
+        let io = hyper_util::rt::TokioIo::new(Corked::new(server));
+        let builder = hyper::server::conn::http1::Builder::new();
+        tokio::spawn(builder.serve_connection(io, hyper::service::service_fn(answer)));
+        for _ in 0..3 {
+            client.write_all(b"GET / HTTP/1.1\r\nhost: server\r\n\r\n").await.unwrap();
+            let mut response = Vec::with_capacity(BYTES_MAX);
+            let read = client.read_buf(&mut response);
+            tokio::time::timeout(crate::CONNECT_TIMEOUT, read).await.unwrap().unwrap();
+            assert!(response.ends_with(b"the end"));
+        }
     }
 
     #[tokio::test]
