@@ -33,6 +33,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 const STALL_TIME: Duration = Duration::from_secs(1);
 /// Maximum size of the changes that one range returns at a time.
 const PAGE_BYTES: u64 = 4 << 20;
+/// Subscriptions that are queued for one feed. Further watches wait for a place.
+const SUBSCRIPTIONS_MAX: usize = 1024;
 
 /// A feed as others see it.
 pub(super) struct FeedHandle {
@@ -102,7 +104,7 @@ pub(super) struct Feed {
 impl Feed {
     /// A feed of the changes above `after`.
     pub(super) fn new(hub: &Arc<Hub>, id: u64, span: Span, after: Timestamp) -> Self {
-        let (sender, subscriptions) = mpsc::channel(1024);
+        let (sender, subscriptions) = mpsc::channel(SUBSCRIPTIONS_MAX);
         let dispatcher = Arc::clone(&hub.dispatcher);
         let reader = HistoryReader::new(dispatcher, span.clone(), after, PAGE_BYTES, true);
         let handle = Arc::new(FeedHandle {
@@ -143,10 +145,12 @@ impl Feed {
             let wanted = Timestamp(self.handle.wanted.load(Ordering::Acquire));
             let is_behind = wanted > self.reader.reached() && !self.subscribers.is_empty();
             let idle_at = self.moved_at + IDLE_INTERVAL;
+            let mut arrived = Vec::new();
             tokio::select! {
                 biased;
-                Some(subscription) = self.subscriptions.recv() => {
-                    self.subscribe(subscription);
+                // All that wait, because each pass of this loop visits every watch.
+                1.. = self.subscriptions.recv_many(&mut arrived, SUBSCRIPTIONS_MAX) => {
+                    arrived.into_iter().for_each(|it| self.subscribe(it));
                     continue;
                 }
                 () = std::future::ready(()), if is_behind => {}
@@ -201,9 +205,8 @@ impl Feed {
     }
 
     async fn advance(&mut self, until: Timestamp, policy: ReadPolicy) -> Result<(), Failure> {
-        let (spans, previous_values) =
-            (self.subscribers.filter(), self.subscribers.need_previous_values());
-        let filter = HistoryFilter { spans, previous_values, policy };
+        let previous_values = self.subscribers.need_previous_values();
+        let filter = HistoryFilter { spans: self.subscribers.filter(), previous_values, policy };
         let changes = self.reader.advance(until, filter).await?;
         self.subscribers.publish(changes, self.reader.reached());
         self.moved_at = Instant::now();

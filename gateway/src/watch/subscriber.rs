@@ -203,8 +203,11 @@ struct Group {
 
 /// All watches of a feed.
 pub(super) struct Subscribers {
-    /// Ordered by the start of the span.
+    /// Ordered by the start of the span, then by the bytes of its end.
     groups: Vec<Group>,
+    /// False while `ends` and `filter` are outdated. They are computed when needed, because that visits all groups, and
+    /// thousands of watches may begin at once.
+    is_indexed: bool,
     /// For each group, the greatest end of it and of those before it; `None`: unbounded.
     ends: Vec<Option<Vec<u8>>>,
     filter: Vec<Span>,
@@ -213,16 +216,16 @@ pub(super) struct Subscribers {
 
 impl Subscribers {
     pub(super) const fn new(memory: QueueMemory) -> Self {
-        Self { groups: Vec::new(), ends: Vec::new(), filter: Vec::new(), memory }
+        Self { groups: Vec::new(), is_indexed: true, ends: Vec::new(), filter: Vec::new(), memory }
     }
 
     pub(super) fn add(&mut self, span: Span, subscriber: Arc<Subscriber>) {
-        match self.groups.iter_mut().find(|group| group.span == span) {
-            Some(group) => group.members.push(subscriber),
-            None => {
-                let at = self.groups.partition_point(|group| group.span.start <= span.start);
+        let bounds = (&span.start, &span.end);
+        match self.groups.binary_search_by_key(&bounds, |it| (&it.span.start, &it.span.end)) {
+            Ok(at) => self.groups[at].members.push(subscriber),
+            Err(at) => {
                 self.groups.insert(at, Group { span, members: vec![subscriber] });
-                self.index();
+                self.is_indexed = false;
             }
         }
     }
@@ -237,9 +240,7 @@ impl Subscribers {
         }
         let before = self.groups.len();
         self.groups.retain(|group| !group.members.is_empty());
-        if self.groups.len() != before {
-            self.index();
-        }
+        self.is_indexed &= self.groups.len() == before;
     }
 
     pub(super) const fn is_empty(&self) -> bool {
@@ -256,11 +257,15 @@ impl Subscribers {
     }
 
     /// Spans that contain those of all watches: disjoint, in key order, and not too many.
-    pub(super) fn filter(&self) -> &[Span] {
+    pub(super) fn filter(&mut self) -> &[Span] {
+        self.index();
         &self.filter
     }
 
     fn index(&mut self) {
+        if std::mem::replace(&mut self.is_indexed, true) {
+            return;
+        }
         self.ends.clear();
         let mut greatest: Option<Vec<u8>> = Some(Vec::new());
         for group in &self.groups {
@@ -284,7 +289,8 @@ impl Subscribers {
     }
 
     /// Gives all watches their changes up to `reached`, in the order of versions.
-    pub(super) fn publish(&self, changes: Vec<NodeChange>, reached: Timestamp) {
+    pub(super) fn publish(&mut self, changes: Vec<NodeChange>, reached: Timestamp) {
+        self.index();
         // `None`: dropped, because overlapping spans need too many copies. Its watches read the history instead.
         let mut parts = vec![Some(Vec::new()); self.groups.len()];
         let (mut copies, copies_max) = (0, self.memory.copies_max(changes.len()));
@@ -370,6 +376,26 @@ mod tests {
         let (batches, _) = subscriber.take().unwrap();
         let changes = batches.iter().flat_map(|batch| &batch.changes);
         changes.map(|change| String::from_utf8_lossy(&change.key).into_owned()).collect()
+    }
+
+    #[test]
+    fn watches_that_begin_and_end_between_rounds_get_their_changes() {
+        let mut subscribers = Subscribers::new(memory());
+        let add = |subscribers: &mut Subscribers, start, end| {
+            let subscriber = Subscriber::new(Timestamp(1), false, Arc::default());
+            subscribers.add(span(start, end), Arc::clone(&subscriber));
+            subscriber
+        };
+        let first = add(&mut subscribers, "a", "b");
+        assert_eq!(subscribers.filter(), [span("a", "b")]);
+        let later = ["m", "", "d", "m"].map(|end| add(&mut subscribers, "c", end));
+        assert_eq!(subscribers.groups.len(), 4);
+        subscribers.prune();
+        assert_eq!(subscribers.filter(), [span("a", "b"), span("c", "")]);
+        drop(first);
+        subscribers.prune();
+        subscribers.publish(vec![put(2, "c", 1), put(3, "e", 1), put(4, "z", 1)], Timestamp(4));
+        assert_eq!(later.map(|it| keys(&it).concat()), ["ce", "cez", "c", "ce"]);
     }
 
     #[test]
