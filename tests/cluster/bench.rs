@@ -47,3 +47,17 @@ async fn the_benchmark_counts_right_answers_and_only_those() -> Result<()> {
     }
     cluster.finish(&[]).await
 }
+
+#[tokio::test]
+async fn operations_that_time_out_after_the_measured_time_are_errors() -> Result<()> {
+    let silent = std::net::TcpListener::bind("127.0.0.1:0")?;
+    let line = format!(
+        "--endpoints {} --timeout 4s --output json bench put --clients 3 --warmup 0.01 --seconds 2",
+        silent.local_addr()?
+    );
+    let arguments: Vec<String> = line.split(' ').map(str::to_owned).collect();
+    let output = child::run("rangedb-cli", &arguments, COMMAND_LIMIT).await?;
+    let report: Value = serde_json::from_str(&output.stdout)?;
+    ensure!(report["errors"] == 3 && output.code != Some(0), "{output:?}");
+    Ok(())
+}

@@ -2,7 +2,7 @@
 //!
 //! Owns: the clients, the measured time and the progress line. Must not know: protocols. Invariants: a client of a
 //! closed loop sends its next request after the response to the previous one; its operations count if they end within
-//! the measured time.
+//! the measured time, or fail after it.
 
 use super::measured::{Measured, Recorder};
 use super::workload::{Caller, Workload};
@@ -91,7 +91,8 @@ async fn one_client(number: usize, load: Arc<Load>) {
         let operation = load.workload.mixture.choose(&mut caller.random);
         let answer = load.workload.execute(operation, &mut caller).await;
         let (now, is_ok) = (Instant::now(), answer.is_ok());
-        if (load.start..load.end).contains(&now) {
+        // An operation that hangs may reach its timeout only after the end.
+        if now >= load.start && (now < load.end || !is_ok) {
             let from = answer.as_ref().ok().and_then(|done| done.measured_from).unwrap_or(began);
             load.recorder.part(number).record(operation, answer, now - from);
         } else {
