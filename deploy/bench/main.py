@@ -10,6 +10,7 @@ from pathlib import Path
 import bulk
 import chart
 import etcd_api
+import growth
 import instructions
 import queries
 import rates
@@ -30,6 +31,7 @@ PARTS = {
     "overload": bulk.run_overload,
     "instructions": instructions.run,
     "storage": storage.run,
+    "growth": growth.run,
     "queries": queries.run,
     "replication": replication.run,
 }

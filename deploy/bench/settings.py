@@ -10,8 +10,9 @@ from pathlib import Path
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 SYSTEMS = ("separate", "server", "etcd")
-PARTS = ("rates", "etcd-api", "bulk", "overload", "instructions", "storage", "queries", "replication")
+PARTS = ("rates", "etcd-api", "bulk", "overload", "instructions", "storage", "growth", "queries", "replication")
 STORAGE_CONFIGURATIONS = ("rocksdb", "btree", "memory", "encrypted", "cold")
+GROWTH_DIMENSIONS = ("clients", "watches", "versions", "ranges")
 
 
 class BenchError(Exception):
@@ -44,6 +45,7 @@ class Settings:
     storage_configurations: list[str]
     storage_keys: list[int]
     storage_seconds: float
+    growth: list[str]
     query_rows: list[int]
     replication_keys: int
     replication_seconds: float
@@ -71,6 +73,7 @@ class Settings:
                 storage_configurations=chosen("STORAGE", STORAGE_CONFIGURATIONS),
                 storage_keys=[int(word) for word in words("STORAGE_KEYS", "1000000 10000000")],
                 storage_seconds=float(text("STORAGE_SECONDS", "2")),
+                growth=chosen("GROWTH", GROWTH_DIMENSIONS),
                 query_rows=[int(word) for word in words("QUERY_ROWS", "1000000 10000000")],
                 replication_keys=int(text("REPLICATION_KEYS", "200000")),
                 replication_seconds=float(text("REPLICATION_SECONDS", "4")),

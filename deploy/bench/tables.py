@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import statistics
+from collections.abc import Collection
 from dataclasses import dataclass
 
 import etcd_api
+import growth
 import replication
 from rates import CEILINGS, ROWS
 from results import Record, Results, median
@@ -124,11 +126,20 @@ def other_work(results: Results) -> str:
     return table(["work", *COLUMNS.values(), "etcd"], rows)
 
 
-def storage(results: Results) -> str:
+def figure_rows(results: Results, part: str, columns: Collection[str]) -> list[list[str]]:
     def cell(rounds: list[Record]) -> str:
         return number(median(rounds, "figure")) if rounds else NOTHING
 
-    rows = [[row, *(cell(results.rounds(row, it)) for it in STORAGE_CONFIGURATIONS)] for row in results.rows("storage")]
+    return [[row, *(cell(results.rounds(row, it)) for it in columns)] for row in results.rows(part)]
+
+
+def growth_section(results: Results) -> dict[str, str]:
+    rows = figure_rows(results, growth.PART, growth.FACTORS)
+    return {"Growth, with separate processes:": table(["size and work", *growth.FACTORS], rows)}
+
+
+def storage(results: Results) -> str:
+    rows = figure_rows(results, "storage", STORAGE_CONFIGURATIONS)
     rows.sort(key=lambda row: int(row[0].partition(" ")[0].replace(",", "")))
     return table(["work", *(f"`{name}`" for name in STORAGE_CONFIGURATIONS)], rows)
 
@@ -183,6 +194,7 @@ def markdown(results: Results) -> str:
         **etcd_api_section(results),
         "Other work:": other_work(results),
         "One `server` with each way to store data, and values of 100 bytes:": storage(results),
+        **growth_section(results),
         **queries_section(results),
         **replication_section(results),
         "Instructions for each operation, with one replica:": table(["work", "instructions"], counts),
