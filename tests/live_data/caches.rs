@@ -11,7 +11,7 @@ use rand::{Rng as _, SeedableRng as _};
 use rangedb_client::proto::{Eviction, Keyspace, ListKeyspacesRequest, RangeRequest};
 use rangedb_client::{Client, Pipeline};
 use rangedb_tests::logs::PEER_LOST;
-use rangedb_tests::{ProcessCluster, Topology, admin, http, seconds, seed, usage, wait};
+use rangedb_tests::{ProcessCluster, Topology, admin, http, seconds, seed, speed, usage, wait};
 use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -25,6 +25,10 @@ const CLIENTS: usize = 16;
 const KEYS_FACTOR: u64 = 4;
 /// The accepted difference to the hit rate of the exact LRU.
 const HIT_RATE_DIFFERENCE_MAX: f64 = 0.05;
+/// Writes wait while compactions are behind, which takes as long as the disk needs.
+const WRITE_LIMIT: Duration = Duration::from_secs(60);
+/// The default timeout of clients.
+const SLOWEST_PUT_MAX: Duration = Duration::from_secs(5);
 /// Pause between two samples of the cache's size.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(300);
 /// Pause between two samples of the data folders: shorter than a compaction.
@@ -106,6 +110,7 @@ struct Load {
     accesses: u64,
     hits: u64,
     exact_hits: u64,
+    slowest_put: Duration,
 }
 
 impl Load {
@@ -146,6 +151,7 @@ async fn a_cache_stays_within_its_limit_and_keeps_what_is_used() -> Result<()> {
         accesses: 0,
         hits: 0,
         exact_hits: 0,
+        slowest_put: Duration::ZERO,
     }));
     let (seed, stop) = (seed(), CancellationToken::new());
     let (begun, nodes) = (Instant::now(), cluster.nodes.iter());
@@ -157,7 +163,8 @@ async fn a_cache_stays_within_its_limit_and_keeps_what_is_used() -> Result<()> {
     let stop = stop.drop_guard();
     let mut clients = Vec::new();
     for number in 0..CLIENTS {
-        let pipeline = cluster.client_of(number % cluster.gateways.len()).await?.pipeline();
+        let own = cluster.client_of(number % cluster.gateways.len()).await?;
+        let pipeline = own.with_timeout(WRITE_LIMIT).pipeline();
         let random = StdRng::seed_from_u64(seed ^ number as u64);
         clients.push(tokio::spawn(operate(pipeline, random, Arc::clone(&load))));
     }
@@ -174,6 +181,7 @@ async fn a_cache_stays_within_its_limit_and_keeps_what_is_used() -> Result<()> {
     };
     println!("{sizes:?}: hit rate {found:.3}, of an exact LRU {exact:.3}, {accesses} accesses");
     println!("{peak:?}, largest folder {folder_bytes} bytes, in {:?}", begun.elapsed());
+    speed::at_most("the slowest put", load.lock().slowest_put, SLOWEST_PUT_MAX)?;
     ensure!(peak.samples > 3 && accesses > 1_000, "too few for a result");
     ensure!(exact > 0.2 && exact < 0.98, "the load says nothing about eviction: {exact:.3}");
     ensure!(found >= exact - HIT_RATE_DIFFERENCE_MAX, "hit rate {found:.3}, possible {exact:.3}");
@@ -206,6 +214,7 @@ async fn operate(pipeline: Pipeline, mut random: StdRng, load: Arc<Mutex<Load>>)
             (number, load.sizes.value_bytes, load.is_warm(), was_in_exact)
         };
         let is_hit = pipeline.get(key(number)).await?.is_some();
+        let read_at = Instant::now();
         if !is_hit {
             // Random, because the engine would compress anything else to almost nothing.
             let mut value = vec![0_u8; usize::try_from(value_bytes)?];
@@ -215,6 +224,7 @@ async fn operate(pipeline: Pipeline, mut random: StdRng, load: Arc<Mutex<Load>>)
         let mut load = load.lock();
         if !is_hit {
             load.written_bytes += load.sizes.entry_bytes();
+            load.slowest_put = load.slowest_put.max(read_at.elapsed());
         }
         if is_measured {
             load.accesses += 1;
