@@ -154,7 +154,7 @@ async fn no_file_shows_a_marker_with_the_memory_engine() -> Result<()> {
     check_both("memory").await
 }
 
-/// A sorted run, which RocksDB ingests, and single writes, which it flushes and compacts with direct I/O.
+/// A sorted run, which RocksDB ingests, and single writes, which it flushes and compacts.
 fn fill(engine: &str, path: &Path, keyring: Option<Keyring>, marker: &str) -> Result<()> {
     let settings = EngineSettings { keyring, ..EngineSettings::default() };
     let open = || anyhow::Ok(rangedb_engine::open(engine.parse()?, path, &settings)?);

@@ -107,7 +107,7 @@ pub(crate) struct RocksEngine {
 impl RocksEngine {
     pub(crate) fn open(path: &Path, settings: &EngineSettings) -> Result<Self> {
         std::fs::create_dir_all(path).map_err(|error| open::from_io(path, &error))?;
-        let tuning = Tuning::new(settings, path);
+        let tuning = Tuning::new(settings);
         let open::Opened { database, synced_sequence, options: counters } =
             open::open(path, &tuning)?;
         long_runs::remove_unfinished(path)?;

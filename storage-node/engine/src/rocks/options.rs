@@ -8,7 +8,6 @@ use rocksdb::{
     BlockBasedOptions, Cache, DBCompressionType, DBRecoveryMode, LogLevel, Options, SliceTransform,
     WriteBufferManager,
 };
-use std::path::Path;
 
 /// The maximum write buffer of families with little data.
 const SMALL_WRITE_BUFFER_BYTES: u64 = 8 << 20;
@@ -30,9 +29,6 @@ const COMPACTION_READAHEAD_BYTES: usize = 2 << 20;
 const MORE_OPTIONS: &str = "allow_fallocate=false;track_and_verify_wals=true";
 /// For a database whose creation was interrupted before it had a log: verification would report the log as lost.
 const WITHOUT_LOG: &str = "allow_fallocate=false;track_and_verify_wals=false";
-/// Flushes and compactions bypass the page cache, where they would displace the files that are read.
-const DIRECT_IO: &str =
-    ";use_direct_io_for_flush_and_compaction=true;use_direct_io_for_compaction_reads=true";
 /// The search for the place of a key in a write buffer begins at the previous key, because batches are sorted.
 const INSERT_HINTS: &str = ";memtable_insert_with_hint_prefix_extractor=capped:1";
 /// The manifest grows with every flush and compaction. It is rewritten at this size, or later if it lists many files.
@@ -66,15 +62,12 @@ pub(super) struct Tuning {
     settings: EngineSettings,
     cache: Cache,
     write_buffers: WriteBufferManager,
-    has_direct_io: bool,
     env: Option<EncryptedEnv>,
 }
 
 impl Tuning {
-    /// `folder` is that of the database, and must exist.
-    pub(super) fn new(settings: &EngineSettings, folder: &Path) -> Self {
+    pub(super) fn new(settings: &EngineSettings) -> Self {
         Self {
-            has_direct_io: has_direct_io(folder),
             env: settings.keyring.as_ref().map(EncryptedEnv::new),
             settings: settings.clone(),
             // Hits take no lock. An estimated entry size of 0 lets the cache adapt to the actual sizes.
@@ -114,9 +107,8 @@ impl Tuning {
 
     fn database_with(&self, more: &str) -> Options {
         let settings = &self.settings;
-        let direct_io = if self.has_direct_io { DIRECT_IO } else { "" };
         let mut options = Options::default()
-            .get_options_from_string(format!("{more}{direct_io}{INSERT_HINTS}"))
+            .get_options_from_string(format!("{more}{INSERT_HINTS}"))
             .expect("RocksDB knows its own options");
         match &self.env {
             Some(env) => env.apply(&mut options),
@@ -204,19 +196,6 @@ impl Tuning {
         table.set_pin_l0_filter_and_index_blocks_in_cache(true);
         table
     }
-}
-
-/// True if the folder's file system accepts direct I/O. The probe is a file without a name, so a crash leaves nothing.
-#[cfg(target_os = "linux")]
-fn has_direct_io(folder: &Path) -> bool {
-    use rustix::fs::{Mode, OFlags};
-    let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::DIRECT | OFlags::CLOEXEC;
-    rustix::fs::open(folder, flags, Mode::RUSR | Mode::WUSR).is_ok()
-}
-
-#[cfg(not(target_os = "linux"))]
-const fn has_direct_io(_folder: &Path) -> bool {
-    false
 }
 
 fn has_version(key: &[u8]) -> bool {
