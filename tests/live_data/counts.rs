@@ -10,6 +10,7 @@ use rangedb_client::{Client, RangeQuery, Version};
 use rangedb_tests::{InProcessCluster, rounds, seed};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 const KEYS: u32 = 400;
 /// Counts in continuous integration.
@@ -17,6 +18,8 @@ const COUNTS: usize = 60;
 /// More than a storage node counts in one page.
 const MANY: u32 = 110_000;
 const BATCH: u32 = 22_000;
+/// With a test build on a busy machine, such a batch takes longer than the default timeout.
+const BATCH_LIMIT: Duration = Duration::from_secs(60);
 
 fn key(number: u32) -> String {
     format!("k{number:06}")
@@ -110,7 +113,7 @@ async fn a_large_range_is_counted_in_pages() -> Result<()> {
     let (cluster, client) = InProcessCluster::start_split_at(1, &[]).await?;
     for first in (0..MANY).step_by(BATCH as usize) {
         let keys = first..(first + BATCH).min(MANY);
-        client.batch(keys.map(entry)).await?;
+        client.with_timeout(BATCH_LIMIT).batch(keys.map(entry)).await?;
     }
     let (counted, version) = count(&client, "k", "l", None).await?;
     ensure!(counted == u64::from(MANY), "{counted} at {version}");

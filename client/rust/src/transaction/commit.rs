@@ -86,6 +86,15 @@ pub fn write_size(key: &Bytes, write_op: &WriteOp) -> usize {
     key.len() + if let WriteOp::Put(value) = write_op { value.len() } else { 0 }
 }
 
+/// The error of a commit that failed with `cause` and was then rolled back. The transaction may run again, as after a
+/// conflict.
+fn rolled_back(cause: Error) -> Error {
+    match cause {
+        Error::Conflict { .. } => cause,
+        _ => Error::Conflict { message: format!("the transaction was rolled back: {cause}") },
+    }
+}
+
 impl Client {
     /// Commits a transaction. If the response is lost, its outcome is determined with `id` and `key`, the id and the
     /// first key of the transaction.
@@ -116,11 +125,9 @@ impl Client {
                 Ok(version)
             }
             Err(CallFailure { maybe_applied: false, error }) => Err(error),
-            Err(_) => match self.transaction_status(id, key.clone()).await {
+            Err(failure) => match self.transaction_status(id, key.clone()).await {
                 Ok(Some(version)) => Ok(version),
-                Ok(None) => {
-                    Err(Error::Conflict { message: "the transaction was rolled back".to_owned() })
-                }
+                Ok(None) => Err(rolled_back(failure.error)),
                 Err(_) => Err(Error::TransactionUnknown { id, key }),
             },
         }
@@ -158,6 +165,15 @@ mod tests {
 
     fn key(number: usize) -> Bytes {
         format!("{number:08}").into()
+    }
+
+    #[test]
+    fn a_commit_that_was_rolled_back_names_the_cause() {
+        let error = rolled_back(Error::Unavailable { message: "Timeout expired".to_owned() });
+        assert!(matches!(error, Error::Conflict { .. }));
+        assert!(error.to_string().contains("Timeout expired"), "{error}");
+        let conflict = Error::Conflict { message: "a key was changed".to_owned() };
+        assert_eq!(rolled_back(conflict.clone()).to_string(), conflict.to_string());
     }
 
     #[test]
