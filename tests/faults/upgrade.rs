@@ -57,7 +57,11 @@ async fn rolling_restart(
     client: &Client,
     is_next: bool,
 ) -> Result<()> {
-    for member in &mut cluster.placement {
+    // The leader is last. Otherwise its successor may be next, and writes would wait for several elections.
+    let leader = admin::placement_leader(client).await?;
+    let mut members: Vec<_> = cluster.placement.iter_mut().collect();
+    members.sort_by_key(|member| member.grpc == leader);
+    for member in members {
         member.restart_as(is_next).await?;
     }
     for node in &mut cluster.nodes {
