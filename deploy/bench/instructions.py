@@ -1,4 +1,4 @@
-"""Counts the instructions of a get, a scan, a put and batches with callgrind.
+"""Counts the instructions of a get, a scan, puts and batches with callgrind.
 
 `rangedb-cli dev` runs under callgrind with fixed keys, and one client calls it. callgrind writes its counts whenever a
 request arrives, so each window has all that placement, node and gateway do for one operation. Timers and background
@@ -24,6 +24,8 @@ FUNCTION = re.compile(r"(?P<called>c?)fn=\((?P<number>\d+)\) ?(?P<name>.*)")
 COST = re.compile(r"[-+*\d]\S* \d+$")
 # jemalloc trims the caches of a thread at most every 10 ms. Under callgrind this timer would fall into every window.
 ALLOCATOR_SETTINGS = "MALLOC_CONF=tcache_gc_incr_bytes:1073741824"
+# glibc copies and fills long buffers with one repeated instruction, which callgrind would count once for each byte.
+LIBC_SETTINGS = "GLIBC_TUNABLES=" + ":".join(f"glibc.cpu.x86_rep_{it}_threshold={1 << 30}" for it in ("movsb", "stosb"))
 KEYS = 1_000
 WARMUP_WINDOWS = 20
 WINDOWS = 100
@@ -35,6 +37,7 @@ WORK = {
     "put": "put",
     "batch": "batch of 10 puts",
     "batch --prefix /spread/": "batch of 10 puts, three ranges",
+    "put --prefix /large/ --value-size 64KiB": "put of 64 KiB",
 }
 # Measured after the rows above, with an index of other keys in the same range.
 WORK_BESIDE_INDEX = {"put": "put outside an indexed prefix"}
@@ -45,8 +48,8 @@ def run(settings: Settings, results: Results) -> None:
         if not shutil.which("valgrind"):
             raise BenchError("valgrind is not installed")
         endpoint, pid = start(settings, processes)
-        keys = ["--keys", KEYS, "--value-size", settings.value_bytes, "--timeout", "60s"]
-        cli(settings, [endpoint], "bench", "get", *keys, "--api", "stream", "--seconds", 0.1, "--warmup", 0.1)
+        keys, size = ["--keys", KEYS, "--timeout", "60s"], ["--value-size", settings.value_bytes]
+        cli(settings, [endpoint], "bench", "get", *keys, *size, "--api", "stream", "--seconds", 0.1, "--warmup", 0.1)
         cli(settings, [endpoint], "admin", "config", "set", "range_merge_size", "0B", "--timeout", "60s")
         for key in SPLIT_KEYS:
             cli(settings, [endpoint], "admin", "ranges", "split", "--at", key, "--wait", "--timeout", "60s")
@@ -55,6 +58,7 @@ def run(settings: Settings, results: Results) -> None:
 
         def measure(work: str, title: str) -> None:
             load = ["bench", *work.split(), *keys, "--no-fill", "--clients", 1, "--channels", 1, "--seconds", 600]
+            load += [] if "--value-size" in load else size
             windows = count_windows(processes, settings.programs / "rangedb-cli", "--endpoints", endpoint, *load)
             counts = [window.total() for window in windows]
             functions = {function for window in windows for function in window}
@@ -79,7 +83,7 @@ def start(settings: Settings, processes: Processes) -> tuple[str, int]:
         raise BenchError("strip cannot remove the debug information of rangedb-cli")
     server = processes.start(
         "dev-1",
-        *["env", ALLOCATOR_SETTINGS],
+        *["env", ALLOCATOR_SETTINGS, LIBC_SETTINGS],
         *["valgrind", "--tool=callgrind", "--instr-atstart=no", f"--dump-before={BOUNDARY}", "--dump-line=no"],
         *["--read-inline-info=no", "--fair-sched=yes", f"--callgrind-out-file={processes.data / 'window'}"],
         *[program, "dev", "--data-dir", processes.data / "dev"],
