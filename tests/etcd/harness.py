@@ -216,12 +216,6 @@ class RangeDb(System):
         assert result.returncode == 0 or not check, f"rangedb-cli {arguments}: {result.stderr}"
         return json.loads(result.stdout or "{}") if result.returncode == 0 else None
 
-    def split_at(self, key):
-        """Placement refuses a split until it knows the range, which may itself come from a recent split."""
-        split = ["admin", "ranges", "split", "--at", key]
-        wait_until(f"{key} can be split", lambda: self.cli(*split, "--dry-run", check=False) is not None)
-        self.cli(*split, "--wait", "--timeout", "60s")
-
     def add_addresses(self):
         self.native.append(free_address())
         self.http.append(free_address())

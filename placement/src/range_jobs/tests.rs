@@ -219,6 +219,15 @@ fn a_split_ends_when_its_bound_is_there() {
 }
 
 #[test]
+fn a_split_does_not_fail_if_its_right_part_is_reported_first() {
+    let split = job(Goal::Split { at: SplitMethod::Size, version: 1 });
+    let (plan, finished) = round(&split, &cluster(3, vec![range(RIGHT, "m", "", &[1, 2, 3])]));
+    assert_eq!((plan.len(), finished.len()), (0, 0), "{plan:?} {finished:?}");
+    let merged = cluster(3, vec![range(RIGHT, "", "", &[1, 2, 3])]);
+    assert!(!result_of(&split, &merged).succeeded);
+}
+
+#[test]
 fn a_range_that_a_job_split_is_not_merged_at_once() {
     let ranges = vec![range(RANGE, "", "m", &[1, 2, 3]), range(RIGHT, "m", "", &[1, 2, 3])];
     let mut view = cluster(3, ranges);

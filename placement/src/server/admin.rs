@@ -3,6 +3,7 @@
 use super::holds;
 use super::indexes;
 use super::levels;
+use super::lookup::wait_for_range;
 use super::namespace::{self, Namespace, setting_name};
 use super::status::membership_status;
 use super::{
@@ -84,11 +85,14 @@ impl Services {
         }
     }
 
-    async fn add_range_job(
+    async fn add_range_job<R>(
         &self,
-        checked: range_requests::CheckedJob,
+        leader: &LeaderState,
+        request: &R,
+        check: fn(&LeaderState, &R) -> Result<range_requests::CheckedJob, Status>,
         dry_run: bool,
     ) -> Result<Response<wire::RangePlan>, Status> {
+        let checked = wait_for_range(leader, || check(leader, request)).await?;
         self.add_range_jobs(checked.job.into_iter().collect(), dry_run).await?;
         Ok(Response::new(checked.plan))
     }
@@ -175,7 +179,8 @@ impl PlacementAdmin for Services {
         request: Request<wire::GetRangeRequest>,
     ) -> Result<Response<wire::GetRangeResponse>, Status> {
         let leader = self.confirmed_leader_state().await?;
-        Ok(Response::new(range_requests::get_range(&leader, request.get_ref())?))
+        let find = || range_requests::get_range(&leader, request.get_ref());
+        wait_for_range(&leader, find).await.map(Response::new)
     }
 
     async fn split_range(
@@ -183,7 +188,7 @@ impl PlacementAdmin for Services {
         request: Request<wire::SplitRangeRequest>,
     ) -> Result<Response<wire::RangePlan>, Status> {
         let (leader, request) = (self.confirmed_leader_state().await?, request.into_inner());
-        self.add_range_job(range_requests::split(&leader, &request)?, request.dry_run).await
+        self.add_range_job(&leader, &request, range_requests::split, request.dry_run).await
     }
 
     async fn merge_range(
@@ -191,7 +196,7 @@ impl PlacementAdmin for Services {
         request: Request<wire::MergeRangeRequest>,
     ) -> Result<Response<wire::RangePlan>, Status> {
         let (leader, request) = (self.confirmed_leader_state().await?, request.into_inner());
-        self.add_range_job(range_requests::merge(&leader, &request)?, request.dry_run).await
+        self.add_range_job(&leader, &request, range_requests::merge, request.dry_run).await
     }
 
     async fn move_replica(
@@ -199,7 +204,7 @@ impl PlacementAdmin for Services {
         request: Request<wire::MoveReplicaRequest>,
     ) -> Result<Response<wire::RangePlan>, Status> {
         let (leader, request) = (self.confirmed_leader_state().await?, request.into_inner());
-        self.add_range_job(range_requests::move_replica(&leader, &request)?, request.dry_run).await
+        self.add_range_job(&leader, &request, range_requests::move_replica, request.dry_run).await
     }
 
     async fn transfer_leader(
@@ -207,7 +212,7 @@ impl PlacementAdmin for Services {
         request: Request<wire::TransferLeaderRequest>,
     ) -> Result<Response<wire::RangePlan>, Status> {
         let (leader, request) = (self.confirmed_leader_state().await?, request.into_inner());
-        self.add_range_job(range_requests::transfer_leader(&leader, &request)?, request.dry_run)
+        self.add_range_job(&leader, &request, range_requests::transfer_leader, request.dry_run)
             .await
     }
 

@@ -2,14 +2,18 @@
 
 use crate::leader::LeaderState;
 use crate::metrics::LOOKUPS;
-use crate::state::State;
+use crate::state::{State, have_gap};
 use crate::view::View;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_types::{MonotonicTime, RangeDescriptor, Span};
-use tonic::Status;
+use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
+use tonic::{Code, Status};
 
 /// Maximum number of routes in one response, and the default.
 const ROUTES_MAX: usize = 1_000;
+/// How long a request waits for a gap of the range map to close. After 3 s a gateway would try another member.
+const GAP_WAIT_MAX: Duration = Duration::from_secs(2);
 
 pub(super) fn routes(
     leader: &LeaderState,
@@ -60,4 +64,25 @@ pub(super) fn page<'a>(
     let mut ranges = state.ranges_overlapping(span);
     let page: Vec<_> = ranges.by_ref().take(limit).collect();
     (page, ranges.next())
+}
+
+/// Repeats `find` while it answers `NotFound` and the range map has a gap. The two parts of a split are reported
+/// separately, the right one only after its election, so one of them is missing for a moment.
+pub(super) async fn wait_for_range<T>(
+    leader: &LeaderState,
+    find: impl Fn() -> Result<T, Status>,
+) -> Result<T, Status> {
+    let deadline = Instant::now() + GAP_WAIT_MAX;
+    let mut revisions = leader.consensus.revisions();
+    loop {
+        match find() {
+            Err(status) if status.code() == Code::NotFound => {}
+            other => return other,
+        }
+        let has_gap = leader.consensus.read(|it| have_gap(it.ranges_overlapping(&Span::all())));
+        if !has_gap || !matches!(timeout_at(deadline, revisions.changed()).await, Ok(Ok(()))) {
+            // The gap may have closed since the last attempt.
+            return find();
+        }
+    }
 }

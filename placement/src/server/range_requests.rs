@@ -15,7 +15,8 @@ use rangedb_types::{MonotonicTime, NodeId, RangeDescriptor, RangeId, Span};
 use std::collections::BTreeSet;
 use tonic::Status;
 
-const NO_RANGE: &str = "no range holds this key; the cluster has none yet";
+const NO_RANGE: &str =
+    "no range is known for this key yet; try again when its leader has reported it";
 
 /// A request that passed all checks.
 pub(super) struct CheckedJob {
@@ -216,12 +217,7 @@ pub(super) fn merge(
         let range_id = RangeId(request.range_id);
         let context = RangeContext::of(state, view, now, range_id)?;
         let left = context.range(range_id)?;
-        let Some(right) = right_neighbour(state, left) else {
-            return Err(Status::failed_precondition(format!(
-                "range {range_id} is the last one, and has no right neighbour; merge the one on its left"
-            )));
-        };
-        let right_id = right.range_id;
+        let right_id = right_neighbour(state, left)?;
         let right_context = RangeContext::of(state, view, now, right_id)?;
         let right = right_context.range(right_id)?;
         let wanted = RangeId(request.right_range_id);
@@ -247,12 +243,18 @@ pub(super) fn merge(
     })
 }
 
-fn right_neighbour<'a>(state: &'a State, left: &RangeView) -> Option<&'a RangeDescriptor> {
-    let end = &left.descriptor.span.end;
+fn right_neighbour(state: &State, left: &RangeView) -> Result<RangeId, Status> {
+    let (range_id, end) = (left.descriptor.range_id, &left.descriptor.span.end);
     if end.is_empty() {
-        return None;
+        return Err(Status::failed_precondition(format!(
+            "range {range_id} is the last one, and has no right neighbour; merge the one on its left"
+        )));
     }
-    state.range_at(end)
+    state.range_at(end).map(|right| right.range_id).ok_or_else(|| {
+        Status::not_found(format!(
+            "the right neighbour of range {range_id} is not known yet; try again when its leader has reported it"
+        ))
+    })
 }
 
 fn merge_steps(left: &RangeView, right: &RangeView) -> Vec<String> {

@@ -39,6 +39,7 @@ pub use meta::{Compacted, HISTORY_EVENTS_MAX, META_VALUE_BYTES_MAX, MetaEntry, M
 pub use range_job::{
     Goal, RANGE_JOBS_MAX, RANGE_JOBS_PER_CALL_MAX, RangeJob, SplitMethod, StoredKey,
 };
+pub use ranges::have_gap;
 pub use records::{InvalidStoreId, Locality, MemberRecord, NodeRecord, NodeState, StoreId};
 pub use recovery::{
     PowerFailure, RecoveredSpan, Recovery, RecoveryChange, RecoveryPhase, rewind_version,

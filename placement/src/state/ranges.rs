@@ -91,6 +91,21 @@ impl RangeMap {
     }
 }
 
+/// True if some key is in none of the ranges, which are in key order and do not overlap.
+pub fn have_gap<'a>(ranges: impl IntoIterator<Item = &'a RangeDescriptor>) -> bool {
+    let mut next_start: &[u8] = &[];
+    for range in ranges {
+        if range.span.start != next_start {
+            return true;
+        }
+        if range.span.end.is_empty() {
+            return false;
+        }
+        next_start = &range.span.end;
+    }
+    true
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -125,6 +140,13 @@ mod tests {
         assert_eq!(ids(map.overlapping(&Span::of_key(b"g"))), Vec::<u64>::new());
         assert_eq!(ids(map.overlapping(&Span::of_key(b"f"))), [1]);
         assert_eq!(ids(map.overlapping(&Span::of_key(b"m"))), [2]);
+    }
+
+    #[test]
+    fn a_gap_is_found_at_both_ends_and_between_ranges() {
+        let [a, b, c] = [range(1, "", "g", 1), range(2, "g", "m", 1), range(3, "m", "", 1)];
+        assert!(!have_gap([&a, &b, &c]));
+        assert!(have_gap([&b, &c]) && have_gap([&a, &c]) && have_gap([&a, &b]) && have_gap([]));
     }
 
     #[test]

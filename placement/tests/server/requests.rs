@@ -11,6 +11,7 @@ use rangedb_proto::v1;
 use rangedb_proto::v1::range_job_status::State;
 use rangedb_proto::v1::split_range_request::At;
 use rangedb_types::{RangeDescriptor, Replica, ReplicaId, ReplicaRole};
+use std::time::Duration;
 use tonic::Code;
 
 /// A cluster whose first node leads a range with replicas on the first `replicas` nodes.
@@ -151,6 +152,43 @@ async fn a_split_job_is_sent_with_ids_and_continues_under_the_next_leader() {
     assert_eq!(listed.ranges.len(), 2);
     let meta = v1::GetMetaRequest { key: format!("_/range_jobs/{}", cluster.range.range_id) };
     assert_eq!(code(admin!(client, get_meta, meta)), Code::NotFound);
+    cluster.quorum.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn requests_wait_for_the_part_of_a_split_that_is_not_reported_yet() {
+    let mut cluster = TestCluster::start(1, 1, 1).await;
+    let client = cluster.quorum.client();
+    admin!(client, split_range, cluster.split_at("m")).unwrap();
+    let split = cluster.nodes[0].wait_for(split_of).await;
+    let [left, right] = halves(&cluster.range, &split);
+    cluster.nodes[0].report(&left, 5).await;
+    cluster.job_is(&client, State::Succeeded).await;
+
+    let in_right = v1::SplitRangeRequest { range_id: 0, dry_run: true, ..cluster.split_at("t") };
+    let range_id = left.range_id.get();
+    let merge = v1::MergeRangeRequest { range_id, right_range_id: 0, dry_run: true };
+    let show = v1::GetRangeRequest { range_id: right.range_id.get(), ..Default::default() };
+    let requests = async || {
+        tokio::join!(
+            async { admin!(client, split_range, in_right.clone()) },
+            async { admin!(client, merge_range, merge) },
+            async { admin!(client, get_range, show.clone()) },
+        )
+    };
+    let (split, merged, shown) = requests().await;
+    refused(split, Code::NotFound, "try again").await;
+    refused(merged, Code::NotFound, "try again").await;
+    assert_eq!(code(shown), Code::NotFound);
+
+    let mut waiting = Box::pin(requests());
+    let early = tokio::time::timeout(Duration::from_millis(100), &mut waiting).await;
+    assert!(early.is_err(), "{early:?}");
+    cluster.nodes[0].report(&right, 5).await;
+    let (split, merged, shown) = waiting.await;
+    assert_eq!(split.unwrap().range_id, right.range_id.get());
+    assert_eq!(merged.unwrap().range_id, range_id);
+    assert_eq!(shown.unwrap().range.unwrap().start, "m");
     cluster.quorum.stop().await;
 }
 
