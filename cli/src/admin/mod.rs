@@ -15,6 +15,7 @@ mod nodes;
 mod placement;
 mod plans;
 mod range_jobs;
+mod range_verify;
 mod ranges;
 mod reclaim;
 mod recover;

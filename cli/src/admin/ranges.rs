@@ -1,21 +1,16 @@
-//! `admin ranges`. Owns: listing and showing ranges, and verifying their replicas.
+//! `admin ranges`. Owns: its arguments, and listing and showing ranges.
 
 use super::range_jobs::{self, JobCommand};
-use super::{Admin, read};
+use super::{Admin, range_verify, read};
 use crate::exit::Failure;
 use crate::output::{self, escape, text_or_base64};
 use crate::progress::Progress;
 use bytes::Bytes;
 use rangedb_proto::v1::{
-    GetRangeRequest, GetRangeResponse, ListRangesRequest, RangeStatus, ReplicaChecksum,
-    VerifyRangeRequest, VerifyRangeResponse, range_job_status,
+    GetRangeRequest, GetRangeResponse, ListRangesRequest, RangeStatus, range_job_status,
 };
 use serde::Serialize;
 use std::cmp::Reverse;
-use std::time::Duration;
-
-/// Minimum timeout of a verification, which reads all data of a range.
-const VERIFY_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
@@ -200,42 +195,6 @@ impl RangeDetailsJson {
     }
 }
 
-#[derive(Debug, Serialize)]
-struct VerificationJson {
-    range_id: u64,
-    consistent: bool,
-    replicas: Vec<ChecksumJson>,
-}
-
-#[derive(Debug, Serialize)]
-struct ChecksumJson {
-    node_id: u64,
-    replica_id: u64,
-    applied_index: u64,
-    checksum: String,
-    entries: u64,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    error: String,
-}
-
-impl VerificationJson {
-    fn new(range_id: u64, response: &VerifyRangeResponse) -> Self {
-        let checksum = |replica: &ReplicaChecksum| ChecksumJson {
-            node_id: replica.node_id,
-            replica_id: replica.replica_id,
-            applied_index: replica.applied_index,
-            checksum: format!("{:016x}", replica.checksum),
-            entries: replica.entries,
-            error: replica.error.clone(),
-        };
-        Self {
-            range_id,
-            consistent: response.consistent,
-            replicas: response.replicas.iter().map(checksum).collect(),
-        }
-    }
-}
-
 pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
     match command {
         Command::List { sort: by } => {
@@ -251,7 +210,7 @@ pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
                 Some(range_id) => vec![range_id],
                 None => all(&mut admin).await?.iter().map(|range| range.range_id).collect(),
             };
-            verify(range_ids, admin).await
+            range_verify::run(range_ids, admin).await
         }
     }
 }
@@ -299,28 +258,6 @@ async fn all(admin: &mut Admin) -> Result<Vec<RangeStatus>, Failure> {
     }
 }
 
-async fn verify(range_ids: Vec<u64>, mut admin: Admin) -> Result<(), Failure> {
-    admin.timeout = admin.timeout.max(VERIFY_TIMEOUT);
-    let mut results = Vec::with_capacity(range_ids.len());
-    let progress = Progress::spinner("verifying ranges");
-    for &range_id in &range_ids {
-        progress.set_count(results.len(), range_ids.len());
-        let request = admin.request(VerifyRangeRequest { range_id });
-        let response = read(admin.client.verify_range(request).await)?;
-        results.push(VerificationJson::new(range_id, &response));
-    }
-    drop(progress);
-    output::print(admin.output, &results, |results| verify_text(results))?;
-    let differing = results.iter().filter(|result| !result.consistent).count();
-    if differing > 0 {
-        let total = results.len();
-        return Err(Failure::not_met(format!(
-            "{differing} of {total} ranges have inconsistent replicas"
-        )));
-    }
-    Ok(())
-}
-
 fn list_text(ranges: &[RangeStatus]) -> String {
     let head = [
         "RANGE",
@@ -358,25 +295,6 @@ fn list_text(ranges: &[RangeStatus]) -> String {
         ]
     };
     output::table(&head, ranges.iter().map(row))
-}
-
-fn verify_text(results: &[VerificationJson]) -> String {
-    let rows = results.iter().flat_map(|result| {
-        result.replicas.iter().map(move |replica| {
-            vec![
-                result.range_id.to_string(),
-                if result.consistent { "equal" } else { "DIFFERENT" }.to_owned(),
-                replica.node_id.to_string(),
-                replica.replica_id.to_string(),
-                replica.applied_index.to_string(),
-                replica.checksum.clone(),
-                replica.entries.to_string(),
-                replica.error.clone(),
-            ]
-        })
-    });
-    let head = ["RANGE", "RESULT", "NODE", "REPLICA", "APPLIED", "CHECKSUM", "ENTRIES", "ERROR"];
-    output::table(&head, rows)
 }
 
 #[cfg(test)]
@@ -459,20 +377,5 @@ mod tests {
             )),
             "{json}"
         );
-    }
-
-    #[test]
-    fn a_verification_shows_every_checksum() {
-        let replica = ReplicaChecksum { node_id: 1, checksum: 0xab, ..ReplicaChecksum::default() };
-        let response = VerifyRangeResponse { replicas: vec![replica], consistent: true };
-        let result = VerificationJson::new(7, &response);
-        assert_eq!(
-            serde_json::to_string(&result).unwrap(),
-            concat!(
-                r#"{"range_id":7,"consistent":true,"replicas":[{"node_id":1,"replica_id":0,"#,
-                r#""applied_index":0,"checksum":"00000000000000ab","entries":0}]}"#
-            )
-        );
-        assert!(verify_text(&[result]).contains("00000000000000ab"));
     }
 }
