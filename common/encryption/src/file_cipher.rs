@@ -17,7 +17,7 @@ use aes::Aes256Enc;
 use aes::cipher::{InnerIvInit as _, KeyInit as _, StreamCipher as _, StreamCipherSeek as _};
 use ctr::{Ctr64BE, CtrCore};
 
-/// A whole page, so that direct I/O stays aligned.
+/// A whole page, so that the pages of the content stay aligned.
 pub const HEADER_BYTES: usize = 4096;
 const MAGIC: [u8; 8] = *b"RDBCTR01";
 const ID_AT: usize = 8;
