@@ -17,10 +17,16 @@ use rangedb_engine::{Family, Snapshot};
 use rangedb_types::key::is_system_key;
 use rangedb_types::{Span, Timestamp};
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 /// The maximum number of changes that a scan remembers. If there are more, it keeps the oldest, and the page ends before
 /// the others.
 const CANDIDATES_MAX: usize = 32 << 10;
+/// The time for a scan, and that for reading the values of a page. On a slow node a page is shorter instead of late,
+/// because a request that has timed out is repeated unchanged.
+const STEP_TIME_MAX: Duration = Duration::from_millis(400);
+/// A scan reads the clock after so many records.
+const RECORDS_PER_CHECK: usize = 1 << 10;
 
 /// Where a history begins: behind this version, and at `from_key` within it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -72,7 +78,7 @@ pub struct Change {
 }
 
 /// A question for the history.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy)]
 pub struct HistoryQuery<'a> {
     /// Disjoint, in key order, and inside the range.
     pub spans: &'a [Span],
@@ -84,6 +90,8 @@ pub struct HistoryQuery<'a> {
     pub bytes_max: usize,
     /// A scan ends behind the key with which it has visited so many records.
     pub records_max: usize,
+    /// The time since the read began.
+    pub elapsed: &'a dyn Fn() -> Duration,
 }
 
 /// One page of the history.
@@ -109,6 +117,11 @@ struct Candidate {
 impl HistoryQuery<'_> {
     fn includes(&self, version: Timestamp, key: &[u8]) -> bool {
         version <= self.until && self.position.precedes(version, key)
+    }
+
+    fn ends_scan(&self, records: usize) -> bool {
+        records >= self.records_max
+            || (records.is_multiple_of(RECORDS_PER_CHECK) && (self.elapsed)() > STEP_TIME_MAX)
     }
 
     fn asks_for(&self, key: &[u8]) -> bool {
@@ -145,7 +158,7 @@ pub fn history_by_scan(
     query: &HistoryQuery<'_>,
 ) -> Result<HistoryPage> {
     let mut oldest = OldestChanges::default();
-    let (mut records, mut last_key, mut searched_end) = (0, Vec::new(), None);
+    let (mut records, mut last_key, mut searched_end) = (0, None::<Vec<u8>>, None);
     'search: for span in query.spans {
         let bounds = bounds(span);
         let mut iter = snapshot.iterator(Family::Write, &bounds.lower, &bounds.upper)?;
@@ -154,11 +167,13 @@ pub fn history_by_scan(
         while valid {
             let (encoded, version) = split_version(Family::Write, iter.key())?;
             records += 1;
-            if records == query.records_max {
-                last_key = encoded.to_vec();
-            } else if records > query.records_max && encoded != last_key {
-                searched_end = Some(decode_key(Family::Write, encoded)?);
-                break 'search;
+            match &last_key {
+                None if query.ends_scan(records) => last_key = Some(encoded.to_vec()),
+                Some(last) if encoded != last => {
+                    searched_end = Some(decode_key(Family::Write, encoded)?);
+                    break 'search;
+                }
+                _ => {}
             }
             // Most versions are older, and their keys are not decoded.
             if version >= query.position.after
@@ -251,7 +266,7 @@ impl OldestChanges {
     }
 }
 
-/// Reads the values of the changes, in their order, until the page is full.
+/// Reads the values of the changes, in their order, until the page is full or its time is over.
 fn page(
     snapshot: &dyn Snapshot,
     tombstones: &TombstoneSet,
@@ -261,11 +276,11 @@ fn page(
     let resume_at =
         |next: &Candidate| Position { after: next.version, from_key: Some(next.key.clone()) };
     let mut page = HistoryPage::default();
-    let mut bytes = 0;
+    let (mut bytes, late) = (0, (query.elapsed)() + STEP_TIME_MAX);
     for candidate in &oldest.kept {
         let Some(change) = load(snapshot, tombstones, query, candidate)? else { continue };
         bytes += size(&change);
-        if bytes > query.bytes_max && !page.changes.is_empty() {
+        if !page.changes.is_empty() && (bytes > query.bytes_max || (query.elapsed)() > late) {
             page.resume = Some(resume_at(candidate));
             return Ok(page);
         }

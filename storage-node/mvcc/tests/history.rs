@@ -18,8 +18,10 @@ use rangedb_mvcc::{
     tombstones_for_split,
 };
 use rangedb_types::{RequestId, Span, Timestamp, TransactionId};
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// Steps of one history. Each takes a millisecond of oracle time, so that values expire meanwhile.
 const STEPS_MAX: u64 = 60;
@@ -343,6 +345,7 @@ fn read_pages(query: &Query, find: impl Fn(&HistoryQuery<'_>) -> HistoryPage) ->
             previous_values: query.previous_values,
             bytes_max: query.bytes_max,
             records_max: usize::MAX,
+            elapsed: &Default::default,
         });
         assert_eq!(page.searched_end, None);
         let bytes: usize = page.changes.iter().map(byte_size).sum();
@@ -415,6 +418,7 @@ fn a_deletion_is_not_lost_when_the_spans_grow_between_two_pages() {
             previous_values: false,
             bytes_max: 1,
             records_max: usize::MAX,
+            elapsed: &Default::default,
         };
         let scanned = history_by_scan(&*snapshot, &tombstones, &query).expect("a page");
         let found = history_of_keys(&*snapshot, &tombstones, &store.written, &query);
@@ -476,6 +480,7 @@ fn a_history_may_have_more_changes_than_a_scan_remembers() {
                 previous_values: false,
                 bytes_max: usize::MAX,
                 records_max: 20_001,
+                elapsed: &Default::default,
             },
         );
         let page = page.expect("a page");
@@ -487,4 +492,41 @@ fn a_history_may_have_more_changes_than_a_scan_remembers() {
     }
     found.sort();
     assert!(found == expected && parts == 4, "{parts} parts");
+}
+
+#[test]
+fn a_slow_node_returns_short_pages_that_miss_nothing() {
+    const KEYS: u64 = 3_000;
+    let mut store = Store::open();
+    let put_key = |key: u64| put(&key.to_be_bytes(), b"", 0, Timestamp(KEYS - key), RequestId(0));
+    store.write(&(0..KEYS).flat_map(put_key).collect::<Vec<_>>());
+    let (snapshot, tombstones) = (store.engine.snapshot(), store.tombstones());
+    let (mut parts, mut versions) = (vec![(Span::all(), Position::default())], Vec::new());
+    let (mut short_scans, mut short_pages) = (0, 0);
+    while let Some((mut span, position)) = parts.pop() {
+        // The scan is late at its first look at the clock, and the page after some tens of values.
+        let clock = Cell::new(Duration::from_secs(1));
+        let query = HistoryQuery {
+            spans: std::slice::from_ref(&span),
+            position: &position,
+            until: Timestamp::MAX,
+            previous_values: false,
+            bytes_max: usize::MAX,
+            records_max: usize::MAX,
+            elapsed: &|| clock.replace(clock.get() + Duration::from_millis(10)),
+        };
+        let page = history_by_scan(&*snapshot, &tombstones, &query).expect("a page");
+        assert!((1..100).contains(&page.changes.len()), "{} changes", page.changes.len());
+        versions.extend(page.changes.iter().map(|change| change.version.0));
+        if let Some(start) = page.searched_end {
+            let end = std::mem::replace(&mut span.end, start.clone());
+            parts.push((Span { start, end }, position));
+            short_scans += 1;
+        }
+        short_pages += usize::from(page.resume.is_some());
+        parts.extend(page.resume.map(|resume| (span, resume)));
+    }
+    versions.sort_unstable();
+    assert!(versions.into_iter().eq(1..=KEYS));
+    assert!(short_scans == 2 && short_pages > 30, "{short_scans} and {short_pages}");
 }

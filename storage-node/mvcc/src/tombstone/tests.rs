@@ -93,6 +93,7 @@ fn reads(contents: RangeContents<'_>, span: &Span, at: u64, limit: usize) -> Str
         previous_values: false,
         bytes_max: usize::MAX,
         records_max: usize::MAX,
+        elapsed: &Default::default,
     };
     let (id, times) = (TransactionId::new(Timestamp::MAX), (Timestamp(at), Timestamp::MAX));
     let checked = check_reads(snapshot, tombstones, id, times, &[[0_u8; 0]; 0], spans, usize::MAX);

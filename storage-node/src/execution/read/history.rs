@@ -19,7 +19,7 @@ use rangedb_types::{RangeId, Span};
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// The records that one scan visits: so many that it takes less than a second. The caller asks for the other keys again.
+/// The records that one scan visits at most. The caller asks for the other keys again.
 const RECORDS_MAX: usize = 256 << 10;
 
 /// What a history contains. The last version is that of the read.
@@ -113,6 +113,7 @@ fn read_history(
     if !has_newer {
         return Ok((HistoryPage::default(), applied));
     }
+    let begun = Instant::now();
     let query = HistoryQuery {
         spans: &spans,
         position: &position,
@@ -120,6 +121,7 @@ fn read_history(
         previous_values,
         bytes_max,
         records_max: RECORDS_MAX,
+        elapsed: &|| begun.elapsed(),
     };
     let is_valid = |log: &LogCursor| {
         (log.range_id, log.bounds_version) == (replica.range_id(), bounds_version)

@@ -125,7 +125,7 @@ impl ReadPool {
         Ok(())
     }
 
-    /// Runs a job and returns its result.
+    /// Runs a job and returns its result. The job does not begin once this future is dropped.
     ///
     /// # Errors
     /// As `submit`; `Corrupt` if the job panicked.
@@ -135,8 +135,10 @@ impl ReadPool {
     ) -> Result<T, RequestError> {
         let (sender, receiver) = oneshot::channel();
         self.submit(move || {
-            // The caller may have timed out; the send error is ignored.
-            let _ = sender.send(job());
+            // A caller that has timed out may be repeating its read, behind this one.
+            if !sender.is_closed() {
+                let _ = sender.send(job());
+            }
         })?;
         receiver
             .await
@@ -186,6 +188,19 @@ mod tests {
         let failed: Result<(), _> = pool.run(|| panic!("broken")).await;
         assert!(matches!(failed, Err(RequestError::Corrupt(_))));
         assert_eq!(pool.run(|| 3).await, Ok(3));
+    }
+
+    #[tokio::test]
+    async fn a_job_whose_caller_has_given_up_is_not_run() {
+        let pool = ReadPool::start(1).unwrap();
+        let (release, gate) = mpsc::channel::<()>();
+        let (ran, runs) = mpsc::channel();
+        pool.submit(move || gate.recv().expect("the test opens the gate")).unwrap();
+        let abandoned = pool.run(move || ran.send(()));
+        assert!(tokio::time::timeout(std::time::Duration::ZERO, abandoned).await.is_err());
+        release.send(()).unwrap();
+        assert_eq!(pool.run(|| 3).await, Ok(3));
+        assert_eq!(runs.iter().count(), 0);
     }
 
     #[test]
