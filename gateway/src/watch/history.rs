@@ -91,9 +91,11 @@ impl HistoryReader {
         self.parts.iter().map(|part| part.position.after).max().unwrap_or_default()
     }
 
-    /// True if the part must be read next. Parts that are ahead wait, so that they hold one page at most.
-    fn is_due(&self, part: &Part, until: Timestamp) -> bool {
-        part.reached < until && (part.changes.is_empty() || part.reached <= self.reached())
+    /// Divides the span where ranges probably begin, so that they are read together. A reader finds only one range with
+    /// each page, and returns no change before it has read all of them. `starts` are in key order.
+    pub(super) fn divide_at(&mut self, starts: &[&[u8]]) {
+        let parts = std::mem::take(&mut self.parts).into_iter();
+        self.parts = parts.flat_map(|part| part.divide_at(starts)).collect();
     }
 
     /// Reads on towards `until`. Returns the changes up to [`Self::reached`], which may be less: then call it again.
@@ -105,11 +107,11 @@ impl HistoryReader {
         mut until: Timestamp,
         filter: HistoryFilter<'_>,
     ) -> Result<Vec<NodeChange>, Failure> {
-        let mut floors = vec![None; self.parts.len()];
+        let (mut floors, slowest) = (vec![None; self.parts.len()], self.reached());
         if self.follows && filter.policy == ReadPolicy::Leader {
             for (part, floor) in self.parts.iter().zip(&mut floors) {
                 if part.log.is_none()
-                    && self.is_due(part, until)
+                    && part.is_due(slowest, until)
                     && !part.spans(filter.spans).is_empty()
                 {
                     *floor = Some(self.log_floor(part).await?);
@@ -120,7 +122,7 @@ impl HistoryReader {
                 until = until.max(self.dispatcher.timestamp(Instant::now() + TIMEOUT).await?);
             }
         }
-        let due: Vec<bool> = self.parts.iter().map(|part| self.is_due(part, until)).collect();
+        let due: Vec<bool> = self.parts.iter().map(|part| part.is_due(slowest, until)).collect();
         let due_count = due.iter().filter(|is_due| **is_due).count().max(1) as u64;
         // Parts that wait with a page count, too: a new reader finds one range after the other.
         let waiting = self.parts.iter().filter(|part| !part.changes.is_empty()).count() as u64;
@@ -235,6 +237,40 @@ fn execution() -> Execution {
 }
 
 impl Part {
+    /// True if the part must be read next. Parts that are ahead wait, so that they hold one page at most.
+    fn is_due(&self, slowest: Timestamp, until: Timestamp) -> bool {
+        self.reached < until && (self.changes.is_empty() || self.reached <= slowest)
+    }
+
+    /// Other keys at the same position, of which nothing more is known.
+    fn with_span(&self, span: Span) -> Self {
+        Self {
+            span,
+            position: self.position.clone(),
+            reached: self.reached,
+            log: None,
+            next_log: None,
+            changes: VecDeque::new(),
+        }
+    }
+
+    /// A part that holds something of its range stays whole.
+    fn divide_at(mut self, starts: &[&[u8]]) -> Vec<Self> {
+        let mut parts = Vec::new();
+        if self.log.is_none() && self.changes.is_empty() {
+            let first = starts.partition_point(|start| **start <= *self.span.start);
+            for start in &starts[first..] {
+                if !self.span.contains(start) {
+                    break;
+                }
+                let before = std::mem::replace(&mut self.span.start, start.to_vec());
+                parts.push(self.with_span(Span { start: before, end: start.to_vec() }));
+            }
+        }
+        parts.push(self);
+        parts
+    }
+
     /// The spans of a filter inside the part.
     fn spans(&self, filter: &[Span]) -> Vec<Span> {
         filter.iter().filter_map(|span| span.intersect(&self.span)).collect()
@@ -266,14 +302,9 @@ impl Part {
             let is_before = before.start < before.end;
             let is_after = !inside.end.is_empty() && inside.end != self.span.end;
             let outside = [(is_before, before), (is_after, after)].into_iter();
-            parts.extend(outside.filter(|(exists, _)| *exists).map(|(_, span)| Self {
-                span,
-                position: self.position.clone(),
-                reached: self.reached,
-                log: None,
-                next_log: None,
-                changes: VecDeque::new(),
-            }));
+            parts.extend(
+                outside.filter(|(exists, _)| *exists).map(|(_, span)| self.with_span(span)),
+            );
             self.span = inside;
         }
         self.changes.extend(page.changes);
@@ -392,6 +423,20 @@ mod tests {
         let expected =
             [(span("c", "e"), 5, false), (span("m", "x"), 5, false), (span("e", "m"), 9, true)];
         assert_eq!(state, expected);
+    }
+
+    #[test]
+    fn a_part_is_divided_at_the_starts_inside_it_unless_it_holds_changes() {
+        let starts = ["", "c", "e", "m", "x", "z"].map(str::as_bytes);
+        let divided = |part: Part| -> Vec<_> {
+            part.divide_at(&starts).into_iter().map(|it| (it.span, it.reached.0)).collect()
+        };
+        let expected = [span("c", "e"), span("e", "m"), span("m", "x")].map(|span| (span, 5));
+        assert_eq!(divided(part()), expected);
+        let unbounded = part().with_span(span("x", ""));
+        assert_eq!(divided(unbounded), [(span("x", "z"), 5), (span("z", ""), 5)]);
+        let holding = Part { changes: [put(7, "d")].into(), ..part() };
+        assert_eq!(divided(holding), [(span("c", "x"), 5)]);
     }
 
     #[test]

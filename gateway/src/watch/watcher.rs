@@ -317,6 +317,9 @@ impl Watcher {
                 }
             }
         };
+        // Not before the first page, which must come within the deadline of the call however many ranges there are.
+        let starts: Vec<_> = self.parts.iter().map(|part| &*part.feed.span.start).collect();
+        reader.divide_at(&starts);
         let (reached, until) = (reader.reached(), *until);
         self.deliver(changes, reached);
         if reached >= until {
