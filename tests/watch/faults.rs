@@ -32,8 +32,8 @@ const CHANGES_LONG: usize = 200_000;
 const CHANGES_LIMIT: Duration = Duration::from_secs(1_200);
 /// After this time without faults, every key whose time to live was over at its beginning is removed.
 const EXPIRY_LIMIT: Duration = Duration::from_secs(15);
-/// Limit from the last write until every watch has it.
-const ARRIVAL_LIMIT: Duration = Duration::from_secs(60);
+/// Limit from the last write until every watch has it. One that makes no progress fails earlier.
+const ARRIVAL_LIMIT: Duration = Duration::from_secs(180);
 const CALL_LIMIT: Duration = Duration::from_secs(30);
 
 /// The prefixes and keys that are watched, whether with previous values, and whether the watch breaks off. All begin

@@ -2,7 +2,7 @@
 
 use crate::gateway::Gateway;
 use crate::streams::{OpenStream, check_end};
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use rand::Rng as _;
 use rand::rngs::StdRng;
 use rangedb_tests::wait;
@@ -10,12 +10,15 @@ use rangedb_tests::watch_history::WatchRecord;
 use std::time::Duration;
 use tokio::sync::watch::Receiver;
 use tokio::time::{Instant, timeout_at};
+use tonic::Status;
 
 /// How long a stream lasts that breaks off.
 const SHORTEST_MS: u64 = 50;
 const LONGEST_MS: u64 = 5_000;
 /// A stream that does not break off by itself is replaced after this time without a response.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
+/// After the last write, a watch has stalled if its version stays the same for this time.
+const STALL_LIMIT: Duration = Duration::from_secs(60);
 /// One in this many streams begins after an older version than the last.
 const FROM_OLD_VERSION: usize = 4;
 /// The number of responses by which it may go back.
@@ -35,30 +38,43 @@ impl Recorder {
     /// Watches until `end` has a version, and everything up to that version has arrived.
     ///
     /// # Errors
-    /// A gateway says that the watch cannot go on.
+    /// A gateway says that the watch cannot go on, or it stalls before the end.
     pub async fn run(mut self, end: Receiver<u64>) -> Result<WatchRecord> {
         let (mut newest, mut after) = (self.first_version, self.first_version);
-        let mut versions = Vec::new();
+        let (mut versions, mut advanced) = (Vec::new(), (Instant::now(), 0));
         for turn in self.random.random_range(0..self.gateways.len()).. {
             let gateway = self.gateways[turn % self.gateways.len()].clone();
-            match OpenStream::open(&gateway, &self.record, after).await {
+            let before = newest;
+            let status = match OpenStream::open(&gateway, &self.record, after).await {
                 Ok(mut stream) => {
-                    self.follow(&mut stream, &end).await?;
+                    let status = self.follow(&mut stream, &end).await;
                     if stream.record.responses.is_empty() {
                         wait::pause().await;
                     }
                     newest = newest.max(stream.complete);
                     versions.extend(stream.record.responses.iter().map(|it| it.version));
                     self.record.streams.push(stream.record);
+                    status
                 }
                 Err(status) => {
-                    check_end(&status)?;
                     wait::pause().await;
+                    Some(status)
                 }
-            }
+            };
+            status.iter().try_for_each(check_end)?;
             if is_done(&end, newest) {
                 break;
             }
+            let last = *end.borrow();
+            if last == 0 || newest > before {
+                advanced = (Instant::now(), turn);
+            }
+            ensure!(
+                advanced.0.elapsed() < STALL_LIMIT,
+                "the watch of {:?} stays at {newest}, below {last}, in {} streams; the last ended with {status:?}",
+                self.record.span,
+                turn - advanced.1,
+            );
             versions.retain(|version| *version > 0);
             versions.drain(..versions.len().saturating_sub(RESPONSES_BACK_MAX));
             let goes_back = self.breaks_off && turn.is_multiple_of(FROM_OLD_VERSION);
@@ -70,8 +86,8 @@ impl Recorder {
         Ok(self.record)
     }
 
-    /// Receives responses until the stream breaks off, fails, or has reached the end.
-    async fn follow(&mut self, stream: &mut OpenStream, end: &Receiver<u64>) -> Result<()> {
+    /// Receives responses until the stream breaks off, has reached the end, or fails with the returned status.
+    async fn follow(&mut self, stream: &mut OpenStream, end: &Receiver<u64>) -> Option<Status> {
         let lasts_ms = self.random.random_range(SHORTEST_MS..LONGEST_MS);
         let breaks_off_at = Instant::now() + Duration::from_millis(lasts_ms);
         while !is_done(end, stream.complete) {
@@ -79,11 +95,11 @@ impl Recorder {
             let limit = if self.breaks_off { breaks_off_at } else { silent_at };
             match timeout_at(limit, stream.receive()).await {
                 Ok(Ok(())) => {}
-                Ok(Err(status)) => return check_end(&status),
-                Err(_) => return Ok(()),
+                Ok(Err(status)) => return Some(status),
+                Err(_) => break,
             }
         }
-        Ok(())
+        None
     }
 }
 
