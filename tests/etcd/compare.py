@@ -312,7 +312,7 @@ def start_servers(seed, folder, stack):
     if seed % 2:
         ours.cli("admin", "config", "set", "range_merge_size", "0B")
         for key in SPLIT_KEYS:
-            ours.cli("admin", "ranges", "split", "--at", STORE + key, "--wait", "--timeout", "60s")
+            ours.split_at(STORE + key)
     return etcd.endpoints[0], ours.endpoints[0]
 
 

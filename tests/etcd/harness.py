@@ -216,6 +216,12 @@ class RangeDb(System):
         assert result.returncode == 0 or not check, f"rangedb-cli {arguments}: {result.stderr}"
         return json.loads(result.stdout or "{}") if result.returncode == 0 else None
 
+    def split_at(self, key):
+        """On a busy machine, the range of a recent split may be reported later than placement waits for it."""
+        split = ["admin", "ranges", "split", "--at", key]
+        wait_until(f"{key} can be split", lambda: self.cli(*split, "--dry-run", check=False) is not None)
+        self.cli(*split, "--wait", "--timeout", "60s")
+
     def add_addresses(self):
         self.native.append(free_address())
         self.http.append(free_address())

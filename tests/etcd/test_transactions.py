@@ -35,7 +35,7 @@ class Transactions(unittest.TestCase):
         cls.cluster = stack.enter_context(Cluster(folder, "--config", settings, nodes=1))
         cls.cluster.cli("admin", "config", "set", "range_merge_size", "0B")
         for key in ("kseat/2", "kseat/4", "kmany/1", "l"):
-            cls.cluster.cli("admin", "ranges", "split", "--at", STORE + key, "--wait", "--timeout", "60s")
+            cls.cluster.split_at(STORE + key)
 
     def setUp(self):
         self.servers = [Server(self.cluster.endpoints[number % 2]) for number in range(CLIENTS)]

@@ -1,5 +1,7 @@
 //! The view of one round, indexed for the evaluation of range jobs.
 
+use super::next_step::NextStep;
+use crate::state::have_gap;
 use rangedb_planner::{ClusterView, Liveness, NodeView, Policy, RangeView};
 use rangedb_types::{NodeId, RangeId, Replica, ReplicaRole};
 use std::collections::BTreeMap;
@@ -36,6 +38,15 @@ impl<'a> ClusterIndex<'a> {
 
     pub(super) fn range(&self, range_id: RangeId) -> Option<&'a RangeView> {
         self.positions.get(&range_id).map(|position| &self.view.ranges[*position])
+    }
+
+    /// Fails a job that does not find a range, unless the range may come back: the right part of a split replaces the
+    /// whole range in the map until the left part is reported too.
+    pub(super) fn missing_range(&self, why: String) -> NextStep {
+        if have_gap(self.view.ranges.iter().map(|range| &range.descriptor)) {
+            return NextStep::WaitUnlocked("a range has not been reported yet".to_owned());
+        }
+        NextStep::Failed(why)
     }
 
     /// The next range in key order.

@@ -3,17 +3,13 @@
 use super::cluster_index::ClusterIndex;
 use super::next_step::NextStep;
 use super::{merge, move_replica};
-use crate::state::{Goal, RangeJob, SplitMethod, have_gap};
+use crate::state::{Goal, RangeJob, SplitMethod};
 use rangedb_planner::{RangeView, SplitAt, Step, TransferRefusal, can_transfer};
 use rangedb_types::{NodeId, ReplicaRole};
 
 pub(super) fn next_step(job: &RangeJob, index: &ClusterIndex<'_>) -> NextStep {
     let Some(range) = index.range(job.range_id) else {
-        // The right part of a split replaces the whole range in the map, until the left part is reported too.
-        if have_gap(index.view.ranges.iter().map(|range| &range.descriptor)) {
-            return NextStep::WaitUnlocked("a range has not been reported yet".to_owned());
-        }
-        return NextStep::Failed(
+        return index.missing_range(
             "the range no longer exists; it was merged into its left neighbour".to_owned(),
         );
     };

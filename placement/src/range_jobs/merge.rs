@@ -18,7 +18,7 @@ pub(super) fn next_step(
         return if begun {
             NextStep::Done
         } else {
-            NextStep::Failed(format!(
+            index.missing_range(format!(
                 "range {right} no longer exists; it was merged into another range"
             ))
         };

@@ -219,12 +219,17 @@ fn a_split_ends_when_its_bound_is_there() {
 }
 
 #[test]
-fn a_split_does_not_fail_if_its_right_part_is_reported_first() {
+fn a_job_does_not_fail_if_the_right_part_of_a_split_is_reported_first() {
     let split = job(Goal::Split { at: SplitMethod::Size, version: 1 });
     let (plan, finished) = round(&split, &cluster(3, vec![range(RIGHT, "m", "", &[1, 2, 3])]));
     assert_eq!((plan.len(), finished.len()), (0, 0), "{plan:?} {finished:?}");
     let merged = cluster(3, vec![range(RIGHT, "", "", &[1, 2, 3])]);
     assert!(!result_of(&split, &merged).succeeded);
+
+    let merge = job(Goal::Merge { right: RIGHT, version: 1 });
+    let ranges = vec![range(RANGE, "", "g", &[1, 2, 3]), range(RangeId(3), "m", "", &[1, 2, 3])];
+    let (plan, finished) = round(&merge, &cluster(3, ranges));
+    assert_eq!((plan.len(), finished.len()), (0, 0), "{plan:?} {finished:?}");
 }
 
 #[test]
