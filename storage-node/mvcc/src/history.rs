@@ -90,8 +90,8 @@ pub struct HistoryQuery<'a> {
     pub bytes_max: usize,
     /// A scan ends behind the key with which it has visited so many records.
     pub records_max: usize,
-    /// The time since the read began.
-    pub elapsed: &'a dyn Fn() -> Duration,
+    /// The time until the caller gives up.
+    pub time_left: &'a dyn Fn() -> Duration,
 }
 
 /// One page of the history.
@@ -119,9 +119,11 @@ impl HistoryQuery<'_> {
         version <= self.until && self.position.precedes(version, key)
     }
 
-    fn ends_scan(&self, records: usize) -> bool {
-        records >= self.records_max
-            || (records.is_multiple_of(RECORDS_PER_CHECK) && (self.elapsed)() > STEP_TIME_MAX)
+    /// Returns whether a step that begins now is over. A read that has waited in a queue gets shorter steps.
+    fn begin_step(&self) -> impl Fn() -> bool {
+        let left = (self.time_left)();
+        let left_at_end = left.saturating_sub(STEP_TIME_MAX.min(left / 3));
+        move || (self.time_left)() <= left_at_end
     }
 
     fn asks_for(&self, key: &[u8]) -> bool {
@@ -159,6 +161,10 @@ pub fn history_by_scan(
 ) -> Result<HistoryPage> {
     let mut oldest = OldestChanges::default();
     let (mut records, mut last_key, mut searched_end) = (0, None::<Vec<u8>>, None);
+    let is_late = query.begin_step();
+    let ends_scan = |records: usize| {
+        records >= query.records_max || (records.is_multiple_of(RECORDS_PER_CHECK) && is_late())
+    };
     'search: for span in query.spans {
         let bounds = bounds(span);
         let mut iter = snapshot.iterator(Family::Write, &bounds.lower, &bounds.upper)?;
@@ -168,7 +174,7 @@ pub fn history_by_scan(
             let (encoded, version) = split_version(Family::Write, iter.key())?;
             records += 1;
             match &last_key {
-                None if query.ends_scan(records) => last_key = Some(encoded.to_vec()),
+                None if ends_scan(records) => last_key = Some(encoded.to_vec()),
                 Some(last) if encoded != last => {
                     searched_end = Some(decode_key(Family::Write, encoded)?);
                     break 'search;
@@ -276,11 +282,11 @@ fn page(
     let resume_at =
         |next: &Candidate| Position { after: next.version, from_key: Some(next.key.clone()) };
     let mut page = HistoryPage::default();
-    let (mut bytes, late) = (0, (query.elapsed)() + STEP_TIME_MAX);
+    let (mut bytes, is_late) = (0, query.begin_step());
     for candidate in &oldest.kept {
         let Some(change) = load(snapshot, tombstones, query, candidate)? else { continue };
         bytes += size(&change);
-        if !page.changes.is_empty() && (bytes > query.bytes_max || (query.elapsed)() > late) {
+        if !page.changes.is_empty() && (bytes > query.bytes_max || is_late()) {
             page.resume = Some(resume_at(candidate));
             return Ok(page);
         }

@@ -18,7 +18,7 @@ use rangedb_mvcc::{
     tombstones_for_split,
 };
 use rangedb_types::{RequestId, Span, Timestamp, TransactionId};
-use std::cell::Cell;
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -345,7 +345,7 @@ fn read_pages(query: &Query, find: impl Fn(&HistoryQuery<'_>) -> HistoryPage) ->
             previous_values: query.previous_values,
             bytes_max: query.bytes_max,
             records_max: usize::MAX,
-            elapsed: &Default::default,
+            time_left: &|| Duration::MAX,
         });
         assert_eq!(page.searched_end, None);
         let bytes: usize = page.changes.iter().map(byte_size).sum();
@@ -418,7 +418,7 @@ fn a_deletion_is_not_lost_when_the_spans_grow_between_two_pages() {
             previous_values: false,
             bytes_max: 1,
             records_max: usize::MAX,
-            elapsed: &Default::default,
+            time_left: &|| Duration::MAX,
         };
         let scanned = history_by_scan(&*snapshot, &tombstones, &query).expect("a page");
         let found = history_of_keys(&*snapshot, &tombstones, &store.written, &query);
@@ -480,7 +480,7 @@ fn a_history_may_have_more_changes_than_a_scan_remembers() {
                 previous_values: false,
                 bytes_max: usize::MAX,
                 records_max: 20_001,
-                elapsed: &Default::default,
+                time_left: &|| Duration::MAX,
             },
         );
         let page = page.expect("a page");
@@ -504,8 +504,8 @@ fn a_slow_node_returns_short_pages_that_miss_nothing() {
     let (mut parts, mut versions) = (vec![(Span::all(), Position::default())], Vec::new());
     let (mut short_scans, mut short_pages) = (0, 0);
     while let Some((mut span, position)) = parts.pop() {
-        // The scan is late at its first look at the clock, and the page after some tens of values.
-        let clock = Cell::new(Duration::from_secs(1));
+        // The scan is late at its first check. A page then has a third of 300 ms, and takes 2 ms for each value.
+        let times_ms = RefCell::new([2_000].into_iter().chain((0..=300).rev().step_by(2)));
         let query = HistoryQuery {
             spans: std::slice::from_ref(&span),
             position: &position,
@@ -513,10 +513,10 @@ fn a_slow_node_returns_short_pages_that_miss_nothing() {
             previous_values: false,
             bytes_max: usize::MAX,
             records_max: usize::MAX,
-            elapsed: &|| clock.replace(clock.get() + Duration::from_millis(10)),
+            time_left: &|| Duration::from_millis(times_ms.borrow_mut().next().unwrap_or(0)),
         };
         let page = history_by_scan(&*snapshot, &tombstones, &query).expect("a page");
-        assert!((1..100).contains(&page.changes.len()), "{} changes", page.changes.len());
+        assert!((1..=51).contains(&page.changes.len()), "{} changes", page.changes.len());
         versions.extend(page.changes.iter().map(|change| change.version.0));
         if let Some(start) = page.searched_end {
             let end = std::mem::replace(&mut span.end, start.clone());

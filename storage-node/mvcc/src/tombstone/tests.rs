@@ -93,7 +93,7 @@ fn reads(contents: RangeContents<'_>, span: &Span, at: u64, limit: usize) -> Str
         previous_values: false,
         bytes_max: usize::MAX,
         records_max: usize::MAX,
-        elapsed: &Default::default,
+        time_left: &|| std::time::Duration::MAX,
     };
     let (id, times) = (TransactionId::new(Timestamp::MAX), (Timestamp(at), Timestamp::MAX));
     let checked = check_reads(snapshot, tombstones, id, times, &[[0_u8; 0]; 0], spans, usize::MAX);

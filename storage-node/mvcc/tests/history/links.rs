@@ -43,7 +43,7 @@ impl Store {
             previous_values: false,
             bytes_max: usize::MAX,
             records_max: usize::MAX,
-            elapsed: &Default::default,
+            time_left: &|| std::time::Duration::MAX,
         };
         let scanned = history_by_scan(&*snapshot, &tombstones, &query).expect("scan");
         let logged = history_of_keys(&*snapshot, &tombstones, &self.written, &query).expect("log");

@@ -60,7 +60,7 @@ impl Reader {
         let leader = target.clone();
         self.read_confirmed(target, deadline, move |view| {
             let bounds = (leader.span(), leader.leadership.epoch.version);
-            read_history(view, leader.replica(), bounds, options, &at)
+            read_history(view, leader.replica(), bounds, options, &at, deadline)
         })
         .await
     }
@@ -74,10 +74,10 @@ impl Reader {
         request: FollowerRead,
         options: HistoryOptions,
     ) -> HistoryResult {
-        let (at, version) = (request.at.clone(), request.epoch_version);
+        let (at, version, deadline) = (request.at.clone(), request.epoch_version, request.deadline);
         let replica = Arc::clone(&request.replica);
         self.read_from_follower(request, move |view, span| {
-            read_history(view, &*replica, (span, version), options, &at)
+            read_history(view, &*replica, (span, version), options, &at, deadline)
         })
         .await
     }
@@ -90,6 +90,7 @@ fn read_history(
     (range, bounds_version): (&Span, u64),
     options: HistoryOptions,
     at: &ReadAt,
+    deadline: Instant,
 ) -> HistoryResult {
     let HistoryOptions { spans, position, previous_values, bytes_max, log } = options;
     let (snapshot, tombstones) = (&*view.snapshot, &view.metadata.tombstones);
@@ -113,7 +114,6 @@ fn read_history(
     if !has_newer {
         return Ok((HistoryPage::default(), applied));
     }
-    let begun = Instant::now();
     let query = HistoryQuery {
         spans: &spans,
         position: &position,
@@ -121,7 +121,7 @@ fn read_history(
         previous_values,
         bytes_max,
         records_max: RECORDS_MAX,
-        elapsed: &|| begun.elapsed(),
+        time_left: &|| deadline.saturating_duration_since(Instant::now()),
     };
     let is_valid = |log: &LogCursor| {
         (log.range_id, log.bounds_version) == (replica.range_id(), bounds_version)
