@@ -74,5 +74,5 @@ async fn doctor_names_dead_and_frozen_processes_and_lost_majorities() -> Result<
     cluster.servers().filter(|server| !server.is_started()).try_for_each(|it| it.start())?;
     cluster.wait_until_ready().await?;
     wait_until_healthy(&cli, 8).await?;
-    cluster.finish(&[UNDER_FAULTS, &["other nodes cannot reach a storage node"]].concat()).await
+    cluster.finish(UNDER_FAULTS).await
 }

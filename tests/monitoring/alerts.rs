@@ -115,7 +115,7 @@ async fn dashboards_have_data_and_slow_parts_raise_their_alerts() -> Result<()> 
     drop(cut);
 
     drill.finish(SLOW).await?;
-    cluster.finish(&[UNDER_FAULTS, &["other nodes cannot reach a storage node"]].concat()).await
+    cluster.finish(UNDER_FAULTS).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -37,6 +37,8 @@ pub const UNDER_FAULTS: &[&str] = &[
     "dropping a snapshot that changed nothing yet",
     // A node may start while another replica is cut off.
     "ready although some ranges have no leader",
+    // Kills and pauses of one node may follow each other for longer than placement waits.
+    "other nodes cannot reach a storage node",
 ];
 
 /// Messages that are expected while a majority is missing, and when a lost process returns.
