@@ -17,7 +17,7 @@ enum Comparison {
     Equal,
     /// Replicas that answered differ.
     Different,
-    /// A replica did not answer, and the others are equal.
+    /// A replica returned no checksum, and the others are equal.
     Incomplete,
 }
 
@@ -102,7 +102,7 @@ fn problems(results: &[VerificationJson]) -> Option<String> {
     };
     let kinds = [
         (Comparison::Different, "inconsistent replicas"),
-        (Comparison::Incomplete, "a replica that did not answer; check `admin nodes list`"),
+        (Comparison::Incomplete, "a replica that returned no checksum; its row has the error"),
     ];
     let sentences: Vec<_> = kinds.into_iter().filter_map(sentence).collect();
     (!sentences.is_empty()).then(|| sentences.join(", and "))
@@ -150,7 +150,7 @@ mod tests {
         assert_eq!(labels, ["equal", "INCOMPLETE", "DIFFERENT"]);
         assert_eq!(problems(&results[..1]), None);
         let silent = problems(&results[..2]).unwrap();
-        assert!(silent.starts_with("1 of 2 ranges have a replica that did not answer"), "{silent}");
+        assert!(silent.starts_with("1 of 2 ranges have a replica that returned no"), "{silent}");
         let both = problems(&results).unwrap();
         assert!(both.starts_with("1 of 3 ranges have inconsistent replicas, and 1 of 3"), "{both}");
     }
