@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use rangedb_auth::Action;
-use rangedb_proto::internal::v1::Intent;
+use rangedb_proto::internal::v1::{Intent, WriteIdentity};
 use rangedb_proto::v1::not_authenticated::Reason;
 use rangedb_service::calls::CallMemoryExhausted;
 use rangedb_types::{RangeId, Timestamp, TransactionId};
@@ -125,6 +125,12 @@ impl Failure {
     pub fn unexpected_answer() -> Self {
         let message = "a storage node sent an unexpected answer".to_owned();
         Self::Internal { message }
+    }
+
+    /// The write with this identity may have been applied.
+    #[must_use]
+    pub fn outcome_unknown(write: WriteIdentity) -> Self {
+        Self::OutcomeUnknown { request_id: write.request_id, seen: Timestamp(write.seen_version) }
     }
 
     /// An intent of another transaction, which is still pending, blocks the operation.

@@ -2,12 +2,13 @@
 //!
 //! Owns: the meaning of consistency levels and transaction tokens for reads. Must not know: routes, links.
 
+use super::validation;
 use crate::auth::Caller;
 use crate::dispatch::{Dispatcher, ReadOptions, ReadPolicy};
 use crate::errors::Failure;
 use crate::transaction::{Isolation, TokenSigner};
+use rangedb_proto::v1::RequestContext;
 use rangedb_proto::v1::consistency::{Level, Stale};
-use rangedb_proto::v1::{Consistency, RequestContext};
 use rangedb_types::Timestamp;
 use tokio::time::Instant;
 
@@ -29,13 +30,12 @@ pub async fn read_options(
     let Some(context) = context else {
         return Ok(ReadOptions { accepts_newer: true, ..ReadOptions::default() });
     };
-    let level = level(context.consistency.as_ref());
     if !context.transaction.is_empty() {
         return transaction_read_options(dispatcher, tokens, caller, context, deadline).await;
     }
     let at_version = Timestamp(context.at_version);
     dispatcher.history_start.check(at_version)?;
-    let (version, policy) = match level {
+    let (version, policy) = match context.consistency.and_then(|it| it.level) {
         None | Some(Level::Linearizable(_)) => (at_version, ReadPolicy::Leader),
         Some(Level::Stale(stale)) => {
             if !at_version.is_zero() {
@@ -50,16 +50,8 @@ pub async fn read_options(
         }
         Some(Level::Follower(_)) => (at_version, ReadPolicy::FollowerRead),
     };
-    Ok(ReadOptions {
-        version,
-        policy,
-        accepts_newer: at_version.is_zero(),
-        ..ReadOptions::default()
-    })
-}
-
-fn level(consistency: Option<&Consistency>) -> Option<Level> {
-    consistency.and_then(|consistency| consistency.level)
+    let accepts_newer = at_version.is_zero();
+    Ok(ReadOptions { version, policy, accepts_newer, ..ReadOptions::default() })
 }
 
 /// The oracle's time minus the maximum age. For larger ages the local estimate is precise enough, and needs no request to
@@ -96,7 +88,7 @@ async fn transaction_read_options(
         let message = "a transaction determines the version of its reads";
         return Err(Failure::invalid("context.at_version", message));
     }
-    if !matches!(level(context.consistency.as_ref()), None | Some(Level::Linearizable(_))) {
+    if !validation::is_linearizable(context) {
         let message = "the isolation level of the transaction determines what its reads return";
         return Err(Failure::invalid("context.consistency", message));
     }

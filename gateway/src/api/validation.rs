@@ -3,9 +3,12 @@
 //! Owns: the limits of the public interface. Must not know: routes, nodes. Invariant: an operation made of checked
 //! values exceeds no limit and touches no system key.
 
-use crate::dispatch::{Condition, Operation, PutContent, WriteIdentity};
+use crate::dispatch::first_attempt;
 use crate::errors::Failure;
 use bytes::Bytes;
+use rangedb_proto::internal::v1::{
+    NodeDelete, NodeIncrement, NodePut, WriteCondition, WriteIdentity, write_condition,
+};
 use rangedb_proto::v1::condition::Predicate;
 use rangedb_proto::v1::consistency::Level;
 use rangedb_proto::v1::{self, RequestContext};
@@ -40,16 +43,18 @@ fn limit_failure(field: &'static str, error: &LimitError) -> Failure {
     }
 }
 
+/// True unless the caller has chosen a weaker consistency level.
+pub fn is_linearizable(context: &RequestContext) -> bool {
+    matches!(context.consistency.and_then(|it| it.level), None | Some(Level::Linearizable(_)))
+}
+
 /// Refuses what Pipeline does not support in a context: transactions, versions, and weaker consistency levels.
 ///
 /// # Errors
 /// `Invalid`.
 pub fn plain_context(context: Option<&RequestContext>) -> Result<(), Failure> {
-    let plain = |context: &RequestContext| {
-        let level = context.consistency.and_then(|consistency| consistency.level);
-        context.transaction.is_empty()
-            && context.at_version == 0
-            && matches!(level, None | Some(Level::Linearizable(_)))
+    let plain = |it: &RequestContext| {
+        it.transaction.is_empty() && it.at_version == 0 && is_linearizable(it)
     };
     if !context.is_none_or(plain) {
         let message = "Pipeline supports only linearizable reads of the latest version; use a unary call for \
@@ -72,8 +77,7 @@ pub fn write_identity(
     context: Option<&RequestContext>,
     recent: Timestamp,
 ) -> Result<WriteIdentity, Failure> {
-    let level = context.and_then(|context| context.consistency?.level);
-    if !matches!(level, None | Some(Level::Linearizable(_))) {
+    if !context.is_none_or(is_linearizable) {
         let message = "a write is always linearizable; leave the consistency out";
         return Err(Failure::invalid("context.consistency", message));
     }
@@ -85,13 +89,15 @@ pub fn write_identity(
         if context.is_some_and(|context| context.retry) {
             return Err(Failure::invalid("context.request_id", "a retry needs its request id"));
         }
-        return Ok(WriteIdentity::first(new_request_id(), recent));
+        let request_id = Bytes::copy_from_slice(&SystemRandom.next_id().to_be_bytes());
+        return Ok(first_attempt(request_id, recent));
     };
     let request_id = request_id("context.request_id", &context.request_id)?;
     let seen = seen_version("context.seen_version", context.seen_version)?;
-    let RequestContext { retry, search_kept_only, .. } = *context;
-    match (is_too_old(seen, recent), retry) {
-        (false, _) => Ok(WriteIdentity { request_id, seen, retry, search_kept_only }),
+    let RequestContext { seen_version, retry, search_kept_only, .. } = *context;
+    let is_too_old = recent.since(seen).as_millis() > u128::from(REQUEST_ID_LIFETIME_MS);
+    match (is_too_old, retry) {
+        (false, _) => Ok(WriteIdentity { request_id, seen_version, retry, search_kept_only }),
         (true, true) => Err(Failure::OutcomeUnknown { request_id, seen }),
         (true, false) => {
             let message = "the seen version is more than ten minutes old; nothing was written. Use a newer \
@@ -125,14 +131,6 @@ pub fn seen_version(field: &'static str, version: u64) -> Result<Timestamp, Fail
     Ok(Timestamp(version))
 }
 
-fn is_too_old(seen: Timestamp, recent: Timestamp) -> bool {
-    recent.since(seen).as_millis() > u128::from(REQUEST_ID_LIFETIME_MS)
-}
-
-fn new_request_id() -> Bytes {
-    Bytes::copy_from_slice(&SystemRandom.next_id().to_be_bytes())
-}
-
 /// # Errors
 /// `Invalid` if the time to live is too long.
 pub fn ttl_ms(field: &'static str, ttl_ms: u64) -> Result<u64, Failure> {
@@ -146,67 +144,47 @@ pub fn ttl_ms(field: &'static str, ttl_ms: u64) -> Result<u64, Failure> {
 ///
 /// # Errors
 /// `SystemKey`, or `Invalid` with the field.
-pub fn put(
-    key_field: &'static str,
-    request: &v1::PutRequest,
-) -> Result<impl FnOnce(WriteIdentity) -> Operation + use<>, Failure> {
+pub fn put(key_field: &'static str, request: &v1::PutRequest) -> Result<NodePut, Failure> {
     key(key_field, &request.key)?;
-    let ttl_ms = ttl_ms("ttl_ms", request.ttl_ms)?;
-    let value = if request.keep_value {
-        if !request.value.is_empty() {
-            let message = "the present value is kept: leave the value out";
-            return Err(Failure::invalid("value", message));
-        }
-        None
-    } else {
-        value(&request.value)?;
-        Some(request.value.clone())
-    };
-    let (key, condition) = (request.key.clone(), condition(request.condition)?);
-    let content = PutContent { value, ttl_ms };
-    Ok(move |identity| Operation::Put { key, content, condition, identity })
+    let (ttl_ms, keep_value) = (ttl_ms("ttl_ms", request.ttl_ms)?, request.keep_value);
+    if keep_value && !request.value.is_empty() {
+        return Err(Failure::invalid("value", "the present value is kept: leave the value out"));
+    }
+    value(&request.value)?;
+    let (key, value) = (request.key.clone(), request.value.clone());
+    let condition = condition(request.condition)?;
+    Ok(NodePut { key, value, keep_value, ttl_ms, condition, identity: None })
 }
 
 /// As [`put`], for a delete.
-///
-/// # Errors
-/// As [`put`].
-pub fn delete(
-    key_field: &'static str,
-    request: &v1::DeleteRequest,
-) -> Result<impl FnOnce(WriteIdentity) -> Operation + use<>, Failure> {
+pub fn delete(key_field: &'static str, request: &v1::DeleteRequest) -> Result<NodeDelete, Failure> {
     key(key_field, &request.key)?;
-    let (key, condition) = (request.key.clone(), condition(request.condition)?);
-    Ok(move |identity| Operation::Delete { key, condition, identity })
+    let condition = condition(request.condition)?;
+    Ok(NodeDelete { key: request.key.clone(), condition, identity: None })
 }
 
 /// As [`put`], for an increment.
-///
-/// # Errors
-/// `SystemKey`, or `Invalid` with the field.
 pub fn increment(
     key_field: &'static str,
     request: &v1::IncrementRequest,
-) -> Result<impl FnOnce(WriteIdentity) -> Operation + use<>, Failure> {
+) -> Result<NodeIncrement, Failure> {
     key(key_field, &request.key)?;
-    let (key, delta) = (request.key.clone(), request.delta.unwrap_or(1));
-    let ttl_ms = ttl_ms("ttl_ms", request.ttl_ms)?;
-    Ok(move |identity| Operation::Increment { key, delta, ttl_ms, identity })
+    let (delta, ttl_ms) = (request.delta.unwrap_or(1), ttl_ms("ttl_ms", request.ttl_ms)?);
+    Ok(NodeIncrement { key: request.key.clone(), delta, ttl_ms, identity: None })
 }
 
-/// # Errors
-/// `Invalid` for a condition without a predicate.
-pub fn condition(condition: Option<v1::Condition>) -> Result<Option<Condition>, Failure> {
+fn condition(condition: Option<v1::Condition>) -> Result<Option<WriteCondition>, Failure> {
     let Some(condition) = condition else { return Ok(None) };
-    match condition.predicate {
+    let predicate = match condition.predicate {
         Some(Predicate::VersionIs(0)) => Err(Failure::invalid(
             "condition.version_is",
             "no value has version 0; use `absent` for a key that must not exist",
         )),
-        Some(Predicate::VersionIs(version)) => Ok(Some(Condition::VersionIs(Timestamp(version)))),
-        Some(Predicate::Absent(_)) => Ok(Some(Condition::Absent)),
+        Some(Predicate::VersionIs(version)) => Ok(write_condition::Predicate::VersionIs(version)),
+        Some(Predicate::Absent(_)) => Ok(write_condition::Predicate::Absent(true)),
         None => Err(Failure::invalid("condition.predicate", "the condition has no predicate")),
-    }
+    };
+    Ok(Some(WriteCondition { predicate: Some(predicate?) }))
 }
 
 /// Checks the bounds of a span. It may include system keys: reads do not return them.
@@ -321,7 +299,10 @@ mod tests {
         assert_eq!(write_identity(Some(&old), RECENT).unwrap_err().code(), Code::Unknown);
         let fresh = RequestContext { seen_version: RECENT.0, ..old };
         let identity = write_identity(Some(&fresh), RECENT).unwrap();
-        assert_eq!((identity.request_id, identity.seen, identity.retry), (id, RECENT, true));
+        assert_eq!(
+            (identity.request_id, Timestamp(identity.seen_version), identity.retry),
+            (id, RECENT, true)
+        );
     }
 
     #[test]
@@ -334,17 +315,20 @@ mod tests {
             write_identity(Some(&first), RECENT).unwrap(),
             write_identity(Some(&again), RECENT).unwrap(),
         );
-        assert_eq!((first.seen, first.retry), (seen, false));
+        assert_eq!((Timestamp(first.seen_version), first.retry), (seen, false));
         assert_eq!(again, WriteIdentity { retry: true, ..first });
     }
 
     #[test]
     fn a_write_without_a_request_id_gets_a_new_identity() {
         let own = write_identity(None, RECENT).unwrap();
-        assert_eq!((own.request_id.len(), own.seen, own.retry), (REQUEST_ID_BYTES, RECENT, false));
+        assert_eq!(
+            (own.request_id.len(), Timestamp(own.seen_version), own.retry),
+            (REQUEST_ID_BYTES, RECENT, false)
+        );
         let nameless = RequestContext { seen_version: 1, ..context() };
         let other = write_identity(Some(&nameless), RECENT).unwrap();
-        assert_eq!(other.seen, RECENT);
+        assert_eq!(Timestamp(other.seen_version), RECENT);
         assert_ne!(own.request_id, other.request_id);
         let blind = RequestContext { request_id: Bytes::from_static(&[3; 16]), ..context() };
         let old = RequestContext { seen_version: 1, ..blind.clone() };

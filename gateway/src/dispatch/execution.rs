@@ -9,10 +9,9 @@ use crate::admission::{Origin, Priority};
 use crate::backoff::Backoff;
 use crate::errors::Failure;
 use crate::nodes::CallerId;
-use bytes::Bytes;
 use rangedb_proto::internal::v1::Intent;
 use rangedb_service::calls::CallReservation;
-use rangedb_types::{RangeId, Timestamp};
+use rangedb_types::RangeId;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -164,11 +163,14 @@ impl Execution {
     /// For an operation that began at `began`, possibly with an attempt made by the caller.
     #[must_use]
     pub fn new(began: Instant, deadline: Instant, retry_overload: bool) -> Self {
-        let Origin { priority, caller } = Origin::current();
-        Self {
-            retry_overload,
-            ..Self::of_caller(CallerId::Call(caller), priority, began, deadline)
-        }
+        let waiting = Self::of_caller(CallerId::default(), Priority::Normal, began, deadline);
+        Self { retry_overload, ..waiting }.of(Origin::current())
+    }
+
+    /// The same for a call whose task is not the running one.
+    #[must_use]
+    pub fn of(self, origin: Origin) -> Self {
+        Self { caller: CallerId::Call(origin.caller), priority: origin.priority, ..self }
     }
 
     /// For an operation that does not belong to the call of the running task. It waits for an overload to end.
@@ -324,10 +326,7 @@ impl Execution {
     #[must_use]
     pub fn final_failure(&self, operation: &Operation) -> Failure {
         if self.has_unknown_outcome(operation) {
-            let (request_id, seen) = operation
-                .identity()
-                .map_or((Bytes::new(), Timestamp::ZERO), |of| (of.request_id.clone(), of.seen));
-            return Failure::OutcomeUnknown { request_id, seen };
+            return Failure::outcome_unknown(operation.identity().cloned().unwrap_or_default());
         }
         let reported = self.failed.as_ref().and_then(|failed| failed.failures.reported());
         reported.cloned().unwrap_or_else(|| Retry::new(RetryReason::TimedOut, RangeId(0)).failure())
@@ -341,20 +340,16 @@ fn may_write(operation: &Operation) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dispatch::operation::{PutContent, WriteIdentity};
-    use rangedb_types::TransactionId;
+    use crate::dispatch::first_attempt;
+    use bytes::Bytes;
+    use rangedb_proto::internal::v1::{NodePut, WriteIdentity};
+    use rangedb_types::{Timestamp, TransactionId};
     use tonic::Code;
 
     fn put(retry: bool) -> Operation {
-        Operation::Put {
-            key: Bytes::from_static(b"k"),
-            content: PutContent { value: Some(Bytes::new()), ttl_ms: 0 },
-            condition: None,
-            identity: WriteIdentity {
-                retry,
-                ..WriteIdentity::first(Bytes::from_static(&[1; 16]), Timestamp(1))
-            },
-        }
+        let first = first_attempt(Bytes::from_static(&[1; 16]), Timestamp(1));
+        let put = NodePut { key: "k".into(), ..NodePut::default() };
+        Operation::Put(put, WriteIdentity { retry, ..first })
     }
 
     fn get() -> Operation {

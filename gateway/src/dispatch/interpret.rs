@@ -77,7 +77,7 @@ pub fn interpret(
 
 fn is_transactional(operation: &Operation) -> bool {
     matches!(operation, Operation::TransactionStep(_))
-        || operation.read_policy().is_some_and(|(_, policy)| policy == ReadPolicy::LeaderAtSnapshot)
+        || operation.read_options().is_some_and(|at| at.policy == ReadPolicy::LeaderAtSnapshot)
 }
 
 /// Returns the final result, or the reason for a retry and whether it is redirected.
@@ -142,7 +142,7 @@ fn interpret_error(
         Some(Kind::ReadOnly(_)) => Failure::ReadOnly { message },
         Some(Kind::IncrementRefused(refused)) => increment_refused(refused.reason(), message),
         Some(Kind::Invalid(_))
-            if matches!(operation, Operation::Increment { .. }) && message == UNKNOWN_OPERATION =>
+            if matches!(operation, Operation::Increment(..)) && message == UNKNOWN_OPERATION =>
         {
             increment_refused(Reason::LevelInactive, message)
         }

@@ -22,8 +22,8 @@ pub use history_start::HistoryStart;
 pub use intent_resolver::{IntentResolver, NewIntentResolver};
 pub use interpret::{AttemptResult, interpret};
 pub use operation::{
-    Condition, History, HistoryPosition, KeyBound, LogCursor, Operation, PutContent, QueryPage,
-    ReadOptions, ReadPolicy, Scan, TransactionStep, WriteIdentity, detached,
+    KeyBound, Operation, QueryPage, ReadOptions, ReadPolicy, TransactionStep, detached,
+    first_attempt,
 };
 
 use crate::admission::Origin;
@@ -222,7 +222,7 @@ impl Dispatcher {
 
     /// The route of the first attempt, if it goes to the leader and has to wait neither for memory nor for placement.
     fn first_route(&self, operation: &Operation, execution: &mut Execution) -> Option<Arc<Route>> {
-        let needs_leader = operation.read_policy().is_none_or(|(_, policy)| policy.needs_leader());
+        let needs_leader = operation.read_options().is_none_or(|at| at.policy.needs_leader());
         if !needs_leader || !self.try_reserve_first_answer(operation, execution) {
             return None;
         }

@@ -1,6 +1,6 @@
 //! Operations on one range.
 //!
-//! Owns: their form, and the translation into requests to storage nodes. Must not know: routes, links, gRPC.
+//! Owns: what is added to a request to a storage node for each attempt. Must not know: routes, links, gRPC.
 //! Invariant: cloning an operation copies no key or value, because they are reference-counted slices.
 
 use crate::admission::Priority;
@@ -8,93 +8,39 @@ use crate::routing::KeyPosition;
 use bytes::Bytes;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_service::calls::SMALL_BYTES_MAX;
-use rangedb_types::{RangeDescriptor, RangeId, Timestamp, TransactionId};
+use rangedb_types::{Timestamp, TransactionId};
 use wire::data_request::Operation as WireOperation;
 use wire::transaction_step::Kind;
-use wire::write_condition::Predicate;
+use wire::{NodeDelete, NodeIncrement, WriteIdentity};
 
 /// Size of a request without its keys and values.
 const ENVELOPE_BYTES: usize = 96;
+/// Larger slices are not copied.
+const COPIED_BYTES_MAX: usize = 64 << 10;
 
-/// Identifies a write over all its attempts.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct WriteIdentity {
-    /// Sixteen bytes.
-    pub request_id: Bytes,
-    /// A timestamp from before the first attempt.
-    pub seen: Timestamp,
-    /// True if an earlier attempt by the caller may have been applied.
-    pub retry: bool,
-    /// True if the write is applied although an earlier attempt may have been collected.
-    pub search_kept_only: bool,
-}
-
-/// The precondition of a write.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Condition {
-    VersionIs(Timestamp),
-    Absent,
-}
-
-/// An operation whose keys lie in one range.
+/// An operation whose keys lie in one range. A request leaves out the fields that come from the identity or the
+/// options beside it.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Operation {
     Get {
         keys: Vec<Bytes>,
         at: ReadOptions,
     },
-    Put {
-        key: Bytes,
-        content: PutContent,
-        condition: Option<Condition>,
-        identity: WriteIdentity,
-    },
-    Delete {
-        key: Bytes,
-        condition: Option<Condition>,
-        identity: WriteIdentity,
-    },
-    Increment {
-        key: Bytes,
-        delta: i64,
-        /// The time to live of the key if the increment creates it. Zero: none.
-        ttl_ms: u64,
-        identity: WriteIdentity,
-    },
-    DeleteRange {
-        start: Bytes,
-        end: Bytes,
-        identity: WriteIdentity,
-    },
-    Scan(Scan),
-    CommitStatus {
-        key: Bytes,
-        request_id: Bytes,
-        seen: Timestamp,
-    },
+    Put(wire::NodePut, WriteIdentity),
+    Delete(NodeDelete, WriteIdentity),
+    Increment(NodeIncrement, WriteIdentity),
+    DeleteRange(wire::NodeDeleteRange, WriteIdentity),
+    Scan(wire::NodeScan, ReadOptions),
+    CommitStatus(wire::NodeCommitStatus),
     TransactionStep(TransactionStep),
-    History(History),
+    /// One page of the changes between two versions. The read version is the last one.
+    History(wire::NodeHistory, ReadOptions),
     Query(Box<QueryPage>),
     /// Closes a timestamp in the range at this position, for reads from followers.
     CloseTimestamp {
         position: KeyPosition,
         version: Timestamp,
     },
-}
-
-/// What a put writes.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PutContent {
-    /// `None`: the present value stays.
-    pub value: Option<Bytes>,
-    /// How long after the write the value expires. Zero: it does not.
-    pub ttl_ms: u64,
-}
-
-impl PutContent {
-    fn byte_size(&self) -> usize {
-        self.value.as_ref().map_or(0, Bytes::len)
-    }
 }
 
 /// What a read returns, and which replicas may answer it.
@@ -154,20 +100,6 @@ pub enum KeyBound {
     Excluded(Bytes),
 }
 
-/// One page of a range read.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Scan {
-    pub start: Bytes,
-    pub end: Bytes,
-    /// 0: unlimited.
-    pub limit: u64,
-    pub bytes_max: u64,
-    pub reverse: bool,
-    pub keys_only: bool,
-    pub count_only: bool,
-    pub at: ReadOptions,
-}
-
 /// One page of a query.
 #[derive(Clone, Debug, PartialEq)]
 pub struct QueryPage {
@@ -176,100 +108,70 @@ pub struct QueryPage {
     pub at: ReadOptions,
 }
 
-/// One page of the changes between two versions, in one range. The read version is the last one.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct History {
-    /// Start and exclusive end; an empty end is unbounded. Disjoint, in key order, and not empty.
-    pub spans: Vec<(Bytes, Bytes)>,
-    pub position: HistoryPosition,
-    pub previous_values: bool,
-    /// Where the search in the log can begin.
-    pub log: Option<LogCursor>,
-    pub bytes_max: u64,
-    pub at: ReadOptions,
-}
-
-/// An index of a range's log. All changes above a position were written after it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LogCursor {
-    pub range_id: RangeId,
-    /// The version of the bounds. A split or merge brings changes that the log does not tell.
-    pub bounds_version: u64,
-    pub index: u64,
-}
-
-impl LogCursor {
-    #[must_use]
-    pub fn new(range: &RangeDescriptor, index: u64) -> Self {
-        Self { range_id: range.range_id, bounds_version: range.epoch.version, index }
-    }
-
-    /// True if both belong to the same log and the same bounds.
-    #[must_use]
-    pub fn continues(&self, other: &Self) -> bool {
-        (self.range_id, self.bounds_version) == (other.range_id, other.bounds_version)
-    }
-}
-
-/// Where a history begins.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct HistoryPosition {
-    /// Changes above this version follow.
-    pub after: Timestamp,
-    /// Changes at this version from this key on follow, too.
-    pub from_key: Option<Bytes>,
-}
-
 impl Operation {
+    /// A read of the latest versions of some keys.
+    #[must_use]
+    pub fn get(keys: Vec<Bytes>) -> Self {
+        Self::Get { keys, at: ReadOptions::default() }
+    }
+
     /// The position that determines the range.
     #[must_use]
     pub fn position(&self) -> KeyPosition {
-        match self {
-            Self::Get { keys, .. } => KeyPosition::At(keys.first().cloned().unwrap_or_default()),
-            Self::TransactionStep(step) => KeyPosition::At(step.first.clone()),
-            Self::CloseTimestamp { position, .. } => position.clone(),
-            Self::Put { key, .. }
-            | Self::Delete { key, .. }
-            | Self::Increment { key, .. }
-            | Self::CommitStatus { key, .. } => KeyPosition::At(key.clone()),
-            Self::DeleteRange { start, .. } => KeyPosition::At(start.clone()),
-            Self::Scan(scan) if scan.reverse => KeyPosition::Below(scan.end.clone()),
-            Self::Scan(scan) => KeyPosition::At(scan.start.clone()),
-            Self::Query(page) => KeyPosition::At(page.wire.start.clone()),
-            Self::History(history) => {
-                let first = history.spans.first();
-                KeyPosition::At(first.map(|(start, _)| start.clone()).unwrap_or_default())
-            }
-        }
+        let first = match self {
+            Self::CloseTimestamp { position, .. } => return position.clone(),
+            Self::Scan(scan, _) if scan.reverse => return KeyPosition::Below(scan.end.clone()),
+            Self::Scan(scan, _) => Some(&scan.start),
+            Self::Get { keys, .. } => keys.first(),
+            Self::Put(..) | Self::Delete(..) | Self::Increment(..) => self.single_key(),
+            Self::DeleteRange(delete, _) => Some(&delete.start),
+            Self::CommitStatus(status) => Some(&status.key),
+            Self::TransactionStep(step) => Some(&step.first),
+            Self::History(history, _) => history.spans.first().map(|span| &span.start),
+            Self::Query(page) => Some(&page.wire.start),
+        };
+        KeyPosition::At(first.cloned().unwrap_or_default())
     }
 
     /// The key of an operation on a single key, which finds its route without a copy.
     #[must_use]
-    pub fn single_key(&self) -> Option<&[u8]> {
+    pub fn single_key(&self) -> Option<&Bytes> {
         match self {
-            Self::Get { keys, .. } if keys.len() == 1 => Some(&keys[0][..]),
-            Self::Put { key, .. } | Self::Delete { key, .. } | Self::Increment { key, .. } => {
-                Some(&key[..])
-            }
+            Self::Get { keys, .. } if keys.len() == 1 => keys.first(),
+            Self::Put(put, _) => Some(&put.key),
+            Self::Delete(delete, _) => Some(&delete.key),
+            Self::Increment(increment, _) => Some(&increment.key),
             _ => None,
         }
     }
 
-    /// The write's identity; `None` for reads.
+    /// The identity of a write outside of transactions.
     #[must_use]
     pub const fn identity(&self) -> Option<&WriteIdentity> {
         match self {
-            Self::Put { identity, .. }
-            | Self::Delete { identity, .. }
-            | Self::Increment { identity, .. }
-            | Self::DeleteRange { identity, .. } => Some(identity),
-            Self::Get { .. }
-            | Self::Scan(_)
-            | Self::CommitStatus { .. }
-            | Self::TransactionStep(_)
-            | Self::History(_)
-            | Self::Query(_)
-            | Self::CloseTimestamp { .. } => None,
+            Self::Put(_, identity)
+            | Self::Delete(_, identity)
+            | Self::Increment(_, identity)
+            | Self::DeleteRange(_, identity) => Some(identity),
+            _ => None,
+        }
+    }
+
+    /// The options of a read; `None` for other operations.
+    #[must_use]
+    pub const fn read_options(&self) -> Option<&ReadOptions> {
+        match self {
+            Self::Get { at, .. } | Self::Scan(_, at) | Self::History(_, at) => Some(at),
+            Self::Query(page) => Some(&page.at),
+            _ => None,
+        }
+    }
+
+    pub const fn read_options_mut(&mut self) -> Option<&mut ReadOptions> {
+        match self {
+            Self::Get { at, .. } | Self::Scan(_, at) | Self::History(_, at) => Some(at),
+            Self::Query(page) => Some(&mut page.at),
+            _ => None,
         }
     }
 
@@ -294,15 +196,13 @@ impl Operation {
             + match self {
                 Self::Get { keys, .. } => keys.iter().map(Bytes::len).sum(),
                 Self::TransactionStep(step) => step.kind.encoded_len(),
-                Self::Put { key, content, .. } => key.len() + content.byte_size(),
-                Self::Delete { key, .. }
-                | Self::Increment { key, .. }
-                | Self::CommitStatus { key, .. } => key.len(),
-                Self::DeleteRange { start, end, .. } => start.len() + end.len(),
-                Self::Scan(scan) => scan.start.len() + scan.end.len(),
-                Self::History(history) => {
-                    history.spans.iter().map(|(start, end)| start.len() + end.len()).sum()
-                }
+                Self::Put(put, _) => put.key.len() + put.value.len(),
+                Self::Delete(delete, _) => delete.key.len(),
+                Self::Increment(increment, _) => increment.key.len(),
+                Self::CommitStatus(status) => status.key.len(),
+                Self::DeleteRange(delete, _) => delete.start.len() + delete.end.len(),
+                Self::Scan(scan, _) => scan.start.len() + scan.end.len(),
+                Self::History(history, _) => prost::Message::encoded_len(history),
                 Self::Query(page) => prost::Message::encoded_len(&page.wire),
                 Self::CloseTimestamp { .. } => 0,
             }
@@ -314,7 +214,7 @@ impl Operation {
     pub const fn answer_bytes(&self) -> u64 {
         match self {
             Self::Get { .. } => SMALL_BYTES_MAX,
-            Self::Scan(scan) => scan.bytes_max,
+            Self::Scan(scan, _) => scan.bytes_max,
             Self::Query(page) => page.wire.bytes_max,
             // The caller has its own limit for the changes that it holds.
             _ => 0,
@@ -324,97 +224,70 @@ impl Operation {
     /// The request for storage nodes. `repeated`: an earlier attempt by this gateway may have been applied.
     #[must_use]
     pub fn to_wire(&self, repeated: bool) -> WireOperation {
+        let sent = |of: WriteIdentity| Some(WriteIdentity { retry: of.retry || repeated, ..of });
+        let at = self.read_options();
+        let (read_version, reader) = at.map_or((0, 0), |at| (at.version.0, at.reader.0));
+        let bypass = |at: ReadOptions| at.bypass.into_iter().map(Into::into).collect();
         match self.clone() {
-            Self::Get { keys, at } => WireOperation::Get(wire::NodeGet {
-                keys,
-                read_version: at.version.0,
-                bypass: at.bypass.into_iter().map(Into::into).collect(),
-                reader: at.reader.0,
-                independent: at.independent,
+            Self::Get { keys, at } => {
+                let (independent, bypass) = (at.independent, bypass(at));
+                WireOperation::Get(wire::NodeGet {
+                    keys,
+                    read_version,
+                    bypass,
+                    reader,
+                    independent,
+                })
+            }
+            Self::Put(put, of) => WireOperation::Put(wire::NodePut { identity: sent(of), ..put }),
+            Self::Delete(it, of) => WireOperation::Delete(NodeDelete { identity: sent(of), ..it }),
+            Self::Increment(increment, of) => {
+                WireOperation::Increment(NodeIncrement { identity: sent(of), ..increment })
+            }
+            Self::DeleteRange(delete, of) => {
+                WireOperation::DeleteRange(wire::NodeDeleteRange { identity: sent(of), ..delete })
+            }
+            Self::Scan(scan, at) => {
+                let (background, bypass) = (at.background, bypass(at));
+                WireOperation::Scan(wire::NodeScan {
+                    read_version,
+                    bypass,
+                    reader,
+                    background,
+                    ..scan
+                })
+            }
+            Self::History(page, at) => WireOperation::History(wire::NodeHistory {
+                read_version,
+                bypass: bypass(at),
+                ..page
             }),
+            Self::Query(page) => {
+                let bypass = bypass(page.at);
+                WireOperation::Query(wire::NodeQuery { read_version, bypass, ..page.wire })
+            }
+            Self::CommitStatus(status) => WireOperation::CommitStatus(status),
             Self::TransactionStep(step) => {
                 WireOperation::TransactionStep(wire::TransactionStep { kind: Some(step.kind) })
             }
-            Self::Put { key, content, condition, identity } => WireOperation::Put(wire::NodePut {
-                key,
-                keep_value: content.value.is_none(),
-                value: content.value.unwrap_or_default(),
-                ttl_ms: content.ttl_ms,
-                condition: condition.map(Into::into),
-                identity: Some(identity.into_wire(repeated)),
-            }),
-            Self::History(history) => WireOperation::History(history.into_wire()),
-            Self::Query(page) => WireOperation::Query(page.into_wire()),
-            Self::Delete { key, condition, identity } => WireOperation::Delete(wire::NodeDelete {
-                key,
-                condition: condition.map(Into::into),
-                identity: Some(identity.into_wire(repeated)),
-            }),
-            Self::Increment { key, delta, ttl_ms, identity } => {
-                let identity = Some(identity.into_wire(repeated));
-                WireOperation::Increment(wire::NodeIncrement { key, delta, identity, ttl_ms })
-            }
-            Self::DeleteRange { start, end, identity } => {
-                WireOperation::DeleteRange(wire::NodeDeleteRange {
-                    start,
-                    end,
-                    identity: Some(identity.into_wire(repeated)),
-                })
-            }
-            Self::Scan(scan) => WireOperation::Scan(wire::NodeScan {
-                start: scan.start,
-                end: scan.end,
-                limit: scan.limit,
-                bytes_max: scan.bytes_max,
-                reverse: scan.reverse,
-                keys_only: scan.keys_only,
-                count_only: scan.count_only,
-                read_version: scan.at.version.0,
-                bypass: scan.at.bypass.into_iter().map(Into::into).collect(),
-                reader: scan.at.reader.0,
-                background: scan.at.background,
-            }),
             Self::CloseTimestamp { version, .. } => {
                 WireOperation::CloseTimestamp(wire::NodeCloseTimestamp { version: version.0 })
             }
-            Self::CommitStatus { key, request_id, seen } => {
-                WireOperation::CommitStatus(wire::NodeCommitStatus {
-                    key,
-                    request_id,
-                    seen_version: seen.0,
-                })
-            }
         }
     }
-}
 
-impl QueryPage {
-    fn into_wire(self) -> wire::NodeQuery {
-        let bypass = self.at.bypass.into_iter().map(Into::into).collect();
-        wire::NodeQuery { read_version: self.at.version.0, bypass, ..self.wire }
+    /// Detaches the operation from the message in which it was received.
+    pub fn detach(&mut self) {
+        let parts = match self {
+            Self::Get { keys, .. } => keys.iter_mut().collect(),
+            Self::Put(put, of) => vec![&mut put.key, &mut put.value, &mut of.request_id],
+            Self::Delete(delete, of) => vec![&mut delete.key, &mut of.request_id],
+            Self::Increment(increment, of) => vec![&mut increment.key, &mut of.request_id],
+            _ => Vec::new(),
+        };
+        parts.into_iter().for_each(|bytes| *bytes = detached(bytes));
     }
 }
-
-impl History {
-    fn into_wire(self) -> wire::NodeHistory {
-        let spans = self.spans.into_iter();
-        wire::NodeHistory {
-            spans: spans.map(|(start, end)| wire::transaction_step::Span { start, end }).collect(),
-            after_version: self.position.after.0,
-            from_key: self.position.from_key,
-            read_version: self.at.version.0,
-            bypass: self.at.bypass.into_iter().map(Into::into).collect(),
-            previous_values: self.previous_values,
-            log_index: self.log.map_or(0, |log| log.index),
-            log_range_id: self.log.map_or(0, |log| log.range_id.get()),
-            log_epoch_version: self.log.map_or(0, |log| log.bounds_version),
-            bytes_max: self.bytes_max,
-        }
-    }
-}
-
-/// Larger slices are not copied.
-const COPIED_BYTES_MAX: usize = 64 << 10;
 
 /// Copies small slices, so that they do not keep the whole received message in memory.
 #[must_use]
@@ -422,139 +295,8 @@ pub fn detached(bytes: &Bytes) -> Bytes {
     if bytes.len() > COPIED_BYTES_MAX { bytes.clone() } else { Bytes::copy_from_slice(bytes) }
 }
 
-impl Operation {
-    /// Detaches the operation from the message in which it was received.
-    #[must_use]
-    pub fn detached(self) -> Self {
-        match self {
-            Self::Get { keys, at } => Self::Get { keys: keys.iter().map(detached).collect(), at },
-            Self::Put { key, content, condition, identity } => {
-                let value = content.value.as_ref().map(detached);
-                let (key, content) = (detached(&key), PutContent { value, ..content });
-                Self::Put { key, content, condition, identity: identity.detached() }
-            }
-            Self::Delete { key, condition, identity } => {
-                Self::Delete { key: detached(&key), condition, identity: identity.detached() }
-            }
-            Self::Increment { key, delta, ttl_ms, identity } => {
-                let (key, identity) = (detached(&key), identity.detached());
-                Self::Increment { key, delta, ttl_ms, identity }
-            }
-            other => other,
-        }
-    }
-
-    /// A read of the latest versions of some keys.
-    #[must_use]
-    pub fn get(keys: Vec<Bytes>) -> Self {
-        Self::Get { keys, at: ReadOptions::default() }
-    }
-
-    /// The version of a read, and which replicas may answer it.
-    #[must_use]
-    pub const fn read_policy(&self) -> Option<(Timestamp, ReadPolicy)> {
-        match self {
-            Self::Get { at, .. } => Some((at.version, at.policy)),
-            Self::Scan(scan) => Some((scan.at.version, scan.at.policy)),
-            Self::History(history) => Some((history.at.version, history.at.policy)),
-            Self::Query(page) => Some((page.at.version, page.at.policy)),
-            _ => None,
-        }
-    }
-
-    /// The options of a read; `None` for other operations.
-    pub const fn read_options_mut(&mut self) -> Option<&mut ReadOptions> {
-        match self {
-            Self::Get { at, .. } => Some(at),
-            Self::Scan(scan) => Some(&mut scan.at),
-            Self::History(history) => Some(&mut history.at),
-            Self::Query(page) => Some(&mut page.at),
-            _ => None,
-        }
-    }
-}
-
-impl WriteIdentity {
-    /// The identity of a first attempt.
-    #[must_use]
-    pub const fn first(request_id: Bytes, seen: Timestamp) -> Self {
-        Self { request_id, seen, retry: false, search_kept_only: false }
-    }
-
-    fn detached(self) -> Self {
-        Self { request_id: detached(&self.request_id), ..self }
-    }
-
-    /// `repeated`: this gateway has sent the write before.
-    #[must_use]
-    pub fn into_wire(self, repeated: bool) -> wire::WriteIdentity {
-        wire::WriteIdentity {
-            request_id: self.request_id,
-            seen_version: self.seen.0,
-            retry: self.retry || repeated,
-            search_kept_only: self.search_kept_only,
-        }
-    }
-}
-
-impl From<Condition> for wire::WriteCondition {
-    fn from(condition: Condition) -> Self {
-        let predicate = match condition {
-            Condition::VersionIs(version) => Predicate::VersionIs(version.0),
-            Condition::Absent => Predicate::Absent(true),
-        };
-        Self { predicate: Some(predicate) }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_retried_write_keeps_its_id_and_is_marked() {
-        let identity = WriteIdentity::first(Bytes::from_static(&[7; 16]), Timestamp(5));
-        let put = Operation::Put {
-            key: Bytes::from_static(b"k"),
-            content: PutContent { value: Some(Bytes::from_static(b"v")), ttl_ms: 0 },
-            condition: Some(Condition::Absent),
-            identity,
-        };
-        let WireOperation::Put(first) = put.to_wire(false) else { panic!("a put") };
-        let WireOperation::Put(second) = put.to_wire(true) else { panic!("a put") };
-        let (first, second) = (first.identity.unwrap(), second.identity.unwrap());
-        assert_eq!(first.request_id, second.request_id);
-        assert_eq!((first.retry, second.retry), (false, true));
-        assert_eq!(second.seen_version, 5);
-    }
-
-    #[test]
-    fn steps_that_release_locks_have_priority() {
-        let step = |kind| {
-            let key = Bytes::from_static(b"k");
-            let step = TransactionStep { first: key.clone(), upper: KeyBound::Included(key), kind };
-            Operation::TransactionStep(step).priority(Priority::Batch)
-        };
-        assert_eq!(step(Kind::Rollback(Default::default())), Priority::System);
-        assert_eq!(step(Kind::Prewrite(Default::default())), Priority::Normal);
-        assert_eq!(step(Kind::OnePhaseCommit(Default::default())), Priority::Batch);
-        assert_eq!(Operation::get(Vec::new()).priority(Priority::Normal), Priority::Normal);
-    }
-
-    #[test]
-    fn reverse_scans_are_routed_by_their_end() {
-        let scan = Scan {
-            start: Bytes::from_static(b"a"),
-            end: Bytes::from_static(b"m"),
-            limit: 0,
-            bytes_max: 1,
-            reverse: true,
-            keys_only: false,
-            count_only: false,
-            at: ReadOptions::default(),
-        };
-        assert_eq!(Operation::Scan(scan.clone()).position(), KeyPosition::Below(scan.end.clone()));
-        let forward = Scan { reverse: false, ..scan };
-        assert_eq!(Operation::Scan(forward).position(), KeyPosition::At(Bytes::from_static(b"a")));
-    }
+/// The identity of the first attempt of a write. `seen` is a timestamp from before it.
+#[must_use]
+pub const fn first_attempt(request_id: Bytes, seen: Timestamp) -> WriteIdentity {
+    WriteIdentity { request_id, seen_version: seen.0, retry: false, search_kept_only: false }
 }

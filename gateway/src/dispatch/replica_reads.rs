@@ -2,7 +2,7 @@
 //!
 //! Owns: the choice of replicas, and the fallback to the leader. Must not know: how replicas close timestamps.
 
-use super::operation::{Operation, ReadPolicy};
+use super::operation::{Operation, ReadOptions, ReadPolicy};
 use super::request::{attempt_span, out_of_range};
 use super::{Dispatcher, Execution};
 use crate::nodes::RequestOutcome;
@@ -25,11 +25,8 @@ impl Dispatcher {
         operation: &Operation,
         execution: &mut Execution,
     ) -> Option<(Answer, Arc<Route>)> {
-        let (version, policy) = operation.read_policy()?;
-        if policy.needs_leader() {
-            return None;
-        }
-        let answered = Box::pin(self.try_replicas(operation, version, policy, execution)).await;
+        let at = operation.read_options().filter(|at| !at.policy.needs_leader())?;
+        let answered = Box::pin(self.try_replicas(operation, at, execution)).await;
         let answered_by = if answered.is_some() { "replica" } else { "leader" };
         self.metrics.replica_reads.with_label_values(&[answered_by]).inc();
         answered
@@ -38,8 +35,7 @@ impl Dispatcher {
     async fn try_replicas(
         &self,
         operation: &Operation,
-        version: Timestamp,
-        policy: ReadPolicy,
+        at: &ReadOptions,
         execution: &mut Execution,
     ) -> Option<(Answer, Arc<Route>)> {
         let deadline = execution.deadline;
@@ -47,12 +43,10 @@ impl Dispatcher {
         if out_of_range(operation, &route).is_some() {
             return None;
         }
-        let index = match policy {
-            ReadPolicy::FollowerRead => {
-                self.close_timestamp(operation, &route, version, deadline).await?
-            }
-            ReadPolicy::Leader | ReadPolicy::LeaderAtSnapshot | ReadPolicy::StaleRead => 0,
-        };
+        let mut index = 0;
+        if at.policy == ReadPolicy::FollowerRead {
+            index = self.close_timestamp(operation, &route, at.version, deadline).await?;
+        }
         for node in route.followers().into_iter().take(REPLICAS_ASKED_MAX) {
             let mut answered = self.ask_replica(operation, &route, node, index, execution).await;
             // If the memory is not available immediately, the read goes to the leader, which can wait for it.

@@ -5,7 +5,7 @@
 use super::{Dispatcher, Execution, KeyBound, Operation};
 use crate::errors::Failure;
 use crate::nodes::Submission;
-use crate::routing::Route;
+use crate::routing::{Route, reaches};
 use bytes::Bytes;
 use rangedb_proto::internal::v1::DataRequest;
 use rangedb_proto::internal::v1::data_request::Operation as WireOperation;
@@ -30,7 +30,7 @@ fn limit_to_range(first: &mut Bytes, bound: &mut Bytes, route: &Route) {
     if first[..] < start[..] {
         *first = Bytes::copy_from_slice(start);
     }
-    if !end.is_empty() && (bound.is_empty() || bound[..] > end[..]) {
+    if !reaches(end, bound) {
         *bound = Bytes::copy_from_slice(end);
     }
 }
@@ -75,14 +75,11 @@ pub(super) fn attempt_span(route: &Route, node: NodeId) -> TraceSpan {
 /// The failure of an operation that exceeds its range; its caller divides it at the range's end.
 pub(super) fn out_of_range(operation: &Operation, route: &Route) -> Option<Failure> {
     let range_end = &route.descriptor.span.end;
-    let reaches = |end: &Bytes| {
-        range_end.is_empty() || (!end.is_empty() && end.as_ref() <= range_end.as_slice())
-    };
     let inside = match operation {
-        Operation::DeleteRange { end, .. } => reaches(end),
+        Operation::DeleteRange(delete, _) => reaches(range_end, &delete.end),
         Operation::TransactionStep(step) => match &step.upper {
             KeyBound::Included(last) => route.descriptor.span.contains(last),
-            KeyBound::Excluded(end) => reaches(end),
+            KeyBound::Excluded(end) => reaches(range_end, end),
         },
         _ => true,
     };
@@ -91,8 +88,9 @@ pub(super) fn out_of_range(operation: &Operation, route: &Route) -> Option<Failu
 
 #[cfg(test)]
 mod tests {
-    use super::super::operation::{ReadOptions, Scan, WriteIdentity};
+    use super::super::operation::{ReadOptions, first_attempt};
     use super::*;
+    use rangedb_proto::internal::v1::{NodeDeleteRange, NodeScan};
     use rangedb_types::{Epoch, RangeDescriptor, RangeId, Timestamp};
 
     /// A route to the range from `m` to `t`.
@@ -104,10 +102,9 @@ mod tests {
 
     #[test]
     fn a_range_deletion_that_exceeds_its_range_must_be_divided() {
-        let delete = |end: &'static str| Operation::DeleteRange {
-            start: "n".into(),
-            end: end.into(),
-            identity: WriteIdentity::first(Bytes::new(), Timestamp(1)),
+        let delete = |end: &'static str| {
+            let delete = NodeDeleteRange { start: "n".into(), end: end.into(), identity: None };
+            Operation::DeleteRange(delete, first_attempt(Bytes::new(), Timestamp(1)))
         };
         let route = route();
         assert_eq!(out_of_range(&delete("t"), &route), None);
@@ -118,23 +115,16 @@ mod tests {
     #[test]
     fn a_scan_is_limited_to_the_range_of_its_route() {
         let route = route();
-        let scan = Scan {
-            start: Bytes::from_static(b"a"),
-            end: Bytes::new(),
-            limit: 0,
-            bytes_max: 1,
-            reverse: true,
-            keys_only: false,
-            count_only: false,
-            at: ReadOptions::default(),
-        };
-        let cut = |scan: Scan| match operation_in_range(&Operation::Scan(scan), &route, false) {
+        let scan =
+            NodeScan { start: "a".into(), bytes_max: 1, reverse: true, ..NodeScan::default() };
+        let read = |scan| Operation::Scan(scan, ReadOptions::default());
+        let cut = |scan: NodeScan| match operation_in_range(&read(scan), &route, false) {
             WireOperation::Scan(scan) => (scan.start, scan.end),
             other => panic!("{other:?}"),
         };
         let bytes = |text: &'static str| Bytes::from_static(text.as_bytes());
         assert_eq!(cut(scan.clone()), (bytes("m"), bytes("t")));
-        let within = Scan { start: bytes("n"), end: bytes("o"), ..scan };
+        let within = NodeScan { start: bytes("n"), end: bytes("o"), ..scan };
         assert_eq!(cut(within), (bytes("n"), bytes("o")));
     }
 }

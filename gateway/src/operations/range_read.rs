@@ -6,14 +6,13 @@
 
 use super::kept_version::NewerVersions;
 use crate::admission::Origin;
-use crate::dispatch::{Dispatcher, Execution, Operation, ReadOptions, ReadPolicy, Scan};
+use crate::dispatch::{Dispatcher, Execution, Operation, ReadOptions, ReadPolicy};
 use crate::errors::Failure;
-use crate::nodes::CallerId;
-use crate::routing::KeyPosition;
+use crate::routing::{KeyPosition, reaches};
 use bytes::Bytes;
 use futures::stream::{FuturesOrdered, StreamExt as _};
 use rangedb_proto::internal::v1::data_response::Result as Answer;
-use rangedb_proto::internal::v1::{NodeEntry, NodeScanResult};
+use rangedb_proto::internal::v1::{NodeEntry, NodeScan, NodeScanResult};
 use rangedb_service::calls::{CallReservation, SMALL_BYTES_MAX};
 use rangedb_types::{RangeDescriptor, Timestamp};
 use std::sync::Arc;
@@ -83,14 +82,8 @@ pub struct RangeReader {
     /// The span still to read: its start advances, or its end in a reverse read.
     remaining: RangeQuery,
     page_deadline: PageDeadline,
-    version: Timestamp,
-    policy: ReadPolicy,
-    /// See [`ReadOptions::reader`].
-    reader: Timestamp,
-    /// See [`ReadOptions::accepts_newer`].
-    accepts_newer: bool,
-    /// See [`ReadOptions::background`].
-    background: bool,
+    /// Its version is zero until the first page has one.
+    at: ReadOptions,
     finished: bool,
     sent_any: bool,
     counted: u64,
@@ -107,7 +100,6 @@ impl RangeReader {
         at: ReadOptions,
         page_deadline: PageDeadline,
     ) -> Self {
-        let ReadOptions { version, policy, reader, accepts_newer, background, .. } = at;
         let entries = query.limit.filter(|limit| *limit <= SMALL_LIMIT_MAX && !query.keys_only);
         let first_page_bytes = FIRST_PAGE_BYTES.max(entries.unwrap_or(0) * ENTRY_BYTES);
         let next_page_bytes = first_page_bytes.min(query.page_bytes);
@@ -115,11 +107,7 @@ impl RangeReader {
             dispatcher,
             remaining: query,
             page_deadline,
-            version,
-            policy,
-            reader,
-            accepts_newer,
-            background,
+            at,
             finished: false,
             sent_any: false,
             counted: 0,
@@ -143,19 +131,20 @@ impl RangeReader {
         let (unread, mut versions) = (self.clone(), NewerVersions::new(true));
         loop {
             let failure = match self.next_page().await {
-                Ok(page) if self.accepts_newer && self.policy == ReadPolicy::StaleRead => {
+                Ok(page) if self.at.accepts_newer && self.at.policy == ReadPolicy::StaleRead => {
                     match Box::pin(self.clone().check_kept()).await {
                         Err(failure @ Failure::VersionTooOld { .. }) => failure,
                         // The read may end before a range that does not answer.
                         _ => return Ok(page),
                     }
                 }
-                Err(failure) if self.accepts_newer => failure,
+                Err(failure) if self.at.accepts_newer => failure,
                 page => return page,
             };
             let deadline = self.page_deadline.deadline();
             let version = versions.after(&self.dispatcher, failure, deadline).await?;
-            *self = Self { version, ..unread.clone() };
+            self.clone_from(&unread);
+            self.at.version = version;
         }
     }
 
@@ -186,17 +175,17 @@ impl RangeReader {
         if self.remaining.count_only && !self.finished {
             Box::pin(self.count_ranges()).await?;
             let page =
-                RangePage { entries: Vec::new(), count: self.counted, version: self.version };
+                RangePage { entries: Vec::new(), count: self.counted, version: self.at.version };
             return Ok(Some((page, CallReservation::default())));
         }
         while !self.finished {
             let deadline = self.page_deadline.deadline();
             let (page, range, reservation) = self.read(deadline).await?;
-            self.version = self.version.max(Timestamp(page.read_version));
+            self.at.version = self.at.version.max(Timestamp(page.read_version));
             let entries = self.advance(page, &range);
             if !entries.is_empty() || (self.finished && !self.sent_any) {
                 self.sent_any = true;
-                let page = RangePage { entries, count: 0, version: self.version };
+                let page = RangePage { entries, count: 0, version: self.at.version };
                 return Ok(Some((page, reservation)));
             }
         }
@@ -206,14 +195,11 @@ impl RangeReader {
     /// Counts the remaining span, several ranges at a time. After a failure, the ranges before it stay counted.
     async fn count_ranges(&mut self) -> Result<(), Failure> {
         self.remaining.reverse = false;
-        if self.reader.is_zero() {
+        if self.at.reader.is_zero() {
             // The answers have no entries, so they need no place among the large ones.
             self.remaining.page_bytes = self.next_page_bytes;
         }
-        let deadline = self.page_deadline.deadline();
-        if self.version.is_zero() && !self.is_in_one_range(deadline).await {
-            self.version = self.dispatcher.timestamp(deadline).await?;
-        }
+        self.choose_version(self.page_deadline.deadline()).await?;
         let (mut counting, mut next) = (FuturesOrdered::new(), Some(self.remaining.start.clone()));
         loop {
             while counting.len() < CONCURRENT_COUNTS_MAX
@@ -221,7 +207,7 @@ impl RangeReader {
             {
                 let mut part = Self { counted: 0, ..self.clone() };
                 // Only a version that is known can be shared. Without a route, the read itself reports the failure.
-                if !self.version.is_zero() {
+                if !self.at.version.is_zero() {
                     let position = KeyPosition::At(start.clone());
                     let end = self.dispatcher.range_end(&position, self.page_deadline.deadline());
                     next = end.await.ok().filter(|end| !reaches(end, &self.remaining.end));
@@ -235,7 +221,7 @@ impl RangeReader {
                 return Ok(());
             };
             self.counted += part.counted;
-            self.version = part.version;
+            self.at.version = part.at.version;
             self.remaining.start = part.remaining.end;
         }
     }
@@ -244,7 +230,7 @@ impl RangeReader {
     async fn count_pages(mut self) -> Result<Self, Failure> {
         while !self.finished {
             let (page, range, _) = self.read(self.page_deadline.deadline()).await?;
-            self.version = self.version.max(Timestamp(page.read_version));
+            self.at.version = self.at.version.max(Timestamp(page.read_version));
             self.counted += page.count;
             self.advance(page, &range);
         }
@@ -256,54 +242,40 @@ impl RangeReader {
         &mut self,
         deadline: Instant,
     ) -> Result<(NodeScanResult, RangeDescriptor, CallReservation), Failure> {
-        if self.version.is_zero() && !self.is_in_one_range(deadline).await {
-            self.version = self.dispatcher.timestamp(deadline).await?;
-        }
-        let remaining = &self.remaining;
-        let scan = Scan {
-            start: remaining.start.clone(),
-            end: remaining.end.clone(),
-            limit: remaining.limit.unwrap_or(0),
-            bytes_max: self.next_page_bytes,
-            reverse: remaining.reverse,
-            keys_only: remaining.keys_only,
-            count_only: remaining.count_only,
-            at: ReadOptions {
-                version: self.version,
-                policy: self.policy,
-                reader: self.reader,
-                background: self.background,
-                ..ReadOptions::default()
-            },
-        };
-        let mut execution = Execution::new(Instant::now(), deadline, false);
-        execution.priority = self.origin.priority;
-        execution.caller = CallerId::Call(self.origin.caller);
-        let answered = self.dispatcher.execute(&Operation::Scan(scan), execution).await?;
+        self.choose_version(deadline).await?;
+        let RangeQuery { start, end, reverse, keys_only, count_only, .. } = self.remaining.clone();
+        let (limit, bytes_max) = (self.remaining.limit.unwrap_or(0), self.next_page_bytes);
+        let scan = NodeScan { start, end, limit, bytes_max, ..NodeScan::default() };
+        let scan =
+            Operation::Scan(NodeScan { reverse, keys_only, count_only, ..scan }, self.at.clone());
+        let execution = Execution::new(Instant::now(), deadline, false).of(self.origin);
+        let answered = self.dispatcher.execute(&scan, execution).await?;
         let descriptor = answered.route.descriptor.clone();
         let Answer::Scan(page) = answered.answer else { return Err(Failure::unexpected_answer()) };
-        if self.version.is_zero() && !covers(&descriptor, &self.remaining) {
+        if self.at.version.is_zero() && !covers(&descriptor, &self.remaining) {
             // The range was split after its route was found. The page's version was chosen by this range alone, so
             // the page is read again at a version from the oracle.
-            self.version = self.dispatcher.timestamp(deadline).await?;
+            self.at.version = self.dispatcher.timestamp(deadline).await?;
             return Box::pin(self.read(deadline)).await;
         }
         self.next_page_bytes = (self.next_page_bytes * PAGE_GROWTH).min(self.remaining.page_bytes);
         Ok((page, descriptor, answered.reservation))
     }
 
-    /// True if the remaining span lies in one range, according to the cached route. If there is no route, the read
-    /// itself reports the failure.
-    async fn is_in_one_range(&self, deadline: Instant) -> bool {
-        let position = if self.remaining.reverse {
-            KeyPosition::Below(self.remaining.end.clone())
-        } else {
-            KeyPosition::At(self.remaining.start.clone())
-        };
-        match self.dispatcher.routes.find(&position, deadline).await {
-            Ok(route) => covers(&route.descriptor, &self.remaining),
-            Err(_) => false,
+    /// Fetches the version of a read that has none, unless the cached route has the remaining span in one range, which
+    /// then chooses it. If there is no route, the read itself reports the failure.
+    async fn choose_version(&mut self, deadline: Instant) -> Result<(), Failure> {
+        if !self.at.version.is_zero() {
+            return Ok(());
         }
+        let RangeQuery { start, end, reverse, .. } = &self.remaining;
+        let position =
+            if *reverse { KeyPosition::Below(end.clone()) } else { KeyPosition::At(start.clone()) };
+        let route = self.dispatcher.routes.find(&position, deadline).await;
+        if !route.is_ok_and(|route| covers(&route.descriptor, &self.remaining)) {
+            self.at.version = self.dispatcher.timestamp(deadline).await?;
+        }
+        Ok(())
     }
 
     /// Advances past the page, and returns its entries.
@@ -314,32 +286,21 @@ impl RangeReader {
             self.finished |= *limit == 0;
         }
         let remaining = &mut self.remaining;
-        if remaining.reverse {
-            match page.resume {
-                Some(resume) => remaining.end = resume,
-                None => {
-                    self.finished |= range.span.start.as_slice() <= remaining.start.as_ref();
-                    remaining.end = Bytes::copy_from_slice(&range.span.start);
-                }
+        match (page.resume, remaining.reverse) {
+            (Some(resume), true) => remaining.end = resume,
+            (Some(resume), false) => remaining.start = resume,
+            (None, true) => {
+                self.finished |= range.span.start.as_slice() <= remaining.start.as_ref();
+                remaining.end = Bytes::copy_from_slice(&range.span.start);
             }
-        } else {
-            match page.resume {
-                Some(resume) => remaining.start = resume,
-                None => {
-                    self.finished |= reaches(&range.span.end, &remaining.end);
-                    remaining.start = Bytes::copy_from_slice(&range.span.end);
-                }
+            (None, false) => {
+                self.finished |= reaches(&range.span.end, &remaining.end);
+                remaining.start = Bytes::copy_from_slice(&range.span.end);
             }
         }
-        let empty = !remaining.end.is_empty() && remaining.start >= remaining.end;
-        self.finished |= empty;
+        self.finished |= !remaining.end.is_empty() && remaining.start >= remaining.end;
         entries
     }
-}
-
-/// True if the exclusive bound `range_end` is at or after `end`; empty is unbounded.
-pub(super) fn reaches(range_end: &[u8], end: &[u8]) -> bool {
-    range_end.is_empty() || (!end.is_empty() && end <= range_end)
 }
 
 fn covers(range: &RangeDescriptor, remaining: &RangeQuery) -> bool {

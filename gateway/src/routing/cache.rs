@@ -5,7 +5,7 @@
 //! and merges raise it above that of every range involved, so of two different ranges that overlap, the one with the
 //! larger version is newer.)
 
-use super::position::KeyPosition;
+use super::position::{KeyPosition, reaches};
 use super::route::Route;
 use rangedb_types::{NodeId, RangeDescriptor, Span};
 use std::collections::BTreeMap;
@@ -59,10 +59,7 @@ impl RouteCache {
     }
 
     fn below(&self, end: &[u8]) -> Option<&Arc<Route>> {
-        let route = self.backwards(before(end)).next()?;
-        let known_end = &route.descriptor.span.end;
-        let reaches = known_end.is_empty() || (!end.is_empty() && end <= known_end.as_slice());
-        reaches.then_some(route)
+        self.backwards(before(end)).next().filter(|route| reaches(&route.descriptor.span.end, end))
     }
 
     /// The route of a range.

@@ -11,7 +11,7 @@ mod route;
 #[cfg(test)]
 mod tests;
 
-pub use position::KeyPosition;
+pub use position::{KeyPosition, reaches};
 pub use route::Route;
 
 use crate::metrics::Metrics;

@@ -10,3 +10,9 @@ pub enum KeyPosition {
     /// The range that contains the keys just below this bound; empty: the last range.
     Below(Bytes),
 }
+
+/// True if the exclusive bound `range_end` is at or after `end`; empty is unbounded.
+#[must_use]
+pub fn reaches(range_end: &[u8], end: &[u8]) -> bool {
+    range_end.is_empty() || (!end.is_empty() && end <= range_end)
+}

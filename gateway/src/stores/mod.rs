@@ -9,7 +9,7 @@ pub mod registry;
 
 use crate::auth::Auth;
 use crate::backoff::Backoff;
-use crate::dispatch::{Dispatcher, ReadOptions, WriteIdentity};
+use crate::dispatch::{Dispatcher, ReadOptions, first_attempt};
 use crate::errors::Failure;
 use crate::operations::{PageDeadline, RangeQuery, RangeReader};
 use crate::transaction::{ReadSet, Write, WriteOp, commit_aligned, delete_range};
@@ -233,7 +233,7 @@ impl Stores {
 
     async fn delete_keys(&self, prefix: &[u8], deadline: Instant) -> Result<(), Failure> {
         let request_id = Bytes::copy_from_slice(&SystemRandom.next_id().to_be_bytes());
-        let identity = WriteIdentity::first(request_id, self.dispatcher.timestamp(deadline).await?);
+        let identity = first_attempt(request_id, self.dispatcher.timestamp(deadline).await?);
         let Span { start, end } = Span::of_prefix(prefix);
         delete_range(&self.dispatcher, start.into(), end.into(), identity, deadline).await.map(drop)
     }

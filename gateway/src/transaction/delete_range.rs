@@ -5,11 +5,12 @@
 
 use super::commit::delete_span;
 use crate::backoff::Backoff;
-use crate::dispatch::{AttemptFailures, Dispatcher, Execution, Operation, WriteIdentity};
+use crate::dispatch::{AttemptFailures, Dispatcher, Execution, Operation};
 use crate::errors::Failure;
-use crate::routing::KeyPosition;
+use crate::routing::{KeyPosition, reaches};
 use bytes::Bytes;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
+use rangedb_proto::internal::v1::{NodeDeleteRange, WriteIdentity};
 use rangedb_types::Timestamp;
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,7 +40,7 @@ pub async fn delete_range(
             Ok(range_end) => range_end,
             Err(failure) => return Err(final_failure(identity, failures.add(began, failure))),
         };
-        let is_in_one = range_end.is_empty() || (!end.is_empty() && end <= range_end);
+        let is_in_one = reaches(&range_end, &end);
         let span = (start.clone(), end.clone());
         let deleted = if is_in_one {
             delete_in_one(dispatcher, span, identity.clone(), deadline).await
@@ -74,7 +75,7 @@ pub async fn delete_range(
 /// The failure to report after the last attempt: it does not tell what became of earlier ones.
 fn final_failure(identity: WriteIdentity, failure: Failure) -> Failure {
     if identity.retry && !matches!(failure, Failure::Fenced { .. }) {
-        return Failure::OutcomeUnknown { request_id: identity.request_id, seen: identity.seen };
+        return Failure::outcome_unknown(identity);
     }
     failure
 }
@@ -85,7 +86,8 @@ async fn delete_in_one(
     identity: WriteIdentity,
     deadline: Instant,
 ) -> Result<Timestamp, Failure> {
-    let operation = Operation::DeleteRange { start, end, identity };
+    let operation =
+        Operation::DeleteRange(NodeDeleteRange { start, end, identity: None }, identity);
     let execution = Execution::new(Instant::now(), deadline, false);
     match dispatcher.execute(&operation, execution).await?.answer {
         Answer::Write(written) => Ok(Timestamp(written.version)),

@@ -3,17 +3,15 @@
 //! Owns: the position in each range, and the log index from which its next changes can be searched. Must not know: who
 //! needs the changes. Invariant: the changes that are returned are complete up to the returned version.
 
-use crate::dispatch::{
-    Dispatcher, Execution, History, HistoryPosition, LogCursor, Operation, ReadOptions, ReadPolicy,
-};
+use crate::dispatch::{Dispatcher, Execution, Operation, ReadOptions, ReadPolicy};
 use crate::errors::Failure;
 use crate::routing::KeyPosition;
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::node_change::Kind;
-use rangedb_proto::internal::v1::{NodeChange, NodeHistoryResult};
-use rangedb_types::{RangeDescriptor, Span, Timestamp};
+use rangedb_proto::internal::v1::{NodeChange, NodeHistory, NodeHistoryResult, transaction_step};
+use rangedb_types::{RangeDescriptor, RangeId, Span, Timestamp};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,6 +23,35 @@ const CONCURRENT_MAX: usize = 16;
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// If the span has many parts, each returns less at a time, but not less than this.
 const PART_BYTES_MIN: u64 = 64 << 10;
+
+/// An index of a range's log. All changes above a position were written after it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct LogCursor {
+    range_id: RangeId,
+    /// The version of the bounds. A split or merge brings changes that the log does not tell.
+    bounds_version: u64,
+    index: u64,
+}
+
+impl LogCursor {
+    fn new(range: &RangeDescriptor, index: u64) -> Self {
+        Self { range_id: range.range_id, bounds_version: range.epoch.version, index }
+    }
+
+    /// True if both belong to the same log and the same bounds.
+    fn continues(&self, other: &Self) -> bool {
+        (self.range_id, self.bounds_version) == (other.range_id, other.bounds_version)
+    }
+}
+
+/// Where a history begins.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct HistoryPosition {
+    /// Changes above this version follow.
+    after: Timestamp,
+    /// Changes at this version from this key on follow, too.
+    from_key: Option<Bytes>,
+}
 
 /// The part of the span that lies in one range. A range with very many versions has several parts at first.
 #[derive(Debug)]
@@ -209,18 +236,21 @@ impl HistoryReader {
             part.skip_to(until);
             return (vec![part], Ok(()));
         }
-        let history = History {
-            spans: spans
-                .into_iter()
-                .map(|Span { start, end }| (Bytes::from(start), Bytes::from(end)))
-                .collect(),
-            position: part.position.clone(),
+        let on_wire =
+            |Span { start, end }| transaction_step::Span { start: start.into(), end: end.into() };
+        let history = NodeHistory {
+            spans: spans.into_iter().map(on_wire).collect(),
+            after_version: part.position.after.0,
+            from_key: part.position.from_key.clone(),
             previous_values: filter.previous_values,
-            log: part.log,
+            log_index: part.log.map_or(0, |log| log.index),
+            log_range_id: part.log.map_or(0, |log| log.range_id.get()),
+            log_epoch_version: part.log.map_or(0, |log| log.bounds_version),
             bytes_max,
-            at: ReadOptions { version: until, policy: filter.policy, ..ReadOptions::default() },
+            ..NodeHistory::default()
         };
-        let answered = self.dispatcher.execute(&Operation::History(history), execution()).await;
+        let at = ReadOptions { version: until, policy: filter.policy, ..ReadOptions::default() };
+        let answered = self.dispatcher.execute(&Operation::History(history, at), execution()).await;
         match answered.map(|answered| (answered.answer, answered.route)) {
             Ok((Answer::History(result), route)) => {
                 (part.advance(result, &route.descriptor, floor, until), Ok(()))

@@ -16,9 +16,7 @@ use crate::api::transaction_buffers::WriteBuffer;
 use crate::api::values::{get_response, get_responses, range_response};
 use crate::api::{conditional, validation};
 use crate::auth::{Authorized, Caller, OpenCall, Protected, authorized, caller_of};
-use crate::dispatch::{
-    Dispatcher, Execution, Operation, OperationAnswer, ReadOptions, WriteIdentity,
-};
+use crate::dispatch::{Dispatcher, Execution, Operation, OperationAnswer, ReadOptions};
 use crate::errors::Failure;
 use crate::metrics::Method;
 use crate::operations::{PageDeadline, RangeQuery, RangeReader, batch_get, read_at_kept_version};
@@ -27,6 +25,7 @@ use crate::watch::{Hub, WatchOptions, Watcher};
 use futures::Stream;
 use futures::stream::{self, BoxStream, StreamExt as _};
 use rangedb_proto::internal::v1::data_response::Result as Answer;
+use rangedb_proto::internal::v1::{NodeCommitStatus, WriteIdentity};
 use rangedb_proto::v1::key_value_server::KeyValue;
 use rangedb_proto::v1::{
     BatchGetRequest, BatchGetResponse, BatchRequest, BatchResponse, CommitStatusRequest,
@@ -84,19 +83,20 @@ impl KeyValueService {
         Self { dispatcher, tokens, limits, tasks, stop, watches, batches: Arc::default() }
     }
 
-    /// Checks the permission of a call, serves it, and records it.
+    /// Checks the permission of a call, serves it until its deadline, and records it.
     async fn unary<T: Protected, R, F: Future<Output = Result<R, Failure>>>(
         &self,
         method: Method,
         request: Request<T>,
-        serve: impl FnOnce(Authorized<T>) -> F,
+        serve: impl FnOnce(Authorized<T>, Instant) -> F,
     ) -> Result<Response<R>, Status> {
         let call = CallTimer::start(&self.dispatcher.metrics, method);
-        call.finish(authorized(request, serve).await)
-    }
-
-    fn deadline(&self, metadata: &MetadataMap) -> Result<Instant, Failure> {
-        deadline::for_call(metadata, self.limits.request_timeout)
+        let served = async {
+            let request = Authorized::check(request)?;
+            let deadline = deadline::for_call(request.metadata(), self.limits.request_timeout)?;
+            serve(request, deadline).await
+        };
+        call.finish(served.await)
     }
 
     pub(super) fn page_deadline(&self, metadata: &MetadataMap) -> Result<PageDeadline, Failure> {
@@ -158,177 +158,6 @@ impl KeyValueService {
     async fn write(&self, operation: &Operation, deadline: Instant) -> Result<u64, Failure> {
         match self.execute(operation, deadline).await?.answer {
             Answer::Write(written) => Ok(written.version),
-            _ => Err(Failure::unexpected_answer()),
-        }
-    }
-
-    async fn handle_get(
-        &self,
-        request: Authorized<GetRequest>,
-    ) -> Result<ReadAnswer<GetResponse>, Failure> {
-        let deadline = self.deadline(request.metadata())?;
-        let (caller, request) = request.into_parts();
-        validation::key("key", &request.key)?;
-        let at = self.read_options(&caller, request.context.as_ref(), deadline).await?;
-        let read = |at| {
-            let operation = Operation::Get { keys: vec![request.key.clone()], at };
-            async move { self.execute(&operation, deadline).await }
-        };
-        let (OperationAnswer { answer, reservation, .. }, version) =
-            read_at_kept_version(&self.dispatcher, at, deadline, read).await?;
-        let Answer::Get(mut page) = answer else { return Err(Failure::unexpected_answer()) };
-        let value = page.values.pop().ok_or_else(Failure::unexpected_answer)?;
-        let answer = get_response(value, &self.dispatcher.timestamps);
-        Ok(ReadAnswer { answer, version, reservation })
-    }
-
-    async fn handle_put(&self, request: Authorized<PutRequest>) -> Result<PutResponse, Failure> {
-        let deadline = self.deadline(request.metadata())?;
-        let request = request.into_inner();
-        let put = validation::put("key", &request)?;
-        let operation = put(self.identity(request.context.as_ref(), deadline).await?);
-        Ok(PutResponse { version: self.write(&operation, deadline).await? })
-    }
-
-    async fn handle_delete(
-        &self,
-        request: Authorized<DeleteRequest>,
-    ) -> Result<DeleteResponse, Failure> {
-        let deadline = self.deadline(request.metadata())?;
-        let request = request.into_inner();
-        let delete = validation::delete("key", &request)?;
-        let operation = delete(self.identity(request.context.as_ref(), deadline).await?);
-        Ok(DeleteResponse { version: self.write(&operation, deadline).await? })
-    }
-
-    async fn handle_increment(
-        &self,
-        request: Authorized<IncrementRequest>,
-    ) -> Result<IncrementResponse, Failure> {
-        let deadline = self.deadline(request.metadata())?;
-        let request = request.into_inner();
-        let increment = validation::increment("key", &request)?;
-        let operation = increment(self.identity(request.context.as_ref(), deadline).await?);
-        match self.execute(&operation, deadline).await?.answer {
-            Answer::Increment(sum) => {
-                Ok(IncrementResponse { value: sum.value, version: sum.version })
-            }
-            _ => Err(Failure::unexpected_answer()),
-        }
-    }
-
-    async fn handle_delete_range(
-        &self,
-        request: Authorized<DeleteRangeRequest>,
-    ) -> Result<DeleteRangeResponse, Failure> {
-        let deadline = self.deadline(request.metadata())?;
-        let request = request.into_inner();
-        validation::span(&request.start, &request.end)?;
-        let identity = self.identity(request.context.as_ref(), deadline).await?;
-        let (start, end) = (request.start, request.end);
-        let dispatcher = Arc::clone(&self.dispatcher);
-        let deleting =
-            async move { delete_range(&dispatcher, start, end, identity, deadline).await };
-        let version = self.dispatcher.run_to_completion(deleting).await?;
-        Ok(DeleteRangeResponse { version: version.0 })
-    }
-
-    async fn handle_batch_get(
-        &self,
-        request: Authorized<BatchGetRequest>,
-    ) -> Result<ReadAnswer<BatchGetResponse>, Failure> {
-        let deadline = self.deadline(request.metadata())?;
-        let (caller, request) = request.into_parts();
-        validation::batch_get(&request)?;
-        if request.keys.is_empty() {
-            // This is how clients ask for the seen version of a write.
-            self.renew_seen_version(deadline).await;
-        }
-        let at = self.read_options(&caller, request.context.as_ref(), deadline).await?;
-        let read = |at| batch_get(&self.dispatcher, &request.keys, at, deadline, false);
-        let ((values, reservation), version) =
-            read_at_kept_version(&self.dispatcher, at, deadline, read).await?;
-        let values = get_responses(values, &self.dispatcher.timestamps);
-        Ok(ReadAnswer { answer: BatchGetResponse { values }, version, reservation })
-    }
-
-    async fn handle_batch(
-        &self,
-        request: Authorized<BatchRequest>,
-    ) -> Result<BatchResponse, Failure> {
-        let deadline = self.deadline(request.metadata())?;
-        let mut memory = RequestMemory::new(&request, &self.dispatcher);
-        let request = request.into_inner();
-        memory.reserve_elements(request.writes.len(), deadline).await?;
-        let mut writes = WriteBuffer::default();
-        for write in request.writes {
-            writes.add(write)?;
-        }
-        let writes = writes.sorted_off_thread().await?;
-        if writes.is_empty() {
-            return Err(Failure::invalid("writes", "the batch contains no writes"));
-        }
-        let (dispatcher, batches) = (Arc::clone(&self.dispatcher), Arc::clone(&self.batches));
-        let writing = async move {
-            let _until_written = memory;
-            write_all(&dispatcher, &batches, writes, deadline).await
-        };
-        let version = self.dispatcher.run_to_completion(writing).await?;
-        Ok(BatchResponse { version: version.0 })
-    }
-
-    async fn handle_conditional(
-        &self,
-        request: Authorized<ConditionalRequest>,
-    ) -> Result<ReadAnswer<ConditionalResponse>, Failure> {
-        let deadline = self.deadline(request.metadata())?;
-        let memory = RequestMemory::new(&request, &self.dispatcher);
-        let conditional = conditional::from_wire(request.into_inner())?;
-        let dispatcher = Arc::clone(&self.dispatcher);
-        let done = async move {
-            let _until_done = memory;
-            conditional.run(&dispatcher, deadline).await
-        };
-        let outcome = self.dispatcher.run_to_completion(done).await?;
-        let (answer, reservation) = conditional::to_wire(outcome, &self.dispatcher.timestamps);
-        Ok(ReadAnswer { answer, version: Timestamp::ZERO, reservation })
-    }
-
-    async fn handle_commit_status(
-        &self,
-        request: Authorized<CommitStatusRequest>,
-    ) -> Result<CommitStatusResponse, Failure> {
-        let deadline = self.deadline(request.metadata())?;
-        let request = request.into_inner();
-        validation::key("key", &request.key)?;
-        if request.transaction_id != 0 {
-            let id = TransactionId::new(Timestamp(request.transaction_id));
-            // The id becomes the version of a rollback record. One in the future would block the writes of its range.
-            if id.start_ts > self.dispatcher.timestamps.latest_seen()
-                && id.start_ts > self.dispatcher.timestamp(deadline).await?
-            {
-                let message = "the id is in the future; use one that Begin returned";
-                return Err(Failure::invalid("transaction_id", message));
-            }
-            // The transaction may have committed in a cluster from which this one was restored.
-            if self.dispatcher.history_start.check(id.start_ts).is_err() {
-                let (id, primary) = (id.start_ts, request.key);
-                return Err(Failure::TransactionOutcomeUnknown { id, primary });
-            }
-            let version = decide_outcome(&self.dispatcher, id, &request.key, deadline).await?;
-            let (committed, version) = (version.is_some(), version.unwrap_or_default().0);
-            return Ok(CommitStatusResponse { committed, version });
-        }
-        let request_id = validation::request_id("request_id", &request.request_id)?;
-        let seen = validation::seen_version("seen_version", request.seen_version)?;
-        if self.dispatcher.history_start.check(seen).is_err() {
-            return Err(Failure::OutcomeUnknown { request_id, seen });
-        }
-        let operation = Operation::CommitStatus { key: request.key, request_id, seen };
-        match self.execute(&operation, deadline).await?.answer {
-            Answer::CommitStatus(status) => {
-                Ok(CommitStatusResponse { committed: status.committed, version: status.version })
-            }
             _ => Err(Failure::unexpected_answer()),
         }
     }
@@ -429,14 +258,45 @@ impl KeyValue for KeyValueService {
     type PipelineStream = BoxStream<'static, Result<PipelineResponse, Status>>;
 
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
-        self.unary(Method::Get, request, |it| self.handle_get(it)).await.map(ReadAnswer::response)
+        self.unary(Method::Get, request, |request, deadline| async move {
+            let (caller, request) = request.into_parts();
+            validation::key("key", &request.key)?;
+            let at = self.read_options(&caller, request.context.as_ref(), deadline).await?;
+            let read = |at| {
+                let operation = Operation::Get { keys: vec![request.key.clone()], at };
+                async move { self.execute(&operation, deadline).await }
+            };
+            let (OperationAnswer { answer, reservation, .. }, version) =
+                read_at_kept_version(&self.dispatcher, at, deadline, read).await?;
+            let Answer::Get(mut page) = answer else { return Err(Failure::unexpected_answer()) };
+            let value = page.values.pop().ok_or_else(Failure::unexpected_answer)?;
+            let answer = get_response(value, &self.dispatcher.timestamps);
+            Ok(ReadAnswer { answer, version, reservation })
+        })
+        .await
+        .map(ReadAnswer::response)
     }
 
     async fn batch_get(
         &self,
         request: Request<BatchGetRequest>,
     ) -> Result<Response<BatchGetResponse>, Status> {
-        let served = self.unary(Method::BatchGet, request, |it| self.handle_batch_get(it)).await?;
+        let served = self
+            .unary(Method::BatchGet, request, |request, deadline| async move {
+                let (caller, request) = request.into_parts();
+                validation::batch_get(&request)?;
+                if request.keys.is_empty() {
+                    // This is how clients ask for the seen version of a write.
+                    self.renew_seen_version(deadline).await;
+                }
+                let at = self.read_options(&caller, request.context.as_ref(), deadline).await?;
+                let read = |at| batch_get(&self.dispatcher, &request.keys, at, deadline, false);
+                let ((values, reservation), version) =
+                    read_at_kept_version(&self.dispatcher, at, deadline, read).await?;
+                let values = get_responses(values, &self.dispatcher.timestamps);
+                Ok(ReadAnswer { answer: BatchGetResponse { values }, version, reservation })
+            })
+            .await?;
         let (mut response, seen) =
             (ReadAnswer::response(served), self.dispatcher.timestamps.latest_seen());
         set_version_metadata(&mut response, SEEN_VERSION_METADATA, seen);
@@ -444,35 +304,92 @@ impl KeyValue for KeyValueService {
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
-        self.unary(Method::Put, request, |it| self.handle_put(it)).await
+        self.unary(Method::Put, request, |request, deadline| async move {
+            let request = request.into_inner();
+            let put = validation::put("key", &request)?;
+            let identity = self.identity(request.context.as_ref(), deadline).await?;
+            let operation = Operation::Put(put, identity);
+            Ok(PutResponse { version: self.write(&operation, deadline).await? })
+        })
+        .await
     }
 
     async fn delete(
         &self,
         request: Request<DeleteRequest>,
     ) -> Result<Response<DeleteResponse>, Status> {
-        self.unary(Method::Delete, request, |it| self.handle_delete(it)).await
+        self.unary(Method::Delete, request, |request, deadline| async move {
+            let request = request.into_inner();
+            let delete = validation::delete("key", &request)?;
+            let identity = self.identity(request.context.as_ref(), deadline).await?;
+            let operation = Operation::Delete(delete, identity);
+            Ok(DeleteResponse { version: self.write(&operation, deadline).await? })
+        })
+        .await
     }
 
     async fn increment(
         &self,
         request: Request<IncrementRequest>,
     ) -> Result<Response<IncrementResponse>, Status> {
-        self.unary(Method::Increment, request, |it| self.handle_increment(it)).await
+        self.unary(Method::Increment, request, |request, deadline| async move {
+            let request = request.into_inner();
+            let increment = validation::increment("key", &request)?;
+            let identity = self.identity(request.context.as_ref(), deadline).await?;
+            let operation = Operation::Increment(increment, identity);
+            match self.execute(&operation, deadline).await?.answer {
+                Answer::Increment(sum) => {
+                    Ok(IncrementResponse { value: sum.value, version: sum.version })
+                }
+                _ => Err(Failure::unexpected_answer()),
+            }
+        })
+        .await
     }
 
     async fn delete_range(
         &self,
         request: Request<DeleteRangeRequest>,
     ) -> Result<Response<DeleteRangeResponse>, Status> {
-        self.unary(Method::DeleteRange, request, |it| self.handle_delete_range(it)).await
+        self.unary(Method::DeleteRange, request, |request, deadline| async move {
+            let request = request.into_inner();
+            validation::span(&request.start, &request.end)?;
+            let identity = self.identity(request.context.as_ref(), deadline).await?;
+            let (start, end) = (request.start, request.end);
+            let dispatcher = Arc::clone(&self.dispatcher);
+            let deleting =
+                async move { delete_range(&dispatcher, start, end, identity, deadline).await };
+            let version = self.dispatcher.run_to_completion(deleting).await?;
+            Ok(DeleteRangeResponse { version: version.0 })
+        })
+        .await
     }
 
     async fn batch(
         &self,
         request: Request<BatchRequest>,
     ) -> Result<Response<BatchResponse>, Status> {
-        self.unary(Method::Batch, request, |it| self.handle_batch(it)).await
+        self.unary(Method::Batch, request, |request, deadline| async move {
+            let mut memory = RequestMemory::new(&request, &self.dispatcher);
+            let request = request.into_inner();
+            memory.reserve_elements(request.writes.len(), deadline).await?;
+            let mut writes = WriteBuffer::default();
+            for write in request.writes {
+                writes.add(write)?;
+            }
+            let writes = writes.sorted_off_thread().await?;
+            if writes.is_empty() {
+                return Err(Failure::invalid("writes", "the batch contains no writes"));
+            }
+            let (dispatcher, batches) = (Arc::clone(&self.dispatcher), Arc::clone(&self.batches));
+            let writing = async move {
+                let _until_written = memory;
+                write_all(&dispatcher, &batches, writes, deadline).await
+            };
+            let version = self.dispatcher.run_to_completion(writing).await?;
+            Ok(BatchResponse { version: version.0 })
+        })
+        .await
     }
 
     async fn range(
@@ -526,16 +443,63 @@ impl KeyValue for KeyValueService {
         &self,
         request: Request<ConditionalRequest>,
     ) -> Result<Response<ConditionalResponse>, Status> {
-        self.unary(Method::Conditional, request, |it| self.handle_conditional(it))
-            .await
-            .map(ReadAnswer::response)
+        self.unary(Method::Conditional, request, |request, deadline| async move {
+            let memory = RequestMemory::new(&request, &self.dispatcher);
+            let conditional = conditional::from_wire(request.into_inner())?;
+            let dispatcher = Arc::clone(&self.dispatcher);
+            let done = async move {
+                let _until_done = memory;
+                conditional.run(&dispatcher, deadline).await
+            };
+            let outcome = self.dispatcher.run_to_completion(done).await?;
+            let (answer, reservation) = conditional::to_wire(outcome, &self.dispatcher.timestamps);
+            Ok(ReadAnswer { answer, version: Timestamp::ZERO, reservation })
+        })
+        .await
+        .map(ReadAnswer::response)
     }
 
     async fn commit_status(
         &self,
         request: Request<CommitStatusRequest>,
     ) -> Result<Response<CommitStatusResponse>, Status> {
-        self.unary(Method::CommitStatus, request, |it| self.handle_commit_status(it)).await
+        self.unary(Method::CommitStatus, request, |request, deadline| async move {
+            let request = request.into_inner();
+            validation::key("key", &request.key)?;
+            if request.transaction_id != 0 {
+                let id = TransactionId::new(Timestamp(request.transaction_id));
+                // The id becomes the version of a rollback record. One in the future would block the writes of its range.
+                if id.start_ts > self.dispatcher.timestamps.latest_seen()
+                    && id.start_ts > self.dispatcher.timestamp(deadline).await?
+                {
+                    let message = "the id is in the future; use one that Begin returned";
+                    return Err(Failure::invalid("transaction_id", message));
+                }
+                // The transaction may have committed in a cluster from which this one was restored.
+                if self.dispatcher.history_start.check(id.start_ts).is_err() {
+                    let (id, primary) = (id.start_ts, request.key);
+                    return Err(Failure::TransactionOutcomeUnknown { id, primary });
+                }
+                let version = decide_outcome(&self.dispatcher, id, &request.key, deadline).await?;
+                let (committed, version) = (version.is_some(), version.unwrap_or_default().0);
+                return Ok(CommitStatusResponse { committed, version });
+            }
+            let request_id = validation::request_id("request_id", &request.request_id)?;
+            let seen = validation::seen_version("seen_version", request.seen_version)?;
+            if self.dispatcher.history_start.check(seen).is_err() {
+                return Err(Failure::OutcomeUnknown { request_id, seen });
+            }
+            let status = NodeCommitStatus { key: request.key, request_id, seen_version: seen.0 };
+            let operation = Operation::CommitStatus(status);
+            match self.execute(&operation, deadline).await?.answer {
+                Answer::CommitStatus(status) => Ok(CommitStatusResponse {
+                    committed: status.committed,
+                    version: status.version,
+                }),
+                _ => Err(Failure::unexpected_answer()),
+            }
+        })
+        .await
     }
 
     async fn pipeline(

@@ -7,9 +7,8 @@
 use crate::admission::Origin;
 use crate::dispatch::{Dispatcher, Execution, Operation, QueryPage};
 use crate::errors::Failure;
-use crate::nodes::CallerId;
-use crate::operations::range_read::reaches;
 use crate::routing::KeyPosition;
+use crate::routing::reaches;
 use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
@@ -183,9 +182,7 @@ impl Parts {
     ) -> BoxFuture<'static, Result<ReadPage, Failure>> {
         let (dispatcher, origin) = (Arc::clone(&self.dispatcher), self.origin);
         let read = async move {
-            let mut execution = Execution::new(Instant::now(), deadline, true);
-            execution.priority = origin.priority;
-            execution.caller = CallerId::Call(origin.caller);
+            let execution = Execution::new(Instant::now(), deadline, true).of(origin);
             let answered = dispatcher.execute(&Operation::Query(Box::new(page)), execution).await?;
             let range_end = Bytes::copy_from_slice(&answered.route.descriptor.span.end);
             let Answer::Query(result) = answered.answer else {

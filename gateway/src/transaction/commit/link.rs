@@ -1,7 +1,7 @@
 //! What the commit of a link's chunk has beyond that of other transactions.
 
 use super::{Committer, INTENT_LIFETIME, SpanDeletion};
-use crate::dispatch::{Dispatcher, WriteIdentity};
+use crate::dispatch::{Dispatcher, first_attempt};
 use crate::errors::Failure;
 use crate::transaction::write::Write;
 use bytes::Bytes;
@@ -56,7 +56,7 @@ pub(in crate::transaction) async fn commit_for_link(
     let link = Arc::new(link);
     // The position keeps a deletion from being repeated, so the request id only has to be unique.
     let request_id = (u128::from(link.wire.id) << 64) | u128::from(id.0);
-    let identity = WriteIdentity::first(Bytes::copy_from_slice(&request_id.to_be_bytes()), id);
+    let identity = first_attempt(Bytes::copy_from_slice(&request_id.to_be_bytes()), id);
     let committer = Committer {
         snapshot: id,
         lifetime: dispatcher.timestamps.latest_seen().since(id) + INTENT_LIFETIME,

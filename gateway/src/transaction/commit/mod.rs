@@ -17,9 +17,10 @@ use super::read_set::{ReadCheck, ReadSet};
 use super::steps::{commit_primary, execute_step, single_key_step};
 use super::token::Token;
 use super::write::{Write, WriteOp};
-use crate::dispatch::{Dispatcher, KeyBound, TransactionStep, WriteIdentity};
+use crate::dispatch::{Dispatcher, KeyBound, TransactionStep};
 use crate::errors::Failure;
 use bytes::Bytes;
+use rangedb_proto::internal::v1::WriteIdentity;
 use rangedb_proto::internal::v1::transaction_step::{self, Kind};
 use rangedb_types::{Timestamp, TransactionId};
 use resolution::CommitState;
@@ -132,9 +133,7 @@ pub async fn delete_span(
         ..Committer::blind(dispatcher, id, writes, deadline)
     };
     committer.two_phase().await.map_err(|failure| match failure {
-        Failure::TransactionOutcomeUnknown { .. } => {
-            Failure::OutcomeUnknown { request_id: identity.request_id, seen: identity.seen }
-        }
+        Failure::TransactionOutcomeUnknown { .. } => Failure::outcome_unknown(identity),
         failure => failure,
     })
 }
@@ -509,13 +508,12 @@ impl Committer {
     /// Places the intents of the deletion, one in each range.
     async fn prewrite_deletion(&self) -> Result<(), Failure> {
         let Some(deletion) = &self.deletion else { return Ok(()) };
-        let identity = deletion.identity.clone().into_wire(false);
         let step = |start: &Bytes, end: &Bytes| {
             Kind::DeleteSpan(transaction_step::DeleteSpan {
                 transaction: Some(self.transaction(false)),
                 start: start.clone(),
                 end: end.clone(),
-                identity: Some(identity.clone()),
+                identity: Some(deletion.identity.clone()),
             })
         };
         for_each_range(&self.dispatcher, &deletion.spans, self.deadline, &step).await

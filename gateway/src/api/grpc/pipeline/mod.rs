@@ -18,7 +18,7 @@ mod waiters;
 use crate::admission::Priority;
 use crate::api::validation;
 use crate::auth::Caller;
-use crate::dispatch::Dispatcher;
+use crate::dispatch::{Dispatcher, Operation};
 use crate::errors::Failure;
 use batch::RequestBatch;
 use futures::Stream;
@@ -316,17 +316,17 @@ impl PipelineStream {
             WireOperation::Put(request) => {
                 self.caller.authorize(&request)?;
                 let put = validation::put("put.key", &request)?;
-                batch.write(ticket, put(identity(&request.context)?));
+                batch.write(ticket, Operation::Put(put, identity(&request.context)?));
             }
             WireOperation::Delete(request) => {
                 self.caller.authorize(&request)?;
                 let delete = validation::delete("delete.key", &request)?;
-                batch.write(ticket, delete(identity(&request.context)?));
+                batch.write(ticket, Operation::Delete(delete, identity(&request.context)?));
             }
             WireOperation::Increment(request) => {
                 self.caller.authorize(&request)?;
                 let increment = validation::increment("increment.key", &request)?;
-                batch.write(ticket, increment(identity(&request.context)?));
+                batch.write(ticket, Operation::Increment(increment, identity(&request.context)?));
             }
         }
         Ok(())

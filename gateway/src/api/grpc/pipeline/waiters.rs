@@ -90,11 +90,12 @@ impl StreamContext {
     pub fn run_operation(
         self: &Arc<Self>,
         ticket: OperationTicket,
-        operation: Operation,
+        mut operation: Operation,
         failed: Option<AttemptResult>,
     ) {
         // The operation may take long, and must not keep the received message in memory.
-        let (context, operation) = (Arc::clone(self), operation.detached());
+        operation.detach();
+        let context = Arc::clone(self);
         self.run(ticket, async move {
             let execution = context.execution(&ticket);
             let answered = context.dispatcher.resume(&operation, execution, failed).await?;
