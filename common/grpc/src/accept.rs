@@ -12,7 +12,6 @@ use futures::StreamExt as _;
 use std::io;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::mpsc::UnboundedSender;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -33,14 +32,12 @@ pub enum ClientKind {
     Servers,
 }
 
-impl ClientKind {
-    /// The percentage of the process's open files that connections may use. Storage engines need many files, and the
-    /// HTTP server always needs some.
-    pub(crate) const fn percent_of_open_files(self) -> usize {
-        match self {
-            Self::Applications => 70,
-            Self::Servers => 25,
-        }
+/// The percentage of the process's open files that connections may use. Storage engines need many files, and the HTTP
+/// server always needs some.
+const fn percent_of_open_files(port: Port) -> usize {
+    match port {
+        Port::Applications | Port::Http => 70,
+        Port::Internal => 25,
     }
 }
 
@@ -51,7 +48,6 @@ pub type AcceptedConnection = Corked<Connection<Stream>>;
 pub struct Acceptor {
     incoming: TcpIncoming,
     connections: ConnectionLimiter,
-    clients: ClientKind,
     port: Port,
     security: Security,
     stop: CancellationToken,
@@ -63,7 +59,7 @@ pub struct Acceptor {
 impl Acceptor {
     pub fn new(
         listener: TcpListener,
-        clients: ClientKind,
+        port: Port,
         security: Security,
         stop: CancellationToken,
     ) -> Self {
@@ -71,26 +67,15 @@ impl Acceptor {
         let incoming = TcpIncoming::from(listener)
             .with_nodelay(Some(true))
             .with_keepalive(Some(TCP_KEEPALIVE));
-        let connections = ConnectionLimiter::percent_of_open_files(
-            clients.percent_of_open_files(),
-            Evictable::Unestablished,
-        );
+        let percent = percent_of_open_files(port);
+        let connections =
+            ConnectionLimiter::percent_of_open_files(percent, Evictable::Unestablished);
         let (handshakes, begun) = (JoinSet::new(), Vec::new());
-        let port = match clients {
-            ClientKind::Applications => Port::Applications,
-            ClientKind::Servers => Port::Internal,
-        };
-        Self { incoming, connections, clients, port, security, stop, handshakes, begun }
+        Self { incoming, connections, port, security, stop, handshakes, begun }
     }
 
-    /// Lets clients choose HTTP/1 in the handshake.
-    pub fn with_http1(self) -> Self {
-        Self { port: Port::Http, ..self }
-    }
-
-    /// Passes connections to a server until cancelled, which loses none. The number in the queue is limited by that of
-    /// all connections.
-    pub async fn run(&mut self, server: &UnboundedSender<AcceptedConnection>) {
+    /// Passes connections to `serve` until cancelled, which loses none.
+    pub async fn run(&mut self, mut serve: impl FnMut(AcceptedConnection)) {
         loop {
             let ready = tokio::select! {
                 Some(accepted) = self.incoming.next() => match accepted {
@@ -106,8 +91,7 @@ impl Acceptor {
                 Some(ended) = self.handshakes.join_next() => ended.ok().flatten(),
             };
             if let Some(connection) = ready {
-                // A server that has stopped drops the connection.
-                let _passed = server.send(connection).is_ok();
+                serve(connection);
             }
         }
     }
@@ -116,15 +100,14 @@ impl Acceptor {
     fn admit(&mut self, io: TcpStream) -> Option<AcceptedConnection> {
         // A connection without a slot is closed here.
         let slot = self.connections.admit(&self.stop)?;
-        let clients = self.clients;
         if !self.security.is_enabled() {
-            return Some(connection(Stream::plain(io), slot, clients));
+            return Some(connection(Stream::plain(io), slot, self.port));
         }
         make_room(&mut self.begun);
         let (security, port) = (self.security.clone(), self.port);
         self.begun.push(self.handshakes.spawn(async move {
             let io = security.accept(io, &slot, port).await?;
-            Some(connection(io, slot, clients))
+            Some(connection(io, slot, port))
         }));
         None
     }
@@ -140,12 +123,9 @@ fn make_room(begun: &mut Vec<AbortHandle>) {
     }
 }
 
-fn connection(io: Stream, slot: ConnectionSlot, clients: ClientKind) -> AcceptedConnection {
+fn connection(io: Stream, slot: ConnectionSlot, port: Port) -> AcceptedConnection {
     let connection = Connection::new(io, slot, PREFACE_BYTES);
-    Corked::new(match clients {
-        ClientKind::Applications => connection.with_any_authority(),
-        ClientKind::Servers => connection,
-    })
+    Corked::new(if port == Port::Internal { connection } else { connection.with_any_authority() })
 }
 
 /// True if only the connection that is being accepted has failed, because its client closed it.

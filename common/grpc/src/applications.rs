@@ -6,9 +6,10 @@
 //! Owns: the transport settings and the graceful end of these connections. Must not know: the services.
 
 use crate::accept::{AcceptedConnection, Acceptor};
+use crate::security::Port;
 use crate::{
     APPLICATION_CONNECTION_WINDOW_BYTES, APPLICATION_STREAM_WINDOW_BYTES, APPLICATION_STREAMS_MAX,
-    ClientKind, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, Security,
+    KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, Security,
 };
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
@@ -22,7 +23,6 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
-use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::service::AxumBody as Body;
@@ -49,42 +49,27 @@ pub fn serve_applications(
     security: Security,
     stop: CancellationToken,
 ) -> BoxFuture<'static, ()> {
-    let acceptor =
-        Acceptor::new(listener, ClientKind::Applications, security.clone(), stop.clone());
-    let acceptor = if service.has_http1() { acceptor.with_http1() } else { acceptor };
+    let port = if service.has_http1() { Port::Http } else { Port::Applications };
+    let mut acceptor = Acceptor::new(listener, port, security.clone(), stop.clone());
     // Boxed, so that the server is compiled once, in this crate.
-    serve_connections(acceptor, service, security, stop).boxed()
-}
-
-/// Serves each connection in a task, until `stop` is cancelled and all have ended.
-async fn serve_connections(
-    mut acceptor: Acceptor,
-    service: Arc<dyn ApplicationService>,
-    security: Security,
-    stop: CancellationToken,
-) {
-    let mut removals = security.removals();
-    let (accepted, mut incoming) = mpsc::unbounded_channel();
-    let connections = TaskTracker::new();
-    while !stop.is_cancelled() {
-        let end = stop.child_token();
-        let start_connections = async {
-            while let Some(io) = incoming.recv().await {
-                connections.spawn(serve_connection(io, Arc::clone(&service), end.clone()));
+    Box::pin(async move {
+        let mut removals = security.removals();
+        let connections = TaskTracker::new();
+        while !stop.is_cancelled() {
+            let end = stop.child_token();
+            let serve = |io| serve_connection(io, Arc::clone(&service), end.clone());
+            tokio::select! {
+                () = acceptor.run(|io| drop(connections.spawn(serve(io)))) => {}
+                // After the removal of a certificate authority, all clients must connect again.
+                () = security.wait_for_removal(&mut removals) => {}
+                () = stop.cancelled() => {}
             }
-        };
-        tokio::select! {
-            () = acceptor.run(&accepted) => {}
-            () = start_connections => {}
-            // After the removal of a certificate authority, all clients must connect again.
-            () = security.wait_for_removal(&mut removals) => {}
-            () = stop.cancelled() => {}
+            end.cancel();
         }
-        end.cancel();
-    }
-    drop((acceptor, incoming));
-    connections.close();
-    connections.wait().await;
+        drop(acceptor);
+        connections.close();
+        connections.wait().await;
+    })
 }
 
 /// After `end`, the client is asked to leave, and its open calls are completed.

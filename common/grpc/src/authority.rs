@@ -10,7 +10,7 @@
 //! are passed on unchanged and in order; at most one HEADERS frame is held back.
 
 use crate::PREFACE_BYTES;
-use std::io;
+use std::io::{self, Cursor};
 use std::ops::Range;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -32,29 +32,16 @@ const AUTHORITY: &[u8] = b":authority";
 const AUTHORITY_CODED: &[u8] = &[0xb8, 0x3b, 0x53, 0x39, 0xec, 0x32, 0x7d, 0x7f];
 
 /// Bytes that were read from one connection and not passed on yet.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct AuthorityRewriter {
-    /// What has not arrived of the preface.
-    preface: &'static [u8],
+    /// The number of bytes that have arrived of the preface.
+    preface_bytes: usize,
     /// The number of bytes to pass on unchanged: the preface, the rest of a frame, or all bytes of HTTP/1.
     passing: usize,
     /// The beginning of a frame that must be complete before it is passed on.
     held: Vec<u8>,
-    /// Bytes to pass on, beginning at index `passed`.
-    ready: Vec<u8>,
-    passed: usize,
-}
-
-impl Default for AuthorityRewriter {
-    fn default() -> Self {
-        Self {
-            preface: PREFACE,
-            passing: PREFACE_BYTES,
-            held: Vec::new(),
-            ready: Vec::new(),
-            passed: 0,
-        }
-    }
+    /// Bytes to pass on, from the position of the cursor.
+    ready: Cursor<Vec<u8>>,
 }
 
 impl AuthorityRewriter {
@@ -66,12 +53,8 @@ impl AuthorityRewriter {
         into: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         loop {
-            if self.passed < self.ready.len() {
-                let waiting = &self.ready[self.passed..];
-                let passing = waiting.len().min(into.remaining());
-                into.put_slice(&waiting[..passing]);
-                self.passed += passing;
-                return Poll::Ready(Ok(()));
+            if self.ready.position() < self.ready.get_ref().len() as u64 {
+                return Pin::new(&mut self.ready).poll_read(cx, into);
             }
             if self.held.is_empty() {
                 let before = into.filled().len();
@@ -95,18 +78,18 @@ impl AuthorityRewriter {
                 self.held = bytes.split_off(passing);
             }
             // At the end of the connection an incomplete frame is passed on as well.
-            (self.ready, self.passed) = (bytes, 0);
+            self.ready = Cursor::new(bytes);
         }
     }
 
     /// Replaces the authorities in these bytes and returns how many bytes can be passed on.
     fn scan(&mut self, bytes: &mut [u8]) -> usize {
-        if !self.preface.is_empty() {
-            let (expected, rest) = self.preface.split_at(bytes.len().min(self.preface.len()));
-            self.preface = rest;
-            if !bytes.starts_with(expected) {
-                self.passing = usize::MAX;
-            }
+        if self.preface_bytes < PREFACE_BYTES {
+            let missing = &PREFACE[self.preface_bytes..];
+            let expected = &missing[..bytes.len().min(missing.len())];
+            self.preface_bytes += expected.len();
+            let passing = if bytes.starts_with(expected) { expected.len() } else { usize::MAX };
+            self.passing = self.passing.max(passing);
         }
         let mut at = self.passing.min(bytes.len());
         self.passing -= at;

@@ -42,7 +42,7 @@ pub use security::{
 #[cfg(feature = "server")]
 pub use server::{serve, serve_clients, server_builder};
 
-use connector::Connector;
+use connector::connector;
 use std::time::Duration;
 use tonic::codegen::http::uri::Scheme;
 use tonic::transport::{Channel, Error, Uri};
@@ -111,17 +111,15 @@ impl Endpoint {
     /// # Errors
     /// The server did not respond within [`CONNECT_TIMEOUT`].
     pub async fn connect(&self) -> Result<Channel, Error> {
-        self.endpoint.connect_with_connector(self.connector()).await
+        let connector = connector(self.security.clone(), self.servers, self.is_https);
+        self.endpoint.connect_with_connector(connector).await
     }
 
     /// Connects at the first use, and reconnects automatically.
     #[must_use]
     pub fn connect_lazy(&self) -> Channel {
-        self.endpoint.connect_with_connector_lazy(self.connector())
-    }
-
-    fn connector(&self) -> Connector {
-        Connector::new(self.security.clone(), self.servers, self.is_https)
+        let connector = connector(self.security.clone(), self.servers, self.is_https);
+        self.endpoint.connect_with_connector_lazy(connector)
     }
 }
 

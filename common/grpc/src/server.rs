@@ -1,14 +1,15 @@
 //! Servers with the transport settings, and the loop that hands them connections. Must not know: their services.
 
 use crate::accept::{Acceptor, ClientKind};
+use crate::security::Port;
 use crate::{
     CONCURRENT_STREAMS_MAX, CONNECTION_WINDOW_BYTES, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT,
     STREAM_WINDOW_BYTES, Security,
 };
-use futures::stream::{FuturesUnordered, StreamExt as _, poll_fn};
+use futures::channel::mpsc;
+use futures::stream::{FuturesUnordered, StreamExt as _};
 use std::convert::Infallible;
 use tokio::net::TcpListener;
-use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::server::Router;
 use tonic::transport::{Error, Server};
@@ -54,20 +55,20 @@ pub async fn serve_clients(
     stop: CancellationToken,
 ) -> Result<(), Error> {
     let mut removals = security.removals();
-    let mut acceptor = Acceptor::new(listener, clients, security.clone(), stop.clone());
+    let port = if clients == ClientKind::Servers { Port::Internal } else { Port::Applications };
+    let mut acceptor = Acceptor::new(listener, port, security.clone(), stop.clone());
     let mut servers = FuturesUnordered::new();
     while !stop.is_cancelled() {
-        let (accepted, mut connections) = mpsc::unbounded_channel();
-        let connections = poll_fn(move |cx| {
-            connections.poll_recv(cx).map(|connection| connection.map(Ok::<_, Infallible>))
-        });
+        // The length of the queue is limited by the number of all connections. A server that has stopped drops them.
+        let (accepted, connections) = mpsc::unbounded();
+        let pass = |io| drop(accepted.unbounded_send(Ok::<_, Infallible>(io)));
         let stopped = stop.clone().cancelled_owned();
         servers.push(router.clone().serve_with_incoming_shutdown(connections, stopped));
         // After the removal of a certificate authority, all clients must connect again. Without further connections the
         // present server asks them to, completes the open calls, and ends. The next one serves new connections.
         loop {
             tokio::select! {
-                () = acceptor.run(&accepted) => {}
+                () = acceptor.run(pass) => {}
                 () = security.wait_for_removal(&mut removals) => break,
                 () = stop.cancelled() => break,
                 Some(ended) = servers.next() => ended?,

@@ -3,6 +3,7 @@
 //! Owns: reading and writing. Must not know: how the connection was made.
 
 use super::identity::ConnectionInfo;
+use futures::future::{FutureExt as _, MaybeDone, maybe_done};
 use std::fmt;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -10,6 +11,7 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
+use tokio_util::either::Either;
 #[cfg(feature = "server")]
 use tonic::transport::server::Connected;
 
@@ -18,22 +20,16 @@ pub(crate) type EndSignal = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// A connection over TCP, with or without TLS.
 pub struct Stream {
-    io: Io,
+    io: Either<TcpStream, Box<TlsStream<TcpStream>>>,
     info: ConnectionInfo,
     /// `None` if the connection may last for ever.
-    end: Option<EndSignal>,
-    has_ended: bool,
-}
-
-enum Io {
-    Plain(TcpStream),
-    Encrypted(Box<TlsStream<TcpStream>>),
+    end: Option<MaybeDone<EndSignal>>,
 }
 
 impl Stream {
     pub(crate) fn plain(io: TcpStream) -> Self {
         let info = ConnectionInfo { address: io.peer_addr().ok(), peer: None };
-        Self { io: Io::Plain(io), info, end: None, has_ended: false }
+        Self { io: Either::Left(io), info, end: None }
     }
 
     pub(crate) fn encrypted(
@@ -41,7 +37,7 @@ impl Stream {
         info: ConnectionInfo,
         end: Option<EndSignal>,
     ) -> Self {
-        Self { io: Io::Encrypted(Box::new(io)), info, end, has_ended: false }
+        Self { io: Either::Right(Box::new(io)), info, end: end.map(maybe_done) }
     }
 
     /// The other end of the connection.
@@ -72,16 +68,8 @@ impl AsyncRead for Stream {
         cx: &mut Context<'_>,
         into: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let this = &mut *self;
-        let read = match &mut this.io {
-            Io::Plain(io) => Pin::new(io).poll_read(cx, into),
-            Io::Encrypted(io) => Pin::new(io).poll_read(cx, into),
-        };
-        if read.is_pending()
-            && let Some(end) = &mut this.end
-            && (this.has_ended || end.as_mut().poll(cx).is_ready())
-        {
-            this.has_ended = true;
+        let read = Pin::new(&mut self.io).poll_read(cx, into);
+        if read.is_pending() && self.end.as_mut().is_some_and(|end| end.poll_unpin(cx).is_ready()) {
             // An empty read marks the end of the connection.
             return Poll::Ready(Ok(()));
         }
@@ -95,10 +83,7 @@ impl AsyncWrite for Stream {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        match &mut self.io {
-            Io::Plain(io) => Pin::new(io).poll_write(cx, bytes),
-            Io::Encrypted(io) => Pin::new(io).poll_write(cx, bytes),
-        }
+        Pin::new(&mut self.io).poll_write(cx, bytes)
     }
 
     fn poll_write_vectored(
@@ -106,30 +91,18 @@ impl AsyncWrite for Stream {
         cx: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        match &mut self.io {
-            Io::Plain(io) => Pin::new(io).poll_write_vectored(cx, parts),
-            Io::Encrypted(io) => Pin::new(io).poll_write_vectored(cx, parts),
-        }
+        Pin::new(&mut self.io).poll_write_vectored(cx, parts)
     }
 
     fn is_write_vectored(&self) -> bool {
-        match &self.io {
-            Io::Plain(io) => io.is_write_vectored(),
-            Io::Encrypted(io) => io.is_write_vectored(),
-        }
+        self.io.is_write_vectored()
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match &mut self.io {
-            Io::Plain(io) => Pin::new(io).poll_flush(cx),
-            Io::Encrypted(io) => Pin::new(io).poll_flush(cx),
-        }
+        Pin::new(&mut self.io).poll_flush(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match &mut self.io {
-            Io::Plain(io) => Pin::new(io).poll_shutdown(cx),
-            Io::Encrypted(io) => Pin::new(io).poll_shutdown(cx),
-        }
+        Pin::new(&mut self.io).poll_shutdown(cx)
     }
 }
