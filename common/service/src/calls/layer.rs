@@ -68,10 +68,7 @@ impl CallLimits {
         let reservation = match self.memory.start_call(path.starts_with(ADMINISTRATION)) {
             Ok(reservation) => reservation,
             Err(_) if path == HEALTH_CHECK => CallReservation::default(),
-            Err(exhausted) => {
-                metrics::REFUSED.with_label_values(&[self.server]).inc();
-                return Err((self.refusal)(&exhausted));
-            }
+            Err(exhausted) => return Err(self.refuse(&exhausted)),
         };
         let reservation = RequestReservation::new(reservation);
         let (is_http, is_stream) = (protocol == Protocol::Http, self.streams.contains(&path));
@@ -83,6 +80,12 @@ impl CallLimits {
             Body::new(RequestBody::new(body, reservation.clone(), limits, protocol, may_pause));
         request.extensions_mut().insert(reservation.clone());
         Ok(LimitedCall { reservation, memory: self.memory.clone(), is_stream, is_http })
+    }
+
+    /// Counts a call as refused, and returns its status.
+    pub(super) fn refuse(&self, exhausted: &CallMemoryExhausted) -> Status {
+        metrics::REFUSED.with_label_values(&[self.server]).inc();
+        (self.refusal)(exhausted)
     }
 }
 

@@ -4,7 +4,6 @@ use super::CALL_BYTES;
 use super::transfers::Transfers;
 use crate::memory::{ByteBudget, MemoryLimit, MemoryUsage, Reservation};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -34,7 +33,8 @@ struct Shared {
     large: ByteBudget,
     administrators: ByteBudget,
     usage: MemoryUsage,
-    waiting: AtomicUsize,
+    /// Each caller holds a clone while it waits for memory.
+    waiting: Arc<()>,
     transfers: Transfers,
 }
 
@@ -94,21 +94,10 @@ impl CallReservation {
         let large = self.large.split_surplus(bytes.saturating_sub(self.small.bytes()));
         Self { small, large, administrators }
     }
-}
 
-/// Counts a caller as waiting for memory until it is dropped.
-struct WaiterGuard<'a>(&'a AtomicUsize);
-
-impl<'a> WaiterGuard<'a> {
-    fn new(count: &'a AtomicUsize) -> Self {
-        count.fetch_add(1, Ordering::Relaxed);
-        Self(count)
-    }
-}
-
-impl Drop for WaiterGuard<'_> {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::Relaxed);
+    /// The part that grows if the whole is to have `bytes`.
+    const fn part_for(&mut self, bytes: u64) -> &mut Reservation {
+        if bytes <= SMALL_BYTES_MAX { &mut self.small } else { &mut self.large }
     }
 }
 
@@ -120,7 +109,7 @@ impl CallMemory {
         let budget = |share| ByteBudget::new(limit.percent(share));
         let [small, large, administrators] =
             [SMALL_SHARE, LARGE_SHARE, ADMINISTRATORS_SHARE].map(budget);
-        let (waiting, transfers) = (AtomicUsize::new(0), Transfers::default());
+        let (waiting, transfers) = (Arc::new(()), Transfers::default());
         let budgets = Shared { limit, small, large, administrators, usage, waiting, transfers };
         Self(Arc::new(budgets))
     }
@@ -153,11 +142,16 @@ impl CallMemory {
     /// True if callers are waiting for memory.
     #[must_use]
     pub fn is_short(&self) -> bool {
-        self.0.waiting.load(Ordering::Relaxed) > 0
+        Arc::strong_count(&self.0.waiting) > 1
     }
 
     fn budget_for(&self, bytes: u64) -> &ByteBudget {
         if bytes <= SMALL_BYTES_MAX { &self.0.small } else { &self.0.large }
+    }
+
+    /// True if a reservation of this size must wait until the process uses less memory.
+    fn is_held_back(&self, bytes: u64) -> bool {
+        bytes > SMALL_BYTES_MAX && self.0.usage.is_above_percent(USAGE_SHARE_MAX)
     }
 
     pub(super) fn exhausted(&self, wanted_bytes: u64) -> CallMemoryExhausted {
@@ -196,14 +190,11 @@ impl CallMemory {
         if missing == 0 {
             return Ok(());
         }
-        let is_small = bytes <= SMALL_BYTES_MAX;
-        if !is_small && self.0.usage.is_above_percent(USAGE_SHARE_MAX) {
+        if self.is_held_back(bytes) {
             return Err(self.exhausted(bytes));
         }
         let reserved = self.budget_for(bytes).try_reserve(missing);
-        let reserved = reserved.map_err(|_| self.exhausted(bytes))?;
-        let part = if is_small { &mut reservation.small } else { &mut reservation.large };
-        part.merge(reserved);
+        reservation.part_for(bytes).merge(reserved.map_err(|_| self.exhausted(bytes))?);
         Ok(())
     }
 
@@ -248,21 +239,17 @@ impl CallMemory {
         if exhausted.is_final() {
             return Err(exhausted);
         }
-        let is_small = bytes <= SMALL_BYTES_MAX;
-        let _waiting = WaiterGuard::new(&self.0.waiting);
+        let _waiting = Arc::clone(&self.0.waiting);
         let reserve = async {
             let reserved = self.budget_for(bytes).reserve(bytes.saturating_sub(held)).await;
-            while !is_small && self.0.usage.is_above_percent(USAGE_SHARE_MAX) {
+            while self.is_held_back(bytes) {
                 sleep(USAGE_PAUSE).await;
             }
-            reserved
+            let mut reservation = CallReservation::default();
+            reservation.part_for(bytes).merge(reserved);
+            reservation
         };
-        let reserved = timeout_at(deadline, reserve).await.map_err(|_| exhausted)?;
-        Ok(if is_small {
-            CallReservation { small: reserved, ..CallReservation::default() }
-        } else {
-            CallReservation { large: reserved, ..CallReservation::default() }
-        })
+        timeout_at(deadline, reserve).await.map_err(|_| exhausted)
     }
 }
 

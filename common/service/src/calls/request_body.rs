@@ -4,13 +4,12 @@
 //! for an HTTP body of unknown length, step by step as it arrives.
 //! Must not know: what a message contains.
 
+use super::CALL_BYTES;
 use super::layer::{CallLimits, Protocol};
 use super::memory::{CallMemoryExhausted, CallReservation, RESERVATION_TIMEOUT};
-use super::transfers::{Transfer, TransferGuard};
-use super::{CALL_BYTES, metrics};
+use super::transfers::{Registered, Transfer};
 use axum::Error;
 use axum::body::{Body, Bytes, HttpBody};
-use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use futures::task::AtomicWaker;
 use http_body::{Frame, SizeHint};
@@ -80,7 +79,7 @@ impl RequestReservation {
 }
 
 /// Parses the framing of gRPC messages: a flag byte and four bytes of length before each message.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Framing {
     /// Longer messages are refused because of their length alone and need no memory.
     message_bytes_max: usize,
@@ -90,32 +89,22 @@ struct Framing {
     missing: usize,
     /// Number of messages that have begun.
     messages: u64,
-    /// Length of a message without a prefix that begins with the next data.
-    announced: u64,
     /// Only for a body of unknown length: the length of its steps so far. Each step counts as a message.
     steps_bytes: Option<usize>,
 }
 
 impl Framing {
-    const fn new(message_bytes_max: usize) -> Self {
-        Self {
-            message_bytes_max,
-            prefix: [0; 5],
-            filled: 0,
-            missing: 0,
-            messages: 0,
-            announced: 0,
-            steps_bytes: None,
-        }
+    fn new(message_bytes_max: usize) -> Self {
+        Self { message_bytes_max, ..Self::default() }
     }
 
     /// The framing of an HTTP request: one message without a prefix, whose length is known.
-    const fn of_body(length: usize) -> Self {
-        Self { missing: length, announced: length as u64, ..Self::new(length) }
+    fn of_body(length: usize) -> Self {
+        Self { missing: length, ..Self::new(length) }
     }
 
     /// The framing of an HTTP request whose length is known only at its end.
-    const fn of_steps() -> Self {
+    fn of_steps() -> Self {
         Self { steps_bytes: Some(0), ..Self::new(STEP_BYTES_MAX) }
     }
 
@@ -138,7 +127,8 @@ impl Framing {
         if let Some(before) = self.steps_bytes {
             return self.read_steps(before, data.len());
         }
-        let mut begun = std::mem::take(&mut self.announced);
+        // Only a message without a prefix is missing before it begins, which it does with the first data.
+        let mut begun = if self.messages == 0 { self.missing as u64 } else { 0 };
         self.messages += u64::from(begun > 0);
         while !data.is_empty() {
             let passed = self.missing.min(data.len());
@@ -207,9 +197,9 @@ pub(super) struct RequestBody {
     is_stream: bool,
     /// As in [`IncompleteRequest`].
     message_due: Option<Instant>,
-    /// Data whose reservation is still pending.
-    waiting: Option<(Bytes, BoxFuture<'static, Result<CallReservation, CallMemoryExhausted>>)>,
-    transfer: Option<(Arc<RequestTransfer>, TransferGuard)>,
+    /// Yields a frame when its memory is reserved.
+    waiting: Option<BoxFuture<'static, Result<Frame<Bytes>, CallMemoryExhausted>>>,
+    registered: Option<Registered<RequestTransfer>>,
 }
 
 impl RequestBody {
@@ -225,8 +215,8 @@ impl RequestBody {
             Protocol::Grpc { message_bytes_max } => Framing::new(message_bytes_max),
             Protocol::Http => length().map_or_else(Framing::of_steps, Framing::of_body),
         };
-        let (message_due, waiting, transfer) = (None, None, None);
-        Self { body, reservation, limits, framing, is_stream, message_due, waiting, transfer }
+        let (message_due, waiting, registered) = (None, None, None);
+        Self { body, reservation, limits, framing, is_stream, message_due, waiting, registered }
     }
 
     /// Sets the deadline for the rest of a message that has its reservation.
@@ -236,17 +226,13 @@ impl RequestBody {
         self.message_due = Some(Instant::now() + time);
     }
 
-    fn wait_for_memory(&mut self, data: Bytes, wanted: u64, held: u64) {
-        let memory = self.limits.memory.clone();
+    fn wait_for_memory(&mut self, frame: Frame<Bytes>, wanted: u64, held: u64) {
+        let (memory, reservation) = (self.limits.memory.clone(), self.reservation.clone());
         let deadline = Instant::now() + RESERVATION_TIMEOUT;
-        let wait = async move { memory.wait_for(wanted, held, deadline).await };
-        self.waiting = Some((data, wait.boxed()));
-    }
-
-    fn clear_awaited(&self) {
-        if let Some((transfer, _)) = &self.transfer {
-            *transfer.awaited.lock() = None;
-        }
+        self.waiting = Some(Box::pin(async move {
+            reservation.add(memory.wait_for(wanted, held, deadline).await?);
+            Ok(frame)
+        }));
     }
 
     /// Ready if the transfer was cancelled because the client stalled.
@@ -255,20 +241,15 @@ impl RequestBody {
         if !self.framing.is_inside() && self.is_stream {
             return Poll::Pending;
         }
-        let (transfer, _) = self.transfer.get_or_insert_with(|| {
-            let transfer = Arc::<RequestTransfer>::default();
-            let guard = self.limits.memory.transfers().register(&transfer);
-            (transfer, guard)
-        });
+        let register = || self.limits.memory.transfers().register(RequestTransfer::default());
+        let transfer = &self.registered.get_or_insert_with(register).transfer;
         transfer.waker.register(cx.waker());
         if transfer.ended.load(Ordering::Acquire) {
             return Poll::Ready(());
         }
         let message_due = self.message_due.filter(|_| self.framing.is_inside());
-        transfer
-            .awaited
-            .lock()
-            .get_or_insert_with(|| IncompleteRequest { since: Instant::now(), message_due });
+        let incomplete = || IncompleteRequest { since: Instant::now(), message_due };
+        transfer.awaited.lock().get_or_insert_with(incomplete);
         Poll::Pending
     }
 }
@@ -283,45 +264,35 @@ impl HttpBody for RequestBody {
     ) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
         let this = self.get_mut();
         loop {
-            if let Some((_, wait)) = &mut this.waiting {
-                let made = ready!(wait.as_mut().poll(cx));
-                let data = this.waiting.take().map(|(data, _)| data).unwrap_or_default();
-                return Poll::Ready(Some(match made {
-                    Ok(reservation) => {
-                        this.reservation.add(reservation);
-                        this.expect_rest();
-                        Ok(Frame::data(data))
-                    }
-                    Err(exhausted) => {
-                        metrics::REFUSED.with_label_values(&[this.limits.server]).inc();
-                        Err(Error::new((this.limits.refusal)(&exhausted)))
-                    }
-                }));
+            if let Some(waiting) = &mut this.waiting {
+                let reserved = ready!(waiting.as_mut().poll(cx));
+                this.waiting = None;
+                let frame = reserved.map_err(|it| Error::new(this.limits.refuse(&it)))?;
+                this.expect_rest();
+                return Poll::Ready(Some(Ok(frame)));
             }
             let frame = match Pin::new(&mut this.body).poll_frame(cx) {
                 Poll::Ready(Some(Ok(frame))) => frame,
                 Poll::Pending => {
+                    ready!(this.poll_stalled(cx));
                     // The message is incomplete, so the call had no effect. Report it like an exhausted memory limit.
-                    return this.poll_stalled(cx).map(|()| {
-                        let exhausted = this.limits.memory.exhausted(this.reservation.used());
-                        Some(Err(Error::new((this.limits.refusal)(&exhausted))))
-                    });
+                    let exhausted = this.limits.memory.exhausted(this.reservation.used());
+                    return Poll::Ready(Some(Err(Error::new((this.limits.refusal)(&exhausted)))));
                 }
                 ended => return ended,
             };
-            this.clear_awaited();
-            let data = match frame.into_data() {
-                Ok(data) => data,
-                Err(frame) => return Poll::Ready(Some(Ok(frame))),
-            };
+            if let Some(registered) = &this.registered {
+                *registered.transfer.awaited.lock() = None;
+            }
+            let Some(data) = frame.data_ref() else { return Poll::Ready(Some(Ok(frame))) };
             let messages = this.framing.messages;
-            let begun = this.framing.read(&data);
+            let begun = this.framing.read(data);
             if this.framing.messages > messages {
                 this.expect_rest();
             }
             match this.reservation.begin(begun) {
-                None => return Poll::Ready(Some(Ok(Frame::data(data)))),
-                Some((wanted, held)) => this.wait_for_memory(data, wanted, held),
+                None => return Poll::Ready(Some(Ok(frame))),
+                Some((wanted, held)) => this.wait_for_memory(frame, wanted, held),
             }
         }
     }

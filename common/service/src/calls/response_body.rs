@@ -6,7 +6,7 @@
 //! Owns: the reservation for the unsent rest. Must not know: what a response contains.
 
 use super::memory::CallReservation;
-use super::transfers::{Transfer, TransferGuard};
+use super::transfers::{Registered, Transfer};
 use super::{CallMemory, SMALL_BYTES_MAX};
 use axum::Error;
 use axum::body::{Body, Bytes, HttpBody};
@@ -59,7 +59,7 @@ impl ResponseReservation {
     }
 }
 
-/// The unsent rest of a response.
+/// The unsent rest of a large response or of a message stream.
 struct UnsentResponse {
     /// `None` after the transfer was cancelled.
     body: Option<Body>,
@@ -72,18 +72,15 @@ struct UnsentResponse {
     given_at: Option<Instant>,
 }
 
-/// The transfer of a large response or of a message stream.
-struct ResponseTransfer(Mutex<UnsentResponse>);
-
-impl Transfer for ResponseTransfer {
+impl Transfer for Mutex<UnsentResponse> {
     fn ends_at(&self, is_short: bool) -> Option<Instant> {
         let pause = if is_short { PAUSE_MAX_IF_SHORT } else { PAUSE_MAX };
         // If the lock is held, the transfer is making progress.
-        Some(self.0.try_lock()?.given_at? + pause)
+        Some(self.try_lock()?.given_at? + pause)
     }
 
     fn end(&self) {
-        let mut unsent = self.0.lock();
+        let mut unsent = self.lock();
         let dropped = (unsent.body.take(), std::mem::take(&mut unsent.data));
         let reservation = (std::mem::take(&mut unsent.reservation), unsent.next.take());
         drop(unsent);
@@ -92,56 +89,39 @@ impl Transfer for ResponseTransfer {
     }
 }
 
-impl ResponseTransfer {
-    fn poll_frame(&self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
-        let mut unsent = self.0.lock();
-        unsent.given_at = None;
-        let mut is_whole = false;
-        if unsent.data.is_empty() {
+impl UnsentResponse {
+    fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
+        self.given_at = None;
+        let begins_frame = self.data.is_empty();
+        if begins_frame {
             // The data has been sent completely.
-            unsent.reservation = CallReservation::default();
-            let Some(body) = &mut unsent.body else {
-                let reason = "the client did not read the response in time";
-                return Poll::Ready(Some(Err(Error::new(Status::cancelled(reason)))));
+            self.reservation = CallReservation::default();
+            let reason = "the client did not read the response in time";
+            let body = self.body.as_mut().ok_or_else(|| Error::new(Status::cancelled(reason)))?;
+            self.data = match ready!(Pin::new(body).poll_frame(cx)) {
+                Some(Ok(frame)) if frame.is_data() => frame.into_data().unwrap_or_default(),
+                other => return Poll::Ready(other),
             };
-            let frame = match ready!(Pin::new(body).poll_frame(cx)) {
-                Some(Ok(frame)) => frame,
-                ended => return Poll::Ready(ended),
-            };
-            match frame.into_data() {
-                Ok(data) => unsent.data = data,
-                Err(frame) => return Poll::Ready(Some(Ok(frame))),
-            }
-            unsent.reservation = unsent.next.take();
-            is_whole = true;
+            self.reservation = self.next.take();
         }
-        let length = unsent.data.len().min(PART_BYTES);
-        let part = unsent.data.split_to(length);
+        let part = self.data.split_to(self.data.len().min(PART_BYTES));
+        let is_whole = begins_frame && self.data.is_empty();
         // A slice would keep the whole buffer in memory.
-        let part =
-            if is_whole && unsent.data.is_empty() { part } else { Bytes::copy_from_slice(&part) };
-        unsent.given_at = Some(Instant::now());
+        let part = if is_whole { part } else { Bytes::copy_from_slice(&part) };
+        self.given_at = Some(Instant::now());
         Poll::Ready(Some(Ok(Frame::data(part))))
-    }
-
-    fn is_end_stream(&self) -> bool {
-        let unsent = self.0.lock();
-        unsent.data.is_empty() && unsent.body.as_ref().is_some_and(HttpBody::is_end_stream)
     }
 }
 
 /// The body of a response.
 pub(super) struct ResponseBody<H> {
-    state: State,
+    /// With the first large frame, or at once for a stream, `body` and `next` move to `unsent`.
+    body: Body,
+    unsent: Option<Registered<Mutex<UnsentResponse>>>,
     memory: CallMemory,
     next: Option<ResponseReservation>,
     /// What the call holds until it ends, such as the reservation for its request.
     _held: H,
-}
-
-enum State {
-    Small(Body),
-    Large { transfer: Arc<ResponseTransfer>, _guard: TransferGuard },
 }
 
 impl<H> ResponseBody<H> {
@@ -152,8 +132,7 @@ impl<H> ResponseBody<H> {
         held: H,
     ) -> Self {
         let is_stream = next.as_ref().is_some_and(|next| next.is_stream);
-        let state = State::Small(body);
-        let mut response = Self { state, memory, next, _held: held };
+        let mut response = Self { body, unsent: None, memory, next, _held: held };
         if is_stream {
             response.track(Bytes::new());
         }
@@ -161,21 +140,12 @@ impl<H> ResponseBody<H> {
     }
 
     /// Registers the response as a transfer that can be cancelled. `data` is the frame already read from its body.
-    fn track(&mut self, data: Bytes) {
-        let State::Small(body) = &mut self.state else { return };
-        let body = Some(std::mem::take(body));
+    fn track(&mut self, data: Bytes) -> &Mutex<UnsentResponse> {
+        let body = Some(std::mem::take(&mut self.body));
         let next = self.next.take().unwrap_or_default();
         let reservation = if data.is_empty() { CallReservation::default() } else { next.take() };
-        let transfer = ResponseTransfer(Mutex::new(UnsentResponse {
-            body,
-            data,
-            reservation,
-            next,
-            given_at: None,
-        }));
-        let transfer = Arc::new(transfer);
-        let _guard = self.memory.transfers().register(&transfer);
-        self.state = State::Large { transfer, _guard };
+        let unsent = UnsentResponse { body, data, reservation, next, given_at: None };
+        &self.unsent.insert(self.memory.transfers().register(Mutex::new(unsent))).transfer
     }
 }
 
@@ -184,31 +154,23 @@ impl<H: Unpin> HttpBody for ResponseBody<H> {
     type Error = Error;
 
     fn poll_frame(
-        self: Pin<&mut Self>,
+        mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
-        let this = self.get_mut();
-        if let State::Small(body) = &mut this.state {
-            let frame = match ready!(Pin::new(body).poll_frame(cx)) {
-                Some(Ok(frame)) => frame,
-                ended => return Poll::Ready(ended),
-            };
-            match frame.into_data() {
-                Ok(data) if data.len() > PART_BYTES => this.track(data),
-                Ok(data) => return Poll::Ready(Some(Ok(Frame::data(data)))),
-                Err(frame) => return Poll::Ready(Some(Ok(frame))),
-            }
+        if let Some(unsent) = &self.unsent {
+            return unsent.transfer.lock().poll_frame(cx);
         }
-        match &this.state {
-            State::Large { transfer, .. } => transfer.poll_frame(cx),
-            State::Small(_) => Poll::Ready(None),
+        match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
+            Some(Ok(frame)) if frame.data_ref().is_some_and(|data| data.len() > PART_BYTES) => {
+                self.track(frame.into_data().unwrap_or_default()).lock().poll_frame(cx)
+            }
+            other => Poll::Ready(other),
         }
     }
 
     fn is_end_stream(&self) -> bool {
-        match &self.state {
-            State::Small(body) => body.is_end_stream(),
-            State::Large { transfer, .. } => transfer.is_end_stream(),
-        }
+        let Some(unsent) = &self.unsent else { return self.body.is_end_stream() };
+        let unsent = unsent.transfer.lock();
+        unsent.data.is_empty() && unsent.body.as_ref().is_some_and(HttpBody::is_end_stream)
     }
 }

@@ -24,42 +24,33 @@ pub(super) trait Transfer: Send + Sync {
     fn end(&self);
 }
 
-#[derive(Debug, Default)]
-struct State {
-    next: u64,
-    open: HashMap<u64, Weak<dyn Transfer>>,
-}
-
-/// The transfers that hold much memory or wait for their client.
+/// The transfers that hold much memory or wait for their client, by their addresses.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Transfers(Arc<Mutex<State>>);
+pub(super) struct Transfers(Arc<Mutex<HashMap<usize, Weak<dyn Transfer>>>>);
 
-/// Removes a transfer from the registry when dropped.
-pub(super) struct TransferGuard {
+/// A transfer that is in the registry until this is dropped.
+pub(super) struct Registered<T> {
+    pub(super) transfer: Arc<T>,
     transfers: Transfers,
-    number: u64,
 }
 
-impl Drop for TransferGuard {
+impl<T> Drop for Registered<T> {
     fn drop(&mut self) {
-        self.transfers.0.lock().open.remove(&self.number);
+        self.transfers.0.lock().remove(&Arc::as_ptr(&self.transfer).addr());
     }
 }
 
 impl Transfers {
-    pub(super) fn register<T: Transfer + 'static>(&self, transfer: &Arc<T>) -> TransferGuard {
-        let weak: Weak<T> = Arc::downgrade(transfer);
-        let mut state = self.0.lock();
-        let number = state.next;
-        state.next += 1;
-        state.open.insert(number, weak);
-        TransferGuard { transfers: self.clone(), number }
+    pub(super) fn register<T: Transfer + 'static>(&self, transfer: T) -> Registered<T> {
+        let transfer = Arc::new(transfer);
+        self.0.lock().insert(Arc::as_ptr(&transfer).addr(), Arc::<T>::downgrade(&transfer));
+        Registered { transfer, transfers: self.clone() }
     }
 
     /// Cancels the transfers that have stalled for too long. Returns their number.
     fn end_stalled(&self, now: Instant, is_short: bool) -> u64 {
         // Transfers are cancelled without the lock, because that may drop others, which need it.
-        let open: Vec<_> = self.0.lock().open.values().filter_map(Weak::upgrade).collect();
+        let open: Vec<_> = self.0.lock().values().filter_map(Weak::upgrade).collect();
         let mut ended = 0;
         for transfer in open {
             if transfer.ends_at(is_short).is_some_and(|end| end <= now) {

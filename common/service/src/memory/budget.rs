@@ -10,6 +10,7 @@ const PAGE_BYTES: u64 = 1 << 10;
 #[derive(Clone, Debug)]
 pub struct ByteBudget {
     pages: Arc<Semaphore>,
+    /// A whole number of pages.
     bytes_max: u64,
 }
 
@@ -72,13 +73,13 @@ impl ByteBudget {
     /// # Errors
     /// Too few bytes are free now.
     pub fn try_reserve_most(&self, bytes: u64) -> Result<Reservation, Exhausted> {
-        self.try_reserve(bytes.min(self.bytes_max / PAGE_BYTES * PAGE_BYTES))
+        self.try_reserve(bytes.min(self.bytes_max))
     }
 
     /// Waits until the bytes are free. Waiters are served in order. A request that exceeds the budget reserves all of
     /// it.
     pub async fn reserve(&self, bytes: u64) -> Reservation {
-        let pages = pages(bytes.min(self.bytes_max / PAGE_BYTES * PAGE_BYTES)).unwrap_or(u32::MAX);
+        let pages = pages(bytes.min(self.bytes_max)).unwrap_or(u32::MAX);
         let permit = Arc::clone(&self.pages).acquire_many_owned(pages).await;
         Reservation { pages: Some(permit.expect("the semaphore is never closed")) }
     }
