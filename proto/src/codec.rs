@@ -14,7 +14,6 @@ use tonic_prost::ProstDecoder;
 
 /// The limits for one kind of request.
 struct ListLimits {
-    message: &'static str,
     /// Maximum number of fields in the message itself.
     fields_max: usize,
     /// The field numbers that lead to a nested list.
@@ -29,31 +28,28 @@ pub const PIPELINE_OPERATIONS_MAX: usize = 16_384;
 const TRANSACTION_FIELDS_MAX: usize = 1_000_100;
 const CALL_FIELDS_MAX: usize = 20_000;
 
-const LIST_LIMITS: [ListLimits; 11] = [
-    ListLimits {
-        message: "PipelineRequest",
-        fields_max: PIPELINE_OPERATIONS_MAX,
-        // The keys of the BatchGet in each operation.
-        path: &[1, 6],
-        nested_max: 500_000,
-    },
-    ListLimits::flat("BatchGetRequest", CALL_FIELDS_MAX),
-    ListLimits::flat("ConditionalRequest", CALL_FIELDS_MAX),
-    ListLimits::flat("CreateLinkRequest", CALL_FIELDS_MAX),
-    ListLimits::flat("QueryRequest", CALL_FIELDS_MAX),
-    ListLimits::flat("PutUserRequest", CALL_FIELDS_MAX),
-    ListLimits::flat("PutRoleRequest", CALL_FIELDS_MAX),
-    ListLimits::flat("CreateApiKeyRequest", CALL_FIELDS_MAX),
-    ListLimits::flat("BatchRequest", TRANSACTION_FIELDS_MAX),
-    ListLimits::flat("AcquireRequest", TRANSACTION_FIELDS_MAX),
-    ListLimits {
-        message: "CommitRequest",
-        fields_max: TRANSACTION_FIELDS_MAX,
-        // The reads.
-        path: &[3],
-        nested_max: TRANSACTION_FIELDS_MAX,
-    },
-];
+/// The limits for the request with this name, if it has any.
+fn list_limits(message: &str) -> Option<ListLimits> {
+    let flat = |fields_max| ListLimits { fields_max, path: &[], nested_max: 0 };
+    Some(match message {
+        "PipelineRequest" => {
+            // The keys of the BatchGet in each operation.
+            ListLimits { path: &[1, 6], nested_max: 500_000, ..flat(PIPELINE_OPERATIONS_MAX) }
+        }
+        "BatchGetRequest" | "ConditionalRequest" | "QueryRequest" | "CreateLinkRequest" => {
+            flat(CALL_FIELDS_MAX)
+        }
+        "PutUserRequest" | "PutRoleRequest" | "CreateApiKeyRequest" => flat(CALL_FIELDS_MAX),
+        "BatchRequest" | "AcquireRequest" => flat(TRANSACTION_FIELDS_MAX),
+        "CommitRequest" => ListLimits {
+            fields_max: TRANSACTION_FIELDS_MAX,
+            // The reads.
+            path: &[3],
+            nested_max: TRANSACTION_FIELDS_MAX,
+        },
+        _ => return None,
+    })
+}
 
 /// Like `tonic_prost::ProstCodec`, with limits.
 #[derive(Clone, Debug)]
@@ -117,7 +113,7 @@ impl<U: Message + Name + Default> Decoder for BoundedDecoder<U> {
     type Error = Status;
 
     fn decode(&mut self, bytes: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
-        if let Some(limits) = LIST_LIMITS.iter().find(|limits| limits.message == U::NAME) {
+        if let Some(limits) = list_limits(U::NAME) {
             limits.check(bytes::Buf::chunk(bytes))?;
         }
         self.0.decode(bytes)
@@ -129,10 +125,6 @@ impl<U: Message + Name + Default> Decoder for BoundedDecoder<U> {
 }
 
 impl ListLimits {
-    const fn flat(message: &'static str, fields_max: usize) -> Self {
-        Self { message, fields_max, path: &[], nested_max: 0 }
-    }
-
     fn check(&self, message: &[u8]) -> Result<(), Status> {
         let (mut fields, mut nested) = (0, 0);
         for (number, content) in Fields(message) {
@@ -219,7 +211,7 @@ mod tests {
     };
 
     fn check<M: Message + Name>(message: &M) -> Result<(), Status> {
-        let limits = LIST_LIMITS.iter().find(|limits| limits.message == M::NAME).unwrap();
+        let limits = list_limits(M::NAME).unwrap();
         limits.check(&message.encode_to_vec())
     }
 
