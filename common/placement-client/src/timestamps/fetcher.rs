@@ -3,7 +3,7 @@
 //! The task of HTTP/2 that writes the stream takes each fetch from the queue itself.
 
 use super::TimestampClient;
-use super::queue::{Batch, LocalOracle, Waiter};
+use super::queue::{Batch, LocalOracle, Queue, Waiter};
 use crate::client::{Leader, PlacementClient, placement_client};
 use rangedb_proto::internal::v1::TimestampBatch;
 use rangedb_types::{Backoff, Timestamp};
@@ -112,7 +112,7 @@ impl Fetcher {
                         return Status::unavailable("a timestamp request timed out");
                     }
                     check.as_mut().reset(Instant::now() + (FETCH_TIMEOUT - waited));
-                    if self.client.newest_age().is_none_or(|age| age >= REFRESH_INTERVAL) {
+                    if self.client.newest().is_none_or(|(_, age)| age >= REFRESH_INTERVAL) {
                         self.refresh();
                     }
                 }
@@ -127,7 +127,7 @@ impl Fetcher {
             let sender = oneshot::channel().0;
             queue.waiters.push(Waiter { sender, trace: None, is_aligned: false });
         }
-        TimestampClient::wake_writer(queue);
+        Queue::wake_writer(queue);
     }
 
     /// Distributes a batch to the waiters of its fetch. Remaining timestamps are discarded: they must not serve
@@ -147,6 +147,6 @@ impl Fetcher {
         if !unserved.is_empty() {
             queue.requeue(unserved);
         }
-        TimestampClient::wake_writer(queue);
+        Queue::wake_writer(queue);
     }
 }

@@ -8,7 +8,7 @@ pub use queue::LocalOracle;
 use crate::client::PlacementClient;
 use crate::error::PlacementError;
 use fetcher::Fetcher;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use queue::{Batch, Queue, Waiter};
 use rangedb_service::traces::TraceSpan;
 use rangedb_types::{MonotonicClock, MonotonicTime, SystemClock, Timestamp};
@@ -16,9 +16,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::{oneshot, watch};
-use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 /// Maximum number of requests that wait for the next fetch.
 const WAITERS_MAX: usize = 200_000;
@@ -35,7 +35,7 @@ pub struct TimestampClient {
     /// The newest fetched timestamp, and when its fetch was sent.
     fetched: Mutex<Option<(Timestamp, MonotonicTime)>>,
     pub(crate) clock: Arc<dyn MonotonicClock>,
-    task: tokio::sync::Mutex<Option<JoinHandle<()>>>,
+    task: TaskTracker,
 }
 
 impl TimestampClient {
@@ -55,10 +55,7 @@ impl TimestampClient {
         cancel: CancellationToken,
     ) -> Arc<Self> {
         let this = Self::manual();
-        let task = tokio::spawn(Fetcher { client: this.clone(), placement, local }.run(cancel));
-        if let Ok(mut slot) = this.task.try_lock() {
-            *slot = Some(task);
-        }
+        this.task.spawn(Fetcher { client: this.clone(), placement, local }.run(cancel));
         this
     }
 
@@ -75,7 +72,7 @@ impl TimestampClient {
             has_stream: watch::Sender::new(false),
             latest_seen: AtomicU64::new(0),
             fetched: Mutex::new(None),
-            task: tokio::sync::Mutex::new(None),
+            task: TaskTracker::new(),
         })
     }
 
@@ -131,7 +128,7 @@ impl TimestampClient {
             }
             let (sender, answer) = oneshot::channel();
             queue.waiters.push(Waiter { sender, trace: span.context(), is_aligned });
-            Self::wake_writer(queue);
+            Queue::wake_writer(queue);
             answer
         };
         match timeout_at(deadline, answer).await {
@@ -157,15 +154,6 @@ impl TimestampClient {
         batch.take(is_aligned)
     }
 
-    /// Releases the queue, and wakes the writer of the stream if it has a fetch to send.
-    pub(crate) fn wake_writer(mut queue: MutexGuard<'_, Queue>) {
-        let writer = queue.take_due_writer();
-        drop(queue);
-        if let Some(writer) = writer {
-            writer.wake();
-        }
-    }
-
     /// The greatest timestamp that this process has received; 0 before the first one.
     #[must_use]
     pub fn latest_seen(&self) -> Timestamp {
@@ -183,16 +171,15 @@ impl TimestampClient {
     /// the same rate, the estimate is never behind the oracle. `None` before the first fetch.
     #[must_use]
     pub fn estimate(&self) -> Option<Timestamp> {
-        let (fetched, sent) = (*self.fetched.lock())?;
-        let elapsed = self.clock.now().since(sent).as_millis();
-        let elapsed = u64::try_from(elapsed).unwrap_or(u64::MAX);
+        let (fetched, age) = self.newest()?;
+        let elapsed = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
         Some(Timestamp::new(fetched.physical_ms().saturating_add(elapsed).saturating_add(1), 0))
     }
 
-    /// How long ago the newest timestamp was requested.
-    pub(crate) fn newest_age(&self) -> Option<Duration> {
-        let (_, sent) = (*self.fetched.lock())?;
-        Some(self.clock.now().since(sent))
+    /// The newest fetched timestamp, and how long ago it was requested.
+    pub(crate) fn newest(&self) -> Option<(Timestamp, Duration)> {
+        let (fetched, sent) = (*self.fetched.lock())?;
+        Some((fetched, self.clock.now().since(sent)))
     }
 
     pub(crate) fn fetched(&self, timestamp: Timestamp, sent: MonotonicTime) {
@@ -210,10 +197,8 @@ impl TimestampClient {
 
     /// Waits until the background task has stopped, after its token was cancelled.
     pub async fn stopped(&self) {
-        if let Some(task) = self.task.lock().await.take() {
-            // If the task panicked, the panic was logged already.
-            let _ = task.await;
-        }
+        self.task.close();
+        self.task.wait().await;
     }
 }
 

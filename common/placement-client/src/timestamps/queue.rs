@@ -3,6 +3,7 @@
 //! Invariants: the waiters of a fetch were in the queue before the fetch was sent. There is a fetch only while a stream
 //! is open.
 
+use parking_lot::MutexGuard;
 use rangedb_proto::internal::v1::TimestampRequest;
 use rangedb_service::traces::TraceContext;
 use rangedb_types::timestamp::ALIGNMENT;
@@ -114,10 +115,14 @@ impl Queue {
         self.waiters = waiters;
     }
 
-    /// The writer, if it has a fetch to send. The caller wakes it after releasing the lock.
-    #[must_use]
-    pub(crate) fn take_due_writer(&mut self) -> Option<Waker> {
-        if self.is_fetch_due() { self.writer.take() } else { None }
+    /// Releases the queue, and then wakes the writer of the stream if it has a fetch to send.
+    pub(crate) fn wake_writer(mut queue: MutexGuard<'_, Self>) {
+        if queue.is_fetch_due()
+            && let Some(writer) = queue.writer.take()
+        {
+            drop(queue);
+            writer.wake();
+        }
     }
 
     fn is_fetch_due(&self) -> bool {
