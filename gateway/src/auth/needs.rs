@@ -39,16 +39,21 @@ fn check_keys(caller: &Caller, action: Action, keys: &[Bytes]) -> Result<(), Fai
     keys.iter().try_for_each(|key| caller.may(action, key))
 }
 
+fn check_span(caller: &Caller, action: Action, start: &[u8], end: &[u8]) -> Result<(), Failure> {
+    caller.may_in_span(action, start, End::from_wire(end))
+}
+
 fn check_writes(caller: &Caller, writes: &[TransactionWrite]) -> Result<(), Failure> {
     writes.iter().try_for_each(|write| caller.may(Action::Write, &write.key))
 }
 
-/// Requests for one key.
-macro_rules! needs_key {
-    ($($message:ident: $action:ident, $units:expr;)*) => {$(
+/// Gives requests their check and their units.
+macro_rules! needs {
+    ($($($message:ident),+ => $check:expr, $units:expr;)*) => {$($(
         impl Protected for $message {
             fn check(&self, caller: &Caller) -> Result<(), Failure> {
-                caller.may(Action::$action, &self.key)
+                let check: fn(&Self, &Caller) -> Result<(), Failure> = $check;
+                check(self, caller)
             }
 
             fn units(&self) -> u32 {
@@ -56,36 +61,27 @@ macro_rules! needs_key {
                 units(self)
             }
         }
-    )*};
+    )+)*};
 }
 
-needs_key! {
-    GetRequest: Read, |_| 1;
-    PutRequest: Write, |put| units_of_write(put.key.len() + put.value.len());
-    DeleteRequest: Write, |delete| units_of_write(delete.key.len());
-    // Its answer tells the value, and the permission to write includes that to read.
-    IncrementRequest: Write, |increment| units_of_write(increment.key.len());
-}
-
-/// Requests for a span.
-macro_rules! needs_span {
-    ($($message:ident: $action:ident, $units:expr;)*) => {$(
-        impl Protected for $message {
-            fn check(&self, caller: &Caller) -> Result<(), Failure> {
-                caller.may_in_span(Action::$action, &self.start, End::from_wire(&self.end))
-            }
-
-            fn units(&self) -> u32 {
-                $units
-            }
-        }
-    )*};
-}
-
-needs_span! {
-    RangeRequest: Read, 1;
-    DeleteRangeRequest: Write, units_of_write(0);
-    WatchRequest: Read, 1;
+needs! {
+    GetRequest => |get, caller| caller.may(Action::Read, &get.key), |_| 1;
+    BatchGetRequest => |get, caller| check_keys(caller, Action::Read, &get.keys),
+        |get| request_units(get.keys.len(), 0, false);
+    PutRequest => |put, caller| caller.may(Action::Write, &put.key),
+        |put| units_of_write(put.key.len() + put.value.len());
+    // The answer to an increment tells the value, and the permission to write includes that to read.
+    DeleteRequest, IncrementRequest => |write, caller| caller.may(Action::Write, &write.key),
+        |write| units_of_write(write.key.len());
+    RangeRequest, WatchRequest => |read, caller| check_span(caller, Action::Read, &read.start, &read.end),
+        |_| 1;
+    DeleteRangeRequest => |delete, caller| check_span(caller, Action::Write, &delete.start, &delete.end),
+        |_| units_of_write(0);
+    // A lock without a write needs the same permission, because it stops other writers.
+    BatchRequest, AcquireRequest => |batch, caller| check_writes(caller, &batch.writes),
+        |batch| units_of_writes(&batch.writes);
+    // Its answer tells about the write, and it can prevent one.
+    CommitStatusRequest => |status, caller| caller.may_even_if_closed(Action::Write, &status.key), |_| 1;
 }
 
 impl Protected for QueryRequest {
@@ -93,27 +89,7 @@ impl Protected for QueryRequest {
         // A query that does not parse, or whose conditions leave no key, reads nothing.
         let query = rangedb_query::Query::parse(&self.sql, &self.parameters).ok();
         let Some(span) = query.and_then(|query| query.span()) else { return Ok(()) };
-        caller.may_in_span(Action::Read, &span.start, End::from_wire(&span.end))
-    }
-}
-
-impl Protected for BatchGetRequest {
-    fn check(&self, caller: &Caller) -> Result<(), Failure> {
-        check_keys(caller, Action::Read, &self.keys)
-    }
-
-    fn units(&self) -> u32 {
-        request_units(self.keys.len(), 0, false)
-    }
-}
-
-impl Protected for BatchRequest {
-    fn check(&self, caller: &Caller) -> Result<(), Failure> {
-        check_writes(caller, &self.writes)
-    }
-
-    fn units(&self) -> u32 {
-        units_of_writes(&self.writes)
+        check_span(caller, Action::Read, &span.start, &span.end)
     }
 }
 
@@ -146,32 +122,11 @@ impl Protected for CommitRequest {
         let Some(reads) = &self.reads else { return Ok(()) };
         // A conflict would tell that somebody wrote to them.
         check_keys(caller, Action::Read, &reads.keys)?;
-        let may = |span: &ReadSpan| {
-            caller.may_in_span(Action::Read, &span.start, End::from_wire(&span.end))
-        };
-        reads.spans.iter().try_for_each(may)
+        reads.spans.iter().try_for_each(|it| check_span(caller, Action::Read, &it.start, &it.end))
     }
 
     fn units(&self) -> u32 {
         units_of_writes(&self.writes)
-    }
-}
-
-impl Protected for AcquireRequest {
-    fn check(&self, caller: &Caller) -> Result<(), Failure> {
-        // A lock without a write needs the same permission, because it stops other writers.
-        check_writes(caller, &self.writes)
-    }
-
-    fn units(&self) -> u32 {
-        units_of_writes(&self.writes)
-    }
-}
-
-impl Protected for CommitStatusRequest {
-    fn check(&self, caller: &Caller) -> Result<(), Failure> {
-        // Its answer tells about the write, and it can prevent one.
-        caller.may_even_if_closed(Action::Write, &self.key)
     }
 }
 
@@ -190,70 +145,35 @@ impl Protected for RollbackRequest {
     }
 }
 
-/// Requests that every recognised caller may make. Those with a token belong to its owner.
-macro_rules! needs_identity {
-    ($($message:ident),* $(,)?) => {$(
-        impl Protected for $message {
-            fn check(&self, _caller: &Caller) -> Result<(), Failure> {
-                Ok(())
-            }
-
-            fn units(&self) -> u32 {
-                0
-            }
-        }
-    )*};
+/// Everybody may ask about themselves, and administrators about everybody.
+fn check_user(caller: &Caller, user: Option<&str>) -> Result<(), Failure> {
+    match user.map(|user| (user, user.parse::<Identity>())) {
+        Some(("", _)) => Ok(()),
+        Some((_, Ok(identity))) if identity == *caller.session().identity() => Ok(()),
+        _ => caller.may_administer(),
+    }
 }
 
-needs_identity!(BeginRequest, TakeSnapshotRequest, RenewRequest, WhoAmIRequest);
-
-// They name an export. `ExportCall` checks the permission to read its prefix, before and after each read.
-needs_identity!(
-    DescribeExportRequest,
-    HoldExportRequest,
-    ReadExportPagesRequest,
-    ReadExportChangesRequest
-);
-
-/// Requests about users: everybody may make them for themselves, administrators for everybody.
-macro_rules! needs_user {
-    ($($message:ident: $user:expr;)*) => {$(
-        impl Protected for $message {
-            fn check(&self, caller: &Caller) -> Result<(), Failure> {
-                let user: fn(&Self) -> Option<&str> = $user;
-                let own = caller.session().identity();
-                match user(self).map(|user| (user, user.parse::<Identity>())) {
-                    Some(("", _)) => Ok(()),
-                    Some((_, Ok(identity))) if identity == *own => Ok(()),
-                    _ => caller.may_administer(),
-                }
-            }
-        }
-    )*};
-}
-
-needs_user! {
-    CheckPermissionRequest: |check| Some(&check.identity);
-    RevokeTokensRequest: |revoke| Some(revoke.username.as_str()).filter(|name| !name.contains(':'));
+needs! {
+    // Every recognised caller may make these. Those with a token belong to its owner.
+    BeginRequest, TakeSnapshotRequest, RenewRequest, WhoAmIRequest => |_, _| Ok(()), |_| 0;
+    // They name an export. `ExportCall` checks the permission to read its prefix, before and after each read.
+    DescribeExportRequest, HoldExportRequest, ReadExportPagesRequest, ReadExportChangesRequest
+        => |_, _| Ok(()), |_| 0;
+    CheckPermissionRequest => |check, caller| check_user(caller, Some(&check.identity)), |_| 1;
+    RevokeTokensRequest => |revoke, caller| {
+        check_user(caller, Some(revoke.username.as_str()).filter(|name| !name.contains(':')))
+    }, |_| 1;
     // Their own password, and nothing else.
-    PutUserRequest: |put| {
+    PutUserRequest => |put, caller| {
         let only_password = !put.create && !put.set_roles && put.rate_limit.is_none();
-        Some(put.name.as_str()).filter(|name| only_password && rangedb_auth::is_valid_name(name))
-    };
+        let name = Some(put.name.as_str());
+        check_user(caller, name.filter(|name| only_password && rangedb_auth::is_valid_name(name)))
+    }, |_| 1;
 }
 
-/// Requests that change the cluster, or show how it works inside.
-macro_rules! needs_admin {
-    ($($message:ident),* $(,)?) => {$(
-        impl Protected for $message {
-            fn check(&self, caller: &Caller) -> Result<(), Failure> {
-                caller.may_administer()
-            }
-        }
-    )*};
-}
-
-needs_admin!(
+// Requests that change the cluster, or show how it works inside.
+needs! {
     ClusterStatusRequest,
     ListProcessesRequest,
     InspectProcessRequest,
@@ -321,12 +241,12 @@ needs_admin!(
     ListRolesRequest,
     CreateApiKeyRequest,
     DeleteApiKeyRequest,
-    ListApiKeysRequest,
-);
+    ListApiKeysRequest => |_, caller| caller.may_administer(), |_| 1;
+}
 
 impl Protected for ReclaimRequest {
     fn check(&self, caller: &Caller) -> Result<(), Failure> {
         let span = rangedb_types::Span::of_prefix(&self.prefix);
-        caller.may_in_span(Action::Admin, &span.start, End::from_wire(&span.end))
+        check_span(caller, Action::Admin, &span.start, &span.end)
     }
 }
