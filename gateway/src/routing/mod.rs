@@ -21,7 +21,7 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use parking_lot::{Mutex, RwLock};
 use rangedb_placement_client::{PlacementClient, PlacementError, PlacementRpc};
-use rangedb_proto::internal::v1::{LookupRangesRequest, LookupRangesResponse};
+use rangedb_proto::internal::v1::LookupRangesRequest;
 use rangedb_service::traces::{self, TraceSpan};
 use rangedb_types::{NodeId, RangeDescriptor, RangeId};
 use std::collections::HashMap;
@@ -39,14 +39,8 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time limit for refreshing a cached route, which may still work.
 const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Identifies a lookup in flight by the end of the cached range before its start: for keys that are missing in the
-/// cache, or to refresh cached routes.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-enum LookupKey {
-    Missing(Vec<u8>),
-    Refresh(Vec<u8>),
-}
-
+/// Identifies a lookup in flight: the end of the cached range before its start, and whether it refreshes cached routes.
+type LookupKey = (Vec<u8>, bool);
 type Lookup = Shared<BoxFuture<'static, Result<Bytes, PlacementError>>>;
 
 /// The gateway's knowledge of all ranges.
@@ -96,12 +90,6 @@ impl Routes {
         found.cloned()
     }
 
-    /// The cached route of a range.
-    #[must_use]
-    pub fn by_id(&self, range: RangeId) -> Option<Arc<Route>> {
-        self.cache.read().by_id(range).cloned()
-    }
-
     /// The route for a position, from the cache or from placement.
     ///
     /// # Errors
@@ -115,7 +103,10 @@ impl Routes {
             return Ok(route);
         }
         for _ in 0..LOOKUPS_MAX {
-            let from = self.lookup_start(position);
+            let from = match position {
+                KeyPosition::At(key) => key.clone(),
+                KeyPosition::Below(_) => Bytes::from(self.cache.read().gap_start(position)),
+            };
             let end = self.lookup(from.clone(), false, deadline).await?;
             if let Some(route) = self.cache.read().find(position).cloned() {
                 return Ok(route);
@@ -139,9 +130,9 @@ impl Routes {
         range: RangeId,
         deadline: Instant,
     ) -> Result<Option<Arc<Route>>, PlacementError> {
-        let mut from = Bytes::new();
+        let (mut from, cached) = (Bytes::new(), || self.cache.read().by_id(range).cloned());
         for _ in 0..LOOKUPS_MAX {
-            if let Some(route) = self.by_id(range) {
+            if let Some(route) = cached() {
                 return Ok(Some(route));
             }
             let end = self.lookup(from.clone(), true, deadline).await?;
@@ -150,15 +141,7 @@ impl Routes {
             }
             from = end;
         }
-        Ok(self.by_id(range))
-    }
-
-    /// Where the next lookup starts: at the key itself, or for a bound at the start of the gap before it.
-    fn lookup_start(&self, position: &KeyPosition) -> Bytes {
-        match position {
-            KeyPosition::At(key) => key.clone(),
-            KeyPosition::Below(_) => Bytes::from(self.cache.read().gap_start(position)),
-        }
+        Ok(cached())
     }
 
     /// Looks up a route again that proved wrong. Keeps it if the lookup fails.
@@ -195,8 +178,7 @@ impl Routes {
         // All callers that miss in the same gap share one lookup. If its answer does not contain their key, they look
         // up again.
         let known_end = self.cache.read().gap_start(&KeyPosition::At(from.clone()));
-        let lookup_key =
-            if again { LookupKey::Refresh(known_end) } else { LookupKey::Missing(known_end) };
+        let lookup_key = (known_end, again);
         let mut lookups = self.lookups.lock();
         if let Some(lookup) = lookups.get(&lookup_key).filter(|lookup| lookup.peek().is_none()) {
             return lookup.clone();
@@ -224,80 +206,56 @@ impl Routes {
     /// Placement's failure, or none by the deadline.
     pub async fn lookup_uncached(
         &self,
-        from: Bytes,
-        limit: u32,
-        deadline: Instant,
-    ) -> Result<Vec<Route>, PlacementError> {
-        let answer = self.ask(from, limit, deadline).await?;
-        Ok(answer.routes.iter().filter_map(|route| Route::from_wire(route).ok()).collect())
-    }
-
-    async fn ask(
-        &self,
         start: Bytes,
         limit: u32,
         deadline: Instant,
-    ) -> Result<LookupRangesResponse, PlacementError> {
+    ) -> Result<Vec<Route>, PlacementError> {
         let request = LookupRangesRequest { start, end: Bytes::new(), limit };
         let lookup = |mut rpc: PlacementRpc| {
             let request = request.clone();
             async move { rpc.lookup_ranges(request).await }
         };
-        self.placement.call(lookup, deadline).await
+        Ok(Route::all_of(&self.placement.call(lookup, deadline).await?.routes))
     }
 
     async fn fetch(&self, from: Bytes) -> Result<Bytes, PlacementError> {
         let deadline = Instant::now() + LOOKUP_TIMEOUT;
-        let answer = self.ask(from.clone(), LOOKUP_ROUTES_MAX, deadline).await;
+        let answer = self.lookup_uncached(from.clone(), LOOKUP_ROUTES_MAX, deadline).await;
         let result = if answer.is_ok() { "ok" } else { "failed" };
         self.metrics.route_fetches.with_label_values(&[result]).inc();
-        answer.map(|answer| self.insert_routes(&answer, from))
+        let routes = answer?;
+        let end = routes.last().map(|last| Bytes::copy_from_slice(&last.descriptor.span.end));
+        self.insert_all(&mut self.cache.write(), routes);
+        Ok(end.unwrap_or(from))
     }
 
-    fn insert_routes(&self, answer: &LookupRangesResponse, from: Bytes) -> Bytes {
-        let mut end = from;
-        let mut cache = self.cache.write();
-        for route in &answer.routes {
-            match Route::from_wire(route) {
-                Ok(route) => {
-                    end = Bytes::copy_from_slice(&route.descriptor.span.end);
-                    let leader = route.leader();
-                    cache.insert(route.descriptor, leader);
-                }
-                Err(error) => tracing::warn!(%error, "placement sent an invalid route"),
-            }
-        }
-        self.metrics.routes_cached.set(i64::try_from(cache.len()).unwrap_or(i64::MAX));
-        end
-    }
-
-    /// Follows placement's range changes until cancelled.
-    pub async fn watch(self: Arc<Self>, cancel: CancellationToken) {
-        let placement = Arc::clone(&self.placement);
-        crate::placement_watch::watch(range_watch::RangeWatch::new(self), &placement, &cancel)
-            .await;
-    }
-
-    /// Updates cached routes with changed ranges.
-    fn apply_changes(&self, routes: impl Iterator<Item = Route>) {
-        let mut cache = self.cache.write();
-        // All changes are compared before any is inserted: after a split into three, the first new range would
-        // replace the old route, and the others would not count as cached.
-        let changed: Vec<_> =
-            routes.filter(|route| cache.is_outdated_by(&route.descriptor)).collect();
-        for route in changed {
-            self.metrics.route_updates.inc();
+    fn insert_all(&self, cache: &mut RouteCache, routes: impl IntoIterator<Item = Route>) {
+        for route in routes {
             let leader = route.leader();
             cache.insert(route.descriptor, leader);
         }
         self.metrics.routes_cached.set(i64::try_from(cache.len()).unwrap_or(i64::MAX));
     }
 
-    /// Inserts a descriptor returned by a replica. Returns false if a newer one is cached.
-    pub fn insert(&self, descriptor: RangeDescriptor, leader: Option<NodeId>) -> bool {
+    /// Follows placement's range changes until cancelled.
+    pub async fn watch(self: Arc<Self>, cancel: CancellationToken) {
+        let placement = Arc::clone(&self.placement);
+        let changes = range_watch::RangeWatch { routes: self, revision: 0 };
+        crate::placement_watch::watch(changes, &placement, &cancel).await;
+    }
+
+    /// Updates cached routes with changed ranges.
+    fn apply_changes(&self, mut routes: Vec<Route>) {
         let mut cache = self.cache.write();
-        let taken = cache.insert(descriptor, leader);
-        self.metrics.routes_cached.set(i64::try_from(cache.len()).unwrap_or(i64::MAX));
-        taken
+        // All changes are compared before any is inserted: after a split into three, the first new range would
+        // replace the old route, and the others would not count as cached.
+        routes.retain(|route| cache.is_outdated_by(&route.descriptor));
+        self.metrics.route_updates.inc_by(routes.len() as u64);
+        self.insert_all(&mut cache, routes);
+    }
+
+    /// Inserts a descriptor returned by a replica, unless a newer one is cached.
+    pub fn insert(&self, descriptor: RangeDescriptor, leader: Option<NodeId>) {
+        self.insert_all(&mut self.cache.write(), [Route::new(descriptor, leader)]);
     }
 }

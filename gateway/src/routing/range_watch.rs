@@ -13,15 +13,9 @@ use std::sync::Arc;
 use tonic::{Code, Response, Status, Streaming};
 
 pub(super) struct RangeWatch {
-    routes: Arc<Routes>,
+    pub routes: Arc<Routes>,
     /// The revision of the last received change; 0: none.
-    revision: u64,
-}
-
-impl RangeWatch {
-    pub(super) const fn new(routes: Arc<Routes>) -> Self {
-        Self { routes, revision: 0 }
-    }
+    pub revision: u64,
 }
 
 impl Watch for RangeWatch {
@@ -37,11 +31,7 @@ impl Watch for RangeWatch {
     }
 
     fn receive(&mut self, changes: RangeChanges) {
-        self.routes.apply_changes(changes.routes.iter().filter_map(|route| {
-            Route::from_wire(route)
-                .inspect_err(|error| tracing::warn!(%error, "placement sent an invalid route"))
-                .ok()
-        }));
+        self.routes.apply_changes(Route::all_of(&changes.routes));
         self.revision = self.revision.max(changes.revision);
     }
 

@@ -1,5 +1,6 @@
 //! A cached route: a range and its leader.
 
+use rangedb_proto::convert::Malformed;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_types::{NodeId, RangeDescriptor, ReplicaId, ReplicaRole};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -31,12 +32,15 @@ impl Route {
         }
     }
 
-    /// Converts a route from placement.
-    ///
-    /// # Errors
-    /// `Malformed` if the descriptor is invalid.
-    pub fn from_wire(route: &wire::Route) -> Result<Self, rangedb_proto::convert::Malformed> {
-        let malformed = rangedb_proto::convert::Malformed("route without a range");
+    /// Converts routes from placement, without the invalid ones.
+    #[must_use]
+    pub fn all_of(routes: &[wire::Route]) -> Vec<Self> {
+        let warn = |error: &Malformed| tracing::warn!(%error, "placement sent an invalid route");
+        routes.iter().filter_map(|route| Self::from_wire(route).inspect_err(warn).ok()).collect()
+    }
+
+    fn from_wire(route: &wire::Route) -> Result<Self, Malformed> {
+        let malformed = Malformed("route without a range");
         let descriptor = RangeDescriptor::try_from(route.range.as_ref().ok_or(malformed)?)?;
         let leader =
             descriptor.replica(ReplicaId(route.leader_replica_id)).map(|replica| replica.node_id);
