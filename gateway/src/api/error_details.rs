@@ -20,63 +20,46 @@ impl Failure {
     /// The canonical gRPC code.
     #[must_use]
     pub const fn code(&self) -> Code {
+        self.class().0
+    }
+
+    /// The code, and what the caller may do next: retry, resolve the unknown outcome, or give up.
+    const fn class(&self) -> (Code, RetryAdvice) {
+        use RetryAdvice::{Never, Safe};
         match self {
-            Self::Invalid { .. } => Code::InvalidArgument,
-            Self::NotFound(_) => Code::NotFound,
-            Self::SystemKey(_) | Self::PermissionDenied { .. } => Code::PermissionDenied,
-            Self::NotAuthenticated { .. } => Code::Unauthenticated,
-            Self::NotAvailable { .. } => Code::Unimplemented,
-            Self::ChangeRefused { code, .. } => *code,
+            Self::Invalid { .. } => (Code::InvalidArgument, Never),
+            Self::NotFound(_) => (Code::NotFound, Never),
+            Self::SystemKey(_) | Self::PermissionDenied { .. } => (Code::PermissionDenied, Never),
+            Self::NotAuthenticated { .. } => (Code::Unauthenticated, Never),
+            Self::NotAvailable { .. } => (Code::Unimplemented, Never),
+            Self::ChangeRefused { code, .. } => (*code, Never),
             Self::ConditionFailed { .. }
             | Self::ReadOnly { .. }
             | Self::NotANumber { .. }
-            | Self::Overflow { .. } => Code::FailedPrecondition,
+            | Self::Overflow { .. } => (Code::FailedPrecondition, Never),
             Self::RangeUnavailable { .. }
             | Self::PlacementUnavailable { .. }
             | Self::PrefixClosed { .. }
-            | Self::SeveralRanges => Code::Unavailable,
-            Self::Overloaded
-            | Self::QuotaExceeded { .. }
-            | Self::StorageFull { .. }
-            | Self::WatchTooSlow
-            | Self::KeyspaceFull { .. } => Code::ResourceExhausted,
-            Self::OutcomeUnknown { .. } | Self::TransactionOutcomeUnknown { .. } => Code::Unknown,
-            Self::Fenced { .. }
-            | Self::WriteConflict { .. }
-            | Self::Aborted
-            | Self::Deadlock { .. }
-            | Self::Expired
-            | Self::TransactionTooOld
-            | Self::AlreadyCommitted { .. }
-            | Self::KeyLocked { .. } => Code::Aborted,
-            Self::CommitTooEarly { .. } => Code::Internal,
-            Self::Corrupt { .. } => Code::DataLoss,
-            Self::TooLarge { .. } | Self::VersionTooOld { .. } => Code::OutOfRange,
-            Self::Internal { .. } => Code::Internal,
-        }
-    }
-
-    /// What the caller may do next: retry, resolve the unknown outcome, or give up.
-    #[must_use]
-    pub const fn retry(&self) -> RetryAdvice {
-        match self {
-            Self::RangeUnavailable { .. }
-            | Self::PlacementUnavailable { .. }
-            | Self::WriteConflict { .. }
-            | Self::Aborted
-            | Self::Deadlock { .. }
-            | Self::Expired
-            | Self::TransactionTooOld
-            | Self::KeyLocked { .. }
-            | Self::SeveralRanges
-            | Self::QuotaExceeded { .. }
-            | Self::WatchTooSlow
-            | Self::PrefixClosed { .. }
-            | Self::Overloaded => RetryAdvice::Safe,
-            Self::OutcomeUnknown { .. } | Self::TransactionOutcomeUnknown { .. } => {
-                RetryAdvice::OutcomeUnknown
+            | Self::SeveralRanges => (Code::Unavailable, Safe),
+            Self::Overloaded | Self::QuotaExceeded { .. } | Self::WatchTooSlow => {
+                (Code::ResourceExhausted, Safe)
             }
-            _ => RetryAdvice::Never,
+            Self::StorageFull { .. } | Self::KeyspaceFull { .. } => {
+                (Code::ResourceExhausted, Never)
+            }
+            Self::OutcomeUnknown { .. } | Self::TransactionOutcomeUnknown { .. } => {
+                (Code::Unknown, RetryAdvice::OutcomeUnknown)
+            }
+            Self::WriteConflict { .. }
+            | Self::Aborted
+            | Self::Deadlock { .. }
+            | Self::Expired
+            | Self::TransactionTooOld
+            | Self::KeyLocked { .. } => (Code::Aborted, Safe),
+            Self::Fenced { .. } | Self::AlreadyCommitted { .. } => (Code::Aborted, Never),
+            Self::Corrupt { .. } => (Code::DataLoss, Never),
+            Self::TooLarge { .. } | Self::VersionTooOld { .. } => (Code::OutOfRange, Never),
+            Self::CommitTooEarly { .. } | Self::Internal { .. } => (Code::Internal, Never),
         }
     }
 
@@ -168,7 +151,7 @@ impl Failure {
     /// The typed detail that travels with the error.
     #[must_use]
     pub fn detail(&self) -> ErrorDetail {
-        ErrorDetail { retry: self.retry().into(), kind: self.kind() }
+        ErrorDetail { retry: self.class().1.into(), kind: self.kind() }
     }
 
     /// The error of one operation of a Pipeline stream.

@@ -56,7 +56,6 @@ const QUERY_PAGE_GROWTH: usize = 20;
 
 /// Executes operations. One instance serves the whole gateway.
 pub struct Dispatcher {
-    background: BackgroundTasks,
     pub routes: Arc<Routes>,
     pub nodes: Arc<Nodes>,
     pub timestamps: Arc<TimestampClient>,
@@ -64,22 +63,10 @@ pub struct Dispatcher {
     /// Memory for requests and answers of calls.
     pub memory: CallMemory,
     pub history_start: HistoryStart,
-    attempt_timeout: Duration,
-    new_intent_resolver: NewIntentResolver,
-}
-
-/// Limits that apply to every operation.
-pub struct OperationLimits {
-    /// Memory for requests and answers of calls.
-    pub memory: CallMemory,
     /// Time limit of one attempt.
     pub attempt_timeout: Duration,
-}
-
-/// Tracks work that continues after a call has been answered, such as resolving intents.
-#[derive(Clone)]
-pub struct BackgroundTasks {
-    /// Owns the tasks.
+    pub new_intent_resolver: NewIntentResolver,
+    /// Owns the work that continues after a call has been answered, such as resolving intents.
     pub tasks: TaskTracker,
     /// Cancels the tasks that may be interrupted.
     pub cancel: CancellationToken,
@@ -96,23 +83,15 @@ pub struct OperationAnswer {
 
 impl OperationAnswer {
     fn new(answer: Answer, route: Arc<Route>, mut execution: Execution) -> Self {
-        execution.reservation.shrink_to(value_bytes(&answer));
+        let bytes: usize = match &answer {
+            Answer::Get(page) => page.values.iter().map(|value| value.value.len()).sum(),
+            Answer::Scan(page) => page.entries.iter().map(|it| it.key.len() + it.value.len()).sum(),
+            Answer::Query(page) => page.partial.len() * QUERY_PAGE_GROWTH,
+            _ => 0,
+        };
+        execution.reservation.shrink_to(bytes as u64);
         Self { answer, route, reservation: execution.reservation }
     }
-}
-
-/// Size of the keys and values in an answer.
-#[must_use]
-pub fn value_bytes(answer: &Answer) -> u64 {
-    let bytes: usize = match answer {
-        Answer::Get(page) => page.values.iter().map(|value| value.value.len()).sum(),
-        Answer::Scan(page) => {
-            page.entries.iter().map(|entry| entry.key.len() + entry.value.len()).sum()
-        }
-        Answer::Query(page) => page.partial.len() * QUERY_PAGE_GROWTH,
-        _ => 0,
-    };
-    bytes as u64
 }
 
 const fn no_route(range_id: RangeId) -> AttemptResult {
@@ -127,34 +106,10 @@ fn timestamp_failure(error: PlacementError) -> Failure {
 }
 
 impl Dispatcher {
-    #[must_use]
-    pub fn new(
-        routes: Arc<Routes>,
-        nodes: Arc<Nodes>,
-        timestamps: Arc<TimestampClient>,
-        metrics: Arc<Metrics>,
-        background: BackgroundTasks,
-        limits: OperationLimits,
-        new_intent_resolver: NewIntentResolver,
-    ) -> Arc<Self> {
-        let OperationLimits { memory, attempt_timeout } = limits;
-        Arc::new(Self {
-            background,
-            routes,
-            nodes,
-            timestamps,
-            metrics,
-            memory,
-            attempt_timeout,
-            new_intent_resolver,
-            history_start: HistoryStart::default(),
-        })
-    }
-
     /// Runs work in the background, until it is done or the gateway stops.
     pub fn spawn_background(&self, work: impl Future<Output = ()> + Send + 'static) {
-        let (end, work) = (self.background.cancel.clone(), traces::follow(work));
-        self.background.tasks.spawn(async move { end.run_until_cancelled(work).await });
+        let (end, work) = (self.cancel.clone(), traces::follow(work));
+        self.tasks.spawn(async move { end.run_until_cancelled(work).await });
     }
 
     /// Runs work to completion, even if the caller is cancelled.
@@ -167,7 +122,7 @@ impl Dispatcher {
         F: Future<Output = Result<T, Failure>> + Send + 'static,
     {
         let work = Origin::current().scope(traces::follow(work));
-        let done = self.background.tasks.spawn(work).await;
+        let done = self.tasks.spawn(work).await;
         done.map_err(|error| Failure::Internal { message: error.to_string() })?
     }
 
@@ -185,18 +140,6 @@ impl Dispatcher {
     /// As [`Self::timestamp`].
     pub async fn aligned_timestamp(&self, deadline: Instant) -> Result<Timestamp, Failure> {
         self.timestamps.get_aligned(deadline).await.map_err(timestamp_failure)
-    }
-
-    /// The resolver for the intents that one operation encounters until its deadline.
-    #[must_use]
-    pub fn intent_resolver(&self, deadline: Instant) -> Box<dyn IntentResolver> {
-        (self.new_intent_resolver)(deadline)
-    }
-
-    /// The deadline of an attempt that starts now.
-    #[must_use]
-    pub fn attempt_end(&self, now: Instant, deadline: Instant) -> Instant {
-        deadline.min(now + self.attempt_timeout)
     }
 
     /// Executes an operation with all necessary attempts.
@@ -286,8 +229,8 @@ impl Dispatcher {
                     execution.record_intent(&intent);
                     self.metrics.retries.with_label_values(&["locked"]).inc();
                     let began = Instant::now();
-                    let resolver =
-                        resolver.get_or_insert_with(|| self.intent_resolver(execution.deadline));
+                    let resolver = resolver
+                        .get_or_insert_with(|| (self.new_intent_resolver)(execution.deadline));
                     let resolved = resolver.resolve(self, operation.to_mut(), &intent).await;
                     execution.after_conflict(&operation, began, resolved, Instant::now())?;
                 }

@@ -300,3 +300,44 @@ pub fn detached(bytes: &Bytes) -> Bytes {
 pub const fn first_attempt(request_id: Bytes, seen: Timestamp) -> WriteIdentity {
     WriteIdentity { request_id, seen_version: seen.0, retry: false, search_kept_only: false }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_retried_write_keeps_its_id_and_is_marked() {
+        let identity = first_attempt(Bytes::from_static(&[7; 16]), Timestamp(5));
+        let put = Operation::Put(wire::NodePut { key: "k".into(), ..Default::default() }, identity);
+        let WireOperation::Put(first) = put.to_wire(false) else { panic!("a put") };
+        let WireOperation::Put(second) = put.to_wire(true) else { panic!("a put") };
+        let (first, second) = (first.identity.unwrap(), second.identity.unwrap());
+        assert_eq!(first.request_id, second.request_id);
+        assert_eq!((first.retry, second.retry), (false, true));
+        assert_eq!(second.seen_version, 5);
+    }
+
+    #[test]
+    fn steps_that_release_locks_have_priority() {
+        let step = |kind| {
+            let key = Bytes::from_static(b"k");
+            let step = TransactionStep { first: key.clone(), upper: KeyBound::Included(key), kind };
+            Operation::TransactionStep(step).priority(Priority::Batch)
+        };
+        assert_eq!(step(Kind::Rollback(Default::default())), Priority::System);
+        assert_eq!(step(Kind::Prewrite(Default::default())), Priority::Normal);
+        assert_eq!(step(Kind::OnePhaseCommit(Default::default())), Priority::Batch);
+        assert_eq!(Operation::get(Vec::new()).priority(Priority::Normal), Priority::Normal);
+    }
+
+    #[test]
+    fn reverse_scans_are_routed_by_their_end() {
+        let position = |reverse| {
+            let (start, end) = ("a".into(), "m".into());
+            let scan = wire::NodeScan { start, end, reverse, ..Default::default() };
+            Operation::Scan(scan, ReadOptions::default()).position()
+        };
+        assert_eq!(position(true), KeyPosition::Below("m".into()));
+        assert_eq!(position(false), KeyPosition::At("a".into()));
+    }
+}

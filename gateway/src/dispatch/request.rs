@@ -45,7 +45,7 @@ impl Dispatcher {
         execution: &Execution,
         now: Instant,
     ) -> Submission {
-        let expires = self.attempt_end(now, execution.deadline);
+        let expires = execution.deadline.min(now + self.attempt_timeout);
         let timeout = expires.saturating_duration_since(now);
         Submission {
             caller: execution.caller,

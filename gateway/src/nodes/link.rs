@@ -58,6 +58,7 @@ const OUTAGE_WARNED_AFTER: Duration = Duration::from_secs(10);
 const HEALTHY_AFTER: Duration = Duration::from_secs(5);
 
 /// The storage node that a link connects to.
+#[derive(Clone)]
 pub(super) struct LinkTarget {
     pub(super) address: String,
     pub(super) endpoint: Endpoint,

@@ -76,15 +76,6 @@ pub struct Node {
 }
 
 impl Node {
-    /// The links take turns.
-    #[must_use]
-    pub fn link(&self) -> &Arc<Link> {
-        match self.links.as_slice() {
-            [only] => only,
-            many => &many[self.next.fetch_add(1, Ordering::Relaxed) % many.len()],
-        }
-    }
-
     #[must_use]
     pub fn address(&self) -> &str {
         &self.address
@@ -135,7 +126,12 @@ impl Nodes {
         now: Instant,
     ) {
         if let Some(listed) = self.get(node) {
-            return listed.link().submit(batch, now);
+            // The links take turns.
+            let link = match listed.links.as_slice() {
+                [only] => only,
+                many => &many[listed.next.fetch_add(1, Ordering::Relaxed) % many.len()],
+            };
+            return link.submit(batch, now);
         }
         let ended = batch.into_iter().map(|(_, waiter)| (waiter, RequestOutcome::NotSent));
         waiter::complete_all(ended, now);
@@ -204,25 +200,19 @@ impl Nodes {
         let endpoint =
             grpc::endpoint(address)?.with_security(&self.security, ProcessKind::StorageNode);
         let cancel = self.cancel.child_token();
-        let links = (0..self.links_per_node)
-            .map(|_| {
-                let link = Link::new(self.stall_timeout, Arc::clone(&self.metrics));
-                let to = LinkTarget {
-                    address: address.to_owned(),
-                    endpoint: endpoint.clone(),
-                    destination,
-                    direct: direct.clone(),
-                };
-                self.tasks.spawn(Arc::clone(&link).run(to, cancel.clone()));
-                link
-            })
-            .collect();
-        Ok(Node {
+        let channel = InterceptedService::new(endpoint.connect_lazy(), destination);
+        let to = LinkTarget {
             address: address.to_owned(),
-            links,
-            next: AtomicUsize::new(0),
-            channel: InterceptedService::new(endpoint.connect_lazy(), destination),
-            cancel,
-        })
+            endpoint,
+            destination,
+            direct: direct.clone(),
+        };
+        let start_link = |_| {
+            let link = Link::new(self.stall_timeout, Arc::clone(&self.metrics));
+            self.tasks.spawn(Arc::clone(&link).run(to.clone(), cancel.clone()));
+            link
+        };
+        let links = (0..self.links_per_node).map(start_link).collect();
+        Ok(Node { address: to.address, links, next: AtomicUsize::new(0), channel, cancel })
     }
 }

@@ -52,57 +52,6 @@ impl Progress {
     }
 }
 
-/// The memory reserved for answers, both received and expected.
-struct AnswerMemory {
-    reservation: CallReservation,
-    /// Reserved by the caller.
-    lent_bytes: u64,
-    /// To reserve for the next round.
-    next_bytes: u64,
-    /// The last round returned nothing because its memory was not sufficient: the next one reads a single group.
-    is_too_small: bool,
-}
-
-impl AnswerMemory {
-    fn new(keys: usize, lent_bytes: u64) -> Self {
-        let next_bytes = match lent_bytes {
-            0 => ROUND_BYTES_MIN.max(keys as u64 * KEY_ANSWER_BYTES),
-            lent_bytes => lent_bytes,
-        };
-        Self {
-            reservation: CallReservation::default(),
-            lent_bytes,
-            next_bytes,
-            is_too_small: false,
-        }
-    }
-
-    /// Reserves memory for the next round, in addition to the values that were read. If it is not available
-    /// immediately, those values are dropped and read again later: calls that kept them while waiting could deadlock.
-    async fn reserve(
-        &mut self,
-        dispatcher: &Dispatcher,
-        found: &mut Progress,
-        deadline: Instant,
-    ) -> Result<(), Failure> {
-        let needed = found.bytes as u64 + self.next_bytes;
-        if needed > self.lent_bytes
-            && dispatcher.memory.try_grow(&mut self.reservation, needed).is_err()
-        {
-            *found = Progress::nothing(found.values.len());
-            let deadline = deadline.min(Instant::now() + RESERVATION_TIMEOUT);
-            dispatcher.memory.grow(&mut self.reservation, needed, deadline).await?;
-        }
-        Ok(())
-    }
-
-    /// The round was cut short. `bytes` is the size of the next value, if it is known.
-    fn grow_next_round(&mut self, bytes: u64) {
-        let more = self.next_bytes.saturating_mul(ROUND_GROWTH).min(MESSAGE_BYTES_MAX as u64);
-        self.next_bytes = more.max(bytes);
-    }
-}
-
 /// Reads keys at one version: at the given one, or at one that shows the latest state.
 ///
 /// # Errors
@@ -125,19 +74,29 @@ pub fn batch_get(
 pub async fn batch_get_within(
     dispatcher: &Dispatcher,
     keys: &[Bytes],
-    at: ReadOptions,
+    mut at: ReadOptions,
     deadline: Instant,
     retry_overload: bool,
     lent_bytes: u64,
 ) -> Result<(Vec<NodeValue>, CallReservation), Failure> {
-    let (mut found, mut memory) =
-        (Progress::nothing(keys.len()), AnswerMemory::new(keys.len(), lent_bytes));
+    let (mut found, mut reservation) = (Progress::nothing(keys.len()), CallReservation::default());
+    let mut round_bytes = match lent_bytes {
+        0 => ROUND_BYTES_MIN.max(keys.len() as u64 * KEY_ANSWER_BYTES),
+        lent_bytes => lent_bytes,
+    };
+    // The last round returned nothing because its memory was not sufficient: the next one reads a single group.
+    let mut is_too_small = false;
     let fresh = || Execution::new(Instant::now(), deadline, retry_overload);
     let mut execution = fresh();
     let mut resolver = None;
-    let mut at = at;
     while !found.missing.is_empty() {
-        memory.reserve(dispatcher, &mut found, deadline).await?;
+        let needed = found.bytes as u64 + round_bytes;
+        if needed > lent_bytes && dispatcher.memory.try_grow(&mut reservation, needed).is_err() {
+            // The values are read again later: calls that kept them while they wait could deadlock.
+            found = Progress::nothing(keys.len());
+            let deadline = deadline.min(Instant::now() + RESERVATION_TIMEOUT);
+            dispatcher.memory.grow(&mut reservation, needed, deadline).await?;
+        }
         let (mut groups, unrouted) =
             group_by_range(dispatcher, keys, &found.missing, deadline).await;
         if at.version.is_zero() && (groups.len() > 1 || found.missing.len() < keys.len()) {
@@ -146,11 +105,10 @@ pub async fn batch_get_within(
             found = Progress::nothing(keys.len());
             continue;
         }
-        if memory.is_too_small {
+        if is_too_small {
             groups.truncate(1);
         }
-        let free_bytes =
-            memory.reservation.bytes().max(lent_bytes).saturating_sub(found.bytes as u64);
+        let free_bytes = reservation.bytes().max(lent_bytes).saturating_sub(found.bytes as u64);
         let share = free_bytes / groups.len().max(1) as u64;
         let attempts = groups.into_iter().map(|group| async {
             let keys = group.iter().map(|i| keys[*i].clone()).collect();
@@ -166,7 +124,7 @@ pub async fn batch_get_within(
         let (mut retry, mut locked) = (unrouted, None);
         let (mut cut_short, mut lacking) = (false, 0);
         for (group, operation, result, own_reservation) in join_all(attempts).await {
-            memory.reservation.merge(own_reservation);
+            reservation.merge(own_reservation);
             match result {
                 AttemptResult::Done(Answer::Get(page)) => {
                     cut_short |= page.values.len() < group.len();
@@ -183,13 +141,14 @@ pub async fn batch_get_within(
             return Err(too_large());
         }
         if cut_short || lacking > 0 {
-            memory.grow_next_round(lacking);
+            round_bytes = (round_bytes * ROUND_GROWTH).min(MESSAGE_BYTES_MAX as u64).max(lacking);
         }
         let before = found.missing.len();
         found.missing.retain(|index| found.values[*index].is_none());
-        memory.is_too_small = lacking > 0 && found.missing.len() == before;
+        is_too_small = lacking > 0 && found.missing.len() == before;
         if let Some((mut operation, intent)) = locked {
-            let resolver = resolver.get_or_insert_with(|| dispatcher.intent_resolver(deadline));
+            let resolver =
+                resolver.get_or_insert_with(|| (dispatcher.new_intent_resolver)(deadline));
             resolver.resolve(dispatcher, &mut operation, &intent).await?;
             if let Some(options) = operation.read_options_mut() {
                 if options.version != at.version {
@@ -210,8 +169,8 @@ pub async fn batch_get_within(
             None => {}
         }
     }
-    memory.reservation.shrink_to(found.bytes as u64);
-    Ok((found.values.into_iter().flatten().collect(), memory.reservation))
+    reservation.shrink_to(found.bytes as u64);
+    Ok((found.values.into_iter().flatten().collect(), reservation))
 }
 
 /// Groups keys by range. Also returns a key whose route is unavailable, if there is one.

@@ -99,7 +99,7 @@ async fn start_once(
     };
     let request = StartConsistencyCheckRequest { range_id: range_id.get(), check_id };
     let mut rpc = NodeClient::new(node.channel());
-    let limit = dispatcher.attempt_end(Instant::now(), deadline);
+    let limit = deadline.min(Instant::now() + dispatcher.attempt_timeout);
     match timeout_at(limit, rpc.start_consistency_check(request)).await {
         Ok(Ok(response)) => {
             let response = response.into_inner();

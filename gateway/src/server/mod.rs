@@ -16,7 +16,7 @@ use crate::api::rest::{self, HttpCalls, Rest};
 use crate::auth::{AuditLog, Auth, AuthRecords, RecordWatch};
 use crate::backup::{Jobs, execute_jobs};
 use crate::console::{self, Surveyor};
-use crate::dispatch::{BackgroundTasks, Dispatcher, OperationLimits};
+use crate::dispatch::{Dispatcher, HistoryStart};
 use crate::errors::Failure;
 use crate::etcd::GatewayBackend;
 use crate::inspection::KnownProcesses;
@@ -395,11 +395,18 @@ fn dispatcher(
         background.cancel.clone(),
     );
     let routes = Routes::new(Arc::clone(placement), settings.routes_max, Arc::clone(&metrics));
-    let timestamps = Arc::clone(timestamps);
-    let tasks = BackgroundTasks { tasks: operations.clone(), cancel: background.cancel.clone() };
-    let limits =
-        OperationLimits { memory: memory.clone(), attempt_timeout: settings.attempt_timeout.get() };
-    Dispatcher::new(routes, nodes, timestamps, metrics, tasks, limits, intent_resolver)
+    Arc::new(Dispatcher {
+        routes,
+        nodes,
+        timestamps: Arc::clone(timestamps),
+        metrics,
+        memory: memory.clone(),
+        history_start: HistoryStart::default(),
+        attempt_timeout: settings.attempt_timeout.get(),
+        new_intent_resolver: intent_resolver,
+        tasks: operations.clone(),
+        cancel: background.cancel.clone(),
+    })
 }
 
 fn call_limits(memory: CallMemory) -> CallLimits {

@@ -14,14 +14,13 @@ pub struct CallTimer {
     metrics: Arc<Metrics>,
     method: Method,
     began: Instant,
-    is_counted: bool,
+    code: Code,
 }
 
 impl CallTimer {
     #[must_use]
     pub fn start(metrics: &Arc<Metrics>, method: Method) -> Self {
-        let metrics = Arc::clone(metrics);
-        Self { metrics, method, began: Instant::now(), is_counted: false }
+        Self { metrics: Arc::clone(metrics), method, began: Instant::now(), code: Code::Cancelled }
     }
 
     /// Records the call, and converts a failure into a status.
@@ -35,20 +34,13 @@ impl CallTimer {
 
     /// Records the call with its final code.
     pub fn record(mut self, code: Code) {
-        self.count(code);
-    }
-
-    fn count(&mut self, code: Code) {
-        self.metrics.record_request(self.method, code, self.began.elapsed());
-        self.is_counted = true;
+        self.code = code;
     }
 }
 
 impl Drop for CallTimer {
     fn drop(&mut self) {
-        if !self.is_counted {
-            self.count(Code::Cancelled);
-        }
+        self.metrics.record_request(self.method, self.code, self.began.elapsed());
     }
 }
 

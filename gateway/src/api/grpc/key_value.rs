@@ -515,7 +515,7 @@ impl KeyValue for KeyValueService {
             self.tasks.clone(),
             self.stop.clone(),
         );
-        let response_reservation = stream.response_reservation();
+        let response_reservation = stream.response_reservation.clone();
         let mut response = Response::new(stream.boxed());
         response.extensions_mut().insert(response_reservation);
         Ok(response)

@@ -3,7 +3,7 @@
 //! Owns: the state of one gateway. Must not know: other gateways, the store.
 
 use super::client::{ClientState, Log, greatest_acknowledged, key};
-use crate::dispatch::{BackgroundTasks, Dispatcher, OperationLimits};
+use crate::dispatch::{Dispatcher, HistoryStart};
 use crate::metrics::Metrics;
 use crate::nodes::{Link, Nodes, RequestOutcome};
 use crate::routing::Routes;
@@ -97,15 +97,18 @@ impl Gateway {
         let listed = links.iter().map(|link| (link.node, &link.link));
         let nodes = Nodes::manual(listed, unused_channel());
         self.links.extend(links);
-        Dispatcher::new(
+        Arc::new(Dispatcher {
             routes,
             nodes,
-            Arc::clone(&self.timestamps),
-            Metrics::shared(),
-            BackgroundTasks { tasks: self.tasks.clone(), cancel: self.end.clone() },
-            OperationLimits { memory: memory(), attempt_timeout: ATTEMPT_TIMEOUT },
-            intent_resolver,
-        )
+            timestamps: Arc::clone(&self.timestamps),
+            metrics: Metrics::shared(),
+            memory: memory(),
+            history_start: HistoryStart::default(),
+            attempt_timeout: ATTEMPT_TIMEOUT,
+            new_intent_resolver: intent_resolver,
+            tasks: self.tasks.clone(),
+            cancel: self.end.clone(),
+        })
     }
 
     /// The requests submitted since the last call, with the index of their link.

@@ -85,7 +85,8 @@ pub struct PipelineStream {
     caller_check: Interval,
     /// Memory reserved by the server for received messages, until this stream takes it over; `None` without a server.
     received: Option<RequestReservation>,
-    response_reservation: ResponseReservation,
+    /// The memory reserved for the results that the stream returns.
+    pub response_reservation: ResponseReservation,
     /// A reservation that the stream is waiting for.
     pending_memory: Option<BoxFuture<'static, Result<CallReservation, CallMemoryExhausted>>>,
     stopped: Pin<Box<WaitForCancellationFutureOwned>>,
@@ -131,20 +132,11 @@ impl PipelineStream {
         }
     }
 
-    /// The memory reserved for the results that the stream returns.
-    #[must_use]
-    pub fn response_reservation(&self) -> ResponseReservation {
-        self.response_reservation.clone()
-    }
-
-    fn free_operations(&self) -> usize {
-        self.context.results.free_operations(self.limits.operations_max, self.limits.bytes_max)
-    }
-
     /// Receives and starts operations while there is capacity.
     fn advance(&mut self, context: &mut Context<'_>) {
+        let PipelineLimits { operations_max, bytes_max, .. } = self.limits;
         loop {
-            let free = self.free_operations();
+            let free = self.context.results.free_operations(operations_max, bytes_max);
             if free == 0 {
                 return;
             }
@@ -297,7 +289,11 @@ impl PipelineStream {
     ) -> Result<(), Failure> {
         let identity = |context: &Option<RequestContext>| {
             self.context.dispatcher.history_start.check_retry(context.as_ref())?;
-            validation::write_identity(context.as_ref(), require_timestamp(recent)?)
+            if recent.is_zero() {
+                let why = "the gateway has not received a timestamp yet".to_owned();
+                return Err(Failure::PlacementUnavailable { why });
+            }
+            validation::write_identity(context.as_ref(), recent)
         };
         let missing = || Failure::invalid("operation", "the operation is missing or unknown");
         match operation.operation.ok_or_else(missing)? {
@@ -331,15 +327,6 @@ impl PipelineStream {
         }
         Ok(())
     }
-}
-
-/// A gateway that has not received a timestamp yet is not ready and cannot write.
-fn require_timestamp(recent: Timestamp) -> Result<Timestamp, Failure> {
-    if recent.is_zero() {
-        let why = "the gateway has not received a timestamp yet".to_owned();
-        return Err(Failure::PlacementUnavailable { why });
-    }
-    Ok(recent)
 }
 
 impl Stream for PipelineStream {

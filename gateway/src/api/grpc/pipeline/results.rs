@@ -6,6 +6,7 @@
 //! that the stream holds.
 
 use super::ticket::OperationTicket;
+use crate::dispatch::detached;
 use bytes::Bytes;
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
@@ -25,8 +26,6 @@ const RESULT_OVERHEAD_BYTES: usize = 32;
 /// If more results than this are waiting, they will probably wait long. Then small values are copied, so that they do
 /// not keep the message alive in which they were received.
 const FRESH_RESULTS_MAX: usize = 512;
-/// Values up to this size are copied.
-const COPIED_BYTES_MAX: usize = 64 << 10;
 /// Lower limit of the expected size of the next value.
 const EXPECTED_BYTES_MIN: usize = 256;
 /// A busy stream keeps this much spare memory reserved, so that it needs fewer reservations.
@@ -197,9 +196,8 @@ impl ResultBuffer {
             state.result_bytes += result_bytes(&result);
             if state.results.len() > FRESH_RESULTS_MAX
                 && let WireResult::Get(get) = &mut result
-                && get.value.len() <= COPIED_BYTES_MAX
             {
-                get.value = Bytes::copy_from_slice(&get.value);
+                get.value = detached(&get.value);
             }
             state.results.push(PipelineResult { tag: ticket.tag, result: Some(result) });
         }

@@ -30,6 +30,9 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::Code;
 
+/// The result of an operation, with the memory that it has reserved by itself.
+type OperationResult = Result<(WireResult, CallReservation), Failure>;
+
 /// The state shared by the operations of one stream.
 pub struct StreamContext {
     pub dispatcher: Arc<Dispatcher>,
@@ -56,28 +59,11 @@ impl StreamContext {
     }
 
     /// Pushes the result of an operation. The caller must wake the stream afterwards.
-    pub fn finish(
-        &self,
-        ticket: &OperationTicket,
-        result: Result<WireResult, Failure>,
-        now: Instant,
-    ) {
-        self.finish_with(ticket, result, CallReservation::default(), now);
-    }
-
-    /// Pushes a result that has a memory reservation of its own.
-    fn finish_with(
-        &self,
-        ticket: &OperationTicket,
-        result: Result<WireResult, Failure>,
-        reservation: CallReservation,
-        now: Instant,
-    ) {
-        let (code, result) = match result {
-            Ok(result) => (Code::Ok, result),
-            Err(failure) => (failure.code(), WireResult::Error(failure.to_pipeline())),
-        };
-        self.record(ticket, code, now);
+    pub fn finish(&self, ticket: &OperationTicket, result: OperationResult, now: Instant) {
+        self.record(ticket, result.as_ref().map_or_else(Failure::code, |_| Code::Ok), now);
+        let failed =
+            |it: Failure| (WireResult::Error(it.to_pipeline()), CallReservation::default());
+        let (result, reservation) = result.unwrap_or_else(failed);
         self.results.push([(ticket, result)], reservation);
     }
 
@@ -115,33 +101,28 @@ impl StreamContext {
         });
     }
 
-    /// Runs an operation in a task. It returns its result, and the memory that it has reserved by itself.
+    /// Runs an operation in a task.
     fn run<F>(self: &Arc<Self>, ticket: OperationTicket, operation: F)
     where
-        F: Future<Output = Result<(WireResult, CallReservation), Failure>> + Send + 'static,
+        F: Future<Output = OperationResult> + Send + 'static,
     {
         let (context, operation) = (Arc::clone(self), Box::pin(operation));
         self.tasks.spawn(async move {
-            let mut span = context.trace_span(&ticket);
+            let mut span = TraceSpan::default();
+            if ticket.is_traced {
+                let name = format!("Pipeline {}", ticket.method.name());
+                span = TraceSpan::server(name, context.caller_trace.parent());
+            }
             let operation = context.priority.scope(traces::within(span.context(), operation));
-            let (result, reservation) = match context.ended.run_until_cancelled(operation).await {
-                None => return context.record(&ticket, Code::Cancelled, Instant::now()),
-                Some(Ok((result, reservation))) => (Ok(result), reservation),
-                Some(Err(failure)) => {
-                    span.set_error(failure.code().description());
-                    (Err(failure), CallReservation::default())
-                }
+            let Some(result) = context.ended.run_until_cancelled(operation).await else {
+                return context.record(&ticket, Code::Cancelled, Instant::now());
             };
-            context.finish_with(&ticket, result, reservation, Instant::now());
+            if let Err(failure) = &result {
+                span.set_error(failure.code().description());
+            }
+            context.finish(&ticket, result, Instant::now());
             context.results.stream.wake();
         });
-    }
-
-    fn trace_span(&self, ticket: &OperationTicket) -> TraceSpan {
-        if !ticket.is_traced {
-            return TraceSpan::default();
-        }
-        TraceSpan::server(format!("Pipeline {}", ticket.method.name()), self.caller_trace.parent())
     }
 
     /// Converts a node's answer into the public result.
@@ -199,7 +180,7 @@ impl StreamWaiter for FirstAttempt<OperationTicket> {
             }
             failed => return context.run_operation(ticket, operation, Some(failed)),
         };
-        context.finish(&ticket, result, now);
+        context.finish(&ticket, result.map(|it| (it, CallReservation::default())), now);
         wakes.add(&context.results.stream);
     }
 
