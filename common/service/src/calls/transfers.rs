@@ -55,6 +55,8 @@ impl Transfers {
         for transfer in open {
             if transfer.ends_at(is_short).is_some_and(|end| end <= now) {
                 transfer.end();
+                // It may live on for as long as its client reads nothing.
+                self.0.lock().remove(&Arc::as_ptr(&transfer).addr());
                 ended += 1;
             }
         }
@@ -75,5 +77,28 @@ impl CallMemory {
             }
             metrics::update(server, &self);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    struct Stalled(Instant);
+
+    impl Transfer for Stalled {
+        fn ends_at(&self, _is_short: bool) -> Option<Instant> {
+            Some(self.0)
+        }
+
+        fn end(&self) {}
+    }
+
+    #[test]
+    fn a_cancelled_transfer_is_counted_once() {
+        let (transfers, now) = (Transfers::default(), Instant::now());
+        let _open = transfers.register(Stalled(now));
+        assert_eq!(transfers.end_stalled(now, false), 1);
+        assert_eq!(transfers.end_stalled(now, false), 0);
     }
 }
