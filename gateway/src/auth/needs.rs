@@ -77,7 +77,7 @@ needs! {
         |_| 1;
     DeleteRangeRequest => |delete, caller| check_span(caller, Action::Write, &delete.start, &delete.end),
         |_| units_of_write(0);
-    // A lock without a write needs the same permission, because it stops other writers.
+    // A lock that Acquire takes without a write needs the same permission, because it stops other writers.
     BatchRequest, AcquireRequest => |batch, caller| check_writes(caller, &batch.writes),
         |batch| units_of_writes(&batch.writes);
     // Its answer tells about the write, and it can prevent one.

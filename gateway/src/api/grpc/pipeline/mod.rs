@@ -289,6 +289,7 @@ impl PipelineStream {
     ) -> Result<(), Failure> {
         let identity = |context: &Option<RequestContext>| {
             self.context.dispatcher.history_start.check_retry(context.as_ref())?;
+            // Such a gateway is not ready, and cannot write.
             if recent.is_zero() {
                 let why = "the gateway has not received a timestamp yet".to_owned();
                 return Err(Failure::PlacementUnavailable { why });
