@@ -13,7 +13,9 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use rangedb_engine::{Durability, Engine, EngineKind, EngineSettings, Family, WriteBatch};
-use rangedb_multiraft::store::{Leadership, ProposeError, ReadError};
+use rangedb_multiraft::store::{
+    IndexCursor, Leadership, ProposeError, QuorumSpace, ReadError, WrittenKeys,
+};
 use rangedb_mvcc::state::{AppliedState, RangeRecord as _};
 use rangedb_proto::internal::v1::WriteCommand;
 use rangedb_types::{
@@ -202,6 +204,10 @@ impl LocalReplica for FakeReplica {
         consensus.descriptor.replicas.get(at).copied().filter(|_| !consensus.leaderless)
     }
 
+    fn is_stalled(&self) -> bool {
+        false
+    }
+
     fn leadership(&self) -> Option<Leadership> {
         self.consensus.lock().leadership
     }
@@ -247,6 +253,14 @@ impl LocalReplica for FakeReplica {
         Timestamp::ZERO
     }
 
+    fn index_cursor(&self) -> IndexCursor {
+        IndexCursor::default()
+    }
+
+    fn written_keys(&self, _: u64, _: u64, _: Timestamp) -> Option<WrittenKeys> {
+        None
+    }
+
     fn largest_commit(&self) -> Timestamp {
         Timestamp(self.largest_commit.load(Ordering::SeqCst))
     }
@@ -266,6 +280,10 @@ impl LocalReplicas for OneReplica {
     fn overlapping(&self, span: &Span) -> Vec<RangeDescriptor> {
         let descriptor = self.0.descriptor();
         if descriptor.span.overlaps(span) { vec![(*descriptor).clone()] } else { Vec::new() }
+    }
+
+    fn quorum_space(&self, _: &RangeDescriptor) -> QuorumSpace {
+        QuorumSpace::Available
     }
 
     fn is_level_active(&self, level: FeatureLevel) -> bool {
@@ -369,20 +387,16 @@ impl TestNode {
             Arc::clone(&engine),
             Arc::clone(&pool),
             Arc::clone(&query_pool),
-            Arc::clone(&timestamps),
+            timestamps,
             tasks.clone(),
         );
-        let writer = Writer::new(Arc::clone(&reader), Arc::clone(&timestamps));
-        let executor = TransactionExecutor::new(
-            Arc::clone(&reader),
-            timestamps,
-            Arc::new(WaitForReporter::default()),
-        );
+        let writer = Writer::new(Arc::clone(&reader));
+        let executor =
+            TransactionExecutor::new(Arc::clone(&reader), Arc::new(WaitForReporter::default()));
         let dispatcher = RequestDispatcher::new(
             Arc::clone(&replicas),
             Arc::clone(&states),
             Arc::clone(&reader),
-            Arc::clone(&writer),
             Arc::clone(&executor),
             (tasks, CancellationToken::new()),
             Admission::unlimited(),

@@ -1,6 +1,5 @@
 //! The errors of request execution.
 
-use super::latch::LatchError;
 use bytes::Bytes;
 use rangedb_engine::EngineError;
 use rangedb_mvcc::MvccError;
@@ -134,19 +133,6 @@ impl RequestError {
             Self::WritesMismatch => "writes_mismatch",
             Self::TooManyKeys => "too_many_keys",
             Self::AnswerTooLarge(_) => "answer_too_large",
-        }
-    }
-}
-
-impl From<LatchError> for RequestError {
-    fn from(error: LatchError) -> Self {
-        match error {
-            LatchError::TooManyWaiting => {
-                Self::Overloaded("too many writes wait for the same keys")
-            }
-            LatchError::Deadline => {
-                Self::NotReady("the deadline passed while other writes held the same keys")
-            }
         }
     }
 }

@@ -24,5 +24,5 @@ pub mod write;
 pub use error::{IncrementRefusal, RequestError};
 pub use replica::{LocalReplica, LocalReplicas};
 pub use state::{ExecutionState, ExecutionStates};
-pub use target::{Target, resolve_target};
+pub use target::{Target, not_leader, propose_error, resolve_target};
 pub use timestamps::TimestampSource;

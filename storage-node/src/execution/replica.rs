@@ -22,14 +22,10 @@ pub trait LocalReplicas: Send + Sync {
     fn overlapping(&self, span: &Span) -> Vec<RangeDescriptor>;
 
     /// Whether a majority of the disks of the range accept new data.
-    fn quorum_space(&self, _range: &RangeDescriptor) -> QuorumSpace {
-        QuorumSpace::Available
-    }
+    fn quorum_space(&self, range: &RangeDescriptor) -> QuorumSpace;
 
     /// True if proposals may use the formats of this feature level.
-    fn is_level_active(&self, _level: FeatureLevel) -> bool {
-        true
-    }
+    fn is_level_active(&self, level: FeatureLevel) -> bool;
 }
 
 /// One replica. The methods are those of [`ReplicaHandle`] with the same names.
@@ -38,10 +34,7 @@ pub trait LocalReplica: Send + Sync {
     fn replica_id(&self) -> ReplicaId;
     fn descriptor(&self) -> Arc<RangeDescriptor>;
     fn leader(&self) -> Option<Replica>;
-
-    fn is_stalled(&self) -> bool {
-        false
-    }
+    fn is_stalled(&self) -> bool;
 
     /// Present only while this replica leads and has applied the first entry of its term, so that
     /// everything acknowledged by earlier leaders is in the engine.
@@ -71,14 +64,10 @@ pub trait LocalReplica: Send + Sync {
     fn metadata_generation(&self) -> u64;
 
     /// Take it before the snapshot whose fences and range tombstones are needed.
-    fn index_cursor(&self) -> IndexCursor {
-        IndexCursor::default()
-    }
+    fn index_cursor(&self) -> IndexCursor;
 
     /// The keys that some applied log entries have written; `None` if the log does not tell. Blocks on the log.
-    fn written_keys(&self, _after: u64, _last: u64, _above: Timestamp) -> Option<WrittenKeys> {
-        None
-    }
+    fn written_keys(&self, after: u64, last: u64, above: Timestamp) -> Option<WrittenKeys>;
 }
 
 impl LocalReplicas for Store {

@@ -8,6 +8,7 @@ use super::latch::Scope;
 use super::replica::{LocalReplica, LocalReplicas};
 use super::state::{ExecutionState, ExecutionStates, RangeMetadata};
 use crate::keyspaces::{KeyspaceAdmission, LedRange};
+use bytes::Bytes;
 use rangedb_multiraft::store::{Leadership, ProposeError, QuorumSpace};
 use rangedb_types::{Epoch, FeatureLevel, RangeDescriptor, RangeId, Span};
 use std::sync::Arc;
@@ -52,26 +53,55 @@ pub fn resolve_target(
         return Err(RequestError::EpochMismatch { ranges: replicas.overlapping(&span()) });
     }
     let leadership = current_leadership(&*replica, &descriptor)?;
-    if leadership.epoch.version != epoch.version {
-        return Err(RequestError::NotReady("the range's bounds are changing"));
-    }
     let state = states.get_or_create(range_id, replica.replica_id());
     let parts = Parts { replica, state, descriptor, replicas: Arc::clone(replicas) };
     Ok(Target { parts: Arc::new(parts), leadership, keyspaces: None })
 }
 
+/// The leadership of the replica, which must be one for the bounds of this descriptor.
 fn current_leadership(
     replica: &dyn LocalReplica,
     descriptor: &Arc<RangeDescriptor>,
 ) -> Result<Leadership, RequestError> {
-    if let Some(leadership) = replica.leadership() {
-        return Ok(leadership);
+    match replica.leadership() {
+        Some(leadership) if leadership.epoch.version == descriptor.epoch.version => Ok(leadership),
+        Some(_) => Err(RequestError::NotReady("the range's bounds are changing")),
+        None => match replica.leader() {
+            Some(leader) if leader.replica_id == replica.replica_id() => {
+                Err(RequestError::NotReady("the leader has just been elected"))
+            }
+            leader => Err(RequestError::NotLeader { leader, range: Arc::clone(descriptor) }),
+        },
     }
-    match replica.leader() {
-        Some(leader) if leader.replica_id == replica.replica_id() => {
-            Err(RequestError::NotReady("the leader has just been elected"))
+}
+
+/// The error that names the leader that the replica knows now.
+pub fn not_leader(replica: &dyn LocalReplica) -> RequestError {
+    RequestError::NotLeader { leader: replica.leader(), range: replica.descriptor() }
+}
+
+/// The error of a request whose proposal for `span` failed. Only a proposal that never entered a log may return anything
+/// but `OutcomeUnknown`.
+pub fn propose_error(
+    error: &ProposeError,
+    replica: &dyn LocalReplica,
+    replicas: &dyn LocalReplicas,
+    span: &Span,
+) -> RequestError {
+    match error {
+        ProposeError::NotLeader => not_leader(replica),
+        ProposeError::EpochMismatch => {
+            RequestError::EpochMismatch { ranges: replicas.overlapping(span) }
         }
-        leader => Err(RequestError::NotLeader { leader, range: Arc::clone(descriptor) }),
+        ProposeError::Frozen => RequestError::NotReady("the range is being merged"),
+        ProposeError::TransferringLeadership => {
+            RequestError::NotReady("the leadership of the range is being transferred")
+        }
+        ProposeError::Overloaded => RequestError::Overloaded("too many proposals wait"),
+        ProposeError::OutcomeUnknown => {
+            RequestError::OutcomeUnknown("leadership was lost during the proposal")
+        }
+        ProposeError::Stopping => RequestError::OutcomeUnknown("the node is stopping"),
     }
 }
 
@@ -116,24 +146,9 @@ impl Target {
     ///
     /// # Errors
     /// `EpochMismatch`.
-    pub fn check_key(&self, key: &[u8]) -> Result<(), RequestError> {
-        if self.span().contains(key) {
-            return Ok(());
-        }
-        Err(self.epoch_mismatch(&Span::of_key(key)))
-    }
-
-    /// As `check_key`, for what a write latches.
-    ///
-    /// # Errors
-    /// `EpochMismatch`.
-    pub fn check_scope(&self, scope: &Scope) -> Result<(), RequestError> {
-        match scope {
-            Scope::Key(key) => self.check_key(key),
-            Scope::Keys(keys) => keys.iter().try_for_each(|key| self.check_key(key)),
-            Scope::Span(span) if self.span().covers(span) => Ok(()),
-            Scope::Span(span) => Err(self.epoch_mismatch(span)),
-        }
+    pub fn check_keys(&self, keys: &[Bytes]) -> Result<(), RequestError> {
+        let outside = keys.iter().find(|key| !self.span().contains(key));
+        outside.map_or(Ok(()), |key| Err(self.epoch_mismatch(&Span::of_key(key))))
     }
 
     /// The present metadata of the range, if it is in memory.
@@ -178,32 +193,10 @@ impl Target {
         RequestError::EpochMismatch { ranges: self.parts.replicas.overlapping(span) }
     }
 
-    /// The error that names the leader that this replica knows now.
-    #[must_use]
-    pub fn not_leader(&self) -> RequestError {
-        RequestError::NotLeader {
-            leader: self.replica().leader(),
-            range: self.replica().descriptor(),
-        }
-    }
-
-    /// The error of a request whose proposal failed. Only a proposal that never entered a log may return anything but
-    /// `OutcomeUnknown`.
+    /// The error of a request whose proposal failed.
     #[must_use]
     pub fn propose_error(&self, error: &ProposeError) -> RequestError {
-        match error {
-            ProposeError::NotLeader => self.not_leader(),
-            ProposeError::EpochMismatch => self.epoch_mismatch(self.span()),
-            ProposeError::Frozen => RequestError::NotReady("the range is being merged"),
-            ProposeError::TransferringLeadership => {
-                RequestError::NotReady("the leadership of the range is being transferred")
-            }
-            ProposeError::Overloaded => RequestError::Overloaded("too many proposals wait"),
-            ProposeError::OutcomeUnknown => {
-                RequestError::OutcomeUnknown("leadership was lost during the proposal")
-            }
-            ProposeError::Stopping => RequestError::OutcomeUnknown("the node is stopping"),
-        }
+        propose_error(error, self.replica(), &*self.parts.replicas, self.span())
     }
 
     /// The error of a request whose target is no longer current.
@@ -211,7 +204,7 @@ impl Target {
     pub fn outdated(&self) -> RequestError {
         let descriptor = self.replica().descriptor();
         if descriptor.epoch.version == self.leadership.epoch.version {
-            return self.not_leader();
+            return not_leader(self.replica());
         }
         self.epoch_mismatch(self.span())
     }
@@ -236,11 +229,7 @@ impl Target {
         if descriptor.epoch.version != self.leadership.epoch.version {
             return Err(self.outdated());
         }
-        let now = current_leadership(self.replica(), &descriptor)?;
-        if now.epoch.version != self.leadership.epoch.version {
-            return Err(RequestError::NotReady("the range's bounds are changing"));
-        }
-        self.leadership = now;
+        self.leadership = current_leadership(self.replica(), &descriptor)?;
         Ok(())
     }
 }

@@ -24,7 +24,6 @@ use crate::execution::read::{ReadPool, Reader};
 use crate::execution::state::ExecutionStates;
 use crate::execution::txn::{TransactionExecutor, WaitForEdges};
 use crate::execution::write;
-use crate::execution::write::Writer;
 use crate::execution::{LocalReplicas, TimestampSource};
 use crate::keyspaces::{CacheCollector, KeyspaceManager, KnownRules};
 use crate::service::{self, Admission, NodeService, RequestDispatcher};
@@ -182,7 +181,7 @@ impl SharedParts {
         );
         let reporter = Arc::new(WaitForReporter::default());
         let edges = Arc::clone(&reporter) as Arc<dyn WaitForEdges>;
-        let executor = TransactionExecutor::new(Arc::clone(&reader), self.oracle(), edges);
+        let executor = TransactionExecutor::new(Arc::clone(&reader), edges);
         let detector = DetectorClient {
             identity: connections.identity,
             replicas: self.replicas(),
@@ -213,8 +212,7 @@ impl SharedParts {
         Ok(RequestDispatcher::new(
             self.replicas(),
             Arc::clone(states),
-            Arc::clone(&reader),
-            Writer::new(reader, self.oracle()),
+            reader,
             executor,
             (requests.tracker.clone(), requests.cancel.clone()),
             Admission::new(&context.settings.memory()?),
@@ -331,8 +329,14 @@ impl SharedParts {
             Detector::new(self.replicas(), background.tracker.clone(), background.cancel.clone());
         let (states, abandoned) = (Arc::clone(&self.states), Arc::clone(&self.abandoned));
         let reclaimer = Arc::new(Reclaimer { store: store.clone(), engine: self.engine(), states });
-        let node =
-            NodeService::new(dispatcher, store.clone(), detector, abandoned, reclaimer, identity);
+        let node = NodeService {
+            dispatcher,
+            store: store.clone(),
+            detector,
+            abandoned,
+            reclaimer,
+            identity,
+        };
         let node = NodeServer::new(node)
             .max_decoding_message_size(grpc::MESSAGE_BYTES_MAX)
             .max_encoding_message_size(grpc::MESSAGE_BYTES_MAX);

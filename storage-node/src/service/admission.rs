@@ -26,20 +26,6 @@ pub struct Admission {
     answers: ByteBudget,
 }
 
-/// The decision about the requests of a message.
-pub(super) struct AdmissionDecision {
-    /// Reserved for the admitted requests.
-    pub memory: Reservation,
-    /// By the index in the message; empty if all are admitted.
-    refused: Vec<bool>,
-}
-
-impl AdmissionDecision {
-    pub fn is_refused(&self, at: usize) -> bool {
-        self.refused.get(at).copied().unwrap_or_default()
-    }
-}
-
 impl Admission {
     #[must_use]
     pub fn new(plan: &MemoryPlan) -> Self {
@@ -62,24 +48,27 @@ impl Admission {
         }
     }
 
-    /// Reserves memory for the requests of a message with this encoded size.
-    pub(super) fn admit(&self, requests: &[DataRequest], bytes: usize) -> AdmissionDecision {
+    /// Reserves memory for the requests of a message with this encoded size. Returns that of the admitted requests, and
+    /// the indexes of the refused ones in ascending order.
+    pub(super) fn admit(
+        &self,
+        requests: &[DataRequest],
+        bytes: usize,
+    ) -> (Reservation, Vec<usize>) {
         let is_short = self.is_short();
-        if !is_short && let Some(memory) = reserve(&self.requests, bytes) {
-            return AdmissionDecision { memory, refused: Vec::new() };
+        let try_reserve = |bytes| if is_short { None } else { reserve(&self.requests, bytes) };
+        if let Some(memory) = try_reserve(bytes) {
+            return (memory, Vec::new());
         }
-        let mut memory = Reservation::none();
-        let mut refuse = |request: &DataRequest| {
-            if !adds_data(request) {
-                return false;
+        let (mut memory, mut refused) = (Reservation::none(), Vec::new());
+        for (at, request) in requests.iter().enumerate().filter(|(_, it)| adds_data(it)) {
+            match try_reserve(request.encoded_len()) {
+                Some(more) => memory.merge(more),
+                None => refused.push(at),
             }
-            let reservation = (!is_short).then(|| reserve(&self.requests, request.encoded_len()));
-            let refused = reservation.flatten().map(|more| memory.merge(more)).is_none();
-            REFUSED.with_label_values(&["request"]).inc_by(refused.into());
-            refused
-        };
-        let refused = requests.iter().map(&mut refuse).collect();
-        AdmissionDecision { memory, refused }
+        }
+        REFUSED.with_label_values(&["request"]).inc_by(refused.len() as u64);
+        (memory, refused)
     }
 
     fn is_short(&self) -> bool {
@@ -143,7 +132,7 @@ mod tests {
         request(Operation::Put(NodePut { value: vec![0; bytes].into(), ..Default::default() }))
     }
 
-    fn admit(admission: &Admission, requests: &[DataRequest]) -> AdmissionDecision {
+    fn admit(admission: &Admission, requests: &[DataRequest]) -> (Reservation, Vec<usize>) {
         let bytes = requests.iter().map(prost::Message::encoded_len).sum();
         admission.admit(requests, bytes)
     }
@@ -155,14 +144,14 @@ mod tests {
         let delete = request(Operation::Delete(NodeDelete::default()));
         let first = admit(&admission, &[put(30 << 20)]);
         assert!((70..=80).contains(&admission.pressure_percent()));
-        let second = admit(&admission, &[put(8 << 20), put(8 << 20), delete, put(1 << 20)]);
-        let refused: Vec<_> = (0..4).map(|at| second.is_refused(at)).collect();
-        assert_eq!(refused, [false, true, false, false]);
+        let (second, refused) =
+            admit(&admission, &[put(8 << 20), put(8 << 20), delete, put(1 << 20)]);
+        assert_eq!(refused, [1]);
         drop(first);
-        assert!(!admit(&admission, &[put(30 << 20)]).is_refused(0));
+        assert!(admit(&admission, &[put(30 << 20)]).1.is_empty());
         drop(second);
         assert!(
-            !admit(&admission, &[put(60 << 20)]).is_refused(0),
+            admit(&admission, &[put(60 << 20)]).1.is_empty(),
             "an idle node accepts the largest request"
         );
     }
@@ -198,8 +187,8 @@ mod tests {
         let admission = admission(128 << 20);
         let used = vec![1_u8; 128 << 20];
         let delete = request(Operation::Delete(NodeDelete::default()));
-        let admitted = admit(&admission, &[put(1), delete]);
-        assert!(admitted.is_refused(0) && !admitted.is_refused(1), "{}", used[4096]);
+        let (_memory, refused) = admit(&admission, &[put(1), delete]);
+        assert_eq!(refused, [0], "{}", used[4096]);
         assert_eq!(admission.pressure_percent(), 100);
     }
 }

@@ -4,7 +4,7 @@ use super::fields::{invalid, key, span};
 use super::metrics::Kind;
 use crate::execution::RequestError;
 use crate::execution::read::{HistoryOptions, LogCursor, QueryOptions, ReadAt};
-use crate::execution::txn::TransactionStep;
+use crate::execution::txn::{TransactionStep, span_of_keys};
 use crate::execution::write::{WriteIdentity, WriteOperation};
 use crate::keyspaces::{KeyspaceAdmission, KeyspaceTable, LedRange};
 use bytes::Bytes;
@@ -19,6 +19,7 @@ use rangedb_types::limits::PAGE_BYTES_MAX;
 use rangedb_types::{Epoch, RangeId, RequestId, Span, Timestamp};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// The timeout of requests that name none.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(10);
@@ -29,10 +30,10 @@ const ANSWER_MARGIN_MAX: Duration = Duration::from_millis(100);
 /// A valid data request.
 #[derive(Debug)]
 pub(super) struct DecodedRequest {
+    pub tag: u64,
     pub range_id: RangeId,
     pub epoch: Epoch,
-    /// Counted from receipt.
-    pub timeout: Duration,
+    pub deadline: Instant,
     pub operation: DataOperation,
     /// Of a read that any replica may answer: the index that must be applied; zero if the version must be closed
     /// instead.
@@ -47,7 +48,7 @@ pub(super) enum DataOperation {
     Scan { span: Span, options: ScanOptions, at: ReadAt },
     Write { operation: WriteOperation, identity: WriteIdentity },
     Increment { key: Bytes, delta: i64, ttl_ms: u64, identity: WriteIdentity },
-    CommitStatus { key: Bytes, request_id: RequestId, seen_version: Timestamp },
+    CommitStatus { key: Bytes, identity: WriteIdentity },
     TransactionStep(TransactionStep),
     CloseTimestamp { version: Timestamp },
     History { options: HistoryOptions, at: ReadAt },
@@ -129,11 +130,7 @@ impl DataOperation {
     /// The smallest span that contains all keys of the operation.
     pub(super) fn span(&self) -> Span {
         match self {
-            Self::Get { keys, .. } => {
-                let first = keys.iter().min().map_or_else(Vec::new, |key| key.to_vec());
-                let last = keys.iter().max().map_or_else(Span::all, |key| Span::of_key(key));
-                Span { start: first, end: last.end }
-            }
+            Self::Get { keys, .. } => span_of_keys(keys.iter()),
             Self::Scan { span, .. }
             | Self::Query { span, .. }
             | Self::Write { operation: WriteOperation::DeleteRange { span }, .. } => span.clone(),
@@ -156,7 +153,10 @@ impl DataOperation {
 
 /// # Errors
 /// `Invalid` if a field is missing or invalid.
-pub(super) fn decode(request: wire::DataRequest) -> Result<DecodedRequest, RequestError> {
+pub(super) fn decode(
+    request: wire::DataRequest,
+    received_at: Instant,
+) -> Result<DecodedRequest, RequestError> {
     let epoch = request.epoch.ok_or_else(|| invalid("the request has no epoch"))?;
     let operation = request.operation.ok_or_else(|| invalid("the request has no operation"))?;
     let operation = match operation {
@@ -196,9 +196,11 @@ pub(super) fn decode(request: wire::DataRequest) -> Result<DecodedRequest, Reque
             },
         },
         Operation::CommitStatus(status) => DataOperation::CommitStatus {
-            request_id: request_id(&status.request_id)?,
+            identity: WriteIdentity::first(
+                request_id(&status.request_id)?,
+                Timestamp(status.seen_version),
+            ),
             key: status.key,
-            seen_version: Timestamp(status.seen_version),
         },
         Operation::TransactionStep(step) => {
             DataOperation::TransactionStep(super::steps::decode(step)?)
@@ -214,9 +216,10 @@ pub(super) fn decode(request: wire::DataRequest) -> Result<DecodedRequest, Reque
         return Err(invalid("only reads at a version may be sent to any replica"));
     }
     Ok(DecodedRequest {
+        tag: request.tag,
         range_id: RangeId(request.range_id),
         epoch: epoch.into(),
-        timeout: timeout(request.timeout_ms),
+        deadline: received_at + timeout(request.timeout_ms),
         operation,
         replica,
         answer_bytes_max: match request.answer_bytes_max {
@@ -334,7 +337,7 @@ mod tests {
     }
 
     fn refused(operation: Option<Operation>) -> bool {
-        matches!(decode(request(operation)), Err(RequestError::Invalid(_)))
+        matches!(decode(request(operation), Instant::now()), Err(RequestError::Invalid(_)))
     }
 
     #[test]

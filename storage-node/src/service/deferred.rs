@@ -1,20 +1,12 @@
 //! Defers requests that arrive during an election or while the range's bounds change. They wait here for a short time,
-//! because the gateway cannot know how long it should wait and which node to try next.
+//! because the gateway cannot know how long it should wait and which node to try next. Their number is bounded by
+//! the requests that a stream may have in flight.
 
-use super::decode::DecodedRequest;
 use crate::execution::RequestError;
-use tokio::time::Instant;
 
 /// The pauses between retries. After the last one the request is refused. An election after a split takes a few writes
 /// to disk.
 pub(super) const RETRY_PAUSES_MS: [u64; 7] = [1, 2, 4, 8, 12, 20, 30];
-
-/// A deferred request. Their number is bounded by the requests that a stream may have in flight.
-pub(super) struct DeferredRequest {
-    pub(super) tag: u64,
-    pub(super) decoded: DecodedRequest,
-    pub(super) deadline: Instant,
-}
 
 /// Retries while the right part of a split range may still be created here. It may also have been moved to other nodes
 /// long ago.

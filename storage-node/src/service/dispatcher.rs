@@ -2,17 +2,17 @@
 
 use super::admission::Admission;
 use super::decode::{DataOperation, DecodedRequest, decode};
-use super::deferred::{DeferredRequest, RETRY_PAUSES_MS, SPLIT_RETRIES_MAX, is_transient};
+use super::deferred::{RETRY_PAUSES_MS, SPLIT_RETRIES_MAX, is_transient};
 use super::flow_control::{InFlightRequests, ResponseSender, ResponseStream, channel};
 use super::metrics::Kind;
 use super::traced::{self, RequestSpan};
 use super::{encode, metrics, steps};
+use crate::execution::latch::Scope;
 use crate::execution::read::{FollowerRead, Get, QueryRead, ReadAt, Reader, Scan};
 use crate::execution::state::ExecutionStates;
 use crate::execution::txn::{TransactionExecutor, TransactionStep};
 use crate::execution::write::{
-    Batch, CommitStatusQuery, Increment, Incrementer, Write, WriteIdentity, WriteRequest,
-    WriteResult, Writer,
+    Batch, CommitStatusQuery, Increment, Incrementer, Write, WriteRequest, WriteResult, Writer,
 };
 use crate::execution::{LocalReplicas, RequestError, Target, resolve_target};
 use crate::keyspaces::CacheReads;
@@ -22,9 +22,9 @@ use futures::{FutureExt as _, Stream, StreamExt as _};
 use prost::Message as _;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::{DataRequests, DataResponse};
-use rangedb_service::memory::Reservation;
 use rangedb_service::traces;
 use rangedb_types::RangeId;
+use std::slice;
 use std::sync::Arc;
 use std::time::{Duration, Instant as StdInstant};
 use tokio::time::Instant;
@@ -46,7 +46,7 @@ pub struct RequestDispatcher {
     /// Owns the streams and the tasks they have started.
     tasks: TaskTracker,
     /// Ends the streams. The tasks they have started are completed.
-    stop: CancellationToken,
+    pub(super) stop: CancellationToken,
     admission: Admission,
 }
 
@@ -69,28 +69,19 @@ type Tagged<T> = (u64, Result<T, RequestError>);
 struct RoutedRequests {
     gets: Vec<Get>,
     cache_reads: CacheReads,
-    /// With their indexes in `kinds`.
-    writes: Vec<(usize, WriteRequest)>,
-    /// Tag and kind of each element of `writes`.
-    kinds: Vec<(u64, Kind)>,
+    /// With their tags and kinds.
+    writes: Vec<((u64, Kind), WriteRequest)>,
     /// With their tags and deadlines.
     steps: Vec<(u64, Target, TransactionStep, Instant)>,
     /// With their tags.
     increments: Vec<(u64, Increment)>,
     answers: Vec<DataResponse>,
-    deferred: Vec<DeferredRequest>,
+    deferred: Vec<DecodedRequest>,
     /// Ranges, with the version of their bounds, of which a part was not found on this node. Each search visits all
     /// ranges, so it is not repeated for the other requests.
     incomplete_ranges: Vec<(RangeId, u64)>,
     /// The targets found so far. A message usually has requests for one or two ranges.
     targets: Vec<((RangeId, u64), Target)>,
-}
-
-impl RoutedRequests {
-    fn add_write(&mut self, tag: u64, kind: Kind, write: WriteRequest) {
-        self.writes.push((self.kinds.len(), write));
-        self.kinds.push((tag, kind));
-    }
 }
 
 impl RequestDispatcher {
@@ -99,11 +90,11 @@ impl RequestDispatcher {
         replicas: Arc<dyn LocalReplicas>,
         states: Arc<ExecutionStates>,
         reader: Arc<Reader>,
-        writer: Arc<Writer>,
         executor: Arc<TransactionExecutor>,
         (tasks, stop): (TaskTracker, CancellationToken),
         admission: Admission,
     ) -> Arc<Self> {
+        let writer = Writer::new(Arc::clone(&reader));
         let incrementer = Incrementer::new(Arc::clone(&writer), tasks.clone());
         Arc::new(Self {
             replicas,
@@ -116,11 +107,6 @@ impl RequestDispatcher {
             stop,
             admission,
         })
-    }
-
-    /// Cancelled when streams have to end.
-    pub(super) fn stop_token(&self) -> CancellationToken {
-        self.stop.clone()
     }
 
     /// Serves one stream in its own task.
@@ -168,8 +154,7 @@ impl RequestDispatcher {
         answers: &ResponseSender,
     ) {
         let bytes = requests.encoded_len();
-        let mut admitted = self.admission.admit(&requests.requests, bytes);
-        let memory = std::mem::replace(&mut admitted.memory, Reservation::none());
+        let (memory, refused) = self.admission.admit(&requests.requests, bytes);
         let in_flight = answers.begin_requests(requests.requests.len(), bytes, memory);
         let message = Message {
             answers: answers.clone(),
@@ -182,13 +167,12 @@ impl RequestDispatcher {
         let mut routed = RoutedRequests::default();
         for (at, request) in requests.requests.into_iter().enumerate() {
             let tag = request.tag;
-            let (kind, error) = match decode(request) {
-                Ok(decoded) if !admitted.is_refused(at) => {
-                    let request = DeferredRequest { tag, deadline: now + decoded.timeout, decoded };
+            let (kind, error) = match decode(request, now) {
+                Ok(request) if refused.binary_search(&at).is_err() => {
                     self.route(request, 0, &message, &mut routed);
                     continue;
                 }
-                Ok(decoded) => (decoded.operation.kind(), NO_MEMORY),
+                Ok(request) => (request.operation.kind(), NO_MEMORY),
                 Err(error) => (Kind::Invalid, error),
             };
             routed.answers.push(message.answer(tag, kind, Err(error)));
@@ -200,7 +184,7 @@ impl RequestDispatcher {
     }
 
     /// Retries deferred requests after pauses, and answers with the error after the last one.
-    async fn retry_deferred(self: Arc<Self>, mut deferred: Vec<DeferredRequest>, message: Message) {
+    async fn retry_deferred(self: Arc<Self>, mut deferred: Vec<DecodedRequest>, message: Message) {
         for (retries, pause) in (1..).zip(RETRY_PAUSES_MS.map(Duration::from_millis)) {
             tokio::time::sleep(pause).await;
             let (now, mut routed) = (Instant::now(), RoutedRequests::default());
@@ -217,7 +201,7 @@ impl RequestDispatcher {
     }
 
     /// Starts the routed requests, and returns the deferred ones.
-    fn start(&self, routed: RoutedRequests, message: &Message) -> Vec<DeferredRequest> {
+    fn start(&self, routed: RoutedRequests, message: &Message) -> Vec<DecodedRequest> {
         if !routed.answers.is_empty() {
             message.answers.send(routed.answers);
         }
@@ -235,7 +219,7 @@ impl RequestDispatcher {
         }
         if !routed.writes.is_empty() {
             let (batch, message) = (Batch::new(&self.writer, routed.writes), message.clone());
-            self.spawn(batch.run(move |results| message.answer_writes(results, &routed.kinds)));
+            self.spawn(batch.run(move |results| message.answer_writes(results)));
         }
         let increments = routed.increments.into_iter().map(|(tag, increment)| {
             increment.target.state().traffic.record_write(&increment.key, increment.key.len());
@@ -267,20 +251,20 @@ impl RequestDispatcher {
     /// Finds the target of a request after this many retries, and routes it.
     fn route(
         &self,
-        request: DeferredRequest,
+        request: DecodedRequest,
         retries: usize,
         message: &Message,
         routed: &mut RoutedRequests,
     ) {
-        let (tag, kind) = (request.tag, request.decoded.operation.kind());
-        if let Some(index) = request.decoded.replica {
+        let (tag, kind) = (request.tag, request.operation.kind());
+        if let Some(index) = request.replica {
             return self.read_any_replica(request, index, message);
         }
-        let range = (request.decoded.range_id, request.decoded.epoch.version);
+        let range = (request.range_id, request.epoch.version);
         if routed.incomplete_ranges.contains(&range) && retries < SPLIT_RETRIES_MAX {
             return routed.deferred.push(request);
         }
-        let result = match self.target(&request.decoded, routed) {
+        let result = match self.target(&request, routed) {
             Ok(target) => self.check_and_route(request, target, message, routed),
             Err(error) if is_transient(&error, retries) => {
                 if matches!(error, RequestError::EpochMismatch { .. }) {
@@ -299,22 +283,22 @@ impl RequestDispatcher {
     // tidy: long because it is one table: the module of each operation.
     fn check_and_route(
         &self,
-        request: DeferredRequest,
+        request: DecodedRequest,
         mut target: Target,
         message: &Message,
         routed: &mut RoutedRequests,
     ) -> Result<(), RequestError> {
-        let DeferredRequest { tag, mut decoded, deadline } = request;
-        let kind = decoded.operation.kind();
-        if decoded.operation.adds_data() {
+        let DecodedRequest { tag, mut operation, deadline, answer_bytes_max: bytes_max, .. } =
+            request;
+        let kind = operation.kind();
+        if operation.adds_data() {
             target.check_disk_space()?;
             target.keyspaces =
-                decoded.operation.apply_keyspaces(&self.states.keyspaces, target.led_range())?;
+                operation.apply_keyspaces(&self.states.keyspaces, target.led_range())?;
         }
-        let bytes_max = decoded.answer_bytes_max;
-        match decoded.operation {
+        match operation {
             DataOperation::Get { keys, at } => {
-                keys.iter().try_for_each(|key| target.check_key(key))?;
+                target.check_keys(&keys)?;
                 keys.iter().for_each(|key| target.state().traffic.record_read(key));
                 let independent = at.independent;
                 let get = Get { tag, target, keys, independent, bytes_max, deadline };
@@ -348,22 +332,26 @@ impl RequestDispatcher {
                 });
             }
             DataOperation::Write { operation, identity } => {
-                target.check_scope(&operation.scope())?;
+                match operation.scope() {
+                    Scope::Span(span) if !target.span().covers(&span) => {
+                        return Err(target.epoch_mismatch(&span));
+                    }
+                    scope => target.check_keys(scope.listed())?,
+                }
                 let (key, bytes) = operation.first_key_and_size();
                 target.state().traffic.record_write(&key, bytes);
                 let write = Write { target, operation, identity, deadline };
-                routed.add_write(tag, kind, WriteRequest::Write(write));
+                routed.writes.push(((tag, kind), WriteRequest::Write(write)));
             }
             DataOperation::Increment { key, delta, ttl_ms, identity } => {
-                target.check_key(&key)?;
+                target.check_keys(slice::from_ref(&key))?;
                 let increment = Increment { target, key, delta, ttl_ms, identity, deadline };
                 routed.increments.push((tag, increment));
             }
-            DataOperation::CommitStatus { key, request_id, seen_version } => {
-                target.check_key(&key)?;
-                let identity = WriteIdentity::first(request_id, seen_version);
+            DataOperation::CommitStatus { key, identity } => {
+                target.check_keys(slice::from_ref(&key))?;
                 let query = CommitStatusQuery { target, key, identity, deadline };
-                routed.add_write(tag, kind, WriteRequest::CommitStatus(query));
+                routed.writes.push(((tag, kind), WriteRequest::CommitStatus(query)));
             }
             DataOperation::History { options, at } => {
                 self.read(tag, kind, message, move |reader| async move {
@@ -416,10 +404,9 @@ impl RequestDispatcher {
     }
 
     /// Executes a read that any replica may answer.
-    fn read_any_replica(&self, request: DeferredRequest, index: u64, message: &Message) {
-        let DeferredRequest { tag, decoded, deadline } = request;
-        let DecodedRequest { range_id, epoch, operation, answer_bytes_max: bytes_max, .. } =
-            decoded;
+    fn read_any_replica(&self, request: DecodedRequest, index: u64, message: &Message) {
+        let DecodedRequest { tag, range_id, operation, deadline, .. } = request;
+        let (epoch, bytes_max) = (request.epoch, request.answer_bytes_max);
         let (replica, epoch_version) = (self.replicas.replica(range_id), epoch.version);
         let indexes = Arc::clone(&self.states.indexes);
         self.read(tag, operation.kind(), message, move |reader| async move {
@@ -462,9 +449,8 @@ impl Message {
         self.answers.send(results.into_iter().map(answer).collect());
     }
 
-    fn answer_writes(&self, results: Vec<(usize, WriteResult)>, kinds: &[(u64, Kind)]) {
-        let answers = results.into_iter().map(|(at, result)| {
-            let (tag, kind) = kinds[at];
+    fn answer_writes(&self, results: Vec<((u64, Kind), WriteResult)>) {
+        let answers = results.into_iter().map(|((tag, kind), result)| {
             let answer = match kind {
                 Kind::CommitStatus => result.map(encode::status),
                 _ => result.map(encode::written),
@@ -479,11 +465,11 @@ impl Message {
         if let Some(span) = &self.span {
             span.end(kind, answer.as_ref().err());
         }
-        let metrics = &metrics::KINDS[kind as usize];
-        metrics.seconds.observe(self.received_at.elapsed().as_secs_f64());
+        let of_kind = &metrics::KINDS[kind as usize];
+        of_kind.seconds.observe(self.received_at.elapsed().as_secs_f64());
         match &answer {
-            Ok(_) => metrics.done.inc(),
-            Err(error) => metrics.count_error(error.label()),
+            Ok(_) => of_kind.done.inc(),
+            Err(error) => metrics::REQUESTS.with_label_values(&[kind.label(), error.label()]).inc(),
         }
         DataResponse { tag, result: Some(answer.unwrap_or_else(encode::error)) }
     }

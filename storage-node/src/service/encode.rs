@@ -25,8 +25,10 @@ pub(super) fn values(values: Vec<Option<Value>>) -> Answer {
 
 pub(super) fn value(value: Option<Value>) -> wire::NodeValue {
     value.map_or_else(wire::NodeValue::default, |value| wire::NodeValue {
+        found: true,
+        value: value.bytes,
+        version: value.version.0,
         expiry_version: value.expiry.unwrap_or_default().0,
-        ..found(value.bytes, value.version)
     })
 }
 
@@ -135,10 +137,6 @@ pub(super) fn closed_timestamp(index: u64) -> Answer {
     Answer::CloseTimestamp(wire::NodeCloseTimestampResult { index })
 }
 
-fn found(value: Bytes, version: Timestamp) -> wire::NodeValue {
-    wire::NodeValue { found: true, value, version: version.0, expiry_version: 0 }
-}
-
 pub(super) fn intent(key: Bytes, lock: &LockRecord) -> wire::Intent {
     let secondaries = lock.secondaries.as_ref().map(|keys| wire::transaction_step::Keys {
         keys: keys.iter().map(|key| Bytes::copy_from_slice(key)).collect(),
@@ -194,11 +192,8 @@ pub(super) fn node_error(error: RequestError) -> wire::NodeError {
         RequestError::ReadOnly(_) => Kind::ReadOnly(node_error::ReadOnly {}),
         RequestError::Fenced => Kind::Fenced(node_error::Fenced {}),
         RequestError::ConditionFailed { current } => {
-            Kind::ConditionFailed(wire::NodeConditionFailed {
-                current: Some(current.map_or_else(wire::NodeValue::default, |(value, version)| {
-                    found(value, version)
-                })),
-            })
+            let current = current.map(|(bytes, version)| Value { bytes, version, expiry: None });
+            Kind::ConditionFailed(wire::NodeConditionFailed { current: Some(value(current)) })
         }
         RequestError::IncrementRefused(refusal) => increment_refused(refusal),
         RequestError::OutcomeUnknown(_) => Kind::OutcomeUnknown(node_error::OutcomeUnknown {}),

@@ -47,7 +47,7 @@ fn buckets(start: f64, factor: f64, count: usize) -> Vec<f64> {
 }
 
 metrics! {
-    static REQUESTS: IntCounterVec("rangedb_node_requests_total", &["kind", "result"]),
+    pub static REQUESTS: IntCounterVec("rangedb_node_requests_total", &["kind", "result"]),
         "Data requests by kind and result";
     static SECONDS: HistogramVec("rangedb_node_request_seconds", &["kind"], buckets(0.000_05, 2.5, 14)),
         "Time from a data request's receipt to its answer";
@@ -66,13 +66,6 @@ metrics! {
 pub struct KindMetrics {
     pub done: IntCounter,
     pub seconds: Histogram,
-    label: &'static str,
-}
-
-impl KindMetrics {
-    pub fn count_error(&self, result: &str) {
-        REQUESTS.with_label_values(&[self.label, result]).inc();
-    }
 }
 
 /// The metrics of all kinds, by their number. The first use exports them at zero; `register` does not.
@@ -80,6 +73,5 @@ pub static KINDS: LazyLock<[KindMetrics; LABELS.len()]> = LazyLock::new(|| {
     LABELS.map(|label| KindMetrics {
         done: REQUESTS.with_label_values(&[label, "ok"]),
         seconds: SECONDS.with_label_values(&[label]),
-        label,
     })
 });

@@ -26,7 +26,7 @@ pub use flow_control::ResponseStream;
 
 use crate::background::deadlock::Detector;
 use crate::background::gc::{Abandoned, Reclaimer};
-use crate::execution::RequestError;
+use crate::execution::{RequestError, not_leader, propose_error};
 use futures::stream::BoxStream;
 use rangedb_multiraft::store::consistency_checks::ChecksumResult;
 use rangedb_multiraft::store::{ProposeError, ReplicaHandle, Store};
@@ -47,27 +47,15 @@ const CHECK_START_MAX: Duration = Duration::from_secs(10);
 
 /// The service.
 pub struct NodeService {
-    dispatcher: Arc<RequestDispatcher>,
-    store: Store,
-    detector: Arc<Detector>,
-    abandoned: Arc<Abandoned>,
-    reclaimer: Arc<Reclaimer>,
-    identity: NodeIdentity,
+    pub dispatcher: Arc<RequestDispatcher>,
+    pub store: Store,
+    pub detector: Arc<Detector>,
+    pub abandoned: Arc<Abandoned>,
+    pub reclaimer: Arc<Reclaimer>,
+    pub identity: NodeIdentity,
 }
 
 impl NodeService {
-    #[must_use]
-    pub const fn new(
-        dispatcher: Arc<RequestDispatcher>,
-        store: Store,
-        detector: Arc<Detector>,
-        abandoned: Arc<Abandoned>,
-        reclaimer: Arc<Reclaimer>,
-        identity: NodeIdentity,
-    ) -> Self {
-        Self { dispatcher, store, detector, abandoned, reclaimer, identity }
-    }
-
     /// Waits until a replica has reached a consistency check, as long as it belongs to this node.
     async fn checksum(
         &self,
@@ -97,32 +85,19 @@ impl NodeService {
 
     async fn start_check(&self, range_id: RangeId, check_id: u64) -> Result<(), RequestError> {
         let replica = self.store.replica(range_id).ok_or(RequestError::RangeNotFound(range_id))?;
-        let not_leader =
-            || RequestError::NotLeader { leader: replica.leader(), range: replica.descriptor() };
         if replica.leadership().is_none() {
-            return Err(not_leader());
+            return Err(not_leader(&*replica));
         }
         let proposed = replica.consistency_check(check_id);
         match tokio::time::timeout(CHECK_START_MAX, proposed).await {
             Ok(Ok(())) => Ok(()),
-            Ok(Err(ProposeError::NotLeader)) => Err(not_leader()),
-            Ok(Err(ProposeError::EpochMismatch)) => {
-                let ranges = self.store.overlapping(&replica.descriptor().span);
-                Err(RequestError::EpochMismatch { ranges })
-            }
-            Ok(Err(ProposeError::Frozen)) => {
-                Err(RequestError::NotReady("the range is being merged"))
-            }
-            Ok(Err(ProposeError::TransferringLeadership)) => {
-                Err(RequestError::NotReady("the leadership of the range is being transferred"))
-            }
-            Ok(Err(ProposeError::Overloaded)) => {
-                Err(RequestError::Overloaded("too many proposals wait"))
-            }
             // A check changes nothing, so starting another one is safe.
             Ok(Err(ProposeError::OutcomeUnknown | ProposeError::Stopping)) | Err(_) => Err(
                 RequestError::NotReady("the outcome of the check is unknown; start another one"),
             ),
+            Ok(Err(error)) => {
+                Err(propose_error(&error, &*replica, &self.store, &replica.descriptor().span))
+            }
         }
     }
 }
@@ -144,7 +119,7 @@ impl Node for NodeService {
         &self,
         request: Request<Streaming<wire::NotifyChangesRequest>>,
     ) -> Result<Response<Self::NotifyChangesStream>, Status> {
-        let (store, stop) = (self.store.clone(), self.dispatcher.stop_token());
+        let (store, stop) = (self.store.clone(), self.dispatcher.stop.clone());
         Ok(Response::new(notify_changes::serve(store, request.into_inner(), stop)))
     }
 

@@ -41,7 +41,7 @@ fn attempt(
     confirm: &dyn Fn() -> Result<(), RequestError>,
     oracle: &mut dyn FnMut() -> Timestamp,
 ) -> Result<(Answer, Vec<Mutation>), RequestError> {
-    match decode(request)?.operation {
+    match decode(request, tokio::time::Instant::now())?.operation {
         DataOperation::Get { keys, at } => {
             confirm()?;
             let read_ts = if at.version.is_zero() { Timestamp::MAX } else { at.version };

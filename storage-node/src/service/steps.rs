@@ -28,8 +28,7 @@ pub(super) fn decode(step: wire::TransactionStep) -> Result<TransactionStep, Req
             secondaries: prewrite
                 .secondaries
                 .map(|others| others.keys.iter().map(|key| key.to_vec()).collect()),
-            commit_before: (prewrite.commit_before > 0)
-                .then_some(Timestamp(prewrite.commit_before)),
+            commit_before: optional_version(prewrite.commit_before),
             waits_for_older: prewrite.waits_for_older,
         },
         Kind::OnePhaseCommit(commit) => TransactionStep::OnePhaseCommit {
@@ -56,14 +55,11 @@ pub(super) fn decode(step: wire::TransactionStep) -> Result<TransactionStep, Req
             span: span(&own.start, &own.end)?,
             reads: reads(own.reads)?,
         },
-        Kind::DeleteSpan(delete) => {
-            let identity = super::decode::identity(delete.identity)?;
-            TransactionStep::DeleteSpan {
-                transaction: transaction(delete.transaction)?,
-                span: span(&delete.start, &delete.end)?,
-                identity,
-            }
-        }
+        Kind::DeleteSpan(delete) => TransactionStep::DeleteSpan {
+            identity: super::decode::identity(delete.identity)?,
+            transaction: transaction(delete.transaction)?,
+            span: span(&delete.start, &delete.end)?,
+        },
         Kind::MarkResolved(mut first) => {
             let marks = std::mem::take(&mut first.more).into_iter().chain([first]);
             let primaries =
@@ -80,7 +76,7 @@ pub(super) fn decode(step: wire::TransactionStep) -> Result<TransactionStep, Req
                 id: id(status.id)?,
                 primary: key(status.primary)?.to_vec(),
                 now: Timestamp::ZERO,
-                push_above: read_at(status.push_above),
+                push_above: optional_version(status.push_above),
                 rollback_if_absent: status.rollback_if_absent,
             },
             without_intent: status.without_intent,
@@ -89,7 +85,7 @@ pub(super) fn decode(step: wire::TransactionStep) -> Result<TransactionStep, Req
             id: id(states.id)?,
             keys: keys(states.keys)?,
             rollback_if_absent: states.rollback_if_absent,
-            push_above: read_at(states.push_above),
+            push_above: optional_version(states.push_above),
         },
         Kind::Resolve(resolve) => decode_resolve(resolve)?,
         Kind::Renew(renew) => TransactionStep::Renew {
@@ -116,37 +112,33 @@ pub(super) fn decode(step: wire::TransactionStep) -> Result<TransactionStep, Req
 /// # Errors
 /// A span outside the range.
 pub(super) fn restrict_to_range(
-    step: TransactionStep,
+    mut step: TransactionStep,
     range: &Span,
 ) -> Result<TransactionStep, Span> {
     let cut = |span: &Span| range.intersect(span).ok_or_else(|| span.clone());
-    Ok(match step {
-        TransactionStep::Resolve { id, span, commit_ts } => {
-            TransactionStep::Resolve { id, span: cut(&span)?, commit_ts }
+    match &mut step {
+        TransactionStep::Resolve { span, .. } | TransactionStep::PrewriteSpan { span, .. } => {
+            *span = cut(span)?
         }
-        TransactionStep::PrewriteSpan { transaction, span } => {
-            TransactionStep::PrewriteSpan { transaction, span: cut(&span)? }
-        }
-        TransactionStep::CheckReads { id, snapshot_ts, commit_ts, keys, spans } => {
+        TransactionStep::CheckReads { keys, spans, .. } => {
             if let Some(key) = keys.iter().find(|key| !range.contains(key)) {
                 return Err(Span::of_key(key));
             }
-            let spans = spans.iter().map(cut).collect::<Result<_, _>>()?;
-            TransactionStep::CheckReads { id, snapshot_ts, commit_ts, keys, spans }
+            *spans = spans.iter().map(cut).collect::<Result<_, _>>()?;
         }
         step => {
             let span = step.span();
             if !range.covers(&span) {
                 return Err(span);
             }
-            step
         }
-    })
+    }
+    Ok(step)
 }
 
 fn decode_resolve(resolve: transaction_step::Resolve) -> Result<TransactionStep, RequestError> {
     let id = id(resolve.id)?;
-    let commit_ts = (resolve.commit_version != 0).then_some(Timestamp(resolve.commit_version));
+    let commit_ts = optional_version(resolve.commit_version);
     if resolve.keys.is_empty() {
         let span = span(&resolve.start, &resolve.end)?;
         return Ok(TransactionStep::Resolve { id, span, commit_ts });
@@ -158,7 +150,7 @@ fn version(version: u64) -> Result<Timestamp, RequestError> {
     if version == 0 { Err(invalid("a timestamp is missing")) } else { Ok(Timestamp(version)) }
 }
 
-fn read_at(version: u64) -> Option<Timestamp> {
+fn optional_version(version: u64) -> Option<Timestamp> {
     (version != 0).then_some(Timestamp(version))
 }
 
@@ -212,7 +204,7 @@ fn writes(writes: Vec<transaction_step::Write>) -> Result<Vec<(Bytes, WriteOp)>,
     for write in writes {
         let origin = Origin {
             version: Timestamp(write.origin_version),
-            expiry: read_at(write.expiry_version),
+            expiry: optional_version(write.expiry_version),
         };
         let write_op = match write.write_op.ok_or_else(|| invalid("a write has no operation"))? {
             write::WriteOp::Put(value) if !origin.version.is_zero() => {
@@ -262,24 +254,21 @@ pub(super) fn encode_result(step: StepResult) -> Answer {
     Answer::TransactionStep(result)
 }
 
-const fn state(state: State) -> wire::TransactionState {
-    wire::TransactionState { state: Some(state) }
-}
-
 fn encode_primary_status(status: PrimaryStatus) -> wire::TransactionState {
-    state(match status {
+    let state = match status {
         PrimaryStatus::Committed(version) => State::Committed(version.0),
         PrimaryStatus::RolledBack => State::RolledBack(transaction_state::Nothing {}),
         PrimaryStatus::Pending(lock) => {
             State::Intent(intent(Bytes::from(lock.primary.clone()), &lock))
         }
         PrimaryStatus::Absent => State::Absent(transaction_state::Nothing {}),
-    })
+    };
+    wire::TransactionState { state: Some(state) }
 }
 
 /// The gateway needs only the kind of intent of a secondary key, and its minimum commit timestamp.
 fn encode_secondary_status(status: SecondaryStatus) -> wire::TransactionState {
-    state(match status {
+    let state = match status {
         SecondaryStatus::Prewritten { min_commit_ts } => State::Intent(wire::Intent {
             min_commit_version: min_commit_ts.0,
             ..wire::Intent::default()
@@ -290,7 +279,8 @@ fn encode_secondary_status(status: SecondaryStatus) -> wire::TransactionState {
         SecondaryStatus::Committed(version) => State::Committed(version.0),
         SecondaryStatus::RolledBack => State::RolledBack(transaction_state::Nothing {}),
         SecondaryStatus::Absent => State::Absent(transaction_state::Nothing {}),
-    })
+    };
+    wire::TransactionState { state: Some(state) }
 }
 
 fn encode_span(span: Span) -> transaction_step::Span {

@@ -14,18 +14,24 @@
 mod scope;
 mod table;
 
-pub use scope::{LatchError, Mode, Part, ReadKeys, Scope};
+pub use scope::{Mode, Part, ReadKeys, Scope};
 
+use super::error::RequestError;
 use parking_lot::Mutex;
 use rangedb_service::traces::TraceSpan;
 use std::sync::Arc;
 use table::{LatchTable, Ticket};
 use tokio::sync::oneshot;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 /// Maximum number of waiting latches of one range. Further requests are refused at once, because they would time out in
 /// the queue anyway.
 pub const WAITING_MAX: usize = 16_384;
+
+const TOO_MANY_WAITING: RequestError =
+    RequestError::Overloaded("too many writes wait for the same keys");
+pub(super) const NOT_GRANTED_IN_TIME: RequestError =
+    RequestError::NotReady("the deadline passed while other writes held the same keys");
 
 /// The latches of one range.
 #[derive(Clone, Default)]
@@ -37,8 +43,8 @@ impl Latches {
     /// Adds a latch to the queue. Never waits: see [`Latch::is_held`] and [`Latch::wait`].
     ///
     /// # Errors
-    /// `TooManyWaiting` if it would have to wait while [`WAITING_MAX`] others do.
-    pub fn enqueue(&self, scope: Scope, mode: Mode) -> Result<Latch, LatchError> {
+    /// `Overloaded` if it would have to wait while [`WAITING_MAX`] others do.
+    pub fn enqueue(&self, scope: Scope, mode: Mode) -> Result<Latch, RequestError> {
         self.enqueue_parts(Parts::One([Part { scope, mode }]))
     }
 
@@ -46,12 +52,13 @@ impl Latches {
     ///
     /// # Errors
     /// As [`Self::enqueue`].
-    pub fn enqueue_all(&self, parts: Vec<Part>) -> Result<Latch, LatchError> {
+    pub fn enqueue_all(&self, parts: Vec<Part>) -> Result<Latch, RequestError> {
         self.enqueue_parts(Parts::Many(parts))
     }
 
-    fn enqueue_parts(&self, parts: Parts) -> Result<Latch, LatchError> {
-        let (ticket, granted) = self.table.lock().enqueue(parts.as_slice(), WAITING_MAX)?;
+    fn enqueue_parts(&self, parts: Parts) -> Result<Latch, RequestError> {
+        let queued = self.table.lock().enqueue(parts.as_slice(), WAITING_MAX);
+        let (ticket, granted) = queued.ok_or(TOO_MANY_WAITING)?;
         Ok(Latch { ticket, parts, granted, table: Arc::clone(&self.table) })
     }
 
@@ -82,13 +89,13 @@ impl Latches {
     }
 
     /// The number of latches that are held or waiting.
-    #[must_use]
+    #[cfg(test)]
     pub fn len(&self) -> usize {
         self.table.lock().len()
     }
 
     /// True if no latch is held or waiting.
-    #[must_use]
+    #[cfg(test)]
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -143,18 +150,14 @@ impl Latch {
     /// Waits until the latch is held.
     ///
     /// # Errors
-    /// `Deadline`. The latch leaves the queue when it is dropped.
-    pub async fn wait(&mut self, deadline: Instant) -> Result<(), LatchError> {
+    /// `NotReady` at the deadline. The latch leaves the queue when it is dropped.
+    pub async fn wait(&mut self, deadline: Instant) -> Result<(), RequestError> {
         let Some(granted) = self.granted.as_mut() else { return Ok(()) };
         let _span = TraceSpan::step("latch_wait");
-        match tokio::time::timeout_at(deadline, granted).await {
-            Ok(outcome) => {
-                outcome.expect("a waiting latch leaves the table only when it is granted");
-                self.granted = None;
-                Ok(())
-            }
-            Err(_) => Err(LatchError::Deadline),
-        }
+        let outcome = timeout_at(deadline, granted).await.map_err(|_| NOT_GRANTED_IN_TIME)?;
+        outcome.expect("a waiting latch leaves the table only when it is granted");
+        self.granted = None;
+        Ok(())
     }
 }
 

@@ -95,12 +95,3 @@ pub struct Part {
     pub scope: Scope,
     pub mode: Mode,
 }
-
-/// Why a latch was not granted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum LatchError {
-    #[error("too many writes wait for the same keys")]
-    TooManyWaiting,
-    #[error("the deadline passed while other writes held the same keys")]
-    Deadline,
-}

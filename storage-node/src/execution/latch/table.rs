@@ -5,7 +5,7 @@
 //! later latch that it excludes has one blocker less. Two latches over several keys count each other once for every key
 //! they share. Latches that may be held at the same time do not count each other.
 
-use super::scope::{LatchError, Mode, Part, ReadKeys, Scope};
+use super::scope::{Mode, Part, ReadKeys, Scope};
 use bytes::Bytes;
 use foldhash::HashMap;
 use futures::future::{FutureExt as _, Shared};
@@ -93,7 +93,6 @@ pub(super) struct LatchTable {
     waiting: HashMap<Ticket, WaitingLatch>,
     /// The latches for whose release reads wait.
     awaited: HashMap<Ticket, (oneshot::Sender<()>, Release)>,
-    count: usize,
     /// How many latches were granted so far.
     grants: u64,
 }
@@ -101,8 +100,12 @@ pub(super) struct LatchTable {
 type Enqueued = (Ticket, Option<oneshot::Receiver<()>>);
 
 impl LatchTable {
+    #[cfg(test)]
     pub(super) fn len(&self) -> usize {
-        self.count
+        let queued = self.keys.values().flat_map(|it| std::iter::once(&it.first).chain(&it.later));
+        let tickets =
+            queued.map(|it| it.ticket).chain(self.spans.keys().map(|(ticket, _)| *ticket));
+        tickets.collect::<std::collections::BTreeSet<_>>().len()
     }
 
     pub(super) const fn grants(&self) -> u64 {
@@ -150,19 +153,14 @@ impl LatchTable {
         self.awaited.entry(ticket).or_insert_with(channel).1.clone()
     }
 
-    /// Adds a latch. Returns a receiver if it has to wait.
-    pub(super) fn enqueue(
-        &mut self,
-        parts: &[Part],
-        waiting_max: usize,
-    ) -> Result<Enqueued, LatchError> {
+    /// Adds a latch. Returns a receiver if it has to wait, and `None` if too many others wait already.
+    pub(super) fn enqueue(&mut self, parts: &[Part], waiting_max: usize) -> Option<Enqueued> {
         let blockers = parts.iter().map(|part| self.count_overlapping(part)).sum();
         if blockers > 0 && self.waiting.len() >= waiting_max {
-            return Err(LatchError::TooManyWaiting);
+            return None;
         }
         let ticket = self.next;
         self.next += 1;
-        self.count += 1;
         for (at, Part { scope, mode }) in parts.iter().enumerate() {
             let queued = QueuedLatch { ticket, mode: *mode };
             match scope {
@@ -174,16 +172,15 @@ impl LatchTable {
         }
         if blockers == 0 {
             self.grants += 1;
-            return Ok((ticket, None));
+            return Some((ticket, None));
         }
         let (wake, granted) = oneshot::channel();
         self.waiting.insert(ticket, WaitingLatch { blockers, wake });
-        Ok((ticket, Some(granted)))
+        Some((ticket, Some(granted)))
     }
 
     /// Removes a latch. Returns the wakers of those that are held from now on, and of the reads that wait for it.
     pub(super) fn release(&mut self, ticket: Ticket, parts: &[Part]) -> Vec<oneshot::Sender<()>> {
-        self.count -= 1;
         for (at, Part { scope, mode }) in parts.iter().enumerate() {
             let queued = QueuedLatch { ticket, mode: *mode };
             match scope {

@@ -11,7 +11,7 @@ fn span(start: &str, end: &str) -> Scope {
     Scope::Span(Span { start: start.into(), end: end.into() })
 }
 
-fn exclusive(latches: &Latches, scope: Scope) -> Result<Latch, LatchError> {
+fn exclusive(latches: &Latches, scope: Scope) -> Result<Latch, RequestError> {
     latches.enqueue(scope, Mode::Exclusive)
 }
 
@@ -29,7 +29,7 @@ async fn exclusive_latches_of_a_key_are_held_in_order_of_arrival() {
     assert!(exclusive(&latches, key("b")).unwrap().is_held());
     drop(first);
     second.wait(soon()).await.unwrap();
-    assert_eq!(third.wait(Instant::now()).await, Err(LatchError::Deadline));
+    assert_eq!(third.wait(Instant::now()).await, Err(NOT_GRANTED_IN_TIME));
     drop(second);
     third.wait(soon()).await.unwrap();
     drop(third);
@@ -73,7 +73,7 @@ async fn shared_latches_are_held_together_but_not_past_an_exclusive_one() {
     let mut late = shared();
     assert!(first.is_held() && second.is_held() && !alone.is_held() && !late.is_held());
     drop(first);
-    assert_eq!(late.wait(Instant::now()).await, Err(LatchError::Deadline));
+    assert_eq!(late.wait(Instant::now()).await, Err(NOT_GRANTED_IN_TIME));
     drop(second);
     alone.wait(soon()).await.unwrap();
     drop(alone);
@@ -88,7 +88,7 @@ fn the_queue_is_bounded() {
     let _held = exclusive(&latches, key("a")).unwrap();
     let waiting: Vec<_> =
         (0..WAITING_MAX).map(|_| exclusive(&latches, key("a")).unwrap()).collect();
-    assert_eq!(exclusive(&latches, key("a")).err(), Some(LatchError::TooManyWaiting));
+    assert_eq!(exclusive(&latches, key("a")).err(), Some(TOO_MANY_WAITING));
     assert!(exclusive(&latches, key("b")).is_ok(), "the latch of a free key does not wait");
     // Dropped in reverse, so that no release has many later latches to update.
     waiting.into_iter().rev().for_each(drop);

@@ -183,12 +183,11 @@ impl Reader {
         for get in gets {
             let (reader, answer, tag) = (Arc::clone(self), answer.clone(), get.tag);
             let read = async move {
-                let result = match reader.timestamps.get(get.deadline).await {
-                    Ok(version) => {
-                        reader.get_at(get, ReadAt { version, ..ReadAt::default() }).await
-                    }
-                    Err(error) => Err(error),
-                };
+                let result = async {
+                    let version = reader.timestamps.get(get.deadline).await?;
+                    reader.get_at(get, ReadAt { version, ..ReadAt::default() }).await
+                }
+                .await;
                 answer(vec![(tag, result)]);
             };
             self.tasks.spawn_on(traces::follow(read), &self.runtime);
@@ -199,14 +198,12 @@ impl Reader {
     fn get_after_read_index(self: &Arc<Self>, mut gets: Vec<Get>, answer: &impl AnswerGets) {
         while let Some(first) = gets.first() {
             let target = first.target.clone();
-            let (same, others) =
-                gets.into_iter().partition(|get: &Get| is_same_target(&get.target, &target));
-            gets = others;
-            let same: Vec<Get> = same;
+            let same: Vec<Get> =
+                gets.extract_if(.., |get| is_same_target(&get.target, &target)).collect();
             let (reader, answer) = (Arc::clone(self), answer.clone());
             let read = async move {
                 let deadline = same.iter().map(|get| get.deadline).max();
-                let deadline = deadline.expect("a partition holds at least its first");
+                let deadline = deadline.expect("the first get has its own target");
                 let pending = same.iter().map(|get| (get.keys.clone(), get.bytes_max)).collect();
                 let mut gets = same.into_iter();
                 let some = move |view: &RangeSnapshot| Ok(values_within_job(view, pending));

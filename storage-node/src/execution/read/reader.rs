@@ -7,8 +7,8 @@ use super::values::{GetResult, page, values};
 use super::view::{RangeSnapshot, ReadFn};
 use crate::execution::error::RequestError;
 use crate::execution::latch::{ReadKeys, Writers};
-use crate::execution::state::{ReadStart, TimestampGateError};
-use crate::execution::target::Target;
+use crate::execution::state::TimestampGateError;
+use crate::execution::target::{Target, not_leader};
 use crate::execution::timestamps::TimestampSource;
 use bytes::Bytes;
 use rangedb_engine::Engine;
@@ -94,7 +94,7 @@ pub struct Reader {
     pub(super) engine: Arc<dyn Engine>,
     pub(super) pool: Arc<ReadPool>,
     pub(super) query_pool: Arc<ReadPool>,
-    pub(super) timestamps: Arc<dyn TimestampSource>,
+    pub(in crate::execution) timestamps: Arc<dyn TimestampSource>,
     /// Owns the tasks of gets that have to wait.
     pub(super) tasks: TaskTracker,
     pub(super) runtime: tokio::runtime::Handle,
@@ -298,8 +298,8 @@ impl Reader {
     ) -> Result<(), RequestError> {
         let start = target.state().timestamp_gate.begin_read(target.term(), version);
         let ended = match start {
-            Ok(ReadStart::Now) => return Ok(()),
-            Ok(ReadStart::After(ended)) => ended,
+            Ok(None) => return Ok(()),
+            Ok(Some(ended)) => ended,
             Err(TimestampGateError::Overloaded) => {
                 return Err(RequestError::Overloaded("too many reads wait for writes"));
             }
@@ -388,7 +388,7 @@ pub(super) async fn confirm_by_quorum(
 ) -> Result<(), RequestError> {
     let confirmed = timeout_at(deadline, target.replica().read_index()).await;
     confirmed.unwrap_or(Err(ReadError::NotReady)).map_err(|error| match error {
-        ReadError::NotLeader => target.not_leader(),
+        ReadError::NotLeader => not_leader(target.replica()),
         ReadError::NotReady => RequestError::NotReady("the leadership could not be confirmed"),
         ReadError::Stopping => RequestError::NotReady("the node is stopping"),
     })

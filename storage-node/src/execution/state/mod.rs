@@ -16,7 +16,7 @@ pub use intent_table::{AWAITED_AGE_MAX, IntentChange, IntentLoad, IntentTable};
 pub use lock_waits::{LockWaitGuard, LockWaitQueues};
 pub use range_metadata::{RangeMetadata, RangeMetadataCache};
 pub use recent_transactions::RecentTransactions;
-pub use timestamp_gate::{InFlightWrite, ReadStart, TimestampGate, TimestampGateError};
+pub use timestamp_gate::{InFlightWrite, TimestampGate, TimestampGateError};
 pub use traffic::{Traffic, TrafficTotals};
 pub use waiting_prewrites::{WaitingPrewrite, WaitingPrewrites};
 pub use write_guards::{WriteGuard, WriteGuards};

@@ -62,14 +62,6 @@ pub enum TimestampGateError {
     Overloaded,
 }
 
-/// When an admitted read may start.
-#[derive(Debug)]
-pub enum ReadStart {
-    Now,
-    /// When this resolves. An error means that the term has ended.
-    After(oneshot::Receiver<()>),
-}
-
 impl State {
     /// Begins `term` with an empty state if it is new; false if it is over.
     fn enter_term(&mut self, term: u64) -> bool {
@@ -103,7 +95,8 @@ impl TimestampGate {
         Ok(InFlightWrite { gate: Arc::clone(self), term, version })
     }
 
-    /// Admits a read at `version`: from now on no write gets a timestamp at or below it.
+    /// Admits a read at `version`: from now on no write gets a timestamp at or below it. If the read has to wait,
+    /// it may start when the receiver resolves; an error of the receiver means that the term has ended.
     ///
     /// # Errors
     /// `StaleTerm` or `Overloaded`.
@@ -111,7 +104,7 @@ impl TimestampGate {
         &self,
         term: u64,
         version: Timestamp,
-    ) -> Result<ReadStart, TimestampGateError> {
+    ) -> Result<Option<oneshot::Receiver<()>>, TimestampGateError> {
         let mut state = self.state.lock();
         if !state.enter_term(term) {
             return Err(TimestampGateError::StaleTerm);
@@ -127,11 +120,11 @@ impl TimestampGate {
         }
         state.max_read_ts = state.max_read_ts.max(version);
         if !must_wait {
-            return Ok(ReadStart::Now);
+            return Ok(None);
         }
         let (wake, woken) = oneshot::channel();
         state.waiting_reads.push((version, wake));
-        Ok(ReadStart::After(woken))
+        Ok(Some(woken))
     }
 
     /// Closes a timestamp: from now on no write gets one at or below `version`. False if such a write is still in
@@ -178,7 +171,7 @@ impl TimestampGate {
     }
 
     /// The number of writes in flight.
-    #[must_use]
+    #[cfg(test)]
     pub fn in_flight(&self) -> usize {
         self.state.lock().in_flight.values().sum()
     }
@@ -241,7 +234,7 @@ mod tests {
     #[test]
     fn a_write_gets_a_timestamp_above_every_served_read() {
         let gate = Arc::new(TimestampGate::default());
-        assert!(matches!(gate.begin_read(TERM, at(10)), Ok(ReadStart::Now)));
+        assert!(matches!(gate.begin_read(TERM, at(10)), Ok(None)));
         assert_eq!(gate.begin_write(TERM, at(10)).err(), Some(TimestampGateError::BelowServedRead));
         assert_eq!(gate.begin_write(TERM, at(11)).expect("above").version(), at(11));
         assert_eq!(gate.in_flight(), 0);
@@ -255,8 +248,8 @@ mod tests {
             gate.begin_write(TERM, at(5)).unwrap(),
             gate.begin_write(TERM, at(9)).unwrap(),
         );
-        assert!(matches!(gate.begin_read(TERM, at(4)), Ok(ReadStart::Now)));
-        let Ok(ReadStart::After(mut read)) = gate.begin_read(TERM, at(8)) else {
+        assert!(matches!(gate.begin_read(TERM, at(4)), Ok(None)));
+        let Ok(Some(mut read)) = gate.begin_read(TERM, at(8)) else {
             panic!("a write at 5 is in flight")
         };
         drop(five);
@@ -281,7 +274,7 @@ mod tests {
     fn a_new_term_drops_the_old_state_and_fails_waiting_reads() {
         let gate = Arc::new(TimestampGate::default());
         let old = gate.begin_write(TERM, at(5)).unwrap();
-        let Ok(ReadStart::After(mut read)) = gate.begin_read(TERM, at(100)) else {
+        let Ok(Some(mut read)) = gate.begin_read(TERM, at(100)) else {
             panic!("a write at 5 is in flight")
         };
         let new = gate.begin_write(TERM + 1, at(50)).unwrap();

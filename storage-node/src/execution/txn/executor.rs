@@ -14,7 +14,7 @@ use crate::execution::state::{
     AWAITED_AGE_MAX, InFlightWrite, LockWaitGuard, TimestampGateError, WaitingPrewrite,
 };
 use crate::execution::target::Target;
-use crate::execution::timestamps::TimestampSource;
+use crate::execution::write::{NO_TIMESTAMP_ABOVE_READS, TIMESTAMP_ATTEMPTS_MAX};
 use bytes::Bytes;
 use rangedb_mvcc::txn::{PrimaryStatusQuery, load_intent};
 use rangedb_types::{FeatureLevel, Timestamp};
@@ -22,9 +22,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
-/// Attempts to get a timestamp above all served reads. Each one is newer than the one before, so even a second attempt
-/// is rare.
-const TIMESTAMP_ATTEMPTS_MAX: usize = 16;
 /// How often a waiting transaction checks whether the holder of the lock has expired.
 const HOLDER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a finished call keeps its queue position and its wait-for edge for the next call of the same transaction.
@@ -36,7 +33,6 @@ const TOO_MANY_WAITING: RequestError =
 /// Executes the steps of transactions.
 pub struct TransactionExecutor {
     reader: Arc<Reader>,
-    timestamps: Arc<dyn TimestampSource>,
     edges: Arc<dyn WaitForEdges>,
     status_checks: StatusChecks,
 }
@@ -76,12 +72,8 @@ fn drop_after_handover(guards: impl Send + 'static) {
 
 impl TransactionExecutor {
     #[must_use]
-    pub fn new(
-        reader: Arc<Reader>,
-        timestamps: Arc<dyn TimestampSource>,
-        edges: Arc<dyn WaitForEdges>,
-    ) -> Arc<Self> {
-        Arc::new(Self { reader, timestamps, edges, status_checks: StatusChecks::default() })
+    pub fn new(reader: Arc<Reader>, edges: Arc<dyn WaitForEdges>) -> Arc<Self> {
+        Arc::new(Self { reader, edges, status_checks: StatusChecks::default() })
     }
 
     /// Executes a step whose keys all belong to the target. A proposal is completed even if the caller is dropped.
@@ -138,7 +130,7 @@ impl TransactionExecutor {
         let check = |push_above| async move {
             // Fetched before the latch is granted, because the transaction itself may wait for that latch. A
             // transaction that has expired by this timestamp is still expired when it is rolled back.
-            let now = self.timestamps.get(deadline).await?;
+            let now = self.reader.timestamps.get(deadline).await?;
             let state = Arc::clone(target.state());
             let query = PrimaryStatusQuery { now, push_above, ..query.clone() };
             let step = TransactionStep::CheckStatus { query, without_intent };
@@ -189,7 +181,7 @@ impl TransactionExecutor {
                 continue;
             };
             let edge = WaitForEdgeGuard::new(&self.edges, id, lock.start_ts);
-            let is_expired = lock.expires_at() < self.timestamps.latest_seen();
+            let is_expired = lock.expires_at() < self.reader.timestamps.latest_seen();
             if !is_expired {
                 let until = deadline.min(Instant::now() + HOLDER_CHECK_INTERVAL);
                 let _elapsed = timeout_at(until, current.notified()).await;
@@ -248,8 +240,7 @@ impl TransactionExecutor {
         if let TransactionStep::Resolve { commit_ts: Some(_), .. } = &step {
             // All intents were placed before the transaction was committed. Usually none is left, and no latch is
             // needed.
-            let evaluation =
-                self.evaluate_confirmed(&target, step.clone(), Timestamp::ZERO, deadline);
+            let evaluation = self.evaluate_confirmed(&target, step.clone(), deadline);
             if let Evaluation::Ready { mutations, result, .. } = Box::pin(evaluation).await?
                 && mutations.is_empty()
             {
@@ -261,7 +252,11 @@ impl TransactionExecutor {
         {
             // Later writes get timestamps above `version`. Earlier ones are applied, or visible as intents.
             Box::pin(self.reader.await_writes(&target, version, deadline)).await?;
-            return Box::pin(self.check_reads(&target, step, deadline)).await;
+            // Nothing is proposed, so the state must be confirmed.
+            return match Box::pin(self.evaluate_confirmed(&target, step, deadline)).await? {
+                Evaluation::Ready { result, .. } => Ok(result),
+                _ => unreachable!("a check of reads writes nothing"),
+            };
         }
         let scope = step.scope().expect("a step that writes has a scope");
         if step.is_blind_commit() {
@@ -372,23 +367,10 @@ impl TransactionExecutor {
         &self,
         target: &Target,
         step: TransactionStep,
-        now: Timestamp,
         deadline: Instant,
     ) -> Result<Evaluation, RequestError> {
-        self.reader.read_confirmed(target, deadline, move |view| step.evaluate(view, now)).await
-    }
-
-    /// Checks reads or intents. Nothing is proposed, so the state must be confirmed.
-    async fn check_reads(
-        &self,
-        target: &Target,
-        step: TransactionStep,
-        deadline: Instant,
-    ) -> Result<StepResult, RequestError> {
-        match self.evaluate_confirmed(target, step, Timestamp::ZERO, deadline).await? {
-            Evaluation::Ready { result, .. } => Ok(result),
-            _ => unreachable!("a check of reads writes nothing"),
-        }
+        let evaluate = move |view: &RangeSnapshot| step.evaluate(view, Timestamp::ZERO);
+        self.reader.read_confirmed(target, deadline, evaluate).await
     }
 
     /// Fetches a timestamp above all served reads. It is in flight until the returned value is dropped.
@@ -399,7 +381,7 @@ impl TransactionExecutor {
         deadline: Instant,
     ) -> Result<InFlightWrite, RequestError> {
         for _ in 0..TIMESTAMP_ATTEMPTS_MAX {
-            let version = self.timestamps.request(is_aligned, deadline).await?;
+            let version = self.reader.timestamps.request(is_aligned, deadline).await?;
             target.state().recent_transactions.init_floor(target.leadership, version);
             match target.state().timestamp_gate.begin_write(target.term(), version) {
                 Ok(in_flight) => return Ok(in_flight),
@@ -409,7 +391,7 @@ impl TransactionExecutor {
                 }
             }
         }
-        Err(RequestError::NotReady("newer reads were served before every timestamp of the write"))
+        Err(NO_TIMESTAMP_ABOVE_READS)
     }
 }
 

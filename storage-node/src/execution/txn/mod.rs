@@ -19,7 +19,7 @@ mod status_checks;
 mod step;
 
 pub use executor::{TransactionExecutor, WaitForEdges};
-pub use step::{ReadSet, StepResult, TransactionStep};
+pub use step::{ReadSet, StepResult, TransactionStep, span_of_keys};
 
 #[cfg(test)]
 mod tests;

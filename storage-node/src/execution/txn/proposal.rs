@@ -8,15 +8,12 @@ use crate::execution::error::RequestError;
 use crate::execution::latch::Latch;
 use crate::execution::state::InFlightWrite;
 use crate::execution::target::Target;
-use crate::execution::write::command;
+use crate::execution::write::{PROPOSAL_TIMED_OUT, command};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use rangedb_mvcc::Mutation;
 use rangedb_types::Timestamp;
 use tokio::time::{Instant, timeout_at};
-
-const TIMED_OUT: RequestError =
-    RequestError::OutcomeUnknown("the deadline passed during the proposal");
 
 /// Proposes mutations and waits for the outcome. `version` is that of the versions among them, or zero.
 pub(super) async fn propose(
@@ -42,7 +39,7 @@ pub(super) async fn propose(
     };
     let mut unsettled = Unsettled(None);
     let settling = unsettled.0.insert(settle.boxed());
-    let outcome = timeout_at(deadline, settling).await.map_err(|_| TIMED_OUT)?;
+    let outcome = timeout_at(deadline, settling).await.map_err(|_| PROPOSAL_TIMED_OUT)?;
     unsettled.0 = None;
     outcome
 }

@@ -338,7 +338,8 @@ impl TransactionStep {
     }
 }
 
-fn span_of_keys<'a>(keys: impl Iterator<Item = &'a Bytes> + Clone) -> Span {
+/// The smallest span that contains all of the keys.
+pub fn span_of_keys<'a>(keys: impl Iterator<Item = &'a Bytes> + Clone) -> Span {
     let start = keys.clone().min().map_or_else(Vec::new, |key| key.to_vec());
     let end = keys.max().map_or_else(Vec::new, |key| Span::of_key(key).end);
     Span { start, end }

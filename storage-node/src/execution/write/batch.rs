@@ -1,7 +1,7 @@
 //! Executes the writes of one message concurrently, in one task.
 
 use super::metrics;
-use super::proposal::{NotProposed, Proposal, admit};
+use super::proposal::{Proposal, admit};
 use super::request::{CommitStatusQuery, Write};
 use super::writer::Writer;
 use crate::execution::error::RequestError;
@@ -19,6 +19,8 @@ use tokio::time::{Instant, sleep_until};
 /// Steps before the proposal end at the deadline with an error of their own. Only what is still open this much later is
 /// answered as unknown.
 pub(super) const DEADLINE_GRACE: Duration = Duration::from_millis(20);
+pub(crate) const PROPOSAL_TIMED_OUT: RequestError =
+    RequestError::OutcomeUnknown("the deadline passed during the proposal");
 /// How many of the latest proposals of a batch are searched for one that a write can join.
 const OPEN_PROPOSALS_MAX: usize = 16;
 
@@ -32,9 +34,8 @@ pub enum WriteRequest {
 pub type WriteResult = Result<Option<Timestamp>, RequestError>;
 
 /// The state of one request.
-struct RequestSlot {
-    /// The caller's index of the request.
-    id: usize,
+struct RequestSlot<Id> {
+    id: Id,
     deadline: Instant,
     answered: bool,
 }
@@ -48,14 +49,14 @@ struct PlainWrite {
     latch: Latch,
 }
 
-/// Requests whose latches are queued.
-pub struct Batch {
+/// Requests whose latches are queued. `Id` identifies a request to the caller.
+pub struct Batch<Id> {
     writer: Arc<Writer>,
-    slots: Vec<RequestSlot>,
+    slots: Vec<RequestSlot<Id>>,
     plain: Vec<PlainWrite>,
     running: FuturesUnordered<BoxFuture<'static, Event>>,
     /// Results that have not been sent.
-    answers: Vec<(usize, WriteResult)>,
+    answers: Vec<(Id, WriteResult)>,
 }
 
 /// The result of one future of the batch.
@@ -65,10 +66,10 @@ enum Event {
     Timestamped { plain: Vec<PlainWrite>, versions: Result<Vec<Timestamp>, RequestError> },
 }
 
-impl Batch {
+impl<Id: Copy> Batch<Id> {
     /// Queues a latch for every request, in their order.
     #[must_use]
-    pub fn new(writer: &Arc<Writer>, requests: Vec<(usize, WriteRequest)>) -> Self {
+    pub fn new(writer: &Arc<Writer>, requests: Vec<(Id, WriteRequest)>) -> Self {
         let mut batch = Self {
             writer: Arc::clone(writer),
             slots: Vec::with_capacity(requests.len()),
@@ -82,7 +83,7 @@ impl Batch {
         batch
     }
 
-    fn add(&mut self, id: usize, request: WriteRequest) {
+    fn add(&mut self, id: Id, request: WriteRequest) {
         let (target, scope, mode, deadline) = match &request {
             WriteRequest::Write(write) => {
                 (&write.target, write.operation.scope(), write.mode(), write.deadline)
@@ -94,7 +95,7 @@ impl Batch {
         };
         let latch = match target.state().latches.enqueue(scope, mode) {
             Ok(latch) => latch,
-            Err(error) => return self.answers.push((id, Err(error.into()))),
+            Err(error) => return self.answers.push((id, Err(error))),
         };
         let slot = self.slots.len();
         let deadline = deadline + DEADLINE_GRACE;
@@ -121,7 +122,7 @@ impl Batch {
 
     /// Executes the batch. It returns when the outcome of every write is settled at this leader, but every request is
     /// answered by its deadline. `answer` receives every id once.
-    pub async fn run(mut self, mut answer: impl FnMut(Vec<(usize, WriteResult)>)) {
+    pub async fn run(mut self, mut answer: impl FnMut(Vec<(Id, WriteResult)>)) {
         let unsettled = i64::try_from(self.slots.len()).unwrap_or(i64::MAX);
         metrics::UNSETTLED.add(unsettled);
         self.fetch_timestamps();
@@ -195,7 +196,7 @@ impl Batch {
         let mut proposals: Vec<(Proposal, Vec<usize>)> = Vec::new();
         for PlainWrite { slot, timestamp_index, write, latch } in plain {
             match admit(&write, versions[timestamp_index]) {
-                Ok(admitted) => {
+                Ok(Some(admitted)) => {
                     let mut recent = proposals.iter_mut().rev().take(OPEN_PROPOSALS_MAX);
                     match recent.find(|(it, _)| it.accepts(&admitted, &write.target)) {
                         Some((proposal, slots)) => {
@@ -208,7 +209,7 @@ impl Batch {
                         }
                     }
                 }
-                Err(NotProposed::BelowServedRead) => {
+                Ok(None) => {
                     let writer = Arc::clone(&self.writer);
                     let retry = async move {
                         let result = writer.timestamp_and_propose(write, latch, None).await;
@@ -216,7 +217,7 @@ impl Batch {
                     };
                     self.running.push(retry.boxed());
                 }
-                Err(NotProposed::Refused(error)) => self.answer(slot, Err(error)),
+                Err(error) => self.answer(slot, Err(error)),
             }
         }
         for (proposal, slots) in proposals {
@@ -229,10 +230,9 @@ impl Batch {
     /// themselves at the deadline, so the remaining writes may be in a log.
     fn expire(&mut self) -> Option<Instant> {
         let now = Instant::now();
-        let error = RequestError::OutcomeUnknown("the deadline passed during the proposal");
         for slot in 0..self.slots.len() {
             if self.slots[slot].deadline <= now {
-                self.answer(slot, Err(error.clone()));
+                self.answer(slot, Err(PROPOSAL_TIMED_OUT));
             }
         }
         self.slots.iter().filter(|slot| !slot.answered).map(|slot| slot.deadline).min()

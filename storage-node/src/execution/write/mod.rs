@@ -34,10 +34,12 @@ mod proposal;
 mod request;
 mod writer;
 
+pub(super) use batch::PROPOSAL_TIMED_OUT;
 pub use batch::{Batch, WriteRequest, WriteResult};
 pub use increment::{Increment, IncrementResult, Incremented, Incrementer};
 pub use request::{CommitStatusQuery, Write, WriteIdentity, WriteOperation};
 pub use writer::Writer;
+pub(super) use writer::{NO_TIMESTAMP_ABOVE_READS, TIMESTAMP_ATTEMPTS_MAX};
 
 #[cfg(test)]
 mod tests;

@@ -14,13 +14,6 @@ use std::time::Duration;
 /// Writes are combined up to this size, far below that of a Raft entry.
 const COMBINED_BYTES_MAX: usize = 256 << 10;
 
-/// Why a write was not proposed.
-pub(super) enum NotProposed {
-    /// A read was served at or above the timestamp: the write needs a newer one.
-    BelowServedRead,
-    Refused(RequestError),
-}
-
 /// A write whose timestamp is in flight.
 pub(super) struct AdmittedWrite {
     command: WriteCommand,
@@ -36,15 +29,19 @@ pub(super) struct Proposal {
     held: Vec<(InFlightWrite, Latch, Target)>,
 }
 
-/// Admits a write with this timestamp. The caller holds its latch, and fetched `version` under that latch.
-pub(super) fn admit(write: &Write, version: Timestamp) -> Result<AdmittedWrite, NotProposed> {
+/// Admits a write with this timestamp; `None` as for [`begin_write`]. The caller holds its latch, and fetched `version`
+/// under that latch.
+pub(super) fn admit(
+    write: &Write,
+    version: Timestamp,
+) -> Result<Option<AdmittedWrite>, RequestError> {
     let Write { target, operation, identity, .. } = write;
-    check_age(identity, version).map_err(NotProposed::Refused)?;
-    check_guards(write).map_err(NotProposed::Refused)?;
-    let in_flight = begin_write(target, version)?;
-    check_seen_before(identity, version).map_err(NotProposed::Refused)?;
-    let command = command::of_write(operation, identity, version).map_err(NotProposed::Refused)?;
-    Ok(AdmittedWrite { command, in_flight })
+    check_age(identity, version)?;
+    check_guards(write)?;
+    let Some(in_flight) = begin_write(target, version)? else { return Ok(None) };
+    check_seen_before(identity, version)?;
+    let command = command::of_write(operation, identity, version)?;
+    Ok(Some(AdmittedWrite { command, in_flight }))
 }
 
 /// Refuses a write of keys that replication has made read-only.
@@ -58,18 +55,19 @@ pub(super) fn check_guards(write: &Write) -> Result<(), RequestError> {
     }
 }
 
-/// Passes the timestamp gate.
+/// Passes the timestamp gate. `None` if a read was served at or above the timestamp: the write needs a newer one.
 pub(super) fn begin_write(
     target: &Target,
     version: Timestamp,
-) -> Result<InFlightWrite, NotProposed> {
-    target.state().timestamp_gate.begin_write(target.term(), version).map_err(|error| {
-        if error == TimestampGateError::BelowServedRead {
+) -> Result<Option<InFlightWrite>, RequestError> {
+    match target.state().timestamp_gate.begin_write(target.term(), version) {
+        Ok(in_flight) => Ok(Some(in_flight)),
+        Err(TimestampGateError::BelowServedRead) => {
             metrics::TIMESTAMPS_DISCARDED.inc();
-            return NotProposed::BelowServedRead;
+            Ok(None)
         }
-        NotProposed::Refused(target.outdated())
-    })
+        Err(_) => Err(target.outdated()),
+    }
 }
 
 /// Refuses an attempt whose fence may have expired by `version`.

@@ -1,13 +1,12 @@
 //! Executes single writes and commit status queries.
 
-use super::proposal::{NotProposed, Proposal, admit, check_guards, is_too_old};
+use super::proposal::{Proposal, admit, check_guards, is_too_old};
 use super::request::{CommitStatusQuery, Write, WriteIdentity, WriteOperation};
 use super::{command, metrics};
 use crate::execution::error::RequestError;
 use crate::execution::latch::Latch;
 use crate::execution::read::{RangeSnapshot, Reader};
 use crate::execution::state::RangeMetadata;
-use crate::execution::timestamps::TimestampSource;
 use bytes::Bytes;
 use rangedb_engine::Snapshot;
 use rangedb_mvcc::txn::{intents_below, load_intent};
@@ -21,8 +20,8 @@ use tokio::time::Instant;
 
 /// Attempts to get a timestamp above all served reads. Each one is newer than the one before, so even a second attempt
 /// is rare.
-pub(super) const TIMESTAMP_ATTEMPTS_MAX: usize = 16;
-pub(super) const NO_TIMESTAMP_ABOVE_READS: RequestError =
+pub(crate) const TIMESTAMP_ATTEMPTS_MAX: usize = 16;
+pub(crate) const NO_TIMESTAMP_ABOVE_READS: RequestError =
     RequestError::NotReady("newer reads were served before every timestamp of the write");
 /// Maximum number of fences of one range. Each expires after ten minutes.
 const FENCES_MAX: usize = 100_000;
@@ -32,13 +31,12 @@ const FENCES_REMOVED_MAX: usize = 64;
 /// Executes writes. The module documentation explains the order of its operations.
 pub struct Writer {
     pub(super) reader: Arc<Reader>,
-    timestamps: Arc<dyn TimestampSource>,
 }
 
 impl Writer {
     #[must_use]
-    pub fn new(reader: Arc<Reader>, timestamps: Arc<dyn TimestampSource>) -> Arc<Self> {
-        Arc::new(Self { reader, timestamps })
+    pub fn new(reader: Arc<Reader>) -> Arc<Self> {
+        Arc::new(Self { reader })
     }
 
     /// True if the write, whose latch is held, needs nothing but a timestamp.
@@ -71,7 +69,7 @@ impl Writer {
     /// latches are already held.
     pub(super) async fn timestamp(&self, deadline: Instant) -> Result<Timestamp, RequestError> {
         let _timer = metrics::TIMESTAMP_WAIT.start_timer();
-        self.timestamps.get(deadline).await
+        self.reader.timestamps.get(deadline).await
     }
 
     /// Executes a write whose latch is queued.
@@ -111,10 +109,7 @@ impl Writer {
                 metrics::ALREADY_APPLIED.inc();
                 return Ok(version);
             }
-            Err(error @ RequestError::ConditionFailed { .. }) if write.identity.retry => {
-                return self.fence_and_refuse(write, latch, error).await;
-            }
-            Err(error) => return Err(error),
+            Err(error) => return self.refuse(write, latch, error).await,
         }
         if let Some(admission) = &write.target.keyspaces {
             admission.confirm(renewed_bytes)?;
@@ -154,14 +149,19 @@ impl Writer {
         self.reader.read_confirmed(target, *deadline, evaluate).await
     }
 
-    /// Refuses a retry whose condition does not hold, or whose key is read-only. An earlier attempt may still arrive
-    /// when that has changed, so the request is fenced off first.
-    async fn fence_and_refuse(
+    /// Refuses a write. A retry whose condition does not hold, or whose key is read-only, is fenced off first, because
+    /// an earlier attempt may still arrive when that has changed.
+    async fn refuse(
         &self,
         write: Write,
         latch: Latch,
         error: RequestError,
     ) -> Result<Timestamp, RequestError> {
+        let may_change =
+            matches!(error, RequestError::ConditionFailed { .. } | RequestError::ReadOnly(_));
+        if !(may_change && write.identity.retry) {
+            return Err(error);
+        }
         let (key, _) = write.operation.first_key_and_size();
         let Write { target, identity, deadline, .. } = write;
         let query = CommitStatusQuery { target, key, identity, deadline };
@@ -178,27 +178,20 @@ impl Writer {
     ) -> Result<Timestamp, RequestError> {
         for _ in 0..TIMESTAMP_ATTEMPTS_MAX {
             let version = self.timestamp(write.deadline).await?;
-            if expires.is_some_and(|expires| expires <= version) {
-                let error = RequestError::ConditionFailed { current: None };
-                if write.identity.retry {
-                    return self.fence_and_refuse(write, latch, error).await;
-                }
-                return Err(error);
-            }
-            match admit(&write, version) {
-                Ok(admitted) => {
+            let admitted = if expires.is_some_and(|expires| expires <= version) {
+                Err(RequestError::ConditionFailed { current: None })
+            } else {
+                admit(&write, version)
+            };
+            match admitted {
+                Ok(Some(admitted)) => {
                     let Write { target, identity, .. } = write;
                     let gate = &target.state().timestamp_gate;
                     gate.raise_lookup_floor(target.leadership, version, identity.retry);
                     return Proposal::new(admitted, latch, target).send().await;
                 }
-                Err(NotProposed::BelowServedRead) => {}
-                Err(NotProposed::Refused(error @ RequestError::ReadOnly(_)))
-                    if write.identity.retry =>
-                {
-                    return self.fence_and_refuse(write, latch, error).await;
-                }
-                Err(NotProposed::Refused(error)) => return Err(error),
+                Ok(None) => {}
+                Err(error) => return self.refuse(write, latch, error).await,
             }
         }
         Err(NO_TIMESTAMP_ABOVE_READS)
@@ -252,7 +245,7 @@ pub(super) async fn wait_for_latch(
         return Ok(());
     }
     let _timer = metrics::LATCH_WAIT.start_timer();
-    Ok(latch.wait(deadline).await?)
+    latch.wait(deadline).await
 }
 
 pub(super) fn is_fenced(metadata: &RangeMetadata, request_id: RequestId) -> bool {
@@ -361,21 +354,16 @@ fn check_intents(
     tombstones: &TombstoneSet,
     operation: &WriteOperation,
 ) -> Result<(), RequestError> {
-    let found = match operation {
+    let span = match operation {
         WriteOperation::Put { key, .. } | WriteOperation::Delete { key, .. } => {
             return check_intent(snapshot, tombstones, key);
         }
-        WriteOperation::DeleteRange { span } => {
-            let found = intents_below(snapshot, span, Timestamp::MAX, 1)?.intents.pop();
-            let found = found.map(|(key, lock)| (Bytes::from(key), lock));
-            found.or_else(|| {
-                let lock = tombstones.intents_over(span).next()?.clone();
-                Some((Bytes::copy_from_slice(&span.start), lock))
-            })
-        }
+        WriteOperation::DeleteRange { span } => span,
     };
-    match found {
-        Some((key, lock)) => Err(RequestError::KeyLocked { key, lock: Box::new(lock) }),
+    let found = intents_below(snapshot, span, Timestamp::MAX, 1)?.intents.pop();
+    let over = || Some((span.start.clone(), tombstones.intents_over(span).next()?.clone()));
+    match found.or_else(over) {
+        Some((key, lock)) => Err(RequestError::KeyLocked { key: key.into(), lock: Box::new(lock) }),
         None => Ok(()),
     }
 }

@@ -3,8 +3,8 @@
 use super::request::{Increment, IncrementResult};
 use super::round::{Member, Round};
 use crate::execution::error::RequestError;
-use crate::execution::latch::{Latch, LatchError, Mode, Scope};
-use crate::execution::write::batch::DEADLINE_GRACE;
+use crate::execution::latch::{Latch, Mode, NOT_GRANTED_IN_TIME, Scope};
+use crate::execution::write::batch::{DEADLINE_GRACE, PROPOSAL_TIMED_OUT};
 use crate::execution::write::request::CommitStatusQuery;
 use crate::execution::write::writer::{Writer, wait_for_latch};
 use bytes::Bytes;
@@ -152,14 +152,14 @@ impl Place {
         let mut result = timeout_at(deadline, &mut self.result).await;
         if result.is_err() {
             if self.members.lock().get_mut(self.at).and_then(Option::take).is_some() {
-                return Err(LatchError::Deadline.into());
+                return Err(NOT_GRANTED_IN_TIME);
             }
             result = timeout_at(deadline + DEADLINE_GRACE, &mut self.result).await;
         }
         match result {
             Ok(Ok(result)) => result,
             Ok(Err(_)) => Err(RequestError::OutcomeUnknown("the node is stopping")),
-            Err(_) => Err(RequestError::OutcomeUnknown("the deadline passed during the proposal")),
+            Err(_) => Err(PROPOSAL_TIMED_OUT),
         }
     }
 }

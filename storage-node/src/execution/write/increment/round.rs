@@ -7,7 +7,7 @@ use crate::execution::latch::{Latch, Scope};
 use crate::execution::read::RangeSnapshot;
 use crate::execution::state::{InFlightWrite, RangeMetadata};
 use crate::execution::target::Target;
-use crate::execution::write::proposal::{NotProposed, begin_write, check_age, check_seen_before};
+use crate::execution::write::proposal::{begin_write, check_age, check_seen_before};
 use crate::execution::write::request::WriteIdentity;
 use crate::execution::write::writer::{
     NO_TIMESTAMP_ABOVE_READS, TIMESTAMP_ATTEMPTS_MAX, Writer, check_intent, is_fenced,
@@ -121,10 +121,8 @@ impl<'a> Round<'a> {
         let value = value?;
         for _ in 0..TIMESTAMP_ATTEMPTS_MAX {
             let version = self.writer.timestamp(deadline).await?;
-            match begin_write(&self.target, version) {
-                Ok(in_flight) => return Ok(Some(Prepared { value, metadata, in_flight })),
-                Err(NotProposed::BelowServedRead) => {}
-                Err(NotProposed::Refused(error)) => return Err(error),
+            if let Some(in_flight) = begin_write(&self.target, version)? {
+                return Ok(Some(Prepared { value, metadata, in_flight }));
             }
         }
         Err(NO_TIMESTAMP_ABOVE_READS)
