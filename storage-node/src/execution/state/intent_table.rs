@@ -95,9 +95,8 @@ impl IntentTable {
         table.is_complete(leadership)
             && match scope {
                 _ if table.entries.is_empty() => true,
-                Scope::Key(key) => is_free(key),
-                Scope::Keys(keys) => keys.iter().all(is_free),
                 Scope::Span(_) => false,
+                keys => keys.listed().iter().all(is_free),
             }
     }
 

@@ -10,9 +10,9 @@ use bytes::Bytes;
 use rangedb_engine::Snapshot;
 use rangedb_mvcc::expiry::ExpiredVersion;
 use rangedb_mvcc::txn::{
-    AcquiredLock, ActionError, CheckedReads, PreparedWrite, PrimaryStatus, PrimaryStatusQuery,
-    SpanDeletion, Transaction, WriteOp, acquire, check_primary, check_reads, check_secondaries,
-    commit, load_intent, mark_resolved, prepare_checked_write, prepare_deletion, prepare_write,
+    AcquiredLock, ActionError, CheckedReads, PreparedWrite, PrimaryStatus, SpanDeletion,
+    Transaction, WriteOp, acquire, check_primary, check_reads, check_secondaries, commit,
+    load_intent, mark_resolved, prepare_checked_write, prepare_deletion, prepare_write,
     prewrite_lock, renew, resolve, resolve_keys, roll_back, transaction_intents, untouched_keys,
 };
 use rangedb_mvcc::{Mutation, ReadContext, Value, check_no_intents, expire};
@@ -57,11 +57,7 @@ pub(super) enum Evaluation {
     Writes {
         writes: Vec<PreparedWrite>,
         reads: CheckedReads,
-    },
-    /// Writes of one page of a span that need a timestamp.
-    Page {
-        writes: Vec<PreparedWrite>,
-        reads: CheckedReads,
+        /// If they are one page of a span: where the next page begins.
         resume: Option<Bytes>,
     },
     Locks(Vec<AcquiredLock>),
@@ -84,7 +80,7 @@ impl Evaluation {
     /// Checks that no value that the transaction has read has expired at the timestamp of its writes.
     fn check_expiry(&self, version: Timestamp) -> Result<(), ActionError> {
         match self {
-            Self::Writes { writes, reads } | Self::Page { writes, reads, .. } => {
+            Self::Writes { writes, reads, .. } => {
                 writes.iter().try_for_each(|write| write.check_expiry(version))?;
                 reads.check_expiry(version)
             }
@@ -107,19 +103,7 @@ impl TransactionStep {
                 if let Err(conflict) = evaluation.check_expiry(version) {
                     return StepDecision::Answer(Err(conflict.into()));
                 }
-                let (mutations, result) = match evaluation {
-                    Evaluation::Writes { writes, .. } => self.timestamp_writes(writes, version),
-                    Evaluation::Page { writes, resume, .. } => {
-                        self.timestamp_page(writes, resume, version)
-                    }
-                    Evaluation::Locks(locks) => self.timestamp_locks(locks, version),
-                    Evaluation::Deletion(deletion) => self.timestamp_deletion(deletion, version),
-                    Evaluation::Removals(keys) => {
-                        let removed = StepResult::Removed(keys.len());
-                        (keys.iter().map(|key| expire(key, version)).collect(), removed)
-                    }
-                    Evaluation::Ready { .. } => unreachable!("matched above"),
-                };
+                let (mutations, result) = self.with_timestamp(evaluation, version);
                 (mutations, version, result)
             }
         };
@@ -130,14 +114,10 @@ impl TransactionStep {
     }
 
     /// Evaluates the step on a snapshot. Blocks on the engine.
-    pub(super) fn evaluate(
-        &self,
-        view: &RangeSnapshot,
-        now: Timestamp,
-    ) -> Result<Evaluation, RequestError> {
+    pub(super) fn evaluate(&self, view: &RangeSnapshot) -> Result<Evaluation, RequestError> {
         let is_too_old =
             || self.committed_id().is_some_and(|id| id.start_ts <= self.safe_point(view));
-        self.evaluate_records(view, now).map_err(|error| match error {
+        self.evaluate_records(view).map_err(|error| match error {
             // An earlier attempt of this step may have committed, and its version may have been collected since.
             RequestError::WriteConflict { .. } | RequestError::Aborted if is_too_old() => {
                 RequestError::TransactionTooOld
@@ -163,12 +143,8 @@ impl TransactionStep {
     }
 
     // tidy: long because it is one list: an arm for every step.
-    fn evaluate_records(
-        &self,
-        view: &RangeSnapshot,
-        now: Timestamp,
-    ) -> Result<Evaluation, RequestError> {
-        let snapshot = &*view.snapshot;
+    fn evaluate_records(&self, view: &RangeSnapshot) -> Result<Evaluation, RequestError> {
+        let (snapshot, tombstones) = (&*view.snapshot, &view.metadata.tombstones);
         let ready =
             |mutations, version, result| Ok(Evaluation::Ready { mutations, version, result });
         match self {
@@ -181,25 +157,23 @@ impl TransactionStep {
                     return ready(Vec::new(), Timestamp::ZERO, StepResult::Expiring(expiry));
                 }
                 writes.iter_mut().for_each(|write| write.set_snapshot_expiry(*commit_before));
-                Ok(Evaluation::Writes { writes, reads: CheckedReads::default() })
+                Ok(Evaluation::Writes { writes, reads: CheckedReads::default(), resume: None })
             }
             Self::OnePhaseCommit { transaction, writes, reads } => {
                 let writes = prepare_writes(view, transaction, writes, true)?;
                 let reads = check_reads_unchanged(view, transaction, reads)?;
-                Ok(Evaluation::Writes { writes, reads })
+                Ok(Evaluation::Writes { writes, reads, resume: None })
             }
             Self::DeleteSpan { transaction, span, identity } => {
-                let RangeSnapshot { metadata, .. } = view;
-                if metadata.fences.get(identity.request_id).is_some() {
+                if view.metadata.fences.get(identity.request_id).is_some() {
                     return Err(RequestError::Fenced);
                 }
-                let (tombstones, span) = (&metadata.tombstones, span.clone());
-                let request = (identity.request_id, identity.seen_version);
+                let (span, request) = (span.clone(), (identity.request_id, identity.seen_version));
                 let deletion = prepare_deletion(snapshot, tombstones, transaction, span, request)?;
-                if transaction.id.start_ts <= self.safe_point(view) && deletion.is_new() {
-                    return Err(RequestError::TransactionTooOld);
-                }
                 if deletion.is_new() {
+                    if transaction.id.start_ts <= self.safe_point(view) {
+                        return Err(RequestError::TransactionTooOld);
+                    }
                     // An earlier attempt may have deleted the span, and its tombstone may be collected.
                     identity.check_searched(self.safe_point(view))?;
                 }
@@ -229,8 +203,7 @@ impl TransactionStep {
                 ready(mutations, Timestamp::ZERO, StepResult::Done)
             }
             Self::CheckStatus { query, without_intent } => {
-                let query = PrimaryStatusQuery { now, ..query.clone() };
-                let (status, mutations) = check_primary(snapshot, &query)?;
+                let (status, mutations) = check_primary(snapshot, query)?;
                 // A rollback record may be younger than the collection of the committed primary.
                 let unknown = matches!(status, PrimaryStatus::Absent | PrimaryStatus::RolledBack)
                     || !mutations.is_empty();
@@ -245,7 +218,6 @@ impl TransactionStep {
                 ready(mutations, Timestamp::ZERO, StepResult::SecondaryStatuses(found))
             }
             Self::Resolve { id, span, commit_ts } => {
-                let tombstones = &view.metadata.tombstones;
                 let page = resolve(snapshot, tombstones, *id, span, *commit_ts, RESOLVE_PAGE)?;
                 let resume = page.resume.map(Bytes::from);
                 ready(page.mutations, commit_ts.unwrap_or_default(), StepResult::Resolved(resume))
@@ -255,7 +227,6 @@ impl TransactionStep {
                 ready(mutations, commit_ts.unwrap_or_default(), StepResult::Done)
             }
             Self::Acquire { transaction, writes } => {
-                let tombstones = &view.metadata.tombstones;
                 let locks = writes.iter().map(|(key, write_op)| {
                     acquire(snapshot, tombstones, transaction, key.clone(), write_op.clone())
                 });
@@ -268,18 +239,24 @@ impl TransactionStep {
             Self::PrewriteSpan { transaction, span } => own_intents(snapshot, transaction, span),
             Self::CommitSpan { transaction, span, reads } => {
                 let evaluation = own_intents(snapshot, transaction, span)?;
-                let Evaluation::Page { writes, resume: None, .. } = evaluation else {
+                let Evaluation::Writes { writes, resume: None, .. } = evaluation else {
                     return Err(RequestError::TooManyKeys);
                 };
                 if writes.iter().all(|write| write.key() != transaction.primary) {
                     // The transaction is already decided. `commit` returns its outcome as an error, or the transaction
                     // was aborted.
-                    let _ended = commit(snapshot, transaction.id, &transaction.primary, now, None)?;
+                    let _ended = commit(
+                        snapshot,
+                        transaction.id,
+                        &transaction.primary,
+                        Timestamp::ZERO,
+                        None,
+                    )?;
                     return Err(RequestError::Aborted);
                 }
                 check_not_prewritten(&writes)?;
                 let reads = check_reads_unchanged(view, transaction, reads)?;
-                Ok(Evaluation::Page { writes, reads, resume: None })
+                Ok(Evaluation::Writes { writes, reads, resume: None })
             }
             Self::Renew { id, primary, lifetime_ms } => {
                 let mutations = renew(snapshot, *id, primary, *lifetime_ms)?;
@@ -287,7 +264,6 @@ impl TransactionStep {
             }
             Self::CheckReads { id, snapshot_ts, commit_ts, keys, spans } => {
                 view.check_version(*snapshot_ts, keys, spans)?;
-                let tombstones = &view.metadata.tombstones;
                 let times = (*snapshot_ts, *commit_ts);
                 let checked =
                     check_reads(snapshot, tombstones, *id, times, keys, spans, CHECK_PAGE)?;
@@ -296,16 +272,46 @@ impl TransactionStep {
                 ready(Vec::new(), Timestamp::ZERO, StepResult::Checked(resume))
             }
             Self::CheckIntents { span, .. } => {
-                check_no_intents(snapshot, &view.metadata.tombstones, span, ReadContext::LATEST)?;
+                check_no_intents(snapshot, tombstones, span, ReadContext::LATEST)?;
                 ready(Vec::new(), Timestamp::ZERO, StepResult::Done)
             }
         }
     }
 
+    /// The mutations and the result of an evaluation that needs a timestamp.
+    fn with_timestamp(
+        self,
+        evaluation: Evaluation,
+        version: Timestamp,
+    ) -> (Vec<Mutation>, StepResult) {
+        match (self, evaluation) {
+            (step, Evaluation::Writes { writes, resume, .. }) => {
+                step.timestamp_writes(writes, resume, version)
+            }
+            (Self::Acquire { transaction, .. }, Evaluation::Locks(locks)) => {
+                let is_alive = |value: &Value| value.expiry.is_none_or(|expiry| expiry > version);
+                let values = locks.iter().map(|lock| lock.value.clone().filter(is_alive)).collect();
+                let mutations =
+                    locks.into_iter().flat_map(|lock| lock.into_intent(&transaction, version));
+                (mutations.collect(), StepResult::Acquired { values, version })
+            }
+            (Self::DeleteSpan { transaction, .. }, Evaluation::Deletion(deletion)) => {
+                let (mutations, min_commit_ts) = deletion.into_intent(&transaction, version);
+                (mutations, StepResult::Prewritten(min_commit_ts))
+            }
+            (_, Evaluation::Removals(keys)) => {
+                let removed = StepResult::Removed(keys.len());
+                (keys.iter().map(|key| expire(key, version)).collect(), removed)
+            }
+            _ => unreachable!("the evaluation is one of this step, and is not ready"),
+        }
+    }
+
     /// The mutations of prepared writes at a timestamp.
-    pub(super) fn timestamp_writes(
+    fn timestamp_writes(
         self,
         writes: Vec<PreparedWrite>,
+        resume: Option<Bytes>,
         version: Timestamp,
     ) -> (Vec<Mutation>, StepResult) {
         // A link makes no checks of its own.
@@ -327,24 +333,6 @@ impl TransactionStep {
                     lost.map_or(StepResult::Prewritten(min_commit_ts), replicated),
                 )
             }
-            Self::OnePhaseCommit { transaction, .. } => {
-                let versions =
-                    writes.into_iter().flat_map(|write| write.into_version(&transaction, version));
-                let replicated = |lost| StepResult::Replicated { version, lost };
-                (versions.collect(), lost.map_or(StepResult::Committed(version), replicated))
-            }
-            _ => unreachable!("only these steps prepare writes"),
-        }
-    }
-
-    /// The mutations of one page of a span at a timestamp.
-    pub(super) fn timestamp_page(
-        self,
-        writes: Vec<PreparedWrite>,
-        resume: Option<Bytes>,
-        version: Timestamp,
-    ) -> (Vec<Mutation>, StepResult) {
-        match self {
             Self::PrewriteSpan { transaction, .. } => {
                 let min_commit_ts =
                     writes.iter().map(|write| write.min_commit_ts_at(version)).max();
@@ -354,41 +342,14 @@ impl TransactionStep {
                 let min_commit_ts = min_commit_ts.unwrap_or_default();
                 (mutations.collect(), StepResult::SpanPrewritten { min_commit_ts, resume })
             }
-            Self::CommitSpan { transaction, .. } => {
+            Self::OnePhaseCommit { transaction, .. } | Self::CommitSpan { transaction, .. } => {
                 let versions =
                     writes.into_iter().flat_map(|write| write.into_version(&transaction, version));
-                (versions.collect(), StepResult::Committed(version))
+                let replicated = |lost| StepResult::Replicated { version, lost };
+                (versions.collect(), lost.map_or(StepResult::Committed(version), replicated))
             }
-            _ => unreachable!("only these steps have pages"),
+            _ => unreachable!("only these steps prepare writes"),
         }
-    }
-
-    /// The mutations of the deletion of a span at a timestamp.
-    fn timestamp_deletion(
-        self,
-        deletion: SpanDeletion,
-        version: Timestamp,
-    ) -> (Vec<Mutation>, StepResult) {
-        let Self::DeleteSpan { transaction, .. } = self else {
-            unreachable!("only `DeleteSpan` deletes spans")
-        };
-        let (mutations, min_commit_ts) = deletion.into_intent(&transaction, version);
-        (mutations, StepResult::Prewritten(min_commit_ts))
-    }
-
-    /// The mutations of acquired locks at a timestamp.
-    pub(super) fn timestamp_locks(
-        self,
-        locks: Vec<AcquiredLock>,
-        version: Timestamp,
-    ) -> (Vec<Mutation>, StepResult) {
-        let Self::Acquire { transaction, .. } = self else {
-            unreachable!("only `Acquire` places locks")
-        };
-        let is_alive = |value: &Value| value.expiry.is_none_or(|expiry| expiry > version);
-        let values = locks.iter().map(|lock| lock.value.clone().filter(is_alive)).collect();
-        let mutations = locks.into_iter().flat_map(|lock| lock.into_intent(&transaction, version));
-        (mutations.collect(), StepResult::Acquired { values, version })
     }
 }
 
@@ -401,7 +362,7 @@ fn own_intents(
     let page = transaction_intents(snapshot, transaction.id, span, PREWRITE_PAGE)?;
     let writes = page.intents.into_iter().map(|(key, lock)| prewrite_lock(Bytes::from(key), lock));
     let (writes, resume) = (writes.collect(), page.resume.map(Bytes::from));
-    Ok(Evaluation::Page { writes, reads: CheckedReads::default(), resume })
+    Ok(Evaluation::Writes { writes, reads: CheckedReads::default(), resume })
 }
 
 /// The keys whose newest versions are still the given ones, and that no transaction is writing.

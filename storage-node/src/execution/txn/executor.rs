@@ -102,7 +102,7 @@ impl TransactionExecutor {
             return Box::pin(self.check_status(target, &query, without_intent, deadline)).await;
         }
         let (scope, state) = (step.scope(), Arc::clone(target.state()));
-        let prewriting = step.prewriting_transaction();
+        let prewriting = step.prewriting_transaction().map(|it| it.id.start_ts);
         let result = self.execute_once(target, step, deadline).await.inspect_err(|error| {
             // The gateway soon repeats the step. The holder may wait for this transaction in a queue, so the edge must
             // stay known to the detector until then.
@@ -308,14 +308,10 @@ impl TransactionExecutor {
         deadline: Instant,
     ) -> Result<StepResult, RequestError> {
         self.reader.load_intents(&target, deadline).await;
-        let now = match step {
-            TransactionStep::CheckStatus { ref query, .. } => query.now,
-            _ => Timestamp::ZERO,
-        };
         let (mut must_confirm, mut is_closed) = (false, false);
         loop {
             let LocalRead { value: evaluation, is_confirmed } =
-                self.evaluate(&target, &step, now, must_confirm, deadline).await?;
+                self.evaluate(&target, &step, must_confirm, deadline).await?;
             let in_flight = match &evaluation {
                 Ok(evaluation) if evaluation.needs_timestamp() => {
                     Some(self.begin_write(&target, step.is_aligned(), deadline).await?)
@@ -348,12 +344,11 @@ impl TransactionExecutor {
         &self,
         target: &Target,
         step: &TransactionStep,
-        now: Timestamp,
         must_confirm: bool,
         deadline: Instant,
     ) -> Result<LocalRead<Result<Evaluation, RequestError>>, RequestError> {
         let step = step.clone();
-        let evaluate = move |view: &RangeSnapshot| step.evaluate(view, now);
+        let evaluate = move |view: &RangeSnapshot| step.evaluate(view);
         if !must_confirm {
             return self.reader.read_local(target, deadline, evaluate).await;
         }
@@ -369,8 +364,7 @@ impl TransactionExecutor {
         step: TransactionStep,
         deadline: Instant,
     ) -> Result<Evaluation, RequestError> {
-        let evaluate = move |view: &RangeSnapshot| step.evaluate(view, Timestamp::ZERO);
-        self.reader.read_confirmed(target, deadline, evaluate).await
+        self.reader.read_confirmed(target, deadline, move |view| step.evaluate(view)).await
     }
 
     /// Fetches a timestamp above all served reads. It is in flight until the returned value is dropped.

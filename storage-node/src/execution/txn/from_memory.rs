@@ -110,7 +110,7 @@ fn are_unchanged(
 
 fn new_writes(writes: &[(Bytes, WriteOp)]) -> Evaluation {
     let writes = writes.iter().cloned().map(|(key, write_op)| prepare_checked_write(key, write_op));
-    Evaluation::Writes { writes: writes.collect(), reads: CheckedReads::default() }
+    Evaluation::Writes { writes: writes.collect(), reads: CheckedReads::default(), resume: None }
 }
 
 /// The mutations that commit the keys, if the transaction has prewritten all of them. `unresolved` applies to the first.

@@ -22,7 +22,7 @@ impl TransactionStep {
         let link_id = self.link().map(|link| link.id);
         let check = |key: &[u8]| guards.check_key(key, link_id);
         match (evaluation, self) {
-            (Ok(Evaluation::Writes { writes, .. } | Evaluation::Page { writes, .. }), _) => writes
+            (Ok(Evaluation::Writes { writes, .. }), _) => writes
                 .iter()
                 .filter(|write| !write.is_check() && write.prewritten().is_none())
                 .try_for_each(|write| check(write.key())),

@@ -18,15 +18,14 @@ use rangedb_types::Timestamp;
 /// As [`super::TransactionExecutor::execute`], except that it never waits.
 pub fn execute(
     view: &RangeSnapshot,
-    step: TransactionStep,
+    mut step: TransactionStep,
     confirm: &dyn Fn() -> Result<(), RequestError>,
     oracle: &mut dyn FnMut() -> Timestamp,
 ) -> Result<(StepResult, Vec<Mutation>), RequestError> {
-    let now = match &step {
-        TransactionStep::CheckStatus { .. } => oracle(),
-        _ => Timestamp::ZERO,
-    };
-    let evaluation = step.evaluate(view, now);
+    if let TransactionStep::CheckStatus { query, .. } = &mut step {
+        query.now = oracle();
+    }
+    let evaluation = step.evaluate(view);
     let needs_timestamp = evaluation.as_ref().is_ok_and(Evaluation::needs_timestamp);
     let mut version = if needs_timestamp { oracle() } else { Timestamp::ZERO };
     while step.is_aligned() && !version.is_aligned() {

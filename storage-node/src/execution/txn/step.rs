@@ -191,13 +191,8 @@ impl TransactionStep {
     }
 
     /// The link whose changes the step writes.
-    pub(super) const fn link(&self) -> Option<Link> {
-        match self {
-            Self::Prewrite { transaction, .. }
-            | Self::OnePhaseCommit { transaction, .. }
-            | Self::DeleteSpan { transaction, .. } => transaction.link,
-            _ => None,
-        }
+    pub(super) fn link(&self) -> Option<Link> {
+        self.prewriting_transaction()?.link
     }
 
     /// True if the timestamp of the step must be aligned.
@@ -307,11 +302,11 @@ impl TransactionStep {
     }
 
     /// The transaction, if the step places prewritten intents.
-    pub(super) const fn prewriting_transaction(&self) -> Option<Timestamp> {
+    pub(super) const fn prewriting_transaction(&self) -> Option<&Transaction> {
         match self {
             Self::Prewrite { transaction, .. }
             | Self::OnePhaseCommit { transaction, .. }
-            | Self::DeleteSpan { transaction, .. } => Some(transaction.id.start_ts),
+            | Self::DeleteSpan { transaction, .. } => Some(transaction),
             _ => None,
         }
     }

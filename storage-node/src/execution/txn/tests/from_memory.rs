@@ -220,7 +220,7 @@ async fn an_evaluation_from_memory_equals_that_on_a_snapshot() {
         let from_memory = step.evaluate_from_memory(&node.reader, &target, &step.scope().unwrap());
         if let Some(from_memory) = from_memory {
             let view = RangeSnapshot::open(&*node.engine, &target);
-            let on_snapshot = step.evaluate(&view.unwrap(), Timestamp::ZERO);
+            let on_snapshot = step.evaluate(&view.unwrap());
             assert_eq!(proposal(Ok(from_memory)), proposal(on_snapshot), "{round}: {step:?}");
             let has_snapshot = matches!(&step,
                 TransactionStep::Prewrite { transaction, .. }
