@@ -6,6 +6,7 @@
 use bytes::Bytes;
 use rangedb_auth::Action;
 use rangedb_proto::internal::v1::{Intent, WriteIdentity};
+use rangedb_proto::v1::increment_refused;
 use rangedb_proto::v1::not_authenticated::Reason;
 use rangedb_service::calls::CallMemoryExhausted;
 use rangedb_types::{RangeId, Timestamp, TransactionId};
@@ -38,12 +39,9 @@ pub enum Failure {
     /// `current` is the key's value and version, if it exists. The value is empty if it is too large for an error.
     #[error("the condition does not hold")]
     ConditionFailed { current: Option<(Bytes, Timestamp)> },
-    /// The value of the key cannot be incremented. Nothing was written.
+    /// The value of the key is no number, or the sum does not fit. Nothing was written.
     #[error("{message}")]
-    NotANumber { message: String },
-    /// The sum of an increment does not fit. Nothing was written.
-    #[error("{message}")]
-    Overflow { message: String },
+    IncrementRefused { reason: increment_refused::Reason, message: String },
     #[error("range {range_id} could not be reached before the deadline: {why}")]
     RangeUnavailable { range_id: RangeId, why: String },
     #[error("placement could not be reached before the deadline: {why}")]

@@ -7,7 +7,6 @@
 use crate::errors::Failure;
 use rangedb_proto::error::MESSAGE_BYTES_MAX;
 use rangedb_proto::v1::error_detail::Kind;
-use rangedb_proto::v1::increment_refused::Reason;
 use rangedb_proto::v1::{self, ErrorDetail, PipelineError, RetryAdvice};
 use rangedb_types::text::shortened;
 use tonic::Code;
@@ -35,8 +34,7 @@ impl Failure {
             Self::ChangeRefused { code, .. } => (*code, Never),
             Self::ConditionFailed { .. }
             | Self::ReadOnly { .. }
-            | Self::NotANumber { .. }
-            | Self::Overflow { .. } => (Code::FailedPrecondition, Never),
+            | Self::IncrementRefused { .. } => (Code::FailedPrecondition, Never),
             Self::RangeUnavailable { .. }
             | Self::PlacementUnavailable { .. }
             | Self::PrefixClosed { .. }
@@ -92,8 +90,9 @@ impl Failure {
                     version: version.0,
                 })
             }
-            Self::NotANumber { .. } => increment_refused(Reason::NotANumber),
-            Self::Overflow { .. } => increment_refused(Reason::Overflow),
+            Self::IncrementRefused { reason, .. } => {
+                Kind::IncrementRefused(v1::IncrementRefused { reason: (*reason).into() })
+            }
             Self::PrefixClosed { .. } => Kind::RangeUnavailable(v1::RangeUnavailable::default()),
             Self::RangeUnavailable { range_id, .. } => {
                 Kind::RangeUnavailable(v1::RangeUnavailable { range_id: range_id.get() })
@@ -163,8 +162,4 @@ impl Failure {
             detail: Some(self.detail()),
         }
     }
-}
-
-fn increment_refused(reason: Reason) -> Kind {
-    Kind::IncrementRefused(v1::IncrementRefused { reason: reason.into() })
 }

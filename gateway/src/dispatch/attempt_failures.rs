@@ -11,29 +11,26 @@ use tokio::time::Instant;
 /// The final phase of an operation is a tenth of its time, and at most this.
 const FINAL_PHASE_MAX: Duration = Duration::from_millis(100);
 
-/// The beginning of the final phase.
-#[must_use]
-pub fn final_phase_start(began: Instant, deadline: Instant) -> Instant {
-    deadline - (deadline.saturating_duration_since(began) / 10).min(FINAL_PHASE_MAX)
-}
-
 /// The failures of an operation's attempts.
 #[derive(Debug)]
 pub struct AttemptFailures {
-    final_phase: Instant,
-    failure: Option<Failure>,
+    /// The beginning of the final phase.
+    pub final_phase: Instant,
+    /// The failure to report.
+    pub reported: Option<Failure>,
 }
 
 impl AttemptFailures {
     /// For an operation that begins now.
     #[must_use]
     pub fn until(deadline: Instant) -> Self {
-        Self::new(final_phase_start(Instant::now(), deadline))
+        Self::new(Instant::now(), deadline)
     }
 
     #[must_use]
-    pub const fn new(final_phase: Instant) -> Self {
-        Self { final_phase, failure: None }
+    pub fn new(began: Instant, deadline: Instant) -> Self {
+        let length = (deadline.saturating_duration_since(began) / 10).min(FINAL_PHASE_MAX);
+        Self { final_phase: deadline - length, reported: None }
     }
 
     /// Records the failure of an attempt that began at `began`. Returns the failure to report if this was the last
@@ -44,16 +41,10 @@ impl AttemptFailures {
                 failure,
                 Failure::PlacementUnavailable { .. } | Failure::RangeUnavailable { .. }
             );
-        match &self.failure {
+        match &self.reported {
             Some(before) if lacked_time => before.clone(),
-            _ => self.failure.insert(failure).clone(),
+            _ => self.reported.insert(failure).clone(),
         }
-    }
-
-    /// The failure to report.
-    #[must_use]
-    pub const fn reported(&self) -> Option<&Failure> {
-        self.failure.as_ref()
     }
 }
 
@@ -69,12 +60,12 @@ mod tests {
         let deadline = began + Duration::from_secs(5);
         let locked = Failure::KeyLocked { key: Bytes::from_static(b"k"), id: Timestamp(1) };
         let away = Failure::PlacementUnavailable { why: "no answer".to_owned() };
-        let mut last = AttemptFailures::new(final_phase_start(began, deadline));
+        let mut last = AttemptFailures::new(began, deadline);
         assert_eq!(last.add(began, locked.clone()), locked);
         assert_eq!(last.add(deadline - Duration::from_millis(3), away.clone()), locked);
         assert_eq!(last.add(deadline - Duration::from_millis(300), away.clone()), away);
         assert_eq!(last.add(deadline, locked.clone()), locked, "this failure has another cause");
-        let mut only = AttemptFailures::new(final_phase_start(began, deadline));
+        let mut only = AttemptFailures::new(began, deadline);
         assert_eq!(only.add(deadline, away.clone()), away);
     }
 }

@@ -3,7 +3,7 @@
 //! Owns: the retry rules. Must not know: routes, links, the clock (times are passed in). Invariant: once an attempt
 //! may have been applied, a write ends with an answer or with `OutcomeUnknown`.
 
-use super::attempt_failures::{AttemptFailures, final_phase_start};
+use super::attempt_failures::AttemptFailures;
 use super::operation::Operation;
 use crate::admission::{Origin, Priority};
 use crate::backoff::Backoff;
@@ -126,16 +126,15 @@ pub struct Execution {
 /// The state of an operation after its first attempt has failed.
 #[derive(Debug)]
 struct FailedAttempts {
-    /// From here on, a write that surely was not applied is not retried: if the answer to another attempt arrived too
-    /// late, the outcome would be unknown. Nodes reserve the same time for returning their answer, so there is no
-    /// further attempt after one that used all of its time.
-    final_phase: Instant,
     maybe_applied: bool,
     attempts: u32,
     redirects: u32,
     overloads: u32,
     backoff: Backoff,
     attempt_began: Instant,
+    /// In their final phase, a write that surely was not applied is not retried: if the answer to another attempt
+    /// arrived too late, the outcome would be unknown. Nodes reserve the same time for returning their answer, so there
+    /// is no further attempt after one that used all of its time.
     failures: AttemptFailures,
 }
 
@@ -202,16 +201,14 @@ impl Execution {
     fn failed(&mut self) -> &mut FailedAttempts {
         let (began, deadline) = (self.began, self.deadline);
         self.failed.get_or_insert_with(|| {
-            let final_phase = final_phase_start(began, deadline);
             Box::new(FailedAttempts {
-                final_phase,
                 maybe_applied: false,
                 attempts: 0,
                 redirects: 0,
                 overloads: 0,
                 backoff: Backoff::new(PAUSE_FIRST, PAUSE_MAX),
                 attempt_began: began,
-                failures: AttemptFailures::new(final_phase),
+                failures: AttemptFailures::new(began, deadline),
             })
         })
     }
@@ -247,7 +244,7 @@ impl Execution {
         } else {
             failed.backoff.pause()
         };
-        if now + pause >= if nothing_applied { failed.final_phase } else { deadline } {
+        if now + pause >= if nothing_applied { failed.failures.final_phase } else { deadline } {
             return Err(self.final_failure(operation));
         }
         let refresh = retry.reason == RetryReason::RangeNotFound
@@ -328,8 +325,8 @@ impl Execution {
         if self.has_unknown_outcome(operation) {
             return Failure::outcome_unknown(operation.identity().cloned().unwrap_or_default());
         }
-        let reported = self.failed.as_ref().and_then(|failed| failed.failures.reported());
-        reported.cloned().unwrap_or_else(|| Retry::new(RetryReason::TimedOut, RangeId(0)).failure())
+        let reported = self.failed.as_ref().and_then(|failed| failed.failures.reported.clone());
+        reported.unwrap_or_else(|| Retry::new(RetryReason::TimedOut, RangeId(0)).failure())
     }
 }
 

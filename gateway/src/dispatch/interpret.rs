@@ -12,6 +12,7 @@ use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::node_error::increment_refused::Reason;
 use rangedb_proto::internal::v1::node_error::{Invalid, Kind};
 use rangedb_proto::internal::v1::{EpochMismatch, Intent, NodeError, NodeValue, NotLeader};
+use rangedb_proto::v1::increment_refused::Reason as Refusal;
 use rangedb_types::{NodeId, RangeDescriptor, Timestamp};
 use std::sync::Arc;
 
@@ -187,8 +188,8 @@ fn query_refused(message: String) -> Failure {
 
 fn increment_refused(reason: Reason, message: String) -> Failure {
     match reason {
-        Reason::NotANumber => Failure::NotANumber { message },
-        Reason::Overflow => Failure::Overflow { message },
+        Reason::NotANumber => Failure::IncrementRefused { reason: Refusal::NotANumber, message },
+        Reason::Overflow => Failure::IncrementRefused { reason: Refusal::Overflow, message },
         Reason::LevelInactive => {
             let message = "increments need feature level 2: upgrade all processes, then run \
                            `rangedb-cli admin upgrade finalise`";

@@ -32,7 +32,6 @@ use rangedb_proto::internal::v1::{DataRequest, DataRequests, DataResponses};
 use rangedb_service::grpc::Endpoint;
 use rangedb_service::server::DirectCalls;
 use rangedb_types::limits::VALUE_BYTES_MAX;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -195,10 +194,7 @@ impl Link {
                 tracing::debug!(address, %error, "storage node is still unreachable");
             }
             lost.get_or_insert_with(Instant::now);
-            tokio::select! {
-                () = cancel.cancelled() => break,
-                () = tokio::time::sleep(backoff.pause()) => {}
-            }
+            cancel.run_until_cancelled(tokio::time::sleep(backoff.pause())).await;
         }
         self.close();
     }
@@ -238,10 +234,34 @@ impl Link {
     }
 
     /// Starts a new output stream, which ends the previous one.
-    fn open(self: &Arc<Self>) -> LinkOutput {
+    fn open(self: &Arc<Self>) -> impl Stream<Item = DataRequests> + Unpin + use<> {
         let mut state = self.state.lock();
         state.stream += 1;
-        LinkOutput { link: Arc::clone(self), stream: state.stream }
+        let (link, stream) = (Arc::clone(self), state.stream);
+        futures::stream::poll_fn(move |context| link.poll_output(stream, context))
+    }
+
+    /// Polled by the transport: requests that were queued while it was busy are sent as one message.
+    fn poll_output(&self, stream: u64, context: &Context<'_>) -> Poll<Option<DataRequests>> {
+        let mut state = self.state.lock();
+        if state.stream != stream {
+            return Poll::Ready(None);
+        }
+        // Only the current stream registers its waker; an old one must not take the wake-ups of its successor.
+        self.output.register(context.waker());
+        if !state.up || state.queues.iter().flatten().all(FairQueue::is_empty) {
+            state.is_held_back = false;
+            return Poll::Pending;
+        }
+        let (now, mut abandoned) = (Instant::now(), Vec::new());
+        let requests = drain(&mut state, &mut abandoned, now);
+        drop(state);
+        complete_all(abandoned.into_iter().map(|waiter| (waiter, RequestOutcome::NotSent)), now);
+        if requests.is_empty() {
+            return Poll::Pending;
+        }
+        self.metrics.node_messages.inc();
+        Poll::Ready(Some(DataRequests { requests }))
     }
 
     fn receive(&self, message: DataResponses) {
@@ -381,39 +401,6 @@ fn next_tag(state: &mut State) -> Option<u64> {
 
 fn to_i64(bytes: usize) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX)
-}
-
-/// The output of one stream, polled by the transport: requests that were queued while it was busy are sent as one
-/// message.
-struct LinkOutput {
-    link: Arc<Link>,
-    stream: u64,
-}
-
-impl Stream for LinkOutput {
-    type Item = DataRequests;
-
-    fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<DataRequests>> {
-        let mut state = self.link.state.lock();
-        if state.stream != self.stream {
-            return Poll::Ready(None);
-        }
-        // Only the current stream registers its waker; an old one must not take the wake-ups of its successor.
-        self.link.output.register(context.waker());
-        if !state.up || state.queues.iter().flatten().all(FairQueue::is_empty) {
-            state.is_held_back = false;
-            return Poll::Pending;
-        }
-        let (now, mut abandoned) = (Instant::now(), Vec::new());
-        let requests = drain(&mut state, &mut abandoned, now);
-        drop(state);
-        complete_all(abandoned.into_iter().map(|waiter| (waiter, RequestOutcome::NotSent)), now);
-        if requests.is_empty() {
-            return Poll::Pending;
-        }
-        self.link.metrics.node_messages.inc();
-        Poll::Ready(Some(DataRequests { requests }))
-    }
 }
 
 /// Removes the requests of the next message from the queues. From here on they count as sent. Requests whose caller is

@@ -138,7 +138,10 @@ pub async fn batch_get_within(
             }
         }
         if found.bytes as u64 + lacking > MESSAGE_BYTES_MAX as u64 {
-            return Err(too_large());
+            let most = MESSAGE_BYTES_MAX >> 20;
+            let message =
+                format!("the values of these keys exceed {most} MiB in total; request fewer keys");
+            return Err(Failure::TooLarge { message });
         }
         if cut_short || lacking > 0 {
             round_bytes = (round_bytes * ROUND_GROWTH).min(MESSAGE_BYTES_MAX as u64).max(lacking);
@@ -198,12 +201,4 @@ async fn group_by_range(
     }
     full.extend(open.into_values().filter(|group| !group.is_empty()));
     (full, unrouted)
-}
-
-fn too_large() -> Failure {
-    let message = format!(
-        "the values of these keys exceed {} MiB in total; request fewer keys",
-        MESSAGE_BYTES_MAX >> 20
-    );
-    Failure::TooLarge { message }
 }

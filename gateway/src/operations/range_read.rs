@@ -181,7 +181,6 @@ impl RangeReader {
         while !self.finished {
             let deadline = self.page_deadline.deadline();
             let (page, range, reservation) = self.read(deadline).await?;
-            self.at.version = self.at.version.max(Timestamp(page.read_version));
             let entries = self.advance(page, &range);
             if !entries.is_empty() || (self.finished && !self.sent_any) {
                 self.sent_any = true;
@@ -230,7 +229,6 @@ impl RangeReader {
     async fn count_pages(mut self) -> Result<Self, Failure> {
         while !self.finished {
             let (page, range, _) = self.read(self.page_deadline.deadline()).await?;
-            self.at.version = self.at.version.max(Timestamp(page.read_version));
             self.counted += page.count;
             self.advance(page, &range);
         }
@@ -258,6 +256,7 @@ impl RangeReader {
             self.at.version = self.dispatcher.timestamp(deadline).await?;
             return Box::pin(self.read(deadline)).await;
         }
+        self.at.version = self.at.version.max(Timestamp(page.read_version));
         self.next_page_bytes = (self.next_page_bytes * PAGE_GROWTH).min(self.remaining.page_bytes);
         Ok((page, descriptor, answered.reservation))
     }

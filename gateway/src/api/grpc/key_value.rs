@@ -22,8 +22,7 @@ use crate::metrics::Method;
 use crate::operations::{PageDeadline, RangeQuery, RangeReader, batch_get, read_at_kept_version};
 use crate::transaction::{Batches, TokenSigner, decide_outcome, delete_range, write_all};
 use crate::watch::{Hub, WatchOptions, Watcher};
-use futures::Stream;
-use futures::stream::{self, BoxStream, StreamExt as _};
+use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _, try_unfold};
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::{NodeCommitStatus, WriteIdentity};
 use rangedb_proto::v1::key_value_server::KeyValue;
@@ -43,7 +42,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::metadata::MetadataMap;
-use tonic::{Code, Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status, Streaming};
 
 /// The seen version of a write must be younger than the versions that a cache keeps, which may be five seconds.
 const SEEN_AGE_MAX: Duration = Duration::from_secs(1);
@@ -210,45 +209,6 @@ impl KeyValueService {
         let watcher = Watcher::start(&self.watches, options, begins_by).await?;
         Ok(OpenWatch { watcher, open, ends_at })
     }
-
-    /// The pages after the first one, each read when the client asks for it.
-    fn remaining_pages(
-        &self,
-        call: CallTimer,
-        first: RangeResponse,
-        reader: (RangeReader, OpenCall<RangeRequest>),
-        response_reservation: ResponseReservation,
-    ) -> impl Stream<Item = Result<RangeResponse, Status>> + Send + 'static {
-        let metrics = Arc::clone(&self.dispatcher.metrics);
-        let trace = TraceContext::current();
-        let rest = stream::unfold(Some((reader, call)), move |open| {
-            let (metrics, response_reservation) =
-                (Arc::clone(&metrics), response_reservation.clone());
-            async move {
-                let ((mut reader, mut allowed), call) = open?;
-                let page = match allowed.check().await {
-                    Ok(()) => traces::within(trace, reader.next_page()).await,
-                    Err(failure) => Err(failure),
-                };
-                match page {
-                    Ok(Some((page, reservation))) => {
-                        response_reservation.add(reservation);
-                        metrics.range_pages.inc();
-                        Some((Ok(range_response(page)), Some(((reader, allowed), call))))
-                    }
-                    Ok(None) => {
-                        call.record(Code::Ok);
-                        None
-                    }
-                    Err(failure) => {
-                        call.record(failure.code());
-                        Some((Err(failure.into()), None))
-                    }
-                }
-            }
-        });
-        stream::once(async move { Ok(first) }).chain(rest)
-    }
 }
 
 #[tonic::async_trait]
@@ -397,25 +357,39 @@ impl KeyValue for KeyValueService {
         request: Request<RangeRequest>,
     ) -> Result<Response<Self::RangeStream>, Status> {
         let call = CallTimer::start(&self.dispatcher.metrics, Method::Range);
-        let first = async {
-            let (mut reader, open) =
-                authorized(request, |request| self.open_range(request)).await?;
-            let page = reader.first_page().await?.ok_or_else(Failure::unexpected_answer)?;
-            Ok((page, (reader, open)))
+        let opened = async {
+            let (mut reader, open) = self.open_range(Authorized::check(request)?).await?;
+            let first = reader.first_page().await?.ok_or_else(Failure::unexpected_answer)?;
+            Ok((first, reader, open))
         };
-        match first.await {
-            Ok(((page, reservation), reader)) => {
-                self.dispatcher.metrics.range_pages.inc();
-                let response_reservation = ResponseReservation::of_stream();
-                response_reservation.add(reservation);
-                let first = range_response(page);
-                let pages = self.remaining_pages(call, first, reader, response_reservation.clone());
-                let mut response = Response::new(pages.boxed());
-                response.extensions_mut().insert(response_reservation);
-                Ok(response)
-            }
-            Err(failure) => call.finish(Err(failure)),
-        }
+        let (first, reader, open) = match opened.await {
+            Ok(opened) => opened,
+            Err(failure) => return call.finish(Err(failure)),
+        };
+        // Each further page is read when the client asks for it.
+        let trace = TraceContext::current();
+        let rest =
+            try_unfold((reader, open, call), move |(mut reader, mut open, call)| async move {
+                let page = match open.check().await {
+                    Ok(()) => traces::within(trace, reader.next_page()).await,
+                    Err(failure) => Err(failure),
+                };
+                match page {
+                    Ok(Some(page)) => Ok(Some((page, (reader, open, call)))),
+                    ended => call.finish(ended).map(|_| None),
+                }
+            });
+        let (metrics, reserved) =
+            (Arc::clone(&self.dispatcher.metrics), ResponseReservation::of_stream());
+        let of_response = reserved.clone();
+        let pages = stream::iter([Ok(first)]).chain(rest).map_ok(move |(page, reservation)| {
+            reserved.add(reservation);
+            metrics.range_pages.inc();
+            range_response(page)
+        });
+        let mut response = Response::new(pages.boxed());
+        response.extensions_mut().insert(of_response);
+        Ok(response)
     }
 
     async fn watch(
