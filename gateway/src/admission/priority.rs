@@ -67,12 +67,6 @@ impl Priority {
         if chosen == Some(BATCH) { Self::Batch } else { Self::Normal }
     }
 
-    /// The priority of the present task.
-    #[must_use]
-    pub fn current() -> Self {
-        Origin::current().priority
-    }
-
     /// Runs work with this priority, for the present caller.
     pub fn scope<F: Future>(self, work: F) -> impl Future<Output = F::Output> {
         Origin { priority: self, ..Origin::current() }.scope(work)
@@ -89,8 +83,8 @@ mod tests {
         assert_eq!(Priority::of_call(&headers), Priority::Normal);
         headers.insert(PRIORITY_HEADER, "batch".parse().unwrap());
         let priority = Priority::of_call(&headers);
-        assert_eq!(priority.scope(async { Priority::current() }).await, Priority::Batch);
-        assert_eq!(Priority::current(), Priority::Normal);
+        assert_eq!(priority.scope(async { Origin::current().priority }).await, Priority::Batch);
+        assert_eq!(Origin::current().priority, Priority::Normal);
         // Applications cannot choose the system's priority.
         headers.insert(PRIORITY_HEADER, "system".parse().unwrap());
         assert_eq!(Priority::of_call(&headers), Priority::Normal);

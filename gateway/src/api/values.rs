@@ -2,10 +2,11 @@
 //!
 //! Owns: nothing but the translation. Must not know: where the values come from, or how they are sent.
 
-use crate::operations::{RangePage, ttl_ms};
+use crate::operations::ttl_ms;
 use rangedb_placement_client::TimestampClient;
-use rangedb_proto::internal::v1::{NodeEntry, NodeValue};
+use rangedb_proto::internal::v1::{NodeEntry, NodeScanResult, NodeValue};
 use rangedb_proto::v1::{GetResponse, KeyValueEntry, RangeResponse};
+use rangedb_types::Timestamp;
 
 /// The time to live that remains for a value that was just read.
 #[must_use]
@@ -22,17 +23,13 @@ pub fn get_responses(values: Vec<NodeValue>, timestamps: &TimestampClient) -> Ve
     values.into_iter().map(|value| get_response(value, timestamps)).collect()
 }
 
-pub fn range_response(page: RangePage) -> RangeResponse {
-    let now = page.version;
+pub fn range_response(page: NodeScanResult) -> RangeResponse {
+    let NodeScanResult { entries, read_version: version, count, .. } = page;
     let entry = |entry: NodeEntry| KeyValueEntry {
-        ttl_ms: ttl_ms(entry.expiry_version, || now),
+        ttl_ms: ttl_ms(entry.expiry_version, || Timestamp(version)),
         key: entry.key,
         value: entry.value,
         version: entry.version,
     };
-    RangeResponse {
-        entries: page.entries.into_iter().map(entry).collect(),
-        version: page.version.0,
-        count: page.count,
-    }
+    RangeResponse { entries: entries.into_iter().map(entry).collect(), version, count }
 }

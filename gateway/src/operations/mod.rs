@@ -14,7 +14,7 @@ mod verify_range;
 pub use batch_get::{KEY_ANSWER_BYTES, batch_get, batch_get_within};
 pub use kept_version::read_at_kept_version;
 pub use query::{EXPLAIN_COLUMNS, QueryReader};
-pub use range_read::{PageDeadline, RangePage, RangeQuery, RangeReader};
+pub use range_read::{PageDeadline, RangeQuery, RangeReader};
 pub use reclaim::reclaim;
 pub use time_to_live::ttl_ms;
 pub use verify_range::verify_range;

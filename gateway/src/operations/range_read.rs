@@ -12,7 +12,7 @@ use crate::routing::{KeyPosition, reaches};
 use bytes::Bytes;
 use futures::stream::{FuturesOrdered, StreamExt as _};
 use rangedb_proto::internal::v1::data_response::Result as Answer;
-use rangedb_proto::internal::v1::{NodeEntry, NodeScan, NodeScanResult};
+use rangedb_proto::internal::v1::{NodeScan, NodeScanResult};
 use rangedb_service::calls::{CallReservation, SMALL_BYTES_MAX};
 use rangedb_types::{RangeDescriptor, Timestamp};
 use std::sync::Arc;
@@ -65,15 +65,9 @@ impl PageDeadline {
     }
 }
 
-/// One page, in the order of the read.
-#[derive(Debug)]
-pub struct RangePage {
-    pub entries: Vec<NodeEntry>,
-    /// Only for a read that counts.
-    pub count: u64,
-    /// The version of the whole read.
-    pub version: Timestamp,
-}
+/// A page with its memory. It has the version of the whole read, and entries in the order of the read, or their number
+/// if the read counts.
+type RangePage = (NodeScanResult, CallReservation);
 
 /// A read in progress.
 #[derive(Clone)]
@@ -127,7 +121,7 @@ impl RangeReader {
     ///
     /// # Errors
     /// As [`Self::next_page`].
-    pub async fn first_page(&mut self) -> Result<Option<(RangePage, CallReservation)>, Failure> {
+    pub async fn first_page(&mut self) -> Result<Option<RangePage>, Failure> {
         let (unread, mut versions) = (self.clone(), NewerVersions::new(true));
         loop {
             let failure = match self.next_page().await {
@@ -161,7 +155,7 @@ impl RangeReader {
             }
             self.remaining.limit = Some(1);
             let (_, range, _) = self.read(deadline).await?;
-            self.advance(NodeScanResult::default(), &range);
+            self.advance(&NodeScanResult::default(), &range);
         }
         Ok(())
     }
@@ -171,20 +165,19 @@ impl RangeReader {
     ///
     /// # Errors
     /// The failure to read a page.
-    pub async fn next_page(&mut self) -> Result<Option<(RangePage, CallReservation)>, Failure> {
+    pub async fn next_page(&mut self) -> Result<Option<RangePage>, Failure> {
         if self.remaining.count_only && !self.finished {
             Box::pin(self.count_ranges()).await?;
-            let page =
-                RangePage { entries: Vec::new(), count: self.counted, version: self.at.version };
+            let (count, read_version) = (self.counted, self.at.version.0);
+            let page = NodeScanResult { count, read_version, ..NodeScanResult::default() };
             return Ok(Some((page, CallReservation::default())));
         }
         while !self.finished {
-            let deadline = self.page_deadline.deadline();
-            let (page, range, reservation) = self.read(deadline).await?;
-            let entries = self.advance(page, &range);
-            if !entries.is_empty() || (self.finished && !self.sent_any) {
+            let (mut page, range, reservation) = self.read(self.page_deadline.deadline()).await?;
+            self.advance(&page, &range);
+            if !page.entries.is_empty() || (self.finished && !self.sent_any) {
                 self.sent_any = true;
-                let page = RangePage { entries, count: 0, version: self.at.version };
+                (page.count, page.read_version) = (0, self.at.version.0);
                 return Ok(Some((page, reservation)));
             }
         }
@@ -230,7 +223,7 @@ impl RangeReader {
         while !self.finished {
             let (page, range, _) = self.read(self.page_deadline.deadline()).await?;
             self.counted += page.count;
-            self.advance(page, &range);
+            self.advance(&page, &range);
         }
         Ok(self)
     }
@@ -277,15 +270,14 @@ impl RangeReader {
         Ok(())
     }
 
-    /// Advances past the page, and returns its entries.
-    fn advance(&mut self, page: NodeScanResult, range: &RangeDescriptor) -> Vec<NodeEntry> {
-        let entries = page.entries;
+    /// Advances past the page.
+    fn advance(&mut self, page: &NodeScanResult, range: &RangeDescriptor) {
         if let Some(limit) = &mut self.remaining.limit {
-            *limit = limit.saturating_sub(entries.len() as u64);
+            *limit = limit.saturating_sub(page.entries.len() as u64);
             self.finished |= *limit == 0;
         }
         let remaining = &mut self.remaining;
-        match (page.resume, remaining.reverse) {
+        match (page.resume.clone(), remaining.reverse) {
             (Some(resume), true) => remaining.end = resume,
             (Some(resume), false) => remaining.start = resume,
             (None, true) => {
@@ -298,7 +290,6 @@ impl RangeReader {
             }
         }
         self.finished |= !remaining.end.is_empty() && remaining.start >= remaining.end;
-        entries
     }
 }
 

@@ -104,18 +104,13 @@ impl<'a> RequestBatch<'a> {
         self.add(node, submission, RequestWaiter::Stream(Box::new(waiter)));
     }
 
-    /// Adds a BatchGet.
-    pub fn batch_get(&mut self, ticket: OperationTicket, keys: Vec<Bytes>) {
-        self.alone(&ticket).run_batch_get(ticket, keys);
-    }
-
     /// Adds an operation that is not executed.
     pub fn fail(&mut self, ticket: OperationTicket, failure: Failure) {
         self.alone(&ticket).finish(&ticket, Err(failure), self.now);
     }
 
     /// Counts an operation that does not wait for [`Self::send`].
-    fn alone(&self, ticket: &OperationTicket) -> &'a Arc<StreamContext> {
+    pub fn alone(&self, ticket: &OperationTicket) -> &'a Arc<StreamContext> {
         let mut admitted = Admitted::default();
         admitted.add(ticket);
         self.context.results.admit(admitted);

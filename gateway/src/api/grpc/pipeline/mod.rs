@@ -15,7 +15,7 @@ mod results;
 mod ticket;
 mod waiters;
 
-use crate::admission::Priority;
+use crate::admission::Origin;
 use crate::api::validation;
 use crate::auth::Caller;
 use crate::dispatch::{Dispatcher, Operation};
@@ -110,7 +110,7 @@ impl PipelineStream {
         caller_check.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let context = StreamContext {
             dispatcher,
-            priority: Priority::current(),
+            priority: Origin::current().priority,
             caller_trace: CallerTrace::of_call(requests.metadata().as_ref()),
             results: ResultBuffer::default(),
             tasks,
@@ -302,7 +302,7 @@ impl PipelineStream {
                 self.caller.authorize(&request)?;
                 validation::batch_get(&request)?;
                 validation::plain_context(request.context.as_ref())?;
-                batch.batch_get(ticket, request.keys);
+                batch.alone(&ticket).run_batch_get(ticket, request.keys);
             }
             WireOperation::Get(request) => {
                 self.caller.authorize(&request)?;
