@@ -159,7 +159,27 @@ pub(super) fn decode(
 ) -> Result<DecodedRequest, RequestError> {
     let epoch = request.epoch.ok_or_else(|| invalid("the request has no epoch"))?;
     let operation = request.operation.ok_or_else(|| invalid("the request has no operation"))?;
-    let operation = match operation {
+    let operation = decode_operation(operation)?;
+    let replica = request.replica.map(|replica| replica.index);
+    if replica.is_some() && !operation.is_read_at_version() {
+        return Err(invalid("only reads at a version may be sent to any replica"));
+    }
+    Ok(DecodedRequest {
+        tag: request.tag,
+        range_id: RangeId(request.range_id),
+        epoch: epoch.into(),
+        deadline: received_at + timeout(request.timeout_ms),
+        operation,
+        replica,
+        answer_bytes_max: match request.answer_bytes_max {
+            0 => usize::MAX,
+            bytes => usize::try_from(bytes).unwrap_or(usize::MAX),
+        },
+    })
+}
+
+fn decode_operation(operation: Operation) -> Result<DataOperation, RequestError> {
+    Ok(match operation {
         Operation::Get(get) => decode_get(get)?,
         Operation::Put(put) => DataOperation::Write {
             identity: identity(put.identity)?,
@@ -210,22 +230,6 @@ pub(super) fn decode(
         }
         Operation::History(history) => decode_history(history)?,
         Operation::Query(query) => decode_query(query)?,
-    };
-    let replica = request.replica.map(|replica| replica.index);
-    if replica.is_some() && !operation.is_read_at_version() {
-        return Err(invalid("only reads at a version may be sent to any replica"));
-    }
-    Ok(DecodedRequest {
-        tag: request.tag,
-        range_id: RangeId(request.range_id),
-        epoch: epoch.into(),
-        deadline: received_at + timeout(request.timeout_ms),
-        operation,
-        replica,
-        answer_bytes_max: match request.answer_bytes_max {
-            0 => usize::MAX,
-            bytes => usize::try_from(bytes).unwrap_or(usize::MAX),
-        },
     })
 }
 
