@@ -155,7 +155,7 @@ impl RangeReader {
             }
             self.remaining.limit = Some(1);
             let (_, range, _) = self.read(deadline).await?;
-            self.advance(&NodeScanResult::default(), &range);
+            self.advance(&mut NodeScanResult::default(), &range);
         }
         Ok(())
     }
@@ -174,7 +174,7 @@ impl RangeReader {
         }
         while !self.finished {
             let (mut page, range, reservation) = self.read(self.page_deadline.deadline()).await?;
-            self.advance(&page, &range);
+            self.advance(&mut page, &range);
             if !page.entries.is_empty() || (self.finished && !self.sent_any) {
                 self.sent_any = true;
                 (page.count, page.read_version) = (0, self.at.version.0);
@@ -221,9 +221,9 @@ impl RangeReader {
     /// Counts the remaining span page by page.
     async fn count_pages(mut self) -> Result<Self, Failure> {
         while !self.finished {
-            let (page, range, _) = self.read(self.page_deadline.deadline()).await?;
+            let (mut page, range, _) = self.read(self.page_deadline.deadline()).await?;
             self.counted += page.count;
-            self.advance(&page, &range);
+            self.advance(&mut page, &range);
         }
         Ok(self)
     }
@@ -271,13 +271,13 @@ impl RangeReader {
     }
 
     /// Advances past the page.
-    fn advance(&mut self, page: &NodeScanResult, range: &RangeDescriptor) {
+    fn advance(&mut self, page: &mut NodeScanResult, range: &RangeDescriptor) {
         if let Some(limit) = &mut self.remaining.limit {
             *limit = limit.saturating_sub(page.entries.len() as u64);
             self.finished |= *limit == 0;
         }
         let remaining = &mut self.remaining;
-        match (page.resume.clone(), remaining.reverse) {
+        match (page.resume.take(), remaining.reverse) {
             (Some(resume), true) => remaining.end = resume,
             (Some(resume), false) => remaining.start = resume,
             (None, true) => {

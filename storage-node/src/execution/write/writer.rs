@@ -361,7 +361,7 @@ fn check_intents(
         WriteOperation::DeleteRange { span } => span,
     };
     let found = intents_below(snapshot, span, Timestamp::MAX, 1)?.intents.pop();
-    let over = || Some((span.start.clone(), tombstones.intents_over(span).next()?.clone()));
+    let over = || tombstones.intents_over(span).next().map(|it| (span.start.clone(), it.clone()));
     match found.or_else(over) {
         Some((key, lock)) => Err(RequestError::KeyLocked { key: key.into(), lock: Box::new(lock) }),
         None => Ok(()),
