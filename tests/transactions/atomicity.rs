@@ -114,7 +114,9 @@ async fn round(
     cluster.wait_until_replicated().await?;
     clients.refresh_routes().await?;
     let range = round % STARTS.len();
-    let old = leader_of(cluster, clients.fresh(0), STARTS[range]).await?;
+    // Placement reports no leader while the leadership is being transferred.
+    let leader = async || leader_of(cluster, clients.fresh(0), STARTS[range]).await;
+    let old = wait::until("the leader is known", ELECTED_WITHIN, leader).await?;
     let network = cluster.network()?;
     let nodes: Vec<Process> =
         cluster.nodes.iter().map(rangedb_tests::ServerProcess::process).collect();
