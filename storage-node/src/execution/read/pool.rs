@@ -1,7 +1,7 @@
 //! Threads that read the engine for requests, because the engine blocks.
 //!
 //! Owns: the threads and their bounded queue. Must not know: what a job does. Invariants: an accepted job runs, even
-//! while the pool stops, unless nobody waits for its result any more; the queue never exceeds its limit.
+//! while the pool stops, unless its caller has dropped the receiver; the queue never exceeds its limit.
 
 use super::metrics;
 use crate::execution::error::RequestError;
