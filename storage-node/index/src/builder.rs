@@ -47,7 +47,7 @@ struct BackfillPage {
 pub struct Builder {
     engine: Arc<dyn Engine>,
     indexes: Arc<Indexes>,
-    /// Above that of every build with a record or an entry. `None` until the entries were searched.
+    /// Above that of every build of this run, and of every entry. `None` until the entries were searched.
     next_id: Option<u64>,
     wanted: VecDeque<WantedBuild>,
     backfill: Option<Backfill>,
@@ -112,7 +112,7 @@ impl Builder {
             next_id = id.0 + 1;
             valid = iter.seek(&entries::head(BuildId(next_id)))?;
         }
-        Ok(known.last().map_or(next_id, |last| next_id.max(last.0 + 1)))
+        Ok(next_id.max(self.indexes.last_loaded_id + 1))
     }
 
     /// Does a part of what the last review has planned.

@@ -30,6 +30,8 @@ pub struct Indexes {
     /// `None` until placement has sent them.
     defined: Mutex<Option<Vec<Arc<Index>>>>,
     pub(crate) progress: Mutex<Vec<IndexProgress>>,
+    /// The greatest id of a loaded build, or 0. A snapshot may have its record after the build and its entries are gone.
+    pub(crate) last_loaded_id: u64,
 }
 
 /// What removed builds have left.
@@ -53,7 +55,8 @@ impl Indexes {
             })?;
             table.insert(Arc::new(Build::of_record(id, Arc::new(index), record)));
         }
-        Ok(Self { table: RwLock::new(table), ..Self::default() })
+        let last_loaded_id = table.builds().map(|build| build.id.0).max().unwrap_or(0);
+        Ok(Self { table: RwLock::new(table), last_loaded_id, ..Self::default() })
     }
 
     /// Sets the indexes that the node is to have. The builder follows them at its next review.

@@ -77,6 +77,16 @@ impl History {
         self.node.replicas = bounds.windows(2).map(span).collect();
     }
 
+    fn hold_snapshot(&mut self) {
+        self.held = (self.node.engine.snapshot(), self.model.clone());
+    }
+
+    /// Snapshots end with their process, which lets the next one use the ids of removed builds again.
+    fn restart(&mut self) {
+        self.node.restart();
+        self.hold_snapshot();
+    }
+
     fn event(&mut self) {
         match self.random.random_range(0..100) {
             0..25 => {
@@ -91,9 +101,9 @@ impl History {
             }
             45 => self.load(),
             46..50 => self.change_bounds(),
-            50..52 => self.node.restart(),
+            50..52 => self.restart(),
             52..54 => self.defined = INDEXES[self.random.random_range(0..INDEXES.len())],
-            54..60 => self.held = (self.node.engine.snapshot(), self.model.clone()),
+            54..60 => self.hold_snapshot(),
             60..72 => {
                 self.node.define(self.defined);
                 self.node.review(true);

@@ -1,6 +1,6 @@
 //! Builds follow the replicas, and their entries take bounded space.
 
-use super::{Node, add_put, describe, key, span};
+use super::{Node, PREFIX, add_put, describe, key, query, span};
 use crate::entries;
 use rangedb_engine::{EngineKind, Family, WriteBatch};
 use rangedb_types::Span;
@@ -128,6 +128,24 @@ fn reclaiming_leaves_no_field_of_a_removed_version() {
     assert!(!has_secret(&node));
     node.settle();
     assert_eq!((node.explain("a = 1").as_str(), has_secret(&node)), ("a: 1", false));
+}
+
+#[test]
+fn a_reclaim_before_the_first_review_frees_no_id_that_a_snapshot_knows() {
+    let mut node = Node::new(EngineKind::Memory);
+    node.put(0..ROWS, |number| format!(r#"{{"a":{number}}}"#));
+    node.replicas = vec![span(0, ROWS / 2)];
+    node.define(&["a"]);
+    node.settle();
+    node.restart();
+    let held = node.engine.snapshot();
+    node.indexes.reclaim(&*node.engine, &Span::all()).unwrap();
+    node.replicas = vec![Span::all()];
+    node.define(&["a"]);
+    node.settle();
+    let plan = node.indexes.plan(&*held, &Span::of_prefix(PREFIX.as_bytes()), &query("a = 400"));
+    assert_eq!(describe(&plan.unwrap()), "the index is being built");
+    assert_eq!(node.explain("a = 400"), "a: 1");
 }
 
 #[test]
