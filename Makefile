@@ -102,8 +102,8 @@ test: verify ## Those, and the tests of whole clusters and of the Python and Typ
 	@$(RUN_TESTS) python $(OR_SKIPPED)
 	@$(RUN_TESTS) typescript $(OR_SKIPPED)
 
-LONG_PARTS := remaining chaos-transactions chaos-keys queries indexes rounds engines load blackbox replication openapi console model sim fuzz upgrade packages install \
-	without-rocksdb typescript-long etcd-stores kubernetes helm operator etcd etcd-patroni etcd-clients compose systemd
+LONG_PARTS := remaining chaos-transactions chaos-keys queries indexes rounds engines load load-cache load-backups blackbox replication openapi console model \
+	sim fuzz upgrade packages install without-rocksdb typescript-long etcd-stores kubernetes helm operator etcd etcd-patroni etcd-clients compose systemd
 test-long: setup-test ## The remaining tests and the long forms; PART=name runs one part of at most 30 minutes
 	@for part in $(or $(PART),$(LONG_PARTS)); do $(RUN_TESTS) "$$part" $(OR_SKIPPED); done
 
@@ -120,7 +120,7 @@ blackbox: ## Check watches, expiry and backups under faults from outside, over R
 	@$(MAKE) --no-print-directory test-long PART=blackbox
 
 load-test: ## A minute of overload, 5,000 watches, 1,000 idle ranges, 5 GiB through a cache, backups of 1 GiB
-	@$(MAKE) --no-print-directory test-long PART=load
+	@$(MAKE) --no-print-directory test-long PART="load load-cache load-backups"
 
 sim: ## Simulate replicas and the planner on a thousand seeds, and a hundred thousand ranges
 	@$(MAKE) --no-print-directory test-long PART=sim

@@ -41,7 +41,7 @@ trap 'sort -u "$RANGEDB_TEST_SKIPPED" >&2; rm -f "$RANGEDB_TEST_SKIPPED"' EXIT
 available="not test(/^previous_release::/)"
 if ! PATH=$PATH:${XDG_CACHE_HOME:-$HOME/.cache}/rangedb/minio/bin command -v minio >/dev/null; then
     available+=" & not ($(listed s3))"
-    case $part in short | remaining | load)
+    case $part in short | remaining | load-backups)
         echo "SKIPPED: BACKUPS WERE NOT TESTED WITH S3. Install minio, or micromamba" >>"$RANGEDB_TEST_SKIPPED" ;;
     esac
 fi
@@ -118,8 +118,14 @@ case $part in
         RANGEDB_TEST_SECONDS=60 run_long 'test(twice_the_possible_load)'
         RANGEDB_TEST_ROUNDS=5000 run_long 'test(many_watches)'
         RANGEDB_TEST_ROUNDS=1000 run_long 'test(a_watch_of_idle_ranges)'
-        RANGEDB_TEST_SECONDS=60 run_long 'test(a_cache_stays_within)'
         RANGEDB_TEST_ROUNDS=100000 run_long 'test(the_last_trims_of_a_queue_cost)'
+        ;;
+    load-cache)
+        build_tests dev
+        RANGEDB_TEST_SECONDS=60 run_long 'test(a_cache_stays_within)'
+        ;;
+    load-backups)
+        build_tests dev
         RANGEDB_TEST_ROUNDS=1024 RANGEDB_TEST_SECONDS=120 run_long 'test(every_moment_under_faults)'
         ;;
     blackbox)
