@@ -18,13 +18,13 @@ OTHER_CALLS = (
     GATEWAY + "transaction/commit/link",
     NODE + "service/(notify_changes|standalone)",
     NODE + "execution/(read/history|read/query/|write/increment/|txn/standalone|txn/guards)",
-    NODE + "execution/state/(allowance|keyspaces|recency|write_pacer|write_guards)",
+    NODE + "execution/state/(allowance|keyspaces|recency|write_pacer)",
 )
 BATCH = (
     GATEWAY + r"transaction/(mod|batch|batch_size|commit|commit/\w+|commit_window|condensed_spans|digest)\.rs",
     GATEWAY + r"transaction/(intent_conflict|range_batches|resolved_primaries|status_check|steps|write)\.rs",
     NODE + "(service/steps|execution/txn/)",
-    NODE + "execution/state/(intent_table|lock_waits|recent_transactions|waiting_prewrites)",
+    NODE + "execution/state/(lock_waits|recent_transactions|waiting_prewrites)",
 )
 PLAIN = (
     r"common/grpc/src/(accept|applications|authority|connections?|connector|corked|lib|server|(security/)?stream)\.rs",
@@ -33,7 +33,7 @@ PLAIN = (
     "proto/src/codec",
     GATEWAY + r"(api/|admission/|dispatch/|operations/|nodes/|routing/|errors\.rs|backoff\.rs)",
     GATEWAY + r"auth/(layer|caller|authorized|needs|closed|stores)\.rs",
-    NODE + "(service/|execution/|keyspaces/admission)",
+    NODE + "(service/|execution/|keyspaces/admission|metric_macro)",
 )
 
 
