@@ -1,6 +1,6 @@
 //! Makes and removes the builds of a node, in short steps.
 //!
-//! Owns: the ids of builds, the backfill, and the deletion of entries. Must not know: time; its caller paces the steps.
+//! Owns: the backfill, and the deletion of entries. Must not know: time; its caller paces the steps.
 //! A node has one builder.
 
 use crate::build::Build;
@@ -47,8 +47,6 @@ struct BackfillPage {
 pub struct Builder {
     engine: Arc<dyn Engine>,
     indexes: Arc<Indexes>,
-    /// Above that of every build of this run, and of every entry. `None` until the entries were searched.
-    next_id: Option<u64>,
     wanted: VecDeque<WantedBuild>,
     backfill: Option<Backfill>,
     /// An index was dropped, and its space is not freed yet.
@@ -59,7 +57,7 @@ impl Builder {
     #[must_use]
     pub fn new(engine: Arc<dyn Engine>, indexes: Arc<Indexes>) -> Self {
         let wanted = VecDeque::new();
-        Self { engine, indexes, next_id: None, wanted, backfill: None, must_compact: false }
+        Self { engine, indexes, wanted, backfill: None, must_compact: false }
     }
 
     /// Removes the builds that are not needed, and plans the next steps. `replicas` returns the spans of the node's
@@ -68,9 +66,7 @@ impl Builder {
     /// # Errors
     /// Engine errors and damage. The call may be repeated.
     pub fn review(&mut self, replicas: impl FnOnce() -> Vec<Span>, has_space: bool) -> Result<()> {
-        if self.next_id.is_none() {
-            self.next_id = Some(self.find_garbage()?);
-        }
+        self.indexes.find_garbage(&*self.engine, &mut self.indexes.lock_changes())?;
         let Some(defined) = self.indexes.defined() else { return Ok(()) };
         let replicas = if defined.is_empty() { Vec::new() } else { replicas() };
         let mut changes = self.indexes.lock_changes();
@@ -93,26 +89,6 @@ impl Builder {
         self.wanted = review.wanted.into();
         *self.indexes.progress.lock() = review.progress;
         Ok(())
-    }
-
-    /// Finds the entries that an earlier run has left without a build. Returns the first free id.
-    fn find_garbage(&self) -> Result<u64> {
-        let mut changes = self.indexes.lock_changes();
-        let mut known: Vec<_> = self.indexes.table.read().builds().map(|build| build.id).collect();
-        known.extend(&changes.garbage);
-        known.sort_unstable();
-        let (snapshot, all) = (self.engine.snapshot(), entries::all_bounds());
-        let mut iter = snapshot.iterator(FAMILY, &all.lower, &all.upper)?;
-        let (mut next_id, mut valid) = (1, iter.seek_to_first()?);
-        while valid {
-            let id = entries::build_of(iter.key())?;
-            if known.binary_search(&id).is_err() {
-                changes.garbage.push(id);
-            }
-            next_id = id.0 + 1;
-            valid = iter.seek(&entries::head(BuildId(next_id)))?;
-        }
-        Ok(next_id.max(self.indexes.last_loaded_id + 1))
     }
 
     /// Does a part of what the last review has planned.
@@ -164,11 +140,11 @@ impl Builder {
     }
 
     fn begin_build(&mut self) -> Option<Backfill> {
-        let next_id = self.next_id.as_mut()?;
         let WantedBuild { index, span, .. } = self.wanted.pop_front()?;
+        let mut changes = self.indexes.lock_changes();
+        let next_id = changes.next_id.as_mut()?;
         let build = Arc::new(Build::new(BuildId(*next_id), index, span));
         *next_id += 1;
-        let _changes = self.indexes.lock_changes();
         self.indexes.table.write().insert(Arc::clone(&build));
         Some(Backfill { next: build.bounds.lower.clone(), build })
     }

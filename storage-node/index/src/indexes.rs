@@ -30,8 +30,6 @@ pub struct Indexes {
     /// `None` until placement has sent them.
     defined: Mutex<Option<Vec<Arc<Index>>>>,
     pub(crate) progress: Mutex<Vec<IndexProgress>>,
-    /// The greatest id of a loaded build, or 0. A snapshot may have its record after the build and its entries are gone.
-    pub(crate) last_loaded_id: u64,
 }
 
 /// What removed builds have left.
@@ -39,6 +37,9 @@ pub struct Indexes {
 pub(crate) struct Changes {
     /// The builds whose entries are still to be deleted.
     pub garbage: Vec<BuildId>,
+    /// Above that of every entry and of every build of this run, whose record a snapshot may still have. `None` until
+    /// the entries were searched.
+    pub next_id: Option<u64>,
 }
 
 impl Indexes {
@@ -55,8 +56,7 @@ impl Indexes {
             })?;
             table.insert(Arc::new(Build::of_record(id, Arc::new(index), record)));
         }
-        let last_loaded_id = table.builds().map(|build| build.id.0).max().unwrap_or(0);
-        Ok(Self { table: RwLock::new(table), last_loaded_id, ..Self::default() })
+        Ok(Self { table: RwLock::new(table), ..Self::default() })
     }
 
     /// Sets the indexes that the node is to have. The builder follows them at its next review.
@@ -76,6 +76,29 @@ impl Indexes {
 
     pub(crate) fn lock_changes(&self) -> MutexGuard<'_, Changes> {
         self.changes.lock()
+    }
+
+    /// Finds the entries that an earlier run has left without a build, and the first free id, unless that is done.
+    pub(crate) fn find_garbage(&self, engine: &dyn Engine, changes: &mut Changes) -> Result<()> {
+        if changes.next_id.is_some() {
+            return Ok(());
+        }
+        let mut known: Vec<_> = self.table.read().builds().map(|build| build.id).collect();
+        known.extend(&changes.garbage);
+        known.sort_unstable();
+        let (snapshot, all) = (engine.snapshot(), entries::all_bounds());
+        let mut iter = snapshot.iterator(FAMILY, &all.lower, &all.upper)?;
+        let (mut next_id, mut valid) = (1, iter.seek_to_first()?);
+        while valid {
+            let id = entries::build_of(iter.key())?;
+            if known.binary_search(&id).is_err() {
+                changes.garbage.push(id);
+            }
+            next_id = id.0 + 1;
+            valid = iter.seek(&entries::head(BuildId(next_id)))?;
+        }
+        changes.next_id = Some(known.last().map_or(next_id, |last| next_id.max(last.0 + 1)));
+        Ok(())
     }
 
     /// Writes a batch together with the entries of its versions.
@@ -133,22 +156,24 @@ impl Indexes {
     /// there until the builder has made new builds. Blocks for a long time.
     ///
     /// # Errors
-    /// Engine errors.
-    pub fn reclaim(&self, engine: &dyn Engine, span: &Span) -> Result<(), EngineError> {
+    /// Engine errors and damage. The call may be repeated.
+    pub fn reclaim(&self, engine: &dyn Engine, span: &Span) -> Result<()> {
         let (span, mut changes) = (bounds(span), self.lock_changes());
+        self.find_garbage(engine, &mut changes)?;
         // Also the entries of a build that was just replaced are still in the engine's files.
         if changes.garbage.is_empty() && !self.table.read().builds().any(|it| it.overlaps(&span)) {
             return Ok(());
         }
         let is_stale = |build: &Build| build.overlaps(&span) && build.may_have_stale_entries();
         self.remove(engine, &mut changes, Durability::Buffered, is_stale)?;
-        while let Some(id) = changes.garbage.pop() {
+        while let Some(&id) = changes.garbage.last() {
             let mut batch = WriteBatch::new();
             batch.delete_span(FAMILY, &entries::head(id), &entries::head(BuildId(id.0 + 1)));
             engine.write(&batch, Durability::Buffered)?;
+            changes.garbage.pop();
         }
         drop(changes);
-        compact_entries(engine)
+        Ok(compact_entries(engine)?)
     }
 }
 

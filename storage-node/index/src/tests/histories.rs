@@ -100,7 +100,8 @@ impl History {
                 }
             }
             45 => self.load(),
-            46..50 => self.change_bounds(),
+            46 => self.node.indexes.reclaim(&*self.node.engine, &Span::all()).unwrap(),
+            47..50 => self.change_bounds(),
             50..52 => self.restart(),
             52..54 => self.defined = INDEXES[self.random.random_range(0..INDEXES.len())],
             54..60 => self.hold_snapshot(),

@@ -1,7 +1,7 @@
 //! Builds follow the replicas, and their entries take bounded space.
 
 use super::{Node, PREFIX, add_put, describe, key, query, span};
-use crate::entries;
+use crate::{Step, entries};
 use rangedb_engine::{EngineKind, Family, WriteBatch};
 use rangedb_types::Span;
 
@@ -128,6 +128,20 @@ fn reclaiming_leaves_no_field_of_a_removed_version() {
     assert!(!has_secret(&node));
     node.settle();
     assert_eq!((node.explain("a = 1").as_str(), has_secret(&node)), ("a: 1", false));
+}
+
+#[test]
+fn a_reclaim_just_after_a_restart_deletes_the_entries_of_an_unfinished_build() {
+    let mut node = Node::new(EngineKind::Memory);
+    node.put(0..5_000, |_| r#"{"a":"secret"}"#.to_owned());
+    node.define(&["a"]);
+    node.review(true);
+    assert_eq!(node.builder.step().unwrap(), Step::Worked);
+    node.collect(0..5_000, node.version);
+    node.restart();
+    assert!(!node.entries().is_empty());
+    node.indexes.reclaim(&*node.engine, &Span::all()).unwrap();
+    assert!(node.entries().is_empty());
 }
 
 #[test]
