@@ -27,7 +27,7 @@ BATCH = (
     NODE + "execution/state/(lock_waits|recent_transactions|waiting_prewrites)",
 )
 PLAIN = (
-    r"common/grpc/src/(accept|applications|authority|connections?|connector|corked|lib|server|(security/)?stream)\.rs",
+    r"common/grpc/src/(accept|applications|authority|connections?|connector|corked|lib|server|services|(security/)?stream)\.rs",
     "common/service/src/(calls/(?!http_layer)|memory/budget|server/direct|server/shared_port)",
     "common/(types/src/(backoff|pacer)|placement-client/src/(fetcher|timestamps))",
     "proto/src/codec",

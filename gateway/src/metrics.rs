@@ -259,7 +259,7 @@ impl Metrics {
                 "rangedb_gateway_node_requests_in_flight",
                 "Requests queued for or sent to storage nodes.",
             ),
-            refused: Priority::ALL.map(|priority| refused.with_label_values(&[priority.label()])),
+            refused: Priority::ALL.map(|priority| refused.with_label_values(&[priority.into()])),
             window_requests: gauge(
                 "rangedb_gateway_node_window_requests",
                 "How many requests may be sent to storage nodes at a time.",

@@ -11,7 +11,7 @@ use rangedb_placement_client::LocalOracle;
 use rangedb_service::calls::{self, CallLimits, CallMemory};
 use rangedb_service::data_dir::{DataDir, DataDirError, IDENTITY_FILE};
 use rangedb_service::encryption::SuppliedKeys;
-use rangedb_service::grpc::{ClientKind, ProcessKind};
+use rangedb_service::grpc::ProcessKind;
 use rangedb_service::inspection::Inspector;
 use rangedb_service::server::{DirectOffer, Host, Ports, PortsError, Running, Tasks};
 use rangedb_service::traces::continue_traces;
@@ -228,12 +228,8 @@ async fn start_member(
     let routes = grpc_services(&services, &consensus, memory)
         .add_service(inspection::server(inspector, Arc::clone(&consensus)));
     let serving = grpc.serve(ProcessKind::Placement, routes, security.clone(), listening.clone());
-    let grpc = tokio::spawn(async move {
-        if let Err(error) = serving.await {
-            tracing::error!(%error, "gRPC server stopped");
-        }
-    });
-    let (routes, clients) = (http::router(health.clone()), ClientKind::Servers);
+    let grpc = tokio::spawn(serving);
+    let (routes, clients) = (http::router(health.clone()), http::ClientKind::Servers);
     let http =
         http.map(|port| http::serve_clients(port, routes, clients, security, listening.clone()));
     tasks.spawn(|stop| readiness::watch(consensus.clone(), health.clone(), stop));

@@ -6,7 +6,8 @@
 //! Owns: the maximum number of list elements in a client's request. Must not know: what requests mean; most of them
 //! have stricter limits, which are checked later with better error messages.
 
-use prost::{Message, Name};
+use prost::encoding::{WireType, decode_key, decode_varint};
+use prost::{Message, Name, decode_length_delimiter};
 use std::marker::PhantomData;
 use tonic::Status;
 use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
@@ -17,7 +18,7 @@ struct ListLimits {
     /// Maximum number of fields in the message itself.
     fields_max: usize,
     /// The field numbers that lead to a nested list.
-    path: &'static [u64],
+    path: &'static [u32],
     /// Maximum number of fields in all messages on that path.
     nested_max: usize,
 }
@@ -126,15 +127,15 @@ impl<U: Message + Name + Default> Decoder for BoundedDecoder<U> {
 
 impl ListLimits {
     fn check(&self, message: &[u8]) -> Result<(), Status> {
-        let (mut fields, mut nested) = (0, 0);
-        for (number, content) in Fields(message) {
-            fields += 1;
+        let (mut own, mut nested) = (0, 0);
+        for (number, content) in fields(message) {
+            own += 1;
             if let Some((first, rest)) = self.path.split_first()
                 && number == *first
             {
                 nested += count_fields(content, rest);
             }
-            for (found, max) in [(fields, self.fields_max), (nested, self.nested_max)] {
+            for (found, max) in [(own, self.fields_max), (nested, self.nested_max)] {
                 if found > max {
                     let text = format!("the request has more than {max} elements in a list");
                     return Err(Status::invalid_argument(text));
@@ -146,60 +147,28 @@ impl ListLimits {
 }
 
 /// Counts the fields of a message and of the nested messages on the path.
-fn count_fields(message: &[u8], path: &[u64]) -> usize {
+fn count_fields(message: &[u8], path: &[u32]) -> usize {
     let inside = |(number, content)| match path.split_first() {
         Some((first, rest)) if number == *first => 1 + count_fields(content, rest),
         _ => 1,
     };
-    Fields(message).map(inside).sum()
+    fields(message).map(inside).sum()
 }
 
-/// Iterates over the number and content of each field. Stops at malformed data, which the decoder reports later.
-struct Fields<'a>(&'a [u8]);
-
-impl<'a> Iterator for Fields<'a> {
-    type Item = (u64, &'a [u8]);
-
-    fn next(&mut self) -> Option<Self::Item> {
-        let key = self.varint()?;
-        let content = match key & 7 {
-            0 => {
-                self.varint()?;
-                &[]
-            }
-            1 => self.take(8)?,
-            2 => {
-                let length = self.varint()?;
-                self.take(usize::try_from(length).ok()?)?
-            }
-            // Start and end of a group. The fields of the group are counted like others.
-            3 | 4 => &[],
-            5 => self.take(4)?,
-            _ => return None,
+/// The number and content of each field. Stops at malformed data, which the decoder reports later.
+fn fields(mut message: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
+    std::iter::from_fn(move || {
+        let (number, wire_type) = decode_key(&mut message).ok()?;
+        let length = match wire_type {
+            WireType::Varint => decode_varint(&mut message).map(|_| 0).ok()?,
+            WireType::SixtyFourBit => 8,
+            WireType::LengthDelimited => decode_length_delimiter(&mut message).ok()?,
+            // The fields of a group are counted like others.
+            WireType::StartGroup | WireType::EndGroup => 0,
+            WireType::ThirtyTwoBit => 4,
         };
-        Some((key >> 3, content))
-    }
-}
-
-impl<'a> Fields<'a> {
-    fn take(&mut self, length: usize) -> Option<&'a [u8]> {
-        let (taken, rest) = self.0.split_at_checked(length)?;
-        self.0 = rest;
-        Some(taken)
-    }
-
-    fn varint(&mut self) -> Option<u64> {
-        let mut value = 0;
-        for shift in (0..64).step_by(7) {
-            let (byte, rest) = self.0.split_first()?;
-            self.0 = rest;
-            value |= u64::from(byte & 0x7f) << shift;
-            if byte & 0x80 == 0 {
-                return Some(value);
-            }
-        }
-        None
-    }
+        Some((number, message.split_off(..length)?))
+    })
 }
 
 #[cfg(test)]
@@ -238,8 +207,8 @@ mod tests {
 
     #[test]
     fn invalid_bytes_end_the_count() {
-        assert_eq!(Fields(&[0x0a, 5, 1]).count(), 0);
-        assert_eq!(Fields(&[0x08, 1, 0x0b, 0x0a, 1, 7, 0x0c, 0x0f]).count(), 4);
-        assert_eq!(Fields(&[0xff; 20]).count(), 0);
+        assert_eq!(fields(&[0x0a, 5, 1]).count(), 0);
+        assert_eq!(fields(&[0x08, 1, 0x0b, 0x0a, 1, 7, 0x0c, 0x0f]).count(), 4);
+        assert_eq!(fields(&[0xff; 20]).count(), 0);
     }
 }

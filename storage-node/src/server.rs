@@ -25,7 +25,7 @@ use rangedb_multiraft::store::StoreError;
 use rangedb_placement_client::PlacementClient;
 use rangedb_raft_log::{EngineLog, LogError, RaftLog, RaftLogSettings};
 use rangedb_service::data_dir::DataDirError;
-use rangedb_service::grpc::{ClientKind, ProcessKind, Security};
+use rangedb_service::grpc::{ProcessKind, Security};
 use rangedb_service::server::{GrpcPort, Host, Ports, PortsError, Running};
 use rangedb_service::{Health, http};
 use rangedb_types::{FeatureGate, SupportedLevels};
@@ -218,7 +218,7 @@ async fn start_node(
         }
         None => tokio::spawn(register_and_run(context, opened, grpc, failed)),
     };
-    let (routes, clients) = (http::router(&health), ClientKind::Servers);
+    let (routes, clients) = (http::router(&health), http::ClientKind::Servers);
     let http =
         http.map(|port| http::serve_clients(port, routes, clients, security, http_stop.clone()));
     tracing::info!(grpc = %grpc_address, http = %http_address, "the storage node listens");

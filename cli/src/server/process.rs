@@ -12,11 +12,12 @@ use super::role::{Applicant, Members, Membership, Role};
 use super::settings::Settings;
 use crate::exit::Failure;
 use rangedb_placement::Deployment;
-use rangedb_service::grpc::{ClientKind, ProcessKind};
+use rangedb_service::grpc::{Port, ProcessKind, serve_port};
 use rangedb_service::server::{Ports, Running, Tasks};
 use rangedb_service::{Health, error_chain, http};
 use std::cell::Cell;
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::time::{sleep, timeout};
@@ -50,12 +51,8 @@ impl ServerProcess {
             Listeners::open(&settings).map_err(|error| Failure::other(error_chain(&error)))?;
         let folder = ServerFolder::open(settings.data_dir())?;
         let (peer_port, security) = (Tasks::default(), internal.security.clone());
-        let serving = internal.shared.clone().serve(peer, security, peer_port.cancel.clone());
-        peer_port.tracker.spawn(async move {
-            if let Err(error) = serving.await {
-                tracing::error!(%error, "gRPC server stopped");
-            }
-        });
+        let (shared, stop) = (Arc::new(internal.shared.clone()), peer_port.cancel.clone());
+        peer_port.tracker.spawn(serve_port(shared, peer, Port::Internal, security, stop));
         let role = settle_role(&settings, &folder, &internal, early_http).await?;
         let founding = Health::new();
         match role {
@@ -161,7 +158,7 @@ async fn settle_role(
         (Health::new(), CancellationToken::new(), ports.security.clone());
     let routes = http::router(&health);
     // It ends by itself once it has answered its open requests.
-    drop(http::serve_clients(http_port, routes, ClientKind::Servers, security, stop.clone()));
+    drop(http::serve_clients(http_port, routes, http::ClientKind::Servers, security, stop.clone()));
     let _stops = stop.drop_guard();
     let role = find_role(&own, &ports.security, &health).await?;
     match &role {

@@ -21,7 +21,7 @@ const LIMIT: Duration = Duration::from_secs(60);
 struct Process {
     check: Arc<FolderCheck>,
     address: String,
-    server: JoinHandle<Result<(), tonic::transport::Error>>,
+    server: JoinHandle<()>,
     rounds: Option<JoinHandle<()>>,
     stop: CancellationToken,
     _data_dir: Arc<DataDir>,
@@ -56,7 +56,7 @@ impl Process {
         };
         let check = FolderCheck::open(&data_dir, options).await.unwrap();
         let stop = CancellationToken::new();
-        let server = grpc::server_builder().add_service(check.grpc_service());
+        let server = tonic::service::Routes::new(check.grpc_service());
         let server = tokio::spawn(grpc::serve(server, listener, stop.clone()));
         Self { check, address, server, rounds: None, stop, _data_dir: data_dir }
     }

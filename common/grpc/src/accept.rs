@@ -6,7 +6,7 @@
 use crate::connection::Connection;
 use crate::connections::{ConnectionLimiter, ConnectionSlot, Evictable};
 use crate::corked::Corked;
-use crate::security::{Port, Security, Stream};
+use crate::security::{ConnectionInfo, Port, Security, Stream};
 use crate::{PREFACE_BYTES, TCP_KEEPALIVE};
 use futures::StreamExt as _;
 use std::io;
@@ -23,15 +23,6 @@ pub const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// many without completing them mostly loses its own.
 const HANDSHAKES_MAX: usize = 1024;
 
-/// The kind of clients that a server has.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ClientKind {
-    /// Any number of clients in any language, which may misbehave.
-    Applications,
-    /// The other processes of the cluster, and administration tools.
-    Servers,
-}
-
 /// The percentage of the process's open files that connections may use. Storage engines need many files, and the HTTP
 /// server always needs some.
 const fn percent_of_open_files(port: Port) -> usize {
@@ -41,10 +32,10 @@ const fn percent_of_open_files(port: Port) -> usize {
     }
 }
 
-/// A connection that is ready for calls.
-pub type AcceptedConnection = Corked<Connection<Stream>>;
+/// A connection that is ready for calls, and its other end.
+pub type AcceptedConnection = (Corked<Connection<Stream>>, ConnectionInfo);
 
-/// Accepts connections for one server after the other.
+/// Accepts the connections of one port.
 pub struct Acceptor {
     incoming: TcpIncoming,
     connections: ConnectionLimiter,
@@ -63,7 +54,6 @@ impl Acceptor {
         security: Security,
         stop: CancellationToken,
     ) -> Self {
-        // The TCP options of tonic's server builder do not apply to listeners that it did not create.
         let incoming = TcpIncoming::from(listener)
             .with_nodelay(Some(true))
             .with_keepalive(Some(TCP_KEEPALIVE));
@@ -124,8 +114,8 @@ fn make_room(begun: &mut Vec<AbortHandle>) {
 }
 
 fn connection(io: Stream, slot: ConnectionSlot, port: Port) -> AcceptedConnection {
-    let connection = Connection::new(io, slot, PREFACE_BYTES);
-    Corked::new(if port == Port::Internal { connection } else { connection.with_any_authority() })
+    let (info, io) = (io.info().clone(), Connection::new(io, slot, PREFACE_BYTES));
+    (Corked::new(if port == Port::Internal { io } else { io.with_any_authority() }), info)
 }
 
 /// True if only the connection that is being accepted has failed, because its client closed it.

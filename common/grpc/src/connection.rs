@@ -16,9 +16,8 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::time::{Instant, Sleep, sleep};
+use tokio::time::{Sleep, sleep};
 use tokio_util::sync::WaitForCancellationFutureOwned;
-use tonic::transport::server::Connected;
 
 /// A client must send the preface within this time after connecting.
 pub const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -38,7 +37,6 @@ pub struct Connection<T> {
     is_evictable: bool,
     /// The timer of a write that waits for the client.
     stall: Option<Pin<Box<Sleep>>>,
-    is_stalled: bool,
     authority_rewriter: Option<AuthorityRewriter>,
 }
 
@@ -64,7 +62,6 @@ impl<T> Connection<T> {
             preface_wait: Some(preface_wait),
             is_evictable: false,
             stall: None,
-            is_stalled: false,
             authority_rewriter: None,
         }
     }
@@ -111,14 +108,10 @@ impl<T> Connection<T> {
         written: Poll<io::Result<R>>,
     ) -> Poll<io::Result<R>> {
         if written.is_ready() {
-            self.is_stalled = false;
+            self.stall = None;
             return written;
         }
-        let until = Instant::now() + SEND_TIMEOUT;
         let stall = self.stall.get_or_insert_with(|| Box::pin(sleep(SEND_TIMEOUT)));
-        if !std::mem::replace(&mut self.is_stalled, true) {
-            stall.as_mut().reset(until);
-        }
         if stall.as_mut().poll(cx).is_ready() {
             COUNTS.count_ended();
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
@@ -185,19 +178,12 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Connection<T> {
     }
 }
 
-impl<T: Connected> Connected for Connection<T> {
-    type ConnectInfo = T::ConnectInfo;
-
-    fn connect_info(&self) -> Self::ConnectInfo {
-        self.io.connect_info()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::connections::{ConnectionLimiter, Evictable};
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
+    use tokio::time::Instant;
     use tokio_util::sync::CancellationToken;
 
     fn connection<T>(io: T, stop: &CancellationToken) -> (ConnectionLimiter, Connection<T>) {

@@ -4,6 +4,7 @@
 //! Must not know: the data of connections. Invariants: a connection counts until its socket is closed; connections
 //! without a preface are closed first, in the order of their age.
 
+use nix::sys::resource::{Resource, getrlimit};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,27 +28,14 @@ pub static COUNTS: ConnectionCounts = ConnectionCounts {
 /// The counters behind [`COUNTS`].
 #[derive(Debug)]
 pub struct ConnectionCounts {
-    open: AtomicU64,
-    refused: AtomicU64,
-    ended: AtomicU64,
+    pub open: AtomicU64,
+    /// Rejected because the limit was reached.
+    pub refused: AtomicU64,
+    /// Closed because their clients did not send or receive.
+    pub ended: AtomicU64,
 }
 
 impl ConnectionCounts {
-    /// The number of open connections.
-    pub fn open(&self) -> u64 {
-        self.open.load(Ordering::Relaxed)
-    }
-
-    /// The number of connections that were rejected because the limit was reached.
-    pub fn refused(&self) -> u64 {
-        self.refused.load(Ordering::Relaxed)
-    }
-
-    /// The number of connections that were closed because their clients did not send or receive.
-    pub fn ended(&self) -> u64 {
-        self.ended.load(Ordering::Relaxed)
-    }
-
     pub(crate) fn count_ended(&self) {
         self.ended.fetch_add(1, Ordering::Relaxed);
     }
@@ -173,16 +161,8 @@ impl Drop for ConnectionSlot {
 /// The maximum number of open files of this process.
 #[must_use]
 pub fn open_files_max() -> usize {
-    let limits = std::fs::read_to_string("/proc/self/limits").unwrap_or_default();
-    soft_limit(&limits).unwrap_or(OPEN_FILES_UNKNOWN)
-}
-
-fn soft_limit(limits: &str) -> Option<usize> {
-    let line = limits.lines().find_map(|line| line.strip_prefix("Max open files"))?;
-    match line.split_whitespace().next()? {
-        "unlimited" => Some(usize::MAX),
-        number => number.parse().ok(),
-    }
+    let soft = getrlimit(Resource::RLIMIT_NOFILE).map(|(soft, _hard)| soft);
+    soft.map_or(OPEN_FILES_UNKNOWN, |soft| usize::try_from(soft).unwrap_or(usize::MAX))
 }
 
 #[cfg(test)]
@@ -240,10 +220,6 @@ mod tests {
 
     #[test]
     fn the_limit_of_open_files_is_read() {
-        let line =
-            "Max processes  1  2  processes\nMax open files            1024    524288   files\n";
-        assert_eq!(soft_limit(line), Some(1024));
-        assert_eq!(soft_limit("Max open files  unlimited  unlimited files"), Some(usize::MAX));
         assert!(open_files_max() > CONNECTIONS_MIN);
     }
 }

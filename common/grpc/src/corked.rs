@@ -18,8 +18,6 @@ use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, BufWriter, ReadBuf};
-#[cfg(feature = "server")]
-use tonic::transport::server::Connected;
 
 /// Maximum number of buffered bytes; more are written immediately. The HTTP/2 library buffers the same amount.
 const BYTES_MAX: usize = 16 << 10;
@@ -93,15 +91,6 @@ impl<T: AsyncRead + AsyncWrite + Unpin> AsyncRead for Corked<T> {
         into: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         Pin::new(self.io.get_mut()).poll_read(cx, into)
-    }
-}
-
-#[cfg(feature = "server")]
-impl<T: AsyncWrite + Connected> Connected for Corked<T> {
-    type ConnectInfo = T::ConnectInfo;
-
-    fn connect_info(&self) -> Self::ConnectInfo {
-        self.io.get_ref().connect_info()
     }
 }
 

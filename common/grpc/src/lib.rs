@@ -13,8 +13,6 @@
 #[cfg(feature = "server")]
 mod accept;
 #[cfg(feature = "server")]
-mod applications;
-#[cfg(feature = "server")]
 mod authority;
 #[cfg(feature = "server")]
 mod connection;
@@ -25,22 +23,22 @@ mod corked;
 mod security;
 #[cfg(feature = "server")]
 mod server;
-#[cfg(test)]
-mod testing;
+#[cfg(feature = "server")]
+mod services;
 pub mod text_file;
 
 #[cfg(feature = "server")]
-pub use accept::{ACCEPT_RETRY_INTERVAL, ClientKind, is_connection_error};
-#[cfg(feature = "server")]
-pub use applications::{ApplicationService, serve_applications};
+pub use accept::{ACCEPT_RETRY_INTERVAL, is_connection_error};
 #[cfg(feature = "server")]
 pub use connection::Connection;
 pub use security::{
-    CertificateError, ConnectionInfo, PeerIdentity, ProcessKind, ProcessKinds, SUPPORTED_KEYS,
-    Security, Stream, unsupported_key_kind,
+    CertificateError, ConnectionInfo, PeerIdentity, Port, ProcessKind, ProcessKinds,
+    SUPPORTED_KEYS, Security, Stream, unsupported_key_kind,
 };
 #[cfg(feature = "server")]
-pub use server::{serve, serve_clients, server_builder};
+pub use server::{serve, serve_port};
+#[cfg(feature = "server")]
+pub use services::{PortService, parse_timeout};
 
 use connector::connector;
 use std::time::Duration;
@@ -62,14 +60,6 @@ const PREFACE_BYTES: usize = 24;
 pub const STREAM_WINDOW_BYTES: u32 = 8 << 20;
 /// Flow-control window of one connection.
 pub const CONNECTION_WINDOW_BYTES: u32 = 32 << 20;
-/// Maximum number of concurrent streams (calls) on a connection between servers.
-pub const CONCURRENT_STREAMS_MAX: u32 = 4096;
-/// Maximum number of concurrent streams on a connection from an application. Further calls wait in the client.
-pub const APPLICATION_STREAMS_MAX: u32 = 1024;
-/// Flow-control windows for applications. The server buffers data that it has not read yet, and there may be thousands
-/// of applications.
-pub const APPLICATION_STREAM_WINDOW_BYTES: u32 = 1 << 20;
-pub const APPLICATION_CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
 /// Maximum size of a message. A value may have 8 MiB, a Raft entry 16 MiB and a batch 64 MiB.
 pub const MESSAGE_BYTES_MAX: usize = 80 << 20;
 

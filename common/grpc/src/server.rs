@@ -1,110 +1,154 @@
-//! Servers with the transport settings, and the loop that hands them connections. Must not know: their services.
+//! The server of every gRPC port: connections whose calls go to one function. tonic's own server puts about ten layers
+//! before a service, which each call would pass.
+//!
+//! Owns: the transport settings and the graceful end of connections. Must not know: the services.
 
-use crate::accept::{Acceptor, ClientKind};
-use crate::security::Port;
+use crate::accept::{AcceptedConnection, Acceptor};
 use crate::{
-    CONCURRENT_STREAMS_MAX, CONNECTION_WINDOW_BYTES, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT,
+    CONNECTION_WINDOW_BYTES, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, Port, PortService,
     STREAM_WINDOW_BYTES, Security,
 };
-use futures::channel::mpsc;
-use futures::stream::{FuturesUnordered, StreamExt as _};
+use futures::future::{BoxFuture, FutureExt as _};
+use hyper::Request;
+use hyper::body::Incoming;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::server::conn::auto::Builder;
 use std::convert::Infallible;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
-use tonic::transport::server::Router;
-use tonic::transport::{Error, Server};
+use tokio_util::task::TaskTracker;
+use tonic::service::{AxumBody as Body, Routes};
 
-/// The largest HTTP/2 frame that a server of the cluster accepts. Each frame takes a system call of its sender.
-const FRAME_BYTES_MAX: u32 = 256 << 10;
+/// An HTTP/1 connection is closed if the head of its next request has not arrived within this time.
+const HEAD_TIMEOUT: Duration = Duration::from_secs(90);
+const HEAD_BYTES_MAX: usize = 64 << 10;
+/// Maximum number of concurrent streams (calls) on a connection of a server, and of an application. Further calls wait
+/// in the client.
+const SERVER_STREAMS_MAX: u32 = 4096;
+const APPLICATION_STREAMS_MAX: u32 = 1024;
+/// Flow-control windows for applications. The server buffers data that it has not read yet, and there may be thousands
+/// of applications.
+const APPLICATION_STREAM_WINDOW_BYTES: u32 = 1 << 20;
+const APPLICATION_CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
+/// The largest HTTP/2 frame that a server of the cluster may send. Each frame takes a system call of its sender.
+const SERVER_FRAME_BYTES_MAX: u32 = 256 << 10;
 
-/// A server for the processes of the cluster, with the transport settings and without services.
-#[must_use]
-pub fn server_builder() -> Server {
-    Server::builder()
-        .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
-        .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .max_concurrent_streams(CONCURRENT_STREAMS_MAX)
-        .http2_max_pending_accept_reset_streams(Some(CONCURRENT_STREAMS_MAX as usize))
-        .max_frame_size(FRAME_BYTES_MAX)
+/// [`serve_port`] for the processes of the cluster, over plain TCP.
+pub async fn serve(routes: Routes, listener: TcpListener, stop: CancellationToken) {
+    serve_port(Arc::new(routes), listener, Port::Internal, Security::default(), stop).await;
 }
 
-/// Serves the processes of the cluster over plain TCP until `stop` is cancelled, then waits for open calls. The caller
-/// must limit this wait.
-///
-/// # Errors
-/// The server failed.
-pub async fn serve(
-    router: Router,
+/// Serves until `stop` is cancelled, then waits for open calls. The caller must limit this wait.
+pub fn serve_port(
+    service: Arc<dyn PortService>,
     listener: TcpListener,
-    stop: CancellationToken,
-) -> Result<(), Error> {
-    serve_clients(router, listener, ClientKind::Servers, Security::default(), stop).await
-}
-
-/// Like [`serve`], for the given kind of clients, and with TLS if `security` has certificates.
-///
-/// # Errors
-/// The server failed.
-pub async fn serve_clients(
-    router: Router,
-    listener: TcpListener,
-    clients: ClientKind,
+    port: Port,
     security: Security,
     stop: CancellationToken,
-) -> Result<(), Error> {
-    let mut removals = security.removals();
-    let port = if clients == ClientKind::Servers { Port::Internal } else { Port::Applications };
+) -> BoxFuture<'static, ()> {
     let mut acceptor = Acceptor::new(listener, port, security.clone(), stop.clone());
-    let mut servers = FuturesUnordered::new();
-    while !stop.is_cancelled() {
-        // The length of the queue is limited by the number of all connections. A server that has stopped drops them.
-        let (accepted, connections) = mpsc::unbounded();
-        let pass = |io| drop(accepted.unbounded_send(Ok::<_, Infallible>(io)));
-        let stopped = stop.clone().cancelled_owned();
-        servers.push(router.clone().serve_with_incoming_shutdown(connections, stopped));
-        // After the removal of a certificate authority, all clients must connect again. Without further connections the
-        // present server asks them to, completes the open calls, and ends. The next one serves new connections.
-        loop {
+    // Boxed, so that the server is compiled once, in this crate.
+    Box::pin(async move {
+        let mut removals = security.removals();
+        let connections = TaskTracker::new();
+        while !stop.is_cancelled() {
+            let end = stop.child_token();
+            let _ends_connections = end.drop_guard_ref();
+            let serve = |io| serve_connection(io, port, Arc::clone(&service), end.clone());
             tokio::select! {
-                () = acceptor.run(pass) => {}
-                () = security.wait_for_removal(&mut removals) => break,
-                () = stop.cancelled() => break,
-                Some(ended) = servers.next() => ended?,
+                () = acceptor.run(|io| drop(connections.spawn(serve(io)))) => {}
+                // After the removal of a certificate authority, all clients must connect again.
+                () = security.wait_for_removal(&mut removals) => {}
+                () = stop.cancelled() => {}
             }
         }
+        drop(acceptor);
+        connections.close();
+        connections.wait().await;
+    })
+}
+
+fn builder(port: Port) -> Builder<TokioExecutor> {
+    let mut builder = Builder::new(TokioExecutor::new());
+    let mut http1 = builder.http1();
+    http1.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_buf_size(HEAD_BYTES_MAX);
+    let mut http2 = builder.http2();
+    let (streams_max, stream_window, connection_window) = if port == Port::Internal {
+        http2.max_frame_size(SERVER_FRAME_BYTES_MAX);
+        (SERVER_STREAMS_MAX, STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES)
+    } else {
+        (
+            APPLICATION_STREAMS_MAX,
+            APPLICATION_STREAM_WINDOW_BYTES,
+            APPLICATION_CONNECTION_WINDOW_BYTES,
+        )
+    };
+    http2
+        .timer(TokioTimer::new())
+        .auto_date_header(false)
+        .keep_alive_interval(KEEPALIVE_INTERVAL)
+        .keep_alive_timeout(KEEPALIVE_TIMEOUT)
+        .initial_stream_window_size(stream_window)
+        .initial_connection_window_size(connection_window)
+        .max_concurrent_streams(streams_max)
+        // All calls of a client may time out while this process is busy. Past this limit the connection is closed.
+        .max_pending_accept_reset_streams(streams_max as usize)
+        // The count never falls, so a limit would close connections that merely live long.
+        .max_local_error_reset_streams(None);
+    if port == Port::Http { builder } else { builder.http2_only() }
+}
+
+/// After `end`, the client is asked to leave, and its open calls are completed.
+async fn serve_connection(
+    (io, info): AcceptedConnection,
+    port: Port,
+    service: Arc<dyn PortService>,
+    end: CancellationToken,
+) {
+    let service = service_fn(move |mut request: Request<Incoming>| {
+        request.extensions_mut().insert(info.clone());
+        Arc::clone(&service).serve(request.map(Body::new)).map(Ok::<_, Infallible>)
+    });
+    let builder = builder(port);
+    let mut connection = pin!(builder.serve_connection(TokioIo::new(io), service));
+    let ended = tokio::select! {
+        biased;
+        ended = connection.as_mut() => ended,
+        () = end.cancelled() => {
+            connection.as_mut().graceful_shutdown();
+            connection.await
+        }
+    };
+    if let Err(error) = ended {
+        tracing::debug!(%error, ?port, "a connection failed");
     }
-    drop(acceptor);
-    while let Some(ended) = servers.next().await {
-        ended?;
-    }
-    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{APPLICATION_STREAMS_MAX, endpoint};
+    use crate::endpoint;
     use std::net::SocketAddr;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpStream;
-    use tonic::service::Routes;
 
     #[tokio::test]
     async fn silent_connections_do_not_delay_shutdown() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let stop = CancellationToken::new();
-        let server = server_builder().add_routes(Routes::default());
-        let server = tokio::spawn(serve(server, listener, stop.clone()));
+        let server = tokio::spawn(serve(Routes::default(), listener, stop.clone()));
         let mut silent = TcpStream::connect(address).await.unwrap();
         // Connections are accepted in order: when this one is served, the other one was accepted as well.
         let speaking = endpoint(&address.to_string()).unwrap().connect().await.unwrap();
         // The HTTP/2 settings of the server. Now it waits for the preface.
         assert!(silent.read(&mut [0; 64]).await.unwrap() > 0);
         stop.cancel();
-        server.await.unwrap().unwrap();
+        server.await.unwrap();
         drop((silent, speaking));
     }
 
@@ -155,9 +199,9 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let stop = CancellationToken::new();
-        let serve = crate::testing::no_services();
-        let plain = Security::default();
-        let server = tokio::spawn(crate::serve_applications(serve, listener, plain, stop.clone()));
+        let (routes, plain) = (Arc::new(Routes::default()), Security::default());
+        let server =
+            tokio::spawn(serve_port(routes, listener, Port::Applications, plain, stop.clone()));
         for authority in [
             None,
             Some(&b"gateway.example:8081"[..]),
@@ -177,9 +221,9 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let stop = CancellationToken::new();
-        let serve = crate::testing::no_services();
-        let plain = Security::default();
-        let server = tokio::spawn(crate::serve_applications(serve, listener, plain, stop.clone()));
+        let (routes, plain) = (Arc::new(Routes::default()), Security::default());
+        let server =
+            tokio::spawn(serve_port(routes, listener, Port::Applications, plain, stop.clone()));
         assert_eq!(answered(address, None, APPLICATION_STREAMS_MAX).await, HEADERS);
         assert_eq!(answered(address, None, APPLICATION_STREAMS_MAX + 1).await, GOAWAY);
         stop.cancel();
@@ -191,10 +235,9 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let stop = CancellationToken::new();
-        let server = server_builder().add_routes(Routes::default());
-        let server = tokio::spawn(serve(server, listener, stop.clone()));
+        let server = tokio::spawn(serve(Routes::default(), listener, stop.clone()));
         assert_eq!(answered(address, None, 1_000).await, HEADERS);
         stop.cancel();
-        server.await.unwrap().unwrap();
+        server.await.unwrap();
     }
 }

@@ -6,6 +6,7 @@ use crate::grpc::connections::COUNTS;
 use prometheus::core::{Collector, Desc};
 use prometheus::{IntCounter, IntGauge, proto};
 use std::sync::Once;
+use std::sync::atomic::Ordering::Relaxed;
 
 struct ConnectionCollector {
     open: IntGauge,
@@ -47,9 +48,9 @@ impl Collector for ConnectionCollector {
     }
 
     fn collect(&self) -> Vec<proto::MetricFamily> {
-        self.open.set(i64::try_from(COUNTS.open()).unwrap_or(i64::MAX));
-        for (counter, count) in [(&self.refused, COUNTS.refused()), (&self.ended, COUNTS.ended())] {
-            counter.inc_by(count.saturating_sub(counter.get()));
+        self.open.set(i64::try_from(COUNTS.open.load(Relaxed)).unwrap_or(i64::MAX));
+        for (counter, count) in [(&self.refused, &COUNTS.refused), (&self.ended, &COUNTS.ended)] {
+            counter.inc_by(count.load(Relaxed).saturating_sub(counter.get()));
         }
         [self.open.collect(), self.refused.collect(), self.ended.collect()].concat()
     }

@@ -36,8 +36,9 @@ impl Origin {
     }
 }
 
-/// The order in which requests are sent while a storage node is overloaded.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+/// The order in which requests are sent while a storage node is overloaded. The names are labels of metrics.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum Priority {
     /// Requests that end transactions and release locks. They never wait.
     System,
@@ -49,16 +50,6 @@ pub enum Priority {
 
 impl Priority {
     pub const ALL: [Self; 3] = [Self::System, Self::Normal, Self::Batch];
-
-    /// Label of metrics.
-    #[must_use]
-    pub const fn label(self) -> &'static str {
-        match self {
-            Self::System => "system",
-            Self::Normal => "normal",
-            Self::Batch => BATCH,
-        }
-    }
 
     /// The priority that the caller chose.
     #[must_use]

@@ -161,7 +161,7 @@ impl Caller {
     /// `PermissionDenied`.
     pub fn check<T: Protected>(&self, request: &T) -> Result<(), Failure> {
         let is_anonymous = matches!(self.session.identity(), Identity::Anonymous);
-        if is_anonymous && self.auth.closed.is_empty() && self.auth.closed.stores.is_empty() {
+        if is_anonymous && self.auth.closed.is_empty() {
             return Ok(());
         }
         request.check(self).inspect_err(|failure| {
@@ -219,10 +219,7 @@ impl Caller {
     /// to a store of the etcd API.
     pub fn may(&self, action: Action, key: &[u8]) -> Result<(), Failure> {
         self.may_even_if_closed(action, key)?;
-        if self.writes_natively(action) {
-            self.auth.closed.stores.check_key_write(key)?;
-        }
-        self.auth.closed.check_key(key)
+        self.auth.closed.check(self.writes_natively(action), |closed| closed.contains(key))
     }
 
     const fn writes_natively(&self, action: Action) -> bool {
@@ -240,7 +237,7 @@ impl Caller {
     /// # Errors
     /// `PrefixClosed`.
     pub fn check_open(&self, start: &[u8], end: &[u8]) -> Result<(), Failure> {
-        self.auth.closed.check_span(start, End::from_wire(end))
+        self.auth.closed.check_span(false, start, End::from_wire(end))
     }
 
     /// # Errors
@@ -251,10 +248,7 @@ impl Caller {
             _ if !allowed => Err(denied(action, start)),
             Action::Admin => Ok(()),
             Action::Read | Action::Write => {
-                if self.writes_natively(action) {
-                    self.auth.closed.stores.check_span_write(start, end)?;
-                }
-                self.auth.closed.check_span(start, end)
+                self.auth.closed.check_span(self.writes_natively(action), start, end)
             }
         }
     }

@@ -1,39 +1,57 @@
-//! The prefixes that no caller may use, because a restore, a rewind or the copy of a link is replacing their keys.
+//! The prefixes that are closed to callers, as placement last reported them. No caller may use one whose keys a
+//! restore, a rewind or the copy of a link is replacing. Native calls may read the stores of the etcd API, but not
+//! write them.
 //!
-//! Invariant: all keys are closed until placement has reported the jobs once.
+//! Invariant: all keys are closed until placement has reported once.
 
-use super::stores::KnownStores;
 use crate::errors::Failure;
-use parking_lot::RwLock;
 use rangedb_auth::End;
 use rangedb_proto::v1::EtcdStore;
 use rangedb_types::Span;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
 
-/// The closed prefixes, as placement last reported them.
+/// One report of placement.
+struct Listed {
+    /// With the texts for callers.
+    replaced: Vec<(Span, String)>,
+    stores: Vec<(Span, Arc<EtcdStore>)>,
+    at: Instant,
+}
+
+/// See the module.
 #[derive(Default)]
 pub struct ClosedPrefixes {
-    /// With the texts for callers. `None` before the first report.
-    spans: RwLock<Option<Vec<(String, Span)>>>,
-    /// True if `spans` is known and has none, so that requests usually take no lock.
+    /// `None` before the first report.
+    listed: watch::Sender<Option<Listed>>,
+    /// True if the last report closes no prefix to all calls, and none to native writes: then they take no lock.
     all_open: AtomicBool,
-    /// Closed to native writes. They are replaced before `spans`, so they are known when those are.
-    pub stores: KnownStores,
+    all_writable: AtomicBool,
 }
 
 impl ClosedPrefixes {
-    pub fn replace<'a>(&self, prefixes: impl Iterator<Item = (String, &'a [u8])>) {
-        let closed: Vec<_> = prefixes.map(|(why, prefix)| (why, Span::of_prefix(prefix))).collect();
-        let mut spans = self.spans.write();
-        self.all_open.store(closed.is_empty(), Ordering::Release);
-        *spans = Some(closed);
+    pub fn replace<'a>(
+        &self,
+        replaced: impl Iterator<Item = (String, &'a [u8])>,
+        stores: Vec<EtcdStore>,
+    ) {
+        let replaced: Vec<_> = replaced.map(|(why, it)| (Span::of_prefix(it), why)).collect();
+        let stores: Vec<_> =
+            stores.into_iter().map(|it| (Span::of_prefix(&it.prefix), Arc::new(it))).collect();
+        self.listed.send_modify(|listed| {
+            self.all_open.store(replaced.is_empty(), Ordering::Release);
+            self.all_writable.store(replaced.is_empty() && stores.is_empty(), Ordering::Release);
+            *listed = Some(Listed { replaced, stores, at: Instant::now() });
+        });
     }
 
+    /// The time since the last report; `None` before the first one. Placement reports once a second.
     #[must_use]
-    pub fn is_known(&self) -> bool {
-        self.spans.read().is_some()
+    pub fn list_age(&self) -> Option<Duration> {
+        self.listed.borrow().as_ref().map(|listed| listed.at.elapsed())
     }
 
     /// The store of the etcd API with this prefix, if there is one.
@@ -41,46 +59,63 @@ impl ClosedPrefixes {
     /// # Errors
     /// `PrefixClosed`; `PlacementUnavailable` before the first report.
     pub fn store(&self, prefix: &[u8]) -> Result<Option<Arc<EtcdStore>>, Failure> {
-        self.check(|closed| closed.overlaps(&Span::of_prefix(prefix)))?;
-        Ok(self.stores.get(prefix))
+        self.check(false, |closed| closed.overlaps(&Span::of_prefix(prefix)))?;
+        Ok(store_of(self.listed.borrow().as_ref(), prefix).cloned())
     }
 
-    /// The time since the last report; `None` before the first one. Placement reports once a second.
-    #[must_use]
-    pub fn list_age(&self) -> Option<Duration> {
-        self.stores.age()
+    /// Waits until this gateway knows that a store exists, or that it does not, at most until the deadline.
+    pub async fn wait_for_store(&self, prefix: &[u8], exists: bool, deadline: Instant) {
+        let mut listed = self.listed.subscribe();
+        let known = listed.wait_for(|it| store_of(it.as_ref(), prefix).is_some() == exists);
+        // The change is made in any case.
+        let _is_late = timeout_at(deadline, known).await.is_err();
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.all_open.load(Ordering::Acquire)
+        self.all_writable.load(Ordering::Acquire)
     }
 
-    pub(super) fn check_key(&self, key: &[u8]) -> Result<(), Failure> {
-        self.check(|closed| closed.contains(key))
+    pub(super) fn check_span(
+        &self,
+        is_native_write: bool,
+        start: &[u8],
+        end: End<'_>,
+    ) -> Result<(), Failure> {
+        self.check(is_native_write, |span| {
+            let ends_before = matches!(end, End::Before(end) if *end <= span.start[..]);
+            !ends_before && (span.end.is_empty() || *start < span.end[..])
+        })
     }
 
-    pub(super) fn check_span(&self, start: &[u8], end: End<'_>) -> Result<(), Failure> {
-        self.check(|closed| overlaps(closed, start, end))
-    }
-
-    fn check(&self, overlaps: impl Fn(&Span) -> bool) -> Result<(), Failure> {
-        if self.is_empty() {
+    pub(super) fn check(
+        &self,
+        is_native_write: bool,
+        overlaps: impl Fn(&Span) -> bool,
+    ) -> Result<(), Failure> {
+        if (if is_native_write { &self.all_writable } else { &self.all_open })
+            .load(Ordering::Acquire)
+        {
             return Ok(());
         }
-        let spans = self.spans.read();
-        let Some(spans) = spans.as_ref() else {
+        let listed = self.listed.borrow();
+        let Some(Listed { replaced, stores, .. }) = &*listed else {
             let why =
                 "this gateway is starting, and does not know yet which keys a restore has closed";
             return Err(Failure::PlacementUnavailable { why: why.to_owned() });
         };
-        match spans.iter().find(|(_, span)| overlaps(span)) {
-            Some((why, _)) => Err(Failure::PrefixClosed { message: why.clone() }),
+        if is_native_write && let Some((_, store)) = stores.iter().find(|(it, _)| overlaps(it)) {
+            return Err(Failure::SystemKey(format!(
+                "keys that begin with `{}` belong to an etcd store, and only its etcd port writes them; leave them out, or remove the store with `admin etcd remove`",
+                store.prefix.escape_ascii()
+            )));
+        }
+        match replaced.iter().find(|(span, _)| overlaps(span)) {
+            Some((_, why)) => Err(Failure::PrefixClosed { message: why.clone() }),
             None => Ok(()),
         }
     }
 }
 
-pub(super) fn overlaps(span: &Span, start: &[u8], end: End<'_>) -> bool {
-    let ends_before = matches!(end, End::Before(end) if *end <= span.start[..]);
-    !ends_before && (span.end.is_empty() || *start < span.end[..])
+fn store_of<'a>(listed: Option<&'a Listed>, prefix: &[u8]) -> Option<&'a Arc<EtcdStore>> {
+    listed?.stores.iter().map(|(_, store)| store).find(|store| store.prefix == prefix)
 }

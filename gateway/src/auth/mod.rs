@@ -13,7 +13,6 @@ mod closed;
 mod needs;
 mod passwords;
 mod records;
-mod stores;
 
 pub use audit::{AuditEvent, AuditLog, Outcome};
 pub use authorized::{Authorized, OpenCall, authorized, caller_of};

@@ -166,7 +166,7 @@ async fn commit_and_compare(run: &Run, writes: &[Write]) -> Result<(), JobError>
     }
     let keys: Vec<Bytes> = writes.iter().map(|write| write.key.clone()).collect();
     let at = ReadOptions { version, ..ReadOptions::default() };
-    let (values, _memory) = match batch_get(dispatcher, &keys, at, deadline(), true).await {
+    let (values, _memory) = match batch_get(dispatcher, &keys, at, deadline(), true, 0).await {
         // A cache keeps versions only for seconds. The batch is written again.
         Err(Failure::VersionTooOld { .. }) => return Err(Failure::TransactionTooOld.into()),
         read => read?,

@@ -39,8 +39,7 @@ pub async fn execute_jobs(
     while let Some(listed) = cancel.run_until_cancelled(next_list(&jobs, &auth, revision)).await {
         let mut all = listed.jobs;
         revision = listed.revision;
-        auth.closed.stores.replace(listed.stores);
-        auth.closed.replace(closed_prefixes(&all, &listed.links));
+        auth.closed.replace(closed_prefixes(&all, &listed.links), listed.stores);
         links.send_replace(listed.links);
         all.retain(Job::is_running);
         running.retain(|id, task| !task.is_finished() && all.iter().any(|job| job.id == *id));
@@ -79,11 +78,13 @@ async fn next_list(jobs: &Jobs, auth: &Auth, revision: u64) -> Listed {
     loop {
         match jobs.all_after(revision).await {
             Ok(listed) => return listed,
-            // A placement without this service has no jobs.
+            // A placement without this service has no jobs and no stores. After a list, such an answer is that of
+            // another server at its address.
             Err(JobError::Placement(error))
-                if error.refusal().is_some_and(|status| status.code() == Code::Unimplemented) =>
+                if error.refusal().is_some_and(|status| status.code() == Code::Unimplemented)
+                    && auth.closed.list_age().is_none() =>
             {
-                auth.closed.replace(std::iter::empty());
+                auth.closed.replace(std::iter::empty(), Vec::new());
             }
             Err(error) => tracing::debug!(%error, "could not list the backup jobs"),
         }

@@ -25,54 +25,39 @@ const REFRESH_EVERY: u32 = 4;
 const PAUSE_FIRST: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_millis(200);
 
-/// Why an attempt has to be repeated.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// Why an attempt has to be repeated. The text says why a range is unavailable, and the name is the label of a metric.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum RetryReason {
-    /// The replica does not lead the range.
+    #[error("no leader was found")]
     NotLeader,
-    /// The range's bounds have changed.
+    #[error("its bounds kept changing")]
     EpochMismatch,
+    #[error("its replicas were not found")]
     RangeNotFound,
+    #[error("its leader is not ready yet")]
     NotReady,
+    #[error("its node is overloaded")]
     Overloaded,
-    /// The node is overloaded, and the request was not sent to it.
+    /// The request was not sent.
+    #[error("its node is overloaded")]
     Refused,
+    #[error("its node received no timestamp from placement")]
     NoTimestamp,
-    /// Placement returned no route.
+    #[error("no route was found")]
     NoRoute,
-    /// The node could not be reached; nothing was sent.
+    #[error("its node cannot be reached")]
     NotSent,
-    /// The stream broke before the request was answered.
+    #[error("the connection to its node broke")]
     Lost,
+    #[error("its node did not answer in time")]
     TimedOut,
     /// The node does not know whether the write was applied.
+    #[error("its leader changed during the request")]
     OutcomeUnknown,
 }
 
 impl RetryReason {
-    /// The label of the retry metric, and why a range is unavailable.
-    const fn texts(self) -> (&'static str, &'static str) {
-        match self {
-            Self::NotLeader => ("not_leader", "no leader was found"),
-            Self::EpochMismatch => ("epoch_mismatch", "its bounds kept changing"),
-            Self::RangeNotFound => ("range_not_found", "its replicas were not found"),
-            Self::NotReady => ("not_ready", "its leader is not ready yet"),
-            Self::Overloaded => ("overloaded", "its node is overloaded"),
-            Self::Refused => ("refused", "its node is overloaded"),
-            Self::NoTimestamp => ("no_timestamp", "its node received no timestamp from placement"),
-            Self::NoRoute => ("no_route", "no route was found"),
-            Self::NotSent => ("not_sent", "its node cannot be reached"),
-            Self::Lost => ("lost", "the connection to its node broke"),
-            Self::TimedOut => ("timed_out", "its node did not answer in time"),
-            Self::OutcomeUnknown => ("outcome_unknown", "its leader changed during the request"),
-        }
-    }
-
-    #[must_use]
-    pub const fn label(self) -> &'static str {
-        self.texts().0
-    }
-
     /// True if the attempt may have applied a write.
     #[must_use]
     pub const fn may_be_applied(self) -> bool {
@@ -147,7 +132,7 @@ impl Retry {
 
     /// The failure of the operation, if this was its last attempt and nothing was applied.
     fn failure(&self) -> Failure {
-        let why = self.why.clone().unwrap_or_else(|| self.reason.texts().1.to_owned());
+        let why = self.why.clone().unwrap_or_else(|| self.reason.to_string());
         match self.reason {
             RetryReason::Overloaded | RetryReason::Refused => Failure::Overloaded,
             RetryReason::NoTimestamp | RetryReason::NoRoute => {
@@ -162,34 +147,23 @@ impl Execution {
     /// For an operation that began at `began`, possibly with an attempt made by the caller.
     #[must_use]
     pub fn new(began: Instant, deadline: Instant, retry_overload: bool) -> Self {
-        let waiting = Self::of_caller(CallerId::default(), Priority::Normal, began, deadline);
-        Self { retry_overload, ..waiting }.of(Origin::current())
+        let Origin { priority, caller } = Origin::current();
+        Self {
+            began,
+            deadline,
+            retry_overload,
+            caller: CallerId::Call(caller),
+            priority,
+            answer_bytes_max: 0,
+            reservation: CallReservation::default(),
+            failed: None,
+        }
     }
 
     /// The same for a call whose task is not the running one.
     #[must_use]
     pub fn of(self, origin: Origin) -> Self {
         Self { caller: CallerId::Call(origin.caller), priority: origin.priority, ..self }
-    }
-
-    /// For an operation that does not belong to the call of the running task. It waits for an overload to end.
-    #[must_use]
-    pub fn of_caller(
-        caller: CallerId,
-        priority: Priority,
-        began: Instant,
-        deadline: Instant,
-    ) -> Self {
-        Self {
-            began,
-            deadline,
-            retry_overload: true,
-            caller,
-            priority,
-            answer_bytes_max: 0,
-            reservation: CallReservation::default(),
-            failed: None,
-        }
     }
 
     /// True if an attempt of this execution may have been applied.

@@ -53,12 +53,7 @@ pub fn interpret(
     };
     match outcome {
         RequestOutcome::Answered(Some(Answer::Error(error))) => {
-            let not_ready = matches!(error.kind, Some(Kind::NotReady(_) | Kind::Corrupt(_)));
-            let why = not_ready.then(|| error.message.clone()).filter(|why| !why.is_empty());
-            let interpreted = interpret_error(routes, route, node, operation, error);
-            interpreted.unwrap_or_else(|(reason, redirected)| {
-                AttemptResult::Retry(Retry { reason, why, range_id, redirected })
-            })
+            interpret_error(routes, route, node, operation, error)
         }
         RequestOutcome::Answered(Some(answer)) => {
             if route.leader() != Some(node) {
@@ -81,7 +76,6 @@ fn is_transactional(operation: &Operation) -> bool {
         || operation.read_options().is_some_and(|at| at.policy == ReadPolicy::LeaderAtSnapshot)
 }
 
-/// Returns the final result, or the reason for a retry and whether it is redirected.
 // tidy: long because it is one table: what each error of a node means.
 fn interpret_error(
     routes: &Routes,
@@ -89,28 +83,35 @@ fn interpret_error(
     node: NodeId,
     operation: &Operation,
     error: NodeError,
-) -> Result<AttemptResult, (RetryReason, bool)> {
-    let message = error.message;
+) -> AttemptResult {
+    let (range_id, message) = (route.descriptor.range_id, error.message);
+    let retry = |reason, redirected| {
+        AttemptResult::Retry(Retry { reason, why: None, range_id, redirected })
+    };
+    let not_ready = |why: String| {
+        let why = Some(why).filter(|why| !why.is_empty());
+        AttemptResult::Retry(Retry { why, ..Retry::new(RetryReason::NotReady, range_id) })
+    };
     let failure = match error.kind {
         Some(Kind::NotLeader(not_leader)) => {
-            return Err((RetryReason::NotLeader, update_leader(routes, route, node, &not_leader)));
+            return retry(RetryReason::NotLeader, update_leader(routes, route, node, &not_leader));
         }
         Some(Kind::EpochMismatch(mismatch)) => {
             let redirected = update_ranges(routes, route, node, operation, &mismatch);
-            return Err((RetryReason::EpochMismatch, redirected));
+            return retry(RetryReason::EpochMismatch, redirected);
         }
         Some(Kind::RangeNotFound(_)) => {
             route.leader_failed(node);
-            return Err((RetryReason::RangeNotFound, false));
+            return retry(RetryReason::RangeNotFound, false);
         }
-        Some(Kind::NotReady(_)) => return Err((RetryReason::NotReady, false)),
-        Some(Kind::Overloaded(_)) => return Err((RetryReason::Overloaded, false)),
-        Some(Kind::NoTimestamp(_)) => return Err((RetryReason::NoTimestamp, false)),
-        Some(Kind::OutcomeUnknown(_)) | None => return Err((RetryReason::OutcomeUnknown, false)),
+        Some(Kind::NotReady(_)) => return not_ready(message),
+        Some(Kind::Overloaded(_)) => return retry(RetryReason::Overloaded, false),
+        Some(Kind::NoTimestamp(_)) => return retry(RetryReason::NoTimestamp, false),
+        Some(Kind::OutcomeUnknown(_)) | None => return retry(RetryReason::OutcomeUnknown, false),
         Some(Kind::ConditionFailed(failed)) => condition_failed(failed.current),
-        Some(Kind::KeyLocked(intent)) => return Ok(AttemptResult::KeyLocked(Box::new(intent))),
+        Some(Kind::KeyLocked(intent)) => return AttemptResult::KeyLocked(Box::new(intent)),
         Some(Kind::AnswerTooLarge(answer)) => {
-            return Ok(AttemptResult::AnswerTooLarge(answer.bytes));
+            return AttemptResult::AnswerTooLarge(answer.bytes);
         }
         Some(Kind::WriteConflict(conflict)) => {
             Failure::WriteConflict { key: conflict.key, version: Timestamp(conflict.version) }
@@ -155,14 +156,14 @@ fn interpret_error(
         Some(Kind::StorageFull(_)) => Failure::StorageFull { message },
         // Another replica is about to lead.
         Some(Kind::Corrupt(corrupt)) if corrupt.is_local && route.descriptor.replicas.len() > 1 => {
-            return Err((RetryReason::NotReady, false));
+            return not_ready(message);
         }
         Some(Kind::Corrupt(_)) => {
-            tracing::error!(range_id = %route.descriptor.range_id, %node, message, "corrupt data");
+            tracing::error!(%range_id, %node, message, "corrupt data");
             Failure::Corrupt { message }
         }
     };
-    Ok(AttemptResult::Failed(failure))
+    AttemptResult::Failed(failure)
 }
 
 /// `current` is what the key has instead of what the condition requires.

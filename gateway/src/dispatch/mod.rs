@@ -139,7 +139,7 @@ impl Dispatcher {
     /// # Errors
     /// As [`Self::timestamp`].
     pub async fn aligned_timestamp(&self, deadline: Instant) -> Result<Timestamp, Failure> {
-        self.timestamps.get_aligned(deadline).await.map_err(timestamp_failure)
+        self.timestamps.request(true, deadline).await.map_err(timestamp_failure)
     }
 
     /// Executes an operation with all necessary attempts.
@@ -279,8 +279,8 @@ impl Dispatcher {
         retry: Retry,
     ) -> Result<(), Failure> {
         let next = execution.next_attempt(operation, &retry, Instant::now())?;
-        self.metrics.retries.with_label_values(&[retry.reason.label()]).inc();
-        let (range_id, reason, pause) = (retry.range_id, retry.reason.label(), next.pause);
+        let (range_id, reason, pause) = (retry.range_id, retry.reason.into(), next.pause);
+        self.metrics.retries.with_label_values(&[reason]).inc();
         tracing::debug!(%range_id, reason, ?pause, "retrying an operation");
         if !next.pause.is_zero() {
             tokio::time::sleep(next.pause).await;
@@ -325,7 +325,7 @@ impl Dispatcher {
         let outcome = outcome.unwrap_or(RequestOutcome::Lost);
         let result = interpret(&self.routes, route, node, operation, outcome);
         if let AttemptResult::Retry(retry) = &result {
-            span.set_error(retry.reason.label());
+            span.set_error(<&str>::from(retry.reason));
         }
         result
     }

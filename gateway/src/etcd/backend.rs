@@ -73,7 +73,7 @@ impl GatewayBackend {
         let (mut values, mut part_keys) = (Vec::new(), keys.len());
         while values.len() < keys.len() {
             let part = &keys[values.len()..keys.len().min(values.len() + part_keys)];
-            match batch_get(&self.dispatcher, part, at(version), call.deadline, false).await {
+            match batch_get(&self.dispatcher, part, at(version), call.deadline, false, 0).await {
                 Ok((mut found, reservation)) => {
                     call.hold(reservation);
                     values.append(&mut found);

@@ -1,11 +1,11 @@
 //! Requests that wait for an answer, by tag.
 //!
-//! Owns: tags. Must not know: the network. Invariant: a tag is not reused within 2^32 uses of its slot, so a late
-//! answer to an expired request matches nothing.
+//! Owns: tags. Must not know: the network. Invariant: no tag is used twice, so a late answer matches nothing.
 
 use super::queue::CallerId;
 use super::waiter::{RequestOutcome, RequestWaiter};
 use crate::admission::{Priority, Window, WindowClass};
+use foldhash::HashMap;
 use rangedb_proto::internal::v1::data_request::Operation;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::transaction_step::Kind;
@@ -141,12 +141,6 @@ const fn is_refused_by_node(error: &NodeError) -> bool {
     )
 }
 
-#[derive(Default)]
-struct Slot {
-    generation: u32,
-    pending: Option<PendingRequest>,
-}
-
 /// The sums over all pending requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Load {
@@ -182,23 +176,23 @@ impl Load {
     }
 }
 
-/// A slab of pending requests.
+/// The pending requests of a link.
 #[derive(Default)]
 pub struct PendingTable {
-    slots: Vec<Slot>,
-    free: Vec<u32>,
+    requests: HashMap<u64, PendingRequest>,
+    last_tag: u64,
     load: Load,
 }
 
 impl PendingTable {
     #[must_use]
     pub fn len(&self) -> usize {
-        self.slots.len() - self.free.len()
+        self.requests.len()
     }
 
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.len() == 0
+        self.requests.is_empty()
     }
 
     #[must_use]
@@ -208,7 +202,7 @@ impl PendingTable {
 
     /// Takes a request out to pass it to the stream.
     pub fn send(&mut self, tag: u64, now: Instant) -> Option<DataRequest> {
-        let pending = slot_of(&mut self.slots, tag)?.as_mut().filter(|it| !it.is_sent())?;
+        let pending = self.requests.get_mut(&tag).filter(|it| !it.is_sent())?;
         self.load.remove(pending);
         let request = pending.request.take();
         pending.since = now;
@@ -220,13 +214,7 @@ impl PendingTable {
     pub fn insert(&mut self, submission: Submission, waiter: RequestWaiter, now: Instant) -> u64 {
         let large_answer_bytes = submission.large_answer_bytes();
         let Submission { priority, request, expires, cost_bytes, .. } = submission;
-        let index = self.free.pop().unwrap_or_else(|| {
-            self.slots.push(Slot::default());
-            u32::try_from(self.slots.len() - 1).expect("links hold far fewer than 2^32 requests")
-        });
-        let slot = &mut self.slots[index as usize];
-        slot.generation = slot.generation.wrapping_add(1);
-        let pending = slot.pending.insert(PendingRequest {
+        let pending = PendingRequest {
             priority,
             round_trip: RoundTrip::of_request(&request, priority, cost_bytes),
             request: Some(request),
@@ -235,49 +223,32 @@ impl PendingTable {
             expires,
             cost_bytes,
             large_answer_bytes,
-        });
-        self.load.add(pending);
-        u64::from(slot.generation) << 32 | u64::from(index)
+        };
+        self.load.add(&pending);
+        self.last_tag += 1;
+        self.requests.insert(self.last_tag, pending);
+        self.last_tag
     }
 
     pub fn get_mut(&mut self, tag: u64) -> Option<&mut PendingRequest> {
-        slot_of(&mut self.slots, tag)?.as_mut()
+        self.requests.get_mut(&tag)
     }
 
     pub fn remove(&mut self, tag: u64) -> Option<PendingRequest> {
-        let pending = slot_of(&mut self.slots, tag)?.take()?;
-        self.load.remove(&pending);
-        self.free.push(tag as u32);
-        Some(pending)
+        self.requests.remove(&tag).inspect(|pending| self.load.remove(pending))
     }
 
     /// Removes all expired requests.
     pub fn take_expired(&mut self, now: Instant) -> Vec<PendingRequest> {
-        self.take_where(|pending| pending.expires <= now)
+        let expired = self.requests.extract_if(|_, pending| pending.expires <= now);
+        expired.map(|(_, pending)| pending).inspect(|it| self.load.remove(it)).collect()
     }
 
     /// Removes all requests.
     pub fn take_all(&mut self) -> Vec<PendingRequest> {
-        self.take_where(|_| true)
+        self.load = Load::default();
+        self.requests.drain().map(|(_, pending)| pending).collect()
     }
-
-    fn take_where(&mut self, wanted: impl Fn(&PendingRequest) -> bool) -> Vec<PendingRequest> {
-        let mut taken = Vec::new();
-        for (index, slot) in self.slots.iter_mut().enumerate() {
-            if let Some(pending) = slot.pending.take_if(|pending| wanted(pending)) {
-                taken.push(pending);
-                self.free.push(u32::try_from(index).expect("an index came out of 32 bits"));
-            }
-        }
-        taken.iter().for_each(|pending| self.load.remove(pending));
-        taken
-    }
-}
-
-/// The lower half of a tag is the index of its slot, the upper half the generation.
-fn slot_of(slots: &mut [Slot], tag: u64) -> Option<&mut Option<PendingRequest>> {
-    let slot = slots.get_mut(tag as u32 as usize)?;
-    (u64::from(slot.generation) == tag >> 32).then_some(&mut slot.pending)
 }
 
 #[cfg(test)]
@@ -307,7 +278,7 @@ mod tests {
         let first = insert(&mut table, now);
         assert!(table.remove(first).is_some() && table.remove(first).is_none());
         let second = insert(&mut table, now);
-        assert_ne!(first, second, "the slot is used again under another tag");
+        assert_ne!(first, second);
         assert!(table.remove(first).is_none() && table.get_mut(second).is_some());
         assert_eq!((table.len(), table.load().queued_bytes), (1, 1));
     }

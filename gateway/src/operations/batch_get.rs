@@ -52,26 +52,13 @@ impl Progress {
     }
 }
 
-/// Reads keys at one version: at the given one, or at one that shows the latest state.
+/// Reads keys at one version: at the given one, or at one that shows the latest state. The caller has reserved
+/// `lent_bytes` for the first round of answers.
 ///
 /// # Errors
 /// The failure of the first group that failed; `TooLarge` if the values do not fit in one answer.
-pub fn batch_get(
-    dispatcher: &Dispatcher,
-    keys: &[Bytes],
-    at: ReadOptions,
-    deadline: Instant,
-    retry_overload: bool,
-) -> impl Future<Output = Result<(Vec<NodeValue>, CallReservation), Failure>> {
-    batch_get_within(dispatcher, keys, at, deadline, retry_overload, 0)
-}
-
-/// Like [`batch_get`], for a caller that has reserved `lent_bytes` for the first round of answers.
-///
-/// # Errors
-/// As [`batch_get`].
 // tidy: long because it is one loop that handles every result of a round.
-pub async fn batch_get_within(
+pub async fn batch_get(
     dispatcher: &Dispatcher,
     keys: &[Bytes],
     mut at: ReadOptions,

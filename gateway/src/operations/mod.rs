@@ -11,7 +11,7 @@ mod reclaim;
 mod time_to_live;
 mod verify_range;
 
-pub use batch_get::{KEY_ANSWER_BYTES, batch_get, batch_get_within};
+pub use batch_get::{KEY_ANSWER_BYTES, batch_get};
 pub use kept_version::read_at_kept_version;
 pub use query::{EXPLAIN_COLUMNS, QueryReader};
 pub use range_read::{PageDeadline, RangeQuery, RangeReader};

@@ -86,9 +86,10 @@ impl EtcdListener {
         let (address, url) = (self.address, self.url);
         tracing::info!(%address, url, store = %settings.etcd_store, "etcd port listens");
         let port = EtcdPort::new(parts, settings, calls, address.ip().is_loopback(), origins);
-        calls.open.spawn(grpc::serve_applications(
+        calls.open.spawn(grpc::serve_port(
             Arc::new(port),
             self.listener,
+            grpc::Port::Http,
             security,
             calls.stop.clone(),
         ));

@@ -43,7 +43,7 @@ use rangedb_proto::v1::replication_source_server::ReplicationSourceServer;
 use rangedb_proto::v1::transactions_server::TransactionsServer;
 use rangedb_proto::v1::{EtcdGateway, FILE_DESCRIPTOR_SET};
 use rangedb_service::calls::{CallLimits, CallMemory};
-use rangedb_service::grpc::{ClientKind, ProcessKind, Security};
+use rangedb_service::grpc::{ProcessKind, Security};
 use rangedb_service::inspection::Inspector;
 use rangedb_service::server::{Host, Ports, PortsError, Running, Tasks};
 use rangedb_service::{Health, MemoryUsage, grpc, http};
@@ -318,8 +318,13 @@ async fn start_server(
     }
     let follower = FeatureLevelSync { levels, address, etcd: served_store };
     background.spawn(|stop| async move { follower.run(&placement, failed, stop).await });
-    let grpc =
-        grpc::serve_applications(services, grpc.into_listener(), security.clone(), stop.clone());
+    let grpc = grpc::serve_port(
+        services,
+        grpc.into_listener(),
+        grpc::Port::Applications,
+        security.clone(),
+        stop.clone(),
+    );
     let grpc = tokio::spawn(grpc);
     let open_http_calls = http_calls.open.clone();
     let rest_routes = rest::router(rest, http_calls, http_address.ip().is_loopback());
@@ -328,7 +333,7 @@ async fn start_server(
     let http_routes =
         http::with_grpc_hint(http_routes.merge(console::file_routes()), grpc_address.port());
     let console = console::url(http_address, security.is_enabled());
-    let (clients, stopped) = (ClientKind::Applications, background.cancel.clone());
+    let (clients, stopped) = (http::ClientKind::Applications, background.cancel.clone());
     let http = http.map(|port| http::serve_clients(port, http_routes, clients, security, stopped));
     tracing::info!(grpc = %grpc_address, http = %http_address, %console, "gateway listens");
     Ok(Server {

@@ -130,7 +130,7 @@ impl Probe {
         };
         let reads = routes.iter().map(|route| self.read(route, deadline));
         select_ok(reads).await?;
-        if !self.auth.closed.is_known() {
+        if self.auth.closed.list_age().is_none() {
             return Err("placement has not reported the running restores yet".to_owned());
         }
         Ok(())

@@ -17,7 +17,7 @@ pub(super) async fn value(
     deadline: Instant,
 ) -> Result<Option<Bytes>, Failure> {
     let at = ReadOptions { version, ..ReadOptions::default() };
-    let (mut values, _memory) = batch_get(dispatcher, &[key], at, deadline, true).await?;
+    let (mut values, _memory) = batch_get(dispatcher, &[key], at, deadline, true, 0).await?;
     Ok(values.pop().filter(|it| it.found).map(|it| it.value))
 }
 

@@ -110,7 +110,7 @@ impl Stores {
         loop {
             match self.try_create(&request, &mut creation, deadline).await {
                 Ok(store) => {
-                    self.auth.closed.stores.wait_for(&request.prefix, true, deadline).await;
+                    self.auth.closed.wait_for_store(&request.prefix, true, deadline).await;
                     return Ok(store);
                 }
                 Err(failure)
@@ -218,7 +218,7 @@ impl Stores {
         // First, so that the call can be repeated while any keys of the store are left.
         self.delete_keys(prefix, deadline).await?;
         registry::remove(&self.placement, prefix.clone(), deadline).await?;
-        self.auth.closed.stores.wait_for(prefix, false, deadline).await;
+        self.auth.closed.wait_for_store(prefix, false, deadline).await;
         // Clients of the etcd API may have written until now.
         sleep(CLOSING_TIME).await;
         if self.is_listed(prefix, deadline).await? {

@@ -146,7 +146,7 @@ impl Conditional {
         keys.sort_unstable();
         keys.dedup();
         let at = ReadOptions { version, ..ReadOptions::default() };
-        let (values, reservation) = batch_get(dispatcher, &keys, at, deadline, false).await?;
+        let (values, reservation) = batch_get(dispatcher, &keys, at, deadline, false, 0).await?;
         Ok((keys.into_iter().zip(values).collect(), reservation))
     }
 

@@ -23,7 +23,8 @@ pub enum IncrementRefusal {
 
 /// Why a request was not executed, or that its outcome is unknown. The service converts it to the wire's `NodeError`,
 /// from which the gateway chooses how to continue.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum RequestError {
     #[error("range {0} has no replica on this node")]
     RangeNotFound(RangeId),
@@ -39,6 +40,7 @@ pub enum RequestError {
     Overloaded(&'static str),
     /// As `Overloaded`, for a limit that all ranges of the node share.
     #[error("{0}")]
+    #[strum(serialize = "overloaded")]
     NodeOverloaded(&'static str),
     /// Nothing was done: a majority of the range's disks is full.
     #[error(
@@ -73,6 +75,7 @@ pub enum RequestError {
     Corrupt(String),
     /// Nothing was done. Other replicas can execute the request.
     #[error("a file of the storage node is damaged ({0}); see `rangedb-cli admin cluster status`")]
+    #[strum(serialize = "corrupt")]
     DamagedFile(String),
     /// Nothing was done.
     #[error("another transaction, {}, has an intent on the key", .lock.start_ts)]
@@ -105,35 +108,8 @@ pub enum RequestError {
 impl RequestError {
     /// The label of this error in metrics.
     #[must_use]
-    pub const fn label(&self) -> &'static str {
-        match self {
-            Self::RangeNotFound(_) => "range_not_found",
-            Self::EpochMismatch { .. } => "epoch_mismatch",
-            Self::NotLeader { .. } => "not_leader",
-            Self::NotReady(_) => "not_ready",
-            Self::Overloaded(_) | Self::NodeOverloaded(_) => "overloaded",
-            Self::StorageFull => "storage_full",
-            Self::NoTimestamp(_) => "no_timestamp",
-            Self::Invalid(_) => "invalid",
-            Self::TooOld { .. } => "too_old",
-            Self::KeyspaceFull => "keyspace_full",
-            Self::ReadOnly(_) => "read_only",
-            Self::Fenced => "fenced",
-            Self::ConditionFailed { .. } => "condition_failed",
-            Self::IncrementRefused(_) => "increment_refused",
-            Self::OutcomeUnknown(_) => "outcome_unknown",
-            Self::Corrupt(_) | Self::DamagedFile(_) => "corrupt",
-            Self::KeyLocked { .. } => "key_locked",
-            Self::WriteConflict { .. } => "write_conflict",
-            Self::Deadlock { .. } => "deadlock",
-            Self::Aborted => "aborted",
-            Self::Committed { .. } => "committed",
-            Self::CommitTooEarly { .. } => "commit_too_early",
-            Self::TransactionTooOld => "transaction_too_old",
-            Self::WritesMismatch => "writes_mismatch",
-            Self::TooManyKeys => "too_many_keys",
-            Self::AnswerTooLarge(_) => "answer_too_large",
-        }
+    pub fn label(&self) -> &'static str {
+        self.into()
     }
 }
 

@@ -18,7 +18,7 @@ pub trait TimestampSource: Send + Sync {
         self.request(false, deadline)
     }
 
-    /// As [`Self::get`], and aligned if that is demanded: see [`TimestampClient::get_aligned`].
+    /// As [`Self::get`], and aligned if that is demanded: see [`TimestampClient::request`].
     fn request(
         &self,
         is_aligned: bool,

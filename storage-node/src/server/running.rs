@@ -65,7 +65,7 @@ pub(super) struct RunningNode {
     parts: SharedParts,
     heartbeat: Option<JoinHandle<Result<(), PlacementLinkError>>>,
     heartbeat_stop: CancellationToken,
-    grpc: Option<JoinHandle<Result<(), tonic::transport::Error>>>,
+    grpc: Option<JoinHandle<()>>,
     grpc_stop: CancellationToken,
     direct: DirectOffer,
 }
@@ -513,8 +513,7 @@ impl RunningNode {
                 Err(error) => format!("the connection to placement stopped: {error}"),
             },
             ended = ended(&mut self.grpc) => match ended {
-                Ok(Err(error)) => format!("the gRPC server stopped: {error}"),
-                Ok(Ok(())) => "the gRPC server stopped by itself".to_owned(),
+                Ok(()) => "the gRPC server stopped by itself".to_owned(),
                 Err(error) => format!("the gRPC server stopped: {error}"),
             },
         };

@@ -56,11 +56,13 @@ impl Admission {
         bytes: usize,
     ) -> (Reservation, Vec<usize>) {
         let is_short = self.is_short();
-        let try_reserve = |bytes| if is_short { None } else { reserve(&self.requests, bytes) };
+        let try_reserve = |bytes: usize| {
+            if is_short { None } else { self.requests.try_reserve_most(bytes as u64) }
+        };
         if let Some(memory) = try_reserve(bytes) {
             return (memory, Vec::new());
         }
-        let (mut memory, mut refused) = (Reservation::none(), Vec::new());
+        let (mut memory, mut refused) = (Reservation::default(), Vec::new());
         for (at, request) in requests.iter().enumerate().filter(|(_, it)| adds_data(it)) {
             match try_reserve(request.encoded_len()) {
                 Some(more) => memory.merge(more),
@@ -89,14 +91,10 @@ impl Admission {
 
     /// Reserves memory for values that were read; `None` if there is none now.
     pub(super) fn reserve_answer(&self, bytes: usize) -> Option<Reservation> {
-        let reservation = reserve(&self.answers, bytes);
+        let reservation = self.answers.try_reserve_most(bytes as u64);
         REFUSED.with_label_values(&["answer"]).inc_by(reservation.is_none().into());
         reservation
     }
-}
-
-fn reserve(budget: &ByteBudget, bytes: usize) -> Option<Reservation> {
-    budget.try_reserve_most(bytes as u64).ok()
 }
 
 /// True for requests that add data.

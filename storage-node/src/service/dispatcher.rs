@@ -8,7 +8,7 @@ use super::metrics::Kind;
 use super::traced::{self, RequestSpan};
 use super::{encode, metrics, steps};
 use crate::execution::latch::Scope;
-use crate::execution::read::{FollowerRead, Get, QueryRead, ReadAt, Reader, Scan};
+use crate::execution::read::{FollowerRead, Get, QueryRead, Reader, Scan};
 use crate::execution::state::ExecutionStates;
 use crate::execution::txn::{TransactionExecutor, TransactionStep};
 use crate::execution::write::{
@@ -306,7 +306,14 @@ impl RequestDispatcher {
                     routed.cache_reads.add(&self.states.keyspaces, &get);
                     routed.gets.push(get);
                 } else {
-                    self.get_at(get, at, message.clone());
+                    let mut cache_reads = CacheReads::default();
+                    cache_reads.add(&self.states.keyspaces, &get);
+                    self.read(tag, kind, message, move |reader| async move {
+                        let results = [(tag, reader.get_at(get, at).await)];
+                        cache_reads.record(&results);
+                        let [(_, values)] = results;
+                        values.map(encode::values)
+                    });
                 }
             }
             DataOperation::Scan { span, options, at } => {
@@ -389,18 +396,6 @@ impl RequestDispatcher {
         let target = resolve_target(&self.replicas, &self.states, range_id, epoch, span)?;
         routed.targets.push((range, target.clone()));
         Ok(target)
-    }
-
-    fn get_at(&self, get: Get, at: ReadAt, message: Message) {
-        let reader = Arc::clone(&self.reader);
-        let mut cache_reads = CacheReads::default();
-        cache_reads.add(&self.states.keyspaces, &get);
-        self.spawn(async move {
-            let tag = get.tag;
-            let results = vec![(tag, reader.get_at(get, at).await)];
-            cache_reads.record(&results);
-            message.answer_all(results, Kind::Get, encode::values);
-        });
     }
 
     /// Executes a read that any replica may answer.

@@ -242,7 +242,8 @@ mod tests {
     async fn a_full_stream_waits_until_requests_complete() {
         let (answers, _stream) = channel();
         answers.wait_for_capacity().await;
-        let begin = |requests, bytes| answers.begin_requests(requests, bytes, Reservation::none());
+        let begin =
+            |requests, bytes| answers.begin_requests(requests, bytes, Reservation::default());
         let (first, second) =
             (begin(STREAM_BYTES_MAX / REQUEST_OVERHEAD_BYTES - 1, 10), begin(1, 10));
         assert!(answers.wait_for_capacity().now_or_never().is_none());

@@ -2,9 +2,11 @@
 
 use prometheus::{Histogram, IntCounter, exponential_buckets};
 use std::sync::LazyLock;
+use strum::{EnumCount, EnumVariantNames, VariantNames as _};
 
-/// The kind of a request. Invariant: in the order of [`LABELS`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The kind of a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, EnumCount, EnumVariantNames)]
+#[strum(serialize_all = "snake_case")]
 pub enum Kind {
     Get,
     Put,
@@ -21,24 +23,9 @@ pub enum Kind {
     Invalid,
 }
 
-const LABELS: [&str; Kind::Invalid as usize + 1] = [
-    "get",
-    "put",
-    "delete",
-    "increment",
-    "delete_range",
-    "scan",
-    "commit_status",
-    "transaction_step",
-    "close_timestamp",
-    "history",
-    "query",
-    "invalid",
-];
-
 impl Kind {
     pub(super) const fn label(self) -> &'static str {
-        LABELS[self as usize]
+        Self::VARIANTS[self as usize]
     }
 }
 
@@ -69,9 +56,9 @@ pub struct KindMetrics {
 }
 
 /// The metrics of all kinds, by their number. The first use exports them at zero; `register` does not.
-pub static KINDS: LazyLock<[KindMetrics; LABELS.len()]> = LazyLock::new(|| {
-    LABELS.map(|label| KindMetrics {
-        done: REQUESTS.with_label_values(&[label, "ok"]),
-        seconds: SECONDS.with_label_values(&[label]),
+pub static KINDS: LazyLock<[KindMetrics; Kind::COUNT]> = LazyLock::new(|| {
+    std::array::from_fn(|kind| KindMetrics {
+        done: REQUESTS.with_label_values(&[Kind::VARIANTS[kind], "ok"]),
+        seconds: SECONDS.with_label_values(&[Kind::VARIANTS[kind]]),
     })
 });

@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt as _, StreamExt as _};
 use rangedb_client::AuthenticatedChannel;
-use rangedb_service::grpc::{self, ApplicationService, Security};
+use rangedb_service::grpc::{self, PortService, Security};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,13 +35,20 @@ pub async fn serve(address: SocketAddr) -> Result<(), Failure> {
         .await
         .map_err(|error| Failure::other(format!("cannot listen on {address}: {error}")))?;
     let port = Arc::new(EchoPort(EchoServer::new(EchoService)));
-    grpc::serve_applications(port, listener, Security::default(), Default::default()).await;
+    grpc::serve_port(
+        port,
+        listener,
+        grpc::Port::Applications,
+        Security::default(),
+        Default::default(),
+    )
+    .await;
     Ok(())
 }
 
 struct EchoPort(EchoServer<EchoService>);
 
-impl ApplicationService for EchoPort {
+impl PortService for EchoPort {
     fn serve(
         self: Arc<Self>,
         request: http::Request<AxumBody>,

@@ -33,12 +33,12 @@ const RETIREMENT_DELAY: Duration =
 
 /// Who connects to a port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Port {
+pub enum Port {
     /// Only processes of the cluster, over gRPC.
     Internal,
     /// Everybody, over gRPC.
     Applications,
-    /// Everybody, over HTTP.
+    /// Everybody, over HTTP/1 or HTTP/2.
     Http,
 }
 

@@ -31,8 +31,7 @@ mod tests;
 mod verifier;
 
 pub use files::CertificateError;
-#[cfg(feature = "server")]
-pub(crate) use handshake::Port;
+pub use handshake::Port;
 pub use identity::{ConnectionInfo, PeerIdentity, ProcessKind, ProcessKinds};
 pub use key_kind::{SUPPORTED_KEYS, unsupported_key_kind};
 pub use stream::Stream;

@@ -12,8 +12,6 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
 use tokio_util::either::Either;
-#[cfg(feature = "server")]
-use tonic::transport::server::Connected;
 
 /// Resolves when a connection must end.
 pub(crate) type EndSignal = Pin<Box<dyn Future<Output = ()> + Send>>;
@@ -50,15 +48,6 @@ impl Stream {
 impl fmt::Debug for Stream {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Stream").field(&self.info).finish()
-    }
-}
-
-#[cfg(feature = "server")]
-impl Connected for Stream {
-    type ConnectInfo = ConnectionInfo;
-
-    fn connect_info(&self) -> ConnectionInfo {
-        self.info.clone()
     }
 }
 

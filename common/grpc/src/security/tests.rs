@@ -1,6 +1,6 @@
 use super::files::{CA, CLIENT, CLIENT_CA, NODE, PUBLIC};
 use super::*;
-use crate::{ClientKind, endpoint, serve_clients, server_builder};
+use crate::{endpoint, serve_port};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, SanType, date_time_ymd};
 use std::fs;
 use tokio::io::AsyncReadExt as _;
@@ -70,24 +70,22 @@ fn reload(security: &Security) {
 struct Server {
     address: String,
     stop: CancellationToken,
-    task: JoinHandle<Result<(), tonic::transport::Error>>,
+    task: JoinHandle<()>,
 }
 
 impl Server {
-    async fn start(clients: ClientKind, security: &Security) -> Self {
+    async fn start(port: Port, security: &Security) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let stop = CancellationToken::new();
         let (security, stopped) = (security.clone(), stop.clone());
-        let task = tokio::spawn(async move {
-            if clients == ClientKind::Servers {
-                let routes = server_builder().add_routes(Routes::default());
-                return serve_clients(routes, listener, clients, security, stopped).await;
-            }
-            crate::serve_applications(crate::testing::no_services(), listener, security, stopped)
-                .await;
-            Ok(())
-        });
+        let task = tokio::spawn(serve_port(
+            Arc::new(Routes::default()),
+            listener,
+            port,
+            security,
+            stopped,
+        ));
         Self { address, stop, task }
     }
 
@@ -106,7 +104,7 @@ impl Server {
 
     async fn stop(self) {
         self.stop.cancel();
-        self.task.await.unwrap().unwrap();
+        self.task.await.unwrap();
     }
 }
 
@@ -121,12 +119,12 @@ async fn internal_ports_accept_only_processes_of_the_cluster() {
     let (processes, clients, unknown) = (Authority::new(), Authority::new(), Authority::new());
     let folder = processes.certify(NODE, GATEWAY, &processes, &clients);
     let own = Security::of_process(folder.path()).unwrap();
-    let internal = Server::start(ClientKind::Servers, &own).await;
+    let internal = Server::start(Port::Internal, &own).await;
     // It never begins its handshake.
     let _stalled = TcpStream::connect(&internal.address).await.unwrap();
     assert!(internal.serves(&own).await);
     assert!(!internal.serves(&Security::default()).await);
-    let public = Server::start(ClientKind::Applications, &own).await;
+    let public = Server::start(Port::Applications, &own).await;
     for (authority, uri, is_client) in [
         (&clients, "rangedb://c1/client/ann", true),
         (&clients, GATEWAY, false),
@@ -149,7 +147,7 @@ async fn an_authority_is_replaced_during_calls() {
     let folder = old.certify(NODE, GATEWAY, &old, &old);
     let security = Security::of_process(folder.path()).unwrap();
     let reload = || reload(&security);
-    let server = Server::start(ClientKind::Servers, &security).await;
+    let server = Server::start(Port::Internal, &security).await;
     let channel = server.channel(&security);
     assert!(call(channel.clone()).await);
     let before = security.0.as_ref().unwrap().loaded();
@@ -211,7 +209,7 @@ async fn servers_must_be_of_the_expected_kind() {
     let folder = authority.certify(NODE, GATEWAY, &authority, &authority);
     let own = Security::of_process(folder.path()).unwrap();
     let anonymous = Security::of_client(folder.path()).unwrap();
-    let server = Server::start(ClientKind::Applications, &own).await;
+    let server = Server::start(Port::Applications, &own).await;
     for client in [&own, &anonymous] {
         assert!(!call(server.channel_to(client, ProcessKind::Placement.into())).await);
         assert!(!call(server.channel_to(client, ProcessKind::StorageNode.into())).await);
@@ -287,7 +285,7 @@ async fn clients_leave_a_server_whose_authority_was_removed() {
     let (old, new) = (Authority::new(), Authority::new());
     let folder = old.certify(NODE, GATEWAY, &old, &old);
     let own = Security::of_process(folder.path()).unwrap();
-    let server = Server::start(ClientKind::Applications, &own).await;
+    let server = Server::start(Port::Applications, &own).await;
     let trusting = tempfile::tempdir().unwrap();
     fs::write(trusting.path().join(CA), &old.pem).unwrap();
     let client = Security::of_client(trusting.path()).unwrap();

@@ -93,19 +93,8 @@ impl TimestampClient {
         self.request(false, deadline)
     }
 
-    /// As [`Self::get`], but a multiple of [`rangedb_types::timestamp::ALIGNMENT`]. The oracle has 64 of them in a
-    /// millisecond.
-    ///
-    /// # Errors
-    /// As [`Self::get`].
-    pub fn get_aligned(
-        &self,
-        deadline: Instant,
-    ) -> impl Future<Output = Result<Timestamp, PlacementError>> + Send {
-        self.request(true, deadline)
-    }
-
-    /// [`Self::get`] or [`Self::get_aligned`].
+    /// As [`Self::get`]. With `is_aligned` the timestamp is a multiple of [`rangedb_types::timestamp::ALIGNMENT`], of
+    /// which the oracle has 64 in a millisecond.
     ///
     /// # Errors
     /// As [`Self::get`].

@@ -1,7 +1,7 @@
 //! The memory budget of a server's calls, and the reservations of single calls.
 
 use super::CALL_BYTES;
-use super::transfers::Transfers;
+use super::response_body::UnsentResponses;
 use crate::memory::{ByteBudget, MemoryLimit, MemoryUsage, Reservation};
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,7 +35,7 @@ struct Shared {
     usage: MemoryUsage,
     /// Each caller holds a clone while it waits for memory.
     waiting: Arc<()>,
-    transfers: Transfers,
+    unsent: UnsentResponses,
 }
 
 /// Memory reserved for one call or one response.
@@ -109,8 +109,8 @@ impl CallMemory {
         let budget = |share| ByteBudget::new(limit.percent(share));
         let [small, large, administrators] =
             [SMALL_SHARE, LARGE_SHARE, ADMINISTRATORS_SHARE].map(budget);
-        let (waiting, transfers) = (Arc::new(()), Transfers::default());
-        let budgets = Shared { limit, small, large, administrators, usage, waiting, transfers };
+        let (waiting, unsent) = (Arc::new(()), UnsentResponses::default());
+        let budgets = Shared { limit, small, large, administrators, usage, waiting, unsent };
         Self(Arc::new(budgets))
     }
 
@@ -135,8 +135,8 @@ impl CallMemory {
         self.0.limit
     }
 
-    pub(super) fn transfers(&self) -> &Transfers {
-        &self.0.transfers
+    pub(super) fn unsent(&self) -> &UnsentResponses {
+        &self.0.unsent
     }
 
     /// True if callers are waiting for memory.
@@ -168,7 +168,7 @@ impl CallMemory {
         is_administrative: bool,
     ) -> Result<CallReservation, CallMemoryExhausted> {
         if is_administrative
-            && let Ok(administrators) = self.0.administrators.try_reserve(SMALL_BYTES_MAX)
+            && let Some(administrators) = self.0.administrators.try_reserve(SMALL_BYTES_MAX)
         {
             return Ok(CallReservation { administrators, ..CallReservation::default() });
         }
@@ -194,7 +194,7 @@ impl CallMemory {
             return Err(self.exhausted(bytes));
         }
         let reserved = self.budget_for(bytes).try_reserve(missing);
-        reservation.part_for(bytes).merge(reserved.map_err(|_| self.exhausted(bytes))?);
+        reservation.part_for(bytes).merge(reserved.ok_or_else(|| self.exhausted(bytes))?);
         Ok(())
     }
 

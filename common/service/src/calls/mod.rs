@@ -16,7 +16,6 @@ mod memory;
 mod metrics;
 mod request_body;
 mod response_body;
-mod transfers;
 
 pub use layer::{ADMINISTRATION, CallLimits, LimitedCall, Protocol, limit};
 pub use memory::{
@@ -28,6 +27,8 @@ pub use response_body::ResponseReservation;
 /// Memory that every call may use without a further reservation: its task, buffers, a small request and a small
 /// response.
 pub const CALL_BYTES: u64 = 16 << 10;
+/// Interval between two checks whether a client has stalled.
+const STALL_CHECK_INTERVAL: std::time::Duration = std::time::Duration::from_millis(200);
 
 #[cfg(test)]
 mod tests;

@@ -4,22 +4,19 @@
 //! for an HTTP body of unknown length, step by step as it arrives.
 //! Must not know: what a message contains.
 
-use super::CALL_BYTES;
 use super::layer::{CallLimits, Protocol};
 use super::memory::{CallMemoryExhausted, CallReservation, RESERVATION_TIMEOUT};
-use super::transfers::{Registered, Transfer};
+use super::{CALL_BYTES, STALL_CHECK_INTERVAL, metrics};
 use axum::Error;
 use axum::body::{Body, Bytes, HttpBody};
-use futures::future::BoxFuture;
-use futures::task::AtomicWaker;
+use futures::future::{BoxFuture, FutureExt as _};
 use http_body::{Frame, SizeHint};
 use parking_lot::Mutex;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep, sleep_until};
 
 /// Maximum pause of a client within a message.
 const PAUSE_MAX: Duration = Duration::from_secs(20);
@@ -156,35 +153,15 @@ impl Framing {
     }
 }
 
-/// The client owes the rest of its request.
-#[derive(Clone, Copy, Debug)]
-struct IncompleteRequest {
-    since: Instant,
-    /// Deadline of the message while other calls wait for memory.
-    message_due: Option<Instant>,
-}
-
-#[derive(Debug, Default)]
-struct RequestTransfer {
-    awaited: Mutex<Option<IncompleteRequest>>,
-    ended: AtomicBool,
-    waker: AtomicWaker,
-}
-
-impl Transfer for RequestTransfer {
-    fn ends_at(&self, is_short: bool) -> Option<Instant> {
-        let IncompleteRequest { since, message_due } = (*self.awaited.lock())?;
-        if !is_short {
-            return Some(since + PAUSE_MAX);
-        }
-        let end = since + PAUSE_MAX_IF_SHORT;
-        Some(message_due.map_or(end, |due| due.min(end)))
+/// Resolves when a pause of the client that begins now has lasted too long. `message_due` is as in [`RequestBody`].
+async fn stall(limits: CallLimits, message_due: Option<Instant>) {
+    let since = Instant::now();
+    let end_if_short = since + PAUSE_MAX_IF_SHORT;
+    sleep_until(message_due.map_or(end_if_short, |due| due.min(end_if_short))).await;
+    while !limits.memory.is_short() && since.elapsed() < PAUSE_MAX {
+        sleep(STALL_CHECK_INTERVAL).await;
     }
-
-    fn end(&self) {
-        self.ended.store(true, Ordering::Release);
-        self.waker.wake();
-    }
+    metrics::TRANSFERS_ENDED.with_label_values(&[limits.server]).inc();
 }
 
 /// The body of a request.
@@ -195,11 +172,12 @@ pub(super) struct RequestBody {
     framing: Framing,
     /// The client may pause before the first message and between messages.
     is_stream: bool,
-    /// As in [`IncompleteRequest`].
+    /// Deadline of the message while other calls wait for memory.
     message_due: Option<Instant>,
     /// Yields a frame when its memory is reserved.
     waiting: Option<BoxFuture<'static, Result<Frame<Bytes>, CallMemoryExhausted>>>,
-    registered: Option<Registered<RequestTransfer>>,
+    /// Present while the client owes the rest of its request, and sends nothing.
+    pause: Option<BoxFuture<'static, ()>>,
 }
 
 impl RequestBody {
@@ -215,8 +193,8 @@ impl RequestBody {
             Protocol::Grpc { message_bytes_max } => Framing::new(message_bytes_max),
             Protocol::Http => length().map_or_else(Framing::of_steps, Framing::of_body),
         };
-        let (message_due, waiting, registered) = (None, None, None);
-        Self { body, reservation, limits, framing, is_stream, message_due, waiting, registered }
+        let (message_due, waiting, pause) = (None, None, None);
+        Self { body, reservation, limits, framing, is_stream, message_due, waiting, pause }
     }
 
     /// Sets the deadline for the rest of a message that has its reservation.
@@ -235,22 +213,15 @@ impl RequestBody {
         }));
     }
 
-    /// Ready if the transfer was cancelled because the client stalled.
+    /// Ready if the client has stalled.
     fn poll_stalled(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         // Other calls wait for the end of their request, also after a complete message.
         if !self.framing.is_inside() && self.is_stream {
             return Poll::Pending;
         }
-        let register = || self.limits.memory.transfers().register(RequestTransfer::default());
-        let transfer = &self.registered.get_or_insert_with(register).transfer;
-        transfer.waker.register(cx.waker());
-        if transfer.ended.load(Ordering::Acquire) {
-            return Poll::Ready(());
-        }
         let message_due = self.message_due.filter(|_| self.framing.is_inside());
-        let incomplete = || IncompleteRequest { since: Instant::now(), message_due };
-        transfer.awaited.lock().get_or_insert_with(incomplete);
-        Poll::Pending
+        let begin = || stall(self.limits.clone(), message_due).boxed();
+        self.pause.get_or_insert_with(begin).poll_unpin(cx)
     }
 }
 
@@ -275,15 +246,14 @@ impl HttpBody for RequestBody {
                 Poll::Ready(Some(Ok(frame))) => frame,
                 Poll::Pending => {
                     ready!(this.poll_stalled(cx));
+                    this.pause = None;
                     // The message is incomplete, so the call had no effect. Report it like an exhausted memory limit.
                     let exhausted = this.limits.memory.exhausted(this.reservation.used());
                     return Poll::Ready(Some(Err(Error::new((this.limits.refusal)(&exhausted)))));
                 }
                 ended => return ended,
             };
-            if let Some(registered) = &this.registered {
-                *registered.transfer.awaited.lock() = None;
-            }
+            this.pause = None;
             let Some(data) = frame.data_ref() else { return Poll::Ready(Some(Ok(frame))) };
             let messages = this.framing.messages;
             let begun = this.framing.read(data);

@@ -3,20 +3,20 @@
 //! HTTP/2 receives only a small part at a time. The rest stays here, where it can be dropped if the client stops
 //! reading.
 //!
-//! Owns: the reservation for the unsent rest. Must not know: what a response contains.
+//! Owns: the reservation for the unsent rest, and when it is dropped. Must not know: what a response contains.
 
 use super::memory::CallReservation;
-use super::transfers::{Registered, Transfer};
-use super::{CallMemory, SMALL_BYTES_MAX};
+use super::{CallMemory, SMALL_BYTES_MAX, STALL_CHECK_INTERVAL, metrics};
 use axum::Error;
 use axum::body::{Body, Bytes, HttpBody};
 use http_body::Frame;
 use parking_lot::Mutex;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 /// Bytes passed to HTTP/2 at a time.
@@ -60,8 +60,8 @@ impl ResponseReservation {
 }
 
 /// The unsent rest of a large response or of a message stream.
-struct UnsentResponse {
-    /// `None` after the transfer was cancelled.
+pub(super) struct UnsentResponse {
+    /// `None` after the response was cancelled.
     body: Option<Body>,
     /// The unsent rest of the last data frame.
     data: Bytes,
@@ -72,20 +72,39 @@ struct UnsentResponse {
     given_at: Option<Instant>,
 }
 
-impl Transfer for Mutex<UnsentResponse> {
-    fn ends_at(&self, is_short: bool) -> Option<Instant> {
-        let pause = if is_short { PAUSE_MAX_IF_SHORT } else { PAUSE_MAX };
-        // If the lock is held, the transfer is making progress.
-        Some(self.try_lock()?.given_at? + pause)
+/// The responses that hold much memory or are streams, and those that have ended since the last check.
+pub(super) type UnsentResponses = Mutex<Vec<Weak<Mutex<UnsentResponse>>>>;
+
+impl CallMemory {
+    /// Cancels responses that their clients do not read, and updates the server's metrics, until `stop`.
+    pub async fn watch(self, server: &'static str, stop: CancellationToken) {
+        loop {
+            let ended = self.end_stalled(Instant::now());
+            if ended > 0 {
+                metrics::TRANSFERS_ENDED.with_label_values(&[server]).inc_by(ended as u64);
+                tracing::info!(ended, "cancelled calls whose clients stopped receiving");
+            }
+            metrics::update(server, &self);
+            let Some(()) = stop.run_until_cancelled(sleep(STALL_CHECK_INTERVAL)).await else {
+                return;
+            };
+        }
     }
 
-    fn end(&self) {
-        let mut unsent = self.lock();
-        let dropped = (unsent.body.take(), std::mem::take(&mut unsent.data));
-        let reservation = (std::mem::take(&mut unsent.reservation), unsent.next.take());
-        drop(unsent);
-        drop(dropped);
-        drop(reservation);
+    /// Returns the number of cancelled responses.
+    fn end_stalled(&self, now: Instant) -> usize {
+        let mut open = Vec::new();
+        self.unsent().lock().retain(|it| it.upgrade().map(|it| open.push(it)).is_some());
+        let pause = if self.is_short() { PAUSE_MAX_IF_SHORT } else { PAUSE_MAX };
+        let end = |unsent: &Mutex<UnsentResponse>| {
+            // If the lock is held, the response is making progress.
+            let mut unsent = unsent.try_lock()?;
+            unsent.given_at.take_if(|at| *at + pause <= now)?;
+            // Dropped without the lock, and the data before its reservation.
+            let dropped = (unsent.body.take(), std::mem::take(&mut unsent.data));
+            Some((dropped, std::mem::take(&mut unsent.reservation), unsent.next.take()))
+        };
+        open.iter().filter_map(|unsent| end(unsent)).count()
     }
 }
 
@@ -117,7 +136,7 @@ impl UnsentResponse {
 pub(super) struct ResponseBody<H> {
     /// With the first large frame, or at once for a stream, `body` and `next` move to `unsent`.
     body: Body,
-    unsent: Option<Registered<Mutex<UnsentResponse>>>,
+    unsent: Option<Arc<Mutex<UnsentResponse>>>,
     memory: CallMemory,
     next: Option<ResponseReservation>,
     /// What the call holds until it ends, such as the reservation for its request.
@@ -139,13 +158,15 @@ impl<H> ResponseBody<H> {
         response
     }
 
-    /// Registers the response as a transfer that can be cancelled. `data` is the frame already read from its body.
+    /// Registers the response, so that it can be cancelled. `data` is the frame already read from its body.
     fn track(&mut self, data: Bytes) -> &Mutex<UnsentResponse> {
         let body = Some(std::mem::take(&mut self.body));
         let next = self.next.take().unwrap_or_default();
         let reservation = if data.is_empty() { CallReservation::default() } else { next.take() };
         let unsent = UnsentResponse { body, data, reservation, next, given_at: None };
-        &self.unsent.insert(self.memory.transfers().register(Mutex::new(unsent))).transfer
+        let unsent = self.unsent.insert(Arc::new(Mutex::new(unsent)));
+        self.memory.unsent().lock().push(Arc::downgrade(unsent));
+        unsent
     }
 }
 
@@ -158,7 +179,7 @@ impl<H: Unpin> HttpBody for ResponseBody<H> {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Error>>> {
         if let Some(unsent) = &self.unsent {
-            return unsent.transfer.lock().poll_frame(cx);
+            return unsent.lock().poll_frame(cx);
         }
         match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
             Some(Ok(frame)) if frame.data_ref().is_some_and(|data| data.len() > PART_BYTES) => {
@@ -170,7 +191,28 @@ impl<H: Unpin> HttpBody for ResponseBody<H> {
 
     fn is_end_stream(&self) -> bool {
         let Some(unsent) = &self.unsent else { return self.body.is_end_stream() };
-        let unsent = unsent.transfer.lock();
+        let unsent = unsent.lock();
         unsent.data.is_empty() && unsent.body.as_ref().is_some_and(HttpBody::is_end_stream)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::memory::{MemoryLimit, MemoryUsage};
+    use futures::FutureExt as _;
+
+    #[tokio::test]
+    async fn a_cancelled_response_is_counted_once_and_an_ended_one_is_forgotten() {
+        let limit = MemoryLimit::resolve(Some(crate::Bytes(1 << 30)), 1).unwrap();
+        let memory = CallMemory::new(limit, MemoryUsage::new(limit));
+        let large = Body::from(vec![0; 2 * PART_BYTES]);
+        let mut body = ResponseBody::new(large, None, memory.clone(), ());
+        let first = std::future::poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).now_or_never();
+        assert!(first.flatten().is_some_and(|frame| frame.is_ok()));
+        let (now, late) = (Instant::now(), Instant::now() + PAUSE_MAX);
+        assert_eq!([now, late, late].map(|at| memory.end_stalled(at)), [0, 1, 0]);
+        drop(body);
+        assert_eq!((memory.end_stalled(late), memory.unsent().lock().len()), (0, 0));
     }
 }

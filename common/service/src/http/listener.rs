@@ -4,7 +4,7 @@
 //! of the oldest one, so that health and metrics stay available.
 
 use crate::grpc::connections::{ConnectionLimiter, ConnectionSlot, Evictable};
-use crate::grpc::{ACCEPT_RETRY_INTERVAL, ClientKind, is_connection_error};
+use crate::grpc::{ACCEPT_RETRY_INTERVAL, is_connection_error};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
@@ -12,6 +12,15 @@ use tokio_util::sync::CancellationToken;
 const CONNECTIONS_MAX: usize = 64;
 /// The percentage of the process's open files for the connections of applications.
 const APPLICATIONS_PERCENT: usize = 20;
+
+/// The kind of clients that a server has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClientKind {
+    /// Any number of clients in any language, which may misbehave.
+    Applications,
+    /// The other processes of the cluster, and administration tools.
+    Servers,
+}
 
 /// A listener that closes its oldest connection when the limit is reached.
 pub struct BoundedListener {

@@ -13,6 +13,7 @@ mod serve;
 
 pub use health::Health;
 pub use lingering::{LINGER_PAUSE_MAX, LINGER_TIMEOUT};
+pub use listener::ClientKind;
 pub use misdirected_grpc::with_grpc_hint;
 pub use readiness::{Readiness, ReadinessChange};
 pub use serve::{DRAIN_TIMEOUT, serve, serve_clients};

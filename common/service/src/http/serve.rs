@@ -4,11 +4,11 @@
 //! routes.
 
 use super::lingering::Lingering;
-use super::listener::BoundedListener;
+use super::listener::{BoundedListener, ClientKind};
 use super::log::LogAccess;
 use crate::grpc::connections::ConnectionSlot;
 use crate::grpc::{
-    ClientKind, Connection, ConnectionInfo, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, Security, Stream,
+    Connection, ConnectionInfo, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, Security, Stream,
 };
 use axum::Router;
 use axum::http::Request;

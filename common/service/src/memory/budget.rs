@@ -14,16 +14,7 @@ pub struct ByteBudget {
     bytes_max: u64,
 }
 
-/// The budget has too few free bytes. The request had no effect.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{wanted_bytes} bytes of memory are needed, {free_bytes} of {bytes_max} are free")]
-pub struct Exhausted {
-    pub wanted_bytes: u64,
-    pub free_bytes: u64,
-    pub bytes_max: u64,
-}
-
-/// Reserved bytes. Dropping it returns them to the budget.
+/// Reserved bytes, by default none. Dropping it returns them to the budget.
 #[derive(Debug, Default)]
 pub struct Reservation {
     pages: Option<OwnedSemaphorePermit>,
@@ -53,26 +44,16 @@ impl ByteBudget {
         self.bytes_max.saturating_sub(self.free_bytes())
     }
 
-    /// Reserves without waiting.
-    ///
-    /// # Errors
-    /// Too few bytes are free now.
-    pub fn try_reserve(&self, bytes: u64) -> Result<Reservation, Exhausted> {
-        let refused = || Exhausted {
-            wanted_bytes: bytes,
-            free_bytes: self.free_bytes(),
-            bytes_max: self.bytes_max,
-        };
-        let pages = pages(bytes).ok_or_else(refused)?;
-        let permit = Arc::clone(&self.pages).try_acquire_many_owned(pages);
-        permit.map(|pages| Reservation { pages: Some(pages) }).map_err(|_| refused())
+    /// Reserves without waiting; `None` if too few bytes are free now.
+    #[must_use]
+    pub fn try_reserve(&self, bytes: u64) -> Option<Reservation> {
+        let permit = Arc::clone(&self.pages).try_acquire_many_owned(pages(bytes)?).ok()?;
+        Some(Reservation { pages: Some(permit) })
     }
 
     /// Like [`Self::try_reserve`], but a request that exceeds the budget reserves all of it.
-    ///
-    /// # Errors
-    /// Too few bytes are free now.
-    pub fn try_reserve_most(&self, bytes: u64) -> Result<Reservation, Exhausted> {
+    #[must_use]
+    pub fn try_reserve_most(&self, bytes: u64) -> Option<Reservation> {
         self.try_reserve(bytes.min(self.bytes_max))
     }
 
@@ -90,12 +71,6 @@ fn pages(bytes: u64) -> Option<u32> {
 }
 
 impl Reservation {
-    /// An empty reservation.
-    #[must_use]
-    pub const fn none() -> Self {
-        Self { pages: None }
-    }
-
     /// The reserved bytes.
     #[must_use]
     pub fn bytes(&self) -> u64 {
@@ -110,10 +85,10 @@ impl Reservation {
     /// Splits off what exceeds `bytes`.
     #[must_use]
     pub fn split_surplus(&mut self, bytes: u64) -> Self {
-        let Some(held) = &mut self.pages else { return Self::none() };
+        let Some(held) = &mut self.pages else { return Self::default() };
         let keep = usize::try_from(bytes.div_ceil(PAGE_BYTES)).unwrap_or(usize::MAX);
         match held.num_permits().checked_sub(keep) {
-            None | Some(0) => Self::none(),
+            None | Some(0) => Self::default(),
             Some(surplus) => Self { pages: held.split(surplus) },
         }
     }
@@ -136,8 +111,7 @@ mod tests {
     async fn dropped_reservations_are_free_again() {
         let budget = ByteBudget::new(10 << 10);
         let mut first = budget.try_reserve(6 << 10).unwrap();
-        let refused = budget.try_reserve(5 << 10).unwrap_err();
-        assert_eq!((refused.free_bytes, refused.bytes_max), (4 << 10, 10 << 10));
+        assert!(budget.try_reserve(5 << 10).is_none() && budget.free_bytes() == 4 << 10);
         first.shrink_to(5 << 10);
         let second = budget.try_reserve((4 << 10) + 1).unwrap();
         assert_eq!(budget.free_bytes(), 0);
@@ -146,7 +120,7 @@ mod tests {
         assert_eq!(budget.used_bytes(), 0);
         drop(budget.reserve(1 << 40).await);
         let all = budget.try_reserve_most(1 << 40).unwrap();
-        assert!(budget.try_reserve_most(1).is_err());
+        assert!(budget.try_reserve_most(1).is_none());
         drop(all);
         assert_eq!(budget.free_bytes(), 10 << 10);
     }
@@ -160,7 +134,7 @@ mod tests {
             async move { drop(budget.reserve(4 << 10).await) }
         });
         tokio::task::yield_now().await;
-        assert!(budget.try_reserve(1).is_err());
+        assert!(budget.try_reserve(1).is_none());
         drop(held);
         large.await.unwrap();
         assert_eq!(budget.free_bytes(), 4 << 10);

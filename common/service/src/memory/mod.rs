@@ -8,6 +8,6 @@ mod budget;
 mod limit;
 mod usage;
 
-pub use budget::{ByteBudget, Exhausted, Reservation};
+pub use budget::{ByteBudget, Reservation};
 pub use limit::{MemoryLimit, TooSmall, available};
 pub use usage::MemoryUsage;

@@ -1,12 +1,13 @@
 //! Owns: the two ports of a server, and whether they use TLS. Must not know: the services.
 
 use super::SharedPort;
-use crate::grpc::{self, ClientKind, ProcessKind, Security};
+use crate::grpc::{self, Port, ProcessKind, Security};
 use crate::net::{BindError, bind_for};
 use crate::security::{self, SecurityError, restrict_callers};
 use futures::future::{BoxFuture, FutureExt as _};
 use std::net::SocketAddr;
 use std::path::Path;
+use std::sync::Arc;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
@@ -77,14 +78,13 @@ impl GrpcPort {
         services: Routes,
         security: Security,
         stop: CancellationToken,
-    ) -> BoxFuture<'static, Result<(), tonic::transport::Error>> {
-        let services = restrict_callers(services, &security);
+    ) -> BoxFuture<'static, ()> {
+        let services = Arc::new(restrict_callers(services, &security).prepare());
         match self {
             Self::Own(listener) => {
-                let server = grpc::server_builder().add_routes(services);
-                grpc::serve_clients(server, listener, ClientKind::Servers, security, stop).boxed()
+                grpc::serve_port(services, listener, Port::Internal, security, stop)
             }
-            Self::Shared(port) => port.attach(kind, services, stop).map(Ok).boxed(),
+            Self::Shared(port) => port.attach(kind, services, stop).boxed(),
         }
     }
 }

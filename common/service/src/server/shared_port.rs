@@ -4,17 +4,14 @@
 //! to its calls; a call for a server that has not started yet, or has stopped, fails with UNAVAILABLE; a member attaches
 //! before the node and detaches after it.
 
-use crate::grpc::{self, ClientKind, ProcessKind, Security};
-use axum::Router;
-use axum::body::Body;
-use axum::extract::{Request, State};
+use crate::grpc::{PortService, ProcessKind};
+use axum::extract::Request;
 use axum::response::Response;
+use futures::future::BoxFuture;
 use parking_lot::RwLock;
 use std::sync::Arc;
-use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
-use tonic::codegen::Service as _;
 use tonic::service::Routes;
 
 /// Names the kind of the server that a call is for, if both kinds have its service. The default is the member.
@@ -33,57 +30,45 @@ pub struct SharedPort(Arc<RwLock<Attached>>);
 
 #[derive(Default)]
 struct Attached {
-    member: Option<Router>,
-    node: Option<Router>,
+    member: Option<Arc<Routes>>,
+    node: Option<Arc<Routes>>,
 }
 
 impl SharedPort {
-    /// Accepts connections until `stop` is cancelled, then waits for open calls. The caller must limit this wait.
-    ///
-    /// # Errors
-    /// The server failed.
-    pub async fn serve(
-        self,
-        listener: TcpListener,
-        security: Security,
-        stop: CancellationToken,
-    ) -> Result<(), tonic::transport::Error> {
-        let routes: Router = Router::new().fallback(forward).with_state(self);
-        let server = grpc::server_builder().add_routes(routes.into());
-        grpc::serve_clients(server, listener, ClientKind::Servers, security, stop).await
-    }
-
     /// Passes calls to these services from now on. The future removes them when `stop` is cancelled.
     pub(super) fn attach(
         self,
         kind: ProcessKind,
-        services: Routes,
+        services: Arc<Routes>,
         stop: CancellationToken,
     ) -> impl Future<Output = ()> + Send + 'static {
-        self.set(kind, Some(services.prepare().into_axum_router()));
+        self.set(kind, Some(services));
         async move {
             stop.cancelled().await;
             self.set(kind, None);
         }
     }
 
-    fn set(&self, kind: ProcessKind, services: Option<Router>) {
+    fn set(&self, kind: ProcessKind, services: Option<Arc<Routes>>) {
         let mut attached = self.0.write();
         match kind {
             ProcessKind::Placement => attached.member = services,
             ProcessKind::StorageNode | ProcessKind::Gateway => attached.node = services,
         }
     }
+}
 
+impl PortService for SharedPort {
     /// Without a member, the node gets every call, like a node with a port of its own.
-    fn services_for(&self, request: &Request) -> Option<Router> {
+    fn serve(self: Arc<Self>, request: Request) -> BoxFuture<'static, Response> {
         let attached = self.0.read();
-        attached
-            .member
-            .as_ref()
-            .filter(|_| !is_for_node(request))
-            .or(attached.node.as_ref())
-            .cloned()
+        let member = attached.member.as_ref().filter(|_| !is_for_node(&request));
+        let Some(services) = member.or(attached.node.as_ref()) else {
+            return Box::pin(async {
+                Status::unavailable("the process is starting or stopping").into_http()
+            });
+        };
+        Arc::clone(services).serve(request)
     }
 }
 
@@ -94,23 +79,17 @@ fn is_for_node(request: &Request) -> bool {
         || headers.get(CALLEE_METADATA).is_some_and(|kind| kind == ProcessKind::StorageNode.name())
 }
 
-async fn forward(State(port): State<SharedPort>, request: Request) -> Response {
-    let Some(mut services) = port.services_for(&request) else {
-        return Status::unavailable("the process is starting or stopping").into_http::<Body>();
-    };
-    // A router is always ready.
-    services.call(request).await.unwrap_or_else(|never| match never {})
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use axum::Router;
+    use axum::body::Body;
 
     /// The server that answers, or the gRPC status of the port itself.
     async fn callee(port: &SharedPort, service: &str, header: (&str, &str)) -> String {
         let request = Request::builder().uri(format!("/rangedb.internal.v1.{service}/Method"));
         let request = request.header(header.0, header.1).body(Body::empty()).unwrap();
-        let response = forward(State(port.clone()), request).await;
+        let response = Arc::new(port.clone()).serve(request).await;
         let headers = response.headers();
         headers.get("server").or(headers.get("grpc-status")).unwrap().to_str().unwrap().to_owned()
     }
@@ -122,7 +101,7 @@ mod tests {
         let attach = |kind: ProcessKind| {
             let services: Router =
                 Router::new().fallback(move || async move { [("server", kind.name())] });
-            port.clone().attach(kind, services.into(), stop.clone())
+            port.clone().attach(kind, Arc::new(services.into()), stop.clone())
         };
         assert_eq!(callee(&port, "Placement", plain).await, UNAVAILABLE);
         let member = attach(ProcessKind::Placement);

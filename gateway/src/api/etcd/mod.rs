@@ -29,7 +29,7 @@ use rangedb_etcd::port::{Chunks, ROUTES, Schema};
 use rangedb_etcd::{Error, Store};
 use rangedb_service::Health;
 use rangedb_service::calls::{CallMemory, Protocol};
-use rangedb_service::grpc::ApplicationService;
+use rangedb_service::grpc::PortService;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -101,11 +101,7 @@ impl EtcdPort {
     }
 }
 
-impl ApplicationService for EtcdPort {
-    fn has_http1(&self) -> bool {
-        true
-    }
-
+impl PortService for EtcdPort {
     fn serve(self: Arc<Self>, mut request: Request) -> BoxFuture<'static, Response> {
         let content = request.headers().get(header::CONTENT_TYPE).map(HeaderValue::as_bytes);
         // A page in a browser can name any content type, but uses HTTP/2 only with a certificate for its own host.

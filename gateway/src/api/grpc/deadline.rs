@@ -3,9 +3,9 @@
 //! Owns: the maximum timeouts. Must not know: what is called. A longer timeout is reduced to the maximum.
 
 use crate::errors::Failure;
+use rangedb_service::grpc::parse_timeout;
 use std::time::Duration;
 use tokio::time::Instant;
-use tonic::codegen::http::HeaderMap;
 use tonic::metadata::MetadataMap;
 
 /// Maximum timeout of a call, equal to that of a transaction. The header itself allows years.
@@ -42,7 +42,7 @@ fn within(metadata: &MetadataMap, default: Duration, max: Duration) -> Result<In
     let timeout = header
         .to_str()
         .ok()
-        .and_then(parse)
+        .and_then(parse_timeout)
         .ok_or_else(|| Failure::invalid("grpc-timeout", "the grpc-timeout header is malformed"))?
         .min(max);
     Ok(Instant::now() + (timeout - (timeout / 10).min(ANSWER_MARGIN_MAX)))
@@ -54,43 +54,9 @@ pub fn is_given(metadata: &MetadataMap) -> bool {
     metadata.contains_key("grpc-timeout")
 }
 
-/// The timeout that the client has given, if it is well-formed.
-#[must_use]
-pub fn timeout_of(headers: &HeaderMap) -> Option<Duration> {
-    parse(headers.get("grpc-timeout")?.to_str().ok()?)
-}
-
-/// Parses the header: at most eight digits and a unit (gRPC over HTTP/2, "Timeout").
-fn parse(text: &str) -> Option<Duration> {
-    let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
-    if digits.is_empty() || digits.len() > 8 || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
-        return None;
-    }
-    let count: u64 = digits.parse().ok()?;
-    Some(match unit {
-        "H" => Duration::from_secs(count * 3600),
-        "M" => Duration::from_secs(count * 60),
-        "S" => Duration::from_secs(count),
-        "m" => Duration::from_millis(count),
-        "u" => Duration::from_micros(count),
-        "n" => Duration::from_nanos(count),
-        _ => return None,
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_header_is_read_as_grpc_defines_it() {
-        assert_eq!(parse("250m"), Some(Duration::from_millis(250)));
-        assert_eq!(parse("3S"), Some(Duration::from_secs(3)));
-        assert_eq!(parse("1H"), Some(Duration::from_secs(3600)));
-        for bad in ["", "S", "-1S", "123456789S", "5x", "5", "ü"] {
-            assert_eq!(parse(bad), None, "{bad}");
-        }
-    }
 
     #[test]
     fn too_long_timeouts_are_reduced_to_the_maximum() {

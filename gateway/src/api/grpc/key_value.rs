@@ -250,7 +250,7 @@ impl KeyValue for KeyValueService {
                     self.renew_seen_version(deadline).await;
                 }
                 let at = self.read_options(&caller, request.context.as_ref(), deadline).await?;
-                let read = |at| batch_get(&self.dispatcher, &request.keys, at, deadline, false);
+                let read = |at| batch_get(&self.dispatcher, &request.keys, at, deadline, false, 0);
                 let ((values, reservation), version) =
                     read_at_kept_version(&self.dispatcher, at, deadline, read).await?;
                 let values = get_responses(values, &self.dispatcher.timestamps);

@@ -1,8 +1,9 @@
 //! Passes the calls of the gRPC port through the [`Entrance`] to their services.
 //!
-//! Owns: which service gets a call. Those of `KeyValue`, which are nearly all, are not looked up in a table of routes.
+//! Owns: which service gets a call. Those of `KeyValue`, which are nearly all, are not looked up in a table of routes,
+//! and observe their deadline by themselves.
 
-use super::{KeyValueService, deadline};
+use super::KeyValueService;
 use crate::api::{Entrance, Interface};
 use axum::body::Body;
 use axum::http::{Request, Response};
@@ -10,11 +11,9 @@ use futures::FutureExt as _;
 use futures::future::{BoxFuture, Either};
 use rangedb_proto::v1::key_value_server::KeyValueServer;
 use rangedb_service::calls::Protocol;
-use rangedb_service::grpc::ApplicationService;
+use rangedb_service::grpc::PortService;
 use rangedb_types::limits::MESSAGE_BYTES_MAX;
 use std::sync::Arc;
-use std::time::Duration;
-use tokio::time::timeout;
 use tonic::Status;
 use tonic::codegen::Service as _;
 use tonic::service::Routes;
@@ -37,7 +36,7 @@ static GRPC: Interface = Interface {
 pub struct GrpcRouter {
     entrance: Entrance,
     key_value: KeyValueServer<KeyValueService>,
-    others: Routes,
+    others: Arc<Routes>,
 }
 
 impl GrpcRouter {
@@ -46,7 +45,7 @@ impl GrpcRouter {
         let key_value = KeyValueServer::from_arc(key_value)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(usize::MAX);
-        Self { entrance, key_value, others: others.prepare() }
+        Self { entrance, key_value, others: Arc::new(others.prepare()) }
     }
 
     fn call(&self, request: Request<Body>) -> impl Future<Output = Response<Body>> + use<> {
@@ -54,19 +53,14 @@ impl GrpcRouter {
             let served = self.key_value.clone().call(request);
             return Either::Left(served.map(|Ok(response)| response.map(Body::new)));
         }
-        let is_for_etcd = request.uri().path().starts_with(ETCD);
-        // `KeyValue` observes the deadline by itself, and not all other services do.
-        let time = deadline::timeout_of(request.headers()).unwrap_or(Duration::MAX);
-        let served = timeout(time, self.others.clone().call(request));
-        Either::Right(Box::pin(served.map(move |served| match served {
-            _ if is_for_etcd => Status::unimplemented(ETCD_ADVICE).into_http(),
-            Ok(Ok(response)) => response.map(Body::new),
-            Err(_elapsed) => Status::cancelled("Timeout expired").into_http(),
-        })))
+        if request.uri().path().starts_with(ETCD) {
+            return Either::Right(async { Status::unimplemented(ETCD_ADVICE).into_http() }.boxed());
+        }
+        Either::Right(Arc::clone(&self.others).serve(request))
     }
 }
 
-impl ApplicationService for GrpcRouter {
+impl PortService for GrpcRouter {
     fn serve(self: Arc<Self>, request: Request<Body>) -> BoxFuture<'static, Response<Body>> {
         Box::pin(async move { self.entrance.serve(&GRPC, request, (), |it| self.call(it)).await })
     }

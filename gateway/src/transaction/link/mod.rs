@@ -56,7 +56,8 @@ async fn position_at(
     deadline: Instant,
 ) -> Result<Option<(Bytes, Timestamp)>, Failure> {
     let (keys, at) = ([position_key(link_id)], ReadOptions { version, ..ReadOptions::default() });
-    let (mut values, _memory) = Box::pin(batch_get(dispatcher, &keys, at, deadline, true)).await?;
+    let (mut values, _memory) =
+        Box::pin(batch_get(dispatcher, &keys, at, deadline, true, 0)).await?;
     let found = values.pop().filter(|value| value.found);
     Ok(found.map(|value| (value.value, Timestamp(value.version))))
 }

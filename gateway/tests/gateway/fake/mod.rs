@@ -44,7 +44,7 @@ impl Fake {
             let address = listener.local_addr().unwrap().to_string();
             addresses.push(wire::NodeAddress { node_id, address });
             let service = node::service(node_id, Arc::clone(&store), cancel.clone());
-            let server = grpc::server_builder().add_service(service);
+            let server = tonic::service::Routes::new(service);
             tokio::spawn(grpc::serve(server, listener, cancel.clone()));
         }
         store.set_addresses(addresses);
@@ -53,7 +53,7 @@ impl Fake {
         let service =
             placement::service(placement_address.clone(), Arc::clone(&store), cancel.clone());
         let jobs = jobs::FakeJobs(Arc::clone(&store));
-        let server = grpc::server_builder().add_service(service).add_service(jobs);
+        let server = tonic::service::Routes::new(service).add_service(jobs);
         tokio::spawn(grpc::serve(server, listener, cancel.clone()));
         Self { store, placement_address, cancel }
     }

@@ -135,10 +135,10 @@ impl Quorum {
             None => TcpListener::bind(&address).await.unwrap(),
         };
         let service = consensus.grpc_service();
-        let serving = grpc::server_builder().add_service(service);
+        let serving = tonic::service::Routes::new(service);
         let serving = serving.add_service(consensus.folder_check().grpc_service());
         let serving = grpc::serve(serving, listener, cancel.clone());
-        let server = tokio::spawn(async move { serving.await.unwrap() });
+        let server = tokio::spawn(serving);
         self.running.insert(id, Running { consensus, cancel, server });
         Ok(())
     }

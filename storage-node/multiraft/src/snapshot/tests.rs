@@ -381,9 +381,9 @@ impl Pair {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("bound").to_string();
         addresses.set(HashMap::from([(NodeId(2), address.clone())]));
-        let serving = grpc::server_builder().add_service(service);
+        let serving = tonic::service::Routes::new(service);
         let serving = grpc::serve(serving, listener, cancel.clone());
-        let server = tokio::spawn(async move { serving.await.expect("serves") });
+        let server = tokio::spawn(serving);
         Self { dir, source, target, sender, store, addresses, address, disk, cancel, server }
     }
 

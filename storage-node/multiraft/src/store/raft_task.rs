@@ -140,11 +140,11 @@ impl RaftTaskSender {
     pub fn deliver(&self, inbound: Inbound) -> bool {
         let bytes = inbound.payload_bytes();
         let memory = if bytes <= SMALL_MESSAGE_BYTES {
-            Reservation::none()
+            Reservation::default()
         } else {
             match self.inbox.try_reserve_most(bytes) {
-                Ok(memory) => memory,
-                Err(_) => return false,
+                Some(memory) => memory,
+                None => return false,
             }
         };
         self.try_send(RaftTask::Inbound { inbound: Box::new(inbound), memory })

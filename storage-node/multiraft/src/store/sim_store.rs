@@ -97,7 +97,7 @@ impl SimStore {
 
     pub fn deliver(&self, message: Inbound) {
         self.record_node_heartbeat(message.from_node);
-        let (range_id, memory) = (message.range_id, Reservation::none());
+        let (range_id, memory) = (message.range_id, Reservation::default());
         self.shared.send(range_id, RaftTask::Inbound { inbound: Box::new(message), memory });
     }
 

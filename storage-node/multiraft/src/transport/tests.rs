@@ -103,9 +103,9 @@ impl Node {
             Arc::new(inbox),
             cancel.clone(),
         );
-        let serving = grpc::server_builder().add_service(service);
+        let serving = tonic::service::Routes::new(service);
         let serving = grpc::serve(serving, listener, cancel.clone());
-        let server = tokio::spawn(async move { serving.await.expect("serves") });
+        let server = tokio::spawn(serving);
         Self { address, received, cancel, server }
     }
 

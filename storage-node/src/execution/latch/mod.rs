@@ -19,6 +19,7 @@ pub use scope::{Mode, Part, ReadKeys, Scope};
 use super::error::RequestError;
 use parking_lot::Mutex;
 use rangedb_service::traces::TraceSpan;
+use smallvec::SmallVec;
 use std::sync::Arc;
 use table::{LatchTable, Ticket};
 use tokio::sync::oneshot;
@@ -45,18 +46,15 @@ impl Latches {
     /// # Errors
     /// `Overloaded` if it would have to wait while [`WAITING_MAX`] others do.
     pub fn enqueue(&self, scope: Scope, mode: Mode) -> Result<Latch, RequestError> {
-        self.enqueue_parts(Parts::One([Part { scope, mode }]))
+        self.enqueue_all([Part { scope, mode }])
     }
 
     /// Adds a latch of several parts, which are granted together.
     ///
     /// # Errors
     /// As [`Self::enqueue`].
-    pub fn enqueue_all(&self, parts: Vec<Part>) -> Result<Latch, RequestError> {
-        self.enqueue_parts(Parts::Many(parts))
-    }
-
-    fn enqueue_parts(&self, parts: Parts) -> Result<Latch, RequestError> {
+    pub fn enqueue_all(&self, parts: impl Into<Parts>) -> Result<Latch, RequestError> {
+        let parts = parts.into();
         let queued = self.table.lock().enqueue(parts.as_slice(), WAITING_MAX);
         let (ticket, granted) = queued.ok_or(TOO_MANY_WAITING)?;
         Ok(Latch { ticket, parts, granted, table: Arc::clone(&self.table) })
@@ -117,19 +115,7 @@ impl Writers {
 }
 
 /// Most latches have one part, which needs no allocation.
-enum Parts {
-    One([Part; 1]),
-    Many(Vec<Part>),
-}
-
-impl Parts {
-    const fn as_slice(&self) -> &[Part] {
-        match self {
-            Self::One(part) => part,
-            Self::Many(parts) => parts.as_slice(),
-        }
-    }
-}
+type Parts = SmallVec<[Part; 1]>;
 
 /// A latch that is held or waiting.
 pub struct Latch {

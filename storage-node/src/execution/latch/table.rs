@@ -163,11 +163,12 @@ impl LatchTable {
         self.next += 1;
         for (at, Part { scope, mode }) in parts.iter().enumerate() {
             let queued = QueuedLatch { ticket, mode: *mode };
-            match scope {
-                Scope::Span(span) => {
-                    self.spans.insert((ticket, at), (span.clone(), *mode));
-                }
-                keys => keys.listed().iter().for_each(|key| self.add_key(queued, key)),
+            if let Scope::Span(span) = scope {
+                self.spans.insert((ticket, at), (span.clone(), *mode));
+            }
+            for key in scope.listed() {
+                let queue = self.keys.entry(key.clone());
+                queue.and_modify(|it| it.push(queued)).or_insert_with(|| KeyQueue::new(queued));
             }
         }
         if blockers == 0 {
@@ -183,9 +184,11 @@ impl LatchTable {
     pub(super) fn release(&mut self, ticket: Ticket, parts: &[Part]) -> Vec<oneshot::Sender<()>> {
         for (at, Part { scope, mode }) in parts.iter().enumerate() {
             let queued = QueuedLatch { ticket, mode: *mode };
-            match scope {
-                Scope::Span(_) => drop(self.spans.remove(&(ticket, at))),
-                keys => keys.listed().iter().for_each(|key| self.remove_key(queued, key)),
+            self.spans.remove(&(ticket, at));
+            for key in scope.listed() {
+                if self.keys.get_mut(key).expect("a latched key has a queue").remove(queued) {
+                    self.keys.remove(key);
+                }
             }
         }
         let mut freed = Vec::from_iter(self.awaited.remove(&ticket).map(|(sender, _)| sender));
@@ -204,22 +207,6 @@ impl LatchTable {
             }
         }
         freed
-    }
-
-    fn add_key(&mut self, queued: QueuedLatch, key: &Bytes) {
-        match self.keys.get_mut(key) {
-            Some(queue) => queue.push(queued),
-            None => {
-                self.keys.insert(key.clone(), KeyQueue::new(queued));
-            }
-        }
-    }
-
-    fn remove_key(&mut self, queued: QueuedLatch, key: &Bytes) {
-        let queue = self.keys.get_mut(key).expect("a latched key has a queue");
-        if queue.remove(queued) {
-            self.keys.remove(key);
-        }
     }
 
     /// Counts a latch once for every key that it shares with `scope`, as `later_overlapping` does.

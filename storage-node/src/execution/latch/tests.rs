@@ -168,7 +168,7 @@ async fn reads_wait_only_for_the_writers_that_hold_their_keys() {
     let reading = latches.enqueue(key("a"), Mode::Read).unwrap();
     let _other_key = exclusive(&latches, key("b")).unwrap();
     let parts = [Mode::Read, Mode::Exclusive].map(|mode| Part { scope: key("a"), mode });
-    let first = latches.enqueue_all(parts.into()).unwrap();
+    let first = latches.enqueue_all(parts.to_vec()).unwrap();
     let writers = latches.writers(keys);
     assert!(writers.is_empty() && latches.had_no_writers_since(writers));
     drop(reading);

@@ -1,6 +1,6 @@
 //! Reads on replicas that do not lead: see `docs/closed-timestamps.md`.
 
-use super::reader::{DEADLINE_PASSED, ReadAt, Reader, confirm_by_quorum};
+use super::reader::{ReadAt, Reader, confirm_by_quorum};
 use super::values::{GetResult, page, values};
 use super::view::RangeSnapshot;
 use crate::execution::error::RequestError;
@@ -11,7 +11,7 @@ use rangedb_mvcc::{Page, ScanOptions};
 use rangedb_types::{Backoff, Span, Timestamp};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep};
 
 /// Pauses between two checks of the applied index.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
@@ -78,12 +78,11 @@ impl Reader {
     ) -> Result<T, RequestError> {
         let deadline = request.deadline;
         wait_until_applied(&*request.replica, request.index, deadline).await?;
-        let engine = Arc::clone(&self.engine);
-        let job = self.pool.run(move || {
+        self.run_job(deadline, move |engine| {
             let replica = &*request.replica;
             // Read before the snapshot is taken, so the snapshot contains at least this index.
             let before = replica.applied_index();
-            let Some((view, range, applied)) = RangeSnapshot::of_replica(&*engine, replica)? else {
+            let Some((view, range, applied)) = RangeSnapshot::of_replica(engine, replica)? else {
                 return Err(RequestError::RangeNotFound(replica.range_id()));
             };
             if range.epoch.version != request.epoch_version {
@@ -98,8 +97,8 @@ impl Reader {
                 return Err(NOT_CLOSED);
             }
             read(&view, &range.span)
-        });
-        timeout_at(deadline, job).await.map_err(|_| DEADLINE_PASSED)??
+        })
+        .await?
     }
 
     /// Closes a timestamp on the leader and confirms its leadership. Returns the index that a follower must have

@@ -6,8 +6,8 @@
 
 use super::cached::report_read;
 use super::metrics;
-use super::reader::{DEADLINE_PASSED, Get, ReadAt, Reader};
-use super::values::{GetResult, JOB_BYTES_MAX, value_bytes, values, values_within_job};
+use super::reader::{DEADLINE_PASSED, Get, ReadAt, Reader, confirm_by_quorum};
+use super::values::{GetResult, values};
 use super::view::RangeSnapshot;
 use crate::execution::error::RequestError;
 use crate::execution::latch::{ReadKeys, Writers};
@@ -20,9 +20,11 @@ use tokio::time::Instant;
 
 /// Keys that one job of the pool reads, unless a single request asks for more. A longer job would delay other requests.
 pub(super) const KEYS_PER_JOB_MAX: usize = 256;
+/// Bytes of values after which a job sends its results so far.
+const JOB_BYTES_MAX: usize = 8 << 20;
 
-/// The view of a range in the snapshot of a job; `None` without a lease.
-type LeasedView = Option<Result<RangeSnapshot, RequestError>>;
+/// The view of a range in the snapshot of a job; `None` if its leadership is not confirmed.
+type ConfirmedView = Option<Result<RangeSnapshot, RequestError>>;
 
 /// Receives the results of gets, with their tags.
 pub trait AnswerGets: Fn(Vec<(u64, GetResult)>) + Clone + Send + 'static {}
@@ -37,6 +39,15 @@ impl Reader {
         if !cached.is_empty() {
             answer(cached);
         }
+        self.submit_gets(gets, false, &answer);
+    }
+
+    fn submit_gets(
+        self: &Arc<Self>,
+        mut gets: Vec<Get>,
+        is_confirmed: bool,
+        answer: &impl AnswerGets,
+    ) {
         while !gets.is_empty() {
             let mut keys = 0;
             let fits = gets.iter().take_while(|get| {
@@ -47,14 +58,16 @@ impl Reader {
             let job = std::mem::replace(&mut gets, rest);
             let tags: Vec<u64> = job.iter().map(|get| get.tag).collect();
             let (reader, sink) = (Arc::clone(self), answer.clone());
-            if let Err(error) = self.pool.submit(move || reader.get_under_lease(job, sink)) {
+            if let Err(error) = self.pool.submit(move || reader.read_gets(job, is_confirmed, sink))
+            {
                 answer(tags.into_iter().map(|tag| (tag, Err(error.clone()))).collect());
             }
         }
     }
 
-    /// One job of `get_batch`. All of its gets read the same snapshot.
-    fn get_under_lease(self: &Arc<Self>, gets: Vec<Get>, answer: impl AnswerGets) {
+    /// One job of `get_batch`. All of its gets read the same snapshot. `is_confirmed`: an earlier job has found no
+    /// writers of their keys and no lease, and a ReadIndex round has confirmed the leadership since.
+    fn read_gets(self: &Arc<Self>, gets: Vec<Get>, is_confirmed: bool, answer: impl AnswerGets) {
         let now = Instant::now();
         // One key stands for all: each is the first as often as it is read.
         let sample =
@@ -63,19 +76,19 @@ impl Reader {
         let writers =
             gets.iter().map(|get| get.target.state().latches.writers(ReadKeys::Listed(&get.keys)));
         let writers: Vec<Writers> = writers.collect();
-        let (views, at) = self.leased_views(&gets);
+        let (views, at) = self.views(&gets, is_confirmed);
         // Writes of different keys may be applied in another order than their versions.
         let is_ordered = gets.iter().zip(&writers).zip(&at).map(|((get, writers), at)| {
             let latches = &get.target.state().latches;
             if get.independent || get.keys.len() == 1 {
-                return writers.is_empty();
+                return is_confirmed || writers.is_empty();
             }
             views[*at].is_some() && latches.had_no_writers_since(*writers)
         });
         let is_ordered: Vec<bool> = is_ordered.collect();
         let mut answers = Vec::with_capacity(gets.len());
         let (mut unconfirmed, mut expiring) = (Vec::new(), Vec::new());
-        let (mut bytes, confirmed) = (0, metrics::CONFIRMED.with_label_values(&["lease"]));
+        let (mut bytes, by_lease) = (0, metrics::CONFIRMED.with_label_values(&["lease"]));
         for (((get, at), writers), is_ordered) in
             gets.into_iter().zip(at).zip(writers).zip(is_ordered)
         {
@@ -96,9 +109,9 @@ impl Reader {
                 expiring.push(get);
                 continue;
             }
-            bytes += value_bytes(&result);
+            bytes += result.iter().flatten().flatten().map(|it| it.bytes.len()).sum::<usize>();
             answers.push((get.tag, result));
-            confirmed.inc();
+            by_lease.inc_by((!is_confirmed).into());
             if bytes >= JOB_BYTES_MAX {
                 bytes = 0;
                 answer(std::mem::take(&mut answers));
@@ -109,14 +122,14 @@ impl Reader {
         }
         self.get_after_read_index(unconfirmed, &answer);
         self.get_at_present(expiring, &answer);
-        if let Some((target, key)) = sample {
+        if let Some((target, key)) = sample.filter(|_| !is_confirmed) {
             report_read(&*self.engine, &target, &key, count);
         }
     }
 
     /// Takes one snapshot. Returns its views of the ranges, and for each get the index of its view.
-    fn leased_views(&self, gets: &[Get]) -> (Vec<LeasedView>, Vec<usize>) {
-        let holds = |target: &Target| target.replica().lease_holds(target.term());
+    fn views(&self, gets: &[Get], is_confirmed: bool) -> (Vec<ConfirmedView>, Vec<usize>) {
+        let holds = |target: &Target| is_confirmed || target.replica().lease_holds(target.term());
         let mut ranges: Vec<(&Target, _, _, bool)> = Vec::new();
         let mut at = Vec::with_capacity(gets.len());
         for Get { target, .. } in gets {
@@ -204,30 +217,12 @@ impl Reader {
             let read = async move {
                 let deadline = same.iter().map(|get| get.deadline).max();
                 let deadline = deadline.expect("the first get has its own target");
-                let pending = same.iter().map(|get| (get.keys.clone(), get.bytes_max)).collect();
-                let mut gets = same.into_iter();
-                let some = move |view: &RangeSnapshot| Ok(values_within_job(view, pending));
-                let mut read = reader.read_after_read_index(&target, deadline, some).await;
-                loop {
-                    let (results, rest) = match read {
-                        Ok(read) => read,
-                        Err(error) => {
-                            answer(gets.map(|get| (get.tag, Err(error.clone()))).collect());
-                            return;
-                        }
-                    };
-                    // `results` comes first in the zip, because it may be shorter: no get is consumed without a result.
-                    let results = results.into_iter().zip(gets.by_ref());
-                    let (expiring, results): (Vec<_>, Vec<_>) =
-                        results.partition(|(result, _)| has_expiring(result));
-                    answer(results.into_iter().map(|(result, get)| (get.tag, result)).collect());
-                    let expiring = expiring.into_iter().map(|(_, get)| get).collect();
-                    reader.get_at_present(expiring, &answer);
-                    if rest.is_empty() {
-                        return;
+                metrics::CONFIRMED.with_label_values(&["read_index"]).inc();
+                match confirm_by_quorum(&target, deadline).await {
+                    Ok(()) => reader.submit_gets(same, true, &answer),
+                    Err(error) => {
+                        answer(same.iter().map(|it| (it.tag, Err(error.clone()))).collect())
                     }
-                    let some = move |view: &RangeSnapshot| Ok(values_within_job(view, rest));
-                    read = reader.run_on_view(&target, deadline, some).await;
                 }
             };
             self.tasks.spawn_on(traces::follow(read), &self.runtime);

@@ -4,7 +4,7 @@ use super::ReadPool;
 use super::cached::{report_page, report_read};
 use super::metrics;
 use super::values::{GetResult, page, values};
-use super::view::{RangeSnapshot, ReadFn};
+use super::view::RangeSnapshot;
 use crate::execution::error::RequestError;
 use crate::execution::latch::{ReadKeys, Writers};
 use crate::execution::state::TimestampGateError;
@@ -320,20 +320,24 @@ impl Reader {
         &self,
         target: &Target,
         deadline: Instant,
-        read: impl ReadFn<T>,
+        read: impl FnOnce(&RangeSnapshot) -> Result<T, RequestError> + Send + 'static,
     ) -> Result<T, RequestError> {
-        let (engine, leased) = (Arc::clone(&self.engine), target.clone());
-        let attempt = self.pool.run(move || match RangeSnapshot::open_leased(&*engine, &leased) {
+        let range = target.clone();
+        let leased = move |engine: &dyn Engine| match RangeSnapshot::open_leased(engine, &range) {
             Some(view) => Ok(view.and_then(|view| read(&view))),
             None => Err(read),
-        });
-        match timeout_at(deadline, attempt).await.map_err(|_| DEADLINE_PASSED)?? {
+        };
+        let read = match self.run_job(deadline, leased).await? {
             Ok(result) => {
                 metrics::CONFIRMED.with_label_values(&["lease"]).inc();
-                result
+                return result;
             }
-            Err(read) => self.read_after_read_index(target, deadline, read).await,
-        }
+            Err(read) => read,
+        };
+        metrics::CONFIRMED.with_label_values(&["read_index"]).inc();
+        confirm_by_quorum(target, deadline).await?;
+        let range = target.clone();
+        self.run_job(deadline, move |engine| read(&RangeSnapshot::open(engine, &range)?)).await?
     }
 
     /// Runs `read` on the local state and returns whether the lease confirmed it. An unconfirmed result may only be
@@ -347,37 +351,25 @@ impl Reader {
         deadline: Instant,
         read: impl FnOnce(&RangeSnapshot) -> T + Send + 'static,
     ) -> Result<LocalRead<T>, RequestError> {
-        let (engine, target) = (Arc::clone(&self.engine), target.clone());
-        let job = self.pool.run(move || {
-            let leased = RangeSnapshot::open_leased(&*engine, &target);
+        let target = target.clone();
+        self.run_job(deadline, move |engine| {
+            let leased = RangeSnapshot::open_leased(engine, &target);
             let is_confirmed = leased.is_some();
-            let view = leased.unwrap_or_else(|| RangeSnapshot::open(&*engine, &target))?;
+            let view = leased.unwrap_or_else(|| RangeSnapshot::open(engine, &target))?;
             Ok(LocalRead { value: read(&view), is_confirmed })
-        });
-        timeout_at(deadline, job).await.map_err(|_| DEADLINE_PASSED)??
+        })
+        .await?
     }
 
-    pub(super) async fn read_after_read_index<T: Send + 'static>(
+    /// Reads the engine on a thread of the pool, and waits for that until the deadline.
+    pub(super) async fn run_job<T: Send + 'static>(
         &self,
-        target: &Target,
         deadline: Instant,
-        read: impl ReadFn<T>,
+        job: impl FnOnce(&dyn Engine) -> T + Send + 'static,
     ) -> Result<T, RequestError> {
-        metrics::CONFIRMED.with_label_values(&["read_index"]).inc();
-        confirm_by_quorum(target, deadline).await?;
-        self.run_on_view(target, deadline, read).await
-    }
-
-    /// Runs `read` after a ReadIndex round.
-    pub(super) async fn run_on_view<T: Send + 'static>(
-        &self,
-        target: &Target,
-        deadline: Instant,
-        read: impl ReadFn<T>,
-    ) -> Result<T, RequestError> {
-        let (engine, target) = (Arc::clone(&self.engine), target.clone());
-        let job = self.pool.run(move || read(&RangeSnapshot::open(&*engine, &target)?));
-        timeout_at(deadline, job).await.map_err(|_| DEADLINE_PASSED)??
+        let engine = Arc::clone(&self.engine);
+        let job = self.pool.run(move || job(&*engine));
+        timeout_at(deadline, job).await.map_err(|_| DEADLINE_PASSED)?
     }
 }
 

@@ -15,9 +15,6 @@ const KEYS_PER_READ: usize = 16;
 /// Maximum bytes of values in one answer. The rest of a message is for its framing and for other answers.
 const ANSWER_BYTES_MAX: usize = MESSAGE_BYTES_MAX - (4 << 20);
 
-/// Bytes of values after which a job sends its results so far.
-pub(super) const JOB_BYTES_MAX: usize = 8 << 20;
-
 pub(super) fn page(
     view: &RangeSnapshot,
     span: &Span,
@@ -64,32 +61,6 @@ fn first_within_limit(answer: Vec<Option<Value>>, bytes_max: usize) -> GetResult
         }
         _ => Ok(answer),
     }
-}
-
-/// The keys of a request, and the maximum bytes of its answer.
-pub(super) type PendingGet = (Vec<Bytes>, usize);
-
-/// The values of at least one request, and the requests that are left for another job.
-pub(super) fn values_within_job(
-    view: &RangeSnapshot,
-    mut pending: Vec<PendingGet>,
-) -> (Vec<GetResult>, Vec<PendingGet>) {
-    let (mut results, mut bytes) = (Vec::with_capacity(pending.len()), 0);
-    for (keys, bytes_max) in &pending {
-        if bytes >= JOB_BYTES_MAX {
-            break;
-        }
-        let result = values(view, keys, ReadContext::LATEST, *bytes_max);
-        bytes += value_bytes(&result);
-        results.push(result);
-    }
-    let rest = pending.split_off(results.len());
-    (results, rest)
-}
-
-pub(super) fn value_bytes(result: &GetResult) -> usize {
-    let values = result.iter().flatten().flatten();
-    values.map(|value| value.bytes.len()).sum()
 }
 
 /// Adds values until the answer is full, but at least one of any size. False once it is full: the gateway requests the

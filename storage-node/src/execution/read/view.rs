@@ -19,11 +19,6 @@ pub struct RangeSnapshot {
     pub metadata: Arc<RangeMetadata>,
 }
 
-/// Reads a snapshot on a thread of the pool.
-pub trait ReadFn<T>: FnOnce(&RangeSnapshot) -> Result<T, RequestError> + Send + 'static {}
-
-impl<T, F: FnOnce(&RangeSnapshot) -> Result<T, RequestError> + Send + 'static> ReadFn<T> for F {}
-
 impl RangeSnapshot {
     /// A snapshot of a store that holds one range without metadata and that no replica changes.
     #[cfg(feature = "fault-injection")]

@@ -14,7 +14,7 @@ use crate::dispatch::{
 use crate::errors::Failure;
 use crate::metrics::Method;
 use crate::nodes::{CallerId, RequestOutcome, StreamWaiter, Wakes};
-use crate::operations::batch_get_within;
+use crate::operations::batch_get;
 use crate::routing::Route;
 use bytes::Bytes;
 use rangedb_proto::internal::v1::NodeValue;
@@ -52,8 +52,8 @@ impl StreamContext {
     pub fn execution(&self, ticket: &OperationTicket) -> Execution {
         // The address identifies the stream among all open ones.
         let caller = CallerId::Stream(std::ptr::from_ref(self).addr() as u64);
-        let mut execution =
-            Execution::of_caller(caller, self.priority, ticket.began, ticket.deadline);
+        let mut execution = Execution::new(ticket.began, ticket.deadline, true);
+        (execution.caller, execution.priority) = (caller, self.priority);
         execution.answer_bytes_max = ticket.answer_bytes as u64;
         execution
     }
@@ -95,7 +95,7 @@ impl StreamContext {
         self.run(ticket, async move {
             let (at, lent_bytes) = (ReadOptions::default(), ticket.answer_bytes as u64);
             let (values, reservation) =
-                batch_get_within(&dispatcher, &keys, at, ticket.deadline, true, lent_bytes).await?;
+                batch_get(&dispatcher, &keys, at, ticket.deadline, true, lent_bytes).await?;
             let values = get_responses(values, &dispatcher.timestamps);
             Ok((WireResult::BatchGet(BatchGetResponse { values }), reservation))
         });
