@@ -45,6 +45,7 @@ mod watch;
 pub use api::grpc::SEEN_VERSION_METADATA;
 #[doc(hidden)]
 pub use api::rest::parse_rest_input;
+pub use api::rest::starting_routes;
 pub use server::{Server, ShutdownError, StartError, start, start_at, start_within};
 pub use settings::{EtcdArgs, InvalidSetting, Settings};
 #[doc(hidden)]

@@ -136,7 +136,7 @@ impl Running for ServerProcess {
     }
 }
 
-/// Determines the role, and answers health checks in the meantime.
+/// Determines the role, and in the meantime answers health checks and asks clients to try again.
 async fn settle_role(
     settings: &Settings,
     folder: &ServerFolder,
@@ -156,7 +156,7 @@ async fn settle_role(
     };
     let (health, stop, security) =
         (Health::new(), CancellationToken::new(), ports.security.clone());
-    let routes = http::router(&health);
+    let routes = http::router(&health).merge(rangedb_gateway::starting_routes(&settings.gateway));
     // It ends by itself once it has answered its open requests.
     drop(http::serve_clients(http_port, routes, http::ClientKind::Servers, security, stop.clone()));
     let _stops = stop.drop_guard();

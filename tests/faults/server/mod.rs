@@ -201,6 +201,23 @@ async fn a_server_that_lost_its_folder_founds_no_second_cluster_and_is_replaced(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_server_that_looks_for_its_cluster_reports_no_key_as_missing() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let mut alone = Server::three(folder.path(), "")?.remove(1);
+    alone.start()?;
+    let address = alone.http_listen.clone().context("it has an HTTP port")?;
+    wait::until("it listens", READY_LIMIT, async || http::get(&address, "/health/live").await)
+        .await?;
+    for request in ["GET /keys/a", "PUT /keys/a", "POST /batch"] {
+        let refused = http::send(&address, request, &[], b"value").await?;
+        ensure!(refused.status == 503 && refused.json()?["retry"] == "safe", "{}", refused.head);
+    }
+    let watch = http::send(&address, "GET /watch", &[("Accept", "text/event-stream")], b"").await?;
+    ensure!(watch.status == 200 && String::from_utf8(watch.body)?.contains("retry: "));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_founder_with_a_mistyped_peer_is_corrected_by_its_restart() -> Result<()> {
     let folder = tempfile::tempdir()?;
     let mut servers = Server::three(folder.path(), "")?;

@@ -128,6 +128,18 @@ pub fn router(rest: Rest, calls: HttpCalls, is_loopback: bool) -> Router {
     protect(router, &calls, is_loopback)
 }
 
+/// The routes of a process whose gateway has not started yet: every request is refused, and may be repeated.
+pub fn starting_routes(settings: &crate::Settings) -> Router {
+    let why = "this server is starting, and has not found its cluster yet".to_owned();
+    let problem = Problem::from(crate::errors::Failure::PlacementUnavailable { why });
+    let router = Router::new()
+        .fallback(problem)
+        .layer(from_fn(events::keep_reconnecting))
+        .layer(from_fn_with_state(unread::Receivers::default(), unread::receive_rest));
+    // The start of the gateway reports invalid origins.
+    allow_origins(router, settings.cors_origins().unwrap_or_default())
+}
+
 /// Adds what all routes for applications need: pages of other sites are refused, and a refusal reaches its client.
 pub fn protect(router: Router, calls: &HttpCalls, is_loopback: bool) -> Router {
     let receivers = unread::Receivers { tasks: calls.open.clone(), stop: calls.stop.clone() };
