@@ -55,6 +55,10 @@ pub(super) async fn run(core: &Core, cancel: &CancellationToken) {
         };
         let others: BTreeSet<PlacementId> =
             configs.iter().flatten().copied().filter(|id| *id != core.own.id).collect();
+        // Otherwise a member with a long delay would keep it, and lose every election.
+        if core.has_live_leader() {
+            jitter = SystemRandom.jitter(spread);
+        }
         // The lease that voters granted to the last leader, and a random time, so that not all members campaign at
         // once.
         let election_delay =
