@@ -28,6 +28,7 @@ BATCH = (
 )
 PLAIN = (
     r"common/grpc/src/(accept|applications|authority|connections?|connector|corked|lib|server|services|(security/)?stream)\.rs",
+    "common/grpc/src/turn",
     "common/service/src/(calls/(?!http_layer)|memory/budget|server/direct|server/shared_port)",
     "common/(types/src/(backoff|pacer)|placement-client/src/(fetcher|timestamps))",
     "proto/src/codec",

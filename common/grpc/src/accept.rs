@@ -5,7 +5,6 @@
 
 use crate::connection::Connection;
 use crate::connections::{ConnectionLimiter, ConnectionSlot, Evictable};
-use crate::corked::Corked;
 use crate::security::{ConnectionInfo, Port, Security, Stream};
 use crate::{PREFACE_BYTES, TCP_KEEPALIVE};
 use futures::StreamExt as _;
@@ -33,7 +32,7 @@ const fn percent_of_open_files(port: Port) -> usize {
 }
 
 /// A connection that is ready for calls, and its other end.
-pub type AcceptedConnection = (Corked<Connection<Stream>>, ConnectionInfo);
+pub type AcceptedConnection = (Connection<Stream>, ConnectionInfo);
 
 /// Accepts the connections of one port.
 pub struct Acceptor {
@@ -91,13 +90,13 @@ impl Acceptor {
         // A connection without a slot is closed here.
         let slot = self.connections.admit(&self.stop)?;
         if !self.security.is_enabled() {
-            return Some(connection(Stream::plain(io), slot, self.port));
+            return Some(connection(Stream::plain(io), slot));
         }
         make_room(&mut self.begun);
         let (security, port) = (self.security.clone(), self.port);
         self.begun.push(self.handshakes.spawn(async move {
             let io = security.accept(io, &slot, port).await?;
-            Some(connection(io, slot, port))
+            Some(connection(io, slot))
         }));
         None
     }
@@ -113,9 +112,9 @@ fn make_room(begun: &mut Vec<AbortHandle>) {
     }
 }
 
-fn connection(io: Stream, slot: ConnectionSlot, port: Port) -> AcceptedConnection {
-    let (info, io) = (io.info().clone(), Connection::new(io, slot, PREFACE_BYTES));
-    (Corked::new(if port == Port::Internal { io } else { io.with_any_authority() }), info)
+fn connection(io: Stream, slot: ConnectionSlot) -> AcceptedConnection {
+    let info = io.info().clone();
+    (Connection::new(io, slot, PREFACE_BYTES), info)
 }
 
 /// True if only the connection that is being accepted has failed, because its client closed it.

@@ -42,6 +42,8 @@ pub struct AuthorityRewriter {
     held: Vec<u8>,
     /// Bytes to pass on, from the position of the cursor.
     ready: Cursor<Vec<u8>>,
+    /// HEADERS frames since [`Self::take_calls`].
+    calls: usize,
 }
 
 impl AuthorityRewriter {
@@ -82,6 +84,11 @@ impl AuthorityRewriter {
         }
     }
 
+    /// Returns the number of calls that have begun, and resets it. Trailers count as calls.
+    pub fn take_calls(&mut self) -> usize {
+        std::mem::take(&mut self.calls)
+    }
+
     /// Replaces the authorities in these bytes and returns how many bytes can be passed on.
     fn scan(&mut self, bytes: &mut [u8]) -> usize {
         if self.preface_bytes < PREFACE_BYTES {
@@ -99,6 +106,7 @@ impl AuthorityRewriter {
             if kind == HEADERS && length <= FRAME_BYTES_MAX {
                 let Some(payload) = bytes.get_mut(at + FRAME_HEADER_BYTES..end) else { break };
                 replace_in_frame(payload, flags);
+                self.calls += 1;
             } else if end > bytes.len() {
                 self.passing = end - bytes.len();
                 return bytes.len();

@@ -11,9 +11,11 @@
 use crate::PREFACE_BYTES;
 use crate::authority::AuthorityRewriter;
 use crate::connections::{COUNTS, ConnectionSlot};
+use crate::turn::Turn;
 use std::io;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
@@ -38,6 +40,7 @@ pub struct Connection<T> {
     /// The timer of a write that waits for the client.
     stall: Option<Pin<Box<Sleep>>>,
     authority_rewriter: Option<AuthorityRewriter>,
+    turn: Option<Arc<Turn>>,
 }
 
 #[derive(Debug)]
@@ -63,6 +66,7 @@ impl<T> Connection<T> {
             is_evictable: false,
             stall: None,
             authority_rewriter: None,
+            turn: None,
         }
     }
 
@@ -78,6 +82,11 @@ impl<T> Connection<T> {
     pub fn with_any_authority(mut self) -> Self {
         self.authority_rewriter = Some(AuthorityRewriter::default());
         self
+    }
+
+    /// Like [`Self::with_any_authority`], and reads only as many calls at a time as `turn` allows.
+    pub(crate) fn with_turn(self, turn: Arc<Turn>) -> Self {
+        Self { turn: Some(turn), ..self.with_any_authority() }
     }
 
     /// Ready if the connection must be closed. Called when no data is available.
@@ -127,6 +136,9 @@ impl<T: AsyncRead + Unpin> AsyncRead for Connection<T> {
         into: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = &mut *self;
+        if let Some(turn) = &this.turn {
+            ready!(turn.poll_proceed(cx));
+        }
         let before = into.filled().len();
         let read = match &mut this.authority_rewriter {
             Some(authority_rewriter) => {
@@ -137,6 +149,9 @@ impl<T: AsyncRead + Unpin> AsyncRead for Connection<T> {
         if read.is_pending() {
             // An empty read marks the end of the connection.
             return this.poll_end(cx).map(Ok);
+        }
+        if let (Some(turn), Some(rewriter)) = (&this.turn, &mut this.authority_rewriter) {
+            turn.count_received(rewriter.take_calls());
         }
         this.count_received(into.filled().len() - before);
         read

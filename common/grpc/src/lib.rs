@@ -26,6 +26,8 @@ mod server;
 #[cfg(feature = "server")]
 mod services;
 pub mod text_file;
+#[cfg(feature = "server")]
+mod turn;
 
 #[cfg(feature = "server")]
 pub use accept::{ACCEPT_RETRY_INTERVAL, is_connection_error};

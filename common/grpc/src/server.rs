@@ -4,6 +4,8 @@
 //! Owns: the transport settings and the graceful end of connections. Must not know: the services.
 
 use crate::accept::{AcceptedConnection, Acceptor};
+use crate::corked::Corked;
+use crate::turn::Turn;
 use crate::{
     CONNECTION_WINDOW_BYTES, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, Port, PortService,
     STREAM_WINDOW_BYTES, Security,
@@ -15,6 +17,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use std::convert::Infallible;
+use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -95,8 +98,9 @@ fn builder(port: Port) -> Builder<TokioExecutor> {
         .initial_stream_window_size(stream_window)
         .initial_connection_window_size(connection_window)
         .max_concurrent_streams(streams_max)
-        // All calls of a client may time out while this process is busy. Past this limit the connection is closed.
-        .max_pending_accept_reset_streams(streams_max as usize)
+        // All calls of a server may time out while this process is busy. Past this limit the connection is closed.
+        // The turn of an application has fewer calls.
+        .max_pending_accept_reset_streams(SERVER_STREAMS_MAX as usize)
         // The count never falls, so a limit would close connections that merely live long.
         .max_local_error_reset_streams(None);
     if port == Port::Http { builder } else { builder.http2_only() }
@@ -109,21 +113,25 @@ async fn serve_connection(
     service: Arc<dyn PortService>,
     end: CancellationToken,
 ) {
-    let service = service_fn(move |mut request: Request<Incoming>| {
+    let turn = Arc::new(Turn::default());
+    let io = Corked::new(if port == Port::Internal { io } else { io.with_turn(Arc::clone(&turn)) });
+    let service = service_fn(|mut request: Request<Incoming>| {
         request.extensions_mut().insert(info.clone());
-        Arc::clone(&service).serve(request.map(Body::new)).map(Ok::<_, Infallible>)
+        turn.track(Arc::clone(&service).serve(request.map(Body::new))).map(Ok::<_, Infallible>)
     });
     let builder = builder(port);
     let mut connection = pin!(builder.serve_connection(TokioIo::new(io), service));
-    let ended = tokio::select! {
-        biased;
-        ended = connection.as_mut() => ended,
-        () = end.cancelled() => {
+    let mut end = pin!(end.cancelled().fuse());
+    let served = poll_fn(|cx| {
+        turn.renew();
+        let served = connection.poll_unpin(cx);
+        if served.is_pending() && end.poll_unpin(cx).is_ready() {
             connection.as_mut().graceful_shutdown();
-            connection.await
+            return connection.poll_unpin(cx);
         }
-    };
-    if let Err(error) = ended {
+        served
+    });
+    if let Err(error) = served.await {
         tracing::debug!(%error, ?port, "a connection failed");
     }
 }
@@ -217,15 +225,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_application_may_cancel_all_its_calls_before_they_are_accepted() {
+    async fn an_application_may_cancel_any_number_of_calls_before_they_are_accepted() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let stop = CancellationToken::new();
         let (routes, plain) = (Arc::new(Routes::default()), Security::default());
         let server =
             tokio::spawn(serve_port(routes, listener, Port::Applications, plain, stop.clone()));
-        assert_eq!(answered(address, None, APPLICATION_STREAMS_MAX).await, HEADERS);
-        assert_eq!(answered(address, None, APPLICATION_STREAMS_MAX + 1).await, GOAWAY);
+        for cancelled in [APPLICATION_STREAMS_MAX + 1, 5 * SERVER_STREAMS_MAX] {
+            assert_eq!(answered(address, None, cancelled).await, HEADERS, "{cancelled}");
+        }
         stop.cancel();
         server.await.unwrap();
     }
