@@ -219,7 +219,7 @@ impl RequestBody {
         if !self.framing.is_inside() && self.is_stream {
             return Poll::Pending;
         }
-        let message_due = self.message_due.filter(|_| self.framing.is_inside());
+        let message_due = self.message_due.filter(|_| self.framing.missing > 0);
         let begin = || stall(self.limits.clone(), message_due).boxed();
         self.pause.get_or_insert_with(begin).poll_unpin(cx)
     }
@@ -247,7 +247,7 @@ impl HttpBody for RequestBody {
                 Poll::Pending => {
                     ready!(this.poll_stalled(cx));
                     this.pause = None;
-                    // The message is incomplete, so the call had no effect. Report it like an exhausted memory limit.
+                    // What is incomplete has had no effect. Report it like an exhausted memory limit.
                     let exhausted = this.limits.memory.exhausted(this.reservation.used());
                     return Poll::Ready(Some(Err(Error::new((this.limits.refusal)(&exhausted)))));
                 }

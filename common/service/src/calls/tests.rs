@@ -135,6 +135,28 @@ async fn a_slow_request_is_cancelled_if_others_wait_for_memory() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_pause_within_a_prefix_is_not_judged_by_the_deadline_of_the_last_message() {
+    let limits = limits();
+    let memory = limits.memory.clone();
+    let parts = stream::iter([vec![0, 0, 0, 0, 1, 7], vec![0, 0]]).map(Ok::<_, Infallible>);
+    let body = Body::from_stream(parts.chain(stream::pending()));
+    let reservation = RequestReservation::new(CallReservation::default());
+    let mut body = RequestBody::new(body, reservation, limits, GRPC, true);
+    assert_eq!(next(&mut body).await, Some(Ok(6)));
+    tokio::time::advance(Duration::from_secs(60)).await;
+    assert_eq!(next(&mut body).await, Some(Ok(2)));
+    let mut others = CallReservation::default();
+    memory.try_grow(&mut others, memory.large_bytes_max()).unwrap();
+    let began = Instant::now();
+    tokio::select! {
+        biased;
+        _ = memory.wait_for(1 << 20, 0, began + Duration::from_secs(10)) => panic!("not cancelled"),
+        ended = next(&mut body) => assert!(matches!(ended, Some(Err(_))), "{ended:?}"),
+    }
+    assert_eq!(began.elapsed().as_secs(), 3);
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_unread_response_is_cancelled_if_others_wait_for_memory() {
     let limits = limits();
     let memory = limits.memory.clone();
