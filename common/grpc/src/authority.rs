@@ -84,7 +84,7 @@ impl AuthorityRewriter {
         }
     }
 
-    /// Returns the number of calls that have begun, and resets it. Trailers count as calls.
+    /// Returns the number of calls that were received, and resets it. Trailers count as calls.
     pub fn take_calls(&mut self) -> usize {
         std::mem::take(&mut self.calls)
     }

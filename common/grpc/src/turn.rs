@@ -3,7 +3,7 @@
 //! The HTTP/2 library reads all that has arrived before it hands over the first call. The limit of streams does not bound
 //! that, because cancelled calls do not count, and a client whose queue has timed out sends thousands of them at once.
 //!
-//! Invariant: at most [`CALLS_MAX`] calls, and those of one further read, are received and have not started.
+//! Invariant: at most [`CALLS_MAX`] calls, and those of two further reads, are received and have not started.
 
 use futures::task::AtomicWaker;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ struct UnstartedCall(Arc<Turn>);
 
 impl Turn {
     /// Begins the next turn if all calls have started. Called between two polls of the connection, when the library has
-    /// handed over all that it has read.
+    /// handed over all that it has decoded.
     pub fn renew(&self) {
         if self.unstarted.load(SeqCst) == 0 {
             self.received.store(0, SeqCst);
