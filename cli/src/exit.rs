@@ -15,6 +15,8 @@ pub const ENDPOINTS_HINT: &str = "set gateway addresses with --endpoints or RANG
 const LOGIN_HINT: &str = "log in with `rangedb-cli login --user NAME`, or set RANGEDB_API_KEY";
 /// Appended to errors if a connection ended without a response.
 const TLS_HINT: &str = "if the gateway uses TLS, set --certs-dir";
+/// Appended to errors if the server does not know the call, which it reports without a message.
+const RELEASE_HINT: &str = "the server may run an older release, or be no gateway";
 
 /// The exit code of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -212,6 +214,8 @@ fn describe(status: &Status) -> String {
     }
     if status.code() == Code::Unauthenticated {
         words.push_str(&format!(" ({LOGIN_HINT})"));
+    } else if status.code() == Code::Unimplemented && status.message().is_empty() {
+        words.push_str(&format!(" ({RELEASE_HINT})"));
     } else if has_reached_no_gateway(status) {
         words.push_str(&format!(" ({ENDPOINTS_HINT})"));
     } else if is_connection_broken(status) {
@@ -333,6 +337,13 @@ mod tests {
         assert!(Failure::of_status(&status, Effect::Read).message.contains("rangedb-cli login"));
         let error = rangedb_client::Error::NotAuthenticated { message: "x".into(), expired: true };
         assert!(Failure::from(error).message.contains("rangedb-cli login"));
+    }
+
+    #[test]
+    fn an_unknown_call_has_a_hint() {
+        let message = |text| Failure::of_status(&Status::unimplemented(text), Effect::Read).message;
+        assert!(message("").contains("older release"));
+        assert_eq!(message("needs feature level 2"), "needs feature level 2");
     }
 
     #[test]
