@@ -8,6 +8,7 @@ use rangedb_mvcc::key::{decode_key, encode_key, split_version, versioned_key};
 use rangedb_mvcc::record::{LockRecord, TombstoneRecord, WriteRecord, decode_value, encode_value};
 use rangedb_mvcc::state::{self, RangeRecord, StoreRecord};
 use rangedb_mvcc::{MvccError, TombstoneSet, fence};
+use rangedb_types::key::is_system_key;
 use rangedb_types::{RangeId, RequestId, Span, Timestamp};
 use std::fmt::Debug;
 
@@ -95,7 +96,7 @@ fn check_keys(input: &[u8]) {
     assert_eq!(order, a.cmp(b).then(std::cmp::Ordering::Greater));
 }
 
-/// Any stored tombstone, even with its end before its start, hides exactly its span.
+/// Any stored tombstone, even with its end before its start, hides exactly its span, except for system keys.
 fn check_index(input: &[u8], record: TombstoneRecord<'_>) {
     let (mut set, at, start) = (TombstoneSet::empty(), Timestamp(5), &input[input.len() / 2..]);
     if set.apply(&versioned_key(start, at), Some(input)).is_err() {
@@ -104,7 +105,7 @@ fn check_index(input: &[u8], record: TombstoneRecord<'_>) {
     }
     let span = Span { start: start.to_vec(), end: record.end.to_vec() };
     for key in [start, record.end, input] {
-        let is_hidden = record.intent.is_none() && span.contains(key);
+        let is_hidden = record.intent.is_none() && span.contains(key) && !is_system_key(key);
         assert_eq!(set.hides(key, Timestamp(1), at), is_hidden);
     }
 }
