@@ -12,8 +12,11 @@ use rangedb_types::key::is_system_key;
 use rangedb_types::{RangeId, RequestId, Span, Timestamp};
 use std::fmt::Debug;
 
-pub const SUBJECT: Subject =
-    Subject { check, seeds, words: &[b"\0\x01", b"\0\xff", b"\0\0\0\x01", b"\xff\xff\xff\xff"] };
+pub const SUBJECT: Subject = Subject {
+    check,
+    seeds,
+    words: &[b"\0\x01", b"\0\xff", b"\0\0\0\x01", b"\xff\xff\xff\xff", b"_/"],
+};
 
 /// The examples of the specification, which a test compares with what the code writes.
 fn seeds() -> Vec<Vec<u8>> {
@@ -26,7 +29,9 @@ fn seeds() -> Vec<Vec<u8>> {
         Some((body, _)) if sealed(body) == record => body.to_vec(),
         _ => record,
     };
-    lines.filter_map(bytes).map(without_checksum).collect()
+    // `check_index` takes the second half of a tombstone as its start, which here is a system key.
+    let tombstone = TombstoneRecord { request_id: RequestId(0), intent: None, end: b"zz_/ab" };
+    lines.filter_map(bytes).map(without_checksum).chain([tombstone.encode()]).collect()
 }
 
 fn sealed(body: &[u8]) -> Vec<u8> {
