@@ -9,8 +9,6 @@ set -euo pipefail
 dist=$(realpath -m "${RANGEDB_DIST_DIR:-$repository/dist}")
 version=$(sed -n 's/^version = "\(.*\)"$/\1/p' "$repository/Cargo.toml" | head -n 1)
 name=rangedb-$version-linux-$(uname -m)
-SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git -C "$repository" log -1 --format=%ct 2>/dev/null || date +%s)}
-export SOURCE_DATE_EPOCH
 umask 022
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
@@ -100,6 +98,9 @@ write_python_packages() {
 
 unset ROCKSDB_LIB_DIR
 build
+# Only after the build: cargo compiles RocksDB and all other C libraries again when this variable changes.
+SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git -C "$repository" log -1 --format=%ct 2>/dev/null || date +%s)}
+export SOURCE_DATE_EPOCH
 copy_programs
 copy_documents
 write_completions_and_man_pages
