@@ -255,7 +255,9 @@ impl Workload {
     /// Returns the version. The size is not compared, because another run may have written the value.
     fn check_found(&self, found: Option<Found>) -> Answer<u64> {
         match found {
-            None => Err(OperationError::failed("a key that was written is missing")),
+            None => Err(OperationError::failed(
+                "a key is missing; with --no-fill, all keys must exist already",
+            )),
             Some(Found { value_bytes: 0, .. }) if self.value_bytes > 0 => {
                 Err(OperationError::failed("a value that was written is empty"))
             }

@@ -216,8 +216,10 @@ async fn channel(
 ) -> Result<AuthenticatedChannel, Failure> {
     let endpoint =
         connect::endpoint(address)?.with_security(credentials.security(), ProcessKind::Gateway);
-    let channel =
-        endpoint.connect().await.map_err(|error| cannot_connect(address, &error.to_string()))?;
+    let channel = endpoint
+        .connect()
+        .await
+        .map_err(|error| cannot_connect(address, &connect::cause(&error)))?;
     Ok(credentials.authenticate(channel))
 }
 
