@@ -163,6 +163,7 @@ impl Rest {
             ("GET /keys/a", "Timeout-Ms"),
             ("GET /watch?timeout_ms=1", "Cluster-Id"),
             ("GET /watch?timeout_ms=1", "Last-Event-ID"),
+            ("GET /watch?timeout_ms=1", "Require-Placement"),
             ("POST /increment/a", "Idempotency-Key"),
             ("PUT /keys/a", "Idempotency-Key"),
             ("PUT /keys/a", "If-Match"),

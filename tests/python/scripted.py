@@ -28,6 +28,7 @@ class ScriptedGateway(key_value_pb2_grpc.KeyValueServicer):
     def __init__(self, *streams):
         self.requests = []
         self.cluster_ids = []
+        self.placement_required = []
         self._streams = list(streams)
         self._server = grpc.server(futures.ThreadPoolExecutor(4))
         key_value_pb2_grpc.add_KeyValueServicer_to_server(self, self._server)
@@ -43,6 +44,7 @@ class ScriptedGateway(key_value_pb2_grpc.KeyValueServicer):
     def Watch(self, request, context):
         self.requests.append(request)
         self.cluster_ids.append(dict(context.invocation_metadata()).get("rangedb-cluster-id"))
+        self.placement_required.append(dict(context.invocation_metadata()).get("rangedb-require-placement"))
         context.send_initial_metadata((("rangedb-cluster-id", "c1"),))
         responses, detail = self._streams.pop(0)
         yield from responses

@@ -121,6 +121,7 @@ def test_a_transaction_is_returned_once_and_as_a_whole():
     assert versions == [6, 6, 7, 9], "another watch goes on after whole transactions"
     assert [request.after_version for request in gateway.requests] == [4, 6, 9]
     assert gateway.cluster_ids == [None, "c1", "c1"], "no other cluster may continue the watch"
+    assert gateway.placement_required == ["true"] * 3, "a gateway that is cut off ends the stream"
     assert (failed.value.oldest_version, failed.value.retryable) == (70, False)
 
 

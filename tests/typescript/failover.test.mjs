@@ -159,6 +159,17 @@ describe("failover", { concurrency: true }, () => {
     deepEqual([values, streams], [["first", "second", "third"], 2]);
   });
 
+  it("asks the gateway to end a watch when it is cut off", async () => {
+    const sent = [];
+    const recording = (url, init) => {
+      sent.push(new Headers(init.headers).get("Require-Placement"));
+      return fetch(url, init);
+    };
+    const watch = await (await connect({ fetch: recording })).watch({ prefix: newPrefix() });
+    watch.close();
+    deepEqual(sent.slice(-1), ["true"]);
+  });
+
   it("does not continue a watch that another cluster has begun", async () => {
     let streams = 0;
     const foreign = async (url, init) => {

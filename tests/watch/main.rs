@@ -5,6 +5,7 @@
 //! of the others.
 
 mod commands;
+mod cut_off;
 mod faults;
 mod gateway;
 mod idle;

@@ -189,7 +189,11 @@ export class ResumingWatch implements Watch {
       keys_only: keysOnly,
       kinds: kinds?.join(),
     };
-    const headers = (): Record<string, string> => (this.#clusterId ? { "Cluster-Id": this.#clusterId } : {});
+    const headers = (): Record<string, string> => ({
+      // A gateway that is cut off from the cluster then ends the stream.
+      "Require-Placement": "true",
+      ...(this.#clusterId ? { "Cluster-Id": this.#clusterId } : {}),
+    });
     const read = async (response: Response, gateway: string): Promise<Connection> => {
       const events = new EventStream(response);
       const first = await events.next();

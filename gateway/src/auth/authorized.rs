@@ -3,6 +3,7 @@
 use super::{Caller, Protected};
 use crate::errors::Failure;
 use std::ops::Deref;
+use std::time::Duration;
 use tonic::Request;
 
 /// Only [`Authorized::check`] makes one. The functions that serve calls take this type, so a new call cannot forget its
@@ -82,6 +83,12 @@ impl<T: Protected> OpenCall<T> {
     pub fn check_again(&mut self) -> Result<(), Failure> {
         self.caller.renew()?;
         self.caller.check(&self.request)
+    }
+
+    /// The time since the gateway last heard from placement, which reports once a second.
+    #[must_use]
+    pub fn placement_silence(&self) -> Duration {
+        self.caller.placement_silence()
     }
 
     /// Waits while the caller's rate limit is used up.

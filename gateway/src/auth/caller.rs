@@ -9,6 +9,7 @@ use std::fmt;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::time::Instant;
 use tonic::Code;
 use tonic::codegen::http::HeaderMap;
@@ -90,6 +91,11 @@ impl Caller {
     #[must_use]
     pub fn of_etcd_port(self) -> Self {
         Self { is_of_etcd_port: true, ..self }
+    }
+
+    /// The time since placement last reported what this caller is checked against.
+    pub(super) fn placement_silence(&self) -> Duration {
+        self.auth.closed.list_age().unwrap_or(Duration::MAX)
     }
 
     /// Checks the caller again. Calls that last long do this before each step.

@@ -233,6 +233,7 @@ async fn errors_are_problem_documents() {
         ("GET /watch?kinds=puts", vec![], 400, "invalid_request"),
         ("GET /watch?key=a&prefix=a", vec![], 400, "invalid_request"),
         ("GET /watch", vec![("Last-Event-ID", "x")], 400, "invalid_request"),
+        ("GET /watch", vec![("Require-Placement", "yes")], 400, "invalid_request"),
         // A version in the future.
         ("GET /watch?from=9223372036854775807", vec![], 400, "invalid_request"),
     ] {

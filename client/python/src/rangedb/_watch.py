@@ -35,6 +35,8 @@ _PAUSE_SHORTEST = 0.02
 _PAUSE_LONGEST = 0.2
 # Names the cluster of a watch in its response, and in the requests that continue it.
 _CLUSTER_ID_METADATA = "rangedb-cluster-id"
+# Asks a gateway to end the stream when it is cut off from the cluster.
+_REQUIRE_PLACEMENT = ("rangedb-require-placement", "true")
 
 
 class Change(NamedTuple):
@@ -204,8 +206,9 @@ class AsyncWatch(AsyncIterator[Change]):
 
     async def _first_response(self, gateway: Gateway, seconds: float, _repeated: bool) -> wire.WatchResponse:
         runtime = self._gateways.runtime
+        metadata = (_REQUIRE_PLACEMENT, *self._cluster_id)
         # Without a timeout of gRPC, which would end the watch. The first response comes at once.
-        stream = runtime.stream(gateway.key_value.Watch(self._request, metadata=tuple(self._cluster_id)))
+        stream = runtime.stream(gateway.key_value.Watch(self._request, metadata=metadata))
         timer = runtime.timer(seconds, stream.cancel)
         try:
             first: Optional[wire.WatchResponse] = await stream.read()

@@ -20,6 +20,8 @@ const PAUSE_FIRST: Duration = Duration::from_millis(10);
 const PAUSE_LONGEST: Duration = Duration::from_secs(1);
 /// Names the cluster of a watch in its response, and in the requests that continue it.
 const CLUSTER_ID_METADATA: &str = "rangedb-cluster-id";
+/// Asks a gateway to end the stream when it is cut off from the cluster.
+const REQUIRE_PLACEMENT_METADATA: &str = "rangedb-require-placement";
 
 pub struct Connection {
     client: Client,
@@ -48,6 +50,8 @@ impl Connection {
         let opened = self.client.repeat(|gateway, time| {
             // Without a `grpc-timeout` header, which would end the watch.
             let (gateway, mut request) = (gateway.clone(), Request::new(request.clone()));
+            let required = AsciiMetadataValue::from_static("true");
+            request.metadata_mut().insert(REQUIRE_PLACEMENT_METADATA, required);
             if let Some(id) = &self.cluster_id {
                 request.metadata_mut().insert(CLUSTER_ID_METADATA, id.clone());
             }

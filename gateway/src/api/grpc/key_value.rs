@@ -10,7 +10,7 @@ use super::request_memory::RequestMemory;
 use super::responses::{
     CLUSTER_ID_METADATA, ReadAnswer, SEEN_VERSION_METADATA, set_version_metadata,
 };
-use super::watch::OpenWatch;
+use super::watch::{OpenWatch, REQUIRE_PLACEMENT_METADATA, requires_placement};
 use crate::api::read_options::read_options;
 use crate::api::transaction_buffers::WriteBuffer;
 use crate::api::values::{get_response, get_responses, range_response};
@@ -194,6 +194,8 @@ impl KeyValueService {
         let ends_at = deadline::is_given(request.metadata()).then_some(deadline);
         let cluster_id = request.metadata().get(CLUSTER_ID_METADATA);
         let cluster_id = cluster_id.and_then(|id| id.to_str().ok()).map(str::to_owned);
+        let required = request.metadata().get(REQUIRE_PLACEMENT_METADATA);
+        let requires_placement = requires_placement(required, REQUIRE_PLACEMENT_METADATA)?;
         let (caller, request) = request.into_parts();
         let open = OpenCall::new(caller, request.clone());
         validation::span(&request.start, &request.end)?;
@@ -207,7 +209,7 @@ impl KeyValueService {
         };
         let begins_by = deadline.min(Instant::now() + self.limits.request_timeout);
         let watcher = Watcher::start(&self.watches, options, begins_by).await?;
-        Ok(OpenWatch { watcher, open, ends_at })
+        Ok(OpenWatch { watcher, open, ends_at, requires_placement })
     }
 }
 

@@ -19,6 +19,25 @@ use tonic::{Code, Status};
 
 /// How often the permission of an open watch is checked again.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Metadata of a Watch request. With `true`, the watch ends when this gateway is cut off, so that its client tries another.
+pub const REQUIRE_PLACEMENT_METADATA: &str = "rangedb-require-placement";
+/// Such a watch ends after this time without a response and without a report of placement. It outlasts an election.
+const SILENCE_MAX: Duration = Duration::from_secs(5);
+
+/// Reads the value of [`REQUIRE_PLACEMENT_METADATA`], or of its header in REST; `field` names it in the error.
+///
+/// # Errors
+/// `Invalid` for any value but `true` and `false`.
+pub fn requires_placement(
+    value: Option<impl AsRef<[u8]>>,
+    field: &'static str,
+) -> Result<bool, Failure> {
+    match value.as_ref().map(AsRef::as_ref) {
+        None | Some(b"false") => Ok(false),
+        Some(b"true") => Ok(true),
+        Some(_) => Err(Failure::invalid(field, "use `true` or `false`")),
+    }
+}
 
 /// A watch whose client waits for changes.
 pub(super) struct OpenWatch {
@@ -26,6 +45,7 @@ pub(super) struct OpenWatch {
     pub open: OpenCall<WatchRequest>,
     /// The deadline of the call, if it has one.
     pub ends_at: Option<Instant>,
+    pub requires_placement: bool,
 }
 
 /// The end of a watch.
@@ -79,7 +99,8 @@ impl OpenWatch {
         memory: &CallMemory,
         stop: &CancellationToken,
     ) -> Result<(WatchResponse, CallReservation), End> {
-        let Self { watcher, open, ends_at } = self;
+        let Self { watcher, open, ends_at, requires_placement } = self;
+        let waits_since = Instant::now();
         // Not cancelled by the other branches: it would lose changes.
         let mut next = std::pin::pin!(watcher.next());
         let mut checks = interval(CHECK_INTERVAL);
@@ -95,7 +116,14 @@ impl OpenWatch {
         let (response, mut reservation) = loop {
             tokio::select! {
                 response = &mut next => break response.map_err(End::Failed)?,
-                _ = checks.tick() => open.check_again().map_err(End::Failed)?,
+                _ = checks.tick() => {
+                    open.check_again().map_err(End::Failed)?;
+                    let is_stalled = waits_since.elapsed() > SILENCE_MAX;
+                    if *requires_placement && is_stalled && open.placement_silence() > SILENCE_MAX {
+                        let why = "this gateway may be cut off; watch at another one".to_owned();
+                        return Err(End::Failed(Failure::PlacementUnavailable { why }));
+                    }
+                }
                 () = stop.cancelled() => return Err(End::Stopping),
                 () = &mut deadline => return Err(End::Deadline),
             }

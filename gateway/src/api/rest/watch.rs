@@ -8,12 +8,12 @@ use super::events::{Changes, EventJson};
 use super::json::change_kind;
 use super::list::{BOUNDS, bounds};
 use super::parameters::{
-    ClusterId, Encoding, End, FromVersion, KeysOnly, Kinds, LastEventId, Prefix, Previous, Start,
-    WatchedKey,
+    ClusterId, Encoding, End, FromVersion, KeysOnly, Kinds, LastEventId, Prefix, Previous,
+    RequirePlacement, Start, WatchedKey,
 };
 use super::problem::Problem;
 use super::query::Query;
-use crate::api::grpc::CLUSTER_ID_METADATA;
+use crate::api::grpc::{CLUSTER_ID_METADATA, REQUIRE_PLACEMENT_METADATA, requires_placement};
 use crate::api::validation;
 use crate::errors::Failure;
 use axum::extract::{Request, State};
@@ -26,6 +26,7 @@ use rangedb_service::calls::ResponseReservation;
 use rangedb_types::key::next_key;
 use rangedb_types::text::excerpt;
 use std::sync::Arc;
+use tonic::metadata::MetadataValue;
 
 pub const PARAMETERS: [&str; 8] =
     ["key", "prefix", "start", "end", "from", "previous", "keys_only", "kinds"];
@@ -42,7 +43,8 @@ const KINDS: [ChangeKind; 4] =
 /// only the last of them has an `id`, after which the client goes on. An event `progress` only moves the `id` on. After
 /// an error, the last event is `error`. With `timeout_ms` the stream lasts at most an hour; without, it has no end.
 #[utoipa::path(get, path = "/watch",
-    params(WatchedKey, Prefix, Start, End, FromVersion, LastEventId, ClusterId, Previous, KeysOnly, Kinds, Encoding),
+    params(WatchedKey, Prefix, Start, End, FromVersion, LastEventId, ClusterId, Previous, KeysOnly, Kinds, Encoding,
+        RequirePlacement),
     responses(
         (status = 200, description = "Server-sent events", body = EventJson, content_type = "text/event-stream",
             headers(("Cluster-Id" = String, description = "For the requests that continue this watch"))),
@@ -56,6 +58,13 @@ pub async fn watch(State(rest): State<Arc<Rest>>, request: Request) -> Result<Re
     let named = call.header(HeaderName::from_static(CLUSTER_HEADER), "Cluster-Id")?;
     if let Some(id) = named.and_then(|id| id.parse().ok()) {
         request.metadata_mut().insert(CLUSTER_ID_METADATA, id);
+    }
+    let required =
+        call.header(HeaderName::from_static("require-placement"), "Require-Placement")?;
+    if requires_placement(required, "Require-Placement")? {
+        request
+            .metadata_mut()
+            .insert(REQUIRE_PLACEMENT_METADATA, MetadataValue::from_static("true"));
     }
     let mut response = rest.key_value.watch(request).await?;
     let cluster_id = response.metadata().get(CLUSTER_ID_METADATA);
