@@ -21,8 +21,9 @@ use tonic::{Code, Status};
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Metadata of a Watch request. With `true`, the watch ends when this gateway is cut off, so that its client tries another.
 pub const REQUIRE_PLACEMENT_METADATA: &str = "rangedb-require-placement";
-/// Such a watch ends after this time without a response and without a report of placement. It outlasts an election.
-const SILENCE_MAX: Duration = Duration::from_secs(5);
+/// Such a watch ends after this time without a response and without a report of placement. A gateway that still reaches
+/// the nodes sends progress every ten seconds.
+const SILENCE_MAX: Duration = Duration::from_secs(15);
 
 /// Reads the value of [`REQUIRE_PLACEMENT_METADATA`], or of its header in REST; `field` names it in the error.
 ///

@@ -81,7 +81,7 @@ parameters! {
     ClusterId: Header "Cluster-Id", matching("^[0-9a-f-]{1,64}$"),
         "The header of the answer that began this watch. Another cluster refuses to continue it";
     RequirePlacement: Header "Require-Placement", text().enum_values(Some(["true", "false"])),
-        "With `true`, the watch ends with an error when the gateway is cut off, so that the client can go on at another one";
+        "With `true`, the watch ends with an error when the gateway is cut off from the cluster; go on at another one";
     Previous: Query "previous", flag(), "Also the values that changes replace";
     Kinds: Query "kinds", matching(KINDS_PATTERN), "Only changes of these kinds, separated by commas";
 
