@@ -2,6 +2,7 @@
 
 use super::clients::key;
 use super::regressions::LEFT;
+use super::seeds::run_seeds;
 use super::{Plan, Result, SimCluster};
 use rangedb_engine::{Durability, Engine as _, WriteBatch};
 use rangedb_mvcc::replicated_spans;
@@ -9,8 +10,6 @@ use rangedb_mvcc::state::{DamageMark, RangeRecord as _, RangeState};
 use rangedb_replica::command::{BoundaryChange, MergeId};
 use rangedb_types::{Random as _, RangeId};
 
-/// Number of seeds in a normal test run.
-const SEEDS: u64 = 6;
 const STEPS_BETWEEN_DAMAGE: u64 = 500;
 
 impl SimCluster {
@@ -101,20 +100,19 @@ fn a_damaged_replica_repeats_a_lost_acknowledgement() {
 
 #[test]
 fn damage_does_not_spread_by_splits_merges_or_snapshots() {
-    let seeds =
-        std::env::var("RANGEDB_SIM_SEEDS").map_or(SEEDS, |it| it.parse().expect("a number"));
-    for seed in 1..=seeds {
-        eprintln!("seed {seed}");
-        let mut cluster = SimCluster::new(seed, Plan::of_seed(seed));
+    run_seeds(|seed| {
+        let mut cluster = SimCluster::new(seed, Plan::of_seed_at_any_level(seed));
         for _ in 0..std::mem::take(&mut cluster.plan.steps) {
-            cluster.step().expect("no invariant is violated");
+            cluster.step()?;
             if cluster.random.below(STEPS_BETWEEN_DAMAGE) == 0 && cluster.nodes[0].running.is_some()
             {
                 let chosen = cluster.random.below(1 << 32);
-                cluster.damage(0, |id| (chosen >> (id.get() % 32)) & 1 == 1).expect("it starts");
+                cluster.damage(0, |id| (chosen >> (id.get() % 32)) & 1 == 1)?;
             }
         }
-        cluster.run().expect("the cluster heals");
+        cluster.run()?;
         cluster.until("the repair", SimCluster::is_repaired);
-    }
+        let checker = &cluster.checker;
+        Ok(format!("{} merges, {} snapshots", checker.merges, checker.snapshots))
+    });
 }

@@ -1,19 +1,23 @@
 //! Random runs with nodes that sync on an interval, alone and beside others. One of them at a time loses power, so no
 //! acknowledged write may be lost. See docs/durability.md.
 
-use super::random::number;
+use super::clients::{KEYS, key};
+use super::regressions::{LEFT, RIGHT};
+use super::seeds::{SEEDS, run_seeds};
 use super::settings::{InjectedBugs, Plan};
-use super::{Node, SimCluster, Violation};
+use super::{Node, SimCluster};
 use rangedb_engine::Engine as _;
 use rangedb_mvcc::state::{RangeRecord as _, RejoiningReplica};
+use rangedb_replica::Replica;
+use rangedb_replica::command::BoundaryChange;
+use rangedb_types::{FeatureLevel, RangeId, ReplicaRole};
+use std::collections::BTreeMap;
 
-/// Number of seeds in a normal test run.
-const SEEDS: u64 = 6;
 const STEPS: u64 = 40_000;
 
 impl SimCluster {
-    /// False if only the process may crash, because another node has not rejoined yet. Two such nodes could need a
-    /// recovery, which the simulated placement does not begin.
+    /// False if only the process may crash, because another node has not rejoined yet. Two such nodes could lose
+    /// acknowledged writes.
     pub(super) fn record_power_failure(&mut self, at: usize) -> bool {
         if !self.nodes[at].defers_syncs() || self.plan.bugs.no_rejoining {
             return true;
@@ -26,6 +30,27 @@ impl SimCluster {
         self.checker.rejoins += 1;
         true
     }
+
+    /// True if a rejoining voter leaves a range without a possible leader: the newest log among the others is that of
+    /// a replica that waits for a snapshot. The real placement recovers such a range.
+    pub(super) fn needs_recovery(&self) -> bool {
+        let mut voters: BTreeMap<RangeId, Vec<&Replica>> = BTreeMap::new();
+        let running = self.nodes.iter().filter_map(|node| node.running.as_ref());
+        for (range_id, core) in running.flat_map(|it| it.store.cores()) {
+            let member = core.descriptor().replica(core.replica_id);
+            if member.is_some_and(|it| it.role != ReplicaRole::Learner) {
+                voters.entry(range_id).or_default().push(core);
+            }
+        }
+        let rank =
+            |it: &Replica| (it.last_position().term, it.last_index(), !it.is_apply_blocked());
+        voters.values().any(|voters| {
+            let newest = voters.iter().filter(|it| !it.is_rejoining()).max_by_key(|it| rank(it));
+            newest.is_some_and(|it| it.is_apply_blocked())
+                && voters.iter().any(|it| it.is_rejoining())
+                && !voters.iter().any(|it| it.is_leader())
+        })
+    }
 }
 
 fn is_rejoining(node: &Node) -> bool {
@@ -36,26 +61,25 @@ fn is_rejoining(node: &Node) -> bool {
 fn plan(seed: u64) -> Plan {
     let plan = Plan::of_seed(seed);
     let deferring_nodes = plan.nodes - seed % 2;
-    Plan { steps: STEPS, deferring_nodes, batch_delay_ms: seed % 5 * 10, ..plan }
+    Plan {
+        steps: STEPS,
+        deferring_nodes,
+        batch_delay_ms: seed % 5 * 10,
+        level: FeatureLevel::SECOND,
+        ..plan
+    }
 }
 
 #[test]
 fn deferred_syncs_lose_nothing_while_one_node_at_a_time_loses_power() {
-    let seeds = match number("RANGEDB_SIM_SEED") {
-        Some(seed) => seed..=seed,
-        None => 1..=number("RANGEDB_SIM_SEEDS").unwrap_or(SEEDS),
-    };
-    let (mut rejoins, mut violations) = (0, Vec::new());
-    for seed in seeds {
+    let mut rejoins = 0;
+    run_seeds(|seed| {
         let mut cluster = SimCluster::new(seed, plan(seed));
-        if let Err(Violation { invariant, text }) = cluster.run() {
-            violations.push(format!("RANGEDB_SIM_SEED={seed}: {invariant}: {text}"));
-        }
+        cluster.run()?;
         let (checker, writes) = (&cluster.checker, cluster.checker.registers.acknowledged);
-        eprintln!("RANGEDB_SIM_SEED={seed}: {} power failures, {writes} writes", checker.rejoins);
         rejoins += checker.rejoins;
-    }
-    assert!(violations.is_empty(), "{}", violations.join("\n"));
+        Ok(format!("{} power failures, {writes} writes", checker.rejoins))
+    });
     assert!(rejoins > 0, "nodes lose power");
 }
 
@@ -65,4 +89,29 @@ fn a_power_failure_that_a_node_does_not_notice_is_detected() {
     let violation = |seed| SimCluster::new(seed, Plan { bugs, ..plan(seed) }).run().err();
     let violation = (1..=SEEDS).find_map(violation).expect("an invariant is violated");
     eprintln!("{violation:?}");
+}
+
+/// One follower lacks the last entries, and the other one cannot apply them, when the leader loses power.
+#[test]
+fn a_range_that_cannot_elect_a_leader_after_one_power_failure_is_recovered_without_a_loss() {
+    let mut cluster = SimCluster::healthy();
+    let merge = cluster.freeze_for(LEFT, RIGHT);
+    cluster.rounds(20);
+    let (at, _) = cluster.leader(LEFT).expect("it has a leader");
+    let (stuck, behind) = ((at + 1) % 3, (at + 2) % 3);
+    cluster.crash(behind, true);
+    cluster.propose_boundary(at, LEFT, cluster.epoch(LEFT), BoundaryChange::Merge(merge));
+    cluster.rounds_without_applying(stuck, 20);
+    cluster.evaluate(key(KEYS - 1)).expect("no invariant is violated");
+    cluster.propose_evaluated();
+    cluster.rounds_without_applying(stuck, 20);
+    cluster.nodes[stuck].running.as_ref().expect("the node runs").store.confirm_merged_away(RIGHT);
+    cluster.rounds_without_applying(stuck, 1);
+    assert!(!cluster.needs_recovery());
+    cluster.crash(at, false);
+    cluster.nodes[at].may_have_lost_entries = true;
+    cluster.plan.steps = 0;
+    cluster.run().expect("no invariant is violated");
+    assert_eq!(cluster.checker.registers.acknowledged, 1);
+    assert_eq!(cluster.handles().len() as u64, KEYS, "the recovery makes one range for each key");
 }

@@ -19,6 +19,7 @@ mod leader_transfer;
 mod leases;
 mod log;
 mod merging;
+mod missed_merges;
 mod network;
 mod node;
 mod placement;
@@ -26,6 +27,8 @@ mod power;
 mod random;
 mod recovery;
 mod regressions;
+mod restarts;
+mod seeds;
 mod settings;
 
 use self::checker::InvariantChecker;
@@ -40,8 +43,8 @@ use crate::snapshot::sim_worker;
 use crate::store::StoreSettings;
 use crate::store::handle::ReplicaHandle;
 use rangedb_types::{
-    ClusterLevels, Epoch, FeatureLevel, NodeId, Random as _, RangeDescriptor, RangeId,
-    Replica as Member, ReplicaRole, SeededRandom, Span,
+    ClusterLevels, Epoch, NodeId, Random as _, RangeDescriptor, RangeId, Replica as Member,
+    ReplicaRole, SeededRandom, Span,
 };
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -97,10 +100,7 @@ impl SimCluster {
                 (id <= plan.deferring_nodes).then_some(Duration::from_secs(1));
             let staged = folder.path().join(id.to_string());
             let node = Node::new(NodeId(id), staged, settings, &plan.bugs);
-            if plan.deferring_nodes > 0 {
-                let second = FeatureLevel::SECOND;
-                node.levels.raise(ClusterLevels { target: second, active: second });
-            }
+            node.levels.raise(ClusterLevels { target: plan.level, active: plan.level });
             nodes.push(node);
         }
         let mut cluster = Self {

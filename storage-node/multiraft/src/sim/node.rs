@@ -10,7 +10,7 @@ use crate::store::sim_store::SimStore;
 use crate::store::{StoreOptions, StoreSettings, mark_rejoining};
 use crate::transport::RaftSender;
 use rangedb_engine::Engine;
-use rangedb_raft_log::{LogWrite, RaftLog};
+use rangedb_raft_log::RaftLog;
 use rangedb_types::{FeatureGate, ManualClock, MonotonicClock, MonotonicTime, NodeId, Random};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -70,12 +70,11 @@ impl Node {
     /// Starts the node from its disks, with the same steps as the real server.
     pub fn start(&mut self) -> Result<(), String> {
         let engine: Arc<dyn Engine> = Arc::clone(&self.engine) as Arc<dyn Engine>;
+        // RocksDB and redb make what they recover durable when they are opened.
+        engine.sync_wal().map_err(|error| error.to_string())?;
         let installed =
             snapshot::recover(engine.as_ref(), &self.folder).map_err(|error| error.to_string())?;
         let recovered: Vec<_> = installed.keys().copied().collect();
-        if self.defers_syncs() {
-            self.log.write(LogWrite::default(), true).map_err(|error| error.to_string())?;
-        }
         if self.may_have_lost_entries {
             mark_rejoining(engine.as_ref(), self.incarnation).map_err(|error| error.to_string())?;
             self.may_have_lost_entries = false;

@@ -1,17 +1,15 @@
 //! Random runs, after which the cluster must settle.
 
 use super::clients::{KEYS, key};
+use super::seeds::run_seeds;
 use super::{Plan, Result, SimCluster, Violation};
 use crate::sim::invariants::no_gap;
-use crate::store::handle::ReplicaHandle;
 use rangedb_types::{RangeDescriptor, RangeId};
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
-/// Number of seeds in a normal test run.
-const SEEDS: u64 = 6;
 /// Maximum number of rounds without faults until the cluster must have settled.
 const ROUNDS_MAX: u32 = 1500;
+const HEALS: &str = "the cluster heals";
 
 impl SimCluster {
     /// Executes the random steps, ends all faults, and checks that the cluster settles and every key is readable.
@@ -19,8 +17,14 @@ impl SimCluster {
         for _ in 0..self.plan.steps {
             self.step()?;
         }
-        self.heal()?;
-        self.read_all()
+        match self.heal() {
+            Ok(()) => self.read_all(),
+            Err(Violation { invariant: HEALS, .. }) if self.needs_recovery() => {
+                self.recover_all();
+                Ok(())
+            }
+            Err(violation) => Err(violation),
+        }
     }
 
     /// Ends all faults and runs the cluster until it has settled.
@@ -46,43 +50,38 @@ impl SimCluster {
                 None => return Ok(()),
             }
         }
-        Err(Violation {
-            invariant: "the cluster heals",
-            text: format!("{why}\n{}", self.describe()),
-        })
+        Err(Violation { invariant: HEALS, text: format!("{why}\n{}", self.describe()) })
     }
 
-    /// One line per replica, for debugging.
+    /// One line per replica, initialised or not, for debugging.
     fn describe(&self) -> String {
-        let line = |(at, handle): (usize, Arc<ReplicaHandle>)| {
-            let status = handle.status();
-            let range = &status.descriptor;
-            let members: Vec<_> = range
-                .replicas
-                .iter()
-                .map(|it| (it.replica_id.get(), it.node_id.get(), it.role))
-                .collect();
-            format!(
-                "node {} range {} replica {} {:?} {:?} {members:?} leads {} term {} applied {} \
-                 last {} frozen {:?} down {:?} matched {}\n",
-                self.nodes[at].id,
-                range.range_id,
-                status.replica_id,
-                (
-                    String::from_utf8_lossy(&range.span.start),
-                    String::from_utf8_lossy(&range.span.end)
-                ),
-                (range.epoch.version, range.epoch.conf_version),
-                status.is_leader,
-                status.term,
-                status.applied_index,
-                status.last_index,
-                status.frozen,
-                status.down,
-                status.min_match_index,
-            )
-        };
-        self.handles().into_iter().map(line).collect()
+        let mut lines = Vec::new();
+        for node in &self.nodes {
+            let Some(running) = &node.running else { continue };
+            for (range_id, core) in running.store.cores() {
+                let range = core.descriptor();
+                let members = range.replicas.iter();
+                let members = members.map(|it| (it.replica_id.get(), it.node_id.get(), it.role));
+                lines.push(format!(
+                    "range {range_id} node {} replica {} {:?} {:?} {:?} leads {} rejoining {} \
+                     blocked {} term {} applied {} last {} frozen {:?}",
+                    node.id,
+                    core.replica_id,
+                    [&range.span.start, &range.span.end].map(|it| String::from_utf8_lossy(it)),
+                    (range.epoch.version, range.epoch.conf_version),
+                    members.collect::<Vec<_>>(),
+                    core.is_leader(),
+                    core.is_rejoining(),
+                    core.is_apply_blocked(),
+                    core.term(),
+                    core.applied().index,
+                    core.last_index(),
+                    running.store.handle(range_id).and_then(|handle| handle.frozen()),
+                ));
+            }
+        }
+        lines.sort();
+        lines.join("\n")
     }
 
     fn healing_round(&mut self) -> Result {
@@ -188,7 +187,7 @@ impl SimCluster {
             while self.checker.registers.reads == before {
                 if rounds.next().is_none() {
                     let text = format!("{number} of {KEYS} keys can be read\n{}", self.describe());
-                    return Err(Violation { invariant: "the cluster heals", text });
+                    return Err(Violation { invariant: HEALS, text });
                 }
                 // A read fails if its leader transfers leadership; then it is repeated.
                 self.begin_read(key(number));
@@ -207,38 +206,17 @@ fn run(seed: u64, plan: Plan) -> Result<SimCluster> {
     Ok(cluster)
 }
 
-pub(super) fn number(name: &str) -> Option<u64> {
-    std::env::var(name).ok().map(|text| text.parse().expect("a number is expected"))
-}
-
 #[test]
 fn many_ranges_survive_random_faults() {
-    let seeds = match number("RANGEDB_SIM_SEED") {
-        Some(seed) => seed..=seed,
-        None => 1..=number("RANGEDB_SIM_SEEDS").unwrap_or(SEEDS),
-    };
-    // `RUST_LOG` logs what the nodes do, to find out why a seed fails.
-    let subscriber = tracing_subscriber::fmt()
-        .with_env_filter(tracing_subscriber::EnvFilter::from_default_env())
-        .with_writer(std::io::stderr)
-        .without_time()
-        .with_ansi(false)
-        .finish();
-    let _guard = tracing::subscriber::set_default(subscriber);
     let mut quiescent = 0;
-    for seed in seeds {
-        let began = std::time::Instant::now();
-        let plan = Plan { batch_delay_ms: seed % 5 * 10, ..Plan::of_seed(seed) };
-        let cluster = match run(seed, plan) {
-            Ok(cluster) => cluster,
-            Err(Violation { invariant, text }) => {
-                panic!("RANGEDB_SIM_SEED={seed}: {invariant}: {text}")
-            }
-        };
+    run_seeds(|seed| {
+        let plan = Plan { batch_delay_ms: seed % 5 * 10, ..Plan::of_seed_at_any_level(seed) };
+        let cluster = run(seed, plan)?;
         let checker = &cluster.checker;
-        eprintln!(
-            "RANGEDB_SIM_SEED={seed}: {} ranges made, {} merges, {} snapshots, {} crashes, {} \
-             removals, {} writes, {} reads, quiescent {} times, {:?}",
+        quiescent += checker.quiescent;
+        Ok(format!(
+            "{} ranges made, {} merges, {} snapshots, {} crashes, {} removals, {} writes, {} \
+             reads, quiescent {} times",
             cluster.placement.ranges_made(),
             checker.merges,
             checker.snapshots,
@@ -247,10 +225,8 @@ fn many_ranges_survive_random_faults() {
             checker.registers.acknowledged,
             checker.registers.reads,
             checker.quiescent,
-            began.elapsed()
-        );
-        quiescent += checker.quiescent;
-    }
+        ))
+    });
     assert!(quiescent > 0, "idle ranges become quiescent");
 }
 

@@ -5,6 +5,7 @@ use super::SimCluster;
 use super::clients::{KEYS, key};
 use super::settings::Plan;
 use crate::store::recovery_task::{RecoveryTask, Replacement};
+use rangedb_raft_log::{LogWrite, RaftLog as _};
 use rangedb_types::{
     Epoch, Random as _, RangeDescriptor, RangeId, Replica, ReplicaId, ReplicaRole, Span,
 };
@@ -22,6 +23,32 @@ struct Survivor {
 }
 
 impl SimCluster {
+    /// Recovers every key from its newest replica, and checks that no acknowledged write is lost. The run ends here.
+    pub(super) fn recover_all(&mut self) {
+        let survivors = self.seal_all();
+        self.collect_results().expect("no invariant is violated");
+        let newest = |key: &[u8]| {
+            let holders = survivors.iter().filter(|it| it.range.span.contains(key));
+            holders.max_by_key(|it| it.rank).expect("a replica has the key")
+        };
+        for survivor in &survivors {
+            let keys =
+                (0..KEYS).map(key).filter(|key| newest(key).replica_id == survivor.replica_id);
+            self.replace_survivor(survivor, &keys.collect::<Vec<_>>());
+        }
+        assert_eq!(self.handles().len() as u64, KEYS);
+        for key in (0..KEYS).map(key) {
+            let at = newest(&key).at;
+            let value = self.value_at(at, &key);
+            self.checker
+                .registers
+                .read(&key, value, u64::MAX - 1, u64::MAX)
+                .expect("nothing is lost");
+            let mut others = (0..self.nodes.len()).filter(|other| *other != at);
+            assert!(others.all(|other| self.value_at(other, &key).is_none()));
+        }
+    }
+
     fn run_recovery_task(&mut self, at: usize, range_id: RangeId, task: RecoveryTask) {
         let node = &mut self.nodes[at];
         node.running.as_ref().expect("it runs").store.recover(range_id, task);
@@ -38,7 +65,12 @@ impl SimCluster {
 
     fn seal_all(&mut self) -> Vec<Survivor> {
         let nodes = 0..self.nodes.len();
-        nodes.clone().for_each(|at| self.cycle_power(at));
+        for at in nodes.clone() {
+            if self.nodes[at].defers_syncs() {
+                self.nodes[at].log.write(LogWrite::default(), true).expect("the power is on");
+            }
+            self.cycle_power(at);
+        }
         for (at, handle) in self.handles() {
             let seal = RecoveryTask::Seal(vec![(handle.range_id(), handle.replica_id())]);
             self.run_recovery_task(at, handle.range_id(), seal);
@@ -91,28 +123,6 @@ fn the_newest_replicas_have_every_acknowledged_write_after_a_recovery_with_power
         for _ in 0..STEPS {
             cluster.step().expect("no invariant is violated");
         }
-        let survivors = cluster.seal_all();
-        cluster.collect_results().expect("no invariant is violated");
-        let newest = |key: &[u8]| {
-            let holders = survivors.iter().filter(|it| it.range.span.contains(key));
-            holders.max_by_key(|it| it.rank).expect("a replica has the key")
-        };
-        for survivor in &survivors {
-            let keys =
-                (0..KEYS).map(key).filter(|key| newest(key).replica_id == survivor.replica_id);
-            cluster.replace_survivor(survivor, &keys.collect::<Vec<_>>());
-        }
-        assert_eq!(cluster.handles().len() as u64, KEYS);
-        for key in (0..KEYS).map(key) {
-            let at = newest(&key).at;
-            let value = cluster.value_at(at, &key);
-            cluster
-                .checker
-                .registers
-                .read(&key, value, u64::MAX - 1, u64::MAX)
-                .expect("nothing is lost");
-            let mut others = (0..cluster.nodes.len()).filter(|other| *other != at);
-            assert!(others.all(|other| cluster.value_at(other, &key).is_none()));
-        }
+        cluster.recover_all();
     }
 }

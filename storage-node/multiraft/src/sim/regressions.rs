@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub(super) const LEFT: RangeId = RangeId(1);
-const RIGHT: RangeId = RangeId(2);
+pub(super) const RIGHT: RangeId = RangeId(2);
 /// Longer than an election timeout.
 const ELECTION: Duration = Duration::from_secs(1);
 /// Maximum number of rounds in which a cluster without faults completes a request.
@@ -92,7 +92,7 @@ impl SimCluster {
     }
 
     /// Requests a change of the right range's replicas until it is applied.
-    fn change_members(&mut self, changes: &Changes, leave_joint: bool) {
+    pub(super) fn change_members(&mut self, changes: &Changes, leave_joint: bool) {
         let before = self.epoch(RIGHT);
         for _ in 0..ROUNDS {
             if let Some((at, _)) = self.leader(RIGHT) {
@@ -124,7 +124,7 @@ impl SimCluster {
     }
 
     /// Runs until `done`, without delivering snapshots.
-    fn until_without_snapshots(&mut self, done: impl Fn(&Self) -> bool) {
+    pub(super) fn until_without_snapshots(&mut self, done: impl Fn(&Self) -> bool) {
         for _ in 0..ROUNDS {
             if done(self) {
                 return;
@@ -181,7 +181,7 @@ impl SimCluster {
         panic!("no snapshot is installed");
     }
 
-    fn freeze(&mut self) -> MergeId {
+    pub(super) fn freeze(&mut self) -> MergeId {
         let left_version = self.epoch(LEFT).version;
         let merge_id = MergeId { left_range_id: LEFT, left_version };
         self.change_bounds(RIGHT, BoundaryChange::Freeze(merge_id));
@@ -189,7 +189,7 @@ impl SimCluster {
     }
 
     /// Freezes the right range and returns the plan to merge it into the left one.
-    fn freeze_for(&mut self, left: RangeId, right: RangeId) -> MergePlan {
+    pub(super) fn freeze_for(&mut self, left: RangeId, right: RangeId) -> MergePlan {
         let merge_id = MergeId { left_range_id: left, left_version: self.epoch(left).version };
         self.change_bounds(right, BoundaryChange::Freeze(merge_id));
         let (_, handle) = self.leader(right).expect("it has a leader");
@@ -197,19 +197,19 @@ impl SimCluster {
         MergePlan { right: (*handle.descriptor()).clone(), freeze }
     }
 
-    fn thaw(&mut self, merge_id: MergeId) {
+    pub(super) fn thaw(&mut self, merge_id: MergeId) {
         self.change_bounds(LEFT, BoundaryChange::RaiseVersion(merge_id.left_version));
         self.change_bounds(RIGHT, BoundaryChange::Thaw(merge_id));
     }
 
     /// A node that does not lead the right range.
-    fn follower(&self) -> usize {
+    pub(super) fn follower(&self) -> usize {
         let (leader, _) = self.leader(RIGHT).expect("it has a leader");
         (leader + 1) % self.nodes.len()
     }
 
     /// Makes a range's leader truncate its log as far as possible.
-    fn truncate_log(&mut self, range_id: RangeId) {
+    pub(super) fn truncate_log(&mut self, range_id: RangeId) {
         let (at, handle) = self.leader(range_id).expect("it has a leader");
         let node = &mut self.nodes[at];
         node.log.request_purge(handle.replica_id());
@@ -217,13 +217,13 @@ impl SimCluster {
         self.rounds(2);
     }
 
-    fn frozen(&self, at: usize) -> Option<Freeze> {
+    pub(super) fn frozen(&self, at: usize) -> Option<Freeze> {
         self.handle(at, RIGHT).expect("the replica exists").frozen()
     }
 }
 
-/// A frozen range gives no snapshots, because they do not contain the freeze. Regression: raft-rs treated that as a
-/// disk failure and ended the process.
+/// At the first feature level a frozen range gives no snapshots. Regression: raft-rs treated that as a disk failure and
+/// ended the process.
 #[test]
 fn a_frozen_leader_survives_a_follower_that_needs_a_snapshot() {
     let mut cluster = SimCluster::healthy();

@@ -1,6 +1,7 @@
 //! The parameters of a run, and the bugs injected into it.
 
 use super::engine::Tamper;
+use rangedb_types::FeatureLevel;
 
 /// Bugs that are injected to prove that the invariants detect them.
 #[derive(Clone, Copy, Default)]
@@ -33,6 +34,8 @@ pub struct Plan {
     pub batch_delay_ms: u64,
     /// This many nodes, the first ones, sync on an interval.
     pub deferring_nodes: u64,
+    /// The active feature level. Deferred syncs need the second one.
+    pub level: FeatureLevel,
     pub bugs: InjectedBugs,
 }
 
@@ -48,8 +51,15 @@ impl Plan {
             mixed_ticks: seed % 4 == 3,
             batch_delay_ms: 0,
             deferring_nodes: 0,
+            level: FeatureLevel::FIRST,
             bugs: InjectedBugs::default(),
         }
+    }
+
+    /// As [`Self::of_seed`], and for most seeds at the second feature level.
+    pub fn of_seed_at_any_level(seed: u64) -> Self {
+        let level = if seed % 7 < 2 { FeatureLevel::FIRST } else { FeatureLevel::SECOND };
+        Self { level, ..Self::of_seed(seed) }
     }
 }
 

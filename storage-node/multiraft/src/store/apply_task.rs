@@ -3,6 +3,7 @@
 use super::handle::ReplicaHandle;
 use super::range_indexes::IndexReset;
 use super::recovery_task::{Replacement, Reply};
+use super::span_reservations::SpanReservation;
 use rangedb_replica::apply::{Applier, CommittedEntry};
 use rangedb_types::{RangeId, ReplicaId};
 use std::sync::Arc;
@@ -14,6 +15,8 @@ pub enum ApplyTask {
         applier: Applier,
         handle: Arc<ReplicaHandle>,
         reset: IndexReset,
+        /// Of the snapshot: no merge takes the state from before it.
+        reservation: Option<SpanReservation>,
     },
     Entries {
         range_id: RangeId,
@@ -30,6 +33,8 @@ pub enum ApplyTask {
     Merge {
         left: RangeId,
         right: Box<Applier>,
+        /// Of the right range's keys: it accepts no snapshot until the merge has left its tombstone.
+        reservation: SpanReservation,
     },
     /// The next entry of the range merges a range whose replica no longer exists on this node.
     MergeImpossible {

@@ -42,6 +42,8 @@ pub fn load_all(
     supported: SupportedLevels,
     installed: &HashMap<RangeId, LogPosition>,
 ) -> Result<Vec<LoadedReplica>, String> {
+    // A process that was killed between a write and its sync leaves entries and votes that only the kernel's cache has.
+    log.write(LogWrite::default(), true).map_err(|error| error.to_string())?;
     let appliers = range_state::load_all(engine.snapshot().as_ref())?;
     for applier in &appliers {
         let range_id = applier.descriptor.range_id;

@@ -66,6 +66,7 @@ impl SimStore {
             worked = true;
         }
         thread.write()?;
+        thread.hand_over_frozen_ranges()?;
         Ok(worked)
     }
 

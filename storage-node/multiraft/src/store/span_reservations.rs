@@ -3,12 +3,15 @@
 //! A replica that waits for its first snapshot has no bounds yet. Without a reservation, snapshots of two ranges with
 //! overlapping keys, for example a range and one that was split off it later, could both find those keys free and be
 //! installed over each other.
+//!
+//! A merge reserves the keys of its right range in the name of the left one, so that it never takes over data that a
+//! snapshot of the right range replaces.
 
 use parking_lot::Mutex;
 use rangedb_types::{RangeId, Span};
 use std::sync::Arc;
 
-/// All reservations of a node: at most one for each replica.
+/// All reservations of a node: at most one snapshot and one merge for each replica.
 #[derive(Default)]
 pub struct SpanReservations {
     reserved: Mutex<ReservedSpans>,

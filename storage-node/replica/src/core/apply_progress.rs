@@ -213,7 +213,8 @@ impl Replica {
     }
 
     /// True if the replica cannot apply its next entry. It must neither lead nor campaign then.
-    pub(super) const fn is_apply_blocked(&self) -> bool {
+    #[must_use]
+    pub const fn is_apply_blocked(&self) -> bool {
         self.apply.halted || self.apply.needs_snapshot
     }
 

@@ -25,8 +25,8 @@ impl Replica {
         }
     }
 
-    /// A frozen range gives no snapshots, and none covers an entry that is not committed. The leader may need the
-    /// followers that request one to commit the thaw or the entry, so it sends them entries instead.
+    /// At the first feature level a frozen range gives no snapshots, and none ever covers an entry that is not committed.
+    /// The leader may need the followers that request one to commit the thaw or the entry, so it sends them entries first.
     pub(super) fn decline_impossible_snapshot_requests(&mut self) {
         if !self.is_leader() {
             return;

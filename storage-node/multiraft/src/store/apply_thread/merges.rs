@@ -4,6 +4,7 @@
 use super::ApplyThread;
 use crate::store::apply_task::{ApplyTask, MergeRequest};
 use crate::store::raft_task::RaftTask;
+use crate::store::span_reservations::SpanReservation;
 use crate::store::{IdMap, IdSet, range_state};
 use rangedb_replica::apply::{Applier, CommittedEntry};
 use rangedb_replica::command::MergePlan;
@@ -52,33 +53,44 @@ impl ApplyThread {
         range.applier.applicable_merge(&committed.entry, self.shared.levels.supported())
     }
 
-    /// Hands over the requested right ranges that have applied their freeze.
-    pub(super) fn hand_over_frozen_ranges(&mut self) -> Result<(), String> {
+    /// Hands over the requested right ranges that have applied their freeze, unless they are receiving a snapshot.
+    pub(in crate::store) fn hand_over_frozen_ranges(&mut self) -> Result<(), String> {
         if self.merges.requests.is_empty() {
             return Ok(());
         }
-        let arrived = self.merges.requests.iter().filter(|(right, request)| {
-            let range = self.ranges.get(right).filter(|_| !self.shared.damaged.contains(**right));
-            range.is_some_and(|range| range.applier.applied.index >= request.freeze)
+        let arrived = self.merges.requests.iter().filter_map(|(right, request)| {
+            Some((*right, request.left, self.reserve_frozen(*right, request)?))
         });
-        let arrived: Vec<_> = arrived.map(|(right, request)| (*right, request.left)).collect();
+        let arrived: Vec<_> = arrived.collect();
         if arrived.is_empty() {
             return Ok(());
         }
         self.write()?;
-        for (right, left) in arrived {
+        for (right, left, reservation) in arrived {
             self.merges.requests.remove(&right);
             if let Some(range) = self.ranges.remove(&right) {
                 let right = Box::new(range.applier);
-                self.shared.apply(left, ApplyTask::Merge { left, right });
+                self.shared.apply(left, ApplyTask::Merge { left, right, reservation });
             }
         }
         Ok(())
     }
 
+    /// Reserves the keys of a right range for the left one, if it can be handed over.
+    fn reserve_frozen(&self, right: RangeId, request: &MergeRequest) -> Option<SpanReservation> {
+        let applier = &self.ranges.get(&right)?.applier;
+        if applier.applied.index < request.freeze || self.shared.damaged.contains(right) {
+            return None;
+        }
+        self.shared
+            .span_reservations
+            .reserve(request.left, &applier.descriptor.span, || Ok(()))
+            .ok()
+    }
+
     /// Rejects the request for a right range that can never be handed over. Either its replica was removed from this
-    /// node because the range was merged away, or it is damaged or stalls at a merge of its own before its freeze and,
-    /// being frozen, gets no snapshot. The left range then needs a snapshot.
+    /// node because the range was merged away, or it is damaged or stalls at a merge of its own before its freeze, and
+    /// may have no leader left to send a snapshot. The left range then needs a snapshot.
     pub(super) fn reject_impossible_request(&mut self, right: RangeId) -> Result<(), String> {
         let Some(request) = self.merges.requests.get(&right).copied() else { return Ok(()) };
         if self.ranges.get(&right).is_some_and(|range| range.halted) {

@@ -113,6 +113,8 @@ impl ApplyThread {
     pub fn run(mut self) -> Result<(), String> {
         loop {
             self.steps.step();
+            // A merge may wait for a snapshot that was discarded meanwhile.
+            self.hand_over_frozen_ranges()?;
             let task = match receive(&self.tasks, IDLE_STEP) {
                 Ok(task) => task,
                 Err(RecvTimeoutError::Timeout) => continue,
@@ -139,7 +141,7 @@ impl ApplyThread {
     pub(super) fn handle(&mut self, task: ApplyTask) -> Result<bool, String> {
         self.steps.step();
         match task {
-            ApplyTask::Register { applier, handle, reset } => {
+            ApplyTask::Register { applier, handle, reset, reservation } => {
                 self.write()?;
                 handle.indexes.load(&reset, &*self.engine.snapshot(), &applier.descriptor);
                 handle.publish_applied(
@@ -156,6 +158,7 @@ impl ApplyThread {
                 self.shared.halted.remove(range_id);
                 let range = AppliedRange { applier, handle, removed: false, halted: false };
                 self.ranges.insert(range_id, range);
+                drop(reservation);
                 self.hand_over_frozen_ranges()?;
             }
             ApplyTask::Entries { range_id, entries } => {
@@ -169,7 +172,10 @@ impl ApplyThread {
                 self.reject_impossible_request(range_id)?;
             }
             ApplyTask::Replace(replacement, done) => self.replace(&replacement, done)?,
-            ApplyTask::Merge { left, right } => self.apply_merge(left, &right)?,
+            ApplyTask::Merge { left, right, reservation } => {
+                self.apply_merge(left, &right)?;
+                drop(reservation);
+            }
             ApplyTask::MergeImpossible { range_id } => self.merge_impossible(range_id)?,
             ApplyTask::Halt { range_id, right } => {
                 self.halt(range_id, &Halt::Neighbour { right })?;

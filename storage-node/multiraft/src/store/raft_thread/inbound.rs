@@ -2,6 +2,7 @@
 //! uninitialised replica if there is none.
 
 use super::RaftThread;
+use super::lifecycle::Overlap;
 use super::replica_driver::ReplicaDriver;
 use super::splits::PendingVotes;
 use crate::transport::{Inbound, Outbound};
@@ -49,22 +50,9 @@ impl RaftThread {
         }
         let Some(message) = &inbound.message else { return };
         self.warn_of_different_timeout(inbound.from_node, message);
-        if !self.replicas.contains_key(&range_id) {
-            // A message of a leader creates the replica that the leader added. So does a vote request: a snapshot may
-            // have moved this node past the split that would have created the replica.
-            let from_leader = matches!(
-                message.get_msg_type(),
-                MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot
-            );
-            if from_leader {
-                self.add_merged_away_candidates(range_id, &inbound.span, inbound.epoch);
-            } else if !PendingVotes::is_vote_request(&inbound) {
-                return;
-            }
-            if !self.create_uninitialised(range_id, inbound.to_replica, &inbound.span, now) {
-                self.pending_votes.add(inbound);
-                return;
-            }
+        if !self.replicas.contains_key(&range_id) && !self.create_receiver(&inbound, message, now) {
+            self.pending_votes.add(inbound);
+            return;
         }
         let Some(driver) = self.replicas.get_mut(&range_id) else { return };
         if Self::is_removed_sender(driver, &inbound) {
@@ -77,6 +65,29 @@ impl RaftThread {
             driver.step(Input::Message(message), now);
         }
         self.check_ready.insert(range_id);
+    }
+
+    /// A message of a leader creates the replica that the leader added. So does a vote request: a snapshot may have
+    /// moved this node past the split that would have created the replica. False if there is still no replica.
+    fn create_receiver(
+        &mut self,
+        inbound: &Inbound,
+        message: &Message,
+        now: MonotonicTime,
+    ) -> bool {
+        let Inbound { range_id, to_replica, ref span, epoch, .. } = *inbound;
+        let overlap = match message.get_msg_type() {
+            MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot => {
+                self.add_merged_away_candidates(range_id, span, epoch);
+                Overlap::None
+            }
+            // The split has not come within an election timeout. The keys may belong to a range that was merged away,
+            // whose removal placement confirms only after the new range has elected a leader.
+            _ if self.pending_votes.is_repeated(inbound) => Overlap::OlderThan(epoch),
+            _ if PendingVotes::is_vote_request(inbound) => Overlap::None,
+            _ => return false,
+        };
+        self.create_uninitialised(range_id, to_replica, span, overlap, now)
     }
 
     fn send_removal_proof(&mut self, inbound: &Inbound, proof: Arc<RangeDescriptor>) {

@@ -4,7 +4,7 @@
 //! that is created by a message is uninitialised until its first snapshot. A replica is removed when it is no longer a
 //! member, which it learns from its own log, or from a member whose report placement confirms (`removal_candidates`).
 //! Its id is never reused: a tombstone remains. Epoch *and* bounds are checked before a replica is created, so that a
-//! delayed message cannot create overlapping ranges.
+//! delayed message cannot create overlapping ranges. Only an uninitialised replica that has to vote may overlap others.
 
 use super::RaftThread;
 use super::replica_driver::ReplicaDriver;
@@ -16,6 +16,7 @@ use crate::store::raft_task::{RaftTask, RaftTaskSender};
 use crate::store::range_state;
 use crate::store::removal_candidates::proves_removal;
 use crate::store::shared::Shared;
+use crate::store::span_reservations::SpanReservation;
 use rangedb_raft_log::{LogChange, LogPosition, LogState, LogWrite};
 use rangedb_replica::apply::Applier;
 use rangedb_replica::log_storage::LogStorage;
@@ -27,6 +28,20 @@ use std::sync::Arc;
 
 /// Maximum number of uninitialised replicas on one Raft thread; no more are created beyond it.
 const UNINITIALISED_MAX: usize = 4096;
+
+/// Which ranges of this node a new replica may overlap.
+#[derive(Clone, Copy)]
+pub(super) enum Overlap {
+    None,
+    /// Those with a smaller version. The new replica stays uninitialised until they are split or removed.
+    OlderThan(Epoch),
+}
+
+impl Overlap {
+    const fn allows(self, other: &RangeDescriptor) -> bool {
+        matches!(self, Self::OlderThan(epoch) if other.epoch.version < epoch.version)
+    }
+}
 
 impl RaftThread {
     /// Creates the first replica of the first range. Idempotent.
@@ -43,7 +58,7 @@ impl RaftThread {
             .replica_on(self.shared.node_id)
             .ok_or_else(|| format!("range {range_id} has no replica on this node"))?
             .replica_id;
-        self.check_may_exist(range_id, replica_id, &descriptor.span)?;
+        self.check_may_exist(range_id, replica_id, &descriptor.span, Overlap::None)?;
         let applier = Applier {
             replica_id,
             descriptor: Arc::new(descriptor),
@@ -99,21 +114,32 @@ impl RaftThread {
         if self.is_sealed_on_disk(range_id, applier.replica_id)? {
             core.seal(now);
         }
+        // The process ended after the replica had applied its own removal, and before its data was deleted.
+        let is_removed =
+            applier.descriptor.replica(applier.replica_id).is_none() && !core.is_sealed();
         self.replicas.insert(range_id, ReplicaDriver::new(core, Arc::clone(&handle)));
         self.check_ready.insert(range_id);
         if !applier.descriptor.replicas.is_empty() {
             self.shared.registry.write().insert(Arc::clone(&handle));
             handle.mark_registered();
-            self.register_applier(applier, handle);
+            self.register_applier(applier, handle, None);
             self.shared.changed.notify_waiters();
+            if is_removed {
+                self.begin_removal(range_id);
+            }
         }
         Ok(())
     }
 
-    pub(super) fn register_applier(&self, applier: Applier, handle: Arc<ReplicaHandle>) {
+    pub(super) fn register_applier(
+        &self,
+        applier: Applier,
+        handle: Arc<ReplicaHandle>,
+        reservation: Option<SpanReservation>,
+    ) {
         let reset = handle.indexes.reset();
         // The apply thread ends before this one only if the process is failing; the send error is ignored.
-        let _ = self.apply_thread.send(ApplyTask::Register { applier, handle, reset });
+        let _ = self.apply_thread.send(ApplyTask::Register { applier, handle, reset, reservation });
     }
 
     fn new_core(
@@ -126,6 +152,7 @@ impl RaftThread {
         let source = EngineSource {
             engine: Arc::clone(&self.shared.engine),
             range_id: applier.descriptor.range_id,
+            levels: self.shared.levels.clone(),
         };
         let storage = LogStorage::new(
             replica_id,
@@ -155,9 +182,10 @@ impl RaftThread {
         range_id: RangeId,
         replica_id: ReplicaId,
         span: &Span,
+        overlap: Overlap,
     ) -> Result<(), String> {
         self.shared.span_reservations.check(range_id, span)?;
-        self.check_without_reservations(range_id, replica_id, span)
+        self.check_without_reservations(range_id, replica_id, span, overlap)
     }
 
     pub(super) fn check_without_reservations(
@@ -165,6 +193,7 @@ impl RaftThread {
         range_id: RangeId,
         replica_id: ReplicaId,
         span: &Span,
+        overlap: Overlap,
     ) -> Result<(), String> {
         let removed = range_state::tombstone(self.shared.engine.as_ref(), range_id)?;
         if removed.is_some_and(|removed| removed >= replica_id) {
@@ -178,8 +207,8 @@ impl RaftThread {
             return Err("a split has just created its replica".to_owned());
         }
         let registry = self.shared.registry.read();
-        let overlap = registry.overlapping(span).find(|handle| handle.range_id() != range_id);
-        match overlap {
+        let mut others = registry.overlapping(span).filter(|it| it.range_id() != range_id);
+        match others.find(|other| !overlap.allows(&other.descriptor())) {
             Some(other) => Err(format!("its keys overlap those of range {}", other.range_id())),
             None => Ok(()),
         }
@@ -236,13 +265,14 @@ impl RaftThread {
         range_id: RangeId,
         replica_id: ReplicaId,
         span: &Span,
+        overlap: Overlap,
         now: MonotonicTime,
     ) -> bool {
         if self.has_too_many_uninitialised() {
             InvalidMessage::Sender.count();
             return false;
         }
-        if let Err(reason) = self.check_may_exist(range_id, replica_id, span) {
+        if let Err(reason) = self.check_may_exist(range_id, replica_id, span, overlap) {
             tracing::debug!(%range_id, %replica_id, reason, "did not create a replica for a message");
             return false;
         }

@@ -1,6 +1,7 @@
 //! Takes snapshots of a Raft thread's replicas, and installs those that arrive.
 
 use super::RaftThread;
+use super::lifecycle::Overlap;
 use crate::snapshot::{DeliveryDone, StagedSnapshot};
 use crate::store::range_state;
 use crate::store::span_reservations::SpanReservation;
@@ -9,7 +10,7 @@ use rangedb_mvcc::state::DamageMark;
 use rangedb_raft_log::LogWrite;
 use rangedb_replica::log_storage::{SnapshotData, SnapshotSource};
 use rangedb_replica::{InvalidMessage, membership};
-use rangedb_types::{MonotonicTime, RangeId};
+use rangedb_types::{FeatureGate, FeatureLevel, MonotonicTime, RangeId};
 use std::collections::HashSet;
 use std::sync::Arc;
 
@@ -17,6 +18,7 @@ use std::sync::Arc;
 pub struct EngineSource {
     pub engine: Arc<dyn Engine>,
     pub range_id: RangeId,
+    pub levels: FeatureGate,
 }
 
 impl SnapshotSource for EngineSource {
@@ -26,8 +28,8 @@ impl SnapshotSource for EngineSource {
             // The range was merged into its left neighbour, or the replica was removed; this thread is notified next.
             return Ok(None);
         };
-        if applier.frozen.is_some() {
-            // A snapshot does not contain the freeze. The merge is applied or aborted soon.
+        if applier.frozen.is_some() && self.levels.active() < FeatureLevel::SECOND {
+            // A node of the first level could merge the range while it installs the snapshot.
             return Ok(None);
         }
         let is_damaged = DamageMark::is_set(data.as_ref(), self.range_id, applier.replica_id);
@@ -103,9 +105,11 @@ impl RaftThread {
             return Err("the snapshot is for another replica".to_owned());
         }
         // Checked with the bounds of the snapshot: they are newer than those of the replica.
-        let is_free = || self.check_without_reservations(range_id, replica_id, span);
+        let is_free = || self.check_without_reservations(range_id, replica_id, span, Overlap::None);
         let reservation = self.shared.span_reservations.reserve(range_id, span, is_free)?;
-        if known.is_none() && !self.create_uninitialised(range_id, replica_id, span, now) {
+        if known.is_none()
+            && !self.create_uninitialised(range_id, replica_id, span, Overlap::None, now)
+        {
             return Err("the replica cannot be created".to_owned());
         }
         Ok(reservation)
@@ -138,10 +142,8 @@ impl RaftThread {
         handle.publish_applied(applier.applied.index, applier.largest_commit, &applier.descriptor);
         self.shared.registry.write().insert(Arc::clone(&handle));
         handle.mark_registered();
-        // The registry now contains the range's span, so the reservation is not needed any more.
-        drop(reservation);
         tracing::info!(%range_id, %replica_id, index = applier.applied.index, "installed a snapshot");
-        self.register_applier(applier, handle);
+        self.register_applier(applier, handle, Some(reservation));
         self.shared.changed.notify_waiters();
         let now = self.shared.clock.now();
         self.handle_persisted(range_id, now);

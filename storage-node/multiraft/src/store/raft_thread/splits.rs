@@ -3,7 +3,7 @@
 use super::RaftThread;
 use crate::store::range_state;
 use crate::transport::Inbound;
-use raft::eraftpb::MessageType;
+use raft::eraftpb::{Message, MessageType};
 use rangedb_replica::INITIAL_POSITION;
 use rangedb_replica::apply::Applier;
 use rangedb_types::{MonotonicTime, RangeId, ReplicaId};
@@ -27,16 +27,21 @@ impl PendingVotes {
         })
     }
 
+    /// True if the same request of an earlier campaign of the sender is still waiting.
+    pub(super) fn is_repeated(&self, inbound: &Inbound) -> bool {
+        let kind = |it: &Inbound| it.message.as_ref().map(Message::get_msg_type);
+        self.waiting
+            .iter()
+            .any(|other| is_same_sender(other, inbound) && kind(other) == kind(inbound))
+    }
+
     /// Keeps a vote request for a replica that does not exist yet: the newest one of each sender. Other messages are
     /// dropped.
     pub(super) fn add(&mut self, inbound: Inbound) {
         if !Self::is_vote_request(&inbound) {
             return;
         }
-        let same = |other: &Inbound| {
-            (other.range_id, other.from_replica) == (inbound.range_id, inbound.from_replica)
-        };
-        self.waiting.retain(|other| !same(other));
+        self.waiting.retain(|other| !is_same_sender(other, &inbound));
         if self.waiting.len() >= PENDING_VOTES_MAX {
             self.waiting.pop_front();
         }
@@ -50,6 +55,10 @@ impl PendingVotes {
         self.waiting = kept;
         taken.into_iter().filter(|inbound| inbound.to_replica == to).collect()
     }
+}
+
+fn is_same_sender(one: &Inbound, other: &Inbound) -> bool {
+    (one.range_id, one.from_replica) == (other.range_id, other.from_replica)
 }
 
 impl RaftThread {

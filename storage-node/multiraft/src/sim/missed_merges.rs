@@ -1,0 +1,98 @@
+//! Nodes that are behind a freeze or a merge when their range needs them.
+
+use super::SimCluster;
+use super::network::SnapshotTransfer;
+use super::regressions::{LEFT, RIGHT};
+use rangedb_replica::command::{BoundaryChange, MergePlan};
+use rangedb_types::{ClusterLevels, FeatureLevel, Span};
+
+impl SimCluster {
+    fn healthy_at_second_level() -> Self {
+        let (cluster, second) = (Self::healthy(), FeatureLevel::SECOND);
+        for node in &cluster.nodes {
+            node.levels.raise(ClusterLevels { target: second, active: second });
+        }
+        cluster
+    }
+
+    /// Freezes the right range, and lets a node that has applied the freeze need a snapshot. Returns the merge, the
+    /// node, and its snapshot, which is not delivered.
+    fn snapshot_behind_freeze(&mut self) -> (MergePlan, usize, SnapshotTransfer) {
+        let merge = self.freeze_for(LEFT, RIGHT);
+        self.rounds(20);
+        // The next leader appends an entry behind the freeze.
+        let (behind, _) = self.leader(RIGHT).expect("it has a leader");
+        self.crash(behind, true);
+        self.until("the next leader", |cluster| cluster.leader(RIGHT).is_some());
+        self.rounds(20);
+        self.truncate_log(RIGHT);
+        self.start(behind).expect("it starts");
+        self.until_without_snapshots(|cluster| !cluster.transfers.is_empty());
+        assert!(self.frozen(behind).is_some());
+        (merge, behind, self.transfers.remove(0))
+    }
+}
+
+/// Regression: the range had no leader, so placement had no report by which to confirm the removal of the merged range.
+#[test]
+fn a_replica_votes_although_a_merged_range_still_has_its_keys() {
+    let mut cluster = SimCluster::healthy();
+    let merge = cluster.freeze_for(LEFT, RIGHT);
+    cluster.rounds(20);
+    let (at, _) = cluster.leader(LEFT).expect("it has a leader");
+    let (behind, lost) = ((at + 1) % 3, (at + 2) % 3);
+    cluster.crash(behind, true);
+    cluster.change_bounds(LEFT, BoundaryChange::Merge(merge));
+    let plan = cluster.split_plan(12);
+    let new = plan.new_range_id;
+    cluster.change_bounds(LEFT, BoundaryChange::Split(plan));
+    cluster.truncate_log(LEFT);
+    cluster.crash(lost, true);
+    cluster.rounds(100);
+    assert!(cluster.leader(new).is_none());
+    cluster.start(behind).expect("it starts");
+    cluster.until("its leader", |cluster| {
+        cluster.leader(new).is_some_and(|(_, handle)| handle.leadership().is_some())
+    });
+    assert!(cluster.handle(behind, new).is_some() && cluster.handle(behind, RIGHT).is_none());
+}
+
+/// Regression: the thaw needed the follower, and the follower a snapshot, which the frozen range did not give.
+#[test]
+fn a_frozen_range_is_thawed_with_a_follower_that_needs_a_snapshot() {
+    let mut cluster = SimCluster::healthy_at_second_level();
+    let behind = cluster.follower();
+    cluster.crash(behind, true);
+    let merge_id = cluster.freeze();
+    cluster.truncate_log(RIGHT);
+    cluster.start(behind).expect("it starts");
+    cluster.crash((behind + 1) % 3, true);
+    cluster.until("the freeze", |cluster| cluster.frozen(behind).is_some());
+    assert!(cluster.checker.snapshots > 0);
+    cluster.thaw(merge_id);
+    cluster.until("the thaw", |cluster| cluster.frozen(behind).is_none());
+}
+
+/// The snapshot arrives before each step of the merge, and is installed after the last one that can be taken.
+#[test]
+fn a_range_is_not_merged_while_it_installs_a_snapshot() {
+    for tasks_before in 0..8 {
+        let mut cluster = SimCluster::healthy_at_second_level();
+        let (merge, behind, snapshot) = cluster.snapshot_behind_freeze();
+        let (at, _) = cluster.leader(LEFT).expect("it has a leader");
+        cluster.propose_boundary(at, LEFT, cluster.epoch(LEFT), BoundaryChange::Merge(merge));
+        cluster.rounds_without_applying(behind, 20);
+        let store = &mut cluster.nodes[behind].running.as_mut().expect("the node runs").store;
+        store.run_apply_thread(0, tasks_before).expect("the store works");
+        cluster.deliver_transfer(snapshot, true, true);
+        let store = &mut cluster.nodes[behind].running.as_mut().expect("the node runs").store;
+        for _ in 0..3 {
+            store.run_raft_thread(0, 64).expect("the store works");
+            store.run_apply_thread(0, 64).expect("the store works");
+        }
+        cluster.rounds(4);
+        let left = cluster.handle(behind, LEFT).expect("the replica exists");
+        assert_eq!(left.descriptor().span, Span::all(), "after {tasks_before} tasks");
+        assert!(cluster.handle(behind, RIGHT).is_none());
+    }
+}
