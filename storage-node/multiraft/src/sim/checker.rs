@@ -38,6 +38,8 @@ pub struct InvariantChecker {
     pub removals: u64,
     /// Power failures of nodes that defer syncs.
     pub rejoins: u64,
+    /// The run has ended with a recovery.
+    pub is_recovered: bool,
 }
 
 impl InvariantChecker {

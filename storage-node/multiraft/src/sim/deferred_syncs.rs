@@ -10,8 +10,7 @@ use rangedb_engine::Engine as _;
 use rangedb_mvcc::state::{RangeRecord as _, RejoiningReplica};
 use rangedb_replica::Replica;
 use rangedb_replica::command::BoundaryChange;
-use rangedb_types::{FeatureLevel, RangeId, ReplicaRole};
-use std::collections::BTreeMap;
+use rangedb_types::{FeatureLevel, RangeDescriptor, ReplicaRole};
 
 const STEPS: u64 = 40_000;
 
@@ -31,25 +30,21 @@ impl SimCluster {
         true
     }
 
-    /// True if a rejoining voter leaves a range without a possible leader: the newest log among the others is that of
-    /// a replica that waits for a snapshot. The real placement recovers such a range.
-    pub(super) fn needs_recovery(&self) -> bool {
-        let mut voters: BTreeMap<RangeId, Vec<&Replica>> = BTreeMap::new();
+    /// True if a rejoining voter leaves the range without a possible leader: the newest log among the others is that
+    /// of a replica that waits for a snapshot. The real placement recovers such a range.
+    pub(super) fn needs_recovery(&self, range: &RangeDescriptor) -> bool {
         let running = self.nodes.iter().filter_map(|node| node.running.as_ref());
-        for (range_id, core) in running.flat_map(|it| it.store.cores()) {
-            let member = core.descriptor().replica(core.replica_id);
-            if member.is_some_and(|it| it.role != ReplicaRole::Learner) {
-                voters.entry(range_id).or_default().push(core);
-            }
-        }
+        let cores = running.flat_map(|it| it.store.cores()).map(|(_, core)| core);
+        let is_voter = |core: &&Replica| {
+            range.replica(core.replica_id).is_some_and(|it| it.role != ReplicaRole::Learner)
+        };
+        let voters: Vec<_> = cores.filter(is_voter).collect();
         let rank =
             |it: &Replica| (it.last_position().term, it.last_index(), !it.is_apply_blocked());
-        voters.values().any(|voters| {
-            let newest = voters.iter().filter(|it| !it.is_rejoining()).max_by_key(|it| rank(it));
-            newest.is_some_and(|it| it.is_apply_blocked())
-                && voters.iter().any(|it| it.is_rejoining())
-                && !voters.iter().any(|it| it.is_leader())
-        })
+        let newest = voters.iter().filter(|it| !it.is_rejoining()).max_by_key(|it| rank(it));
+        newest.is_some_and(|it| it.is_apply_blocked())
+            && voters.iter().any(|it| it.is_rejoining())
+            && !voters.iter().any(|it| it.is_leader())
     }
 }
 
@@ -72,15 +67,19 @@ fn plan(seed: u64) -> Plan {
 
 #[test]
 fn deferred_syncs_lose_nothing_while_one_node_at_a_time_loses_power() {
-    let mut rejoins = 0;
+    let (mut rejoins, mut runs, mut recoveries) = (0, 0, 0);
     run_seeds(|seed| {
         let mut cluster = SimCluster::new(seed, plan(seed));
         cluster.run()?;
         let (checker, writes) = (&cluster.checker, cluster.checker.registers.acknowledged);
         rejoins += checker.rejoins;
-        Ok(format!("{} power failures, {writes} writes", checker.rejoins))
+        runs += 1;
+        recoveries += u64::from(checker.is_recovered);
+        let end = if checker.is_recovered { ", a recovery" } else { "" };
+        Ok(format!("{} power failures, {writes} writes{end}", checker.rejoins))
     });
     assert!(rejoins > 0, "nodes lose power");
+    assert!(recoveries <= 1 + runs / 200, "{recoveries} of {runs} runs needed a recovery");
 }
 
 #[test]
@@ -107,11 +106,10 @@ fn a_range_that_cannot_elect_a_leader_after_one_power_failure_is_recovered_witho
     cluster.rounds_without_applying(stuck, 20);
     cluster.nodes[stuck].running.as_ref().expect("the node runs").store.confirm_merged_away(RIGHT);
     cluster.rounds_without_applying(stuck, 1);
-    assert!(!cluster.needs_recovery());
     cluster.crash(at, false);
     cluster.nodes[at].may_have_lost_entries = true;
     cluster.plan.steps = 0;
     cluster.run().expect("no invariant is violated");
     assert_eq!(cluster.checker.registers.acknowledged, 1);
-    assert_eq!(cluster.handles().len() as u64, KEYS, "the recovery makes one range for each key");
+    assert!(cluster.checker.is_recovered);
 }

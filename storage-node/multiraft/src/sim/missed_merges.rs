@@ -1,10 +1,11 @@
-//! Nodes that are behind a freeze or a merge when their range needs them.
+//! Nodes that are behind a freeze, a merge or a split when their range needs them.
 
 use super::SimCluster;
-use super::network::SnapshotTransfer;
+use super::network::{Packet, SnapshotTransfer};
 use super::regressions::{LEFT, RIGHT};
+use crate::transport::Inbound;
 use rangedb_replica::command::{BoundaryChange, MergePlan};
-use rangedb_types::{ClusterLevels, FeatureLevel, Span};
+use rangedb_types::{ClusterLevels, Epoch, FeatureLevel, ReplicaId, Span};
 
 impl SimCluster {
     fn healthy_at_second_level() -> Self {
@@ -95,4 +96,37 @@ fn a_range_is_not_merged_while_it_installs_a_snapshot() {
         assert_eq!(left.descriptor().span, Span::all(), "after {tasks_before} tasks");
         assert!(cluster.handle(behind, RIGHT).is_none());
     }
+}
+
+/// The removal of the empty replica would otherwise leave the data of the split behind, without a replica.
+#[test]
+fn a_split_that_overtakes_the_removal_of_an_empty_replica_keeps_its_replica() {
+    let mut cluster = SimCluster::healthy();
+    let (at, _) = cluster.leader(LEFT).expect("it has a leader");
+    let behind = (at + 1) % 3;
+    let plan = cluster.split_plan(6);
+    let (new, replica_id) = (plan.new_range_id, plan.new_replica_ids[behind]);
+    cluster.propose_boundary(at, LEFT, cluster.epoch(LEFT), BoundaryChange::Split(plan));
+    cluster.rounds_without_applying(behind, 1);
+    let is_request = |packet: &&Packet| packet.inbound.to_replica == replica_id;
+    for _ in 0..20 {
+        if !cluster.packets.iter().any(|packet| is_request(&packet)) {
+            cluster.rounds_without_applying(behind, 1);
+        }
+    }
+    let request = cluster.packets.iter().find(is_request).expect("it campaigns").inbound.clone();
+    cluster.packets.retain(|packet| !is_request(&packet));
+    let store = &mut cluster.nodes[behind].running.as_mut().expect("the node runs").store;
+    for _ in 0..2 {
+        store.deliver(request.clone());
+        store.run_raft_thread(0, 64).expect("the store works");
+    }
+    assert!(store.cores().any(|(range_id, core)| range_id == new && !core.is_initialised()));
+    cluster.rounds_without_applying(behind, 10);
+    let epoch = Epoch { conf_version: request.epoch.conf_version + 9, ..request.epoch };
+    let store = &mut cluster.nodes[behind].running.as_mut().expect("the node runs").store;
+    store.deliver(Inbound { to_replica: ReplicaId(replica_id.get() + 100), epoch, ..request });
+    store.run_apply_thread(0, 64).expect("the store works");
+    store.run_raft_thread(0, 64).expect("the store works");
+    assert!(cluster.handle(behind, new).is_some());
 }

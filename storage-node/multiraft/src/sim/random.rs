@@ -19,7 +19,7 @@ impl SimCluster {
         }
         match self.heal() {
             Ok(()) => self.read_all(),
-            Err(Violation { invariant: HEALS, .. }) if self.needs_recovery() => {
+            Err(Violation { invariant: HEALS, .. }) if self.only_waits_for_recovery() => {
                 self.recover_all();
                 Ok(())
             }
@@ -148,6 +148,22 @@ impl SimCluster {
             }
         }
         None
+    }
+
+    /// True if each unsettled range needs a recovery, or is frozen for a neighbour that does.
+    fn only_waits_for_recovery(&self) -> bool {
+        let ranges = self.newest();
+        let is_frozen = |range: &RangeDescriptor| {
+            self.handles()
+                .iter()
+                .any(|(_, it)| it.range_id() == range.range_id && it.frozen().is_some())
+        };
+        let mut waits = false;
+        no_gap::check_exact(&ranges).is_ok()
+            && ranges.iter().all(|range| {
+                waits = self.needs_recovery(range) || (waits && is_frozen(range));
+                waits || self.unsettled_reason(range).is_none()
+            })
     }
 
     fn unsettled_reason(&self, range: &RangeDescriptor) -> Option<&'static str> {

@@ -25,6 +25,7 @@ struct Survivor {
 impl SimCluster {
     /// Recovers every key from its newest replica, and checks that no acknowledged write is lost. The run ends here.
     pub(super) fn recover_all(&mut self) {
+        self.checker.is_recovered = true;
         let survivors = self.seal_all();
         self.collect_results().expect("no invariant is violated");
         let newest = |key: &[u8]| {

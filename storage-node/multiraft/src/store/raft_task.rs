@@ -73,6 +73,10 @@ pub enum RaftTask {
         range_id: RangeId,
         replica_id: ReplicaId,
     },
+    RemoveUninitialised {
+        range_id: RangeId,
+        replica_id: ReplicaId,
+    },
     /// The log of the left range proves that this log is committed up to `position`.
     ForceCommit {
         range_id: RangeId,

@@ -50,7 +50,8 @@ impl RaftThread {
         }
         let Some(message) = &inbound.message else { return };
         self.warn_of_different_timeout(inbound.from_node, message);
-        if !self.replicas.contains_key(&range_id) && !self.create_receiver(&inbound, message, now) {
+        let has_data = self.replicas.get(&range_id).is_some_and(|it| it.core.is_initialised());
+        if !has_data && !self.prepare_receiver(&inbound, message, now) {
             self.pending_votes.add(inbound);
             return;
         }
@@ -67,20 +68,28 @@ impl RaftThread {
         self.check_ready.insert(range_id);
     }
 
+    /// Handles a message for a range without an initialised replica. False if no replica may step it.
+    ///
     /// A message of a leader creates the replica that the leader added. So does a vote request: a snapshot may have
-    /// moved this node past the split that would have created the replica. False if there is still no replica.
-    fn create_receiver(
+    /// moved this node past the split that would have created the replica.
+    fn prepare_receiver(
         &mut self,
         inbound: &Inbound,
         message: &Message,
         now: MonotonicTime,
     ) -> bool {
         let Inbound { range_id, to_replica, ref span, epoch, .. } = *inbound;
+        let exists = self.replicas.contains_key(&range_id);
         let overlap = match message.get_msg_type() {
             MessageType::MsgAppend | MessageType::MsgHeartbeat | MessageType::MsgSnapshot => {
                 self.add_merged_away_candidates(range_id, span, epoch);
+                if exists {
+                    // An answer would make the leader send a snapshot that is refused.
+                    return self.check_overlap(range_id, span, Overlap::None).is_ok();
+                }
                 Overlap::None
             }
+            _ if exists => return true,
             // The split has not come within an election timeout. The keys may belong to a range that was merged away,
             // whose removal placement confirms only after the new range has elected a leader.
             _ if self.pending_votes.is_repeated(inbound) => Overlap::OlderThan(epoch),

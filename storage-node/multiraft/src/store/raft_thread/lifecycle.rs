@@ -195,6 +195,8 @@ impl RaftThread {
         span: &Span,
         overlap: Overlap,
     ) -> Result<(), String> {
+        // The bounds first: a split or a merge publishes them after it has written the state or the tombstone.
+        self.check_overlap(range_id, span, overlap)?;
         let removed = range_state::tombstone(self.shared.engine.as_ref(), range_id)?;
         if removed.is_some_and(|removed| removed >= replica_id) {
             return Err(format!("replica {replica_id} was removed from this node"));
@@ -206,6 +208,16 @@ impl RaftThread {
             // The replica is on its way from the apply thread, and nothing may replace it.
             return Err("a split has just created its replica".to_owned());
         }
+        Ok(())
+    }
+
+    /// Fails if the span overlaps an initialised replica of another range.
+    pub(super) fn check_overlap(
+        &self,
+        range_id: RangeId,
+        span: &Span,
+        overlap: Overlap,
+    ) -> Result<(), String> {
         let registry = self.shared.registry.read();
         let mut others = registry.overlapping(span).filter(|it| it.range_id() != range_id);
         match others.find(|other| !overlap.allows(&other.descriptor())) {
@@ -226,8 +238,22 @@ impl RaftThread {
             let _ = self.apply_thread.send(ApplyTask::Destroy { range_id });
         } else {
             let replica_id = driver.core.replica_id;
-            self.sender.send(RaftTask::Destroyed { range_id, replica_id });
+            self.sender.send(RaftTask::RemoveUninitialised { range_id, replica_id });
         }
+    }
+
+    /// Removes a replica without data, unless a split has initialised it meanwhile.
+    pub(super) fn remove_uninitialised(
+        &mut self,
+        range_id: RangeId,
+        replica_id: ReplicaId,
+    ) -> Result<(), String> {
+        let is_it =
+            |it: &ReplicaDriver| it.core.replica_id == replica_id && !it.core.is_initialised();
+        if self.replicas.get(&range_id).is_some_and(is_it) {
+            self.finish_removal(range_id, replica_id)?;
+        }
+        Ok(())
     }
 
     /// Removes the log, after the data is deleted and the tombstone is durable.

@@ -193,6 +193,9 @@ impl RaftThread {
             RaftTask::Destroyed { range_id, replica_id } => {
                 self.finish_removal(range_id, replica_id)?
             }
+            RaftTask::RemoveUninitialised { range_id, replica_id } => {
+                self.remove_uninitialised(range_id, replica_id)?
+            }
             RaftTask::ForceCommit { range_id, position } => {
                 if let Some(driver) = self.replicas.get_mut(&range_id)
                     && !driver.core.is_busy()
