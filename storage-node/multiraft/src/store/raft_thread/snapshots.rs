@@ -28,7 +28,7 @@ impl SnapshotSource for EngineSource {
             // The range was merged into its left neighbour, or the replica was removed; this thread is notified next.
             return Ok(None);
         };
-        if applier.frozen.is_some() && self.levels.active() < FeatureLevel::SECOND {
+        if applier.frozen.is_some() && !self.levels.is_active(FeatureLevel::SECOND) {
             // A node of the first level could merge the range while it installs the snapshot.
             return Ok(None);
         }
