@@ -19,8 +19,10 @@ pub struct FeatureLevel(pub u8);
 impl FeatureLevel {
     /// The level of everything that names none.
     pub const FIRST: Self = Self(1);
-    /// Not released yet: its formats may still change.
+    /// The level of the release `49b7c6a0`.
     pub const SECOND: Self = Self(2);
+    /// Not released yet: its formats may still change.
+    pub const THIRD: Self = Self(3);
 
     /// The level after this one.
     #[must_use]
@@ -63,7 +65,7 @@ pub struct SupportedLevels {
 
 impl SupportedLevels {
     /// The levels that this release supports.
-    pub const THIS_RELEASE: Self = Self { min: FeatureLevel::FIRST, max: FeatureLevel::SECOND };
+    pub const THIS_RELEASE: Self = Self { min: FeatureLevel::FIRST, max: FeatureLevel::THIRD };
 
     #[must_use]
     pub fn contains(self, level: FeatureLevel) -> bool {
