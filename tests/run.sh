@@ -134,13 +134,13 @@ case $part in
         ;;
     helm-values) tests/kubernetes/run.sh test_values ;;
     helm)
-        RANGEDB_PREVIOUS_BIN_DIR=$(deploy/build-commit.sh c098985)
+        RANGEDB_PREVIOUS_BIN_DIR=$(deploy/build-commit.sh 49b7c6a0)
         export RANGEDB_PREVIOUS_BIN_DIR
         build_tests dev
         tests/kubernetes/run.sh test_chart "$programs"
         ;;
     operator)
-        RANGEDB_PREVIOUS_BIN_DIR=$(deploy/build-commit.sh c098985)
+        RANGEDB_PREVIOUS_BIN_DIR=$(deploy/build-commit.sh 49b7c6a0)
         export RANGEDB_PREVIOUS_BIN_DIR
         build_tests dev
         RANGEDB_TEST_ROUNDS=500 operator_cargo test --profile operator --quiet
@@ -207,7 +207,7 @@ case $part in
         ;;
     fuzz) tests/fuzz/run.sh "$@" ;;
     upgrade)
-        RANGEDB_PREVIOUS_BIN_DIR=$(deploy/build-commit.sh c098985)
+        RANGEDB_PREVIOUS_BIN_DIR=$(deploy/build-commit.sh 49b7c6a0)
         export RANGEDB_PREVIOUS_BIN_DIR
         build_tests dev
         run_tests -E 'test(/^previous_release::/)'

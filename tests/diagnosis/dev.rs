@@ -12,7 +12,7 @@ use std::path::Path;
 
 const MIB: u64 = 1 << 20;
 /// The disk space of a database with one key.
-pub const SMALL_BYTES_MAX: u64 = 70_000_000;
+const SMALL_BYTES_MAX: u64 = 70_000_000;
 /// So that the state of the disk does not depend on how full the machine's disk is.
 const OWN_DISK: (&str, &str) = ("RANGEDB_STORAGE_NODE__DISK_CAPACITY", "16GiB");
 
@@ -50,7 +50,7 @@ impl Dev {
 }
 
 /// Waits until every reserve file exists, and those of the node hold at least `bytes` and a quarter of it.
-pub async fn wait_for_reserves(data: &Path, bytes: u64) -> Result<()> {
+async fn wait_for_reserves(data: &Path, bytes: u64) -> Result<()> {
     let files =
         [("node-1/RESERVE", bytes), ("node-1/raft-log/SPARE", bytes / 4), ("placement/RESERVE", 1)];
     wait::until("the reserves have grown", LIMIT, async || {
@@ -95,7 +95,7 @@ async fn a_fresh_dev_is_healthy_until_it_is_asked_for_more_replicas_than_nodes()
     let complains = ["too few", "BLOCKED", "BACKUPS"].iter().any(|it| status.stdout.contains(it));
     ensure!(status.code == Some(0) && !complains, "{status:?}");
     let (code, upgrade) = dev.cli.json("admin upgrade status").await?;
-    ensure!(code == 0 && upgrade["active_level"] == 2, "{upgrade:#}");
+    ensure!(code == 0 && upgrade["active_level"] == 3, "{upgrade:#}");
     dev.stop().await?;
 
     // A second node still gets a replica of every range.

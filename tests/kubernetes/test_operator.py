@@ -18,8 +18,9 @@ from harness import program, scratch_folder
 from load import Writer
 from operated import OPERATOR_IMAGE, RELEASE, ClaimGuard, Cluster, Killer, RestartGuard
 
-# The image at each feature level.
-IMAGES = {1: "rangedb:previous", 2: "rangedb:local", 3: "rangedb:next"}
+# The newest feature level of each release, and its image.
+PREVIOUS, THIS, NEXT = 2, 3, 4
+IMAGES = {PREVIOUS: "rangedb:previous", THIS: "rangedb:local", NEXT: "rangedb:next"}
 RANGES = 8
 
 
@@ -95,8 +96,8 @@ def test_bad_input_is_refused_and_changes_nothing(cluster):
     assert "fewer storage nodes" in result.stderr, result.stderr
     assert cluster.resource()["metadata"]["generation"] == generation
     check_image_is_refused(cluster, "rangedb:misspelt", "ErrImagePull")
-    if cluster.resource()["status"]["featureLevel"] == 1:
-        check_image_is_refused(cluster, IMAGES[3], "skips a release")
+    if cluster.resource()["status"]["featureLevel"] == PREVIOUS:
+        check_image_is_refused(cluster, IMAGES[NEXT], "skips a release")
 
 
 def test_the_operator_has_rights_on_its_own_objects_only(cluster):
@@ -285,12 +286,12 @@ def main():
     with scratch_folder() as folder:
         images = {
             OPERATOR_IMAGE: [options.operator],
-            IMAGES[1]: previous,
-            IMAGES[3]: next_release(folder, options.next),
+            IMAGES[PREVIOUS]: previous,
+            IMAGES[NEXT]: next_release(folder, options.next),
         }
         with Bed(folder, images) as bed:
             try:
-                cluster = install(bed, IMAGES[1 if previous else 2])
+                cluster = install(bed, IMAGES[PREVIOUS if previous else THIS])
                 run(cluster, tests, seed)
                 if any(part in "uninstalling" for part in options.names or [""]):
                     check_uninstalling_keeps_the_data(cluster)

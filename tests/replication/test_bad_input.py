@@ -6,7 +6,8 @@ from pathlib import Path
 from harness import ENVIRONMENT, Process, fetch, free_address, program, wait_until
 from regions import Region, RegionsTest
 
-PREVIOUS_RELEASE = "c098985"
+# The last release without replication.
+OLD_RELEASE = "c098985"
 MIB = 1 << 20
 
 
@@ -102,7 +103,7 @@ class BadInput(RegionsTest):
 
     def test_a_source_of_another_release(self):
         script = Path(__file__).parents[2] / "deploy/build-commit.sh"
-        programs = Path(subprocess.check_output([script, PREVIOUS_RELEASE], text=True).splitlines()[-1])
+        programs = Path(subprocess.check_output([script, OLD_RELEASE], text=True).splitlines()[-1])
         folder, address, http = self.east.folder, free_address(), free_address()
         own = ["--data-dir", folder / "old", "--listen", address, "--http-listen", http]
         old = Process(folder, "old", programs / "rangedb-cli", "dev", *own)
