@@ -32,6 +32,7 @@ mod recover;
 mod recover_placement;
 mod replica_reads;
 mod server;
+mod skipped_release;
 mod slow_disk;
 mod stalls;
 mod unreachable;

@@ -10,6 +10,7 @@ mod cluster_selection;
 mod discovery;
 mod error;
 mod outage_log;
+mod releases;
 mod timestamps;
 
 pub use client::{

@@ -81,6 +81,17 @@ impl SupportedLevels {
             Err(UnsupportedLevel { needed, supported: self })
         }
     }
+
+    /// Checks that this release can run beside `process`, whose newest level is `max`.
+    ///
+    /// # Errors
+    /// `SkippedRelease` if that process is of `c098985`, the only release that ends at the first level.
+    pub fn check_peer(self, process: &str, max: FeatureLevel) -> Result<(), SkippedRelease> {
+        if max == FeatureLevel::FIRST && self.max > FeatureLevel::SECOND {
+            return Err(SkippedRelease { process: process.to_owned() });
+        }
+        Ok(())
+    }
 }
 
 impl Default for SupportedLevels {
@@ -108,6 +119,18 @@ impl fmt::Display for SupportedLevels {
 pub struct UnsupportedLevel {
     pub needed: FeatureLevel,
     pub supported: SupportedLevels,
+}
+
+/// A process of the cluster is two releases older than this one. The releases are named by their commits, because both
+/// older ones have the version 0.1.0.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "{process} runs the release c098985, which cannot run beside version {}; upgrade all processes to the release \
+     49b7c6a0 first, or stop all of them and then start the new version",
+    env!("CARGO_PKG_VERSION")
+)]
+pub struct SkippedRelease {
+    pub process: String,
 }
 
 /// The feature levels of a cluster.
@@ -210,5 +233,16 @@ mod tests {
         assert!(text.contains("start a RangeDB release"), "{text}");
         assert_eq!(FeatureLevel::from_wire(0), FeatureLevel::FIRST);
         assert_eq!(FeatureLevel::from_wire(70_000), FeatureLevel(u8::MAX));
+    }
+
+    #[test]
+    fn only_consecutive_releases_run_side_by_side() {
+        let this = SupportedLevels::THIS_RELEASE;
+        let text = this.check_peer("node 2", FeatureLevel::FIRST).unwrap_err().to_string();
+        assert!(text.starts_with("node 2 runs the release c098985"), "{text}");
+        assert!(text.contains("49b7c6a0 first"), "{text}");
+        assert_eq!(this.check_peer("node 2", SECOND), Ok(()));
+        let previous = SupportedLevels { max: SECOND, ..this };
+        assert_eq!(previous.check_peer("node 2", FeatureLevel::FIRST), Ok(()));
     }
 }

@@ -25,7 +25,7 @@ pub use clock::{ManualClock, MonotonicClock, MonotonicTime, SkewedClock, SystemC
 pub use disk::{DiskSpace, DiskState};
 pub use epoch::Epoch;
 pub use feature_level::{
-    ClusterLevels, FeatureGate, FeatureLevel, SupportedLevels, UnsupportedLevel,
+    ClusterLevels, FeatureGate, FeatureLevel, SkippedRelease, SupportedLevels, UnsupportedLevel,
 };
 pub use ids::{ClusterId, NodeId, PlacementId, RangeId, ReplicaId, RequestId};
 pub use key::{KeyError, Span};

@@ -26,7 +26,7 @@ const REPORTS_MAX: usize = 4;
 /// Why a stream ended.
 enum StreamEnd {
     Broken,
-    /// This release does not support the cluster's feature level.
+    /// This release does not support the cluster's feature level, or cannot run beside another process.
     Refused(String),
 }
 
@@ -106,6 +106,9 @@ impl FeatureLevelSync {
                         return StreamEnd::Refused(error.to_string());
                     }
                     self.levels.raise(levels);
+                    if let Err(error) = placement.check_releases(&leader, &self.levels).await {
+                        return StreamEnd::Refused(error.to_string());
+                    }
                     if reports.try_send(self.report()).is_err() {
                         return StreamEnd::Broken;
                     }

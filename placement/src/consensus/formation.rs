@@ -130,6 +130,13 @@ fn decide_among_members(
             id = own.id
         ));
     }
+    for (id, answer) in answers {
+        let address = own.peers.get(id).map_or("", String::as_str);
+        let member = format!("placement member {id} at {address}");
+        if let Err(skipped) = own.levels.check_peer(&member, answer.levels.max) {
+            return refuse(skipped.to_string());
+        }
+    }
     if own.formed {
         return Decision::Done;
     }

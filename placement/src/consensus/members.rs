@@ -220,6 +220,9 @@ impl Consensus {
         }
         self.read(|state| state.check_process_levels(supported))
             .map_err(|error| refused(format!("the member at {address} cannot join: {error}")))?;
+        let checked =
+            self.supported().check_peer(&format!("the member at {address}"), supported.max);
+        checked.map_err(|skipped| refused(skipped.to_string()))?;
         Ok(store_id)
     }
 

@@ -11,11 +11,13 @@ use rangedb_proto::internal::v1::{
 };
 use rangedb_service::DataDir;
 use rangedb_service::data_dir::DataDirError;
-use rangedb_types::{ClusterId, ClusterLevels, FeatureLevel, NodeId, SupportedLevels};
+use rangedb_types::{
+    ClusterId, ClusterLevels, FeatureLevel, NodeId, SkippedRelease, SupportedLevels,
+};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Status, Streaming};
@@ -46,6 +48,8 @@ pub enum PlacementLinkError {
     Refused(String),
     #[error(transparent)]
     DataDir(#[from] DataDirError),
+    #[error(transparent)]
+    SkippedRelease(#[from] SkippedRelease),
     #[error("{0}")]
     Unreachable(String),
 }
@@ -54,7 +58,7 @@ impl PlacementLinkError {
     /// True if every further attempt would fail in the same way: the process must end.
     #[must_use]
     pub const fn is_final(&self) -> bool {
-        matches!(self, Self::Refused(_) | Self::DataDir(_))
+        matches!(self, Self::Refused(_) | Self::DataDir(_) | Self::SkippedRelease(_))
     }
 
     pub(super) fn of_status(status: &Status) -> Self {
@@ -109,7 +113,9 @@ impl PlacementLink {
         let deadline = Instant::now() + OPEN_LIMIT;
         let leader =
             self.client.leader(deadline).await.map_err(|error| self.no_leader_error(&error))?;
-        let opened = timeout_at(deadline, self.register(&leader)).await;
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        self.client.check_releases(&leader, self.data_dir.levels()).await?;
+        let opened = timeout(remaining, self.register(&leader)).await;
         let (reports, commands) = match opened {
             Ok(Ok(opened)) => opened,
             Ok(Err(OpenError::Status(status))) => {

@@ -1,0 +1,102 @@
+//! A rolling upgrade straight from c098985 is refused. `rangedb-next`, limited to the feature levels of an earlier
+//! release, stands for that release.
+
+use anyhow::{Context as _, Result, ensure};
+use rangedb_tests::logs::PEER_LOST;
+use rangedb_tests::{ProcessCluster, ServerProcess, Topology};
+use std::time::Duration;
+
+const LIMIT: Duration = Duration::from_secs(60);
+const ADVICE: &str =
+    "upgrade all processes to the release 49b7c6a0 first, or stop all of them and then start";
+const EXPECTED: &[&str] = &[ADVICE, "no longer ready to serve", "an even number of placement"];
+
+/// The releases by their newest feature level.
+#[derive(Clone, Copy)]
+enum Release {
+    Skipped = 1,
+    Previous = 2,
+    This,
+}
+
+fn choose(server: &mut ServerProcess, release: Release) {
+    server.is_next = !matches!(release, Release::This);
+    server.environment = vec![("RANGEDB_TEST_LEVEL_MAX".to_owned(), (release as u8).to_string())];
+}
+
+async fn restart(server: &mut ServerProcess, release: Release) -> Result<()> {
+    if server.is_started() {
+        server.stop().await?;
+    }
+    choose(server, release);
+    server.start()
+}
+
+/// The server ends with a line that names both commits and one of the processes at `old`.
+async fn expect_refusal(server: &mut ServerProcess, old: &[String]) -> Result<()> {
+    server.wait_for_failure(LIMIT).await?;
+    let log = std::fs::read_to_string(&server.log)?;
+    let last = log.lines().next_back().context("it logs the reason")?;
+    let names = |address| last.contains(&format!("{address} runs the release c098985"));
+    ensure!(old.iter().any(names) && last.contains(ADVICE), "{last}");
+    Ok(())
+}
+
+async fn start_skipped(placement: usize) -> Result<(ProcessCluster, Vec<String>)> {
+    let topology = Topology { placement, nodes: 1, gateways: 1, ..Topology::default() };
+    let mut cluster = ProcessCluster::prepare(&topology)?;
+    cluster.servers().for_each(|server| choose(server, Release::Skipped));
+    let addresses = cluster.servers().map(|server| server.grpc.clone()).collect();
+    let cluster = cluster.start_all().await?;
+    cluster.client().await?.put("key", "value").await?;
+    Ok((cluster, addresses))
+}
+
+async fn finish(mut cluster: ProcessCluster) -> Result<()> {
+    cluster.wait_until_ready().await?;
+    let found = cluster.client().await?.with_timeout(LIMIT).get("key").await?;
+    ensure!(found.is_some_and(|found| found.value == "value"));
+    cluster.finish(&[PEER_LOST, EXPECTED].concat()).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_process_starts_beside_c098985_until_all_have_the_previous_release() -> Result<()> {
+    let (mut cluster, old) = start_skipped(3).await?;
+    for server in [&mut cluster.gateways[0], &mut cluster.nodes[0], &mut cluster.placement[0]] {
+        restart(server, Release::This).await?;
+        expect_refusal(server, &old).await?;
+        restart(server, Release::Previous).await?;
+    }
+    for member in &mut cluster.placement[1..] {
+        restart(member, Release::Previous).await?;
+    }
+    cluster.wait_until_ready().await?;
+    // The cluster is still at the first level.
+    for server in [&mut cluster.placement[0], &mut cluster.nodes[0], &mut cluster.gateways[0]] {
+        restart(server, Release::This).await?;
+        server.wait_until_ready().await?;
+    }
+    finish(cluster).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_of_c098985_is_restarted_at_once_and_then_refuses_that_release() -> Result<()> {
+    let (mut cluster, old) = start_skipped(1).await?;
+    restart(&mut cluster.placement[0], Release::This).await?;
+    expect_refusal(&mut cluster.placement[0], &old).await?;
+
+    cluster.gateways[0].stop().await?;
+    cluster.nodes[0].stop().await?;
+    for server in cluster.servers() {
+        restart(server, Release::This).await?;
+    }
+    cluster.wait_until_ready().await?;
+
+    // A stray old program ends, and the cluster does not.
+    for server in [&mut cluster.gateways[0], &mut cluster.nodes[0]] {
+        restart(server, Release::Skipped).await?;
+        expect_refusal(server, &old).await?;
+        restart(server, Release::This).await?;
+    }
+    finish(cluster).await
+}
