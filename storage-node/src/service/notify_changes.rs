@@ -1,4 +1,4 @@
-//! Serves NotifyChanges: tells a gateway which of its spans have changed in ranges that this node leads.
+//! Serves NotifyChanges: tells a gateway which of its spans have changed keys in ranges that this node leads.
 //!
 //! Owns: which spans a stream has, and the pace of its messages. Must not know: what has changed. Invariant: after a
 //! change of a span there is a message about it, unless the stream ends.
@@ -6,7 +6,7 @@
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt as _, stream};
 use rangedb_multiraft::store::{ChangeFeed, Store};
-use rangedb_proto::internal::v1::{ChangedSpan, ChangedSpans, NotifyChangesRequest};
+use rangedb_proto::internal::v1::{ChangedSpan, ChangedSpans, NotifiedSpan, NotifyChangesRequest};
 use rangedb_types::{RangeId, Span, Timestamp};
 use std::collections::{BTreeMap, HashMap};
 use std::pin::Pin;
@@ -19,7 +19,7 @@ use tonic::{Status, Streaming};
 /// A change that comes this soon after a message waits as long, so that frequent changes are combined.
 const PAUSE: Duration = Duration::from_micros(500);
 /// Maximum number of spans of one stream.
-const SPANS_MAX: usize = 100_000;
+const SPANS_MAX: usize = 1_000_000;
 
 /// The spans of one stream by their starts. They do not overlap.
 #[derive(Default)]
@@ -48,7 +48,7 @@ impl NotifiedSpans {
         Ok(())
     }
 
-    /// The ids of the spans that overlap a range.
+    /// The ids of the spans that overlap some keys.
     fn overlapping<'a>(&'a self, range: &'a Span) -> impl Iterator<Item = u64> + 'a {
         let first = self.by_start.range(..=range.start.clone()).next_back();
         let inside = self.by_start.range(range.start.clone()..);
@@ -106,9 +106,9 @@ impl<S: Stream<Item = Result<NotifyChangesRequest, Status>>> Notifications<S> {
                     let Some(request) = request else { return Ok(None) };
                     let request = request?;
                     // What changed before this message arrived was not notified for the new spans.
-                    let changed = self.led_ranges(&request);
+                    let added = request.added.iter();
+                    let spans: Vec<_> = added.filter_map(|span| self.present_state(span)).collect();
                     self.spans.update(request)?;
-                    let spans = self.changed_spans(&changed);
                     if !spans.is_empty() {
                         return Ok(Some(ChangedSpans { spans }));
                     }
@@ -127,23 +127,22 @@ impl<S: Stream<Item = Result<NotifyChangesRequest, Status>>> Notifications<S> {
         }
     }
 
-    /// The ranges of new spans that this node leads, with their largest versions.
-    fn led_ranges(&self, request: &NotifyChangesRequest) -> HashMap<RangeId, Timestamp> {
-        let spans =
-            request.added.iter().map(|it| Span { start: it.start.to_vec(), end: it.end.to_vec() });
-        let ranges = spans.flat_map(|span| self.store.overlapping(&span));
+    /// The largest version in the ranges of a span that this node leads.
+    fn present_state(&self, span: &NotifiedSpan) -> Option<ChangedSpan> {
+        let keys = Span { start: span.start.to_vec(), end: span.end.to_vec() };
+        let ranges = self.store.overlapping(&keys).into_iter();
         let replicas = ranges.filter_map(|range| self.store.replica(range.range_id));
-        replicas
-            .filter(|replica| replica.is_leader())
-            .map(|replica| (replica.range_id(), replica.largest_commit()))
-            .collect()
+        let version = replicas.filter(|it| it.is_leader()).map(|it| it.largest_commit()).max()?;
+        Some(ChangedSpan { id: span.id, version: version.0 })
     }
 
-    fn changed_spans(&self, changed: &HashMap<RangeId, Timestamp>) -> Vec<ChangedSpan> {
+    fn changed_spans(&self, changed: &[(RangeId, Span, Timestamp)]) -> Vec<ChangedSpan> {
         let mut versions: BTreeMap<u64, Timestamp> = BTreeMap::new();
-        for (range_id, version) in changed {
+        for (range_id, keys, version) in changed {
             let Some(replica) = self.store.replica(*range_id) else { continue };
-            for id in self.spans.overlapping(&replica.descriptor().span) {
+            // Keys that were split off meanwhile are marked again by the leader of their new range.
+            let Some(keys) = replica.descriptor().span.intersect(keys) else { continue };
+            for id in self.spans.overlapping(&keys) {
                 let known = versions.entry(id).or_default();
                 *known = (*known).max(*version);
             }
@@ -155,14 +154,13 @@ impl<S: Stream<Item = Result<NotifyChangesRequest, Status>>> Notifications<S> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use rangedb_proto::internal::v1::NotifiedSpan;
 
     fn notified(id: u64, start: &'static str, end: &'static str) -> NotifiedSpan {
         NotifiedSpan { id, start: start.into(), end: end.into() }
     }
 
     #[test]
-    fn a_change_concerns_the_spans_that_overlap_its_range() {
+    fn a_change_concerns_the_spans_that_overlap_its_keys() {
         let mut spans = NotifiedSpans::default();
         let added = vec![notified(1, "b", "d"), notified(2, "d", "f"), notified(3, "m", "")];
         spans.update(NotifyChangesRequest { added, removed: Vec::new() }).unwrap();

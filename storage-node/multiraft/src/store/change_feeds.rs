@@ -1,10 +1,13 @@
-//! Tells subscribers which ranges have changed.
+//! Tells subscribers which keys have changed.
 //!
-//! A notification says only that something was applied in a range which this node leads, and the largest version there.
-//! It costs nothing without subscribers, and ranges without changes cause none.
+//! A notification names a range that this node leads, its largest version, and the smallest and the largest key that
+//! got a new version. It costs nothing without subscribers, and ranges without changes cause none.
 
 use parking_lot::{Mutex, RwLock};
-use rangedb_types::{RangeId, Timestamp};
+use rangedb_engine::{BatchOp, Family};
+use rangedb_mvcc::key::{decode_key, split_version};
+use rangedb_types::key::next_key;
+use rangedb_types::{RangeId, Span, Timestamp};
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
@@ -20,8 +23,66 @@ pub struct ChangeFeeds {
 /// The changes that one subscriber has not taken yet: at most one for each range.
 #[derive(Default)]
 pub struct ChangeFeed {
-    changed: Mutex<HashMap<RangeId, Timestamp>>,
+    changed: Mutex<HashMap<RangeId, RangeChange>>,
     notify: Notify,
+}
+
+/// What has changed in one range.
+#[derive(Debug, Default)]
+struct RangeChange {
+    largest_commit: Timestamp,
+    keys: ChangedKeys,
+}
+
+impl RangeChange {
+    /// A span that contains all changed keys. It may exceed the range.
+    fn span(&self) -> Span {
+        let decode =
+            |key| decode_key(Family::Write, split_version(Family::Write, key).ok()?.0).ok();
+        let ChangedKeys::Between(first, last) = &self.keys else { return Span::all() };
+        let bounds = decode(first).zip(decode(last));
+        bounds.map_or(Span::all(), |(start, last)| Span { start, end: next_key(&last) })
+    }
+}
+
+/// The keys of a range that may have new versions.
+#[derive(Debug, Default)]
+pub(super) enum ChangedKeys {
+    #[default]
+    None,
+    /// The smallest and the largest key of the write family.
+    Between(Vec<u8>, Vec<u8>),
+    All,
+}
+
+impl ChangedKeys {
+    /// Adds the changes of a log entry. Intents and the removal of old versions change no key.
+    pub(super) fn add_entry<'a>(&mut self, changes: impl Iterator<Item = BatchOp<'a>>) {
+        for change in changes {
+            match change {
+                BatchOp::Put { family: Family::Write, key, .. } => self.add_key(key),
+                BatchOp::Put { family: Family::RangeTombstone, .. } => *self = Self::All,
+                _ => {}
+            }
+        }
+    }
+
+    fn add_key(&mut self, key: &[u8]) {
+        match self {
+            Self::None => *self = Self::Between(key.to_vec(), key.to_vec()),
+            Self::Between(first, _) if key < first.as_slice() => key.clone_into(first),
+            Self::Between(_, last) if key > last.as_slice() => key.clone_into(last),
+            Self::Between(..) | Self::All => {}
+        }
+    }
+
+    fn add_all(&mut self, other: &Self) {
+        match other {
+            Self::None => {}
+            Self::Between(first, last) => [first, last].into_iter().for_each(|it| self.add_key(it)),
+            Self::All => *self = Self::All,
+        }
+    }
 }
 
 impl ChangeFeeds {
@@ -40,13 +101,26 @@ impl ChangeFeeds {
         self.count.load(Ordering::Acquire) > 0
     }
 
-    /// Call after a change of a range became visible.
+    /// Call if any key of a range may have changed.
     pub fn mark(&self, range_id: RangeId, largest_commit: Timestamp) {
+        self.mark_keys(range_id, largest_commit, &ChangedKeys::All);
+    }
+
+    /// Call after changes of a range became visible.
+    pub(super) fn mark_keys(
+        &self,
+        range_id: RangeId,
+        largest_commit: Timestamp,
+        keys: &ChangedKeys,
+    ) {
+        if matches!(keys, ChangedKeys::None) {
+            return;
+        }
         let feeds = self.feeds.read();
         let mut is_any_gone = false;
         for feed in feeds.iter() {
             match feed.upgrade() {
-                Some(feed) => feed.mark(range_id, largest_commit),
+                Some(feed) => feed.mark(range_id, largest_commit, keys),
                 None => is_any_gone = true,
             }
         }
@@ -60,23 +134,28 @@ impl ChangeFeeds {
 }
 
 impl ChangeFeed {
-    fn mark(&self, range_id: RangeId, largest_commit: Timestamp) {
+    fn mark(&self, range_id: RangeId, largest_commit: Timestamp, keys: &ChangedKeys) {
         let mut changed = self.changed.lock();
         let was_empty = changed.is_empty();
         let known = changed.entry(range_id).or_default();
-        *known = (*known).max(largest_commit);
+        known.largest_commit = known.largest_commit.max(largest_commit);
+        known.keys.add_all(keys);
         drop(changed);
         if was_empty {
             self.notify.notify_one();
         }
     }
 
-    /// The changed ranges with their largest versions. Waits until there are some.
-    pub async fn take(&self) -> HashMap<RangeId, Timestamp> {
+    /// The changed ranges, each with a span of its changed keys and its largest version.
+    /// Waits until there are some.
+    pub async fn take(&self) -> Vec<(RangeId, Span, Timestamp)> {
         loop {
             let changed = std::mem::take(&mut *self.changed.lock());
             if !changed.is_empty() {
-                return changed;
+                return changed
+                    .iter()
+                    .map(|(id, it)| (*id, it.span(), it.largest_commit))
+                    .collect();
             }
             self.notify.notified().await;
         }
@@ -99,9 +178,30 @@ mod tests {
         }
         let changed = feed.take().now_or_never().expect("two ranges have changed");
         assert_eq!(changed.len(), 2);
-        assert_eq!(changed[&RangeId(1)], Timestamp(5));
+        assert!(changed.contains(&(RangeId(1), Span::all(), Timestamp(5))));
         drop(feed);
         feeds.mark(RangeId(1), Timestamp(7));
         assert!(!feeds.has_subscribers());
+    }
+
+    #[test]
+    fn a_change_spans_the_keys_with_new_versions_or_after_a_tombstone_all() {
+        let feeds = ChangeFeeds::default();
+        let feed = feeds.subscribe();
+        let span_after = |written: &[(Family, &str)]| {
+            for (family, key) in written {
+                let key = &rangedb_mvcc::key::versioned_key(key.as_bytes(), Timestamp(5));
+                let mut keys = ChangedKeys::default();
+                keys.add_entry([BatchOp::Put { family: *family, key, value: b"" }].into_iter());
+                feeds.mark_keys(RangeId(1), Timestamp(5), &keys);
+            }
+            feed.take().now_or_never().map(|changed| changed[0].1.clone())
+        };
+        let (write, lock) = (Family::Write, Family::Lock);
+        assert_eq!(span_after(&[(lock, "a"), (Family::Data, "a")]), None);
+        assert_eq!(span_after(&[(write, "m")]), Some(Span::of_key(b"m")));
+        let span = span_after(&[(write, "m"), (write, "m\0"), (write, "c"), (lock, "z")]);
+        assert_eq!(span, Some(Span { start: "c".into(), end: "m\0\0".into() }));
+        assert_eq!(span_after(&[(Family::RangeTombstone, "c"), (write, "m")]), Some(Span::all()));
     }
 }

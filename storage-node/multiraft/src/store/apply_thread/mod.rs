@@ -8,6 +8,7 @@ mod merges;
 mod replace;
 
 use super::apply_task::ApplyTask;
+use super::change_feeds::ChangedKeys;
 use super::consistency_checks::{ChecksumResult, ComputedChecksum};
 use super::handle::ReplicaHandle;
 use super::progress::{IDLE_STEP, StepCounter};
@@ -50,6 +51,8 @@ struct BatchEffects {
     metadata: bool,
     /// The bounds changed.
     bounds_changed: bool,
+    /// For the subscribers of changes.
+    keys: ChangedKeys,
 }
 
 /// Applies an entry and updates the range's size. Also returns the bytes that garbage collection freed.
@@ -232,6 +235,7 @@ impl ApplyThread {
         let applies = |range: &&mut AppliedRange| !range.removed && !range.halted;
         let Some(range) = self.ranges.get_mut(&range_id).filter(applies) else { return Ok(None) };
         let supported = self.shared.levels.supported();
+        let first = self.batch.len();
         let (applied, freed) = apply_one(range, entry, supported, &mut self.batch);
         let applied = match applied {
             Ok(applied) => applied,
@@ -241,7 +245,13 @@ impl ApplyThread {
             }
         };
         self.shared.freed_bytes.fetch_add(freed, Ordering::Relaxed);
-        self.effects.entry(range_id).or_default();
+        let keys = &mut self.effects.entry(range_id).or_default().keys;
+        if self.shared.change_feeds.has_subscribers() && range.handle.is_leader() {
+            keys.add_entry(self.batch.iter_from(first));
+        } else {
+            // A subscriber may arrive, or the replica may lead, before the batch is written.
+            *keys = ChangedKeys::All;
+        }
         Ok(Some(applied))
     }
 
@@ -363,7 +373,8 @@ impl ApplyThread {
                 range.handle.bump_metadata_generation();
             }
             if self.shared.change_feeds.has_subscribers() && range.handle.is_leader() {
-                self.shared.change_feeds.mark(range_id, applier.largest_commit);
+                let keys = if effects.bounds_changed { &ChangedKeys::All } else { &effects.keys };
+                self.shared.change_feeds.mark_keys(range_id, applier.largest_commit, keys);
             }
             notices.push(AppliedNotice {
                 range_id,
