@@ -54,6 +54,7 @@ pub struct FakeReplica {
     read_index_succeeds: AtomicBool,
     metadata_generation: AtomicU64,
     largest_commit: AtomicU64,
+    applied_index: AtomicU64,
     /// True while no later feature level is active.
     pub is_at_first_level: AtomicBool,
     pub read_index_rounds: AtomicUsize,
@@ -89,6 +90,7 @@ impl FakeReplica {
             read_index_succeeds: AtomicBool::new(true),
             metadata_generation: AtomicU64::new(0),
             largest_commit: AtomicU64::new(0),
+            applied_index: AtomicU64::new(0),
             is_at_first_level: AtomicBool::new(false),
             read_index_rounds: AtomicUsize::new(0),
             proposals: AtomicUsize::new(0),
@@ -172,7 +174,8 @@ impl FakeReplica {
         }
         let max_version =
             Timestamp(self.largest_commit.load(Ordering::SeqCst).max(write.commit_version));
-        AppliedState { max_version, ..AppliedState::default() }.put(&mut batch, RANGE);
+        let index = self.applied_index() + 1;
+        AppliedState { index, max_version, ..AppliedState::default() }.put(&mut batch, RANGE);
         let bump = || {
             if metadata {
                 self.metadata_generation.fetch_add(1, Ordering::SeqCst);
@@ -181,6 +184,7 @@ impl FakeReplica {
         bump();
         self.engine.write(&batch, Durability::Buffered).expect("the engine writes");
         self.largest_commit.fetch_max(write.commit_version, Ordering::SeqCst);
+        self.applied_index.store(index, Ordering::SeqCst);
         bump();
     }
 }
@@ -246,7 +250,7 @@ impl LocalReplica for FakeReplica {
     }
 
     fn applied_index(&self) -> u64 {
-        0
+        self.applied_index.load(Ordering::SeqCst)
     }
 
     fn closed_timestamp(&self, _: u64) -> Timestamp {

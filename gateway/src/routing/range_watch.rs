@@ -27,7 +27,8 @@ impl Watch for RangeWatch {
         &self,
         mut rpc: PlacementRpc,
     ) -> Result<Response<Streaming<RangeChanges>>, Status> {
-        rpc.watch_ranges(WatchRangesRequest { after_revision: self.revision }).await
+        rpc.watch_ranges(WatchRangesRequest { after_revision: self.revision, whole_map: true })
+            .await
     }
 
     fn receive(&mut self, changes: RangeChanges) {

@@ -235,7 +235,7 @@ async fn watchers_of_ranges_receive_a_split() {
     let client = quorum.client();
     let watch = async |after_revision| {
         let open = |mut rpc: PlacementRpc| async move {
-            rpc.watch_ranges(wire::WatchRangesRequest { after_revision }).await
+            rpc.watch_ranges(wire::WatchRangesRequest { after_revision, whole_map: false }).await
         };
         client.call(open, soon()).await.unwrap()
     };

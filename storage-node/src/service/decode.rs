@@ -51,6 +51,7 @@ pub(super) enum DataOperation {
     CommitStatus { key: Bytes, identity: WriteIdentity },
     TransactionStep(TransactionStep),
     CloseTimestamp { version: Timestamp },
+    CloseRanges { version: Timestamp, ranges: Vec<wire::node_close_ranges::Range> },
     History { options: HistoryOptions, at: ReadAt },
     Query { span: Span, options: Box<QueryOptions>, at: ReadAt },
 }
@@ -67,6 +68,7 @@ impl DataOperation {
             Self::CommitStatus { .. } => Kind::CommitStatus,
             Self::TransactionStep(_) => Kind::TransactionStep,
             Self::CloseTimestamp { .. } => Kind::CloseTimestamp,
+            Self::CloseRanges { .. } => Kind::CloseRanges,
             Self::History { .. } => Kind::History,
             Self::Query { .. } => Kind::Query,
         }
@@ -141,7 +143,7 @@ impl DataOperation {
             | Self::Increment { key, .. }
             | Self::CommitStatus { key, .. } => Span::of_key(key),
             Self::TransactionStep(step) => step.span(),
-            Self::CloseTimestamp { .. } => Span::all(),
+            Self::CloseTimestamp { .. } | Self::CloseRanges { .. } => Span::all(),
             Self::History { options, .. } => match options.spans.as_slice() {
                 [first, .., last] => Span { start: first.start.clone(), end: last.end.clone() },
                 [only] => only.clone(),
@@ -227,6 +229,9 @@ fn decode_operation(operation: Operation) -> Result<DataOperation, RequestError>
         }
         Operation::CloseTimestamp(close) => {
             DataOperation::CloseTimestamp { version: Timestamp(close.version) }
+        }
+        Operation::CloseRanges(close) => {
+            DataOperation::CloseRanges { version: Timestamp(close.version), ranges: close.ranges }
         }
         Operation::History(history) => decode_history(history)?,
         Operation::Query(query) => decode_query(query)?,

@@ -21,9 +21,9 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, Stream, StreamExt as _};
 use prost::Message as _;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
-use rangedb_proto::internal::v1::{DataRequests, DataResponse};
+use rangedb_proto::internal::v1::{DataRequests, DataResponse, node_close_ranges};
 use rangedb_service::traces;
-use rangedb_types::RangeId;
+use rangedb_types::{Epoch, RangeId, Span, Timestamp};
 use std::slice;
 use std::sync::Arc;
 use std::time::{Duration, Instant as StdInstant};
@@ -260,6 +260,13 @@ impl RequestDispatcher {
         if let Some(index) = request.replica {
             return self.read_any_replica(request, index, message);
         }
+        if let DataOperation::CloseRanges { version, ranges } = &request.operation {
+            let (version, deadline) = (*version, request.deadline);
+            let ranges = ranges.iter().map(|range| self.led_range(range)).collect();
+            return self.read(tag, kind, message, move |reader| async move {
+                reader.close_ranges(ranges, version, deadline).await.map(encode::closed_ranges)
+            });
+        }
         let range = (request.range_id, request.epoch.version);
         if routed.incomplete_ranges.contains(&range) && retries < SPLIT_RETRIES_MAX {
             return routed.deferred.push(request);
@@ -371,6 +378,7 @@ impl RequestDispatcher {
                     closed.map(encode::closed_timestamp)
                 });
             }
+            DataOperation::CloseRanges { .. } => unreachable!("it has no single target"),
             DataOperation::TransactionStep(step) => {
                 let step = steps::restrict_to_range(step, target.span())
                     .map_err(|outside| target.epoch_mismatch(&outside))?;
@@ -396,6 +404,16 @@ impl RequestDispatcher {
         let target = resolve_target(&self.replicas, &self.states, range_id, epoch, span)?;
         routed.targets.push((range, target.clone()));
         Ok(target)
+    }
+
+    /// The target of a range and the version behind which its changes are asked for, if this node leads it.
+    fn led_range(&self, range: &node_close_ranges::Range) -> Option<(Target, Timestamp)> {
+        let epoch = Epoch { version: range.epoch_version, ..Epoch::default() };
+        // The error is not sent, so it need not list the ranges.
+        let span = || Span::of_key(&[]);
+        let target =
+            resolve_target(&self.replicas, &self.states, RangeId(range.range_id), epoch, span);
+        Some((target.ok()?, Timestamp(range.after_version)))
     }
 
     /// Executes a read that any replica may answer.

@@ -133,6 +133,10 @@ pub(super) fn status(version: Option<Timestamp>) -> Answer {
     })
 }
 
+pub(super) fn closed_ranges(log_indexes: Vec<u64>) -> Answer {
+    Answer::CloseRanges(wire::NodeCloseRangesResult { log_indexes })
+}
+
 pub(super) fn closed_timestamp(index: u64) -> Answer {
     Answer::CloseTimestamp(wire::NodeCloseTimestampResult { index })
 }

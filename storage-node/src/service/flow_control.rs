@@ -2,6 +2,8 @@
 //!
 //! Requests count from their receipt until their outcome is settled, answers until the transport has taken them. While
 //! both together exceed one limit, no message is read from the stream, and HTTP/2 flow control slows down the gateway.
+//!
+//! While a stream owes answers it sends signs of life, so that the gateway can tell a slow request from a silent node.
 
 use super::admission::Admission;
 use super::metrics;
@@ -16,7 +18,9 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 use tokio::sync::{Notify, mpsc};
+use tokio::time::{Interval, MissedTickBehavior, interval};
 use tonic::Status;
 
 /// Maximum bytes of the requests in flight and the unsent answers of one stream.
@@ -28,6 +32,7 @@ const MESSAGE_ANSWERS_MAX: usize = 1024;
 const MESSAGE_BYTES_TARGET: usize = 1 << 20;
 /// Answers up to this size count only for their stream, not for the memory budget of the node.
 const SMALL_ANSWER_BYTES: usize = 16 << 10;
+const SIGN_OF_LIFE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The requests and answers of a stream in flight.
 #[derive(Default)]
@@ -138,8 +143,16 @@ impl ResponseSender {
 pub(super) fn channel(admission: Admission) -> (ResponseSender, ResponseStream) {
     let (queue, answers) = mpsc::unbounded_channel();
     let usage = Arc::new(StreamUsage::default());
-    let (of_stream, taken) = (Arc::clone(&usage), VecDeque::new());
-    let stream = ResponseStream { usage: of_stream, admission: admission.clone(), answers, taken };
+    let mut signs_of_life = interval(SIGN_OF_LIFE_INTERVAL);
+    signs_of_life.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let stream = ResponseStream {
+        usage: Arc::clone(&usage),
+        admission: admission.clone(),
+        answers,
+        taken: VecDeque::new(),
+        signs_of_life,
+        has_sent_sign: false,
+    };
     (ResponseSender { usage, admission, queue }, stream)
 }
 
@@ -150,6 +163,9 @@ pub struct ResponseStream {
     answers: mpsc::UnboundedReceiver<Vec<QueuedResponse>>,
     /// Received from the queue, but not sent yet.
     taken: VecDeque<QueuedResponse>,
+    signs_of_life: Interval,
+    /// The first sign is sent in any case: it tells the gateway to expect them.
+    has_sent_sign: bool,
 }
 
 impl ResponseStream {
@@ -171,7 +187,19 @@ impl ResponseStream {
         }
         self.usage.release(bytes);
         metrics::ANSWERS_PER_MESSAGE.observe(responses.len() as f64);
-        DataResponses { responses, pressure_percent: Some(self.admission.pressure_percent()) }
+        let pressure_percent = Some(self.admission.pressure_percent());
+        DataResponses { responses, pressure_percent, is_sign_of_life: false }
+    }
+
+    fn poll_sign_of_life(&mut self, context: &mut Context<'_>) -> Poll<DataResponses> {
+        loop {
+            ready!(self.signs_of_life.poll_tick(context));
+            let is_first = !std::mem::replace(&mut self.has_sent_sign, true);
+            if is_first || self.usage.bytes.load(Ordering::Acquire) > 0 {
+                let sign = DataResponses { is_sign_of_life: true, ..DataResponses::default() };
+                return Poll::Ready(sign);
+            }
+        }
     }
 }
 
@@ -180,9 +208,10 @@ impl Stream for ResponseStream {
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         while self.taken.is_empty() {
-            match ready!(self.answers.poll_recv(context)) {
-                Some(answers) => self.taken.extend(answers),
-                None => return Poll::Ready(None),
+            match self.answers.poll_recv(context) {
+                Poll::Ready(Some(answers)) => self.taken.extend(answers),
+                Poll::Ready(None) => return Poll::Ready(None),
+                Poll::Pending => return self.poll_sign_of_life(context).map(|it| Some(Ok(it))),
             }
         }
         Poll::Ready(Some(Ok(self.message())))
@@ -218,6 +247,20 @@ mod tests {
         assert_eq!(tags, [1, 2, 3]);
         drop(answers);
         assert!(stream.next().await.is_none());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn signs_of_life_are_sent_at_the_start_and_while_answers_are_owed() {
+        let (answers, mut stream) = channel();
+        let mut has_sign = async || {
+            let next = tokio::time::timeout(2 * SIGN_OF_LIFE_INTERVAL, stream.next()).await;
+            next.is_ok_and(|message| message.unwrap().unwrap().is_sign_of_life)
+        };
+        assert!(has_sign().await && !has_sign().await);
+        let owed = answers.begin_requests(1, 10, Reservation::default());
+        assert!(has_sign().await && has_sign().await);
+        drop(owed);
+        assert!(!has_sign().await);
     }
 
     #[tokio::test]

@@ -19,6 +19,7 @@ pub enum Kind {
     CloseTimestamp,
     History,
     Query,
+    CloseRanges,
     /// A request that could not be decoded.
     Invalid,
 }

@@ -65,6 +65,7 @@ fn attempt(
         | DataOperation::Increment { .. }
         | DataOperation::CommitStatus { .. }
         | DataOperation::CloseTimestamp { .. }
+        | DataOperation::CloseRanges { .. }
         | DataOperation::History { .. } => {
             Err(RequestError::Invalid("a request of this kind needs replicas".to_owned()))
         }

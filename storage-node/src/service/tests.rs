@@ -245,3 +245,58 @@ async fn a_write_completes_after_its_stream_has_ended() {
     let mut gateway = Gateway::connect(&node);
     assert_eq!(values(gateway.one(get(&["k"])).await), [Some(bytes("1"))]);
 }
+
+/// Whether the node proves that the range has no change above `after`, up to the present.
+async fn is_unchanged(gateway: &mut Gateway, node: &TestNode, after: Timestamp) -> bool {
+    let range = |range_id, epoch_version| wire::node_close_ranges::Range {
+        range_id,
+        epoch_version,
+        after_version: after.0,
+    };
+    let (id, bounds) = (RANGE.get(), EPOCH.version);
+    let ranges = vec![range(id + 1, bounds), range(id, bounds + 1), range(id, bounds)];
+    let close = wire::NodeCloseRanges { version: node.oracle.now().0, ranges };
+    let answer = gateway.one(Operation::CloseRanges(close)).await;
+    let Answer::CloseRanges(closed) = answer else { panic!("{answer:?}") };
+    assert_eq!(closed.log_indexes[..2], [0, 0], "another range, and other bounds");
+    closed.log_indexes[2] != 0
+}
+
+#[tokio::test]
+async fn a_range_is_unchanged_only_without_newer_versions_writes_and_intents_and_with_a_lease() {
+    use wire::transaction_step::{self as step, write::WriteOp};
+    let node = TestNode::start();
+    let mut gateway = Gateway::connect(&node);
+    let before = node.oracle.now();
+    gateway.one(put(&node, "k", "0")).await;
+    assert!(!is_unchanged(&mut gateway, &node, before).await, "a newer version");
+    let after = node.oracle.now();
+    assert!(is_unchanged(&mut gateway, &node, after).await);
+    let gate = Arc::clone(&node.state().timestamp_gate);
+    assert!(gate.begin_write(7, after).is_err(), "the version is closed");
+
+    node.replica.set_lease(false);
+    assert!(!is_unchanged(&mut gateway, &node, after).await, "no lease");
+    node.replica.set_lease(true);
+
+    let later = Timestamp(node.oracle.now().0 + 10);
+    node.oracle.jump_to(later);
+    let in_flight = gate.begin_write(7, later).unwrap();
+    assert!(!is_unchanged(&mut gateway, &node, after).await, "a write in flight");
+    drop(in_flight);
+    assert!(is_unchanged(&mut gateway, &node, after).await);
+
+    let transaction = step::Transaction {
+        id: Some(rangedb_types::TransactionId::new(later).into()),
+        primary: bytes("m"),
+        lifetime_ms: 60_000,
+        ..step::Transaction::default()
+    };
+    let write_op = Some(WriteOp::Put(bytes("1")));
+    let writes = vec![step::Write { key: bytes("m"), write_op, ..step::Write::default() }];
+    let prewrite = step::Prewrite { transaction: Some(transaction), writes, ..Default::default() };
+    let kind = Some(step::Kind::Prewrite(prewrite));
+    let answer = gateway.one(Operation::TransactionStep(wire::TransactionStep { kind })).await;
+    assert!(matches!(answer, Answer::TransactionStep(_)), "{answer:?}");
+    assert!(!is_unchanged(&mut gateway, &node, node.oracle.now()).await, "an intent");
+}

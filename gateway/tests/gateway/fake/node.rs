@@ -107,7 +107,7 @@ impl Node for FakeNode {
                     message?.requests.into_iter().map(|request| answer(&store, node, request));
                 let answers: Result<Vec<_>, Status> = answers.collect();
                 let responses = answers?.into_iter().flatten().collect();
-                Ok(DataResponses { responses, pressure_percent: None })
+                Ok(DataResponses { responses, ..DataResponses::default() })
             })
             .take_until(self.cancel.clone().cancelled_owned());
         Ok(Response::new(answers.boxed()))

@@ -233,7 +233,7 @@ impl Store {
                 Answer::Write(wire::NodeWriteResult { version })
             }
             Operation::Scan(scan) => Answer::Scan(self.scan(range, &scan)),
-            Operation::TransactionStep(_) | Operation::History(_) => {
+            Operation::TransactionStep(_) | Operation::History(_) | Operation::CloseRanges(_) => {
                 refusal(Kind::Invalid(wire::node_error::Invalid::default()))
             }
             // As a node of feature level 1 does.

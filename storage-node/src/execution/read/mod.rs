@@ -14,6 +14,7 @@
 //! * The async runtime is never blocked.
 
 mod cached;
+mod close_ranges;
 mod follower_read;
 mod history;
 mod latest;

@@ -278,15 +278,25 @@ impl Reader {
         version: Timestamp,
         deadline: Instant,
     ) -> Result<(), RequestError> {
-        // Closing a timestamp in the future would block all writes until the oracle reaches it.
-        if version > self.timestamps.latest_seen() && version > target.replica().largest_commit() {
-            let now = self.timestamps.get(deadline).await?;
-            if version > now {
-                let message = "the read version is in the future; use one that was returned";
-                return Err(RequestError::Invalid(message.to_owned()));
-            }
+        if version > target.replica().largest_commit() {
+            self.check_not_in_future(version, deadline).await?;
         }
         self.close_and_await(target, version, deadline).await
+    }
+
+    /// Closing a timestamp in the future would block all writes until the oracle reaches it.
+    pub(super) async fn check_not_in_future(
+        &self,
+        version: Timestamp,
+        deadline: Instant,
+    ) -> Result<(), RequestError> {
+        if version > self.timestamps.latest_seen()
+            && version > self.timestamps.get(deadline).await?
+        {
+            let message = "the read version is in the future; use one that was returned";
+            return Err(RequestError::Invalid(message.to_owned()));
+        }
+        Ok(())
     }
 
     /// As [`Self::await_writes`], for a version that is known to be in the past.

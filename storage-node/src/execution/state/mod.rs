@@ -27,7 +27,7 @@ use foldhash::HashMap;
 use parking_lot::{Mutex, RwLock};
 use rangedb_index::Indexes;
 use rangedb_mvcc::state::GcState;
-use rangedb_types::{RangeId, ReplicaId};
+use rangedb_types::{RangeId, ReplicaId, Timestamp};
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
@@ -44,8 +44,18 @@ pub struct ExecutionState {
     pub traffic: Traffic,
     /// The safe points that were proposed here, whatever the bounds were. Later proposals never carry smaller ones.
     pub proposed_safe_points: Mutex<GcState>,
+    /// The last state in which the range was found without intents.
+    pub settled: Mutex<Option<SettledState>>,
     /// Those of the node.
     pub write_guards: Arc<WriteGuards>,
+}
+
+/// A state of a range in which no intent may become a version.
+#[derive(Clone, Copy)]
+pub struct SettledState {
+    pub applied_index: u64,
+    /// The history above this version is known to be empty.
+    pub newest: Timestamp,
 }
 
 impl ExecutionState {
@@ -61,6 +71,7 @@ impl ExecutionState {
             waiting_prewrites: WaitingPrewrites::default(),
             traffic: Traffic::default(),
             proposed_safe_points: Mutex::default(),
+            settled: Mutex::default(),
             write_guards: Arc::clone(&node.write_guards),
         }
     }

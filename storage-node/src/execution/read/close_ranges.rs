@@ -1,0 +1,71 @@
+//! Closes a version in many ranges at once, and proves which of them have no change up to it.
+//!
+//! The proof is that of an empty history: the range is closed at the version, no write at or below it is in flight, no
+//! intent may become a version, nothing newer than the caller's position is applied, and the lease holds afterwards.
+//! Nothing is awaited; the caller reads the history of the other ranges. The engine is read once for each applied index.
+
+use super::reader::Reader;
+use super::view::RangeSnapshot;
+use crate::execution::error::RequestError;
+use crate::execution::state::SettledState;
+use crate::execution::target::Target;
+use rangedb_engine::Engine;
+use rangedb_mvcc::state::{AppliedState, HistoryFloor, RangeRecord as _};
+use rangedb_mvcc::{ReadContext, check_no_intents};
+use rangedb_types::Timestamp;
+use tokio::time::Instant;
+
+impl Reader {
+    /// Each range comes with the version behind which its changes are asked for; `None` if this node does not lead it.
+    /// Returns the applied index of those that have no change up to `version`, and zero for the others.
+    ///
+    /// # Errors
+    /// Any error of a read.
+    pub async fn close_ranges(
+        &self,
+        ranges: Vec<Option<(Target, Timestamp)>>,
+        version: Timestamp,
+        deadline: Instant,
+    ) -> Result<Vec<u64>, RequestError> {
+        self.check_not_in_future(version, deadline).await?;
+        self.run_job(deadline, move |engine| {
+            let index = |(target, after)| unchanged_index(engine, &target, after, version);
+            ranges.into_iter().map(|range| range.and_then(index).unwrap_or(0)).collect()
+        })
+        .await
+    }
+}
+
+/// The applied index, if the range has no change above `after` and can get none up to `version`. Blocks on the engine.
+fn unchanged_index(
+    engine: &dyn Engine,
+    target: &Target,
+    after: Timestamp,
+    version: Timestamp,
+) -> Option<u64> {
+    let (replica, state) = (target.replica(), target.state());
+    if replica.largest_commit() > after || !state.timestamp_gate.close(target.term(), version) {
+        return None;
+    }
+    // A write publishes its index before it leaves the gate, so this index includes all writes up to the version.
+    let applied_index = replica.applied_index();
+    let known = state.settled.lock().filter(|known| known.applied_index == applied_index);
+    let settled = known.or_else(|| {
+        let loaded = load_settled(engine, target).ok()?;
+        *state.settled.lock() = Some(loaded);
+        Some(loaded)
+    })?;
+    let is_confirmed = replica.lease_holds(target.term()) && target.is_current();
+    (is_confirmed && settled.newest <= after).then_some(settled.applied_index)
+}
+
+/// Fails with `KeyLocked` if the range has an intent.
+fn load_settled(engine: &dyn Engine, target: &Target) -> Result<SettledState, RequestError> {
+    let view = RangeSnapshot::open(engine, target)?;
+    let (snapshot, range_id) = (&*view.snapshot, target.range_id());
+    check_no_intents(snapshot, &view.metadata.tombstones, target.span(), ReadContext::LATEST)?;
+    let applied = AppliedState::load(snapshot, range_id)?.unwrap_or_default();
+    // A history that begins below the floor is refused.
+    let floor = HistoryFloor::load(snapshot, range_id)?.map_or(Timestamp::ZERO, |floor| floor.0);
+    Ok(SettledState { applied_index: applied.index, newest: applied.max_version.max(floor) })
+}
