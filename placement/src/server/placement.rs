@@ -219,8 +219,7 @@ impl Placement for Services {
         request: Request<wire::WatchRangesRequest>,
     ) -> Result<Response<Self::WatchRangesStream>, Status> {
         let leader = self.leader_state()?;
-        let after = request.into_inner().after_revision;
-        let watch = super::range_watch::RangeWatch::new(&leader, after)?;
+        let watch = super::range_watch::RangeWatch::new(&leader, request.get_ref())?;
         let (outgoing, responses) = mpsc::channel(1);
         let services = self.clone();
         self.tasks.spawn(async move {

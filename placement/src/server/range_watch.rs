@@ -1,4 +1,4 @@
-//! Sends changes of the range map to gateways.
+//! Sends the range map, its changes, and new leaders to gateways.
 //!
 //! Owns: the revision up to which a gateway has received changes. Must not know: how gateways use them. Invariant: a
 //! slow gateway receives fewer and larger messages, and delays nothing else.
@@ -8,13 +8,15 @@ use crate::consensus::Consensus;
 use crate::leader::LeaderState;
 use crate::state::Compacted;
 use rangedb_proto::internal::v1 as wire;
-use rangedb_types::RangeId;
+use rangedb_types::{RangeId, Span};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tonic::Status;
 
 /// How long changes are collected for one message, so that many splits at once need only a few messages.
 const BATCH_DELAY: Duration = Duration::from_millis(20);
+/// How often new leaders are looked for. They are not stored, so they change no revision.
+const LEADERS_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of routes in one message.
 const ROUTES_MAX: usize = 1_000;
 
@@ -22,6 +24,10 @@ const ROUTES_MAX: usize = 1_000;
 pub(super) struct RangeWatch {
     /// Changes up to this revision have been sent.
     sent_revision: u64,
+    /// The position in the view's log of new leaders.
+    sent_leaders: usize,
+    /// The part of the map that is still to be sent as a whole.
+    unsent_map: Option<Span>,
 }
 
 impl RangeWatch {
@@ -29,9 +35,19 @@ impl RangeWatch {
     ///
     /// # Errors
     /// `OutOfRange` if some of the changes are no longer kept.
-    pub(super) fn new(leader: &LeaderState, after: u64) -> Result<Self, Status> {
-        let now = leader.with_state(|state, _, _| state.revision());
-        let watch = Self { sent_revision: if after == 0 { now } else { after } };
+    pub(super) fn new(
+        leader: &LeaderState,
+        request: &wire::WatchRangesRequest,
+    ) -> Result<Self, Status> {
+        let (now, leaders) =
+            leader.with_state(|state, view, _| (state.revision(), view.new_leaders.end()));
+        let is_new = request.after_revision == 0;
+        let watch = Self {
+            sent_revision: if is_new { now } else { request.after_revision },
+            // A watch that resumes may have missed any of them.
+            sent_leaders: if is_new { leaders } else { 0 },
+            unsent_map: (is_new && request.whole_map).then(Span::all),
+        };
         watch.changes(leader).map_err(compacted)?;
         Ok(watch)
     }
@@ -47,7 +63,8 @@ impl RangeWatch {
         let mut first = true;
         loop {
             revisions.mark_unchanged();
-            for message in self.messages(leader, std::mem::take(&mut first))? {
+            let mut changes = self.messages(leader, std::mem::take(&mut first))?.into_iter();
+            while let Some(message) = changes.next().or_else(|| self.next_page(leader)) {
                 tokio::select! {
                     () = leader.ended().cancelled() => return Err(not_leader(consensus)),
                     sent = outgoing.send(Ok(message)) => if sent.is_err() { return Ok(()) },
@@ -56,9 +73,14 @@ impl RangeWatch {
             tokio::select! {
                 () = leader.ended().cancelled() => return Err(not_leader(consensus)),
                 () = outgoing.closed() => return Ok(()),
-                changed = revisions.changed() => if changed.is_err() { return Ok(()) },
+                changed = revisions.changed() => {
+                    if changed.is_err() {
+                        return Ok(());
+                    }
+                    tokio::time::sleep(BATCH_DELAY).await;
+                }
+                () = tokio::time::sleep(LEADERS_INTERVAL) => {}
             }
-            tokio::time::sleep(BATCH_DELAY).await;
         }
     }
 
@@ -81,6 +103,30 @@ impl RangeWatch {
             messages.push(wire::RangeChanges { revision, routes });
         }
         Ok(messages)
+    }
+
+    /// The next routes of the whole map, and after those the routes with new leaders. The state is locked for one page.
+    fn next_page(&mut self, leader: &LeaderState) -> Option<wire::RangeChanges> {
+        leader.with_state(|state, view, now| {
+            let route = |range| lookup::route(view, range, now);
+            let routes = if let Some(span) = self.unsent_map.take() {
+                let (page, next) = lookup::page(state, &span, ROUTES_MAX);
+                self.unsent_map =
+                    next.map(|it| Span { start: it.span.start.clone(), end: Vec::new() });
+                page.into_iter().map(|range| lookup::route(view, range, now)).collect()
+            } else if self.sent_leaders < view.new_leaders.end() {
+                let changed = view.new_leaders.read(&mut self.sent_leaders, ROUTES_MAX);
+                // A range that is not stored yet is sent with its revision.
+                changed
+                    .into_iter()
+                    .filter_map(|range_id| state.range(range_id))
+                    .map(route)
+                    .collect()
+            } else {
+                return None;
+            };
+            Some(wire::RangeChanges { revision: 0, routes })
+        })
     }
 
     fn changes(&self, leader: &LeaderState) -> Result<(Vec<wire::Route>, u64), Compacted> {

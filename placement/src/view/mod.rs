@@ -10,6 +10,7 @@ mod cluster_view;
 mod health;
 mod keyspaces;
 mod learners;
+mod new_leaders;
 mod reachability;
 mod usage;
 
@@ -18,6 +19,7 @@ pub use keyspaces::{KeyspaceShares, KeyspaceUse};
 
 use crate::state::State;
 use learners::Learners;
+use new_leaders::NewLeaders;
 use rangedb_planner::{BUSY_REQUESTS_MIN, Liveness, PendingMerge};
 use rangedb_proto::convert::{Malformed, disk_state};
 use rangedb_proto::internal::v1 as wire;
@@ -159,6 +161,7 @@ pub struct View {
     with_learners: BTreeSet<RangeId>,
     reachability: Reachability,
     learners: Learners,
+    pub new_leaders: NewLeaders,
     /// By prefix: the last use of each key space in which every range was counted exactly once.
     complete_uses: BTreeMap<Vec<u8>, KeyspaceUse>,
     changes: u64,
@@ -175,6 +178,7 @@ impl View {
             with_learners: BTreeSet::new(),
             reachability: Reachability::default(),
             learners: Learners::default(),
+            new_leaders: NewLeaders::default(),
             complete_uses: BTreeMap::new(),
             changes: 0,
             cold_after: None,
@@ -361,6 +365,9 @@ impl View {
             self.with_learners.insert(range_id);
         } else {
             self.with_learners.remove(&range_id);
+        }
+        if self.ranges.get(&range_id).is_none_or(|known| known.leader != report.leader) {
+            self.new_leaders.push(range_id);
         }
         self.ranges.insert(range_id, report);
         Some(descriptor)

@@ -275,6 +275,29 @@ async fn watchers_of_ranges_receive_a_split() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn watchers_of_ranges_receive_the_whole_map_and_new_leaders() {
+    let (quorum, leader, range) = with_first_range().await;
+    let client = quorum.client();
+    let open = |mut rpc: PlacementRpc| async move {
+        rpc.watch_ranges(wire::WatchRangesRequest { after_revision: 0, whole_map: true }).await
+    };
+    let mut changes = client.call(open, soon()).await.unwrap();
+    let mut next_routes = async || loop {
+        let routes = changes.message().await.unwrap().unwrap().routes;
+        if !routes.is_empty() {
+            break routes;
+        }
+    };
+    let map = routes(&client).await;
+    assert_eq!(next_routes().await, map);
+    let lost_leaderships = vec![range.range_id.get()];
+    leader.heartbeat(wire::Heartbeat { lost_leaderships, ..wire::Heartbeat::default() }).await;
+    leader.report(&range, 6).await;
+    assert_eq!(next_routes().await, map, "the leader is new, and the descriptor is the same");
+    quorum.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_idle_cluster_does_not_grow_placements_log() {
     let (quorum, leader, range) = with_first_range().await;
     let client = quorum.client();
