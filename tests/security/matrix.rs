@@ -77,6 +77,7 @@ const METHODS: &[(&str, Needs)] = &[
     ("Admin/MoveReplica", Admin),
     ("Admin/TransferLeader", Admin),
     ("Admin/ScatterRanges", Admin),
+    ("Admin/SplitAtKeys", Admin),
     ("Admin/DrainNode", Admin),
     ("Admin/UndrainNode", Admin),
     ("Admin/RemoveNode", Admin),

@@ -16,6 +16,8 @@ pub const RAFT_ENTRY_BYTES_MAX: usize = 16 << 20;
 pub const MESSAGE_BYTES_MAX: usize = 24 << 20;
 /// Maximum number of keys in one BatchGet.
 pub const BATCH_GET_KEYS_MAX: usize = 10_000;
+/// Maximum number of keys at which one Raft entry splits a range, and of the keys in one SplitAtKeys.
+pub const SPLIT_KEYS_MAX: usize = 512;
 /// The longest time to live: ten years.
 pub const TTL_MS_MAX: u64 = 10 * 366 * 86_400_000;
 /// Retries of a write are rejected after this time, because servers can no longer tell whether the first attempt was

@@ -182,6 +182,7 @@ needs! {
     VerifyRangeRequest,
     GetRangeRequest,
     SplitRangeRequest,
+    SplitAtKeysRequest,
     MergeRangeRequest,
     MoveReplicaRequest,
     TransferLeaderRequest,

@@ -235,6 +235,11 @@ impl LeaderState {
         read(&self.range_jobs.lock())
     }
 
+    /// Sends a command that no operator owns. False if the node has no stream.
+    pub fn send_command(&self, node_id: NodeId, command: wire::NodeCommand) -> bool {
+        self.sessions.lock().send(node_id, command)
+    }
+
     /// Ends the stream of a node that was removed from the cluster.
     pub fn end_session(&self, node_id: NodeId) {
         self.sessions.lock().end(node_id);

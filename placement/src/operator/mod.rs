@@ -213,6 +213,7 @@ impl RunningOperator {
             new_range_id: self.ids[0],
             new_replica_ids: self.ids[1..].to_vec(),
             at: Some(at),
+            more_parts: Vec::new(),
         }
     }
 }

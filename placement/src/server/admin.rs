@@ -191,6 +191,14 @@ impl PlacementAdmin for Services {
         self.add_range_job(&leader, &request, range_requests::split, request.dry_run).await
     }
 
+    async fn split_at_keys(
+        &self,
+        request: Request<wire::SplitAtKeysRequest>,
+    ) -> Result<Response<wire::SplitAtKeysResponse>, Status> {
+        let leader = self.confirmed_leader_state().await?;
+        self.split_at(&leader, request.into_inner()).await.map(Response::new)
+    }
+
     async fn merge_range(
         &self,
         request: Request<wire::MergeRangeRequest>,

@@ -27,6 +27,7 @@ mod range_watch;
 mod recovery;
 mod replication;
 mod setting_value;
+mod split_at_keys;
 mod status;
 mod timestamps;
 

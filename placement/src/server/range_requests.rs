@@ -107,7 +107,7 @@ fn checked(range: &RangeView, goal: Option<Goal>, steps: Vec<String>) -> Checked
     }
 }
 
-fn check_key(key: &[u8]) -> Result<(), Status> {
+pub(super) fn check_key(key: &[u8]) -> Result<(), Status> {
     if key.is_empty() || key.len() > KEY_BYTES_MAX {
         return Err(Status::invalid_argument(format!(
             "a key has from 1 to {KEY_BYTES_MAX} bytes; this one has {}",

@@ -251,7 +251,8 @@ impl History {
             "fences" => self.fences(&words, RANGE),
             "split" => {
                 let (snapshot, _) = self.snapshot();
-                let changes = tombstones_for_split(&*snapshot, &Span::all(), words.key(1));
+                let keys = [words.key(1)];
+                let changes = tombstones_for_split(&*snapshot, &Span::all(), &keys);
                 self.write(&changes.expect("tombstones"))
             }
             "split_fences" => {

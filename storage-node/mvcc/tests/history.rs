@@ -317,7 +317,7 @@ fn apply(store: &mut Store, model: &mut Model, number: u64, step: &Step) {
         }
         Step::Split(key) => {
             let snapshot = store.engine.snapshot();
-            let cuts = tombstones_for_split(&*snapshot, &Span::all(), key).expect("cuts");
+            let cuts = tombstones_for_split(&*snapshot, &Span::all(), &[key]).expect("cuts");
             store.write(&cuts);
             model.split(key);
         }

@@ -162,7 +162,7 @@ fn apply(engine: &dyn Engine, model: &mut Model, number: u64, step: &Step) {
         Step::Rollback(key) => write(engine, &[rollback(key, ts)]),
         Step::Split(key) => {
             let snapshot = engine.snapshot();
-            let cuts = tombstones_for_split(&*snapshot, &Span::all(), key).expect("cuts");
+            let cuts = tombstones_for_split(&*snapshot, &Span::all(), &[key]).expect("cuts");
             write(engine, &cuts);
         }
         Step::Flush => engine.flush().expect("flush"),

@@ -82,16 +82,23 @@ pub enum Outcome {
     Split(Box<SplitOff>),
 }
 
-/// The right part of a split range, and its replica on this node.
+/// The result of a split, besides the new descriptor of the range itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SplitOff {
     /// The span of the range before the split.
     pub old_span: Span,
-    pub right: RangeDescriptor,
-    /// The replica of the right part on this node.
-    pub replica_id: ReplicaId,
     pub left_bytes: u64,
-    pub right_bytes: u64,
+    /// In key order.
+    pub created: Vec<CreatedRange>,
+}
+
+/// A range that a split has created.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CreatedRange {
+    pub descriptor: RangeDescriptor,
+    /// Its replica on this node.
+    pub replica_id: ReplicaId,
+    pub bytes: u64,
 }
 
 impl Applier {
@@ -251,16 +258,19 @@ impl Applier {
         epoch: Epoch,
         plan: &SplitPlan,
     ) -> (Outcome, Result<(), ProposeError>) {
-        let Ok((left, right)) = split(&self.descriptor, epoch, plan) else {
+        let Ok((left, created)) = split(&self.descriptor, epoch, plan) else {
             return (Outcome::Done, Err(ProposeError::EpochMismatch));
         };
-        let members = left.replicas.iter().zip(&right.replicas);
-        let own = members.into_iter().find(|(left, _)| left.replica_id == self.replica_id);
-        let replica_id = own.expect("a replica that applies entries is a member").1.replica_id;
+        let own = left.replicas.iter().position(|member| member.replica_id == self.replica_id);
+        let own = own.expect("a replica that applies entries is a member");
+        let created = created.into_iter().zip(&plan.parts).map(|(descriptor, part)| CreatedRange {
+            replica_id: descriptor.replicas[own].replica_id,
+            descriptor,
+            bytes: part.bytes,
+        });
         let old_span = self.descriptor.span.clone();
         self.descriptor = Arc::new(left);
-        let (left_bytes, right_bytes) = (plan.left_bytes, plan.right_bytes);
-        let off = SplitOff { old_span, right, replica_id, left_bytes, right_bytes };
+        let off = SplitOff { old_span, left_bytes: plan.left_bytes, created: created.collect() };
         (Outcome::Split(Box::new(off)), Ok(()))
     }
 

@@ -6,7 +6,7 @@ use prost::Message as _;
 use rangedb_engine::Family;
 use rangedb_proto::internal::v1::{
     ConsistencyCheck, RaftCommand, RaiseVersion, RangeFreeze, RangeMerge, RangeSplit, RangeThaw,
-    ReplicaChangeContext, WriteCommand,
+    ReplicaChangeContext, WriteCommand, range_split,
 };
 use rangedb_raft_log::LogPosition;
 use rangedb_types::{Epoch, FeatureLevel, RangeDescriptor, RangeId, Replica, ReplicaId};
@@ -31,14 +31,22 @@ pub fn is_deferrable(write: &WriteCommand) -> bool {
 /// The parameters of a split.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SplitPlan {
-    /// The first key of the right part.
+    /// The leader's estimate of the size of the part that keeps the range's id, for reports only.
+    pub left_bytes: u64,
+    /// The new ranges, in key order. More than one need feature level 3.
+    pub parts: Vec<SplitPart>,
+}
+
+/// A range that a split creates. It ends where the next one begins.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SplitPart {
+    /// Its first key.
     pub key: Vec<u8>,
     pub new_range_id: RangeId,
     /// One id for each replica, in the order of the descriptor.
     pub new_replica_ids: Vec<ReplicaId>,
-    /// The leader's estimates of the sizes of both parts, for reports only.
-    pub left_bytes: u64,
-    pub right_bytes: u64,
+    /// The leader's estimate of its size, for reports only.
+    pub bytes: u64,
 }
 
 /// A log entry that cannot be decoded. It must not be skipped, because the replicas would diverge.
@@ -178,26 +186,39 @@ pub fn decode_boundary(
 }
 
 fn encode_split(epoch: Epoch, plan: &SplitPlan) -> RangeSplit {
+    let mut parts = plan.parts.iter().map(|part| range_split::Part {
+        key: part.key.clone().into(),
+        new_range_id: part.new_range_id.get(),
+        new_replica_ids: part.new_replica_ids.iter().map(|id| id.get()).collect(),
+        bytes: part.bytes,
+    });
+    let first = parts.next().unwrap_or_default();
     RangeSplit {
         epoch: Some(epoch.into()),
-        key: plan.key.clone().into(),
-        new_range_id: plan.new_range_id.get(),
-        new_replica_ids: plan.new_replica_ids.iter().map(|id| id.get()).collect(),
+        key: first.key,
+        new_range_id: first.new_range_id,
+        new_replica_ids: first.new_replica_ids,
         left_bytes: plan.left_bytes,
-        right_bytes: plan.right_bytes,
+        right_bytes: first.bytes,
+        more_parts: parts.collect(),
     }
 }
 
 fn decode_split(index: u64, split: RangeSplit) -> Result<(Epoch, SplitPlan), DamagedEntry> {
     let epoch = split.epoch.ok_or_else(|| DamagedEntry { index, detail: "no epoch".to_owned() })?;
-    let plan = SplitPlan {
-        key: split.key.into(),
-        new_range_id: RangeId(split.new_range_id),
-        new_replica_ids: split.new_replica_ids.into_iter().map(ReplicaId).collect(),
-        left_bytes: split.left_bytes,
-        right_bytes: split.right_bytes,
+    let first = range_split::Part {
+        key: split.key,
+        new_range_id: split.new_range_id,
+        new_replica_ids: split.new_replica_ids,
+        bytes: split.right_bytes,
     };
-    Ok((epoch.into(), plan))
+    let parts = std::iter::once(first).chain(split.more_parts).map(|part| SplitPart {
+        key: part.key.into(),
+        new_range_id: RangeId(part.new_range_id),
+        new_replica_ids: part.new_replica_ids.into_iter().map(ReplicaId).collect(),
+        bytes: part.bytes,
+    });
+    Ok((epoch.into(), SplitPlan { left_bytes: split.left_bytes, parts: parts.collect() }))
 }
 
 /// Decodes a command whose feature level was removed.

@@ -1,7 +1,8 @@
 //! Checks a split and computes the resulting ranges. Pure.
 
 use super::command::SplitPlan;
-use rangedb_types::{Epoch, RangeDescriptor, Replica, Span};
+use rangedb_types::limits::SPLIT_KEYS_MAX;
+use rangedb_types::{Epoch, FeatureLevel, RangeDescriptor, Replica, Span};
 
 /// Why a split is refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -10,13 +11,30 @@ pub enum SplitError {
     EpochMismatch,
     #[error("the range's replicas are being changed; split it afterwards")]
     Joint,
-    #[error("the split key is not strictly inside the range")]
+    #[error("the split keys do not ascend strictly inside the range")]
     KeyOutside,
+    #[error("the split has {keys} keys; it must have from 1 to {keys_max}")]
+    KeyCount { keys: usize, keys_max: usize },
     #[error("{ids} new replica ids were given for {replicas} replicas")]
     Ids { ids: usize, replicas: usize },
 }
 
-/// Computes both parts of a range after a split. The left part keeps the range id.
+/// Checks that a leader may propose a split while `level` is active. Replicas apply any number of keys.
+///
+/// # Errors
+/// `KeyCount`.
+pub fn check_key_count(plan: &SplitPlan, level: FeatureLevel) -> Result<(), SplitError> {
+    let keys_max = if level >= FeatureLevel::THIRD { SPLIT_KEYS_MAX } else { 1 };
+    let keys = plan.parts.len();
+    if (1..=keys_max).contains(&keys) {
+        Ok(())
+    } else {
+        Err(SplitError::KeyCount { keys, keys_max })
+    }
+}
+
+/// Computes the parts of a range after a split: the left one, which keeps the range id, and the new ones in key order.
+/// All have the same epoch.
 ///
 /// # Errors
 /// The split is refused and must have no effect.
@@ -24,39 +42,47 @@ pub fn split(
     range: &RangeDescriptor,
     epoch: Epoch,
     plan: &SplitPlan,
-) -> Result<(RangeDescriptor, RangeDescriptor), SplitError> {
+) -> Result<(RangeDescriptor, Vec<RangeDescriptor>), SplitError> {
     if epoch != range.epoch {
         return Err(SplitError::EpochMismatch);
     }
     if range.is_joint() {
         return Err(SplitError::Joint);
     }
-    if !range.span.contains(&plan.key) || plan.key == range.span.start {
-        return Err(SplitError::KeyOutside);
-    }
-    let (ids, replicas) = (plan.new_replica_ids.len(), range.replicas.len());
-    if ids != replicas {
-        return Err(SplitError::Ids { ids, replicas });
+    let mut previous = &range.span.start;
+    for part in &plan.parts {
+        if part.key <= *previous || !range.span.contains(&part.key) {
+            return Err(SplitError::KeyOutside);
+        }
+        let (ids, replicas) = (part.new_replica_ids.len(), range.replicas.len());
+        if ids != replicas {
+            return Err(SplitError::Ids { ids, replicas });
+        }
+        previous = &part.key;
     }
     let epoch = Epoch { version: epoch.version + 1, ..epoch };
-    let left = RangeDescriptor {
-        span: Span { start: range.span.start.clone(), end: plan.key.clone() },
-        epoch,
-        ..range.clone()
+    let mut ends = plan.parts.iter().map(|part| &part.key);
+    let mut span_from = |start: &[u8]| Span {
+        start: start.to_vec(),
+        end: ends.next().unwrap_or(&range.span.end).clone(),
     };
-    let replicas = range.replicas.iter().zip(&plan.new_replica_ids);
-    let right = RangeDescriptor {
-        range_id: plan.new_range_id,
-        span: Span { start: plan.key.clone(), end: range.span.end.clone() },
-        epoch,
-        replicas: replicas.map(|(old, id)| Replica { replica_id: *id, ..*old }).collect(),
-    };
-    Ok((left, right))
+    let left = RangeDescriptor { span: span_from(&range.span.start), epoch, ..range.clone() };
+    let created = plan.parts.iter().map(|part| {
+        let replicas = range.replicas.iter().zip(&part.new_replica_ids);
+        RangeDescriptor {
+            range_id: part.new_range_id,
+            span: span_from(&part.key),
+            epoch,
+            replicas: replicas.map(|(old, id)| Replica { replica_id: *id, ..*old }).collect(),
+        }
+    });
+    Ok((left, created.collect()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::command::{BoundaryChange, SplitPart, decode, decode_boundary, encode_boundary};
     use rangedb_types::{NodeId, RangeId, ReplicaId, ReplicaRole};
 
     fn range() -> RangeDescriptor {
@@ -70,19 +96,59 @@ mod tests {
     }
 
     fn plan(key: &[u8]) -> SplitPlan {
-        SplitPlan {
+        plan_of(&[key])
+    }
+
+    fn plan_of(keys: &[&[u8]]) -> SplitPlan {
+        let part = |(key, at): (&&[u8], u64)| SplitPart {
             key: key.to_vec(),
-            new_range_id: RangeId(7),
-            new_replica_ids: vec![ReplicaId(11), ReplicaId(12)],
-            left_bytes: 0,
-            right_bytes: 0,
+            new_range_id: RangeId(7 + at),
+            new_replica_ids: vec![ReplicaId(11 + 2 * at), ReplicaId(12 + 2 * at)],
+            bytes: 100 + at,
+        };
+        SplitPlan { left_bytes: 99, parts: keys.iter().zip(0..).map(part).collect() }
+    }
+
+    #[test]
+    fn each_part_of_a_split_at_many_keys_ends_where_the_next_begins() {
+        let old = range();
+        let (left, created) = split(&old, old.epoch, &plan_of(&[b"c", b"m", b"t"])).unwrap();
+        let parts: Vec<_> = std::iter::once(&left)
+            .chain(&created)
+            .map(|it| {
+                (it.range_id.0, it.span.start[0], it.span.end[0], it.replicas[1].replica_id.0)
+            })
+            .collect();
+        let expected =
+            [(1, b'b', b'c', 2), (7, b'c', b'm', 12), (8, b'm', b't', 14), (9, b't', b'x', 16)];
+        assert_eq!(parts, expected);
+        assert!(created.iter().all(|part| part.epoch == left.epoch));
+        for keys in [[&b"m"[..], b"c"], [b"m", b"m"], [b"m", b"x"]] {
+            assert_eq!(split(&old, old.epoch, &plan_of(&keys)).err(), Some(SplitError::KeyOutside));
         }
+    }
+
+    #[test]
+    fn an_entry_has_several_split_keys_only_from_the_third_level_on() {
+        let check = |keys, level| check_key_count(&plan_of(&vec![&b"m"[..]; keys]), level).is_ok();
+        assert!(check(1, FeatureLevel::FIRST) && !check(2, FeatureLevel::SECOND));
+        assert!(check(SPLIT_KEYS_MAX, FeatureLevel::THIRD));
+        assert!(!check(SPLIT_KEYS_MAX + 1, FeatureLevel::THIRD) && !check(0, FeatureLevel::THIRD));
+    }
+
+    #[test]
+    fn all_parts_of_a_split_are_in_its_entry() {
+        let (epoch, change) = (range().epoch, BoundaryChange::Split(plan_of(&[b"c", b"m", b"t"])));
+        let data = encode_boundary(FeatureLevel::THIRD, epoch, &change);
+        let mut command = decode(9, data[1..].to_vec().into()).unwrap();
+        assert_eq!(decode_boundary(9, &mut command), Ok(Some((epoch, change))));
     }
 
     #[test]
     fn a_split_leaves_no_gap_and_no_overlap() {
         let old = range();
-        let (left, right) = split(&old, old.epoch, &plan(b"m")).unwrap();
+        let (left, created) = split(&old, old.epoch, &plan(b"m")).unwrap();
+        let [right] = created.try_into().unwrap();
         assert_eq!((left.span.start, left.span.end.clone()), (b"b".to_vec(), b"m".to_vec()));
         assert_eq!((right.span.start, right.span.end), (left.span.end, b"x".to_vec()));
         assert_eq!((left.epoch, right.epoch.version), (Epoch { version: 5, conf_version: 9 }, 5));
@@ -100,7 +166,8 @@ mod tests {
         }
         let late = Epoch { conf_version: 8, ..old.epoch };
         assert_eq!(split(&old, late, &plan(b"m")).err(), Some(SplitError::EpochMismatch));
-        let few = SplitPlan { new_replica_ids: vec![ReplicaId(11)], ..plan(b"m") };
+        let mut few = plan_of(&[b"m", b"t"]);
+        few.parts[1].new_replica_ids.pop();
         let ids = SplitError::Ids { ids: 1, replicas: 2 };
         assert_eq!(split(&old, old.epoch, &few).err(), Some(ids));
         old.replicas[1].role = ReplicaRole::IncomingVoter;

@@ -38,6 +38,7 @@ use rangedb_proto::v1::{
     ListIndexesResponse,
 };
 use rangedb_proto::v1::{GetRecoveryRequest, RecoverRequest, RecoveryStatus};
+use rangedb_proto::v1::{SplitAtKeysRequest, SplitAtKeysResponse};
 use rangedb_types::RangeId;
 use std::fmt::Debug;
 use std::future::Future;
@@ -190,6 +191,13 @@ impl Admin for AdminService {
         request: Request<SplitRangeRequest>,
     ) -> Result<Response<RangePlan>, Status> {
         pass_on!(self.change(request) => split_range)
+    }
+
+    async fn split_at_keys(
+        &self,
+        request: Request<SplitAtKeysRequest>,
+    ) -> Result<Response<SplitAtKeysResponse>, Status> {
+        pass_on!(self.change(request) => split_at_keys)
     }
 
     async fn merge_range(

@@ -45,7 +45,7 @@ fn a_replica_votes_although_a_merged_range_still_has_its_keys() {
     cluster.crash(behind, true);
     cluster.change_bounds(LEFT, BoundaryChange::Merge(merge));
     let plan = cluster.split_plan(12);
-    let new = plan.new_range_id;
+    let new = plan.parts[0].new_range_id;
     cluster.change_bounds(LEFT, BoundaryChange::Split(plan));
     cluster.truncate_log(LEFT);
     cluster.crash(lost, true);
@@ -105,7 +105,7 @@ fn a_split_that_overtakes_the_removal_of_an_empty_replica_keeps_its_replica() {
     let (at, _) = cluster.leader(LEFT).expect("it has a leader");
     let behind = (at + 1) % 3;
     let plan = cluster.split_plan(6);
-    let (new, replica_id) = (plan.new_range_id, plan.new_replica_ids[behind]);
+    let (new, replica_id) = (plan.parts[0].new_range_id, plan.parts[0].new_replica_ids[behind]);
     cluster.propose_boundary(at, LEFT, cluster.epoch(LEFT), BoundaryChange::Split(plan));
     cluster.rounds_without_applying(behind, 1);
     let is_request = |packet: &&Packet| packet.inbound.to_replica == replica_id;

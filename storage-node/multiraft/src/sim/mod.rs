@@ -30,6 +30,7 @@ mod regressions;
 mod restarts;
 mod seeds;
 mod settings;
+mod splits;
 
 use self::checker::InvariantChecker;
 use self::clients::Clients;

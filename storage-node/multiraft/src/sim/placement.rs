@@ -5,16 +5,19 @@ use super::SimCluster;
 use super::clients::{KEYS, key};
 use crate::store::handle::{ReplicaHandle, ReplicaStatus};
 use rangedb_replica::Input;
-use rangedb_replica::command::{BoundaryChange, SplitPlan};
+use rangedb_replica::command::{BoundaryChange, SplitPart, SplitPlan};
 use rangedb_replica::membership::ReplicaChangeKind;
 use rangedb_types::{
-    Epoch, NodeId, Random as _, RangeDescriptor, RangeId, Replica as Member, ReplicaId, ReplicaRole,
+    Epoch, FeatureLevel, NodeId, Random as _, RangeDescriptor, RangeId, Replica as Member,
+    ReplicaId, ReplicaRole,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// Maximum number of ranges; more splits are not requested.
 const RANGES_MAX: usize = 6;
+/// Maximum number of keys in one split, from feature level 3 on.
+const SPLIT_KEYS_MAX: u64 = 4;
 /// Maximum number of merges that are requested at the same time.
 const MERGES_MAX: usize = 3;
 /// Replicas of a range.
@@ -45,6 +48,16 @@ impl Placement {
         let replica_id = ReplicaId(self.last_replica_id);
         self.ranges.insert(replica_id, range_id);
         replica_id
+    }
+
+    /// A plan to split a range with `copies` replicas at the keys with these numbers.
+    pub fn split_plan(&mut self, numbers: &[u64], copies: usize) -> SplitPlan {
+        let parts = numbers.iter().map(|number| {
+            let new_range_id = self.new_range_id();
+            let new_replica_ids = (0..copies).map(|_| self.new_replica_id(new_range_id)).collect();
+            SplitPart { key: key(*number), new_range_id, new_replica_ids, bytes: 0 }
+        });
+        SplitPlan { left_bytes: 0, parts: parts.collect() }
     }
 
     /// Number of range ids that were assigned, whether the ranges were created or not.
@@ -94,17 +107,16 @@ impl SimCluster {
 
     fn split(&mut self, at: usize, handle: &ReplicaHandle) {
         let range = handle.descriptor();
-        let key = key(self.random.below(KEYS));
+        // The first key may lie outside the range; then the split is refused.
+        let mut numbers = vec![self.random.below(KEYS)];
+        if self.plan.level >= FeatureLevel::THIRD {
+            let more = (1..SPLIT_KEYS_MAX).map(|_| self.random.below(KEYS));
+            numbers.extend(more.filter(|number| range.span.contains(&key(*number))));
+            numbers.sort_unstable_by_key(|number| key(*number));
+            numbers.dedup();
+        }
         let Some(running) = &self.nodes[at].running else { return };
-        let new_range_id = self.placement.new_range_id();
-        let ids = range.replicas.iter().map(|_| self.placement.new_replica_id(new_range_id));
-        let plan = SplitPlan {
-            key,
-            new_range_id,
-            new_replica_ids: ids.collect(),
-            left_bytes: 0,
-            right_bytes: 0,
-        };
+        let plan = self.placement.split_plan(&numbers, range.replicas.len());
         let change = BoundaryChange::Split(plan);
         let reply = Box::new(|_| {});
         let input = Input::ChangeBoundary { epoch: range.epoch, change, reply };

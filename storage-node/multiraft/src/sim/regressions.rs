@@ -41,11 +41,7 @@ impl SimCluster {
     /// A plan to split the left range, or another one with as many replicas.
     pub(super) fn split_plan(&mut self, number: u64) -> SplitPlan {
         let copies = self.leader(LEFT).expect("it has a leader").1.descriptor().replicas.len();
-        let new_range_id = self.placement.new_range_id();
-        let new_replica_ids =
-            (0..copies).map(|_| self.placement.new_replica_id(new_range_id)).collect();
-        let (left_bytes, right_bytes) = (0, 0);
-        SplitPlan { key: key(number), new_range_id, new_replica_ids, left_bytes, right_bytes }
+        self.placement.split_plan(&[number], copies)
     }
 
     pub(super) fn until(&mut self, what: &str, done: impl Fn(&Self) -> bool) {
@@ -307,7 +303,7 @@ fn a_merge_whose_right_range_is_gone_waits_for_a_snapshot() {
 fn a_merge_whose_right_range_is_stalled_waits_for_a_snapshot() {
     let mut cluster = SimCluster::healthy();
     let plan = cluster.split_plan(6);
-    let middle = plan.new_range_id;
+    let middle = plan.parts[0].new_range_id;
     cluster.change_bounds(LEFT, BoundaryChange::Split(plan));
     cluster.until("a middle range", |cluster| cluster.leader(middle).is_some());
     let first = cluster.freeze_for(middle, RIGHT);
@@ -342,7 +338,7 @@ fn a_range_with_only_one_replica_made_by_its_split_elects_a_leader() {
     cluster.propose_boundary(at, LEFT, epoch, BoundaryChange::Merge(merge));
     cluster.rounds_without_applying(stuck, 20);
     let plan = cluster.split_plan(18);
-    let new = plan.new_range_id;
+    let new = plan.parts[0].new_range_id;
     let split = BoundaryChange::Split(plan);
     cluster.propose_boundary(at, LEFT, Epoch { version, ..epoch }, split);
     cluster.rounds_without_applying(stuck, 20);
@@ -437,7 +433,7 @@ fn a_message_does_not_overtake_the_replica_that_a_split_makes() {
     let (at, _) = cluster.leader(LEFT).expect("it has a leader");
     let behind = (at + 1) % cluster.nodes.len();
     let plan = cluster.split_plan(6);
-    let (new, replica_id) = (plan.new_range_id, plan.new_replica_ids[behind]);
+    let (new, replica_id) = (plan.parts[0].new_range_id, plan.parts[0].new_replica_ids[behind]);
     let epoch = cluster.epoch(LEFT);
     cluster.propose_boundary(at, LEFT, epoch, BoundaryChange::Split(plan));
     for _ in 0..ROUNDS {

@@ -56,9 +56,13 @@ impl Plan {
         }
     }
 
-    /// As [`Self::of_seed`], and for most seeds at the second feature level.
+    /// As [`Self::of_seed`], and for most seeds at a later feature level.
     pub fn of_seed_at_any_level(seed: u64) -> Self {
-        let level = if seed % 7 < 2 { FeatureLevel::FIRST } else { FeatureLevel::SECOND };
+        let level = match seed % 7 {
+            0..2 => FeatureLevel::FIRST,
+            2 => FeatureLevel::SECOND,
+            _ => FeatureLevel::THIRD,
+        };
         Self { level, ..Self::of_seed(seed) }
     }
 }

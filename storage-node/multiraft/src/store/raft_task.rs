@@ -63,11 +63,10 @@ pub enum RaftTask {
     },
     Applied(Vec<AppliedNotice>),
     Recovery(RecoveryTask),
-    /// The right range of a split; its state is already on disk.
+    /// New ranges of a split, with their sizes; their states are already on disk.
     Adopt {
-        applier: Box<Applier>,
+        created: Vec<(Applier, u64)>,
         campaign: bool,
-        bytes: u64,
     },
     Destroyed {
         range_id: RangeId,

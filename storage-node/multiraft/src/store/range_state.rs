@@ -9,7 +9,7 @@ use rangedb_mvcc::state::{
 use rangedb_mvcc::tombstones_for_split;
 use rangedb_raft_log::LogPosition;
 use rangedb_replica::INITIAL_POSITION;
-use rangedb_replica::apply::{Applier, Freeze, SplitOff};
+use rangedb_replica::apply::{Applier, CreatedRange, Freeze, SplitOff};
 use rangedb_replica::command::MergeId;
 use rangedb_types::{FeatureLevel, RangeDescriptor, RangeId, ReplicaId, Timestamp};
 use std::sync::Arc;
@@ -144,54 +144,53 @@ pub fn destroy(
     engine.write(&batch, Durability::Synced).map_err(|error| error.to_string())
 }
 
-/// Adds the right range of a split to `batch`, which already contains the changes of the left range: splits range
-/// tombstones at the split key, copies the fences, writes the right range's state. Returns the state of the right
-/// range; `None` if its replica was already removed from this node, in which case its data is deleted. `level` is the
-/// feature level of the left range, including the split.
+/// Adds the new ranges of a split to `batch`: cuts range tombstones at the split keys, copies the fences, writes the
+/// states. `left` has applied the split. Returns the state and the size of each new range, except of those whose replica
+/// was already removed from this node: their data is deleted.
 ///
 /// # Errors
 /// The engine's error text, or a description of the damage.
 pub fn split_off(
     engine: &dyn Engine,
     batch: &mut WriteBatch,
-    left: RangeId,
+    left: &Applier,
     split: SplitOff,
-    (largest_commit, level): (Timestamp, FeatureLevel),
-) -> Result<Option<Applier>, String> {
-    let SplitOff { old_span, right, replica_id, .. } = split;
-    let removed = tombstone(engine, right.range_id)?;
-    if removed.is_some_and(|removed| removed >= replica_id) {
-        for span in rangedb_mvcc::replicated_spans(&right) {
-            batch.delete_span(span.family, &span.lower, &span.upper);
-        }
-        return Ok(None);
-    }
+) -> Result<Vec<(Applier, u64)>, String> {
+    let left_id = left.descriptor.range_id;
     let snapshot = engine.snapshot();
     let text = |error: rangedb_mvcc::MvccError| error.to_string();
-    let cut = tombstones_for_split(snapshot.as_ref(), &old_span, &right.span.start);
-    let fences = fences_for_split(snapshot.as_ref(), left, right.range_id);
-    for mutation in cut.map_err(text)?.into_iter().chain(fences.map_err(text)?) {
-        match &mutation.value {
-            Some(value) => batch.put(mutation.family, &mutation.key, value),
-            None => batch.delete(mutation.family, &mutation.key),
+    let keys: Vec<&[u8]> = split.created.iter().map(|it| &it.descriptor.span.start[..]).collect();
+    for mutation in tombstones_for_split(snapshot.as_ref(), &split.old_span, &keys).map_err(text)? {
+        mutation.add_to(batch);
+    }
+    let gc = GcState::load(snapshot.as_ref(), left_id).map_err(text)?;
+    let mut created = Vec::with_capacity(split.created.len());
+    for CreatedRange { descriptor, replica_id, bytes } in split.created {
+        let range_id = descriptor.range_id;
+        if tombstone(engine, range_id)?.is_some_and(|removed| removed >= replica_id) {
+            for span in rangedb_mvcc::replicated_spans(&descriptor) {
+                batch.delete_span(span.family, &span.lower, &span.upper);
+            }
+            continue;
         }
+        for mutation in fences_for_split(snapshot.as_ref(), left_id, range_id).map_err(text)? {
+            mutation.add_to(batch);
+        }
+        if let Some(gc) = &gc {
+            gc.put(batch, range_id);
+        }
+        inherit_history_floor(snapshot.as_ref(), batch, left_id, range_id)?;
+        put_level(batch, left.level, range_id);
+        let applier = Applier {
+            applied: INITIAL_POSITION,
+            largest_commit: left.largest_commit,
+            level: left.level,
+            ..empty(replica_id, descriptor)
+        };
+        put(batch, &applier, true);
+        created.push((applier, bytes));
     }
-    if let Some(gc) = GcState::load(snapshot.as_ref(), left).map_err(text)? {
-        gc.put(batch, right.range_id);
-    }
-    inherit_history_floor(snapshot.as_ref(), batch, left, right.range_id)?;
-    put_level(batch, level, right.range_id);
-    let applier = Applier {
-        replica_id,
-        descriptor: Arc::new(right),
-        applied: INITIAL_POSITION,
-        largest_commit,
-        frozen: None,
-        level,
-        freed_bytes: 0,
-    };
-    put(batch, &applier, true);
-    Ok(Some(applier))
+    Ok(created)
 }
 
 /// Merges the right range in `batch`, which already extends the left range to the right one's end key: moves the right

@@ -97,10 +97,18 @@ impl Shared {
         raft_threads[thread_index(range_id, raft_threads.len())].send(task);
     }
 
-    /// Passes a replica that was created by a split to its Raft thread.
-    pub fn adopt(&self, applier: Applier, campaign: bool, bytes: u64) {
-        let range_id = applier.descriptor.range_id;
-        self.send(range_id, RaftTask::Adopt { applier: Box::new(applier), campaign, bytes });
+    /// Passes the replicas that a split has created, with their sizes, to their Raft threads: one task for each thread.
+    pub fn adopt(&self, mut created: Vec<(Applier, u64)>, campaign: bool) {
+        let raft_threads = self.raft_threads.get().expect("set before the threads start");
+        for (index, raft_thread) in raft_threads.iter().enumerate() {
+            let is_own = |(applier, _): &mut (Applier, u64)| {
+                thread_index(applier.descriptor.range_id, raft_threads.len()) == index
+            };
+            let created: Vec<_> = created.extract_if(.., is_own).collect();
+            if !created.is_empty() {
+                raft_thread.send(RaftTask::Adopt { created, campaign });
+            }
+        }
     }
 
     /// Ends the process. Only the first reason is kept.

@@ -243,28 +243,30 @@ pub(crate) fn for_each_tombstone(
     Ok(())
 }
 
-/// The mutations that cut every tombstone of `span` in two at the split key of the range. They belong in the batch
-/// that applies the split.
+/// The mutations that cut every tombstone of `span` at the split keys of the range, which are in order. They belong in
+/// the batch that applies the split.
 ///
 /// # Errors
 /// Engine errors and damage.
 pub fn tombstones_for_split(
     snapshot: &dyn Snapshot,
     span: &Span,
-    split_key: &[u8],
+    split_keys: &[&[u8]],
 ) -> Result<Vec<Mutation>> {
     let mut mutations = Vec::new();
-    let left = Span { start: span.start.clone(), end: split_key.to_vec() };
-    for_each_tombstone(snapshot, &left, |tombstone| {
-        let end = tombstone.record.end;
-        if end.is_empty() || end > split_key {
-            let part = |start: &[u8], end: &[u8]| {
+    let Some(last) = split_keys.last() else { return Ok(mutations) };
+    let before_last = Span { start: span.start.clone(), end: last.to_vec() };
+    for_each_tombstone(snapshot, &before_last, |tombstone| {
+        let (start, end): (&[u8], _) = (&tombstone.start, tombstone.record.end);
+        let after_start = &split_keys[split_keys.partition_point(|key| *key <= start)..];
+        let cuts = &after_start[..after_start.partition_point(|key| end.is_empty() || *key < end)];
+        if !cuts.is_empty() {
+            let starts = std::iter::once(start).chain(cuts.iter().copied());
+            mutations.extend(starts.zip(cuts.iter().copied().chain([end])).map(|(start, end)| {
                 let key = versioned_key(start, tombstone.timestamp);
                 let record = TombstoneRecord { end, ..tombstone.record };
                 Mutation::put(Family::RangeTombstone, key, record.encode())
-            };
-            mutations.push(part(&tombstone.start, split_key));
-            mutations.push(part(split_key, end));
+            }));
         }
         Ok(())
     })?;

@@ -9,7 +9,7 @@ use crate::error::ProposeError;
 use crate::membership::{self, MembershipError, ReplicaChangeKind};
 use crate::merge::merge;
 use crate::proposals::{ProposeReply, WriteProposal, reject};
-use crate::split::split;
+use crate::split::{check_key_count, split};
 use rangedb_proto::internal::v1::WriteCommand;
 use rangedb_types::{Epoch, FeatureLevel, MonotonicTime, Replica as Member, ReplicaRole};
 
@@ -132,6 +132,7 @@ impl Replica {
             BoundaryChange::Thaw(_) => Err("the range is not frozen".to_owned()),
             _ if self.frozen => Err("the range is frozen for a merge".to_owned()),
             BoundaryChange::Split(plan) => {
+                check_key_count(plan, self.feature_gate.active()).map_err(|error| text(&error))?;
                 split(range, epoch, plan).map(|_| ()).map_err(|error| text(&error))
             }
             BoundaryChange::Merge(plan) => {

@@ -5,12 +5,12 @@
 
 mod split_point;
 
-pub use split_point::{SplitPoint, split_at, split_by_size};
+pub use split_point::{SplitPoint, part_sizes, split_by_size};
 
 use crate::execution::state::ExecutionStates;
 use rangedb_engine::Engine;
 use rangedb_multiraft::store::Store;
-use rangedb_replica::command::SplitPlan;
+use rangedb_replica::command::{SplitPart, SplitPlan};
 use rangedb_types::{Epoch, RangeDescriptor, RangeId, ReplicaId};
 use std::sync::Arc;
 use tokio::sync::Semaphore;
@@ -21,10 +21,11 @@ const SPLITS_MAX: usize = 2;
 /// Maximum number of waiting splits. Placement repeats the commands that are dropped.
 const WAITING_MAX: usize = 256;
 
-/// How the split key is chosen.
+/// How the split keys are chosen.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SplitAt {
-    Key(Vec<u8>),
+    /// In key order.
+    Keys(Vec<Vec<u8>>),
     /// Halves of equal size.
     Size,
     /// Halves of equal load.
@@ -37,8 +38,8 @@ pub struct SplitCommand {
     pub range_id: RangeId,
     pub epoch: Epoch,
     pub at: SplitAt,
-    pub new_range_id: RangeId,
-    pub new_replica_ids: Vec<ReplicaId>,
+    /// For each key, the ids of the range that begins there and of its replicas.
+    pub new_ids: Vec<(RangeId, Vec<ReplicaId>)>,
 }
 
 /// Splits the ranges of one node.
@@ -95,31 +96,34 @@ impl Splitter {
         }
         let splitter = self.clone();
         let at = command.at;
-        let choosing = tokio::task::spawn_blocking(move || splitter.choose_split_point(&range, at));
-        let split_point = choosing.await.map_err(|error| error.to_string())??;
-        let plan = SplitPlan {
-            key: split_point.key,
-            new_range_id: command.new_range_id,
-            new_replica_ids: command.new_replica_ids,
-            left_bytes: split_point.left_bytes,
-            right_bytes: split_point.right_bytes,
-        };
+        let choosing = tokio::task::spawn_blocking(move || splitter.choose_keys(&range, at));
+        let (keys, sizes) = choosing.await.map_err(|error| error.to_string())??;
+        let parts = keys.into_iter().zip(command.new_ids).zip(&sizes[1..]).map(
+            |((key, (new_range_id, new_replica_ids)), bytes)| SplitPart {
+                key,
+                new_range_id,
+                new_replica_ids,
+                bytes: *bytes,
+            },
+        );
+        let plan = SplitPlan { left_bytes: sizes[0], parts: parts.collect() };
         let done = self.store.split(command.range_id, command.epoch, plan).await;
         done.map_err(|error| error.to_string())
     }
 
-    /// Blocks on the engine.
-    fn choose_split_point(
+    /// The split keys, and the sizes of the parts before, between and after them. Blocks on the engine.
+    fn choose_keys(
         &self,
         range: &RangeDescriptor,
         at: SplitAt,
-    ) -> Result<SplitPoint, String> {
+    ) -> Result<(Vec<Vec<u8>>, Vec<u64>), String> {
         let snapshot = self.engine.snapshot();
-        let key = match at {
-            SplitAt::Key(key) => key,
+        let keys = match at {
+            SplitAt::Keys(keys) => keys,
             SplitAt::Size => {
                 let halves = split_point::split_by_size(&*snapshot, &range.span);
                 let halves = halves.map_err(|error| error.to_string())?;
+                let halves = halves.map(|it| (vec![it.key], vec![it.left_bytes, it.right_bytes]));
                 return halves.map_err(|bytes| {
                     // The size estimate was wrong, or the range consists of one key.
                     if let Some(handle) = self.store.replica(range.range_id) {
@@ -133,9 +137,10 @@ impl Splitter {
                 let key = state.and_then(|state| state.traffic.split_key(&range.span));
                 let key = key.map(split_point::outside_system_keys);
                 let is_inside = |key: &Vec<u8>| *key > range.span.start && range.span.contains(key);
-                key.filter(is_inside).ok_or("no key halves its load")?
+                vec![key.filter(is_inside).ok_or("no key halves its load")?]
             }
         };
-        split_point::split_at(&*snapshot, &range.span, key).map_err(|error| error.to_string())
+        let sizes = split_point::part_sizes(&*snapshot, &range.span, &keys);
+        Ok((keys, sizes.map_err(|error| error.to_string())?))
     }
 }

@@ -2,7 +2,7 @@
 
 use rangedb_engine::{Family, Snapshot};
 use rangedb_mvcc::bounds;
-use rangedb_mvcc::key::{decode_key, split_version};
+use rangedb_mvcc::key::{decode_key, encode_key, split_version};
 use rangedb_types::Span;
 use rangedb_types::key::{SYSTEM_PREFIX, is_system_key, prefix_end};
 
@@ -84,23 +84,30 @@ pub fn outside_system_keys(key: Vec<u8>) -> Vec<u8> {
     if is_system_key(&key) { prefix_end(SYSTEM_PREFIX) } else { key }
 }
 
-/// The bytes on either side of a given key.
+/// The bytes of a span before, between and after keys that lie inside it, in order.
 ///
 /// # Errors
 /// Engine errors and damage.
-pub fn split_at(
+pub fn part_sizes(
     snapshot: &dyn Snapshot,
     span: &Span,
-    key: Vec<u8>,
-) -> rangedb_mvcc::Result<SplitPoint> {
-    let (mut left_bytes, mut right_bytes) = (0, 0);
-    let left = Span { start: span.start.clone(), end: key.clone() };
-    let right = Span { start: key.clone(), end: span.end.clone() };
+    keys: &[Vec<u8>],
+) -> rangedb_mvcc::Result<Vec<u64>> {
+    let held = bounds(span);
+    let ends: Vec<_> = keys.iter().map(|key| encode_key(key)).collect();
+    let mut sizes = vec![0; keys.len() + 1];
     for family in [Family::Write, Family::Data] {
-        left_bytes += CumulativeSizes::of(snapshot, family, &left)?.total;
-        right_bytes += CumulativeSizes::of(snapshot, family, &right)?.total;
+        let mut iter = snapshot.iterator(family, &held.lower, &held.upper)?;
+        let (mut part, mut valid) = (0, iter.seek_to_first()?);
+        while valid {
+            while ends.get(part).is_some_and(|end| iter.key() >= &end[..]) {
+                part += 1;
+            }
+            sizes[part] += (iter.key().len() + iter.value().len()) as u64;
+            valid = iter.next()?;
+        }
     }
-    Ok(SplitPoint { key, left_bytes, right_bytes })
+    Ok(sizes)
 }
 
 #[cfg(test)]
@@ -143,9 +150,22 @@ mod tests {
         assert!((3_050..3_350).contains(&key), "{key}");
         let total = cut.left_bytes + cut.right_bytes;
         assert!(cut.left_bytes.abs_diff(total / 2) < total / 20, "{cut:?}");
-        let again = split_at(&*engine.snapshot(), &Span::all(), cut.key.clone()).unwrap();
-        assert_eq!(again.left_bytes + again.right_bytes, total);
-        assert!(again.left_bytes.abs_diff(cut.left_bytes) < 4 * STEP_BYTES);
+        let again = part_sizes(&*engine.snapshot(), &Span::all(), &[cut.key]).unwrap();
+        assert_eq!(again[0] + again[1], total);
+        assert!(again[0].abs_diff(cut.left_bytes) < 4 * STEP_BYTES);
+    }
+
+    #[test]
+    fn every_version_counts_for_the_part_of_its_key() {
+        let (_folder, engine) = engine();
+        for key in [1, 2, 3, 7] {
+            put(&*engine, Family::Write, key, 3, 100);
+        }
+        let keys = [2_u32, 4, 7, 9].map(|key| key.to_be_bytes().to_vec());
+        let sizes = part_sizes(&*engine.snapshot(), &Span::all(), &keys).unwrap();
+        let one = sizes[0];
+        assert!(one > 300);
+        assert_eq!(sizes, [one, 2 * one, 0, one, 0]);
     }
 
     #[test]

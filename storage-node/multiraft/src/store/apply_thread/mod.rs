@@ -306,27 +306,22 @@ impl ApplyThread {
         self.reject_impossible_request(range_id)
     }
 
-    /// Applies a split as one durable batch; all entries before it are already written. The new replica may send
+    /// Applies a split as one durable batch; all entries before it are already written. The new replicas may send
     /// messages only afterwards: after a crash, a replica with a log but without state would be deleted.
     fn split(&mut self, range_id: RangeId, split: SplitOff) -> Result<(), String> {
         let Some(range) = self.ranges.get(&range_id) else { return Ok(()) };
         let handle = Arc::clone(&range.handle);
-        let inherited = (range.applier.largest_commit, range.applier.level);
-        let right_bytes = split.right_bytes;
-        self.inherit_recovery_point(&handle, split.right.range_id);
+        for part in &split.created {
+            self.inherit_recovery_point(&handle, part.descriptor.range_id);
+        }
         handle.set_size(split.left_bytes);
-        let right = range_state::split_off(
-            self.engine.as_ref(),
-            &mut self.batch,
-            range_id,
-            split,
-            inherited,
-        )?;
+        let engine = self.engine.as_ref();
+        let created = range_state::split_off(engine, &mut self.batch, &range.applier, split)?;
         self.write_new_bounds(&handle)?;
-        let Some(right) = right else { return Ok(()) };
-        tracing::info!(%range_id, right = %right.descriptor.range_id, "the range was split");
-        let campaign = handle.is_leader();
-        self.shared.adopt(right, campaign, right_bytes);
+        let Some((first, _)) = created.first() else { return Ok(()) };
+        let (right, new_ranges) = (first.descriptor.range_id, created.len());
+        tracing::info!(%range_id, %right, new_ranges, "the range was split");
+        self.shared.adopt(created, handle.is_leader());
         Ok(())
     }
 

@@ -163,7 +163,7 @@ impl ApplyThread {
         let bounds = successors.iter().flat_map(|range| [&range.span.start, &range.span.end]);
         for key in bounds.filter(|key| **key > span.start && span.contains(key)) {
             let mut batch = WriteBatch::new();
-            for mutation in tombstones_for_split(&*self.engine.snapshot(), span, key)? {
+            for mutation in tombstones_for_split(&*self.engine.snapshot(), span, &[key])? {
                 mutation.add_to(&mut batch);
             }
             self.engine.write(&batch, Durability::Buffered)?;

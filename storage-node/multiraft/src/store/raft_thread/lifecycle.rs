@@ -82,12 +82,9 @@ impl RaftThread {
         position: LogPosition,
     ) -> Result<LogState, String> {
         let stored = self.shared.log.load(replica_id).map_err(|error| error.to_string())?;
-        let mut hard_state = stored.unwrap_or_default().hard_state;
-        hard_state.term = hard_state.term.max(position.term);
-        hard_state.commit = position.index;
-        let change = LogChange::ResetTo { replica_id, position, hard_state: hard_state.clone() };
+        let (change, state) = log_reset(replica_id, stored, position);
         self.write_log(LogWrite { changes: vec![change] }, true)?;
-        Ok(LogState { hard_state, truncated: position, last_index: position.index })
+        Ok(state)
     }
 
     /// Adds a replica whose state is on disk.
@@ -355,6 +352,19 @@ impl RaftThread {
             self.begin_removal(range_id);
         }
     }
+}
+
+/// The change that makes a log begin after `position`, and the log's state afterwards. Term and vote are kept.
+pub(super) fn log_reset(
+    replica_id: ReplicaId,
+    stored: Option<LogState>,
+    position: LogPosition,
+) -> (LogChange, LogState) {
+    let mut hard_state = stored.unwrap_or_default().hard_state;
+    hard_state.term = hard_state.term.max(position.term);
+    hard_state.commit = position.index;
+    let change = LogChange::ResetTo { replica_id, position, hard_state: hard_state.clone() };
+    (change, LogState { hard_state, truncated: position, last_index: position.index })
 }
 
 fn new_handle(

@@ -187,9 +187,7 @@ impl RaftThread {
             RaftTask::Bootstrap { descriptor, done } => done(self.bootstrap(descriptor, now)),
             RaftTask::Applied(notices) => self.handle_applied(notices, now),
             RaftTask::Recovery(task) => self.handle_recovery(task, now)?,
-            RaftTask::Adopt { applier, campaign, bytes } => {
-                self.adopt_split(*applier, campaign, bytes, now)?;
-            }
+            RaftTask::Adopt { created, campaign } => self.adopt_split(created, campaign)?,
             RaftTask::Destroyed { range_id, replica_id } => {
                 self.finish_removal(range_id, replica_id)?
             }

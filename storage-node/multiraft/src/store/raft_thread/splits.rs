@@ -1,21 +1,26 @@
-//! Adds the right range of a split to its Raft thread. See docs/ranges.md.
+//! Adds the new ranges of a split to their Raft thread. See docs/ranges.md.
 
 use super::RaftThread;
+use super::lifecycle::log_reset;
 use crate::store::range_state;
 use crate::transport::Inbound;
 use raft::eraftpb::{Message, MessageType};
+use rangedb_raft_log::LogWrite;
 use rangedb_replica::INITIAL_POSITION;
 use rangedb_replica::apply::Applier;
-use rangedb_types::{MonotonicTime, RangeId, ReplicaId};
-use std::collections::VecDeque;
+use rangedb_types::limits::SPLIT_KEYS_MAX;
+use rangedb_types::{RangeId, ReplicaId};
+use std::collections::BTreeMap;
 
-/// Maximum number of vote requests that wait for a split to be applied on this node; the oldest are dropped first.
-const PENDING_VOTES_MAX: usize = 256;
+/// Maximum number of vote requests that wait for a split to be applied on this node. Those for the oldest ranges, which
+/// have the smallest ids, are dropped first.
+const PENDING_VOTES_MAX: usize = 8 * SPLIT_KEYS_MAX;
 
 /// Vote requests for replicas that a split will create once it is applied on this node.
 #[derive(Default)]
 pub struct PendingVotes {
-    waiting: VecDeque<Inbound>,
+    /// By range and sender.
+    waiting: BTreeMap<(RangeId, ReplicaId), Inbound>,
 }
 
 impl PendingVotes {
@@ -30,9 +35,8 @@ impl PendingVotes {
     /// True if the same request of an earlier campaign of the sender is still waiting.
     pub(super) fn is_repeated(&self, inbound: &Inbound) -> bool {
         let kind = |it: &Inbound| it.message.as_ref().map(Message::get_msg_type);
-        self.waiting
-            .iter()
-            .any(|other| is_same_sender(other, inbound) && kind(other) == kind(inbound))
+        let earlier = self.waiting.get(&(inbound.range_id, inbound.from_replica));
+        earlier.is_some_and(|earlier| kind(earlier) == kind(inbound))
     }
 
     /// Keeps a vote request for a replica that does not exist yet: the newest one of each sender. Other messages are
@@ -41,63 +45,70 @@ impl PendingVotes {
         if !Self::is_vote_request(&inbound) {
             return;
         }
-        self.waiting.retain(|other| !is_same_sender(other, &inbound));
-        if self.waiting.len() >= PENDING_VOTES_MAX {
-            self.waiting.pop_front();
+        let key = (inbound.range_id, inbound.from_replica);
+        if self.waiting.len() >= PENDING_VOTES_MAX && !self.waiting.contains_key(&key) {
+            self.waiting.pop_first();
         }
-        self.waiting.push_back(inbound);
+        self.waiting.insert(key, inbound);
     }
 
     fn take(&mut self, range_id: RangeId, to: ReplicaId) -> Vec<Inbound> {
-        let (taken, kept) = std::mem::take(&mut self.waiting)
-            .into_iter()
-            .partition::<VecDeque<_>, _>(|inbound| inbound.range_id == range_id);
-        self.waiting = kept;
-        taken.into_iter().filter(|inbound| inbound.to_replica == to).collect()
+        let of_range = (range_id, ReplicaId(0))..=(range_id, ReplicaId(u64::MAX));
+        let keys: Vec<_> = self.waiting.range(of_range).map(|(key, _)| *key).collect();
+        let taken = keys.iter().filter_map(|key| self.waiting.remove(key));
+        taken.filter(|inbound| inbound.to_replica == to).collect()
     }
 }
 
-fn is_same_sender(one: &Inbound, other: &Inbound) -> bool {
-    (one.range_id, one.from_replica) == (other.range_id, other.from_replica)
-}
-
 impl RaftThread {
-    /// Adds the right range of a split; its state is already on disk.
+    /// Adds new ranges of a split, whose states are already on disk. One synced write creates all their logs.
     pub(super) fn adopt_split(
         &mut self,
-        applier: Applier,
+        created: Vec<(Applier, u64)>,
         campaign: bool,
-        bytes: u64,
-        now: MonotonicTime,
     ) -> Result<(), String> {
-        let (range_id, replica_id) = (applier.descriptor.range_id, applier.replica_id);
-        // A message may have created the replica before a restart.
-        let stored = self.shared.log.load(replica_id).map_err(|error| error.to_string())?;
-        let mut newborn = stored.is_none();
-        if let Some(driver) = self.replicas.get_mut(&range_id) {
-            if driver.core.replica_id > replica_id {
-                // A message of the leader created a replica with a larger id, which proves that this one was removed.
-                // The newer replica waits for its snapshot.
-                let range = &applier.descriptor;
-                return range_state::destroy(self.shared.engine.as_ref(), range, replica_id);
+        let (mut logs, mut starting) = (LogWrite::default(), Vec::with_capacity(created.len()));
+        for (applier, bytes) in created {
+            let (range_id, replica_id) = (applier.descriptor.range_id, applier.replica_id);
+            // A message may have created the replica before a restart.
+            let stored = self.shared.log.load(replica_id).map_err(|error| error.to_string())?;
+            let mut newborn = stored.is_none();
+            if let Some(driver) = self.replicas.get_mut(&range_id) {
+                if driver.core.replica_id > replica_id {
+                    // A message of the leader created a replica with a larger id, which proves that this one was
+                    // removed. The newer replica waits for its snapshot.
+                    let range = &applier.descriptor;
+                    range_state::destroy(self.shared.engine.as_ref(), range, replica_id)?;
+                    continue;
+                }
+                if driver.core.is_initialised() {
+                    return Err(format!(
+                        "range {range_id} existed before the split that creates it"
+                    ));
+                }
+                // The same replica, created by a message that arrived before the split was applied: it has no entries.
+                // But its answers may have given a leader a lease, so it does not vote for a while, as after a restart.
+                newborn = false;
+                driver.stop();
+                self.replicas.remove(&range_id);
             }
-            if driver.core.is_initialised() {
-                return Err(format!("range {range_id} existed before the split that creates it"));
+            let (change, state) = log_reset(replica_id, stored, INITIAL_POSITION);
+            logs.changes.push(change);
+            starting.push((applier, bytes, state, newborn));
+        }
+        self.write_log(logs, true)?;
+        for (applier, bytes, state, newborn) in starting {
+            let (range_id, replica_id) = (applier.descriptor.range_id, applier.replica_id);
+            let now = self.shared.clock.now();
+            self.adopt(applier, state, now)?;
+            if let Some(driver) = self.replicas.get_mut(&range_id) {
+                driver.handle.set_size(bytes);
+                driver.core.start_after_split(newborn, campaign);
             }
-            // The same replica, created by a message that arrived before the split was applied: it has no entries. But
-            // its answers may have given a leader a lease, so it does not vote for a while, as after a restart.
-            newborn = false;
-            driver.stop();
-            self.replicas.remove(&range_id);
-        }
-        let state = self.reset_log(replica_id, INITIAL_POSITION)?;
-        self.adopt(applier, state, now)?;
-        if let Some(driver) = self.replicas.get_mut(&range_id) {
-            driver.handle.set_size(bytes);
-            driver.core.start_after_split(newborn, campaign);
-        }
-        for inbound in self.pending_votes.take(range_id, replica_id) {
-            self.handle_message(inbound, now);
+            for inbound in self.pending_votes.take(range_id, replica_id) {
+                self.handle_message(inbound, now);
+            }
+            self.steps.step();
         }
         Ok(())
     }

@@ -1,0 +1,213 @@
+//! Splits ranges at many keys.
+//!
+//! A call stores no job. It sends commands to the leaders of the ranges that contain its keys, and looks the keys up
+//! again whenever the range map changes. Its caller repeats it until no key is missing, also at the next leader of
+//! placement. Every command names an epoch, so of two that race for a range one has no effect.
+
+use super::range_requests::check_key;
+use super::{Services, unexpected};
+use crate::leader::LeaderState;
+use crate::metrics;
+use crate::state::{Command, IDS_PER_CALL_MAX, Response, State};
+use crate::view::View;
+use rangedb_proto::internal::v1 as wire;
+use rangedb_proto::internal::v1::split_range::{At, Part};
+use rangedb_proto::v1::{SplitAtKeysRequest, SplitAtKeysResponse};
+use rangedb_types::limits::SPLIT_KEYS_MAX;
+use rangedb_types::{
+    Epoch, FeatureLevel, MonotonicTime, NodeId, RangeDescriptor, RangeId, ReplicaRole,
+};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
+use tonic::Status;
+
+/// How long a call waits for its splits. The next call sends the commands again that have shown no effect.
+const CALL_WAIT_MAX: Duration = Duration::from_secs(2);
+/// The longest time between two rounds. A new leader of a range does not change the range map.
+const ROUND_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum number of ranges that one call splits at the same time.
+const SPLITS_MAX: usize = 16;
+
+/// A range that can be split now.
+struct Split {
+    range_id: RangeId,
+    epoch: Epoch,
+    leader: NodeId,
+    /// One for the range, and one for each of its replicas.
+    ids_per_part: usize,
+    keys: Vec<Vec<u8>>,
+}
+
+/// What remains to be done for the keys of a call.
+#[derive(Default)]
+struct Round {
+    missing_keys: usize,
+    splits: Vec<Split>,
+    waiting_for: Option<String>,
+}
+
+impl Services {
+    pub(super) async fn split_at(
+        &self,
+        leader: &LeaderState,
+        request: SplitAtKeysRequest,
+    ) -> Result<SplitAtKeysResponse, Status> {
+        let keys = sorted_keys(request.keys.into_iter().map(Vec::from).collect())?;
+        let deadline = Instant::now() + CALL_WAIT_MAX;
+        let mut revisions = leader.consensus.revisions();
+        let next_round = || leader.with_state(|state, view, now| plan(state, view, now, &keys));
+        let mut round = next_round();
+        let existing_keys = keys.len() - round.missing_keys;
+        let mut sent = BTreeMap::new();
+        while round.missing_keys > 0 && !request.dry_run && Instant::now() < deadline {
+            round.splits.retain(|split| {
+                let addressee = (split.epoch, split.leader);
+                sent.insert(split.range_id, addressee) != Some(addressee)
+            });
+            self.send_splits(leader, &round.splits).await?;
+            let wake_at = deadline.min(Instant::now() + ROUND_INTERVAL);
+            if matches!(timeout_at(wake_at, revisions.changed()).await, Ok(Err(_))) {
+                break;
+            }
+            round = next_round();
+        }
+        let count = |keys: usize| u32::try_from(keys).expect("a call has few keys");
+        Ok(SplitAtKeysResponse {
+            existing_keys: count(existing_keys),
+            missing_keys: count(round.missing_keys),
+            waiting_for: round.waiting_for.unwrap_or_default(),
+        })
+    }
+
+    /// Allocates the ids of all splits in one step, and sends their commands.
+    async fn send_splits(&self, leader: &LeaderState, splits: &[Split]) -> Result<(), Status> {
+        let count: usize = splits.iter().map(|split| split.keys.len() * split.ids_per_part).sum();
+        if count == 0 {
+            return Ok(());
+        }
+        let count = u32::try_from(count).expect("a round is planned within the limit of ids");
+        let mut ids = match self.propose(Command::AllocateIds { count }).await? {
+            Response::Ids { first } => first..first + u64::from(count),
+            other => return Err(unexpected(&other)),
+        };
+        for split in splits {
+            let (range_id, node_id, keys) = (split.range_id, split.leader, split.keys.len());
+            if leader.send_command(node_id, split.command(&mut ids)) {
+                metrics::COMMANDS.with_label_values(&["split"]).inc();
+                tracing::info!(%range_id, %node_id, kind = "split", keys, "sent a command");
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Checks the keys of a request. Returns them in order, each once.
+fn sorted_keys(mut keys: Vec<Vec<u8>>) -> Result<Vec<Vec<u8>>, Status> {
+    if keys.is_empty() || keys.len() > SPLIT_KEYS_MAX {
+        return Err(Status::invalid_argument(format!(
+            "a call has from 1 to {SPLIT_KEYS_MAX} keys; this one has {}",
+            keys.len()
+        )));
+    }
+    keys.iter().try_for_each(|key| check_key(key))?;
+    keys.sort_unstable();
+    keys.dedup();
+    Ok(keys)
+}
+
+/// Finds the ranges of the keys, which are in order.
+fn plan(state: &State, view: &View, now: MonotonicTime, keys: &[Vec<u8>]) -> Round {
+    let mut round = Round::default();
+    let mut ids_left = IDS_PER_CALL_MAX as usize;
+    let mut rest = keys;
+    while let Some((first, others)) = rest.split_first() {
+        let Some(range) = state.range_at(first) else {
+            round.missing_keys += 1;
+            round.waiting_for.get_or_insert_with(|| "a range has not been reported yet".to_owned());
+            rest = others;
+            continue;
+        };
+        if *first == range.span.start {
+            rest = others;
+            continue;
+        }
+        let inside;
+        (inside, rest) = rest.split_at(rest.partition_point(|key| range.span.contains(key)));
+        round.missing_keys += inside.len();
+        let range_id = range.range_id;
+        let leader = match leader_for_split(state, view, now, range) {
+            Ok(leader) => leader,
+            Err(why) => {
+                round.waiting_for = Some(format!("range {range_id} cannot be split now: {why}"));
+                continue;
+            }
+        };
+        round.waiting_for.get_or_insert_with(|| format!("range {range_id} is being split"));
+        let ids_per_part = 1 + range.replicas.len();
+        let keys = keys_of_one_entry(inside, state.levels().active, ids_left / ids_per_part);
+        if !keys.is_empty() && round.splits.len() < SPLITS_MAX {
+            ids_left -= keys.len() * ids_per_part;
+            let (epoch, keys) = (range.epoch, keys.to_vec());
+            round.splits.push(Split { range_id, epoch, leader, ids_per_part, keys });
+        }
+    }
+    round
+}
+
+/// Below feature level 3 an entry has one key. The middle one gives two ranges that can be split at the same time.
+fn keys_of_one_entry(keys: &[Vec<u8>], level: FeatureLevel, count_max: usize) -> &[Vec<u8>] {
+    let keys = if level >= FeatureLevel::THIRD { keys } else { &keys[keys.len() / 2..][..1] };
+    &keys[..keys.len().min(count_max)]
+}
+
+/// The node that leads a stored range, or why the range must not be split now.
+fn leader_for_split(
+    state: &State,
+    view: &View,
+    now: MonotonicTime,
+    range: &RangeDescriptor,
+) -> Result<NodeId, &'static str> {
+    let range_id = range.range_id;
+    if state.is_recovering() {
+        return Err("nothing is scheduled during a recovery");
+    }
+    let (Some(reported), Some(leader)) = (view.range(range_id), view.leader_of(range_id, now))
+    else {
+        return Err("its leader is unknown");
+    };
+    let mut learners = range.with_role(ReplicaRole::Learner);
+    if reported.descriptor.epoch != range.epoch {
+        Err("it has just changed")
+    } else if state.range_job(range_id).is_some() {
+        Err("it has an unfinished job")
+    } else if reported.merging.is_some() {
+        Err("it is frozen for a merge")
+    } else if range.is_joint() {
+        Err("its replicas are being changed")
+    } else if learners.any(|learner| !reported.caught_up.contains(&learner.replica_id)) {
+        Err("a learner must catch up first")
+    } else {
+        Ok(leader)
+    }
+}
+
+impl Split {
+    fn command(&self, ids: &mut impl Iterator<Item = u64>) -> wire::NodeCommand {
+        let mut parts = self.keys.iter().map(|key| Part {
+            key: key.clone().into(),
+            new_range_id: ids.next().expect("the ids of all parts were allocated"),
+            new_replica_ids: ids.by_ref().take(self.ids_per_part - 1).collect(),
+        });
+        let first = parts.next().expect("a split has a key");
+        let split = wire::SplitRange {
+            range_id: self.range_id.get(),
+            epoch: Some(self.epoch.into()),
+            new_range_id: first.new_range_id,
+            new_replica_ids: first.new_replica_ids,
+            at: Some(At::Key(first.key)),
+            more_parts: parts.collect(),
+        };
+        wire::NodeCommand { command: Some(wire::node_command::Command::SplitRange(split)) }
+    }
+}
