@@ -69,10 +69,12 @@ down: ## Stop it and keep its data; DATA=delete deletes them
 demo: setup ## Import a real data set into a cluster while a node is killed, and check every byte
 	@exec $(WITH_CACHE) deploy/demo.sh
 
-bench: setup-test ## Measure speed beside etcd, then run the tests that have bounds on speed; PART=etcd or PART=bounds
-	@[ "$(PART)" = bounds ] || deploy/setup.sh bench
-	@[ "$(PART)" = bounds ] || $(WITH_CACHE) deploy/bench.sh
-	@[ "$(PART)" = etcd ] || $(RUN_TESTS) speed
+bench: setup-test ## Measure speed beside etcd, then run the tests that have bounds on speed; PART=etcd, ranges or bounds
+	@[[ "$(PART)" =~ ^(|etcd|ranges|bounds)$$ ]] || { echo "PART must be etcd, ranges or bounds" >&2; exit 2; }
+	@[[ "$(PART)" =~ ranges|bounds ]] || deploy/setup.sh bench
+	@[ "$(PART)" != ranges ] || export RANGEDB_BENCH_PARTS="ranges nodes failover"; \
+		[ "$(PART)" = bounds ] || $(WITH_CACHE) deploy/bench.sh
+	@[[ "$(PART)" =~ etcd|ranges ]] || $(RUN_TESTS) speed
 
 package: setup ## Write an archive, a Debian package and the Python and npm packages to dist/
 	@deploy/setup.sh package
@@ -102,7 +104,7 @@ test: verify ## Those, and the tests of whole clusters and of the Python and Typ
 	@$(RUN_TESTS) python $(OR_SKIPPED)
 	@$(RUN_TESTS) typescript $(OR_SKIPPED)
 
-LONG_PARTS := remaining chaos-transactions chaos-keys queries indexes rounds engines load load-cache load-backups blackbox replication openapi console model \
+LONG_PARTS := remaining chaos-transactions chaos-keys queries indexes rounds engines load load-cache load-backups many-ranges blackbox replication openapi console model \
 	sim fuzz upgrade packages install without-rocksdb typescript-long etcd-stores kubernetes helm operator etcd etcd-patroni etcd-clients compose systemd
 test-long: setup-test ## The remaining tests and the long forms; PART=name runs one part of at most 30 minutes
 	@for part in $(or $(PART),$(LONG_PARTS)); do $(RUN_TESTS) "$$part" $(OR_SKIPPED); done

@@ -128,6 +128,7 @@ case $part in
         build_tests dev
         RANGEDB_TEST_ROUNDS=1024 RANGEDB_TEST_SECONDS=120 run_long 'test(every_moment_under_faults)'
         ;;
+    many-ranges) RANGEDB_BENCH_PARTS=many-ranges deploy/bench.sh ;;
     blackbox)
         build_tests dev
         RANGEDB_BIN_DIR=$programs python3 -B tests/blackbox/main.py --doctor --seconds "${RANGEDB_TEST_SECONDS:-120}"

@@ -4,28 +4,22 @@ Each of them has a new cluster of separate processes. The part `storage` does th
 
 from __future__ import annotations
 
-import os
 import time
 from collections.abc import Callable, Iterator
-from contextlib import suppress
-from pathlib import Path
 
 from rates import KEYS, fill, fix_ranges, wait_until_quiet
 from results import Record, Results
 from settings import BenchError, Settings, say
+from splits import split
 from systems import System, started
 
 Figures = Iterator[tuple[str, float]]
 
 PART = "growth"
 FACTORS = {"at that size": 1, "at ten times": 10}
-PREFIX = "/bench/"
-# Behind PREFIX, so that the last range has all of these keys.
+# Behind the other keys, so that the last range has all of these keys.
 ONE_RANGE_PREFIX = "/one/"
-# More splits at a time delay each other.
-SPLITS_OF_ROUND = 200
-SPLITS_SECONDS_MAX = 1200
-# Ranges become quiescent within this time.
+# The work that follows splits ends within this time.
 SETTLE_SECONDS = 5
 IDLE_SECONDS = 3
 
@@ -62,10 +56,8 @@ def rate_and_errors(what: str, report: Record) -> Figures:
 
 def resident_mb(system: System, kind: str) -> float:
     """The most that a process of this kind has."""
-    pids = [process.pid for name, process in system.processes.running.items() if name.startswith(kind)]
-    return (
-        max(int(Path(f"/proc/{pid}/statm").read_text().split()[1]) for pid in pids) * os.sysconf("SC_PAGE_SIZE") / 1e6
-    )
+    names = [name for name in system.processes.running if name.startswith(kind)]
+    return max(system.processes.memory_bytes(name, "VmRSS") for name in names) / 1e6
 
 
 def clients(system: System, count: int) -> Figures:
@@ -96,38 +88,19 @@ def versions(system: System, count: int) -> Figures:
 
 
 def ranges(system: System, count: int) -> Figures:
-    yield "splits a second", split(system, count)
-    time.sleep(SETTLE_SECONDS)
-    before = sum(system.processes.cpu_seconds().values())
-    time.sleep(IDLE_SECONDS)
-    yield "processors in use when idle", (sum(system.processes.cpu_seconds().values()) - before) / IDLE_SECONDS
+    yield "splits a second", split(system, count, KEYS)
+    yield "processors in use when idle", idle_processors(system)
     yield "memory of a node, MB", resident_mb(system, "node")
     yield "puts into one of them, a second", rate(system, "put", "--prefix", ONE_RANGE_PREFIX)
     yield "gets from all, a second", rate(system, "get", "--keys", KEYS)
     yield "puts into all, a second", rate(system, "put", "--keys", KEYS)
 
 
-def split(system: System, count: int) -> float:
-    """Halves ranges until `count` of them have equal parts of the keys. Returns the splits a second."""
-    step, script = KEYS // count, system.processes.data / "splits.txt"
-
-    def list_starts() -> list[int]:
-        listed = system.cli("admin", "ranges", "list")["items"]
-        return [int((it.get("start") or "0").removeprefix(PREFIX)) // step for it in listed]
-
-    began, starts = time.monotonic(), list_starts()
-    missing = count - len(starts)
-    while len(starts) < count:
-        if time.monotonic() > began + SPLITS_SECONDS_MAX:
-            raise BenchError(f"there are {len(starts)} of {count} ranges after {SPLITS_SECONDS_MAX} s")
-        middles = [(start + end) // 2 for start, end in zip(starts, [*starts[1:], count]) if end - start > 1]
-        lines = [f"admin ranges split --at {PREFIX}{middle * step:010}" for middle in middles[:SPLITS_OF_ROUND]]
-        script.write_text("\n".join(lines) + " --wait\n")
-        # A range that is busy refuses its split, which the next round requests again.
-        with suppress(BenchError):
-            system.cli("shell", "--keep-going", script)
-        starts = list_starts()
-    return missing / (time.monotonic() - began)
+def idle_processors(system: System) -> float:
+    time.sleep(SETTLE_SECONDS)
+    before = sum(system.processes.cpu_seconds().values())
+    time.sleep(IDLE_SECONDS)
+    return (sum(system.processes.cpu_seconds().values()) - before) / IDLE_SECONDS
 
 
 # The smaller size, and what is measured at a size.

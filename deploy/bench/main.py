@@ -10,9 +10,13 @@ from pathlib import Path
 import bulk
 import chart
 import etcd_api
+import failover
 import growth
 import instructions
+import many_ranges
+import nodes
 import queries
+import ranges
 import rates
 import replication
 import storage
@@ -24,8 +28,15 @@ PAGE = REPOSITORY / "docs/benchmarks.md"
 CHART = PAGE.with_suffix(".svg")
 CHART_TEXT = "The rates of RangeDB relative to those of etcd, with gains and losses"
 BEGIN, END = "<!-- `deploy/bench.sh docs` writes from here -->", "<!-- to here -->"
+RANGES_CHART = PAGE.with_name("benchmarks-ranges.svg")
+RANGES_CHART_TEXT = "The rates of RangeDB with one range and with many, relative to those of etcd"
+RANGES_BEGIN = "<!-- `deploy/bench.sh docs` writes the figures of many ranges from here -->"
 PARTS = {
     "rates": rates.run,
+    "ranges": ranges.run,
+    "nodes": nodes.run,
+    "failover": failover.run,
+    "many-ranges": many_ranges.run,
     "etcd-api": etcd_api.run,
     "bulk": bulk.run,
     "overload": bulk.run_overload,
@@ -56,24 +67,33 @@ def serve(settings: Settings, results: Results) -> None:
 
 
 def show(_: Settings, results: Results) -> None:
-    print(tables.markdown(results))
+    print("\n\n".join(filter(None, [tables.markdown(results), tables.ranges_markdown(results)])))
 
 
 def docs(_: Settings, results: Results) -> None:
-    rows = tables.comparisons(results)
-    if not any(row.ratios for row in rows):
+    """Leaves a section as it is if its rates were not measured beside etcd."""
+    counts = tables.range_columns(results)
+    # The fewest ranges, and as many of the largest numbers as the chart has colours for.
+    counts = counts[:1] + counts[1:][1 - len(chart.COLOURS) :]
+    rows, range_rows = tables.comparisons(results), tables.comparisons(results, ranges.PART, counts)
+    if not any(row.ratios for row in rows + range_rows):
         raise BenchError(f"{results.path} has no run beside etcd")
-    CHART.write_text(chart.svg(rows))
-    replace_section(PAGE, f"![{CHART_TEXT}]({CHART.name})\n\n{tables.markdown(results)}")
-    replace_section(REPOSITORY / "README.md", f"![{CHART_TEXT}](docs/{CHART.name})")
+    if any(row.ratios for row in rows):
+        CHART.write_text(chart.svg(rows, tables.COLUMNS))
+        replace_section(PAGE, BEGIN, f"![{CHART_TEXT}]({CHART.name})\n\n{tables.markdown(results)}")
+    if any(row.ratios for row in range_rows):
+        RANGES_CHART.write_text(chart.svg(range_rows, {name: name for name in counts}))
+        text = f"![{RANGES_CHART_TEXT}]({RANGES_CHART.name})\n\n{tables.ranges_markdown(results)}"
+        replace_section(PAGE, RANGES_BEGIN, text)
+        replace_section(REPOSITORY / "README.md", BEGIN, f"![{RANGES_CHART_TEXT}](docs/{RANGES_CHART.name})")
 
 
-def replace_section(page: Path, text: str) -> None:
-    before, _begin, rest = page.read_text().partition(BEGIN)
+def replace_section(page: Path, begin: str, text: str) -> None:
+    before, _begin, rest = page.read_text().partition(begin)
     _old, end, after = rest.partition(END)
     if not end:
-        raise BenchError(f"{page} lacks the lines {BEGIN} and {END}")
-    page.write_text(f"{before}{BEGIN}\n\n{text}\n\n{END}{after}")
+        raise BenchError(f"{page} lacks the lines {begin} and {END}")
+    page.write_text(f"{before}{begin}\n\n{text}\n\n{END}{after}")
     say(f"wrote {page}")
 
 

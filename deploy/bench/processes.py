@@ -7,7 +7,8 @@ import os
 import shutil
 import subprocess
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 
 from results import Record
@@ -81,14 +82,24 @@ class Processes:
         self.running[name] = process
         return process
 
+    @contextmanager
+    def killed(self, name: str) -> Iterator[None]:
+        """Kills a process, and starts it again at the end of the block. Its log so far gets the suffix `.killed`."""
+        process = self.running.pop(name)
+        process.kill()
+        process.wait()
+        yield
+        (self.folder / f"{name}.log").replace(self.folder / f"{name}.killed")
+        self.start(name, *process.args)
+
     def check_running(self) -> None:
         for name, process in self.running.items():
             if process.poll() is not None:
                 raise BenchError(f"{name} has ended with {process.returncode}; see {self.folder / name}.log")
 
-    def wait_until(self, what: str, condition: Callable[[], bool]) -> None:
+    def wait_until(self, what: str, condition: Callable[[], bool], seconds: float = READY_SECONDS_MAX) -> None:
         """A condition that raises an error does not hold yet."""
-        deadline, why = time.monotonic() + READY_SECONDS_MAX, ""
+        deadline, why = time.monotonic() + seconds, ""
         while time.monotonic() < deadline:
             self.check_running()
             try:
@@ -97,14 +108,18 @@ class Processes:
             except (BenchError, OSError) as error:
                 why = f": {error}"
             time.sleep(0.2)
-        raise BenchError(f"waited {READY_SECONDS_MAX} s in vain until {what}{why}; see the logs in {self.folder}")
+        raise BenchError(f"waited {seconds} s in vain until {what}{why}; see the logs in {self.folder}")
+
+    def memory_bytes(self, name: str, field: str) -> int:
+        """`VmRSS` is the resident memory of a process, and `VmHWM` the most that it has had."""
+        status = Path(f"/proc/{self.running[name].pid}/status").read_text()
+        return int(status.partition(f"{field}:")[2].split()[0]) * 1024
 
     def cpu_seconds(self) -> dict[str, float]:
-        """The processor time so far, for each kind of process."""
-        kinds: dict[str, float] = {}
+        """The processor time so far, for each process."""
+        used = {}
         for name, process in self.running.items():
             if process.poll() is None:
                 fields = Path(f"/proc/{process.pid}/stat").read_text().rpartition(")")[2].split()
-                kind = name.rpartition("-")[0]
-                kinds[kind] = kinds.get(kind, 0) + (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-        return kinds
+                used[name] = (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+        return used

@@ -160,7 +160,10 @@ def measure(row: Row, system: System) -> Record:
     system.processes.check_running()
     # The processor time of servers includes the warm-up, that of the load generator does not.
     operations = max(1, report["operations"] + report.get("unmeasured_operations", 0))
-    cpu_us = {kind: (used - before[kind]) * 1e6 / operations for kind, used in system.processes.cpu_seconds().items()}
+    kinds: dict[str, list[float]] = {}
+    for name, used in system.processes.cpu_seconds().items():
+        kinds.setdefault(name.rpartition("-")[0], []).append((used - before[name]) * 1e6 / operations)
+    cpu_us = {kind: sum(used) for kind, used in kinds.items()}
     cpu_us["client"] = (report.get("client_cpu_seconds") or 0) * 1e6 / max(1, report["operations"])
     return {
         "title": row.title,
@@ -173,6 +176,7 @@ def measure(row: Row, system: System) -> Record:
         "p99_ms": report["latency_us"]["p99"] / 1000,
         "errors": report["errors"],
         "cpu_us": {kind: round(used, 2) for kind, used in cpu_us.items()},
+        "busiest_cpu_us": {kind: round(max(used), 2) for kind, used in kinds.items()},
     }
 
 

@@ -10,7 +10,12 @@ from pathlib import Path
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 SYSTEMS = ("separate", "server", "etcd")
-PARTS = ("rates", "etcd-api", "bulk", "overload", "instructions", "storage", "growth", "queries", "replication")
+PARTS = (
+    *("rates", "ranges", "nodes", "failover", "etcd-api", "bulk", "overload"),
+    *("instructions", "storage", "growth", "queries", "replication"),
+)
+# Run only if they are chosen.
+FURTHER_PARTS = ("many-ranges",)
 STORAGE_CONFIGURATIONS = ("rocksdb", "btree", "memory", "encrypted", "cold")
 GROWTH_DIMENSIONS = ("clients", "watches", "versions", "ranges")
 
@@ -46,6 +51,8 @@ class Settings:
     storage_keys: list[int]
     storage_seconds: float
     growth: list[str]
+    ranges: list[int]
+    many_ranges: int
     query_rows: list[int]
     replication_keys: int
     replication_seconds: float
@@ -59,7 +66,7 @@ class Settings:
                 folder=Path(text("DIR", str(REPOSITORY / "data/bench"))).resolve(),
                 port_offset=int(os.environ.get("RANGEDB_CLUSTER_PORT_OFFSET") or 12000),
                 systems=chosen("SYSTEMS", SYSTEMS),
-                parts=chosen("PARTS", PARTS),
+                parts=chosen("PARTS", PARTS, FURTHER_PARTS),
                 rows=words("ROWS", ""),
                 clients=[int(word) for word in words("CLIENTS", "")],
                 rounds=int(text("ROUNDS", "5")),
@@ -74,6 +81,8 @@ class Settings:
                 storage_keys=[int(word) for word in words("STORAGE_KEYS", "1000000 10000000")],
                 storage_seconds=float(text("STORAGE_SECONDS", "2")),
                 growth=chosen("GROWTH", GROWTH_DIMENSIONS),
+                ranges=sorted({int(word) for word in words("RANGES", "1 50 10000")}),
+                many_ranges=int(text("MANY_RANGES", "100000")),
                 query_rows=[int(word) for word in words("QUERY_ROWS", "1000000 10000000")],
                 replication_keys=int(text("REPLICATION_KEYS", "200000")),
                 replication_seconds=float(text("REPLICATION_SECONDS", "4")),
@@ -95,8 +104,8 @@ def words(name: str, default: str) -> list[str]:
     return text(name, default).replace(",", " ").split()
 
 
-def chosen(name: str, known: Sequence[str]) -> list[str]:
-    given = words(name, " ".join(known))
+def chosen(name: str, usual: Sequence[str], further: Sequence[str] = ()) -> list[str]:
+    given, known = words(name, " ".join(usual)), [*usual, *further]
     check_known(name, given, known)
     return [word for word in known if word in given]
 

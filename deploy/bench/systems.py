@@ -5,12 +5,12 @@ from __future__ import annotations
 import http.client
 import os
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from processes import Processes, cli
+from processes import READY_SECONDS_MAX, Processes, cli
 from results import Record
 from settings import REPOSITORY, BenchError, Settings, say
 
@@ -22,6 +22,22 @@ MEMBERS = (1, 2, 3)
 # The etcd port of a gateway is this much above its gRPC port.
 ETCD_PORT_DISTANCE = 5
 ETCD_STORE = "etcd/"
+# The same for the proxy of a node or a member.
+PROXY_PORT_DISTANCE = 50
+
+
+@dataclass(frozen=True)
+class Layout:
+    """The separate processes beside three placement members."""
+
+    nodes: int = 3
+    gateways: int = 1
+    # TOML.
+    node_settings: str = ""
+    # Puts a proxy in front of a node or a member. It gets the name, its own port and that of the process.
+    start_proxy: Callable[[str, int, int], None] | None = None
+    # Receives the id of each process as soon as it starts, by which a proxy recognises its callers.
+    pids: dict[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -49,12 +65,15 @@ class System:
 
 
 @contextmanager
-def started(name: str, settings: Settings, has_etcd_port: bool = False) -> Iterator[System]:
+def started(
+    name: str, settings: Settings, has_etcd_port: bool = False, layout: Layout | None = None
+) -> Iterator[System]:
     """Starts a system without data, and waits until it serves."""
     with Processes(settings.folder / name) as processes:
-        if name in ("separate", "server"):
-            start_rangedb = start_separate if name == "separate" else start_server
-            endpoints = start_rangedb(settings, processes, has_etcd_port)
+        if name == "separate":
+            endpoints = start_separate(settings, processes, has_etcd_port, layout or Layout())
+        elif name == "server":
+            endpoints = start_server(settings, processes, has_etcd_port)
         else:
             endpoints = (start_etcd if name == "etcd" else start_echo)(settings, processes)
         system = System(name, settings, processes, endpoints, speaks_etcd=name == "etcd")
@@ -76,13 +95,15 @@ def etcd_flags(grpc_address: str, has_etcd_port: bool) -> list[str]:
     return ["--etcd-listen", etcd_address(grpc_address)] if has_etcd_port else []
 
 
-def wait_until_ready(processes: Processes, http_addresses: list[str], path: str = "/health/ready") -> None:
+def wait_until_ready(
+    processes: Processes, http_addresses: list[str], path: str = "/health/ready", seconds: float = READY_SECONDS_MAX
+) -> None:
     def is_ready(host: str) -> bool:
         with closing(http.client.HTTPConnection(host, timeout=10)) as connection:
             connection.request("GET", path)
             return connection.getresponse().status == 200
 
-    processes.wait_until("all processes are ready", lambda: all(map(is_ready, http_addresses)))
+    processes.wait_until("all processes are ready", lambda: all(map(is_ready, http_addresses)), seconds)
 
 
 def is_replicated(system: System) -> bool:
@@ -91,25 +112,44 @@ def is_replicated(system: System) -> bool:
     return bool(roles) and all(it == ["voter"] * 3 for it in roles)
 
 
-def start_separate(settings: Settings, processes: Processes, has_etcd_port: bool) -> list[str]:
-    http_addresses = []
+def port_of(name: str) -> int:
+    """The gRPC port of one of the separate processes, without the offset."""
+    kind, _, number = name.rpartition("-")
+    return {"gateway": 8079, "node": 8179, "placement": 8279}[kind] + 2 * int(number)
 
-    def start(name: str, program: str, port: int, *flags: object) -> None:
-        http_addresses.append(address(settings, port - 1))
-        listen = ["--listen", address(settings, port), "--http-listen", http_addresses[-1]]
-        processes.start(name, settings.programs / program, *listen, *flags)
 
-    placement = [address(settings, 8279 + 2 * number) for number in MEMBERS]
+def http_address(settings: Settings, name: str) -> str:
+    return address(settings, port_of(name) - 1)
+
+
+def start_separate(settings: Settings, processes: Processes, has_etcd_port: bool, layout: Layout) -> list[str]:
+    def advertised(name: str) -> str:
+        return address(settings, port_of(name) + (PROXY_PORT_DISTANCE if layout.start_proxy else 0))
+
+    def start(name: str, program: str, *flags: object) -> None:
+        listen = ["--listen", address(settings, port_of(name)), "--http-listen", http_address(settings, name)]
+        layout.pids[name] = processes.start(name, settings.programs / program, *listen, *flags).pid
+
+    def start_with_data(name: str, program: str, *flags: object) -> None:
+        if layout.start_proxy:
+            port = port_of(name) + settings.port_offset
+            layout.start_proxy(name, port + PROXY_PORT_DISTANCE, port)
+        start(name, program, "--data-dir", processes.data / name, "--advertise", advertised(name), *flags)
+
+    placement = [advertised(f"placement-{number}") for number in MEMBERS]
     peers = ",".join(f"{number}={peer}" for number, peer in zip(MEMBERS, placement))
-    joins = ["--placement", ",".join(placement)]
+    joins, node_settings = ["--placement", ",".join(placement)], processes.data / "node.toml"
+    node_settings.write_text(layout.node_settings)
     for number in MEMBERS:
-        member, node = f"placement-{number}", f"node-{number}"
-        founds = ["--id", number, "--peers", peers]
-        start(member, "rangedb-placement", 8279 + 2 * number, "--data-dir", processes.data / member, *founds)
-        start(node, "rangedb-storage-node", 8179 + 2 * number, "--data-dir", processes.data / node, *joins)
-    start("gateway-1", "rangedb-gateway", 8081, *joins, *etcd_flags(address(settings, 8081), has_etcd_port))
-    wait_until_ready(processes, http_addresses)
-    return [address(settings, 8081)]
+        start_with_data(f"placement-{number}", "rangedb-placement", "--id", number, "--peers", peers)
+    for number in range(1, layout.nodes + 1):
+        start_with_data(f"node-{number}", "rangedb-storage-node", *joins, "--config", node_settings)
+    names = [f"gateway-{number}" for number in range(1, layout.gateways + 1)]
+    gateways = {name: address(settings, port_of(name)) for name in names}
+    for name, endpoint in gateways.items():
+        start(name, "rangedb-gateway", *joins, *etcd_flags(endpoint, has_etcd_port))
+    wait_until_ready(processes, [http_address(settings, name) for name in processes.running])
+    return list(gateways.values())
 
 
 def start_server(settings: Settings, processes: Processes, has_etcd_port: bool) -> list[str]:

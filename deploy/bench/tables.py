@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import statistics
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
+from operator import itemgetter
 
 import etcd_api
 import growth
+import nodes
+import ranges
 import replication
 from rates import CEILINGS, ROWS
 from results import Record, Results, median
@@ -38,16 +41,18 @@ class Comparison:
     ratios: dict[str, float]
 
 
-def comparisons(results: Results, part: str = "rates") -> list[Comparison]:
-    usual = [row.name for row in ROWS + etcd_api.ROWS]
+def comparisons(results: Results, part: str = "rates", columns: Collection[str] = COLUMNS) -> list[Comparison]:
+    usual = [row.name for row in ROWS + etcd_api.ROWS + ranges.ROWS]
     others = {"watch", etcd_api.WATCH.name, *(row.name for row in CEILINGS)}
     stored = [name for name in results.rows(part) if name not in others]
     found = []
     for name in sorted(stored, key=lambda name: usual.index(name) if name in usual else len(usual)):
-        rounds = {system: results.rounds(name, system) for system in (*COLUMNS, "etcd")}
+        rounds = {system: results.rounds(name, system) for system in (*columns, "etcd")}
         rounds = {system: records for system, records in rounds.items() if records}
+        if not rounds:
+            continue
         ratios = {}
-        for system in COLUMNS.keys() & rounds.keys():
+        for system in rounds.keys() & columns:
             last = rounds[system][-1]
             etcd = results.rounds(last["etcd_row"], "etcd", last["run"])
             if etcd and median(etcd, "ops_per_second") > 0:
@@ -177,6 +182,59 @@ def etcd_api_section(results: Results) -> dict[str, str]:
     return {caption: table(["work", "clients", "etcd", *COLUMNS.values()], cells)}
 
 
+def range_columns(results: Results) -> list[str]:
+    """The numbers of ranges in the last run."""
+    records = [record for record in results.records if record["part"] == ranges.PART and record["ranges"]]
+    counts = {record["ranges"] for record in records if record["run"] == records[-1]["run"]}
+    return [ranges.name_of(count) for count in sorted(counts)]
+
+
+def growing(groups: list[list[Record]], figure: Callable[[Record], float]) -> list[str]:
+    """The median of each group, and in brackets relative to that of the group before it in the same run."""
+    medians = [statistics.median(map(figure, rounds)) if rounds else None for rounds in groups]
+    cells = [NOTHING if value is None else number(value) for value in medians]
+    for index, (before, value) in enumerate(zip(medians, medians[1:]), 1):
+        if before and value is not None and groups[index - 1][-1]["run"] == groups[index][-1]["run"]:
+            cells[index] += f" ({value / before:.2f})"
+    for index, rounds in enumerate(groups):
+        errors = sum(record["errors"] for record in rounds)
+        cells[index] += f", {errors:,} errors" if errors else ""
+    return cells
+
+
+def ranges_markdown(results: Results) -> str:
+    columns = range_columns(results)
+    rows = comparisons(results, ranges.PART, columns)
+
+    def cells(row: Comparison, figure: Callable[[Record], float]) -> list[str]:
+        return growing([row.rounds.get(it, []) for it in columns], figure)
+
+    rates = [[it.title, str(it.clients), rate(it, "etcd"), *cells(it, itemgetter("ops_per_second"))] for it in rows]
+    times = [[it.title, str(it.clients), *cells(it, lambda record: record["cpu_us"]["node"])] for it in rows]
+    busiest = []
+    for row in nodes.ROWS:
+        groups = [results.rounds(row.name, name) for name in nodes.FACTORS]
+        for kind in ("node", "gateway", "placement") if any(groups) else ():
+            busiest.append([row.title, kind, *growing(groups, lambda it, kind=kind: it["busiest_cpu_us"][kind])])
+    return sections_text(
+        {
+            f"{method(rows)}\nOperations a second, and in brackets relative to the next smaller number of ranges:": (
+                table(["work", "clients", "etcd", *columns], rates)
+            ),
+            "Processor time of all nodes for each operation, in µs:": table(["work", "clients", *columns], times),
+            "Processor time of the busiest process of each kind for each operation, in µs. Three times the nodes have "
+            "three times the gateways and clients:": table(["work", "process", *nodes.FACTORS], busiest),
+            "Splits, failovers and idle ranges:": (
+                table(["what", "result"], figure_rows(results, ranges.FIGURES, ["separate"]))
+            ),
+        }
+    )
+
+
+def sections_text(sections: dict[str, str]) -> str:
+    return "\n\n".join(f"{caption}\n\n{body}" for caption, body in sections.items() if body)
+
+
 def markdown(results: Results) -> str:
     rows, systems = comparisons(results), ("etcd", *COLUMNS)
     head = ["work", "clients", "etcd", *COLUMNS.values()]
@@ -199,4 +257,4 @@ def markdown(results: Results) -> str:
         **replication_section(results),
         "Instructions for each operation, with one replica:": table(["work", "instructions"], counts),
     }
-    return "\n\n".join(f"{caption}\n\n{body}" for caption, body in sections.items() if body)
+    return sections_text(sections)

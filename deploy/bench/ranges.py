@@ -1,0 +1,85 @@
+"""The same keys and clients in more and more ranges, beside etcd, in alternating rounds.
+
+Each number of ranges has a cluster of separate processes. All run all the time, and one is measured at a time."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from dataclasses import replace
+
+import rates
+import splits
+from processes import processors
+from rates import KEYS, Row
+from results import Results
+from settings import Settings, say
+from systems import System, etcd_version, started
+
+PART = "ranges"
+# The part of the results that has single figures about many ranges.
+FIGURES = "ranges-figures"
+ROWS = [
+    Row("ranges-put-1", "put", 1, "put"),
+    Row("ranges-put-64", "put", 64, "put"),
+    Row("ranges-put-stream-64", "put, stream", 64, "put --api stream", "ranges-put-64"),
+    Row("ranges-get-64", "get", 64, "get"),
+    Row("ranges-get-stream-64", "get, stream", 64, "get --api stream", "ranges-get-64"),
+    Row("ranges-update-64", "read, then write if unchanged", 64, "update"),
+    Row("ranges-batch-64", "batch of 10 puts", 64, "batch"),
+    Row("ranges-scan-64", "scan of 100 keys", 64, "scan"),
+]
+# Between the ports of two clusters.
+PORT_DISTANCE = 600
+
+
+def name_of(count: int) -> str:
+    return "1 range" if count == 1 else f"{count:,} ranges"
+
+
+def add_figure(results: Results, title: str, figure: float) -> None:
+    results.add(FIGURES, title, "separate", figure=figure)
+    say(f"{title}: {figure:,.2f}")
+
+
+def shortened(settings: Settings) -> Settings:
+    """Fewer and shorter rounds than those of the part `rates`: by default three of a second and a half."""
+    return replace(settings, rounds=(settings.rounds + 1) // 2, seconds=settings.seconds / 2, split_by_load=False)
+
+
+def run(settings: Settings, results: Results) -> None:
+    settings = shortened(settings)
+    rows = [row for row in ROWS if row.name in settings.rows] or ROWS
+    with ExitStack() as stack:
+        systems, counts = start_all(settings, results, stack), {name_of(it): it for it in settings.ranges}
+        version = etcd_version(settings) if any(system.name == "etcd" for system in systems) else None
+        conditions = {"processors": processors(), "etcd_version": version, "split_by_load": False}
+        for number in range(settings.rounds):
+            for row in rows:
+                for system in rates.in_turn(row, systems, number):
+                    with results.attempt(f"{row.name} of {system.name}"):
+                        rates.wait_until_quiet(systems)
+                        figures = rates.measure(row, system) | conditions
+                        if system.name in counts:
+                            splits.check_count(system, counts[system.name])
+                        results.add(PART, row.name, system.name, ranges=counts.get(system.name), **figures)
+                        say(f"round {number + 1}, {row.name}, {system.name}: {rates.summary(figures)}")
+
+
+def start_all(settings: Settings, results: Results, stack: ExitStack) -> list[System]:
+    systems = []
+    for index, count in enumerate(settings.ranges):
+        say(f"starting {name_of(count)}")
+        offset = settings.port_offset + index * PORT_DISTANCE
+        own = replace(settings, folder=settings.folder / f"ranges-{count}", port_offset=offset)
+        with results.attempt(f"the start of {name_of(count)}"), ExitStack() as one:
+            system = one.enter_context(started("separate", own))
+            rates.fix_ranges(system)
+            rates.fill(system)
+            rate = splits.split(system, count, KEYS)
+            if count == max(settings.ranges) > 1:
+                add_figure(results, f"splits a second, into {name_of(count)}", rate)
+            systems.append(replace(system, name=name_of(count)))
+            stack.push(one.pop_all())
+    for system in systems:
+        splits.wait_until_even(system)
+    return systems + rates.start_all([name for name in settings.systems if name == "etcd"], settings, results, stack)

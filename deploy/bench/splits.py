@@ -1,0 +1,74 @@
+"""Cuts the keys of a cluster of separate processes into equal ranges, and waits until its nodes share them evenly."""
+
+from __future__ import annotations
+
+import time
+
+from results import Record
+from settings import BenchError, say
+from systems import System
+
+PREFIX = "/bench/"
+SPLIT_SECONDS_MAX = 1200
+# The nodes are even if none has more replicas or leaders than this multiple of the mean, and one.
+EVEN_FACTOR = 1.2
+EVEN_SECONDS_MAX = 60
+
+
+def key(number: int) -> str:
+    """As `rangedb-cli bench` names its keys."""
+    return f"{PREFIX}{number:010}"
+
+
+def count_ranges(system: System) -> int:
+    return int(system.cli("admin", "cluster", "status")["ranges"])
+
+
+def check_count(system: System, count: int) -> None:
+    found = count_ranges(system)
+    if found != count:
+        raise BenchError(f"there are {found:,} ranges instead of {count:,}")
+
+
+def nodes(system: System) -> list[Record]:
+    return list(system.cli("admin", "nodes", "list")["items"])
+
+
+def leaders(system: System, without: str = "") -> int:
+    """The number of ranges that have a leader, on other nodes than the one at the address `without`."""
+    return sum(node["leaders"] for node in nodes(system) if node["address"] != without)
+
+
+def split(system: System, count: int, keys: int) -> float:
+    """Splits until `count` ranges have equal parts of so many keys, and a leader. Returns the splits a second."""
+    if not 1 <= count <= keys:
+        raise BenchError(f"{keys:,} keys cannot lie in {count:,} ranges")
+    missing, path = count - count_ranges(system), system.processes.data / "splits.txt"
+    if missing == 0:
+        return 0
+    path.write_text("".join(f"{key(number * keys // count)}\n" for number in range(1, count)))
+    began = time.monotonic()
+    system.cli("admin", "ranges", "split", "--from-file", path, "--wait", "--timeout", f"{SPLIT_SECONDS_MAX}s")
+    system.processes.wait_until(
+        f"{count:,} ranges have a leader",
+        lambda: count_ranges(system) == count and leaders(system) >= count,
+        SPLIT_SECONDS_MAX,
+    )
+    return missing / (time.monotonic() - began)
+
+
+def wait_until_even(system: System) -> None:
+    """Goes on with uneven nodes after a while, and says so."""
+
+    def is_even(counts: list[int]) -> bool:
+        return max(counts) <= EVEN_FACTOR * sum(counts) / len(counts) + 1
+
+    deadline = time.monotonic() + EVEN_SECONDS_MAX
+    while True:
+        listed = nodes(system)
+        counts = {what: [node[what] for node in listed] for what in ("replicas", "leaders")}
+        if all(map(is_even, counts.values())):
+            return
+        if time.monotonic() > deadline:
+            return say(f"the nodes are still uneven after {EVEN_SECONDS_MAX} s: {counts}")
+        time.sleep(0.5)
