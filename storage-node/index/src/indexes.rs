@@ -64,6 +64,12 @@ impl Indexes {
         *self.defined.lock() = Some(indexes.into_iter().map(Arc::new).collect());
     }
 
+    /// The ids of the defined indexes; `None` until placement has sent them.
+    #[must_use]
+    pub fn defined_ids(&self) -> Option<Vec<u64>> {
+        Some(self.defined()?.iter().map(|index| index.definition.id).collect())
+    }
+
     pub(crate) fn defined(&self) -> Option<Vec<Arc<Index>>> {
         self.defined.lock().clone()
     }

@@ -3,11 +3,12 @@
 //! Owns: its pace, the spans that it is given, and the metrics of indexes. Must not know: what a build is
 //! (`rangedb_index`).
 
+use super::walk_pause;
 use parking_lot::Mutex;
 use prometheus::{IntCounter, IntGauge, register_int_counter, register_int_gauge};
 use rangedb_engine::Engine;
 use rangedb_index::{Builder, IndexProgress, Indexes, Step};
-use rangedb_multiraft::store::Store;
+use rangedb_multiraft::store::{ReplicaChanges, Store};
 use rangedb_mvcc::MvccError;
 use rangedb_types::{DiskState, Span};
 use std::sync::{Arc, LazyLock};
@@ -69,9 +70,10 @@ impl IndexUpkeep {
         LazyLock::force(&BUILDS);
         LazyLock::force(&ENTRIES);
         LazyLock::force(&WAITING);
+        let changes = self.store.replica_changes();
         let rounds = async {
             loop {
-                if let Err(error) = self.round().await {
+                if let Err(error) = self.round(&changes).await {
                     // The damage monitor reports what the engine has found.
                     if !matches!(&error, MvccError::Engine(error) if error.is_corruption()) {
                         tracing::warn!(%error, "could not build a secondary index; queries scan meanwhile");
@@ -84,7 +86,8 @@ impl IndexUpkeep {
     }
 
     /// One review, and steps until the next one is due.
-    async fn round(&self) -> Result<(), MvccError> {
+    async fn round(&self, changes: &ReplicaChanges) -> Result<(), MvccError> {
+        let (_, inputs) = (changes.take(), self.review_inputs());
         let (began, mut has_worked) = (Instant::now(), false);
         self.run_blocking(Self::review).await?;
         let review = began.elapsed();
@@ -100,8 +103,21 @@ impl IndexUpkeep {
         }
         if !has_worked {
             sleep((review * IDLE_FACTOR).clamp(REVIEW_INTERVAL, IDLE_PAUSE_MAX)).await;
+            // A reclaim may remove a build without changing a replica, so the next review comes at last in any case.
+            let pause = walk_pause(Duration::ZERO, self.store.replicas_count());
+            while began.elapsed() < pause
+                && self.review_inputs() == inputs
+                && changes.take().is_empty()
+            {
+                sleep(REVIEW_INTERVAL).await;
+            }
         }
         Ok(())
+    }
+
+    /// What a review depends on besides the replicas.
+    fn review_inputs(&self) -> (Option<Vec<u64>>, DiskState) {
+        (self.indexes.defined_ids(), self.store.own_disk().state())
     }
 
     async fn run_blocking<T: Send + 'static>(&self, work: fn(&Self) -> T) -> T {

@@ -54,6 +54,7 @@ pub fn resolve_target(
     }
     let leadership = current_leadership(&*replica, &descriptor)?;
     let state = states.get_or_create(range_id, replica.replica_id());
+    states.mark_used(range_id, &state);
     let parts = Parts { replica, state, descriptor, replicas: Arc::clone(replicas) };
     Ok(Target { parts: Arc::new(parts), leadership, keyspaces: None })
 }

@@ -7,7 +7,8 @@ use prometheus::{Counter, IntCounter, IntGauge, register_counter};
 use prometheus::{IntGaugeVec, register_int_counter, register_int_gauge, register_int_gauge_vec};
 use rangedb_engine::{Engine, EngineStats, MemorySpace};
 use rangedb_multiraft::store::Store;
-use rangedb_types::{DiskSpace, DiskState};
+use rangedb_types::{DiskSpace, DiskState, RangeId};
+use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 use tokio::time::{MissedTickBehavior, interval};
@@ -121,6 +122,7 @@ pub(super) async fn sample(store: Store, engine: Arc<dyn Engine>, stop: Cancella
     let mut ticks = interval(SAMPLE_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut before = EngineStats::default();
+    let (changes, mut lagging) = (store.replica_changes(), BTreeMap::new());
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
@@ -135,7 +137,7 @@ pub(super) async fn sample(store: Store, engine: Arc<dyn Engine>, stop: Cancella
             }
             Err(error) => tracing::warn!(%error, "could not read the statistics of the engine"),
         }
-        update_followers(&store);
+        update_followers(&store, changes.take(), &mut lagging);
     }
 }
 
@@ -169,16 +171,29 @@ fn update_memory(MemorySpace { size_bytes, used_bytes }: MemorySpace) {
     METRICS.memory_data_state.set(DiskState::of(space) as i64);
 }
 
-fn update_followers(store: &Store) {
-    let (mut lag, mut lagging) = (0, 0);
-    for replica in store.replicas().into_iter().filter(|replica| replica.is_leader()) {
-        let status = replica.status();
-        lag = lag.max(replica.follower_lag());
-        // `caught_up` does not include the leader itself.
-        lagging += status.descriptor.replicas.len().saturating_sub(status.caught_up.len() + 1);
+/// `lagging` has the led ranges in which a follower is behind: the entries that it lacks, and the number of followers
+/// that have not caught up.
+fn update_followers(
+    store: &Store,
+    changed: Vec<RangeId>,
+    lagging: &mut BTreeMap<RangeId, (u64, usize)>,
+) {
+    for range_id in changed {
+        let led = store.replica(range_id).filter(|replica| replica.is_leader());
+        let lag = led.map(|replica| {
+            let status = replica.status();
+            // `caught_up` does not include the leader itself.
+            let count = status.descriptor.replicas.len().saturating_sub(status.caught_up.len() + 1);
+            (replica.follower_lag(), count)
+        });
+        match lag.filter(|lag| *lag != (0, 0)) {
+            Some(lag) => lagging.insert(range_id, lag),
+            None => lagging.remove(&range_id),
+        };
     }
-    METRICS.follower_lag.set(gauge(lag));
-    METRICS.lagging_followers.set(i64::try_from(lagging).unwrap_or(i64::MAX));
+    let entries = lagging.values().map(|(entries, _)| *entries).max().unwrap_or_default();
+    METRICS.follower_lag.set(gauge(entries));
+    METRICS.lagging_followers.set(gauge(lagging.values().map(|(_, count)| *count as u64).sum()));
 }
 
 #[cfg(test)]

@@ -27,8 +27,9 @@ use tokio_util::sync::CancellationToken;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
-/// Pause between two checks of the replicas.
+/// Pause between two checks of the replicas. It grows with the number of those that are behind.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+const REPLICAS_PER_INTERVAL: usize = 10_000;
 /// A replica has caught up if its closed timestamp is not older than this.
 const AGE_MAX: Duration = Duration::from_secs(10);
 /// How long ranges without a leader delay readiness.
@@ -138,7 +139,8 @@ pub(super) async fn watch(
         let mut catch_up = PendingCatchUp { behind, began: Instant::now() };
         while let Err(reason) = catch_up.update(Instant::now(), |id| replicas.catch_up_state(id)) {
             health.set_not_ready(reason);
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            let intervals = catch_up.behind.len().div_ceil(REPLICAS_PER_INTERVAL);
+            tokio::time::sleep(CHECK_INTERVAL.mul_f64(intervals as f64)).await;
         }
     };
     if stop.run_until_cancelled(ready).await.is_some() {

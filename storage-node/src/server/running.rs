@@ -57,7 +57,7 @@ use tonic::{Request, Status};
 const TRANSFER_LIMIT: Duration = Duration::from_millis(2500);
 const REQUESTS_LIMIT: Duration = Duration::from_millis(1500);
 const CONNECTIONS_LIMIT: Duration = Duration::from_secs(1);
-/// How often the execution states of removed ranges are dropped.
+/// How often execution states are trimmed, and those of removed ranges dropped.
 const STATE_CLEANUP_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A running node.
@@ -264,7 +264,7 @@ impl SharedParts {
             addresses,
         );
         background.spawn(|stop| sender.run(stop));
-        background.spawn(|stop| drop_removed_states(Arc::clone(states), store.clone(), stop));
+        background.spawn(|stop| trim_states(Arc::clone(states), store.clone(), stop));
         background
             .spawn(|stop| removals::confirm(store.clone(), Arc::clone(&context.placement), stop));
         let collector = GarbageCollector {
@@ -304,6 +304,8 @@ impl SharedParts {
         background.spawn(|stop| merger.clone().thaw_abandoned(stop));
         ReplicaManager {
             store: store.clone(),
+            changes: store.replica_changes(),
+            states: Arc::clone(states),
             splitter: Splitter::new(
                 store.clone(),
                 self.engine(),
@@ -484,14 +486,10 @@ async fn start_store(
     }
 }
 
-/// Drops the execution states of removed ranges.
-async fn drop_removed_states(states: Arc<ExecutionStates>, store: Store, stop: CancellationToken) {
-    let mut ticks = tokio::time::interval(STATE_CLEANUP_INTERVAL);
-    loop {
-        tokio::select! {
-            () = stop.cancelled() => return,
-            _ = ticks.tick() => states.retain(|range_id| store.replica(range_id).is_some()),
-        }
+async fn trim_states(states: Arc<ExecutionStates>, store: Store, stop: CancellationToken) {
+    let changes = store.replica_changes();
+    while timeout(STATE_CLEANUP_INTERVAL, stop.cancelled()).await.is_err() {
+        states.trim(changes.take(), |range_id| store.replica(range_id).is_some());
     }
 }
 

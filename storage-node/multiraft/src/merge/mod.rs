@@ -11,6 +11,7 @@ use rangedb_replica::apply::Freeze;
 use rangedb_replica::command::{BoundaryChange, MergeId, MergePlan};
 use rangedb_replica::merge::merge;
 use rangedb_types::{DiskState, Epoch, RangeDescriptor, RangeId, Replica};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -117,6 +118,7 @@ impl Merger {
 
     /// Thaws ranges whose merge is no longer possible, until `stop` is cancelled.
     pub async fn thaw_abandoned(self, stop: CancellationToken) {
+        let (changes, mut frozen) = (self.store.replica_changes(), Vec::new());
         let mut ticks = interval(THAW_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -124,9 +126,12 @@ impl Merger {
                 () = stop.cancelled() => return,
                 _ = ticks.tick() => {}
             }
-            for (range, freeze) in self.store.frozen_leaders() {
-                let mut here = self.store.statuses().into_iter();
-                if here.any(|it| is_merge_impossible(&it.descriptor, &range, freeze.merge_id)) {
+            let candidates: BTreeSet<RangeId> = frozen.drain(..).chain(changes.take()).collect();
+            for handle in candidates.into_iter().filter_map(|it| self.store.replica(it)) {
+                let Some(freeze) = handle.frozen().filter(|_| handle.is_leader()) else { continue };
+                frozen.push(handle.range_id());
+                let (range, mut here) = (handle.descriptor(), self.store.replicas().into_iter());
+                if here.any(|it| is_merge_impossible(&it.descriptor(), &range, freeze.merge_id)) {
                     self.thaw(&range, freeze).await;
                 }
             }

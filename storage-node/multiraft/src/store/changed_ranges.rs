@@ -1,25 +1,81 @@
-//! The ranges whose replicas have changed since the last report to placement. Quiescent replicas never change, so the
-//! cost of a report does not depend on their number.
+//! Tells background work which replicas have changed. Idle replicas never change, so the cost of a round of such work
+//! does not depend on their number.
+//!
+//! A change costs its thread one atomic operation, and the first one also an entry in a common list. The reader that
+//! comes next passes that list on to all readers. Each of them holds a range at most once.
 
+use super::{IdSet, Store};
 use parking_lot::Mutex;
 use rangedb_types::RangeId;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 
-/// The changed ranges. Each replica lists its range at most once until the range's status is taken.
+type UnreadRanges = Mutex<IdSet<RangeId>>;
+
+/// The changes of all replicas of a node.
 #[derive(Default)]
 pub struct ChangedRanges {
-    ranges: Mutex<Vec<RangeId>>,
+    /// With the mark of the replica, which is set while it is listed. A removed replica has none.
+    listed: Mutex<Vec<(RangeId, Option<Arc<AtomicBool>>)>>,
+    readers: Mutex<Vec<Weak<UnreadRanges>>>,
 }
 
 impl ChangedRanges {
     /// Lists a range whose replica was removed.
     pub fn add_removed(&self, range_id: RangeId) {
-        self.ranges.lock().push(range_id);
+        self.listed.lock().push((range_id, None));
     }
 
+    fn add_reader(self: &Arc<Self>) -> ReplicaChanges {
+        let unread = Arc::<UnreadRanges>::default();
+        let mut readers = self.readers.lock();
+        readers.retain(|reader| reader.strong_count() > 0);
+        readers.push(Arc::downgrade(&unread));
+        ReplicaChanges { all: Arc::clone(self), unread }
+    }
+
+    fn distribute(&self) {
+        // Held throughout, so that no reader passes a list that another one has taken and not yet distributed.
+        let readers = self.readers.lock();
+        let listed = std::mem::take(&mut *self.listed.lock());
+        for is_marked in listed.iter().filter_map(|(_, is_marked)| is_marked.as_ref()) {
+            is_marked.swap(false, Ordering::SeqCst);
+        }
+        for unread in readers.iter().filter_map(Weak::upgrade) {
+            unread.lock().extend(listed.iter().map(|(range_id, _)| *range_id));
+        }
+    }
+}
+
+/// The changes that one reader has not taken yet.
+pub struct ReplicaChanges {
+    all: Arc<ChangedRanges>,
+    unread: Arc<UnreadRanges>,
+}
+
+impl ReplicaChanges {
+    /// The ranges whose replicas may have changed, or were added or removed, since the last call, in any order.
+    #[must_use]
     pub fn take(&self) -> Vec<RangeId> {
-        std::mem::take(&mut self.ranges.lock())
+        self.all.distribute();
+        std::mem::take(&mut *self.unread.lock()).into_iter().collect()
+    }
+}
+
+impl Store {
+    /// A new reader of changes of status, size or applied index. At first all replicas count as changed.
+    #[must_use]
+    pub fn replica_changes(&self) -> ReplicaChanges {
+        let changes = self.shared.changed_ranges.add_reader();
+        let range_ids = self.range_ids();
+        changes.unread.lock().extend(range_ids);
+        changes
+    }
+
+    /// At most `count_max` ranges with a replica on this node, in the order of their ids from `first` on.
+    #[must_use]
+    pub fn range_ids_from(&self, first: RangeId, count_max: usize) -> Vec<RangeId> {
+        self.shared.registry.read().range_ids_from(first).take(count_max).collect()
     }
 }
 
@@ -27,25 +83,21 @@ impl ChangedRanges {
 pub(super) struct ChangeMarker {
     changed_ranges: Arc<ChangedRanges>,
     range_id: RangeId,
-    is_marked: AtomicBool,
+    is_marked: Arc<AtomicBool>,
 }
 
 impl ChangeMarker {
     pub(super) fn new(changed_ranges: Arc<ChangedRanges>, range_id: RangeId) -> Self {
-        Self { changed_ranges, range_id, is_marked: AtomicBool::new(false) }
+        Self { changed_ranges, range_id, is_marked: Arc::default() }
     }
 
-    /// Call after a change became visible. The swap is a full memory barrier: a reader that calls [`Self::reset`] and
-    /// then reads the status sees every change that does not list the range again.
+    /// Call after a change became visible. The swap is a full memory barrier: a reader that takes the range and then
+    /// reads the status sees every change that does not list the range again.
     pub(super) fn mark(&self) {
         if !self.is_marked.swap(true, Ordering::SeqCst) {
-            self.changed_ranges.ranges.lock().push(self.range_id);
+            let entry = (self.range_id, Some(Arc::clone(&self.is_marked)));
+            self.changed_ranges.listed.lock().push(entry);
         }
-    }
-
-    /// Call before reading the status.
-    pub(super) fn reset(&self) {
-        self.is_marked.swap(false, Ordering::SeqCst);
     }
 }
 
@@ -54,18 +106,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_range_is_listed_once_until_its_status_is_taken() {
+    fn every_reader_gets_a_changed_range_once() {
         let changed_ranges = Arc::new(ChangedRanges::default());
+        let (fast, slow) = (changed_ranges.add_reader(), changed_ranges.add_reader());
         let change_marker = ChangeMarker::new(Arc::clone(&changed_ranges), RangeId(7));
-        change_marker.mark();
-        change_marker.mark();
-        assert_eq!(changed_ranges.take(), [RangeId(7)]);
-        change_marker.mark();
-        assert_eq!(changed_ranges.take(), [], "the status was not taken since the last change");
-        // The replica was not in the registry when the range was taken: it is listed again once it is.
-        change_marker.reset();
-        change_marker.mark();
+        for _ in 0..3 {
+            change_marker.mark();
+            change_marker.mark();
+            assert_eq!((fast.take(), fast.take()), (vec![RangeId(7)], vec![]));
+        }
+        assert_eq!((slow.take(), slow.take()), (vec![RangeId(7)], vec![]));
         changed_ranges.add_removed(RangeId(8));
-        assert_eq!(changed_ranges.take(), [RangeId(7), RangeId(8)]);
+        assert_eq!((slow.take(), fast.take()), (vec![RangeId(8)], vec![RangeId(8)]));
     }
 }

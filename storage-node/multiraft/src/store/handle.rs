@@ -461,14 +461,7 @@ impl ReplicaHandle {
     /// Lists the range as changed again, now that the registry contains the replica: a caller that took the range from
     /// the list earlier did not find the replica.
     pub(super) fn mark_registered(&self) {
-        self.change_marker.reset();
         self.change_marker.mark();
-    }
-
-    /// The status; the next change lists the range as changed again.
-    pub(super) fn take_status(&self) -> ReplicaStatus {
-        self.change_marker.reset();
-        self.status()
     }
 
     #[must_use]

@@ -42,6 +42,7 @@ mod span_reservations;
 mod start;
 
 pub use change_feeds::ChangeFeed;
+pub use changed_ranges::ReplicaChanges;
 pub use damaged::DamagedReplicas;
 pub use halted::HaltedReplica;
 pub use handle::{Leadership, ReplicaHandle, ReplicaStatus};
@@ -56,7 +57,6 @@ pub use start::StoreOptions;
 use crate::snapshot::{DeliveryDone, SnapshotReceiver, StagedSnapshot};
 use crate::transport::{Inbound, RaftReceiver};
 use raft_task::{RaftTask, RaftTaskSender};
-use rangedb_replica::apply::Freeze;
 use rangedb_replica::command::{BoundaryChange, SplitPlan};
 use rangedb_replica::membership::ReplicaChangeKind;
 use rangedb_types::{
@@ -150,31 +150,6 @@ impl Store {
     #[must_use]
     pub fn replicas_count(&self) -> usize {
         self.shared.registry.read().len()
-    }
-
-    /// The status of a replica; `None` if this node has none of the range. The range is listed by
-    /// [`Self::take_changed_ranges`] again after the next change of the replica.
-    #[must_use]
-    pub fn take_status(&self, range_id: RangeId) -> Option<ReplicaStatus> {
-        self.replica(range_id).map(|handle| handle.take_status())
-    }
-
-    /// The ranges whose replicas may have changed, or were removed, since the last call. For one caller, which calls
-    /// [`Self::take_status`] for each of them.
-    #[must_use]
-    pub fn take_changed_ranges(&self) -> Vec<RangeId> {
-        self.shared.changed_ranges.take()
-    }
-
-    /// The frozen ranges that this node leads.
-    #[must_use]
-    pub fn frozen_leaders(&self) -> Vec<(Arc<RangeDescriptor>, Freeze)> {
-        let registry = self.shared.registry.read();
-        let frozen = registry.handles().filter_map(|handle| {
-            let freeze = handle.frozen()?;
-            handle.is_leader().then(|| (handle.descriptor(), freeze))
-        });
-        frozen.collect()
     }
 
     /// Replicas of this node that other nodes report as removed. Placement has to confirm each removal.

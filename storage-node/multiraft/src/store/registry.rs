@@ -49,6 +49,10 @@ impl Registry {
         self.by_id.values()
     }
 
+    pub fn range_ids_from(&self, first: RangeId) -> impl Iterator<Item = RangeId> {
+        self.by_id.range(first..).map(|(range_id, _)| *range_id)
+    }
+
     /// The replicas whose ranges overlap a span, in key order.
     pub fn overlapping(&self, span: &Span) -> impl Iterator<Item = &Arc<ReplicaHandle>> {
         let first = (span.start.clone(), RangeId(0));

@@ -4,6 +4,7 @@
 //! checks are spread evenly and no state has to follow the leadership. Must not know: the results.
 
 use super::unix_time;
+use crate::background::walk_pause;
 use rangedb_multiraft::store::{ReplicaHandle, Store};
 use rangedb_types::RangeId;
 use std::time::Duration;
@@ -11,8 +12,8 @@ use tokio::time::{sleep, timeout};
 
 /// A node starts no checks during this part of the interval after its start, while it catches up and fills its caches.
 const WARM_UP_PART: u32 = 24;
-/// The longest pause between two searches for ranges that are due.
-const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// The pause between two searches for ranges that are due, unless the interval is short or the replicas are very many.
+const PAUSE: Duration = Duration::from_secs(60);
 /// The next range is checked when the leader has its checksum, or after this time.
 const CHECK_TIME_MAX: Duration = Duration::from_secs(60);
 
@@ -20,7 +21,7 @@ pub(super) async fn start_checks(store: Store, interval: Duration) {
     sleep(interval / WARM_UP_PART).await;
     let mut before = unix_time();
     loop {
-        sleep(PAUSE_MAX.min(interval / 4)).await;
+        sleep(walk_pause(PAUSE.min(interval / 4), store.replicas_count())).await;
         let now = unix_time();
         for replica in store.replicas() {
             if is_due(replica.range_id(), interval, before, now) && replica.leadership().is_some() {

@@ -4,14 +4,14 @@ use super::metrics;
 use super::report::ReplicaStatuses;
 use crate::background::recovery::RecoveryExecutor;
 use crate::background::split::{SplitAt, SplitCommand, Splitter};
-use crate::execution::state::{WriteGuard, WriteGuards};
+use crate::execution::state::{ExecutionStates, WriteGuard, WriteGuards};
 use crate::keyspaces::{Eviction, KeyspaceRule, KeyspaceTable};
 use crate::settings::ClusterSettings;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use rangedb_index::{Index, IndexDefinition, Indexes};
 use rangedb_multiraft::merge::{MergeCommand, Merger};
-use rangedb_multiraft::store::{HaltedReplica, ReplicaStatus, Store, StoreError};
+use rangedb_multiraft::store::{HaltedReplica, ReplicaChanges, ReplicaStatus, Store, StoreError};
 use rangedb_proto::convert::Malformed;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::node_command::Command;
@@ -54,6 +54,8 @@ pub trait ManagedReplicas: ReplicaStatuses + Send + Sync {
 /// The store, with the parts that execute splits, merges and recoveries.
 pub struct ReplicaManager {
     pub store: Store,
+    pub changes: ReplicaChanges,
+    pub states: Arc<ExecutionStates>,
     pub splitter: Splitter,
     pub recovery: RecoveryExecutor,
     pub merger: Merger,
@@ -65,16 +67,20 @@ impl ReplicaStatuses for ReplicaManager {
         self.store.replicas_count()
     }
 
-    fn range_ids(&self) -> Vec<RangeId> {
-        self.store.range_ids()
+    fn range_ids_from(&self, first: RangeId, count_max: usize) -> Vec<RangeId> {
+        self.store.range_ids_from(first, count_max)
     }
 
     fn take_changed_ranges(&self) -> Vec<RangeId> {
-        self.store.take_changed_ranges()
+        self.changes.take()
     }
 
-    fn take_status(&self, range_id: RangeId) -> Option<ReplicaStatus> {
-        self.store.take_status(range_id)
+    fn used_ranges(&self) -> Vec<RangeId> {
+        self.states.recently_used()
+    }
+
+    fn status(&self, range_id: RangeId) -> Option<ReplicaStatus> {
+        self.store.replica(range_id).map(|replica| replica.status())
     }
 
     fn disk(&self) -> DiskState {

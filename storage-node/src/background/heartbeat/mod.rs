@@ -197,11 +197,11 @@ impl Heartbeat {
                 _ = heartbeats.tick() => true,
             };
             if is_due {
-                has_changed = false;
                 last_heartbeat = Instant::now();
                 if let Err(end) = self.send_heartbeat(&session, &mut builder, measurements).await {
                     return end;
                 }
+                has_changed = builder.has_more();
             }
         }
     }

@@ -1,9 +1,10 @@
-//! Builds heartbeats: the first one of a session reports everything, later ones only changes. Idle ranges are not even
-//! visited.
+//! Builds heartbeats: the first ones of a session report everything, later ones only changes. Of the idle ranges, each
+//! heartbeat visits a fixed number.
 
 use super::measure::{Measurements, RangeToMeasure};
 use super::metrics;
 use crate::keyspaces::KeyspaceTable;
+use prost::Message as _;
 use rangedb_index::IndexProgress;
 use rangedb_multiraft::store::{HaltedReplica, ReplicaStatus};
 use rangedb_proto::internal::v1::{self as wire, Heartbeat, PendingMerge, RangeReport};
@@ -11,17 +12,21 @@ use rangedb_types::{DiskState, RangeId, ReplicaId};
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
-/// One heartbeat in this many visits all ranges, in case a change was missed.
-const HEARTBEATS_PER_FULL_REPORT: u32 = 60;
+/// Each heartbeat visits so many ranges in turn, in case a change was missed.
+const UNCHANGED_PER_HEARTBEAT: usize = 8;
+/// A heartbeat takes no further range once its reports have this size. Placement applies it under one lock.
+const REPORTS_BYTES_MAX: usize = 256 << 10;
 
 /// The state of this node's replicas.
 pub trait ReplicaStatuses {
     fn replicas_count(&self) -> usize;
-    fn range_ids(&self) -> Vec<RangeId>;
+    /// At most `count_max` ranges, in the order of their ids from `first` on.
+    fn range_ids_from(&self, first: RangeId, count_max: usize) -> Vec<RangeId>;
     /// The ranges that may have changed or been removed since the last call.
     fn take_changed_ranges(&self) -> Vec<RangeId>;
-    /// The status of a replica. The range is reported as changed again after its next change.
-    fn take_status(&self, range_id: RangeId) -> Option<ReplicaStatus>;
+    /// The ranges that had requests lately. A read does not change its replica.
+    fn used_ranges(&self) -> Vec<RangeId>;
+    fn status(&self, range_id: RangeId) -> Option<ReplicaStatus>;
     /// The state of the node's disk.
     fn disk(&self) -> DiskState {
         DiskState::Normal
@@ -42,9 +47,10 @@ pub(super) struct HeartbeatBuilder {
     reported: HashMap<RangeId, RangeReport>,
     /// Ranges to visit for the next heartbeat.
     to_visit: BTreeSet<RangeId>,
-    /// Ranges that have changed since they were measured, or were never measured.
+    /// Ranges of unknown size.
     to_measure: BTreeSet<RangeId>,
-    heartbeats: u32,
+    /// Where the visits of unchanged ranges continue; `None` before the first heartbeat, which begins to visit all.
+    next_unchanged: Option<RangeId>,
 }
 
 impl HeartbeatBuilder {
@@ -54,15 +60,13 @@ impl HeartbeatBuilder {
         replicas: &(impl ReplicaStatuses + ?Sized),
         measured: &Measurements,
     ) -> Heartbeat {
-        self.collect_changes(replicas);
-        if self.heartbeats.is_multiple_of(HEARTBEATS_PER_FULL_REPORT) {
-            self.to_visit.extend(replicas.range_ids());
-            self.to_visit.extend(self.reported.keys());
-        }
-        self.heartbeats = self.heartbeats.wrapping_add(1);
-        let (mut ranges, mut lost) = (Vec::new(), Vec::new());
-        for range_id in std::mem::take(&mut self.to_visit) {
-            let status = replicas.take_status(range_id);
+        self.to_visit.extend(replicas.take_changed_ranges());
+        self.add_unchanged(replicas);
+        let (mut ranges, mut lost, mut bytes) = (Vec::new(), Vec::new(), 0);
+        while bytes < REPORTS_BYTES_MAX
+            && let Some(range_id) = self.to_visit.pop_first()
+        {
+            let status = replicas.status(range_id);
             if status.as_ref().is_some_and(|status| status.size_bytes.is_none()) {
                 self.to_measure.insert(range_id);
             }
@@ -73,6 +77,7 @@ impl HeartbeatBuilder {
             let report = report(&status, measured);
             // Compared with the last report, so that many small changes add up.
             if self.reported.get(&range_id).is_none_or(|known| must_report(known, &report)) {
+                bytes += report.encoded_len();
                 ranges.push(report.clone());
                 self.reported.insert(range_id, report);
             }
@@ -96,11 +101,20 @@ impl HeartbeatBuilder {
         }
     }
 
-    fn collect_changes(&mut self, replicas: &(impl ReplicaStatuses + ?Sized)) {
-        for range_id in replicas.take_changed_ranges() {
-            self.to_visit.insert(range_id);
-            self.to_measure.insert(range_id);
-        }
+    /// True if the last heartbeat had no room for all ranges.
+    pub(super) fn has_more(&self) -> bool {
+        !self.to_visit.is_empty()
+    }
+
+    fn add_unchanged(&mut self, replicas: &(impl ReplicaStatuses + ?Sized)) {
+        let (first, count) = match self.next_unchanged {
+            Some(first) => (first, UNCHANGED_PER_HEARTBEAT),
+            None => (RangeId(0), usize::MAX),
+        };
+        let range_ids = replicas.range_ids_from(first, count);
+        let last = range_ids.last().filter(|_| range_ids.len() == count);
+        self.next_unchanged = Some(RangeId(last.map_or(0, |last| last.get() + 1)));
+        self.to_visit.extend(range_ids);
     }
 
     /// Marks the ranges whose load was or is now above zero, so that the next heartbeat reports it.
@@ -108,22 +122,20 @@ impl HeartbeatBuilder {
         self.to_visit.extend(before.rates.keys().chain(now.rates.keys()));
     }
 
-    /// The ranges to measure now: led ranges that were used since the last measurement or had load then, and all ranges
+    /// The ranges to measure now: led ranges that were used lately or had load in the last measurement, and all ranges
     /// of unknown size.
     pub(super) fn ranges_to_measure(
         &mut self,
         replicas: &(impl ReplicaStatuses + ?Sized),
         before: &Measurements,
     ) -> Vec<RangeToMeasure> {
-        self.collect_changes(replicas);
         let mut to_measure = std::mem::take(&mut self.to_measure);
+        to_measure.extend(replicas.used_ranges());
         to_measure.extend(before.rates.keys());
         let ranges = to_measure.into_iter().filter_map(|range_id| {
-            // `take_status` resets the change mark, so the range must be visited for the next heartbeat.
-            self.to_visit.insert(range_id);
             // Followers are measured while their size is unknown, before much of what is counted at apply is in files.
             let wanted = |status: &ReplicaStatus| status.is_leader || status.size_bytes.is_none();
-            let status = replicas.take_status(range_id).filter(wanted)?;
+            let status = replicas.status(range_id).filter(wanted)?;
             let span = status.descriptor.span.clone();
             Some(RangeToMeasure { range_id, span, is_size_known: status.size_bytes.is_some() })
         });
@@ -204,7 +216,7 @@ mod tests {
     use super::*;
     use crate::background::heartbeat::measure::Rates;
     use rangedb_types::{Epoch, RangeDescriptor, Span};
-    use std::cell::RefCell;
+    use std::cell::{Cell, RefCell};
     use std::collections::BTreeMap;
     use std::sync::Arc;
 
@@ -241,6 +253,8 @@ mod tests {
     struct FakeReplicas {
         statuses: RefCell<BTreeMap<RangeId, ReplicaStatus>>,
         changed: RefCell<Vec<RangeId>>,
+        used: RefCell<Vec<RangeId>>,
+        visits: Cell<usize>,
     }
 
     impl FakeReplicas {
@@ -261,15 +275,20 @@ mod tests {
             self.statuses.borrow().len()
         }
 
-        fn range_ids(&self) -> Vec<RangeId> {
-            self.statuses.borrow().keys().copied().collect()
+        fn range_ids_from(&self, first: RangeId, count_max: usize) -> Vec<RangeId> {
+            self.statuses.borrow().range(first..).map(|(id, _)| *id).take(count_max).collect()
         }
 
         fn take_changed_ranges(&self) -> Vec<RangeId> {
             self.changed.take()
         }
 
-        fn take_status(&self, range_id: RangeId) -> Option<ReplicaStatus> {
+        fn used_ranges(&self) -> Vec<RangeId> {
+            self.used.take()
+        }
+
+        fn status(&self, range_id: RangeId) -> Option<ReplicaStatus> {
+            self.visits.set(self.visits.get() + 1);
             self.statuses.borrow().get(&range_id).cloned()
         }
     }
@@ -319,9 +338,7 @@ mod tests {
         drop(later.build(&replicas, &idle));
         assert_eq!(later.ranges_to_measure(&replicas, &idle).len(), 1, "its size is unknown");
         replicas.set(status(2, true, 5));
-        replicas.changed.take();
-        replicas.set(status(1, true, 6));
-        replicas.set(status(3, false, 6));
+        replicas.used.replace(vec![RangeId(1), RangeId(3)]);
         let measured = builder.ranges_to_measure(&replicas, &idle);
         let ids =
             |ranges: &[RangeToMeasure]| ranges.iter().map(|it| it.range_id.0).collect::<Vec<_>>();
@@ -351,14 +368,37 @@ mod tests {
         assert_eq!(heartbeat.ranges[0].size_bytes, Some(0));
     }
 
-    #[test]
-    fn some_heartbeats_visit_all_ranges() {
-        let (mut builder, measured) = (HeartbeatBuilder::default(), Measurements::default());
+    fn leading(count: u64) -> FakeReplicas {
         let replicas = FakeReplicas::default();
-        drop(builder.build(&replicas, &measured));
-        replicas.statuses.borrow_mut().insert(RangeId(1), status(1, true, 5));
-        let heartbeats = (0..HEARTBEATS_PER_FULL_REPORT)
-            .map(|_| reported(&builder.build(&replicas, &measured)).len());
-        assert_eq!(heartbeats.sum::<usize>(), 1, "although it was not reported as changed");
+        (1..=count).for_each(|range_id| replicas.set(status(range_id, true, 5)));
+        replicas
+    }
+
+    #[test]
+    fn idle_ranges_are_visited_in_turns_and_a_missed_change_is_found() {
+        let (mut builder, measured) = (HeartbeatBuilder::default(), Measurements::default());
+        let replicas = leading(1_000);
+        assert_eq!(builder.build(&replicas, &measured).ranges.len(), 1_000);
+        replicas.statuses.borrow_mut().get_mut(&RangeId(777)).unwrap().term += 1;
+        let mut found = Vec::new();
+        for _ in 0..1_000 / UNCHANGED_PER_HEARTBEAT {
+            replicas.visits.set(0);
+            found.extend(reported(&builder.build(&replicas, &measured)));
+            assert!(builder.ranges_to_measure(&replicas, &measured).is_empty());
+            assert_eq!(replicas.visits.get(), UNCHANGED_PER_HEARTBEAT);
+        }
+        assert_eq!(found, [777]);
+    }
+
+    #[test]
+    fn very_many_ranges_are_reported_in_several_heartbeats() {
+        let (mut builder, measured) = (HeartbeatBuilder::default(), Measurements::default());
+        let replicas = leading(20_000);
+        let mut all = reported(&builder.build(&replicas, &measured));
+        assert!(all.len() < 20_000);
+        while builder.has_more() {
+            all.extend(reported(&builder.build(&replicas, &measured)));
+        }
+        assert_eq!(all, (1..=20_000).collect::<Vec<_>>());
     }
 }

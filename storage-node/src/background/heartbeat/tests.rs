@@ -149,15 +149,19 @@ impl ReplicaStatuses for FakeStore {
         1
     }
 
-    fn range_ids(&self) -> Vec<RangeId> {
+    fn range_ids_from(&self, _: RangeId, _: usize) -> Vec<RangeId> {
         vec![RangeId(4)]
     }
 
     fn take_changed_ranges(&self) -> Vec<RangeId> {
-        self.range_ids()
+        vec![RangeId(4)]
     }
 
-    fn take_status(&self, range_id: RangeId) -> Option<ReplicaStatus> {
+    fn used_ranges(&self) -> Vec<RangeId> {
+        Vec::new()
+    }
+
+    fn status(&self, range_id: RangeId) -> Option<ReplicaStatus> {
         let descriptor = RangeDescriptor {
             range_id: RangeId(4),
             span: rangedb_types::Span::all(),

@@ -3,6 +3,7 @@
 //!
 //! Invariant: only a recovery depends on the file. A closed timestamp stays true, so an old file is never wrong.
 
+use crate::background::walk_pause;
 use prost::Message as _;
 use rangedb_multiraft::store::Store;
 use rangedb_proto::internal::v1::{StoredPoint, StoredPoints};
@@ -27,7 +28,8 @@ pub fn keep(
     stored.iter().flatten().for_each(|point| store.restore_recovery_point(point));
     async move {
         loop {
-            let is_last = tokio::time::timeout(WRITE_INTERVAL, stop.cancelled()).await.is_ok();
+            let pause = walk_pause(WRITE_INTERVAL, store.replicas_count());
+            let is_last = tokio::time::timeout(pause, stop.cancelled()).await.is_ok();
             let (store, files) = (store.clone(), files.clone());
             let update = move || write(&files, encode(store.update_recovery_points()));
             if let Ok(Err(error)) = tokio::task::spawn_blocking(update).await {
@@ -52,7 +54,7 @@ fn write(files: &FolderFiles, content: Vec<u8>) -> io::Result<()> {
 
 fn encode(points: Vec<StoredPoint>) -> Vec<u8> {
     let mut bytes = vec![FORMAT];
-    bytes.extend(StoredPoints { points }.encode_to_vec());
+    bytes.extend(StoredPoints { points, floors_id: 0 }.encode_to_vec());
     bytes.extend(crc32fast::hash(&bytes).to_be_bytes());
     bytes
 }

@@ -41,6 +41,11 @@ pub struct Latches {
 }
 
 impl Latches {
+    /// Frees the memory that earlier latches have left unused.
+    pub fn shrink(&self) {
+        self.table.lock().shrink();
+    }
+
     /// Adds a latch to the queue. Never waits: see [`Latch::is_held`] and [`Latch::wait`].
     ///
     /// # Errors

@@ -100,6 +100,12 @@ pub(super) struct LatchTable {
 type Enqueued = (Ticket, Option<oneshot::Receiver<()>>);
 
 impl LatchTable {
+    pub(super) fn shrink(&mut self) {
+        self.keys.shrink_to_fit();
+        self.waiting.shrink_to_fit();
+        self.awaited.shrink_to_fit();
+    }
+
     #[cfg(test)]
     pub(super) fn len(&self) -> usize {
         let queued = self.keys.values().flat_map(|it| std::iter::once(&it.first).chain(&it.later));

@@ -23,13 +23,13 @@ pub use write_guards::{WriteGuard, WriteGuards};
 
 use crate::execution::latch::{Latches, Scope};
 use crate::keyspaces::KeyspaceTable;
-use foldhash::HashMap;
+use foldhash::{HashMap, HashSet};
 use parking_lot::{Mutex, RwLock};
 use rangedb_index::Indexes;
 use rangedb_mvcc::state::GcState;
 use rangedb_types::{RangeId, ReplicaId, Timestamp};
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 /// The state of one replica.
 pub struct ExecutionState {
@@ -48,6 +48,8 @@ pub struct ExecutionState {
     pub settled: Mutex<Option<SettledState>>,
     /// Those of the node.
     pub write_guards: Arc<WriteGuards>,
+    /// Set by requests, cleared by [`ExecutionStates::trim`].
+    is_used: AtomicBool,
 }
 
 /// A state of a range in which no intent may become a version.
@@ -73,6 +75,7 @@ impl ExecutionState {
             proposed_safe_points: Mutex::default(),
             settled: Mutex::default(),
             write_guards: Arc::clone(&node.write_guards),
+            is_used: AtomicBool::new(false),
         }
     }
 
@@ -87,6 +90,8 @@ impl ExecutionState {
 #[derive(Default)]
 pub struct ExecutionStates {
     states: RwLock<HashMap<RangeId, Arc<ExecutionState>>>,
+    /// The ranges that were used since the last call but one of `trim`.
+    used: Mutex<HashSet<RangeId>>,
     /// The size of all intent tables.
     intent_bytes: Arc<AtomicUsize>,
     /// The rules of key spaces.
@@ -136,13 +141,72 @@ impl ExecutionStates {
         self.states.read().values().for_each(|state| visit(state));
     }
 
-    /// Drops the states of the ranges for which `keep` is false, and frees what the others have not used since the last
-    /// call.
-    pub fn retain(&self, keep: impl Fn(RangeId) -> bool) {
-        self.states.write().retain(|range_id, _| keep(*range_id));
-        self.for_each(|state| {
+    /// Records that a request uses the state of a range.
+    pub fn mark_used(&self, range_id: RangeId, state: &ExecutionState) {
+        // Written only if it changes: requests on other cores share the cache line.
+        if !state.is_used.load(Ordering::Relaxed) && !state.is_used.swap(true, Ordering::Relaxed) {
+            self.used.lock().insert(range_id);
+        }
+    }
+
+    /// The ranges that were used since the last call but one of [`Self::trim`].
+    #[must_use]
+    pub fn recently_used(&self) -> Vec<RangeId> {
+        self.used.lock().iter().copied().collect()
+    }
+
+    /// Drops the states of removed replicas, and frees what the others have not used since the last call. Visits only
+    /// the ranges that were recently used, and those whose replicas have `changed`.
+    pub fn trim(&self, changed: Vec<RangeId>, has_replica: impl Fn(RangeId) -> bool) {
+        for range_id in changed {
+            // A step that has waited for long changes the state without a new request.
+            self.get(range_id).inspect(|state| self.mark_used(range_id, state));
+        }
+        for range_id in self.recently_used() {
+            if !has_replica(range_id) {
+                self.used.lock().remove(&range_id);
+                self.states.write().remove(&range_id);
+            }
+            let Some(state) = self.get(range_id) else { continue };
             state.intents.trim();
             state.recent_transactions.trim();
-        });
+            // Under the lock, so that a request that sets the mark again lists the range afterwards.
+            let mut used = self.used.lock();
+            if !state.is_used.swap(false, Ordering::Relaxed) {
+                used.remove(&range_id);
+                drop(used);
+                state.latches.shrink();
+            }
+        }
+        self.used.lock().shrink_to_fit();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::cell::Cell;
+
+    #[test]
+    fn only_states_in_use_are_visited_and_those_of_removed_replicas_are_dropped() {
+        let states = ExecutionStates::default();
+        let all: Vec<_> =
+            (0..100).map(|id| states.get_or_create(RangeId(id), ReplicaId(id))).collect();
+        let visits = |changed: Vec<RangeId>| {
+            let count = Cell::new(0);
+            states.trim(changed, |range_id| {
+                count.set(count.get() + 1);
+                range_id != RangeId(9)
+            });
+            count.get()
+        };
+        assert_eq!(visits(Vec::new()), 0);
+        for _ in 0..2 {
+            states.mark_used(RangeId(7), &all[7]);
+            assert_eq!(states.recently_used(), [RangeId(7)]);
+            assert_eq!([(); 3].map(|()| visits(Vec::new())), [1, 1, 0]);
+        }
+        assert_eq!([visits(vec![RangeId(9), RangeId(500)]), visits(Vec::new())], [1, 0]);
+        assert!(states.get(RangeId(9)).is_none() && states.get(RangeId(7)).is_some());
     }
 }
