@@ -35,6 +35,8 @@ pub struct GarbagePage {
     /// The number of records that were read, and of those among them for which `more_later` is set.
     pub visited: usize,
     pub pending: usize,
+    /// The oldest version above the safe point. Until that reaches it, only range tombstones make further garbage.
+    pub oldest_recent: Option<Timestamp>,
     /// Primaries of transactions that may have intents on other keys; at most [`UNRESOLVED_MAX`] of them.
     pub unresolved: Vec<UnresolvedPrimary>,
 }
@@ -104,6 +106,7 @@ pub fn find_garbage(
         page.visited += 1;
         key.versions += 1;
         if version > safe_point {
+            page.oldest_recent = Some(page.oldest_recent.map_or(version, |it| it.min(version)));
             page.add_pending(
                 key.versions > 1 || record.kind != WriteKind::Put || record.unresolved,
             );

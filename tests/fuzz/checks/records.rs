@@ -62,6 +62,7 @@ fn check(input: &[u8]) {
     check_state::<state::RangeState>(input);
     check_state::<state::AppliedState>(input);
     check_state::<state::FreezeState>(input);
+    check_state::<state::GcCounts>(input);
     check_state::<state::GcState>(input);
     check_state::<state::HistoryFloor>(input);
     check_state::<state::LevelState>(input);

@@ -13,6 +13,7 @@
 //! | `02` id `05` | [`GcState`]: the safe points of garbage collection |
 //! | `02` id `06` | [`LevelState`]: the feature level that the range's data needs; absent: the first |
 //! | `02` id `07` | [`HistoryFloor`]: only if a recovery may have lost writes of its keys |
+//! | `02` id `08` | [`GcCounts`]: what the last pass of garbage collection has found |
 //! | `03` id | [`ReplicaTombstone`] |
 //! | `04` id | [`PendingInstall`] |
 //! | `06` id | [`DamageMark`] |
@@ -22,6 +23,7 @@
 
 mod damage_mark;
 mod gc;
+mod gc_counts;
 mod index_build;
 mod range;
 mod rejoining;
@@ -30,6 +32,7 @@ mod store;
 
 pub use damage_mark::DamageMark;
 pub use gc::GcState;
+pub use gc_counts::{GcCounts, GcPosition};
 pub use index_build::{BuildId, BuildRecord, IndexDefinition};
 pub use range::{
     AppliedState, FreezeState, HistoryFloor, LevelState, PendingInstall, RangeState,
@@ -64,6 +67,7 @@ const FREEZE_STATE: u8 = 4;
 const GC_STATE: u8 = 5;
 const LEVEL_STATE: u8 = 6;
 const HISTORY_FLOOR: u8 = 7;
+const GC_COUNTS: u8 = 8;
 
 fn key_of(kind: u8, range_id: RangeId) -> Vec<u8> {
     let mut key = Vec::with_capacity(1 + 8 + 1 + 16);

@@ -12,6 +12,7 @@
 //! * Ranges of key spaces with eviction are left to `keyspaces::CacheCollector`, which keeps less history.
 
 mod abandoned;
+mod last_pass;
 mod metrics;
 mod pass;
 mod reclaim;
@@ -25,14 +26,14 @@ pub use reclaim::Reclaimer;
 use crate::execution::TimestampSource;
 use crate::execution::state::{ExecutionState, ExecutionStates};
 use crate::settings::ClusterSettings;
+use last_pass::{DOUBT_DELAYS, LastPass, NextPass, RangeProgress, Wait};
 use pass::{Pass, PassError};
 use rangedb_engine::Engine;
-use rangedb_multiraft::store::{Leadership, ReplicaHandle, Store};
+use rangedb_multiraft::store::{Leadership, ReplicaChanges, ReplicaHandle, Store};
 use rangedb_placement_client::{PlacementClient, PlacementRpc};
 use rangedb_proto::internal::v1::{SafePointRequest, SafePointResponse};
-use rangedb_types::{FeatureLevel, RangeId, Span, Timestamp};
-use schedule::{RangeProgress, Work};
-use std::collections::HashMap;
+use rangedb_types::{FeatureLevel, Random as _, Span, SystemRandom, Timestamp};
+use schedule::Schedule;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -54,15 +55,6 @@ const FLUSH_BYTES: u64 = 16 << 20;
 /// The same once no more bytes are being removed.
 const FLUSH_REST_BYTES: u64 = 1 << 20;
 
-/// The result of a range's last pass.
-#[derive(Clone, Copy)]
-struct LastPass {
-    result: PassResult,
-    /// The range and the time when it began.
-    progress: RangeProgress,
-    at: Instant,
-}
-
 /// Collects garbage on one node.
 #[derive(Clone)]
 pub struct GarbageCollector {
@@ -81,7 +73,7 @@ impl GarbageCollector {
         metrics::register();
         let mut ticks = interval(ROUND_MIN);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut last_passes = HashMap::new();
+        let (changes, mut schedule) = (self.store.replica_changes(), Schedule::default());
         let (mut last, mut flushed, mut before) = (Instant::now(), 0, 0);
         loop {
             tokio::select! {
@@ -93,7 +85,7 @@ impl GarbageCollector {
                 continue;
             }
             last = Instant::now();
-            let round = self.round(&mut last_passes);
+            let round = self.round(&changes, &mut schedule);
             tokio::select! {
                 () = stop.cancelled() => return,
                 () = round => {}
@@ -116,49 +108,70 @@ impl GarbageCollector {
         Some(period(RETENTION)?.max(period(LIFETIME)?))
     }
 
-    /// Collects the led ranges that may have garbage.
-    async fn round(&self, last_passes: &mut HashMap<RangeId, LastPass>) {
+    /// Visits the led ranges that have changed or are due.
+    async fn round(&self, changes: &ReplicaChanges, schedule: &mut Schedule) {
         let Some(response) = self.safe_point().await else { return };
         let ended_until = Timestamp(response.version);
-        let mut current = HashMap::new();
-        for status in self.store.statuses() {
-            if self.states.keyspaces.cache_around(&status.descriptor.span).is_some() {
+        for range_id in schedule.begin_round(changes.take(), Instant::now(), ended_until) {
+            tokio::task::consume_budget().await;
+            let mut last = schedule.remove(range_id);
+            let Some(handle) = self.store.replica(range_id).filter(|it| it.is_leader()) else {
                 continue;
-            }
-            let range_id = status.descriptor.range_id;
-            let Some(handle) = self.store.replica(range_id) else { continue };
-            let Some(leadership) = handle.leadership() else { continue };
-            // Taken before the pass, which does not see all writes that are applied while it runs.
-            let (progress, at) = (RangeProgress::of(&handle), Instant::now());
-            let last = last_passes.get(&range_id).copied();
-            let work = last.map_or(Work::Pass, |last| {
-                schedule::work(&last.result, &last.progress, &progress, at - last.at)
-            });
-            if let Some(last) = last.filter(|_| work != Work::Pass) {
-                current.insert(range_id, last);
-            }
-            if work == Work::Nothing {
-                continue;
-            }
-            let state = self.states.get_or_create(range_id, handle.replica_id());
-            let safe_point = safe_point_of(&response, &handle.descriptor().span);
-            let pass = self.new_pass(&handle, &state, leadership, safe_point, ended_until);
-            let done = if work == Work::Pass {
-                pass.run().await.map(Some)
-            } else {
-                pass.run_if_hidden().await
             };
-            match done {
-                Ok(result) => {
-                    current
-                        .extend(result.map(|result| (range_id, LastPass { result, progress, at })));
-                }
-                Err(error) => {
-                    tracing::debug!(%range_id, %error, "a garbage collection pass was aborted")
-                }
+            let span = &handle.descriptor().span;
+            // The end of a cache does not change its ranges, so they are a part of every round.
+            let is_cache = self.states.keyspaces.cache_around(span).is_some();
+            let Some(leadership) = handle.leadership().filter(|_| !is_cache) else {
+                schedule.insert(range_id, last, None);
+                continue;
+            };
+            let state = self.states.get_or_create(range_id, handle.replica_id());
+            let safe_point = safe_point_of(&response, span);
+            let pass = self.new_pass(&handle, &state, leadership, safe_point, ended_until);
+            let wait = self.visit(&pass, &mut last).await.unwrap_or_else(|error| {
+                tracing::debug!(%range_id, %error, "a garbage collection pass was aborted");
+                None
+            });
+            schedule.insert(range_id, last, wait);
+        }
+    }
+
+    /// Runs the pass if it is due, and otherwise looks for abandoned intents, which reads no versions. Returns what the
+    /// next visit waits for; `None`: the next round.
+    async fn visit(
+        &self,
+        pass: &Pass<'_>,
+        last: &mut Option<LastPass>,
+    ) -> Result<Option<Wait>, PassError> {
+        // Taken before the pass, which does not see all writes that are applied while it runs.
+        let now = RangeProgress::of(pass.handle, pass.leadership, pass.now);
+        let index = Some(now.position.applied_index);
+        let doubt_delay =
+            DOUBT_DELAYS.start + SystemRandom.jitter(DOUBT_DELAYS.end - DOUBT_DELAYS.start);
+        if last.is_none() {
+            *last = pass.load_counts().await.map(|it| LastPass::stored(it, &now, doubt_delay));
+        }
+        if let Some(last) = last
+            && let NextPass::Later(wait) = last.next_pass(&now, pass.safe_point)
+        {
+            if last.no_intents_at == index {
+                return Ok(Some(wait));
+            }
+            if !pass.has_tombstones().await? {
+                last.no_intents_at = if pass.find_expired_intents().await? { None } else { index };
+                return Ok(last.no_intents_at.map(|_| wait));
             }
         }
-        *last_passes = current;
+        let new = LastPass::new(&pass.run().await?, &now, last.as_ref(), doubt_delay);
+        let last = last.insert(new);
+        if last.must_be_stored() && self.store.is_level_active(FeatureLevel::THIRD) {
+            pass.store_counts(&last.counts).await?;
+            last.mark_stored();
+        }
+        Ok(match last.next_pass(&now, pass.safe_point) {
+            NextPass::Later(wait) if last.no_intents_at.is_some() => Some(wait),
+            _ => None,
+        })
     }
 
     /// Transactions that began at or below `ended_until` have ended.

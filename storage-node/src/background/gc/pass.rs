@@ -6,7 +6,7 @@ use rangedb_engine::{Engine, Family};
 use rangedb_multiraft::store::{Leadership, ProposeError, ReplicaHandle};
 use rangedb_mvcc::gc::{GarbagePage, GcLimits, find_garbage, obsolete_tombstones, remaining_span};
 use rangedb_mvcc::record::LockRecord;
-use rangedb_mvcc::state::{GcState, RangeRecord as _};
+use rangedb_mvcc::state::{GcCounts, GcState, RangeRecord as _};
 use rangedb_mvcc::txn::{ActionError, scan_intents};
 use rangedb_mvcc::{Mutation, MvccError};
 use rangedb_proto::internal::v1 as wire;
@@ -54,6 +54,9 @@ pub(crate) struct PassResult {
     pub(super) pending: usize,
     /// Later passes have work that these numbers do not show: range tombstones, safe points of spans, or primaries.
     pub(super) has_uncounted: bool,
+    /// The oldest version above the safe point.
+    pub(super) oldest_recent: Option<Timestamp>,
+    pub(super) has_intents: bool,
 }
 
 pub(super) struct Pass<'a> {
@@ -100,6 +103,7 @@ impl Pass<'_> {
             result.has_uncounted |= !page.unresolved.is_empty();
             result.visited += page.visited;
             result.pending += page.pending;
+            result.oldest_recent = result.oldest_recent.into_iter().chain(page.oldest_recent).min();
             self.abandoned.add(Vec::new(), page.unresolved);
             if !page.removals.is_empty() {
                 if !is_replicated {
@@ -118,20 +122,30 @@ impl Pass<'_> {
             self.replicate_safe_point(&range.span).await?;
         }
         self.remove(obsolete, 0).await?;
-        result.has_more_later |= self.find_expired_intents(range.span.clone()).await?;
+        result.has_intents = self.find_expired_intents().await?;
+        result.has_more_later |= result.has_intents;
         metrics::PASSES.inc();
         Ok(result)
     }
 
-    /// Runs a pass if the range has tombstones, which may hide any number of records. Otherwise only reports intents.
-    pub(super) async fn run_if_hidden(&self) -> Result<Option<PassResult>, PassError> {
+    /// True if the range has tombstones, which may hide any number of records.
+    pub(super) async fn has_tombstones(&self) -> Result<bool, PassError> {
         let whole = self.handle.descriptor().span.clone();
-        let (obsolete, has_newer) = self.find_obsolete_tombstones(whole.clone()).await?;
-        if has_newer || !obsolete.is_empty() {
-            return self.run().await.map(Some);
-        }
-        self.find_expired_intents(whole).await?;
-        Ok(None)
+        let (obsolete, has_newer) = self.find_obsolete_tombstones(whole).await?;
+        Ok(has_newer || !obsolete.is_empty())
+    }
+
+    /// The counts that an earlier pass has stored. Without them the range is read again, so errors are ignored.
+    pub(super) async fn load_counts(&self) -> Option<GcCounts> {
+        let (engine, range_id) = (Arc::clone(self.engine), self.handle.range_id());
+        let load = move || GcCounts::load(&*engine.snapshot(), range_id);
+        tokio::task::spawn_blocking(load).await.ok()?.ok()?
+    }
+
+    /// Replicates the counts of a pass. Needs feature level 3.
+    pub(super) async fn store_counts(&self, counts: &GcCounts) -> Result<(), PassError> {
+        let key = GcCounts::key(self.handle.range_id());
+        self.propose(vec![Mutation::put(Family::Meta, key, counts.encode())], 0).await
     }
 
     /// Removes garbage from a part of the range, without the other tasks of a complete pass.
@@ -162,7 +176,8 @@ impl Pass<'_> {
 
     /// Reports intents of transactions that have ended. True if the range has any intents, which a later pass may have
     /// to report.
-    async fn find_expired_intents(&self, whole: Span) -> Result<bool, PassError> {
+    pub(super) async fn find_expired_intents(&self) -> Result<bool, PassError> {
+        let whole = self.handle.descriptor().span.clone();
         let (engine, ended_until, now) = (Arc::clone(self.engine), self.ended_until, self.now);
         // A prewritten intent does not wait for the safe point: it limits the version up to which a recovery is complete.
         let is_over = move |lock: &LockRecord| {

@@ -1,97 +1,82 @@
-//! Decides whether a range is collected. A pass reads the whole range, so it waits until enough garbage can exist.
+//! The led ranges by what their next pass waits for, so that a round visits only those that are due or have changed.
 
-use super::PassResult;
-use rangedb_multiraft::store::ReplicaHandle;
-use std::time::Duration;
+use super::last_pass::{LastPass, Wait};
+use rangedb_types::{RangeId, Timestamp};
+use std::collections::{BTreeSet, HashMap};
+use tokio::time::Instant;
 
-/// A pass over so few records is always worth its cost.
-const SMALL_RANGE_RECORDS: u64 = 4096;
-/// A larger range is collected if one of so many records may be garbage.
-const RECORDS_PER_GARBAGE: u64 = 32;
-/// The smallest size of a record. It converts the growth of a range into the greatest number of writes.
-const RECORD_BYTES_MIN: u64 = 32;
-/// Less garbage is collected after this time.
-const DELAY_MAX: Duration = Duration::from_secs(3600);
-
-/// What shows that a range has changed.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct RangeProgress {
-    applied_index: u64,
-    size_bytes: Option<u64>,
-    bounds_version: u64,
+/// Invariant: `by_time` and `by_safe_point` have exactly the waits of `ranges`.
+#[derive(Default)]
+pub(super) struct Schedule {
+    ranges: HashMap<RangeId, (LastPass, Wait)>,
+    by_time: BTreeSet<(Instant, RangeId)>,
+    by_safe_point: BTreeSet<(Timestamp, RangeId)>,
+    next_round: BTreeSet<RangeId>,
 }
 
-impl RangeProgress {
-    pub(super) fn of(handle: &ReplicaHandle) -> Self {
-        Self {
-            applied_index: handle.applied_index(),
-            size_bytes: handle.size_bytes(),
-            bounds_version: handle.descriptor().epoch.version,
+impl Schedule {
+    /// The ranges of a round. The caller removes each, and inserts those again that it still leads.
+    pub(super) fn begin_round(
+        &mut self,
+        changed: Vec<RangeId>,
+        now: Instant,
+        safe_point: Timestamp,
+    ) -> BTreeSet<RangeId> {
+        let (mut due, last) = (std::mem::take(&mut self.next_round), RangeId(u64::MAX));
+        due.extend(changed);
+        due.extend(self.by_time.range(..=(now, last)).map(|(_, range_id)| *range_id));
+        due.extend(self.by_safe_point.range(..=(safe_point, last)).map(|(_, range_id)| *range_id));
+        due
+    }
+
+    pub(super) fn remove(&mut self, range_id: RangeId) -> Option<LastPass> {
+        let (last, wait) = self.ranges.remove(&range_id)?;
+        if let Some(time) = wait.time {
+            self.by_time.remove(&(time, range_id));
         }
+        if let Some(safe_point) = wait.safe_point {
+            self.by_safe_point.remove(&(safe_point, range_id));
+        }
+        Some(last)
     }
-}
 
-/// What a round does with a range.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Work {
-    Nothing,
-    /// Looks for abandoned intents, which reads no versions. A pass follows only if there are range tombstones.
-    Intents,
-    Pass,
-}
-
-/// The work for a range whose last pass began `age` ago at `before`.
-pub(super) fn work(
-    last: &PassResult,
-    before: &RangeProgress,
-    now: &RangeProgress,
-    age: Duration,
-) -> Work {
-    let entries = now.applied_index.abs_diff(before.applied_index);
-    if entries == 0 && !last.has_more_later {
-        return Work::Nothing;
+    /// Adds a range that was removed. Without a wait it is a part of the next round.
+    pub(super) fn insert(&mut self, range_id: RangeId, last: Option<LastPass>, wait: Option<Wait>) {
+        if wait.is_none() {
+            self.next_round.insert(range_id);
+        }
+        let (Some(last), wait) = (last, wait.unwrap_or_default()) else { return };
+        self.by_time.extend(wait.time.map(|time| (time, range_id)));
+        self.by_safe_point.extend(wait.safe_point.map(|safe_point| (safe_point, range_id)));
+        self.ranges.insert(range_id, (last, wait));
     }
-    let Some((before_bytes, bytes)) = before.size_bytes.zip(now.size_bytes) else {
-        return Work::Pass;
-    };
-    // A change of the size in either direction counts, because removals and measurements may conceal growth.
-    let written = entries.max(bytes.abs_diff(before_bytes) / RECORD_BYTES_MIN);
-    let (records, garbage) = (last.visited as u64, written + last.pending as u64);
-    let is_due = records <= SMALL_RANGE_RECORDS
-        || garbage >= records / RECORDS_PER_GARBAGE
-        || last.has_uncounted
-        || now.bounds_version != before.bounds_version
-        || age >= DELAY_MAX;
-    if is_due { Work::Pass } else { Work::Intents }
 }
 
 #[cfg(test)]
 mod tests {
+    use super::super::PassResult;
+    use super::super::last_pass::RangeProgress;
     use super::*;
+    use std::time::Duration;
 
     #[test]
-    fn a_large_range_is_read_only_if_enough_garbage_can_exist() {
-        let last = PassResult { visited: 320_000, ..PassResult::default() };
-        let before = RangeProgress { size_bytes: Some(90_000_000), ..RangeProgress::default() };
-        let one = RangeProgress { applied_index: 1, size_bytes: Some(90_000_300), ..before };
-        let soon =
-            |last: PassResult, now: RangeProgress| work(&last, &before, &now, Duration::ZERO);
-        assert_eq!(soon(last, before), Work::Nothing);
-        assert_eq!(soon(last, one), Work::Intents);
-        assert_eq!(work(&last, &before, &one, DELAY_MAX), Work::Pass);
-        let changes = [
-            RangeProgress { applied_index: 10_000, ..one },
-            RangeProgress { size_bytes: Some(91_000_000), ..one },
-            RangeProgress { size_bytes: None, ..one },
-            RangeProgress { bounds_version: 2, ..one },
-        ];
-        for now in changes {
-            assert_eq!(soon(last, now), Work::Pass, "{now:?}");
-        }
-        let later = PassResult { has_more_later: true, pending: 1, ..last };
-        assert_eq!(soon(later, before), Work::Intents);
-        assert_eq!(soon(PassResult { pending: 10_000, ..later }, before), Work::Pass);
-        assert_eq!(soon(PassResult { has_uncounted: true, ..later }, before), Work::Pass);
-        assert_eq!(soon(PassResult { visited: 100, ..later }, before), Work::Pass);
+    fn a_round_has_only_the_ranges_that_have_changed_or_are_due() {
+        let (mut schedule, now) = (Schedule::default(), Instant::now());
+        let later = now + Duration::from_secs(9);
+        let began = RangeProgress::example();
+        let last = Some(LastPass::new(&PassResult::default(), &began, None, Duration::ZERO));
+        (4..1_000).for_each(|id| schedule.insert(RangeId(id), last, Some(Wait::default())));
+        schedule.insert(RangeId(1), None, None);
+        schedule.insert(RangeId(2), last, Some(Wait { time: Some(later), safe_point: None }));
+        let wait = Wait { time: None, safe_point: Some(Timestamp(5)) };
+        schedule.insert(RangeId(3), last, Some(wait));
+        let mut round = |changed, now, safe_point| -> Vec<u64> {
+            let due = schedule.begin_round(changed, now, Timestamp(safe_point));
+            due.into_iter().inspect(|id| _ = schedule.remove(*id)).map(RangeId::get).collect()
+        };
+        assert_eq!(round(vec![RangeId(77)], now, 4), [1, 77]);
+        assert_eq!(round(Vec::new(), now, 5), [3]);
+        assert_eq!(round(Vec::new(), later, 5), [2]);
+        assert!(round(Vec::new(), later, 9).is_empty());
     }
 }
