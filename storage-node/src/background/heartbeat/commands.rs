@@ -301,7 +301,10 @@ impl CommandHandler {
         metrics::COMMANDS.with_label_values(&["split"]).inc();
         let epoch = command.epoch.ok_or(Malformed("split without an epoch"))?;
         let at = match command.at {
-            Some(wire::split_range::At::Key(key)) => SplitAt::Key(key.into()),
+            Some(wire::split_range::At::Key(key)) => {
+                let more = command.more_parts.iter().map(|part| part.key.to_vec());
+                SplitAt::Keys(std::iter::once(key.into()).chain(more).collect())
+            }
             Some(wire::split_range::At::By(by)) => match wire::split_range::By::try_from(by) {
                 Ok(wire::split_range::By::Size) => SplitAt::Size,
                 Ok(wire::split_range::By::Load) => SplitAt::Load,
@@ -309,12 +312,16 @@ impl CommandHandler {
             },
             None => return Err(Malformed("split without a key")),
         };
+        let more = command.more_parts.into_iter().map(|it| (it.new_range_id, it.new_replica_ids));
+        let new_ids = std::iter::once((command.new_range_id, command.new_replica_ids)).chain(more);
+        let new_ids = new_ids.map(|(range_id, replica_ids)| {
+            (RangeId(range_id), replica_ids.into_iter().map(ReplicaId).collect())
+        });
         self.replicas.split(SplitCommand {
             range_id: RangeId(command.range_id),
             epoch: epoch.into(),
             at,
-            new_range_id: RangeId(command.new_range_id),
-            new_replica_ids: command.new_replica_ids.into_iter().map(ReplicaId).collect(),
+            new_ids: new_ids.collect(),
         });
         Ok(())
     }
