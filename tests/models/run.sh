@@ -61,6 +61,7 @@ check_with_bugs() { # MODEL DEFINITION…
 
 check holds oracle_lease TICKS=1
 check fails oracle_lease TICKS=1 BUG_NO_WAIT
+optimisation=-O1 check_with_bugs node_support TICKS=2 TERMS=2 EPOCHS=2
 check_with_bugs range_lease TICKS=1 TERMS=2
 check_with_bugs split_merge ENTRIES=3
 check_with_bugs rejoining TERMS=2 ENTRIES=3 FAILURES=2
@@ -85,6 +86,7 @@ check fails oracle_lease TICKS=1 FAULT_UPGRADE BUG_LEVEL_READ_AFTER_THE_ROUND
 
 optimisation=-O1
 hash_bits=24
+check holds node_support TICKS=2 TERMS=3 EPOCHS=3
 check holds range_lease TICKS=2 TERMS=3
 check holds split_merge ENTRIES=4
 check holds rejoining TERMS=3 ENTRIES=4 FAILURES=3
