@@ -5,12 +5,16 @@ use crate::{Policy, RangeView, SplitAt, Step};
 use rangedb_types::ReplicaRole;
 use std::cmp::Reverse;
 
+/// A split by load leaves at least one in so many requests on either side of its key.
+const SMALLEST_PART_DIVISOR: u64 = 4;
+
 /// Adds operators for the most urgent splits.
 pub(crate) fn split(plan: &mut PlanBuilder<'_>) {
     let mut due = Vec::new();
     for (index, range) in plan.view.ranges.iter().enumerate() {
         let Some((percent, at)) = excess(range, plan.policy) else { continue };
-        if !plan.is_busy(index) && can_split(plan, index) {
+        let helps = at != SplitAt::Load || other_node_can_take_load(plan, range);
+        if helps && !plan.is_busy(index) && can_split(plan, index) {
             due.push((Reverse(percent), range.descriptor.range_id, index, at));
         }
     }
@@ -51,6 +55,21 @@ fn excess(range: &RangeView, policy: &Policy) -> Option<(u64, SplitAt)> {
     let load = percent(range.requests(), policy.split_requests_per_second)
         .max(percent(range.bytes_written_per_second, policy.split_bytes_per_second));
     (range.load_splittable && load > 100).then_some((load, SplitAt::Load))
+}
+
+/// True if another node could lead a part of the range, and would then still have less load than the leader's node has
+/// now. Otherwise a split only adds a Raft group, and a bound for requests to cross.
+fn other_node_can_take_load(plan: &PlanBuilder<'_>, range: &RangeView) -> bool {
+    let cluster = &plan.cluster;
+    let Some(leader) = range.leader.and_then(|node_id| cluster.get(node_id)) else { return false };
+    let part = range.requests() / SMALLEST_PART_DIVISOR;
+    cluster.in_tier(cluster.tier_of(range)).any(|node| {
+        let can_lead = match range.descriptor.replica_on(node.view.node_id) {
+            Some(replica) => cluster.could_lead(range, replica),
+            None => node.may_lead() && node.can_receive_replicas(),
+        };
+        can_lead && node.requests.saturating_add(part) < leader.requests
+    })
 }
 
 /// True if no other change is in progress, and every learner has its data.

@@ -370,6 +370,31 @@ fn a_range_of_unknown_size_is_not_merged() {
 }
 
 #[test]
+fn a_range_is_split_by_load_only_if_another_node_can_take_a_part() {
+    // Node 1 leads the hot range, and each other node a range with so many requests.
+    let is_split = |nodes: Vec<NodeView>, other_reads: u64| {
+        let ids: Vec<u64> = nodes.iter().map(|node| node.node_id.get()).collect();
+        let voters: Vec<_> = ids.iter().map(|id| (*id, Voter)).collect();
+        let ranges = ids.iter().map(|id| {
+            let mut range = range(&voters, &ids);
+            range.descriptor.range_id = RangeId(*id);
+            range.descriptor.span = Span { start: vec![*id as u8], end: vec![*id as u8 + 1] };
+            let reads_per_second = if *id == 1 { 30_000 } else { other_reads };
+            let leader = Some(NodeId(*id));
+            RangeView { leader, reads_per_second, load_splittable: true, ..range }
+        });
+        let view = ClusterView { nodes, ranges: ranges.collect() };
+        let policy = Policy { split_requests_per_second: 25_000, ..policy(ids.len()) };
+        plan(&view, &policy, SEED).0.iter().any(|it| it.step == Step::Split { at: SplitAt::Load })
+    };
+    let away = |id| NodeView { liveness: Liveness::Suspect, ..node(id) };
+    assert!(is_split(vec![node(1), node(2), node(3)], 20_000));
+    assert!(!is_split(vec![node(1), node(2), node(3)], 24_000), "the others are as busy");
+    assert!(!is_split(vec![node(1), away(2), away(3)], 0), "the others cannot lead");
+    assert!(!is_split(vec![node(1)], 0), "there is no other node");
+}
+
+#[test]
 fn a_range_is_split_at_a_required_bound_and_not_merged_across_it() {
     let part = |id, start: &str, end: &str| {
         let mut range = range(&[(1, Voter)], &[1]);

@@ -74,13 +74,13 @@ const SETTINGS: &[Setting] = &[
         name: RANGE_SPLIT_BYTES,
         default: "16MiB",
         kind: Kind::Bytes { min: 0, max: 16 << 30 },
-        description: "ranges with more bytes written a second are split where that halves the load; 0B (never) to 16GiB",
+        description: "ranges with more bytes written a second are split if that helps to spread the load; 0B (never) to 16GiB",
     },
     Setting {
         name: RANGE_SPLIT_REQUESTS,
         default: "25000",
         kind: Kind::Integer { min: 0, max: 10_000_000 },
-        description: "ranges with more requests a second are split where that halves the load; 0 (never) to 10000000",
+        description: "ranges with more requests a second are split if that helps to spread the load; 0 (never) to 10000000",
     },
     Setting {
         name: RANGE_SPLIT_SIZE,

@@ -16,7 +16,6 @@ use crate::execution::write::{
 };
 use crate::execution::{LocalReplicas, RequestError, Target, resolve_target};
 use crate::keyspaces::CacheReads;
-use bytes::Bytes;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, Stream, StreamExt as _};
 use prost::Message as _;
@@ -306,7 +305,7 @@ impl RequestDispatcher {
         match operation {
             DataOperation::Get { keys, at } => {
                 target.check_keys(&keys)?;
-                keys.iter().for_each(|key| target.state().traffic.record_read(key));
+                target.state().traffic.record_reads(&keys, at.independent);
                 let independent = at.independent;
                 let get = Get { tag, target, keys, independent, bytes_max, deadline };
                 if at.version.is_zero() {
@@ -327,7 +326,7 @@ impl RequestDispatcher {
                 let inside = target.span().intersect(&span);
                 let span = inside.ok_or_else(|| target.epoch_mismatch(&span))?;
                 if !at.background {
-                    target.state().traffic.record_read(&Bytes::copy_from_slice(&span.start));
+                    target.state().traffic.record_read(&span.start);
                 }
                 let scan = Scan { target, span, options, at, deadline };
                 self.read(tag, kind, message, move |reader| async move {
@@ -338,7 +337,7 @@ impl RequestDispatcher {
             DataOperation::Query { span, options, at } => {
                 let inside = target.span().intersect(&span);
                 let span = inside.ok_or_else(|| target.epoch_mismatch(&span))?;
-                target.state().traffic.record_read(&Bytes::copy_from_slice(&span.start));
+                target.state().traffic.record_read(&span.start);
                 let indexes = Arc::clone(&self.states.indexes);
                 let read = QueryRead { span, options: *options, at, indexes };
                 self.read(tag, kind, message, move |reader| async move {
@@ -382,8 +381,7 @@ impl RequestDispatcher {
             DataOperation::TransactionStep(step) => {
                 let step = steps::restrict_to_range(step, target.span())
                     .map_err(|outside| target.epoch_mismatch(&outside))?;
-                let (key, bytes) = step.first_key_and_size();
-                target.state().traffic.record_write(&key, bytes);
+                target.state().traffic.record_step(&step.span(), step.written_bytes());
                 routed.steps.push((tag, target, step, deadline));
             }
         }

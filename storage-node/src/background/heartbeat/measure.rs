@@ -1,7 +1,7 @@
 //! Measures the disk of the node, and size and load of its ranges.
 
 use super::{hot_ranges, metrics};
-use crate::execution::state::{ExecutionStates, TrafficTotals};
+use crate::execution::state::{ExecutionStates, Traffic, TrafficTotals};
 use parking_lot::Mutex;
 use rangedb_engine::Engine;
 use rangedb_raft_log::RaftLog;
@@ -26,8 +26,17 @@ pub struct Meter {
     path: PathBuf,
     /// The part of the disk that the node may use; 0: all of it.
     disk_capacity: u64,
-    previous: Mutex<HashMap<RangeId, (TrafficTotals, Instant)>>,
+    previous: Mutex<HashMap<RangeId, Reading>>,
     disk_sync: Mutex<SyncDurations>,
+}
+
+/// The counters of a range at one measurement.
+#[derive(Clone, Copy)]
+struct Reading {
+    totals: TrafficTotals,
+    at: Instant,
+    /// The range's `epoch.version`.
+    version: u64,
 }
 
 /// The duration of synced writes in the last measurements.
@@ -55,14 +64,17 @@ pub struct Rates {
     pub reads: u64,
     pub writes: u64,
     pub bytes_written: u64,
-    /// True if a key is known that halves the load.
-    pub splittable: bool,
+    /// Set if a key is known that divides the load, and the range had this `epoch.version` for the whole measurement.
+    /// With other bounds the rates may include requests for keys that are now in another range.
+    pub splittable_at: Option<u64>,
 }
 
 /// A range to measure.
 pub struct RangeToMeasure {
     pub range_id: RangeId,
     pub span: Span,
+    /// Its `epoch.version`.
+    pub version: u64,
     /// False if the size of the range is unknown.
     pub is_size_known: bool,
 }
@@ -193,25 +205,35 @@ impl Meter {
         let mut rates = HashMap::new();
         for range in ranges {
             let Some(state) = self.states.get(range.range_id) else { continue };
-            let totals = state.traffic.totals();
-            current.insert(range.range_id, (totals, now));
-            let Some((old, then)) = previous.get(&range.range_id) else { continue };
-            let seconds = now.duration_since(*then).as_secs_f64();
-            if seconds <= 0.0 || *old == totals {
-                continue;
-            }
-            let rate = |new: u64, old: u64| (new.saturating_sub(old) as f64 / seconds) as u64;
-            let rate = Rates {
-                reads: rate(totals.reads, old.reads),
-                writes: rate(totals.writes, old.writes),
-                bytes_written: rate(totals.bytes_written, old.bytes_written),
-                splittable: state.traffic.split_key(&range.span).is_some(),
-            };
-            rates.insert(range.range_id, rate);
+            let reading =
+                Reading { totals: state.traffic.totals(), at: now, version: range.version };
+            current.insert(range.range_id, reading);
+            let Some(old) = previous.get(&range.range_id) else { continue };
+            let rate = rates_between(*old, reading, &state.traffic, &range.span);
+            rates.extend(rate.map(|rate| (range.range_id, rate)));
         }
         *previous = current;
         rates
     }
+}
+
+/// The load of a range between two readings; `None` without requests.
+fn rates_between(old: Reading, new: Reading, traffic: &Traffic, span: &Span) -> Option<Rates> {
+    let is_idle = old.totals == new.totals;
+    if is_idle || old.version != new.version {
+        traffic.clear_samples();
+    }
+    let seconds = new.at.duration_since(old.at).as_secs_f64();
+    let rate = |new: u64, old: u64| (new.saturating_sub(old) as f64 / seconds) as u64;
+    (!is_idle && seconds > 0.0).then(|| Rates {
+        reads: rate(new.totals.reads, old.totals.reads),
+        writes: rate(new.totals.writes, old.totals.writes),
+        bytes_written: rate(new.totals.bytes_written, old.totals.bytes_written),
+        splittable_at: traffic
+            .split_key(span)
+            .filter(|_| old.version == new.version)
+            .map(|_| new.version),
+    })
 }
 
 /// Writes a few bytes and syncs them to disk.
@@ -240,6 +262,24 @@ mod tests {
         times.add(millis(300));
         assert_eq!(times.add(millis(400)), millis(300));
         assert_eq!(times.add(millis(1)), millis(270));
+    }
+
+    #[test]
+    fn a_range_is_splittable_again_only_after_a_whole_measurement_with_its_new_bounds() {
+        let (traffic, begun) = (Traffic::default(), Instant::now());
+        let mut old = Reading { totals: traffic.totals(), at: begun, version: 1 };
+        let mut measure = |version, reads: u32| {
+            (0..reads).for_each(|key| traffic.record_read(&key.to_be_bytes()));
+            let at = old.at + Duration::from_secs(5);
+            let new = Reading { totals: traffic.totals(), at, version };
+            let rates =
+                rates_between(std::mem::replace(&mut old, new), new, &traffic, &Span::all());
+            rates.map(|rates| (rates.reads, rates.splittable_at))
+        };
+        assert_eq!(measure(1, 10_000), Some((2_000, Some(1))));
+        assert_eq!(measure(2, 8_000), Some((1_600, None)), "it was split meanwhile");
+        assert_eq!(measure(2, 5_000), Some((1_000, Some(2))));
+        assert_eq!(measure(2, 0), None);
     }
 
     #[test]

@@ -137,7 +137,9 @@ impl HeartbeatBuilder {
             let wanted = |status: &ReplicaStatus| status.is_leader || status.size_bytes.is_none();
             let status = replicas.status(range_id).filter(wanted)?;
             let span = status.descriptor.span.clone();
-            Some(RangeToMeasure { range_id, span, is_size_known: status.size_bytes.is_some() })
+            let (version, is_size_known) =
+                (status.descriptor.epoch.version, status.size_bytes.is_some());
+            Some(RangeToMeasure { range_id, span, version, is_size_known })
         });
         ranges.collect()
     }
@@ -180,7 +182,7 @@ fn report(status: &ReplicaStatus, measured: &Measurements) -> RangeReport {
         reads_per_second: rates.reads,
         writes_per_second: rates.writes,
         bytes_written_per_second: rates.bytes_written,
-        load_splittable: rates.splittable,
+        load_splittable: rates.splittable_at == Some(status.descriptor.epoch.version),
         merging: status.frozen.map(|freeze| PendingMerge {
             left_range_id: freeze.merge_id.left_range_id.get(),
             left_version: freeze.merge_id.left_version,
@@ -366,6 +368,17 @@ mod tests {
         let heartbeat = builder.build(&replicas, &measured);
         assert_eq!(reported(&heartbeat), [1], "an empty range differs from one of unknown size");
         assert_eq!(heartbeat.ranges[0].size_bytes, Some(0));
+    }
+
+    /// Regression: after each split the left part reported the load of the whole again, and was split again.
+    #[test]
+    fn a_load_that_was_measured_with_other_bounds_causes_no_split() {
+        let rates = Rates { reads: 30_000, splittable_at: Some(1), ..Rates::default() };
+        let measured = Measurements { rates: [(RangeId(1), rates)].into(), ..Default::default() };
+        let mut status = status(1, true, 5);
+        assert!(report(&status, &measured).load_splittable);
+        Arc::make_mut(&mut status.descriptor).epoch.version += 1;
+        assert!(!report(&status, &measured).load_splittable);
     }
 
     fn leading(count: u64) -> FakeReplicas {

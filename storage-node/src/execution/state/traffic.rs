@@ -1,6 +1,6 @@
 //! The load of one range: how many requests it gets, and for which keys. Used by its leader for splits by load.
 //!
-//! Counting a request costs one addition. One request in sixteen adds its key to a small ring of samples.
+//! Counting a request costs one addition. One request in sixteen adds its keys to a small ring of samples.
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -8,12 +8,39 @@ use rangedb_types::Span;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// One request in this many adds its key to the samples.
+/// One request in this many adds its keys to the samples.
 const SAMPLE_EVERY: u64 = 16;
-/// Maximum number of sampled keys; the oldest is dropped.
+/// Maximum number of samples; the oldest is dropped.
 const SAMPLES_MAX: usize = 256;
 /// With fewer samples no split key is chosen.
 const SAMPLES_MIN: usize = 32;
+
+/// The smallest and the largest key of a request, in one allocation.
+#[derive(Clone)]
+struct Sample {
+    /// The first key, followed by the last one if it differs.
+    keys: Box<[u8]>,
+    first_bytes: usize,
+}
+
+impl Sample {
+    fn new(first: &[u8], last: &[u8]) -> Self {
+        let keys = if first == last { first.into() } else { [first, last].concat().into() };
+        Self { keys, first_bytes: first.len() }
+    }
+
+    fn first(&self) -> &[u8] {
+        &self.keys[..self.first_bytes]
+    }
+
+    fn last(&self) -> &[u8] {
+        if self.keys.len() == self.first_bytes {
+            self.first()
+        } else {
+            &self.keys[self.first_bytes..]
+        }
+    }
+}
 
 /// Requests since the process started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -29,32 +56,61 @@ pub struct Traffic {
     reads: AtomicU64,
     writes: AtomicU64,
     bytes_written: AtomicU64,
-    samples: Mutex<VecDeque<Bytes>>,
+    samples: Mutex<VecDeque<Sample>>,
 }
 
 impl Traffic {
-    /// Counts a read of a key, or of a span that begins at the key.
-    pub fn record_read(&self, key: &Bytes) {
-        let before = self.reads.fetch_add(1, Ordering::Relaxed);
-        self.sample(before, key);
+    /// Counts a read of a key, or of a span that begins at the key: a limit may end such a read anywhere.
+    pub fn record_read(&self, key: &[u8]) {
+        self.count(&self.reads, || Sample::new(key, key));
+    }
+
+    /// Counts a read for each key. Unless they are `independent`, they belong to one request.
+    pub fn record_reads(&self, keys: &[Bytes], independent: bool) {
+        let mut bounds = None;
+        for key in keys {
+            self.count(&self.reads, || {
+                if independent {
+                    return Sample::new(key, key);
+                }
+                let (first, last) = bounds.get_or_insert_with(|| {
+                    (keys.iter().min().unwrap_or(key), keys.iter().max().unwrap_or(key))
+                });
+                Sample::new(first, last)
+            });
+        }
     }
 
     /// Counts a write of a key and its bytes.
-    pub fn record_write(&self, key: &Bytes, bytes: usize) {
-        let before = self.writes.fetch_add(1, Ordering::Relaxed);
+    pub fn record_write(&self, key: &[u8], bytes: usize) {
         self.bytes_written.fetch_add(bytes as u64, Ordering::Relaxed);
-        self.sample(before, key);
+        self.count(&self.writes, || Sample::new(key, key));
     }
 
-    fn sample(&self, before: u64, key: &Bytes) {
-        if before.is_multiple_of(SAMPLE_EVERY) {
+    /// Counts a step of a transaction, with the smallest span that contains its keys.
+    pub fn record_step(&self, span: &Span, bytes: usize) {
+        self.bytes_written.fetch_add(bytes as u64, Ordering::Relaxed);
+        self.count(&self.writes, || {
+            // The span of listed keys ends with the last one and a zero byte. For other spans this is an estimate.
+            let last = span.end.strip_suffix(&[0]).unwrap_or(&span.end);
+            Sample::new(&span.start, if span.end.is_empty() { &[0xff; 8] } else { last })
+        });
+    }
+
+    fn count(&self, requests: &AtomicU64, sample: impl FnOnce() -> Sample) {
+        if requests.fetch_add(1, Ordering::Relaxed).is_multiple_of(SAMPLE_EVERY) {
+            let sample = sample();
             let mut samples = self.samples.lock();
             if samples.len() >= SAMPLES_MAX {
                 samples.pop_front();
             }
-            // Copied, because the key may be a small part of a large message.
-            samples.push_back(Bytes::copy_from_slice(key));
+            samples.push_back(sample);
         }
+    }
+
+    /// Frees the samples, when they no longer describe the load of the range.
+    pub fn clear_samples(&self) {
+        *self.samples.lock() = VecDeque::new();
     }
 
     #[must_use]
@@ -66,30 +122,28 @@ impl Traffic {
         }
     }
 
-    /// A key with at least a quarter of the requests on either side; `None` if there is none, or if there are too few
-    /// samples.
+    /// The key that divides the requests most evenly. At least a quarter of them lie wholly on either side, so at most
+    /// half would cross it. `None` if there is no such key, or if there are too few samples.
     #[must_use]
     pub fn split_key(&self, span: &Span) -> Option<Vec<u8>> {
-        let samples = self.samples.lock();
-        let mut keys: Vec<Bytes> =
-            samples.iter().filter(|key| span.contains(key)).cloned().collect();
-        drop(samples);
-        if keys.len() < SAMPLES_MIN {
-            return None;
-        }
-        keys.sort_unstable();
-        let quarter = keys.len() / 4;
-        let cut = |key: &Bytes| keys.partition_point(|other| other < key);
-        let middle = &keys[keys.len() / 2];
-        // The requests for the middle key go to the right of the split, or to the left if that is more even.
-        let after = keys.get(keys.partition_point(|other| other <= middle));
-        let candidates = [Some(middle), after];
-        let even = |key: &&Bytes| {
-            let left = cut(key);
-            left >= quarter && keys.len() - left >= quarter && ***key != *span.start
+        let samples: Vec<Sample> = {
+            let samples = self.samples.lock();
+            if samples.len() < SAMPLES_MIN {
+                return None;
+            }
+            samples.iter().filter(|sample| span.contains(sample.first())).cloned().collect()
         };
-        let best = candidates.into_iter().flatten().filter(even);
-        best.min_by_key(|key| cut(key).abs_diff(keys.len() / 2)).map(|key| key.to_vec())
+        let mut firsts: Vec<&[u8]> = samples.iter().map(Sample::first).collect();
+        let mut lasts: Vec<&[u8]> = samples.iter().map(Sample::last).collect();
+        firsts.sort_unstable();
+        lasts.sort_unstable();
+        let smaller_side = |key: &[u8]| {
+            let left = lasts.partition_point(|last| *last < key);
+            left.min(firsts.len() - firsts.partition_point(|first| *first < key))
+        };
+        let best = firsts.iter().max_by_key(|key| smaller_side(key))?;
+        let divides = samples.len() >= SAMPLES_MIN && smaller_side(best) >= samples.len() / 4;
+        divides.then(|| best.to_vec())
     }
 }
 
@@ -101,7 +155,7 @@ mod tests {
         let traffic = Traffic::default();
         for key in keys {
             for _ in 0..SAMPLE_EVERY {
-                traffic.record_read(&Bytes::from(vec![b'k', key]));
+                traffic.record_read(&[b'k', key]);
             }
         }
         traffic
@@ -123,6 +177,26 @@ mod tests {
         let two = asked((0..100).map(|at| if at < 60 { 7 } else { 9 }));
         assert_eq!(two.split_key(&Span::all()), Some(vec![b'k', 9]), "one key on either side");
         assert_eq!(asked(0..10).split_key(&Span::all()), None, "too few samples");
+    }
+
+    #[test]
+    fn no_key_is_chosen_that_most_requests_would_cross() {
+        // 100 requests, each with two keys that lie so far apart.
+        let split_keys = |distance: u8| {
+            let [steps, reads, independent] = [(); 3].map(|()| Traffic::default());
+            for first in (0..100).flat_map(|first| [first; SAMPLE_EVERY as usize]) {
+                let keys = [first + distance, first].map(|key| Bytes::from(vec![b'k', key]));
+                let span = Span { start: keys[1].to_vec(), end: Span::of_key(&keys[0]).end };
+                steps.record_step(&span, 4);
+                reads.record_reads(&keys, false);
+                independent.record_reads(&keys, true);
+            }
+            [steps, reads, independent].map(|it| it.split_key(&Span::all()).map(|key| key[1]))
+        };
+        assert_eq!(split_keys(10)[..2], [Some(55), Some(55)], "45 requests on either side");
+        let [steps, reads, independent] = split_keys(60);
+        assert_eq!((steps, reads), (None, None));
+        assert!(independent.is_some());
     }
 
     #[test]

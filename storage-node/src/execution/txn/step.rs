@@ -317,10 +317,10 @@ impl TransactionStep {
         Some((transaction.id.start_ts, writes.first()?.0.clone()))
     }
 
-    /// The first key, and the bytes that the step writes.
+    /// The bytes of keys and values that the step writes.
     #[must_use]
-    pub fn first_key_and_size(&self) -> (Bytes, usize) {
-        let bytes = match self {
+    pub fn written_bytes(&self) -> usize {
+        match self {
             Self::Prewrite { writes, .. }
             | Self::OnePhaseCommit { writes, .. }
             | Self::Acquire { writes, .. } => writes
@@ -328,8 +328,7 @@ impl TransactionStep {
                 .map(|(key, write_op)| key.len() + write_op.value().map_or(0, Bytes::len))
                 .sum(),
             _ => 0,
-        };
-        (Bytes::from(self.span().start), bytes)
+        }
     }
 }
 
