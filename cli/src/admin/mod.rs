@@ -21,6 +21,7 @@ mod reclaim;
 mod recover;
 mod recover_placement;
 mod replication;
+mod split_keys;
 mod upgrade;
 mod wait;
 

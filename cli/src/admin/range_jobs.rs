@@ -2,6 +2,7 @@
 //! their completion.
 
 use super::plans::{ExecutionArgs, print_range, print_ranges};
+use super::split_keys;
 use super::wait::{self, RANGE_LIMIT};
 use super::{Admin, written};
 use crate::exit::{Exit, Failure};
@@ -12,17 +13,21 @@ use rangedb_proto::v1::{
     MergeRangeRequest, MoveReplicaRequest, RangePlan, RangeStatus, ScatterRangesRequest, SplitBy,
     SplitRangeRequest, TransferLeaderRequest,
 };
+use std::path::PathBuf;
 
 #[derive(Debug, clap::Subcommand)]
 pub enum JobCommand {
-    /// Split a range in two
+    /// Split a range in two, or ranges at many keys
     Split {
         /// Range to split [default: the one that contains the key of --at]
-        #[arg(value_name = "ID", required_unless_present = "at")]
+        #[arg(value_name = "ID", required_unless_present_any = ["at", "from_file"])]
         range_id: Option<u64>,
-        /// First key of the right range
+        /// First key of the right range. May be repeated; the command then always waits
         #[arg(long, value_name = "KEY", conflicts_with = "by")]
-        at: Option<String>,
+        at: Vec<String>,
+        /// Split at every key in this file, one a line, and wait for that; - means stdin
+        #[arg(long, value_name = "FILE", conflicts_with = "by")]
+        from_file: Option<PathBuf>,
         /// Let the leader choose the key, so that both halves have equal size or equal load
         #[arg(long, value_enum, default_value_t = SplitMethod::Size)]
         by: SplitMethod,
@@ -79,8 +84,12 @@ pub enum SplitMethod {
 /// Runs a range job.
 pub async fn run(command: JobCommand, admin: Admin) -> Result<(), Failure> {
     match command {
-        JobCommand::Split { range_id, at, by, execution } => {
-            let at = match (at, by) {
+        JobCommand::Split { range_id, mut at, from_file, by, execution } => {
+            range_id.map_or(Ok(()), check_range_id)?;
+            if at.len() > 1 || from_file.is_some() {
+                return split_keys::run(range_id, at, from_file, execution, admin).await;
+            }
+            let at = match (at.pop(), by) {
                 (Some(key), _) => At::AtKey(key.into_bytes().into()),
                 (None, SplitMethod::Size) => At::By(SplitBy::Size.into()),
                 (None, SplitMethod::Load) => At::By(SplitBy::Load.into()),
@@ -106,7 +115,6 @@ async fn split(
     execution: ExecutionArgs,
     mut admin: Admin,
 ) -> Result<(), Failure> {
-    range_id.map_or(Ok(()), check_range_id)?;
     // Without an id the server uses the range that contains the key.
     let range_id = range_id.unwrap_or_default();
     let request =

@@ -185,6 +185,7 @@ fn reads_stdin(arranged: &Arranged<'_>) -> bool {
     let file = match arranged.path[..] {
         ["import"] | ["batch", "apply"] => arranged.positionals.first().map(|word| &word.bytes[..]),
         ["query"] => arranged.value_of("file"),
+        ["admin", "ranges", "split"] => arranged.value_of("from-file"),
         _ => arranged.value_of("value-file"),
     };
     matches!(file, Some(b"-" | b"/dev/stdin" | b"/dev/fd/0"))
