@@ -1,6 +1,6 @@
 //! Drains nodes: leaderships first, then replicas. Nodes with a slow or full disk only lose their leaderships.
 
-use crate::balance::TRANSFERS_PER_NODE_MAX;
+use crate::balance::transfers_max;
 use crate::cluster::Node;
 use crate::membership::Membership;
 use crate::plan_builder::PlanBuilder;
@@ -54,7 +54,7 @@ pub(crate) fn move_leaders_off_bad_disks(plan: &mut PlanBuilder<'_>) {
         let Some(bad) = leader.filter(|node| is_bad(node)) else { continue };
         let (node_id, sync, is_full) = (bad.view.node_id, bad.view.disk_sync, bad.is_full);
         let moved = moved_per_node.entry(node_id).or_default();
-        if *moved >= TRANSFERS_PER_NODE_MAX {
+        if *moved >= transfers_max(bad.leaders) {
             continue;
         }
         if let Some(to) = best_leader(&plan.cluster, range, &[]) {

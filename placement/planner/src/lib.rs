@@ -13,6 +13,7 @@
 
 mod balance;
 mod budget;
+mod changed;
 mod checks;
 mod cluster;
 mod drain;
@@ -31,6 +32,7 @@ mod tiers;
 mod under_replication;
 mod view;
 
+pub use changed::{NodeConditions, plan_changed};
 pub use checks::{DrainRefusal, MoveRefusal, TransferRefusal, can_drain, can_move, can_transfer};
 pub use explanation::{Explanation, Misplaced, PENDING_MAX};
 pub use operator::{Operator, SplitAt, Step};
@@ -46,19 +48,24 @@ use plan_builder::PlanBuilder;
 #[must_use]
 pub fn plan(view: &ClusterView, policy: &Policy, seed: u64) -> (Vec<Operator>, Explanation) {
     let mut plan = PlanBuilder::new(view, policy, seed);
-    for index in by_urgency(&plan) {
-        replica_checker::check(&mut plan, index);
-    }
-    drain::move_leaders_off_bad_disks(&mut plan);
-    drain::drain(&mut plan);
-    merge::resume_merges(&mut plan);
-    split::split(&mut plan);
-    merge::start_merges(&mut plan);
-    spread::spread(&mut plan);
-    tiers::move_misplaced(&mut plan);
+    add_needed_steps(&mut plan);
     balance::balance(&mut plan);
     under_replication::explain(&mut plan);
     (plan.operators, plan.explanation)
+}
+
+/// Everything but balancing.
+fn add_needed_steps(plan: &mut PlanBuilder<'_>) {
+    for index in by_urgency(plan) {
+        replica_checker::check(plan, index);
+    }
+    drain::move_leaders_off_bad_disks(plan);
+    drain::drain(plan);
+    merge::resume_merges(plan);
+    split::split(plan);
+    merge::start_merges(plan);
+    spread::spread(plan);
+    tiers::move_misplaced(plan);
 }
 
 /// Orders ranges with lost replicas before all others, those with the fewest healthy replicas first.

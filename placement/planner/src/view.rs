@@ -1,6 +1,6 @@
 //! The planner's input: the state of nodes and ranges, and the policy.
 
-use rangedb_types::{DiskState, NodeId, RangeDescriptor, RangeId, ReplicaId, Tier};
+use rangedb_types::{DiskState, NodeId, RangeDescriptor, RangeId, ReplicaId, ReplicaRole, Tier};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -146,6 +146,15 @@ impl RangeView {
             start_pinned: false,
             tier: None,
         }
+    }
+
+    /// True while a merge, a change of voters or the copy for a learner is in progress.
+    #[must_use]
+    pub fn is_in_motion(&self) -> bool {
+        let mut learners = self.descriptor.with_role(ReplicaRole::Learner);
+        self.merging.is_some()
+            || self.descriptor.is_joint()
+            || learners.any(|learner| !self.caught_up.contains(&learner.replica_id))
     }
 
     /// True if leadership must not move for balancing or because of a slow disk.

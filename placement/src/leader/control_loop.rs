@@ -2,17 +2,18 @@
 //!
 //! Every round starts from the present state and view. A skipped round or a change of leader therefore only costs time.
 
-use super::idle_plan::{IdlePlan, PlanInputs};
+use super::plan_scope::{FullPlan, Outcome, PlanInputs, PlanScope, Scope};
 use super::state::LeaderState;
 use crate::consensus::{LeadershipError, ProposeError};
 use crate::metrics;
 use crate::operator::planner_seed;
 use crate::range_jobs::FinishedJob;
-use crate::settings::Deployment;
 use crate::state::{Command, NodeState, RANGES_PER_REPORT_MAX, RangeJob, Response, State};
-use crate::view::{dev_policy, policy};
+use crate::view::RangeChanges;
 use parking_lot::Mutex;
-use rangedb_planner::{ClusterView, Explanation, Liveness, plan};
+use rangedb_planner::{
+    ClusterView, Explanation, Liveness, Operator, Policy, RangeView, plan, plan_changed,
+};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_types::{ClusterLevels, Epoch, MonotonicTime, NodeId, RangeDescriptor, RangeId, Span};
 use std::collections::HashMap;
@@ -45,15 +46,16 @@ struct PlanResult {
     /// The number of ids that the plan's steps still need.
     missing_ids: usize,
     finished_jobs: Vec<FinishedJob>,
+    outcome: Outcome,
 }
 
 struct ControlLoop<'a> {
     leader: &'a LeaderState,
     bootstrap_sent_at: Option<MonotonicTime>,
     confirmed_at: Instant,
-    /// How long the last plan took.
+    /// How long the plan of the last round took.
     plan_duration: Duration,
-    idle_plan: IdlePlan,
+    scope: PlanScope,
     last_rejection: Mutex<Option<String>>,
 }
 
@@ -64,7 +66,7 @@ pub(super) async fn run(leader: &LeaderState) {
         bootstrap_sent_at: None,
         confirmed_at: Instant::now(),
         plan_duration: Duration::ZERO,
-        idle_plan: IdlePlan::default(),
+        scope: PlanScope::default(),
         last_rejection: Mutex::default(),
     };
     let mut revisions = leader.consensus.revisions();
@@ -99,6 +101,8 @@ impl ControlLoop<'_> {
         self.leader.consensus.read(super::backups::update_metrics);
         self.leader.consensus.read(super::power_failure::update_metrics);
         self.leader.consensus.read(super::replication::update_metrics);
+        let revision = self.leader.consensus.read(State::revision);
+        metrics::REVISION.set(i64::try_from(revision).unwrap_or(i64::MAX));
         self.leader.publish_changes();
         self.store_reported_ranges().await?;
         self.create_first_range().await?;
@@ -147,9 +151,11 @@ impl ControlLoop<'_> {
         }
     }
 
-    async fn store_reported_ranges(&self) -> Result<(), LeadershipLost> {
+    async fn store_reported_ranges(&mut self) -> Result<(), LeadershipLost> {
         while self.leader.has_unstored_ranges() {
             let reported = self.leader.take_unstored_ranges(RANGES_PER_REPORT_MAX);
+            // A plan finds a reported range only once it is stored.
+            self.scope.add(RangeChanges::of(reported.iter().map(|range| range.range_id)));
             let newer: Vec<_> = self.leader.consensus.read(|state| {
                 reported.into_iter().filter(|range| state.is_newer_range(range)).collect()
             });
@@ -219,13 +225,22 @@ impl ControlLoop<'_> {
     }
 
     async fn schedule(&mut self) -> Result<(), LeadershipLost> {
-        self.leader.update_reachability();
-        let inputs = PlanInputs::of(self.leader);
-        if self.idle_plan.is_valid(inputs, self.leader.now()) {
+        let leader = self.leader;
+        leader.update_reachability();
+        self.scope.add(leader.view.lock().take_range_changes());
+        self.scope.add(RangeChanges::of(leader.range_jobs.lock().drop_old_results(leader.now())));
+        let inputs = PlanInputs::of(leader);
+        let scope = self.scope.next(&inputs, leader.now());
+        if scope == Scope::Nothing {
+            self.plan_duration = Duration::ZERO;
             return Ok(());
         }
-        let PlanResult { missing_ids, finished_jobs } = run_blocking(|| self.plan(inputs));
-        let leader = self.leader;
+        let started = Instant::now();
+        let PlanResult { missing_ids, finished_jobs, .. } = run_blocking(|| {
+            let changed = (scope == Scope::Changed).then(|| self.plan_changed(&inputs.policy));
+            changed.flatten().unwrap_or_else(|| self.plan_all(inputs))
+        });
+        self.plan_duration = started.elapsed();
         if missing_ids > 0 && !leader.consensus.read(State::is_recovering) {
             let count = u32::try_from(missing_ids).unwrap_or(u32::MAX);
             let count = count.min(crate::state::IDS_PER_CALL_MAX);
@@ -239,55 +254,82 @@ impl ControlLoop<'_> {
         self.remove_finished_jobs(finished_jobs).await
     }
 
+    /// Plans for the changed ranges; `None` if they need a plan for all.
+    fn plan_changed(&mut self, policy: &Policy) -> Option<PlanResult> {
+        let mut view = self.leader.partial_view(self.scope.changed());
+        self.protect_results_of_jobs(&[], &mut view, policy);
+        let timer = metrics::PLAN_SECONDS.start_timer();
+        let (operators, explanation) = plan_changed(&view, policy, self.seed())?;
+        timer.observe_duration();
+        let result = self.adopt(&view, operators, explanation);
+        self.scope.record_changed(result.outcome);
+        Some(result)
+    }
+
     /// Plans for all ranges. This may take long.
-    fn plan(&mut self, inputs: PlanInputs) -> PlanResult {
-        let leader = self.leader;
-        let started = Instant::now();
+    fn plan_all(&mut self, inputs: PlanInputs) -> PlanResult {
+        let (leader, policy) = (self.leader, &inputs.policy);
         let dead_after = leader.consensus.read(State::node_dead_after);
         leader.view.lock().update_learners(dead_after, leader.now());
-        let cold_after = leader.consensus.read(State::cold_after);
-        leader.view.lock().set_cold_after(cold_after);
-        let (policy, seed, jobs) = leader.consensus.read(|state| {
-            let policy = match leader.deployment {
-                Deployment::Cluster => policy(state),
-                Deployment::SingleServer | Deployment::Dev => dev_policy(state),
-            };
-            let seed = state.cluster_id().map_or(0, planner_seed);
-            let jobs: Vec<RangeJob> = state.range_jobs().cloned().collect();
-            (policy, seed, jobs)
-        });
+        leader.view.lock().set_cold_after(inputs.cold_after);
+        let jobs: Vec<RangeJob> =
+            leader.consensus.read(|state| state.range_jobs().cloned().collect());
         leader.retain_ranges();
+        // Before the copy, so that it includes the timers that end meanwhile.
+        let next_timer = leader.view.lock().next_timer(leader.now());
         let mut view = leader.cluster_view();
-        {
-            let range_jobs = leader.range_jobs.lock();
-            range_jobs.prevent_merge_after_split(&jobs, &mut view, &policy);
-            range_jobs.pin_transferred_leaders(&mut view);
-        }
+        self.protect_results_of_jobs(&jobs, &mut view, policy);
         let timer = metrics::PLAN_SECONDS.start_timer();
-        let (mut operators, explanation) = plan(&view, &policy, seed);
+        let (mut operators, explanation) = plan(&view, policy, self.seed());
         let now = leader.now();
         let finished_jobs =
-            leader.range_jobs.lock().update_plan(&jobs, &view, &policy, &mut operators, now);
+            leader.range_jobs.lock().update_plan(&jobs, &view, policy, &mut operators, now);
         timer.observe_duration();
-        self.update_metrics(&view, operators.len(), &explanation);
-        let is_merging = view.ranges.iter().any(|range| range.merging.is_some());
-        let is_empty = operators.is_empty()
-            && explanation.pending().is_empty()
-            && jobs.is_empty()
-            && !is_merging;
+        let result = self.adopt(&view, operators, explanation);
+        let outcome = if jobs.is_empty() { result.outcome } else { Outcome::Working };
+        let (ranges, ended_at) = (view.ranges.len(), leader.now());
+        self.scope.record_full(FullPlan { inputs, outcome, ranges, ended_at, next_timer });
+        PlanResult { finished_jobs, ..result }
+    }
+
+    fn seed(&self) -> u64 {
+        self.leader.consensus.read(State::cluster_id).map_or(0, planner_seed)
+    }
+
+    fn protect_results_of_jobs(&self, jobs: &[RangeJob], view: &mut ClusterView, policy: &Policy) {
+        let range_jobs = self.leader.range_jobs.lock();
+        range_jobs.prevent_merge_after_split(jobs, view, policy);
+        range_jobs.pin_transferred_leaders(view);
+    }
+
+    /// Replaces the running operators and the explanation. Ranges outside the view have neither.
+    fn adopt(
+        &self,
+        view: &ClusterView,
+        operators: Vec<Operator>,
+        explanation: Explanation,
+    ) -> PlanResult {
+        let leader = self.leader;
+        self.update_metrics(view, operators.len(), &explanation);
+        let outcome = if !operators.is_empty() || view.ranges.iter().any(|it| it.merging.is_some())
+        {
+            Outcome::Working
+        } else if explanation != Explanation::default()
+            || view.ranges.iter().any(RangeView::is_in_motion)
+        {
+            Outcome::Waiting
+        } else {
+            Outcome::Settled
+        };
         *leader.explanation.lock() = explanation;
-        let replicas: HashMap<RangeId, usize> = view
-            .ranges
-            .iter()
-            .map(|range| (range.descriptor.range_id, range.descriptor.replicas.len()))
-            .collect();
-        let replicas = |range_id| replicas.get(&range_id).copied().unwrap_or_default();
+        let mut replicas: HashMap<RangeId, usize> =
+            operators.iter().map(|operator| (operator.range_id, 0)).collect();
+        for range in view.ranges.iter().map(|range| &range.descriptor) {
+            replicas.entry(range.range_id).and_modify(|count| *count = range.replicas.len());
+        }
         let mut controller = leader.operators.lock();
-        controller.update(operators, replicas, leader.now());
-        let none_running = controller.running().next().is_none();
-        self.idle_plan.record(inputs, leader.now(), is_empty && none_running);
-        self.plan_duration = started.elapsed();
-        PlanResult { missing_ids: controller.missing_ids(), finished_jobs }
+        controller.update(operators, |range_id| replicas[&range_id], leader.now());
+        PlanResult { missing_ids: controller.missing_ids(), finished_jobs: Vec::new(), outcome }
     }
 
     async fn remove_finished_jobs(&self, finished: Vec<FinishedJob>) -> Result<(), LeadershipLost> {
@@ -352,7 +394,9 @@ impl ControlLoop<'_> {
         let due = leader.operators.lock().due_commands(leader.now());
         for outgoing in due {
             let (node_id, range_id, kind) = (outgoing.node_id, outgoing.range_id, outgoing.kind);
-            if leader.sessions.lock().send(node_id, outgoing.command) {
+            // A drain has an operator for every leadership. A full queue would end the stream.
+            let has_room = leader.sessions.lock().has_room(node_id);
+            if has_room && leader.sessions.lock().send(node_id, outgoing.command) {
                 metrics::COMMANDS.with_label_values(&[kind]).inc();
                 tracing::info!(%range_id, %node_id, kind, "sent a command");
             } else {
@@ -370,17 +414,15 @@ impl ControlLoop<'_> {
             metrics::NODES.with_label_values(&[state]).set(number(count));
         }
         let without_leader = view.ranges.iter().filter(|range| range.leader.is_none()).count();
-        metrics::RANGES.set(number(view.ranges.len()));
         metrics::RANGES_WITHOUT_LEADER.set(number(without_leader));
         metrics::OPERATORS.set(number(operators));
         metrics::RANGES_UNDER_REPLICATED.set(number(explanation.under_replicated()));
         metrics::RANGES_MISPLACED.set(number(explanation.misplaced().ranges));
         metrics::RANGES_MISPLACED_BLOCKED.set(number(explanation.misplaced().blocked));
         metrics::PENDING.set(number(explanation.pending().len()));
-        let revision = self.leader.with_state(|state, view, _| {
+        self.leader.with_state(|state, view, _| {
             metrics::NODES_UNREACHABLE.set(number(view.unreachable_count()));
-            state.revision()
+            metrics::RANGES.set(number(state.range_count()));
         });
-        metrics::REVISION.set(i64::try_from(revision).unwrap_or(i64::MAX));
     }
 }

@@ -9,7 +9,7 @@
 mod backups;
 mod control_loop;
 mod gateways;
-mod idle_plan;
+mod plan_scope;
 mod power_failure;
 mod recovery;
 mod recovery_progress;

@@ -61,6 +61,12 @@ impl Sessions {
         self.open.keys().copied()
     }
 
+    /// True if the node has a stream whose queue is at most half full. The rest is for commands that are not repeated.
+    pub(super) fn has_room(&self, node_id: NodeId) -> bool {
+        let queue = self.open.get(&node_id).map(|session| &session.commands);
+        queue.is_some_and(|queue| 2 * queue.capacity() > queue.max_capacity())
+    }
+
     /// Sends a command to a node. Returns false if the node has no stream or does not read it. In the second case the
     /// stream is ended, so that the node reconnects and receives the complete state again.
     pub(super) fn send(&self, node_id: NodeId, command: wire::NodeCommand) -> bool {
@@ -96,7 +102,9 @@ mod tests {
         let mut sessions = Sessions::default();
         let (outgoing, _commands) = mpsc::channel(1);
         let session = sessions.open(NodeId(1), outgoing, CancellationToken::new());
+        assert!(sessions.has_room(NodeId(1)) && !sessions.has_room(NodeId(2)));
         assert!(sessions.send(NodeId(1), wire::NodeCommand::default()));
+        assert!(!sessions.has_room(NodeId(1)));
         assert!(!sessions.send(NodeId(1), wire::NodeCommand::default()));
         assert!(session.ended.is_cancelled());
         assert!(!sessions.send(NodeId(2), wire::NodeCommand::default()));

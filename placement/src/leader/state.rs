@@ -185,6 +185,18 @@ impl LeaderState {
         ClusterView { nodes, ranges }
     }
 
+    /// All nodes, and some ranges with their neighbours, copied page by page.
+    pub(super) fn partial_view(&self, range_ids: &BTreeSet<RangeId>) -> ClusterView {
+        let (range_ids, mut ranges) = (Vec::from_iter(range_ids.iter().copied()), BTreeMap::new());
+        for page in range_ids.chunks(PAGE_RANGES_MAX / 3) {
+            self.with_state(|state, view, now| {
+                view.copy_with_neighbours(state, page, now, &mut ranges);
+            });
+        }
+        let nodes = self.with_state(|state, view, now| view.node_views(state, now));
+        ClusterView { nodes, ranges: ranges.into_values().collect() }
+    }
+
     /// Removes the reports of ranges that no longer exist, page by page.
     pub(super) fn retain_ranges(&self) {
         let mut next = Some(RangeId(0));
@@ -278,9 +290,9 @@ impl LeaderState {
         let now = self.now();
         let (reported, changed) = {
             let mut view = self.view.lock();
-            let before = view.changes();
+            let before = view.node_changes();
             let reported = view.heartbeat(session.node_id, session.id, heartbeat, now)?;
-            (reported, view.changes() != before)
+            (reported, view.node_changes() != before)
         };
         let newer: Vec<_> = self.consensus.read(|state| {
             reported.into_iter().filter(|range| state.is_newer_range(range)).collect()
@@ -289,7 +301,7 @@ impl LeaderState {
         if !heartbeat.keyspaces.is_empty() {
             self.publish_keyspaces();
         }
-        if changed {
+        if changed || !heartbeat.ranges.is_empty() || !heartbeat.lost_leaderships.is_empty() {
             self.wake.notify_one();
         }
         Ok(())

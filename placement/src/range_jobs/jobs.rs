@@ -102,7 +102,6 @@ impl RangeJobs {
         now: MonotonicTime,
     ) -> Vec<FinishedJob> {
         let mut before = std::mem::take(&mut self.running);
-        self.finished.retain(|(at, _)| now.since(*at) < FINISHED_KEPT_FOR);
         if jobs.is_empty() {
             return Vec::new();
         }
@@ -127,6 +126,12 @@ impl RangeJobs {
         }
         round.apply(plan);
         finished
+    }
+
+    /// Returns their ranges, which the planner may merge and balance again.
+    pub fn drop_old_results(&mut self, now: MonotonicTime) -> Vec<RangeId> {
+        let old = self.finished.partition_point(|(at, _)| now.since(*at) >= FINISHED_KEPT_FOR);
+        self.finished.drain(..old).map(|(_, finished)| finished.job.range_id).collect()
     }
 
     /// Keeps the results of jobs that were removed from the replicated state.

@@ -337,7 +337,8 @@ fn a_job_is_not_kept_for_ever() {
     );
     range_jobs.record_finished(finished, MonotonicTime(JOB_TIMEOUT));
     assert!(!range_jobs.last_finished(RANGE).unwrap().succeeded);
-    range_jobs.update_plan(&[], &view, &policy, &mut plan, MonotonicTime(JOB_TIMEOUT * 3));
+    assert_eq!(range_jobs.drop_old_results(MonotonicTime(JOB_TIMEOUT)), []);
+    assert_eq!(range_jobs.drop_old_results(MonotonicTime(JOB_TIMEOUT * 3)), [RANGE]);
     assert_eq!(range_jobs.last_finished(RANGE), None);
 }
 

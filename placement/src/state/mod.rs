@@ -262,6 +262,12 @@ impl State {
         self.ranges.at(key)
     }
 
+    /// The last range that begins before a key.
+    #[must_use]
+    pub fn range_before(&self, key: &[u8]) -> Option<&RangeDescriptor> {
+        self.ranges.before(key)
+    }
+
     /// The unfinished job of a range.
     #[must_use]
     pub fn range_job(&self, range_id: RangeId) -> Option<&RangeJob> {

@@ -33,6 +33,12 @@ impl RangeMap {
         self.by_id.get(range_id).filter(|range| range.span.contains(key))
     }
 
+    /// The last range that begins before a key.
+    pub(super) fn before(&self, key: &[u8]) -> Option<&RangeDescriptor> {
+        let below = (Bound::Unbounded, Bound::Excluded(key));
+        self.by_id.get(self.by_start.range::<[u8], _>(below).next_back()?.1)
+    }
+
     /// Ranges that overlap a span, in key order.
     pub(super) fn overlapping<'a>(
         &'a self,

@@ -3,8 +3,8 @@
 use super::{ReportedRange, View};
 use crate::state::{NodeState, State, settings};
 use rangedb_planner::{ClusterView, Liveness, NodeView, Policy, RangeView};
-use rangedb_types::{MonotonicTime, RangeDescriptor, ReplicaId, Span, Tier};
-use std::collections::BTreeSet;
+use rangedb_types::{MonotonicTime, RangeDescriptor, RangeId, ReplicaId, Span, Tier};
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 /// The planner's policy, from the runtime settings.
@@ -60,11 +60,38 @@ impl View {
         while ranges.pop_if(|last| last.descriptor.span.start >= first.span.start).is_some() {}
         let bounds = state.keyspace_bounds();
         let page = stored.by_ref().take(count_max);
-        ranges.extend(page.map(|stored| {
-            let range = with_bounds(self.range_view(stored, now), &bounds);
-            RangeView { tier: self.tier(state, &range.descriptor, now), ..range }
-        }));
+        ranges.extend(page.map(|stored| self.planned_view(state, stored, &bounds, now)));
         stored.next().map(|next| Span { start: next.span.start.clone(), end: span.end.clone() })
+    }
+
+    /// Adds those of the ranges that are stored, and their neighbours, by their first keys.
+    pub fn copy_with_neighbours(
+        &self,
+        state: &State,
+        range_ids: &[RangeId],
+        now: MonotonicTime,
+        ranges: &mut BTreeMap<Vec<u8>, RangeView>,
+    ) {
+        let bounds = state.keyspace_bounds();
+        for range in range_ids.iter().filter_map(|range_id| state.range(*range_id)) {
+            let Span { start, end } = &range.span;
+            let right = if end.is_empty() { None } else { state.range_at(end) };
+            for stored in [state.range_before(start), Some(range), right].into_iter().flatten() {
+                let copy = || self.planned_view(state, stored, &bounds, now);
+                ranges.entry(stored.span.start.clone()).or_insert_with(copy);
+            }
+        }
+    }
+
+    fn planned_view(
+        &self,
+        state: &State,
+        stored: &RangeDescriptor,
+        bounds: &BTreeSet<Vec<u8>>,
+        now: MonotonicTime,
+    ) -> RangeView {
+        let range = with_bounds(self.range_view(stored, now), bounds);
+        RangeView { tier: self.tier(state, &range.descriptor, now), ..range }
     }
 
     /// All nodes that were not removed.

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 /// How long a range's leadership stays with a new leader, unless its node is lost or drained. After elections, and
 /// while leaders report one after the other, the leader counts are uneven only for a moment.
-const LEADER_COOLDOWN: Duration = Duration::from_secs(10);
+pub(super) const LEADER_COOLDOWN: Duration = Duration::from_secs(10);
 /// Learners reported this soon after a leadership term began may have been complete before it.
 const LEARNER_DISCOVERY: Duration = Duration::from_secs(10);
 
@@ -44,7 +44,7 @@ impl View {
             .filter(|report| live.contains_key(&report.to))
             .collect();
         if self.reachability.update(&live, &reports, now) {
-            self.changes += 1;
+            self.node_changes += 1;
             for node_id in live.keys() {
                 if let Some(marked) =
                     self.reachability.unreachable(*node_id).filter(|it| it.since == now)

@@ -105,6 +105,11 @@ impl Learners {
         self.learners.get(&replica_id)?.failure.as_deref()
     }
 
+    #[must_use]
+    pub fn avoids_nodes(&self) -> bool {
+        !self.avoided.is_empty()
+    }
+
     /// Nodes where a learner of the range has failed recently, and why.
     pub fn avoided_nodes(&self, range_id: RangeId) -> impl Iterator<Item = (NodeId, &str)> {
         let all = (range_id, NodeId(0))..=(range_id, NodeId(u64::MAX));

@@ -3,7 +3,7 @@
 //! Owns: which nodes are alive, which ranges they lead, size and load of those ranges. Must not know: streams,
 //! consensus, clocks: time is an argument.
 //! Invariants: of two reports of one range, the one with the higher Raft term wins, then the one with the newer epoch.
-//! Nothing here is stored: the first heartbeat of every stream holds a full report.
+//! Nothing here is stored: the first heartbeats of every stream hold a full report.
 
 mod allowances;
 mod cluster_view;
@@ -11,11 +11,13 @@ mod health;
 mod keyspaces;
 mod learners;
 mod new_leaders;
+mod range_changes;
 mod reachability;
 mod usage;
 
 pub use cluster_view::{dev_policy, policy};
 pub use keyspaces::{KeyspaceShares, KeyspaceUse};
+pub use range_changes::RangeChanges;
 
 use crate::state::State;
 use learners::Learners;
@@ -68,7 +70,7 @@ pub struct NodeStats {
 #[derive(Clone, Debug)]
 struct ReportedNode {
     session: Option<SessionId>,
-    /// True after the first heartbeat of the session, which holds every range that the node leads.
+    /// True after the first heartbeat of the session, which begins the report of all ranges that the node leads.
     full_report_received: bool,
     /// True if the node had an earlier session, in which it may have reported leaderships.
     is_reconnected: bool,
@@ -164,7 +166,8 @@ pub struct View {
     pub new_leaders: NewLeaders,
     /// By prefix: the last use of each key space in which every range was counted exactly once.
     complete_uses: BTreeMap<Vec<u8>, KeyspaceUse>,
-    changes: u64,
+    node_changes: u64,
+    range_changes: RangeChanges,
     cold_after: Option<Duration>,
 }
 
@@ -180,15 +183,16 @@ impl View {
             learners: Learners::default(),
             new_leaders: NewLeaders::default(),
             complete_uses: BTreeMap::new(),
-            changes: 0,
+            node_changes: 0,
+            range_changes: RangeChanges::default(),
             cold_after: None,
         }
     }
 
-    /// Increases with every report that a plan may depend on. Changes that follow from time alone are not counted.
+    /// Increases with every change of a node that concerns its ranges. Those that follow from time alone are not counted.
     #[must_use]
-    pub const fn changes(&self) -> u64 {
-        self.changes
+    pub const fn node_changes(&self) -> u64 {
+        self.node_changes
     }
 
     /// Follows the setting `cold_after`.
@@ -215,7 +219,7 @@ impl View {
             indexes: Vec::new(),
         };
         self.nodes.insert(node_id, node);
-        self.changes += 1;
+        self.node_changes += 1;
     }
 
     pub fn disconnected(&mut self, node_id: NodeId, session: SessionId) {
@@ -223,7 +227,7 @@ impl View {
             && node.session == Some(session)
         {
             node.session = None;
-            self.changes += 1;
+            self.node_changes += 1;
         }
     }
 
@@ -266,7 +270,7 @@ impl View {
         let halted_changed = node.halted != halted;
         node.halted = halted;
         node.damage.clone_from(&heartbeat.damage);
-        self.changes += u64::from(node.stats.disk != disk_before);
+        self.node_changes += u64::from(node.stats.disk != disk_before);
         node.peers.clone_from(&heartbeat.peers);
         node.snapshots.clone_from(&heartbeat.snapshots);
         node.keyspaces = keyspaces::reported_uses(heartbeat);
@@ -278,13 +282,12 @@ impl View {
         if has_old_reports {
             self.clear_leaderships(node_id);
         }
-        if first || halted_changed || !reports.is_empty() || !heartbeat.lost_leaderships.is_empty()
-        {
-            self.changes += 1;
-        }
+        self.node_changes += u64::from(first || halted_changed);
         for range_id in heartbeat.lost_leaderships.iter().copied().map(RangeId) {
-            if let Some(range) = self.ranges.get_mut(&range_id) {
-                range.leader.take_if(|leader| *leader == node_id);
+            if let Some(range) = self.ranges.get_mut(&range_id)
+                && range.leader.take_if(|leader| *leader == node_id).is_some()
+            {
+                self.range_changes.add(range_id, true);
             }
         }
         Ok(reports.into_iter().filter_map(|report| self.update_range(report, now)).collect())
@@ -369,6 +372,8 @@ impl View {
         if self.ranges.get(&range_id).is_none_or(|known| known.leader != report.leader) {
             self.new_leaders.push(range_id);
         }
+        let is_same = self.ranges.get(&range_id).is_some_and(|known| known.has_same_roles(&report));
+        self.range_changes.add(range_id, !is_same);
         self.ranges.insert(range_id, report);
         Some(descriptor)
     }
@@ -397,7 +402,7 @@ impl View {
         self.nodes.get(&node_id).is_some_and(|node| node.session.is_some())
     }
 
-    /// True if the node's stream is open and its first heartbeat, the full report, has been received.
+    /// True if the node's stream is open and its first heartbeat has been received.
     #[must_use]
     pub fn has_full_report(&self, node_id: NodeId) -> bool {
         self.nodes

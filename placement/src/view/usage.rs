@@ -41,11 +41,17 @@ impl Usage {
 
     /// `None` if the range has been neither idle nor busy for long enough.
     pub(super) fn tier(self, cold_after: Duration, now: MonotonicTime) -> Option<Tier> {
-        let has_lasted = |tier: &Tier| match tier {
-            Tier::Hot => now.since(self.since) >= HOT_AFTER.min(cold_after),
-            Tier::Cold => now.since(self.since) >= cold_after,
+        let has_lasted = self.decided_at(cold_after).is_some_and(|at| now >= at);
+        self.tendency.filter(|_| has_lasted).or(self.decided)
+    }
+
+    /// When the present tendency has lasted long enough.
+    pub(super) fn decided_at(self, cold_after: Duration) -> Option<MonotonicTime> {
+        let needed = match self.tendency? {
+            Tier::Hot => HOT_AFTER.min(cold_after),
+            Tier::Cold => cold_after,
         };
-        self.tendency.filter(has_lasted).or(self.decided)
+        Some(MonotonicTime(self.since.0.saturating_add(needed)))
     }
 }
 

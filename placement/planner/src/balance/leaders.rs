@@ -1,7 +1,7 @@
 //! Balances the number of leaders per node. Ranges with the lowest load move first, so that load that is already
 //! balanced stays where it is.
 
-use super::{EvenSpread, TRANSFERS_PER_NODE_MAX};
+use super::EvenSpread;
 use crate::plan_builder::PlanBuilder;
 use rangedb_types::{Replica, ReplicaRole, Tier};
 use std::cmp::Reverse;
@@ -47,7 +47,7 @@ fn transfer_leaders(
 ) -> bool {
     let mut moved = 0;
     for index in ranges {
-        if moved >= TRANSFERS_PER_NODE_MAX || !has_target(plan, even, from) {
+        if moved >= even.transfers_max() || !has_target(plan, even, from) {
             break;
         }
         if let Some((to, node)) = target(plan, *index, from, even, received) {
@@ -99,7 +99,7 @@ fn target(
     possible_leaders(plan, index)
         .into_iter()
         .filter(|(_, node)| {
-            received[*node] < TRANSFERS_PER_NODE_MAX
+            received[*node] < even.transfers_max()
                 && should_move(even, count, plan.cluster.nodes[*node].leaders)
         })
         .min_by_key(|(_, node)| {

@@ -12,7 +12,12 @@ use rangedb_types::Tier;
 const TOLERANCE_DIVISOR: u64 = 20;
 
 /// Maximum number of leaderships that one plan takes from, or gives to, one node for balancing.
-pub(crate) const TRANSFERS_PER_NODE_MAX: usize = 8;
+const TRANSFERS_PER_NODE_MAX: usize = 8;
+
+/// The same where the number of leaders is changed, which grows with that number: 1 in 64, and 256 at most.
+pub(crate) fn transfers_max(leaders_per_node: usize) -> usize {
+    (leaders_per_node / 64).clamp(TRANSFERS_PER_NODE_MAX, 256)
+}
 
 /// The mean count per node, compared without fractions.
 #[derive(Clone, Copy)]
@@ -29,6 +34,10 @@ impl EvenSpread {
             even.nodes += 1;
         }
         even
+    }
+
+    fn transfers_max(self) -> usize {
+        transfers_max(usize::try_from(self.total / self.nodes.max(1)).unwrap_or(usize::MAX))
     }
 
     /// How far a count times the number of nodes may differ from the total.

@@ -1,0 +1,56 @@
+//! Which ranges have changed since the last plan, and when one changes next without a report.
+
+use super::health::LEADER_COOLDOWN;
+use super::{ReportedRange, View};
+use rangedb_types::{MonotonicTime, RangeId};
+use std::collections::BTreeSet;
+
+/// Ranges that a plan must look at.
+#[derive(Debug, Default)]
+pub struct RangeChanges {
+    pub range_ids: BTreeSet<RangeId>,
+    /// In some of them more has changed than size and load: bounds, replicas, their progress, or the leader.
+    pub has_new_roles: bool,
+}
+
+impl RangeChanges {
+    /// Ranges in which anything may have changed.
+    #[must_use]
+    pub fn of(range_ids: impl IntoIterator<Item = RangeId>) -> Self {
+        let range_ids: BTreeSet<_> = range_ids.into_iter().collect();
+        Self { has_new_roles: !range_ids.is_empty(), range_ids }
+    }
+
+    pub(super) fn add(&mut self, range_id: RangeId, has_new_roles: bool) {
+        self.range_ids.insert(range_id);
+        self.has_new_roles |= has_new_roles;
+    }
+}
+
+impl ReportedRange {
+    pub(super) fn has_same_roles(&self, other: &Self) -> bool {
+        (self.descriptor.epoch, self.leader, self.merging)
+            == (other.descriptor.epoch, other.leader, other.merging)
+            && (&self.caught_up, &self.down) == (&other.caught_up, &other.down)
+    }
+}
+
+impl View {
+    /// The ranges that were reported, or have lost their leader, since the last call.
+    pub fn take_range_changes(&mut self) -> RangeChanges {
+        std::mem::take(&mut self.range_changes)
+    }
+
+    /// The first time at which the view of a range that needs nothing changes without a report.
+    #[must_use]
+    pub fn next_timer(&self, now: MonotonicTime) -> Option<MonotonicTime> {
+        if self.learners.avoids_nodes() || self.ranges.values().any(|it| it.busy_since.is_some()) {
+            return Some(now);
+        }
+        let timers = self.ranges.values().flat_map(|range| {
+            let cooldown = range.leader_since.map(|since| MonotonicTime(since.0 + LEADER_COOLDOWN));
+            [cooldown, self.cold_after.and_then(|it| range.usage.decided_at(it))]
+        });
+        timers.flatten().filter(|at| *at > now).min()
+    }
+}
