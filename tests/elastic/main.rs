@@ -8,3 +8,4 @@ mod nodes;
 mod pauses;
 mod sizes;
 mod tiers;
+mod upkeep;

@@ -176,6 +176,7 @@ impl ExecutionStates {
                 used.remove(&range_id);
                 drop(used);
                 state.latches.shrink();
+                state.traffic.clear_samples();
             }
         }
         self.used.lock().shrink_to_fit();
