@@ -247,9 +247,15 @@ impl LeaderState {
         read(&self.range_jobs.lock())
     }
 
-    /// Sends a command that no operator owns. False if the node has no stream.
+    /// Keeps the ranges that an administrator's splits create with these ids from being merged again at once.
+    pub fn keep_new_ranges(&self, ids: std::ops::Range<u64>) {
+        self.range_jobs.lock().keep_new_ranges(ids, self.now());
+    }
+
+    /// Sends a command that no operator owns. False if the node has no stream, or its stream has no room.
     pub fn send_command(&self, node_id: NodeId, command: wire::NodeCommand) -> bool {
-        self.sessions.lock().send(node_id, command)
+        let sessions = self.sessions.lock();
+        sessions.has_room(node_id) && sessions.send(node_id, command)
     }
 
     /// Ends the stream of a node that was removed from the cluster.

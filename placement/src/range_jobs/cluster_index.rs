@@ -55,9 +55,10 @@ impl<'a> ClusterIndex<'a> {
         self.view.ranges.get(position + 1)
     }
 
-    pub(super) fn has_range_starting_at(&self, key: &[u8]) -> bool {
-        let start = |range: &RangeView| range.descriptor.span.start.as_slice().cmp(key);
-        self.view.ranges.binary_search_by(start).is_ok()
+    /// The range that contains a key.
+    pub(super) fn range_at(&self, key: &[u8]) -> Option<&'a RangeView> {
+        let after = self.view.ranges.partition_point(|range| *range.descriptor.span.start <= *key);
+        self.view.ranges[..after].last().filter(|range| range.descriptor.span.contains(key))
     }
 
     /// True if the right neighbour of the range is frozen to be merged into it.

@@ -8,7 +8,16 @@ use rangedb_planner::{RangeView, SplitAt, Step, TransferRefusal, can_transfer};
 use rangedb_types::{NodeId, ReplicaRole};
 
 pub(super) fn next_step(job: &RangeJob, index: &ClusterIndex<'_>) -> NextStep {
-    let Some(range) = index.range(job.range_id) else {
+    let mut range = index.range(job.range_id);
+    if let Goal::Split { at: SplitMethod::Key(key), .. } = &job.goal {
+        // Another split or a merge may have moved the key to another range.
+        let ends_at_key = range.is_some_and(|range| range.descriptor.span.end == key.0);
+        range = index.range_at(&key.0);
+        if ends_at_key || range.is_some_and(|range| range.descriptor.span.start == key.0) {
+            return NextStep::Done;
+        }
+    }
+    let Some(range) = range else {
         return index.missing_range(
             "the range no longer exists; it was merged into its left neighbour".to_owned(),
         );
@@ -19,10 +28,10 @@ pub(super) fn next_step(job: &RangeJob, index: &ClusterIndex<'_>) -> NextStep {
     if let Goal::Merge { right, version } = job.goal {
         return merge::next_step(range, right, version, index);
     }
-    if let Goal::Split { at, version } = &job.goal
-        && let Some(result) = split_result(range, at, *version, index)
+    if let Goal::Split { at: SplitMethod::Size | SplitMethod::Load, version } = job.goal
+        && range.descriptor.epoch.version > version
     {
-        return result;
+        return NextStep::Done;
     }
     if range.merging.is_some() || index.right_neighbour_is_frozen_for(range) {
         return NextStep::WaitUnlocked("a merge of the range must end first".to_owned());
@@ -33,24 +42,6 @@ pub(super) fn next_step(job: &RangeJob, index: &ClusterIndex<'_>) -> NextStep {
         Goal::TransferLeader { to } => transfer_leader(range, *to, index),
         Goal::Merge { .. } => NextStep::WaitUnlocked(String::new()),
     }
-}
-
-/// The result of a split that has happened or has become impossible; `None` while it is still to be done.
-fn split_result(
-    range: &RangeView,
-    at: &SplitMethod,
-    version: u64,
-    index: &ClusterIndex<'_>,
-) -> Option<NextStep> {
-    let SplitMethod::Key(key) = at else {
-        return (range.descriptor.epoch.version > version).then_some(NextStep::Done);
-    };
-    let span = &range.descriptor.span;
-    if span.end == key.0 || span.start == key.0 || index.has_range_starting_at(&key.0) {
-        return Some(NextStep::Done);
-    }
-    (!span.contains(&key.0))
-        .then(|| NextStep::Failed("the key is no longer inside the range".to_owned()))
 }
 
 fn split(range: &RangeView, at: &SplitMethod) -> NextStep {

@@ -7,6 +7,7 @@ use crate::state::{Goal, RangeJob};
 use rangedb_planner::{ClusterView, Operator, Policy, SplitAt, Step};
 use rangedb_types::{Epoch, MonotonicTime, NodeId, RangeId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Range;
 use std::time::Duration;
 
 /// How long a job may run under one leader of placement.
@@ -17,6 +18,10 @@ pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 const FINISHED_KEPT_FOR: Duration = Duration::from_secs(600);
 /// Maximum number of results that are kept.
 const FINISHED_MAX: usize = 1_000;
+/// Maximum number of blocks of ids whose new ranges are kept from merges. The oldest are dropped first.
+const ID_BLOCKS_MAX: usize = 100_000;
+/// How long a range is not merged after its split by load. A part reports no load until its leader has measured twice.
+pub(super) const LOAD_SPLIT_KEPT_FOR: Duration = Duration::from_secs(30);
 
 /// A job that has ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -49,11 +54,15 @@ struct RunningStep {
 pub struct RangeJobs {
     running: BTreeMap<RangeId, RunningJob>,
     finished: VecDeque<(MonotonicTime, FinishedJob)>,
+    /// The ids that splits at many keys have used, by the first id of each block: its end, and since when.
+    id_blocks: BTreeMap<u64, (u64, MonotonicTime)>,
+    /// When a split by load was last planned for a range.
+    load_splits: BTreeMap<RangeId, MonotonicTime>,
 }
 
 impl RangeJobs {
-    /// Keeps the planner from merging ranges again that a job splits or has just split: makes them count as too large
-    /// for a merge.
+    /// Keeps the planner from merging ranges again that were just split by hand or by load: makes them count as too
+    /// large for a merge.
     pub fn prevent_merge_after_split(
         &self,
         jobs: &[RangeJob],
@@ -61,16 +70,27 @@ impl RangeJobs {
         policy: &Policy,
     ) {
         let is_split = |job: &&RangeJob| matches!(job.goal, Goal::Split { .. });
-        let split: BTreeSet<RangeId> =
-            jobs.iter().chain(self.succeeded()).filter(is_split).map(|job| job.range_id).collect();
-        if split.is_empty() {
+        let by_jobs = jobs.iter().chain(self.succeeded()).filter(is_split).map(|job| job.range_id);
+        let split: BTreeSet<RangeId> = by_jobs.chain(self.load_splits.keys().copied()).collect();
+        if split.is_empty() && self.id_blocks.is_empty() {
             return;
         }
         for range in &mut view.ranges {
-            if split.contains(&range.descriptor.range_id) {
+            let range_id = range.descriptor.range_id;
+            let block = self.id_blocks.range(..=range_id.get()).next_back();
+            if split.contains(&range_id) || block.is_some_and(|(_, (end, _))| range_id.get() < *end)
+            {
                 let size_bytes = range.size_bytes.unwrap_or_default();
                 range.size_bytes = Some(size_bytes.max(policy.merge_size_bytes));
             }
+        }
+    }
+
+    /// Counts the ranges with these ids as split by hand, for as long as the result of a job is kept.
+    pub fn keep_new_ranges(&mut self, ids: Range<u64>, now: MonotonicTime) {
+        self.id_blocks.insert(ids.start, (ids.end, now));
+        if self.id_blocks.len() > ID_BLOCKS_MAX {
+            self.id_blocks.pop_first();
         }
     }
 
@@ -102,6 +122,8 @@ impl RangeJobs {
         now: MonotonicTime,
     ) -> Vec<FinishedJob> {
         let mut before = std::mem::take(&mut self.running);
+        let by_load = plan.iter().filter(|it| it.step == Step::Split { at: SplitAt::Load });
+        self.load_splits.extend(by_load.map(|operator| (operator.range_id, now)));
         if jobs.is_empty() {
             return Vec::new();
         }
@@ -131,7 +153,19 @@ impl RangeJobs {
     /// Returns their ranges, which the planner may merge and balance again.
     pub fn drop_old_results(&mut self, now: MonotonicTime) -> Vec<RangeId> {
         let old = self.finished.partition_point(|(at, _)| now.since(*at) >= FINISHED_KEPT_FOR);
-        self.finished.drain(..old).map(|(_, finished)| finished.job.range_id).collect()
+        let mut ranges: Vec<_> =
+            self.finished.drain(..old).map(|(_, it)| it.job.range_id).collect();
+        let by_load =
+            self.load_splits.extract_if(.., |_, at| now.since(*at) >= LOAD_SPLIT_KEPT_FOR);
+        ranges.extend(by_load.map(|(range_id, _)| range_id));
+        while let Some(block) = self.id_blocks.first_entry()
+            && now.since(block.get().1) >= FINISHED_KEPT_FOR
+        {
+            // The ids of replicas are among them, and name no range.
+            let (first, (end, _)) = block.remove_entry();
+            ranges.extend((first..end).map(RangeId));
+        }
+        ranges
     }
 
     /// Keeps the results of jobs that were removed from the replicated state.
@@ -256,6 +290,7 @@ impl Round {
                 }
                 let progress = format!("running: {step}");
                 self.lock_ranges(job);
+                self.locked.insert(range_id);
                 self.operators.push(Operator {
                     range_id,
                     epoch: range.descriptor.epoch,

@@ -1,6 +1,6 @@
 //! Range jobs over several rounds, on ranges that execute every step.
 
-use super::jobs::{FinishedJob, JOB_TIMEOUT, RangeJobs, STEP_TIMEOUT};
+use super::jobs::{FinishedJob, JOB_TIMEOUT, LOAD_SPLIT_KEPT_FOR, RangeJobs, STEP_TIMEOUT};
 use super::scatter;
 use crate::state::{Goal, RangeJob, SplitMethod, StoredKey};
 use rangedb_planner::{
@@ -213,9 +213,47 @@ fn a_split_ends_when_its_bound_is_there() {
     view.ranges[0].descriptor.epoch.version = 2;
     assert!(result_of(&by_key("m"), &view).succeeded);
     assert!(result_of(&by_size, &view).succeeded);
-    assert!(!result_of(&by_key("t"), &view).succeeded);
+    let (plan, _) = round(&by_key("t"), &view);
+    let split = Step::Split { at: SplitAt::Key(b"t".to_vec()) };
+    assert_eq!((plan[0].range_id, &plan[0].step), (RIGHT, &split), "the job follows its key");
     // The range was split elsewhere, but the key is still inside.
     assert_eq!(step(&by_key("c"), &view), Step::Split { at: SplitAt::Key(b"c".to_vec()) });
+}
+
+#[test]
+fn two_jobs_whose_keys_lie_in_one_range_split_it_in_turn() {
+    let view =
+        cluster(3, vec![range(RANGE, "", "m", &[1, 2, 3]), range(RIGHT, "m", "", &[1, 2, 3])]);
+    let goal = |key: &str| Goal::Split { at: SplitMethod::Key(StoredKey(key.into())), version: 1 };
+    let jobs = [job(goal("t")), RangeJob { range_id: RIGHT, goal: goal("x") }];
+    let (mut plan, policy, now) = (Vec::new(), Policy::default(), at(Duration::ZERO));
+    let finished = RangeJobs::default().update_plan(&jobs, &view, &policy, &mut plan, now);
+    assert_eq!((plan.len(), finished.len()), (1, 0), "{plan:?}");
+}
+
+#[test]
+fn ranges_from_splits_at_many_keys_or_by_load_are_not_merged_for_a_while() {
+    let view =
+        cluster(3, vec![range(RANGE, "", "m", &[1, 2, 3]), range(RIGHT, "m", "", &[1, 2, 3])]);
+    let (mut jobs, policy) = (RangeJobs::default(), Policy::default());
+    jobs.keep_new_ranges(RIGHT.get()..RIGHT.get() + 4, at(Duration::ZERO));
+    let by_load = Operator {
+        range_id: RANGE,
+        epoch: view.ranges[0].descriptor.epoch,
+        leader: NodeId(1),
+        step: Step::Split { at: SplitAt::Load },
+        why: String::new(),
+    };
+    let mut kept = |mut plan: Vec<Operator>, time| {
+        jobs.drop_old_results(at(time));
+        jobs.update_plan(&[], &view, &policy, &mut plan, at(time));
+        let mut view = view.clone();
+        jobs.prevent_merge_after_split(&[], &mut view, &policy);
+        [0, 1].map(|index| view.ranges[index].size_bytes >= Some(policy.merge_size_bytes))
+    };
+    assert_eq!(kept(vec![by_load], Duration::ZERO), [true, true]);
+    assert_eq!(kept(Vec::new(), LOAD_SPLIT_KEPT_FOR), [false, true]);
+    assert_eq!(kept(Vec::new(), JOB_TIMEOUT), [false, false]);
 }
 
 #[test]

@@ -188,7 +188,8 @@ impl PlacementAdmin for Services {
         request: Request<wire::SplitRangeRequest>,
     ) -> Result<Response<wire::RangePlan>, Status> {
         let (leader, request) = (self.confirmed_leader_state().await?, request.into_inner());
-        self.add_range_job(&leader, &request, range_requests::split, request.dry_run).await
+        let add = || self.add_range_job(&leader, &request, range_requests::split, request.dry_run);
+        super::split_at_keys::after_other_splits(&leader, &request, add).await
     }
 
     async fn split_at_keys(

@@ -1,18 +1,20 @@
-//! Splits ranges at many keys.
+//! Splits at keys, in whichever ranges contain them.
 //!
-//! A call stores no job. It sends commands to the leaders of the ranges that contain its keys, and looks the keys up
-//! again whenever the range map changes. Its caller repeats it until no key is missing, also at the next leader of
-//! placement. Every command names an epoch, so of two that race for a range one has no effect.
+//! `SplitAtKeys` stores no job. It sends commands to the leaders of the ranges that contain its keys, and looks the
+//! keys up again whenever the range map changes. Its caller repeats it until no key is missing, also at the next leader
+//! of placement. Every command names an epoch, so of two that race for a range one has no effect.
 
 use super::range_requests::check_key;
 use super::{Services, unexpected};
 use crate::leader::LeaderState;
 use crate::metrics;
-use crate::state::{Command, IDS_PER_CALL_MAX, Response, State};
+use crate::state::{Command, Goal, IDS_PER_CALL_MAX, Response, State};
 use crate::view::View;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::split_range::{At, Part};
-use rangedb_proto::v1::{SplitAtKeysRequest, SplitAtKeysResponse};
+use rangedb_proto::v1::{
+    SplitAtKeysRequest, SplitAtKeysResponse, SplitRangeRequest, split_range_request,
+};
 use rangedb_types::limits::SPLIT_KEYS_MAX;
 use rangedb_types::{
     Epoch, FeatureLevel, MonotonicTime, NodeId, RangeDescriptor, RangeId, ReplicaRole,
@@ -20,10 +22,12 @@ use rangedb_types::{
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
-use tonic::Status;
+use tonic::{Code, Status};
 
 /// How long a call waits for its splits. The next call sends the commands again that have shown no effect.
 const CALL_WAIT_MAX: Duration = Duration::from_secs(2);
+/// How long a split at one key waits for other splits. A gateway ends a call without a deadline after five seconds.
+const OTHER_SPLITS_WAIT_MAX: Duration = Duration::from_secs(4);
 /// The longest time between two rounds. A new leader of a range does not change the range map.
 const ROUND_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of ranges that one call splits at the same time.
@@ -91,6 +95,7 @@ impl Services {
             Response::Ids { first } => first..first + u64::from(count),
             other => return Err(unexpected(&other)),
         };
+        leader.keep_new_ranges(ids.clone());
         for split in splits {
             let (range_id, node_id, keys) = (split.range_id, split.leader, split.keys.len());
             if leader.send_command(node_id, split.command(&mut ids)) {
@@ -100,6 +105,61 @@ impl Services {
         }
         Ok(())
     }
+}
+
+/// Adds the job of a split. If the request names only its key, `add_job` is repeated while other splits change the
+/// range that contains the key.
+pub(super) async fn after_other_splits<T, F: Future<Output = Result<T, Status>>>(
+    leader: &LeaderState,
+    request: &SplitRangeRequest,
+    add_job: impl Fn() -> F,
+) -> Result<T, Status> {
+    let names_range = request.range_id != 0 || !request.key.is_empty();
+    let key = match &request.at {
+        Some(split_range_request::At::AtKey(key)) if !names_range => key,
+        _ => return add_job().await,
+    };
+    check_key(key)?;
+    let deadline = Instant::now() + OTHER_SPLITS_WAIT_MAX;
+    let mut revisions = leader.consensus.revisions();
+    let version = |state: &State| state.range_at(key).map(|range| range.epoch.version);
+    loop {
+        let version_before = leader.consensus.read(version);
+        let refusal = match add_job().await {
+            // No job was stored after these.
+            Err(status)
+                if matches!(
+                    status.code(),
+                    Code::FailedPrecondition | Code::NotFound | Code::InvalidArgument
+                ) =>
+            {
+                status
+            }
+            result => return result,
+        };
+        let has_raced = leader.with_state(|state, view, _| {
+            version(state) != version_before || is_being_split(state, view, key)
+        });
+        // Without a range, the request has waited for one already.
+        let has_waited = refusal.code() == Code::NotFound
+            && version_before.is_none()
+            && leader.consensus.read(version).is_none();
+        if !has_raced || has_waited || leader.ended().is_cancelled() || Instant::now() >= deadline {
+            return Err(refusal);
+        }
+        let wake_at = deadline.min(Instant::now() + ROUND_INTERVAL);
+        if matches!(timeout_at(wake_at, revisions.changed()).await, Ok(Err(_))) {
+            return Err(refusal);
+        }
+    }
+}
+
+/// True if the range that contains the key has a job to split it, or new bounds that are not all stored yet.
+fn is_being_split(state: &State, view: &View, key: &[u8]) -> bool {
+    let Some(range) = state.range_at(key) else { return true };
+    let reported = view.range(range.range_id).map(|it| it.descriptor.epoch.version);
+    reported > Some(range.epoch.version)
+        || state.range_job(range.range_id).is_some_and(|job| matches!(job.goal, Goal::Split { .. }))
 }
 
 /// Checks the keys of a request. Returns them in order, each once.
@@ -209,5 +269,19 @@ impl Split {
             more_parts: parts.collect(),
         };
         wire::NodeCommand { command: Some(wire::node_command::Command::SplitRange(split)) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn below_the_third_level_an_entry_gets_only_the_middle_key() {
+        let keys = [b"a", b"b", b"c"].map(|key| key.to_vec());
+        assert_eq!(keys_of_one_entry(&keys, FeatureLevel::SECOND, 9), [b"b"]);
+        assert_eq!(keys_of_one_entry(&keys[..1], FeatureLevel::FIRST, 9), [b"a"]);
+        assert_eq!(keys_of_one_entry(&keys, FeatureLevel::THIRD, 9), keys);
+        assert_eq!(keys_of_one_entry(&keys, FeatureLevel::THIRD, 2), [b"a", b"b"], "ids ran out");
     }
 }

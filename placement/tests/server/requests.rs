@@ -156,6 +156,47 @@ async fn a_split_job_is_sent_with_ids_and_continues_under_the_next_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_split_at_many_keys_is_one_command_and_finds_its_keys_again_after_another_split() {
+    let mut cluster = TestCluster::start(1, 1, 1).await;
+    let client = cluster.quorum.client();
+    let at = |keys: &[&'static str]| v1::SplitAtKeysRequest {
+        keys: keys.iter().map(|key| (*key).into()).collect(),
+        dry_run: false,
+    };
+    for (keys, code, words) in [
+        (&[][..], Code::InvalidArgument, "from 1 to 512 keys"),
+        (&["a"; 513], Code::InvalidArgument, "from 1 to 512 keys"),
+        (&["a", ""], Code::InvalidArgument, "bytes"),
+        (&["a", "_/b"], Code::PermissionDenied, "system"),
+    ] {
+        refused(admin!(client, split_at_keys, at(keys)), code, words).await;
+    }
+    let (node, range) = (&mut cluster.nodes[0], &cluster.range);
+    let execute = async {
+        let split = node.wait_for(split_of).await;
+        let ids = split.more_parts.iter().flat_map(|it| [it.new_range_id, it.new_replica_ids[0]]);
+        assert_eq!(ids.collect::<Vec<_>>(), [2, 3].map(|next| split.new_range_id + next));
+        assert_eq!(split.more_parts[0].key, "t");
+        // The range is split at only one of the keys.
+        let [left, right] = halves(range, &split);
+        node.report(&left, 5).await;
+        node.report(&right, 5).await;
+        let of_right = |it: &Command| split_of(it).filter(|it| it.range_id == right.range_id.get());
+        for half in halves(&right, &node.wait_for(of_right).await) {
+            node.report(&half, 5).await;
+        }
+    };
+    let ask = async {
+        while admin!(client, split_at_keys, at(&["t", "m", "t"])).unwrap().missing_keys > 0 {}
+    };
+    tokio::join!(execute, ask);
+    let again = v1::SplitAtKeysRequest { dry_run: true, ..at(&["m", "t", "x"]) };
+    let again = admin!(client, split_at_keys, again).unwrap();
+    assert_eq!((again.existing_keys, again.missing_keys), (2, 1));
+    cluster.quorum.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_wait_for_the_part_of_a_split_that_is_not_reported_yet() {
     let mut cluster = TestCluster::start(1, 1, 1).await;
     let client = cluster.quorum.client();
