@@ -7,5 +7,6 @@ mod idle;
 mod nodes;
 mod pauses;
 mod sizes;
+mod splits;
 mod tiers;
 mod upkeep;
