@@ -89,7 +89,7 @@ pub struct Settings {
     pub pipeline_bytes_max: Bytes,
     /// Limit of the process's resident memory. The default is a quarter of the memory of the machine or container.
     pub memory_limit: Option<Bytes>,
-    /// Size of the route cache, in ranges.
+    /// The gateway keeps the routes of all ranges, up to this number.
     pub routes_max: usize,
     /// Size of a page of a range read.
     pub page_bytes: Bytes,
@@ -132,7 +132,7 @@ impl Default for Settings {
             pipeline_operations_max: 4096,
             pipeline_bytes_max: Bytes(32 << 20),
             memory_limit: None,
-            routes_max: 100_000,
+            routes_max: 2_000_000,
             page_bytes: Bytes(1 << 20),
             drain_delay: None,
             auth_staleness_max: Period(Duration::from_secs(600)),

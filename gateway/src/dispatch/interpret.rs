@@ -231,6 +231,8 @@ fn update_ranges(
 ) -> bool {
     for range in &mismatch.ranges {
         match RangeDescriptor::try_from(range) {
+            // The refusal of a request without keys lists all ranges of the node.
+            Ok(descriptor) if !descriptor.span.overlaps(&route.descriptor.span) => {}
             Ok(descriptor) => {
                 // The replica that answered led the old range, so it probably leads the new ones, too.
                 let leader = descriptor.replica_on(node).map(|replica| replica.node_id);

@@ -1,4 +1,4 @@
-//! A bounded cache of routes, ordered by key.
+//! The routes of all ranges, ordered by key. Beyond a limit, those that are used least are dropped.
 //!
 //! Owns: which of two contradicting descriptors is newer. Must not know: where routes come from. Invariants: no two
 //! cached ranges overlap; a descriptor never replaces a newer one. (Bounds change only with `epoch.version`. Splits
@@ -7,7 +7,8 @@
 
 use super::position::{KeyPosition, reaches};
 use super::route::Route;
-use rangedb_types::{NodeId, RangeDescriptor, Span};
+use foldhash::HashMap;
+use rangedb_types::{NodeId, RangeDescriptor, RangeId, Span};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
@@ -19,6 +20,8 @@ const EVICTION_STEPS_MAX: usize = 64;
 #[derive(Debug)]
 pub struct RouteCache {
     routes: BTreeMap<Vec<u8>, Arc<Route>>,
+    /// The same routes, except for the remainders of splits.
+    by_id: HashMap<RangeId, Arc<Route>>,
     routes_max: usize,
     /// Start key after which the next eviction begins.
     clock_hand: Vec<u8>,
@@ -27,12 +30,22 @@ pub struct RouteCache {
 impl RouteCache {
     #[must_use]
     pub fn new(routes_max: usize) -> Self {
-        Self { routes: BTreeMap::new(), routes_max: routes_max.max(1), clock_hand: Vec::new() }
+        Self {
+            routes: BTreeMap::new(),
+            by_id: HashMap::default(),
+            routes_max: routes_max.max(1),
+            clock_hand: Vec::new(),
+        }
     }
 
     #[must_use]
     pub fn len(&self) -> usize {
         self.routes.len()
+    }
+
+    #[must_use]
+    pub fn is_full(&self) -> bool {
+        self.routes.len() >= self.routes_max
     }
 
     /// The route for a position.
@@ -64,8 +77,8 @@ impl RouteCache {
 
     /// The route of a range.
     #[must_use]
-    pub fn by_id(&self, range: rangedb_types::RangeId) -> Option<&Arc<Route>> {
-        self.routes.values().find(|route| route.descriptor.range_id == range)
+    pub fn by_id(&self, range: RangeId) -> Option<&Arc<Route>> {
+        self.by_id.get(&range)
     }
 
     /// The start of the gap around a position: the end of the cached range before it.
@@ -105,7 +118,7 @@ impl RouteCache {
         }
         let rest = overlapping.iter().find_map(|route| remainder_of_split(route, &descriptor));
         for route in overlapping {
-            self.routes.remove(&route.descriptor.span.start);
+            self.remove(&route);
         }
         if self.routes.len() + usize::from(rest.is_some()) >= self.routes_max {
             self.evict();
@@ -113,9 +126,18 @@ impl RouteCache {
         if let Some(rest) = rest {
             self.routes.insert(rest.descriptor.span.start.clone(), Arc::new(rest));
         }
-        let start = descriptor.span.start.clone();
-        self.routes.insert(start, Arc::new(Route::new(descriptor, leader.or(inherited))));
+        let route = Arc::new(Route::new(descriptor, leader.or(inherited)));
+        self.by_id.insert(route.descriptor.range_id, Arc::clone(&route));
+        self.routes.insert(route.descriptor.span.start.clone(), route);
         true
+    }
+
+    fn remove(&mut self, route: &Arc<Route>) {
+        self.routes.remove(&route.descriptor.span.start);
+        let range_id = route.descriptor.range_id;
+        if self.by_id.get(&range_id).is_some_and(|known| Arc::ptr_eq(known, route)) {
+            self.by_id.remove(&range_id);
+        }
     }
 
     /// True if a cached route is older than this descriptor.
@@ -131,7 +153,8 @@ impl RouteCache {
         })
     }
 
-    fn overlapping<'a>(&'a self, span: &'a Span) -> impl Iterator<Item = &'a Arc<Route>> {
+    /// The routes that overlap a span, the last one first.
+    pub fn overlapping<'a>(&'a self, span: &'a Span) -> impl Iterator<Item = &'a Arc<Route>> {
         self.backwards(before(&span.end)).take_while(|route| route.descriptor.span.overlaps(span))
     }
 
@@ -147,7 +170,7 @@ impl RouteCache {
         let unused = candidates.iter().find(|route| !route.take_used());
         if let Some(victim) = unused.or(candidates.first()) {
             self.clock_hand.clone_from(&victim.descriptor.span.start);
-            self.routes.remove(&victim.descriptor.span.start);
+            self.remove(victim);
         }
     }
 }
@@ -172,7 +195,7 @@ fn remainder_of_split(old: &Route, new: &RangeDescriptor) -> Option<Route> {
 mod tests {
     use super::*;
     use bytes::Bytes;
-    use rangedb_types::{Epoch, RangeId, Replica, ReplicaId, ReplicaRole};
+    use rangedb_types::{Epoch, Replica, ReplicaId, ReplicaRole};
 
     fn range(id: u64, start: &str, end: &str, version: u64, conf_version: u64) -> RangeDescriptor {
         let replicas = (1..=3)
@@ -234,10 +257,15 @@ mod tests {
         assert!(!cache.insert(range(1, "", "", 1, 1), None), "the parent is older");
         assert!(!cache.insert(range(1, "", "m", 1, 9), None));
         assert_eq!(at(&cache, "z"), Some(2));
+        let end_of =
+            |cache: &RouteCache, id| Some(cache.by_id(RangeId(id))?.descriptor.span.end.clone());
+        assert_eq!((end_of(&cache, 1), end_of(&cache, 2)), (Some("m".into()), Some(Vec::new())));
+        assert!(cache.insert(range(1, "", "", 3, 1), None), "a merge");
+        assert_eq!((end_of(&cache, 1), end_of(&cache, 2)), (Some(Vec::new()), None));
     }
 
     #[test]
-    fn only_cached_routes_are_updated_by_changes() {
+    fn a_route_is_outdated_only_by_a_newer_one_with_some_of_its_keys() {
         let mut cache = RouteCache::new(10);
         cache.insert(range(1, "g", "m", 3, 1), None);
         assert!(!cache.is_outdated_by(&range(2, "m", "", 9, 1)), "the range is not cached");

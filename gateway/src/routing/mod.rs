@@ -23,7 +23,7 @@ use parking_lot::{Mutex, RwLock};
 use rangedb_placement_client::{PlacementClient, PlacementError, PlacementRpc};
 use rangedb_proto::internal::v1::LookupRangesRequest;
 use rangedb_service::traces::{self, TraceSpan};
-use rangedb_types::{NodeId, RangeDescriptor, RangeId};
+use rangedb_types::{NodeId, RangeDescriptor, RangeId, Span};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -84,6 +84,20 @@ impl Routes {
         self.count(self.cache.read().at(key).inspect(|route| route.mark_used()))
     }
 
+    /// The cached route of a range.
+    #[must_use]
+    pub fn cached_range(&self, range: RangeId) -> Option<Arc<Route>> {
+        self.cache.read().by_id(range).cloned()
+    }
+
+    /// The cached routes that overlap a span, in key order. There may be gaps between them.
+    #[must_use]
+    pub fn cached_in(&self, span: &Span) -> Vec<Arc<Route>> {
+        let mut routes: Vec<_> = self.cache.read().overlapping(span).cloned().collect();
+        routes.reverse();
+        routes
+    }
+
     fn count(&self, found: Option<&Arc<Route>>) -> Option<Arc<Route>> {
         let Metrics { route_hits, route_misses, .. } = &*self.metrics;
         found.map_or(route_misses, |_| route_hits).inc();
@@ -130,7 +144,7 @@ impl Routes {
         range: RangeId,
         deadline: Instant,
     ) -> Result<Option<Arc<Route>>, PlacementError> {
-        let (mut from, cached) = (Bytes::new(), || self.cache.read().by_id(range).cloned());
+        let (mut from, cached) = (Bytes::new(), || self.cached_range(range));
         for _ in 0..LOOKUPS_MAX {
             if let Some(route) = cached() {
                 return Ok(Some(route));
@@ -237,21 +251,24 @@ impl Routes {
         self.metrics.routes_cached.set(i64::try_from(cache.len()).unwrap_or(i64::MAX));
     }
 
-    /// Follows placement's range changes until cancelled.
+    /// Receives placement's map, and follows its changes until cancelled.
     pub async fn watch(self: Arc<Self>, cancel: CancellationToken) {
         let placement = Arc::clone(&self.placement);
         let changes = range_watch::RangeWatch { routes: self, revision: 0 };
         crate::placement_watch::watch(changes, &placement, &cancel).await;
     }
 
-    /// Updates cached routes with changed ranges.
+    /// Inserts the routes that placement has sent. A full cache takes only those of keys that it has.
     fn apply_changes(&self, mut routes: Vec<Route>) {
         let mut cache = self.cache.write();
         // All changes are compared before any is inserted: after a split into three, the first new range would
         // replace the old route, and the others would not count as cached.
-        routes.retain(|route| cache.is_outdated_by(&route.descriptor));
-        self.metrics.route_updates.inc_by(routes.len() as u64);
+        let updates = routes.iter().filter(|route| cache.is_outdated_by(&route.descriptor)).count();
+        if cache.is_full() {
+            routes.retain(|route| cache.overlapping(&route.descriptor.span).next().is_some());
+        }
         self.insert_all(&mut cache, routes);
+        self.metrics.route_updates.inc_by(updates as u64);
     }
 
     /// Inserts a descriptor returned by a replica, unless a newer one is cached.

@@ -1,7 +1,6 @@
-//! Updates cached routes with the changes that placement announces.
+//! Receives the range map from placement, and then its changes and new leaders.
 //!
-//! Owns: the last received revision. Invariants: it only updates ranges that are cached, so a gateway that uses ten
-//! ranges does not fill its cache with others; it never makes a lookup, so a change that reaches all gateways at once
+//! Owns: the last received revision. Invariant: it never makes a lookup, so a change that reaches all gateways at once
 //! causes no load on placement.
 
 use super::Routes;
@@ -38,7 +37,7 @@ impl Watch for RangeWatch {
 
     fn refused(&mut self, status: &Status) {
         if status.code() == Code::OutOfRange {
-            // The requested revision is too old. Routes that changed meanwhile are corrected when they are used.
+            // The requested revision is too old. The next stream begins with the whole map.
             self.revision = 0;
         }
     }

@@ -14,3 +14,24 @@ async fn an_abandoned_lookup_does_not_block_the_search_for_placements_leader() {
     let error = found.expect_err("there is no placement").to_string();
     assert!(error.contains("no placement address is configured"), "{error}");
 }
+
+#[test]
+fn announced_routes_are_kept_up_to_the_limit_and_get_their_new_leaders() {
+    let routes = Routes::new(PlacementClient::new(Vec::new()), 3, Metrics::shared());
+    let route = |number: u8, leader| {
+        let span = Span { start: vec![number], end: vec![number + 1] };
+        let (range_id, epoch) = (RangeId(number.into()), rangedb_types::Epoch::default());
+        Route::new(
+            RangeDescriptor { range_id, span, epoch, replicas: vec![] },
+            Some(NodeId(leader)),
+        )
+    };
+    let known = || -> Vec<_> {
+        let all = routes.cached_in(&Span::all());
+        all.iter().map(|it| (it.descriptor.range_id.get(), it.leader().unwrap().get())).collect()
+    };
+    routes.apply_changes(vec![route(1, 7), route(2, 7), route(3, 7)]);
+    assert_eq!(known(), [(1, 7), (2, 7), (3, 7)]);
+    routes.apply_changes(vec![route(2, 8), route(4, 8)]);
+    assert_eq!(known(), [(1, 7), (2, 8), (3, 7)]);
+}
