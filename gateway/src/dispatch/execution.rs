@@ -24,6 +24,11 @@ const OVERLOADS_MAX: u32 = 4;
 const REFRESH_EVERY: u32 = 4;
 const PAUSE_FIRST: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_millis(200);
+/// For this time an operation that finds no leader pauses a quarter as long, because an election is about to end.
+const ELECTION_TIME: Duration = Duration::from_secs(2);
+const ELECTION_PAUSE_MIN: Duration = Duration::from_millis(20);
+/// Between two lookups of a route that may be right.
+const REFRESH_INTERVAL_MIN: Duration = Duration::from_millis(500);
 
 /// Why an attempt has to be repeated. The text says why a range is unavailable, and the name is the label of a metric.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error, strum::IntoStaticStr)]
@@ -117,10 +122,25 @@ struct FailedAttempts {
     overloads: u32,
     backoff: Backoff,
     attempt_began: Instant,
+    /// When an attempt first found no leader.
+    leaderless_since: Option<Instant>,
+    refreshed_at: Option<Instant>,
     /// In their final phase, a write that surely was not applied is not retried: if the answer to another attempt
     /// arrived too late, the outcome would be unknown. Nodes reserve the same time for returning their answer, so there
     /// is no further attempt after one that used all of its time.
     failures: AttemptFailures,
+}
+
+impl FailedAttempts {
+    fn pause(&mut self, reason: RetryReason, now: Instant) -> Duration {
+        let pause = self.backoff.pause();
+        if matches!(reason, RetryReason::NotLeader | RetryReason::NotSent) {
+            self.leaderless_since.get_or_insert(now);
+        }
+        let is_electing = self.leaderless_since.is_some_and(|since| now < since + ELECTION_TIME)
+            && !matches!(reason, RetryReason::Overloaded | RetryReason::Refused);
+        if is_electing { pause.min((pause / 4).max(ELECTION_PAUSE_MIN)) } else { pause }
+    }
 }
 
 impl Retry {
@@ -182,6 +202,8 @@ impl Execution {
                 overloads: 0,
                 backoff: Backoff::new(PAUSE_FIRST, PAUSE_MAX),
                 attempt_began: began,
+                leaderless_since: None,
+                refreshed_at: None,
                 failures: AttemptFailures::new(began, deadline),
             })
         })
@@ -216,14 +238,19 @@ impl Execution {
             failed.redirects += 1;
             Duration::ZERO
         } else {
-            failed.backoff.pause()
+            failed.pause(retry.reason, now)
         };
         if now + pause >= if nothing_applied { failed.failures.final_phase } else { deadline } {
             return Err(self.final_failure(operation));
         }
+        let is_refresh_due = failed.attempts.is_multiple_of(REFRESH_EVERY)
+            && failed.refreshed_at.is_none_or(|at| now >= at + REFRESH_INTERVAL_MIN);
         let refresh = retry.reason == RetryReason::RangeNotFound
             || (retry.reason == RetryReason::EpochMismatch && !retry.redirected)
-            || (retry.reason.is_misrouted() && failed.attempts.is_multiple_of(REFRESH_EVERY));
+            || (retry.reason.is_misrouted() && is_refresh_due);
+        if refresh {
+            failed.refreshed_at = Some(now);
+        }
         failed.attempt_began = now + pause;
         Ok(NextAttempt { pause, refresh })
     }
@@ -379,6 +406,22 @@ mod tests {
         let next =
             execution.next_attempt(&get(), &retry(RetryReason::NotLeader, true), now).unwrap();
         assert!(next.pause > Duration::ZERO);
+    }
+
+    #[test]
+    fn pauses_are_short_while_an_election_may_end_and_cause_few_lookups() {
+        let began = Instant::now();
+        let mut execution = Execution::new(began, began + 10 * ELECTION_TIME, false);
+        let (mut now, mut lookups) = (began, 0);
+        let mut next =
+            |now| execution.next_attempt(&get(), &retry(RetryReason::NotLeader, false), now);
+        while now < began + ELECTION_TIME {
+            let NextAttempt { pause, refresh } = next(now).unwrap();
+            assert!(pause <= PAUSE_MAX / 4);
+            (now, lookups) = (now + pause, lookups + u32::from(refresh));
+        }
+        assert!((3..=4).contains(&lookups), "{lookups}");
+        assert!(next(now).unwrap().pause >= PAUSE_MAX / 2);
     }
 
     #[test]

@@ -8,7 +8,9 @@
 //! wait for something else than the node's answer is in `resume`, whose state is allocated only when it is needed.
 
 mod attempt_failures;
+mod close_ranges;
 mod execution;
+mod failover;
 mod history_start;
 mod intent_resolver;
 mod interpret;

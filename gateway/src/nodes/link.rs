@@ -11,13 +11,17 @@
 //! long as they may, because their streams then read no further operations. All others are refused if they would wait
 //! too long. Reads with large answers take turns in queues of their own, so that small answers wait behind few of them.
 //! The queues have no limit of their own: the memory of a request is reserved before it gets here.
+//!
+//! While the node is silent ([`Liveness`]), requests that another node can answer end at once. The others wait until
+//! their range is known to have another leader.
 
 #[cfg(test)]
 mod manual;
 #[cfg(test)]
 mod tests;
 
-use super::pending::{PendingRequest, PendingTable, Submission};
+use super::liveness::Liveness;
+use super::pending::{PendingRequest, PendingTable, Submission, needs_leader};
 use super::queue::FairQueue;
 use super::waiter::{RequestOutcome, RequestWaiter, complete_all};
 use crate::admission::{Priority, Window};
@@ -31,7 +35,9 @@ use rangedb_proto::internal::v1::node_client::NodeClient;
 use rangedb_proto::internal::v1::{DataRequest, DataRequests, DataResponses};
 use rangedb_service::grpc::Endpoint;
 use rangedb_service::server::DirectCalls;
+use rangedb_types::RangeId;
 use rangedb_types::limits::VALUE_BYTES_MAX;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -95,7 +101,7 @@ struct State {
     is_held_back: bool,
     /// What this link has added to the gauges of [`Link::update_gauges`].
     gauges: [usize; 4],
-    last_received: Instant,
+    liveness: Liveness,
 }
 
 /// A link, shared by its callers and the task that keeps it connected.
@@ -119,7 +125,7 @@ impl Link {
             window: Window::new(Instant::now()),
             is_held_back: false,
             gauges: [0; 4],
-            last_received: Instant::now(),
+            liveness: Liveness::default(),
         };
         let (state, output) = (Mutex::new(state), AtomicWaker::new());
         Arc::new(Self { state, output, stall_timeout, metrics })
@@ -138,12 +144,9 @@ impl Link {
     ) {
         let (mut refused, mut has_accepted) = (Vec::new(), false);
         let mut state = self.state.lock();
-        if state.table.is_empty() {
-            // The stall timeout only counts while an answer is due.
-            state.last_received = now;
-        }
+        let is_silent = state.liveness.is_silent(now);
         for (submission, waiter) in batch {
-            let outcome = if !state.accepts {
+            let outcome = if !state.accepts || (is_silent && !needs_leader(&submission.request)) {
                 RequestOutcome::NotSent
             } else if would_wait_too_long(&mut state, &submission, now) {
                 self.metrics.refused[submission.priority as usize].inc();
@@ -163,6 +166,28 @@ impl Link {
             self.output.wake();
         }
         complete_all(refused, now);
+    }
+
+    /// If the node is silent, the ranges whose requests wait for it.
+    #[must_use]
+    pub fn ranges_in_silence(&self, now: Instant) -> BTreeSet<RangeId> {
+        let state = self.state.lock();
+        if state.liveness.is_silent(now) { state.table.ranges().collect() } else { BTreeSet::new() }
+    }
+
+    /// If the node is silent, ends the requests of ranges that other nodes lead now, as if they had expired.
+    pub fn give_up(&self, ranges: &BTreeSet<RangeId>, now: Instant) {
+        let mut state = self.state.lock();
+        if !state.liveness.is_silent(now) {
+            return;
+        }
+        let ended = state.table.take_if(|it| it.range_id.is_some_and(|id| ranges.contains(&id)));
+        if ended.iter().any(PendingRequest::is_sent) {
+            state.liveness.record_unanswered();
+        }
+        drop(state);
+        self.output.wake();
+        complete_all(ended.into_iter().map(|it| it.end_expired(false)), now);
     }
 
     /// Keeps the link connected until cancelled; then ends all pending requests.
@@ -219,7 +244,6 @@ impl Link {
             let mut state = self.state.lock();
             state.accepts = true;
             state.up = true;
-            state.last_received = Instant::now();
         }
         self.output.wake();
         self.metrics.node_streams_up.inc();
@@ -269,7 +293,6 @@ impl Link {
         let now = Instant::now();
         let is_held_back = {
             let mut state = self.state.lock();
-            state.last_received = now;
             if let Some(percent) = message.pressure_percent {
                 state.window.record_pressure(percent);
             }
@@ -280,6 +303,8 @@ impl Link {
                     ended.push((pending.waiter, RequestOutcome::Answered(response.result)));
                 }
             }
+            let owes_answers = state.table.load().sent > 0;
+            state.liveness.record_message(message.is_sign_of_life, owes_answers, now);
             state.is_held_back
         };
         if is_held_back {
@@ -293,29 +318,35 @@ impl Link {
         let mut ticks = tokio::time::interval(SWEEP_PERIOD);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
-            let now = ticks.tick().await;
-            let (expired, last_received, up, is_held_back) = {
-                let mut state = self.state.lock();
-                remove_ended(&mut state);
-                self.update_gauges(&mut state);
-                if state.table.is_empty() {
-                    continue;
-                }
-                let expired = state.table.take_expired(now);
-                expired.iter().for_each(|it| it.record_timeout(&mut state.window, now));
-                (expired, state.last_received, state.up, state.is_held_back)
-            };
-            if expired.is_empty() {
-                continue;
-            }
-            let unanswered = expired.iter().any(PendingRequest::is_sent);
-            // They have left their places in the window.
-            self.output.wake();
-            complete_all(expired.into_iter().map(|it| it.end_expired(is_held_back)), now);
-            if up && unanswered && now.duration_since(last_received) > self.stall_timeout {
+            if self.end_expired(ticks.tick().await) {
                 return LinkError::Stalled;
             }
         }
+    }
+
+    /// Returns true if the node seems to have stalled.
+    fn end_expired(&self, now: Instant) -> bool {
+        let mut state = self.state.lock();
+        remove_ended(&mut state);
+        self.update_gauges(&mut state);
+        let is_silent = state.liveness.is_silent(now);
+        let mut expired = state.table.take_if(|it| it.expires <= now);
+        expired.iter().for_each(|it| it.record_timeout(&mut state.window, now));
+        if expired.iter().any(PendingRequest::is_sent) {
+            state.liveness.record_unanswered();
+        }
+        if is_silent {
+            expired.extend(state.table.take_if(|it| it.range_id.is_none()));
+        }
+        let (is_held_back, is_stalled) =
+            (state.is_held_back, state.liveness.is_stalled(self.stall_timeout, now));
+        drop(state);
+        if !expired.is_empty() {
+            // They have left their places in the window.
+            self.output.wake();
+            complete_all(expired.into_iter().map(|it| it.end_expired(is_held_back)), now);
+        }
+        is_stalled
     }
 
     /// Opens the circuit breaker, and ends all pending requests.
@@ -325,6 +356,7 @@ impl Link {
             state.accepts = false;
             state.stream += 1;
             state.queues = Default::default();
+            state.liveness = Liveness::default();
             state.is_held_back = false;
             let was_up = std::mem::take(&mut state.up);
             let ended = state.table.take_all();
@@ -423,6 +455,9 @@ fn drain(state: &mut State, abandoned: &mut Vec<RequestWaiter>, now: Instant) ->
         }
         bytes += pending.cost_bytes;
         requests.extend(state.table.send(tag, now).map(|request| DataRequest { tag, ..request }));
+    }
+    if !requests.is_empty() {
+        state.liveness.record_request(now);
     }
     let load = state.table.load();
     state.window.record_in_flight(load.in_flight, load.in_flight_batch);

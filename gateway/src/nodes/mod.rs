@@ -5,6 +5,7 @@
 //! another process at the same address refuses it.
 
 mod link;
+mod liveness;
 mod pending;
 mod queue;
 mod waiter;
@@ -147,6 +148,16 @@ impl Nodes {
     #[must_use]
     pub fn ids(&self) -> Vec<NodeId> {
         self.by_id.read().keys().copied().collect()
+    }
+
+    /// All links, with their nodes.
+    #[must_use]
+    pub fn links(&self) -> Vec<(NodeId, Arc<Link>)> {
+        let by_id = self.by_id.read();
+        by_id
+            .iter()
+            .flat_map(|(id, node)| node.links.iter().map(|link| (*id, Arc::clone(link))))
+            .collect()
     }
 
     /// True if a stream to the node is open.

@@ -11,6 +11,7 @@ use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::transaction_step::Kind;
 use rangedb_proto::internal::v1::{DataRequest, NodeError, node_error};
 use rangedb_service::calls::SMALL_BYTES_MAX;
+use rangedb_types::RangeId;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -68,8 +69,15 @@ impl Submission {
     }
 }
 
+/// False for requests whose caller has another way to the answer: reads from followers, and closing many ranges.
+pub const fn needs_leader(request: &DataRequest) -> bool {
+    request.replica.is_none() && !matches!(request.operation, Some(Operation::CloseRanges(_)))
+}
+
 /// A request that is queued or in flight.
 pub struct PendingRequest {
+    /// The range whose leader the request needs.
+    pub range_id: Option<RangeId>,
     priority: Priority,
     round_trip: RoundTrip,
     /// Present until the request is passed to the stream.
@@ -77,7 +85,7 @@ pub struct PendingRequest {
     /// When the request was passed to the stream, or queued if it has not been.
     pub since: Instant,
     pub waiter: RequestWaiter,
-    expires: Instant,
+    pub expires: Instant,
     pub cost_bytes: usize,
     large_answer_bytes: u64,
 }
@@ -146,6 +154,8 @@ const fn is_refused_by_node(error: &NodeError) -> bool {
 pub struct Load {
     /// Bytes of requests that were not sent yet.
     pub queued_bytes: usize,
+    /// All requests in flight.
+    pub sent: usize,
     /// Requests in flight that the window limits.
     pub in_flight: usize,
     /// The part of `in_flight` with [`Priority::Batch`].
@@ -156,6 +166,7 @@ pub struct Load {
 
 impl Load {
     fn add(&mut self, pending: &PendingRequest) {
+        self.sent += usize::from(pending.is_sent());
         if !pending.is_sent() {
             self.queued_bytes += pending.cost_bytes;
         } else if pending.round_trip != RoundTrip::Unlimited {
@@ -166,6 +177,7 @@ impl Load {
     }
 
     fn remove(&mut self, pending: &PendingRequest) {
+        self.sent -= usize::from(pending.is_sent());
         if !pending.is_sent() {
             self.queued_bytes -= pending.cost_bytes;
         } else if pending.round_trip != RoundTrip::Unlimited {
@@ -191,11 +203,6 @@ impl PendingTable {
     }
 
     #[must_use]
-    pub fn is_empty(&self) -> bool {
-        self.requests.is_empty()
-    }
-
-    #[must_use]
     pub const fn load(&self) -> Load {
         self.load
     }
@@ -215,6 +222,7 @@ impl PendingTable {
         let large_answer_bytes = submission.large_answer_bytes();
         let Submission { priority, request, expires, cost_bytes, .. } = submission;
         let pending = PendingRequest {
+            range_id: needs_leader(&request).then_some(RangeId(request.range_id)),
             priority,
             round_trip: RoundTrip::of_request(&request, priority, cost_bytes),
             request: Some(request),
@@ -238,10 +246,15 @@ impl PendingTable {
         self.requests.remove(&tag).inspect(|pending| self.load.remove(pending))
     }
 
-    /// Removes all expired requests.
-    pub fn take_expired(&mut self, now: Instant) -> Vec<PendingRequest> {
-        let expired = self.requests.extract_if(|_, pending| pending.expires <= now);
-        expired.map(|(_, pending)| pending).inspect(|it| self.load.remove(it)).collect()
+    /// The ranges whose leaders the requests need, each as often as it has requests.
+    pub fn ranges(&self) -> impl Iterator<Item = RangeId> {
+        self.requests.values().filter_map(|pending| pending.range_id)
+    }
+
+    /// Removes the requests that meet a condition.
+    pub fn take_if(&mut self, ends: impl Fn(&PendingRequest) -> bool) -> Vec<PendingRequest> {
+        let ended = self.requests.extract_if(|_, pending| ends(pending));
+        ended.map(|(_, pending)| pending).inspect(|it| self.load.remove(it)).collect()
     }
 
     /// Removes all requests.
@@ -289,10 +302,10 @@ mod tests {
         let now = Instant::now();
         let old = insert(&mut table, now);
         let new = insert(&mut table, now + Duration::from_secs(1));
-        assert_eq!(table.take_expired(now).len(), 1);
+        assert_eq!(table.take_if(|it| it.expires <= now).len(), 1);
         assert!(table.get_mut(old).is_none() && table.get_mut(new).is_some());
         assert_eq!(table.take_all().len(), 1);
-        assert!(table.is_empty() && table.load() == Load::default());
+        assert_eq!((table.len(), table.load()), (0, Load::default()));
     }
 
     #[test]

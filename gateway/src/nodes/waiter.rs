@@ -22,7 +22,8 @@ pub enum RequestOutcome {
     Refused,
     /// The request was sent, and the stream broke before the answer.
     Lost,
-    /// The request was sent, and no answer arrived within the attempt's time limit.
+    /// The request was sent, and no answer arrived within the attempt's time limit, or before its node fell silent
+    /// and another one took over.
     TimedOut,
 }
 

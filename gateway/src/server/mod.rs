@@ -206,6 +206,7 @@ async fn start_server(
     readiness::report(&reporter, tonic_health::ServingStatus::NotServing).await;
     background.spawn(|_| Arc::clone(&dispatcher.nodes).watch(Arc::clone(&placement)));
     background.spawn(|stop| Arc::clone(&dispatcher.routes).watch(stop));
+    background.spawn(|stop| Arc::clone(&dispatcher).fail_over_silent_nodes(stop));
     background.spawn(|stop| readiness::keep_timestamp_recent(Arc::clone(&dispatcher), stop));
     background.spawn(|stop| resolve_abandoned(Arc::clone(&dispatcher), stop));
     background.spawn(|stop| memory.clone().watch(NAME, stop));

@@ -115,3 +115,37 @@ fn ended_requests_leave_the_queue() {
     remove_ended(&mut state);
     assert!(state.queues.iter().flatten().all(FairQueue::is_empty));
 }
+
+#[test]
+fn a_silent_node_keeps_requests_for_leaders_until_their_ranges_are_given_up() {
+    let (link, now) = (Link::manual(), Instant::now());
+    let later = now + Duration::from_secs(5);
+    let ask = |range_id, is_for_follower: bool, at| {
+        let replica = is_for_follower.then(Default::default);
+        let request = DataRequest { range_id, replica, ..DataRequest::default() };
+        let (priority, expires) = (Priority::Normal, now + Duration::from_secs(60));
+        let (waiter, answer) = oneshot_waiter();
+        let submission = Submission { caller: CALL, priority, request, expires, cost_bytes: 1 };
+        link.submit([(submission, waiter)], at);
+        answer
+    };
+    let [mut first, mut second, mut stale] =
+        [ask(1, false, now), ask(2, false, now), ask(3, true, now)];
+    link.take_sent();
+    let given_up = BTreeSet::from([RangeId(1)]);
+    link.give_up(&given_up, later);
+    assert!(!link.end_expired(later) && link.ranges_in_silence(later).is_empty());
+    assert!(first.try_recv().is_err() && stale.try_recv().is_err(), "a node without signs of life");
+
+    link.receive(DataResponses { is_sign_of_life: true, ..DataResponses::default() });
+    assert_eq!(link.ranges_in_silence(later), [RangeId(1), RangeId(2)].into());
+    assert!(matches!(ask(3, true, later).try_recv(), Ok(RequestOutcome::NotSent)));
+    let mut unsent = ask(1, false, later);
+    link.end_expired(later);
+    assert!(matches!(stale.try_recv(), Ok(RequestOutcome::TimedOut)));
+    assert!(first.try_recv().is_err());
+    link.give_up(&given_up, later);
+    assert!(matches!(first.try_recv(), Ok(RequestOutcome::TimedOut)), "it may have been applied");
+    assert!(matches!(unsent.try_recv(), Ok(RequestOutcome::NotSent)));
+    assert!(second.try_recv().is_err());
+}

@@ -1,0 +1,85 @@
+//! Closes a version in many ranges with one request to each node that leads some of them.
+//!
+//! There is one attempt, and a failure is no error: the caller reads the history of the ranges that were not proven
+//! unchanged, with all the rules for retries. Nodes of older releases prove none.
+
+use super::Dispatcher;
+use crate::admission::Origin;
+use crate::nodes::{CallerId, RequestOutcome, Submission, oneshot_waiter};
+use crate::routing::Route;
+use futures::{StreamExt as _, stream};
+use prost::Message as _;
+use rangedb_proto::internal::v1::data_request::Operation as WireOperation;
+use rangedb_proto::internal::v1::data_response::Result as Answer;
+use rangedb_proto::internal::v1::{DataRequest, NodeCloseRanges, node_close_ranges};
+use rangedb_types::{NodeId, Timestamp};
+use std::collections::BTreeMap;
+use tokio::time::Instant;
+
+/// More ranges of a node take further requests, so that each is a small message and a short job of a read thread.
+const RANGES_MAX: usize = 512;
+/// Requests in flight.
+const CONCURRENT_MAX: usize = 16;
+
+impl Dispatcher {
+    /// Each range comes with the version behind which its changes are asked for. Returns, in the same order, a log index
+    /// for those that have no change up to `version` and will get none, and zero for the others.
+    pub async fn close_ranges(
+        &self,
+        ranges: &[(&Route, Timestamp)],
+        version: Timestamp,
+    ) -> Vec<u64> {
+        let mut by_leader: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
+        for (at, (route, _)) in ranges.iter().enumerate() {
+            if let Some(leader) = route.leader() {
+                by_leader.entry(leader).or_default().push(at);
+            }
+        }
+        let mut requests = Vec::new();
+        for (node, led) in &by_leader {
+            for chunk in led.chunks(RANGES_MAX) {
+                let ranges = chunk.iter().map(|at| on_wire(ranges[*at])).collect();
+                let close = NodeCloseRanges { version: version.0, ranges };
+                requests.push(async move { (chunk, self.ask_to_close(*node, close).await) });
+            }
+        }
+        let mut answers = stream::iter(requests).buffer_unordered(CONCURRENT_MAX);
+        let mut log_indexes = vec![0; ranges.len()];
+        while let Some((chunk, proven)) = answers.next().await {
+            chunk.iter().zip(proven).for_each(|(at, index)| log_indexes[*at] = index);
+        }
+        log_indexes
+    }
+
+    /// The log indexes of the answer; none after a failure.
+    async fn ask_to_close(&self, node: NodeId, close: NodeCloseRanges) -> Vec<u64> {
+        let (now, Origin { priority, caller }) = (Instant::now(), Origin::current());
+        let request = DataRequest {
+            epoch: Some(Default::default()),
+            timeout_ms: u32::try_from(self.attempt_timeout.as_millis()).unwrap_or(u32::MAX),
+            operation: Some(WireOperation::CloseRanges(close)),
+            ..DataRequest::default()
+        };
+        let submission = Submission {
+            caller: CallerId::Call(caller),
+            priority,
+            cost_bytes: request.encoded_len(),
+            request,
+            expires: now + self.attempt_timeout,
+        };
+        let (waiter, outcome) = oneshot_waiter();
+        self.nodes.submit(node, [(submission, waiter)], now);
+        match outcome.await {
+            Ok(RequestOutcome::Answered(Some(Answer::CloseRanges(closed)))) => closed.log_indexes,
+            _ => Vec::new(),
+        }
+    }
+}
+
+const fn on_wire((route, after): (&Route, Timestamp)) -> node_close_ranges::Range {
+    node_close_ranges::Range {
+        range_id: route.descriptor.range_id.get(),
+        epoch_version: route.descriptor.epoch.version,
+        after_version: after.0,
+    }
+}

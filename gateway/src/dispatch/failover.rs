@@ -1,0 +1,92 @@
+//! Finds the new leaders of ranges whose requests wait for a silent node.
+//!
+//! The other replicas of each such range are asked for one key; the answer names the leader. A request is given up only
+//! when another node leads its range, so a node that is merely slow loses none. It then ends as if its attempt had
+//! timed out: a write may have been applied, and is repeated as a retry with the same request id.
+
+use super::{AttemptResult, Dispatcher, Execution, Operation, interpret};
+use crate::admission::Priority;
+use crate::nodes::Link;
+use crate::routing::Route;
+use futures::future::join_all;
+use futures::{StreamExt as _, stream};
+use rangedb_service::traces::TraceSpan;
+use rangedb_types::key::next_key;
+use rangedb_types::{NodeId, RangeId};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+
+/// The pause between two rounds of probes.
+const INTERVAL: Duration = Duration::from_millis(40);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
+/// Ranges of one link that are probed at the same time.
+const CONCURRENT_MAX: usize = 256;
+
+impl Dispatcher {
+    /// Runs until it is cancelled.
+    pub async fn fail_over_silent_nodes(self: Arc<Self>, cancel: CancellationToken) {
+        let rounds = async {
+            loop {
+                sleep(INTERVAL).await;
+                let links = self.nodes.links();
+                join_all(links.iter().map(|(node, link)| self.fail_over(*node, link))).await;
+            }
+        };
+        cancel.run_until_cancelled(rounds).await;
+    }
+
+    async fn fail_over(&self, node: NodeId, link: &Link) {
+        let ranges = link.ranges_in_silence(Instant::now());
+        let probes = stream::iter(ranges).map(|range_id| async move {
+            self.has_other_leader(range_id, node).await.then_some(range_id)
+        });
+        let mut found = probes.buffer_unordered(CONCURRENT_MAX).ready_chunks(CONCURRENT_MAX);
+        while let Some(ranges) = found.next().await {
+            let moved: BTreeSet<RangeId> = ranges.into_iter().flatten().collect();
+            if !moved.is_empty() {
+                link.give_up(&moved, Instant::now());
+            }
+        }
+    }
+
+    /// True if the next attempt for the keys of this range would not go to the silent node.
+    async fn has_other_leader(&self, range_id: RangeId, silent: NodeId) -> bool {
+        let has_moved = || {
+            let route = self.routes.cached_range(range_id);
+            route.is_none_or(|route| route.leader().is_some_and(|leader| leader != silent))
+        };
+        let Some(route) = self.routes.cached_range(range_id).filter(|_| !has_moved()) else {
+            return true;
+        };
+        let others = route.descriptor.replicas.iter().filter(|replica| replica.node_id != silent);
+        let mut probes: stream::FuturesUnordered<_> =
+            others.map(|replica| self.probe(&route, replica.node_id)).collect();
+        while probes.next().await.is_some() {
+            if has_moved() {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Updates the route with what one replica knows.
+    async fn probe(&self, route: &Arc<Route>, node: NodeId) {
+        // A key that is hardly ever written, so the read waits for no write.
+        let operation = Operation::get(vec![next_key(&route.descriptor.span.start).into()]);
+        let now = Instant::now();
+        let mut execution = Execution::new(now, now + PROBE_TIMEOUT, false);
+        (execution.priority, execution.answer_bytes_max) = (Priority::System, 1);
+        let span = TraceSpan::client("probe");
+        let Ok(outcome) = self.send(&operation, (route, node), &execution, &span, None).await
+        else {
+            return;
+        };
+        let result = interpret(&self.routes, route, node, &operation, outcome);
+        if matches!(result, AttemptResult::AnswerTooLarge(_) | AttemptResult::KeyLocked(_)) {
+            route.set_leader(node);
+        }
+    }
+}

@@ -1,0 +1,75 @@
+//! Tells from the messages of a stream whether its node still works. Pure.
+//!
+//! Silence is only a suspicion: a large message on a slow network delays the signs of life, too.
+
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// A node that owes answers sends a sign of life every 200 ms.
+const SILENT_AFTER: Duration = Duration::from_millis(700);
+
+/// The state of one stream.
+#[derive(Default)]
+pub(super) struct Liveness {
+    /// Nodes of older releases send no signs of life, and never count as silent.
+    sends_signs: bool,
+    /// Since when the node owes an answer and has sent nothing.
+    awaited_since: Option<Instant>,
+    /// A request has ended without an answer since then.
+    has_unanswered: bool,
+}
+
+impl Liveness {
+    pub(super) fn record_request(&mut self, now: Instant) {
+        self.awaited_since.get_or_insert(now);
+    }
+
+    pub(super) fn record_message(&mut self, is_sign: bool, owes_answers: bool, now: Instant) {
+        self.sends_signs |= is_sign;
+        self.awaited_since = owes_answers.then_some(now);
+        self.has_unanswered = false;
+    }
+
+    pub(super) const fn record_unanswered(&mut self) {
+        self.has_unanswered = true;
+    }
+
+    /// True if other replicas should be asked.
+    pub(super) fn is_silent(&self, now: Instant) -> bool {
+        self.sends_signs && self.has_waited(SILENT_AFTER, now)
+    }
+
+    /// True if the stream should be replaced.
+    pub(super) fn is_stalled(&self, timeout: Duration, now: Instant) -> bool {
+        self.has_unanswered && self.has_waited(timeout, now)
+    }
+
+    fn has_waited(&self, time: Duration, now: Instant) -> bool {
+        self.awaited_since.is_some_and(|since| now.saturating_duration_since(since) > time)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_is_silent_only_if_it_owes_answers_and_its_signs_have_stopped() {
+        let start = Instant::now();
+        let at = |ms| start + Duration::from_millis(ms);
+        let mut node = Liveness::default();
+        node.record_request(at(0));
+        assert!(!node.is_silent(at(60_000)), "it has never sent a sign");
+        node.record_message(true, false, at(100));
+        assert!(!node.is_silent(at(60_000)), "it owes nothing");
+        node.record_request(at(1_000));
+        node.record_request(at(1_600));
+        assert!(!node.is_silent(at(1_700)) && node.is_silent(at(1_701)));
+        node.record_message(true, true, at(1_800));
+        assert!(!node.is_silent(at(2_500)) && node.is_silent(at(2_501)));
+        let timeout = Duration::from_secs(1);
+        assert!(!node.is_stalled(timeout, at(60_000)), "its requests may still be answered");
+        node.record_unanswered();
+        assert!(!node.is_stalled(timeout, at(2_800)) && node.is_stalled(timeout, at(2_801)));
+    }
+}
