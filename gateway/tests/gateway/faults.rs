@@ -1,13 +1,16 @@
 //! Lost answers, hanging nodes, and full queues.
 
-use crate::fake::{Fake, Fault, client};
+use crate::fake::{Fake, Fault, LIMIT, client, until};
 use futures::future::join_all;
 use rangedb_client::proto::{PutRequest, RequestContext};
 use rangedb_client::{Condition, Error, RetryAdvice};
+use rangedb_proto::internal::v1::data_request::Operation;
 use rangedb_proto::internal::v1::node_error::{
     Fenced, Kind, NoTimestamp, OutcomeUnknown, Overloaded,
 };
 use rangedb_service::{Bytes, Period};
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -70,6 +73,70 @@ async fn a_hanging_node_does_not_use_up_the_deadline() {
     let writes = fake.store.take_writes();
     assert!(writes.len() > 1, "the first attempt was never answered: {writes:?}");
     assert!(writes[1..].iter().all(|(_, write)| write.retry));
+    server.shutdown().await.unwrap();
+}
+
+/// A gateway for nodes of the newest release, and its client. No attempt times out before the test does.
+async fn without_timeouts(fake: &Fake) -> (rangedb_gateway::Server, rangedb_client::Client) {
+    fake.store.is_newest_release.store(true, Ordering::SeqCst);
+    let mut settings = fake.settings();
+    (settings.attempt_timeout, settings.stall_timeout) = (Period(3 * LIMIT), Period(3 * LIMIT));
+    let server = fake.gateway(settings).await;
+    let client = client(&server).await.with_timeout(6 * LIMIT);
+    (server, client)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_write_leaves_a_silent_node_as_a_retry_when_another_one_leads() {
+    let fake = Fake::start(3).await;
+    let (server, client) = without_timeouts(&fake).await;
+    fake.store.take_requests();
+    fake.store.inject(1, vec![Fault::ApplyAndHang; 1000]);
+    let requests = parking_lot::Mutex::new(Vec::new());
+    let elect = async {
+        until("the followers are asked twice", async || {
+            let mut requests = requests.lock();
+            requests.extend(fake.store.take_requests());
+            requests.iter().filter(|(node, _)| *node != 1).count() >= 4
+        })
+        .await;
+        let is_put = |it: &Option<Operation>| matches!(it, Some(Operation::Put(_)));
+        let puts = requests.lock().iter().filter(|(_, it)| is_put(&it.operation)).count();
+        assert_eq!(puts, 1, "the write waits while its node still leads");
+        fake.store.set_leader(1, 3);
+    };
+    // With `Absent`, applying the write a second time would fail.
+    let put = tokio::time::timeout(LIMIT, client.put_if("k", "v", Condition::Absent));
+    tokio::join!(put, elect).0.unwrap().unwrap();
+    let writes = fake.store.take_writes();
+    assert!(matches!(&writes[..], [(3, write)] if write.retry), "{writes:?}");
+    server.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_query_reads_on_while_one_of_its_ranges_does_not_answer() {
+    let fake = Fake::start(1).await;
+    let bounds: Vec<_> = (10..49).map(|number| format!("k{number}")).collect();
+    fake.store.split(&bounds.iter().map(String::as_str).collect::<Vec<_>>());
+    let (server, client) = without_timeouts(&fake).await;
+    fake.store.inject(1, [Fault::Hang]);
+    let asked = parking_lot::Mutex::new(BTreeSet::new());
+    let all_asked = until("every range is asked", async || {
+        let requests = fake.store.take_requests().into_iter();
+        let queries = requests.filter(|(_, it)| matches!(it.operation, Some(Operation::Query(_))));
+        let mut asked = asked.lock();
+        asked.extend(queries.map(|(_, request)| request.range_id));
+        asked.len() == 40
+    });
+    let query = async {
+        let _rows = client.query("EXPLAIN SELECT count(*) FROM 'k'").await.unwrap();
+        std::future::pending().await
+    };
+    tokio::select! {
+        () = all_asked => {}
+        () = query => {}
+    }
+    drop(client);
     server.shutdown().await.unwrap();
 }
 

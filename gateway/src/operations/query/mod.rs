@@ -1,7 +1,7 @@
 //! Executes a query over any number of ranges.
 //!
 //! Owns: its version, its result, and the memory of both. Must not know: gRPC streams, permissions. Invariants: all
-//! pages are read at one version; nothing is read before the caller asks for the next step.
+//! pages are read at one version; no read begins before the caller asks for the next step.
 
 mod parts;
 mod report;
@@ -10,8 +10,7 @@ use super::PageDeadline;
 use super::kept_version::NewerVersions;
 use crate::dispatch::{Dispatcher, QueryPage};
 use crate::errors::Failure;
-use futures::StreamExt as _;
-use parts::Parts;
+use parts::{PARTS_MAX, Parts};
 use rangedb_query::{Cells, Merger, Query, ResultError};
 use rangedb_service::calls::{CALL_BYTES, CallReservation, RESERVATION_TIMEOUT};
 use rangedb_types::Timestamp;
@@ -44,7 +43,8 @@ pub struct QueryReader {
     report: QueryReport,
     /// Present while the query may begin again at a newer version.
     newer_versions: Option<NewerVersions>,
-    round_began: Instant,
+    /// When the read of the last page began.
+    read_began: Instant,
 }
 
 impl From<ResultError> for Failure {
@@ -76,7 +76,7 @@ impl QueryReader {
             held: CallReservation::default(),
             is_merged: false,
             report: QueryReport::default(),
-            round_began: Instant::now(),
+            read_began: Instant::now(),
         }
     }
 
@@ -114,7 +114,7 @@ impl QueryReader {
         let examined = self.report.rows_examined;
         let was_late = matches!(
             self.deadline,
-            PageDeadline::Until(deadline) if self.round_began + LAST_MOMENT >= deadline
+            PageDeadline::Until(deadline) if self.read_began + LAST_MOMENT >= deadline
         );
         if !(was_late && examined > 0 && matches!(failure, Failure::RangeUnavailable { .. })) {
             return failure;
@@ -129,13 +129,13 @@ impl QueryReader {
         let is_done =
             |this: &Self| this.parts.is_finished() || this.merger.rows_wanted() == Some(0);
         if self.query.is_explain() {
-            self.read_round().await?;
+            self.read_pages().await?;
             let is_last = self.parts.is_finished();
             let rows = if is_last { self.report.plan_rows() } else { Vec::new() };
             return Ok(QueryRows { rows, is_last, ..QueryRows::default() });
         }
         if !is_done(self) && !self.parts.has_next_page() {
-            self.read_round().await?;
+            self.read_pages().await?;
         }
         if self.query.is_in_key_order() {
             let (page, reservation) = self.parts.take_next_page().unwrap_or_default();
@@ -154,31 +154,51 @@ impl QueryReader {
         Ok(QueryRows { rows, reservation: self.held.split_surplus(held), is_last: held == 0 })
     }
 
-    /// Reads one page of each of several ranges. Pages that need no order are merged as they arrive.
-    async fn read_round(&mut self) -> Result<(), Failure> {
-        self.round_began = Instant::now();
-        let deadline = self.deadline.deadline();
-        let rows_max = self.merger.rows_wanted().unwrap_or(0);
-        let mut pages = self.parts.start_round(rows_max, deadline).await;
-        while let Some(page) = pages.next().await {
-            let page = page?;
-            self.report.add(&page.result, page.begins_range);
-            self.dispatcher.metrics.query_bytes.inc_by(QueryReport::size(&page.result));
-            if let Some((partial, reservation)) = self.parts.complete(page) {
-                self.merger.add(&partial)?;
-                self.held.merge(reservation);
-                self.held.shrink_to(self.merger.held_bytes() as u64);
+    /// Reads as many pages as the window has places, or until the next page in key order is there.
+    async fn read_pages(&mut self) -> Result<(), Failure> {
+        for _ in 0..PARTS_MAX {
+            let rows_max = self.merger.rows_wanted().unwrap_or(0);
+            self.parts.start_reads(rows_max, self.deadline.deadline()).await;
+            if !self.receive_page().await? {
+                break;
+            }
+            if !self.try_reserve_held() {
+                // The pages in flight hold memory, too, which the query must not wait for.
+                while self.receive_page().await? {}
+                self.reserve_held().await?;
+            }
+            if self.parts.has_next_page() {
+                break;
             }
         }
-        self.parts.drop_finished();
-        self.reserve_held().await
+        Ok(())
     }
 
-    /// Adjusts the reservation to what the merger holds.
-    async fn reserve_held(&mut self) -> Result<(), Failure> {
-        let (bytes, memory) = (self.merger.held_bytes() as u64, &self.dispatcher.memory);
+    /// Waits for one page; false if none is being read. Pages that need no order are merged as they arrive.
+    async fn receive_page(&mut self) -> Result<bool, Failure> {
+        let Some((began, page)) = self.parts.next_read().await else { return Ok(false) };
+        self.read_began = began;
+        let page = page?;
+        self.report.add(&page.result, page.begins_range);
+        self.dispatcher.metrics.query_bytes.inc_by(QueryReport::size(&page.result));
+        if let Some((partial, reservation)) = self.parts.complete(page) {
+            self.merger.add(&partial)?;
+            self.held.merge(reservation);
+            self.held.shrink_to(self.merger.held_bytes() as u64);
+        }
+        Ok(true)
+    }
+
+    /// Adjusts the reservation to what the merger holds. False if the memory is not available now.
+    fn try_reserve_held(&mut self) -> bool {
+        let bytes = self.merger.held_bytes() as u64;
         self.held.shrink_to(bytes);
-        if bytes > CALL_BYTES && memory.try_grow(&mut self.held, bytes).is_err() {
+        bytes <= CALL_BYTES || self.dispatcher.memory.try_grow(&mut self.held, bytes).is_ok()
+    }
+
+    async fn reserve_held(&mut self) -> Result<(), Failure> {
+        if !self.try_reserve_held() {
+            let (bytes, memory) = (self.merger.held_bytes() as u64, &self.dispatcher.memory);
             let deadline = self.deadline.deadline().min(Instant::now() + RESERVATION_TIMEOUT);
             let more = memory.wait_for(bytes, self.held.bytes(), deadline).await?;
             self.held.merge(more);

@@ -1,4 +1,5 @@
-//! Divides the span of a query at the bounds of ranges, and reads the parts in rounds: one page of each at a time.
+//! Divides the span of a query at the bounds of ranges, and reads a sliding window of the parts, one page of each at
+//! a time. A part whose page has arrived goes on without waiting for the others.
 //!
 //! Owns: the position in each part, and the pages that wait for those before them. Must not know: what a page contains.
 //! Invariants: every key of the span is in exactly one page, also if ranges split or merge, because a part is a span and
@@ -10,21 +11,20 @@ use crate::errors::Failure;
 use crate::routing::KeyPosition;
 use crate::routing::reaches;
 use bytes::Bytes;
-use futures::FutureExt as _;
-use futures::future::BoxFuture;
-use futures::stream::FuturesUnordered;
 use rangedb_proto::internal::v1::NodeQueryResult;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_query::Query;
 use rangedb_service::calls::{CallReservation, SMALL_BYTES_MAX};
+use rangedb_service::traces;
 use rangedb_types::Timestamp;
 use rangedb_types::limits::PAGE_BYTES_MAX;
 use std::collections::VecDeque;
 use std::sync::Arc;
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 /// The ranges that one query reads at the same time.
-const PARTS_MAX: usize = 16;
+pub const PARTS_MAX: usize = 16;
 /// The ranges that all queries of a gateway read at the same time, unless there are more queries than that.
 const ALL_PARTS_MAX: usize = 128;
 /// Above the size of small calls, so that queries do not take the memory with which other calls start.
@@ -37,6 +37,9 @@ type HeldPage = (Bytes, CallReservation);
 
 /// A span that was in one range when it was cut off.
 struct Part {
+    id: u64,
+    /// A page of it is being read.
+    is_reading: bool,
     /// The keys that are still to be read. `None`: there are none.
     start: Option<Bytes>,
     end: Bytes,
@@ -53,10 +56,13 @@ pub struct ReadPage {
     pub result: NodeQueryResult,
     /// False if an earlier page came from the same range.
     pub begins_range: bool,
-    position: usize,
+    part_id: u64,
     range_end: Bytes,
     reservation: CallReservation,
 }
+
+/// The result of a read, and when it began.
+type Read = (Instant, Result<ReadPage, Failure>);
 
 pub struct Parts {
     dispatcher: Arc<Dispatcher>,
@@ -67,7 +73,9 @@ pub struct Parts {
     open: VecDeque<Part>,
     open_max: usize,
     is_in_key_order: bool,
-    /// Later rounds run outside of the task of the call.
+    /// Each read has a task, so that it ends by its deadline also while the client takes no rows.
+    reads: JoinSet<Read>,
+    last_id: u64,
     origin: Origin,
 }
 
@@ -82,6 +90,8 @@ impl Parts {
             open: VecDeque::new(),
             open_max: 0,
             is_in_key_order: query.is_in_key_order() && !query.is_explain(),
+            reads: JoinSet::new(),
+            last_id: 0,
             origin: Origin::current(),
         };
         parts.restart(query, version);
@@ -96,6 +106,7 @@ impl Parts {
         (self.template.wire.start, self.template.wire.end) = (span.start.into(), span.end.into());
         self.template.at.version = version;
         self.open.clear();
+        self.reads = JoinSet::new();
         // A query with a limit often ends in its first range.
         self.open_max = if query.rows_wanted().is_some() { 1 } else { PARTS_MAX };
     }
@@ -115,38 +126,44 @@ impl Parts {
         page
     }
 
-    /// Not during a round, whose pages know their parts by position.
-    pub fn drop_finished(&mut self) {
+    fn drop_finished(&mut self) {
         self.open.retain(|part| part.start.is_some() || !part.waiting.is_empty());
     }
 
-    /// The reads of a round. Each result must be passed to [`Self::complete`].
-    pub async fn start_round(
-        &mut self,
-        rows_max: u64,
-        deadline: Instant,
-    ) -> FuturesUnordered<BoxFuture<'static, Result<ReadPage, Failure>>> {
+    /// Fills the window with reads.
+    pub async fn start_reads(&mut self, rows_max: u64, deadline: Instant) {
         let queries = usize::try_from(self.dispatcher.metrics.queries.get()).unwrap_or(0).max(1);
         let width = self.open_max.min(ALL_PARTS_MAX / queries).max(1);
         while self.has_rest && self.open.len() < width {
             self.open_next(deadline).await;
         }
-        let pages = FuturesUnordered::new();
-        for (position, part) in self.open.iter().enumerate().take(width) {
-            let Some(start) = part.start.clone() else { continue };
+        let allowed = if self.is_in_key_order { FIRST_PAGE_BYTES } else { self.page_bytes_max() };
+        for (position, part) in self.open.iter_mut().enumerate().take(width) {
+            let Some(start) = part.start.clone().filter(|_| !part.is_reading) else { continue };
             let waiting: usize = part.waiting.iter().map(|(page, _)| page.len()).sum();
-            let allowed =
-                if self.is_in_key_order { FIRST_PAGE_BYTES } else { self.page_bytes_max() };
-            if position > 0 && (part.page_bytes > allowed || waiting as u64 >= SMALL_BYTES_MAX) {
+            // With a limit, the rows that wait may already be enough.
+            let waiting_max = if rows_max > 0 { 1 } else { SMALL_BYTES_MAX };
+            if position > 0 && (part.page_bytes > allowed || waiting as u64 >= waiting_max) {
                 continue;
             }
             let mut page = self.template.clone();
             (page.wire.start, page.wire.end) = (start, part.end.clone());
             (page.wire.bytes_max, page.wire.rows_max) = (part.page_bytes, rows_max);
             page.wire.no_index |= part.is_scanned;
-            pages.push(self.read(page, (position, part.begins_range), deadline));
+            part.is_reading = true;
+            let execution = Execution::new(Instant::now(), deadline, true).of(self.origin);
+            let read =
+                read(Arc::clone(&self.dispatcher), page, (part.id, part.begins_range), execution);
+            self.reads.spawn(traces::follow(read));
         }
-        pages
+    }
+
+    /// The next read that ends; `None` if none is running. Its page must be passed to [`Self::complete`].
+    pub async fn next_read(&mut self) -> Option<Read> {
+        let ended = self.reads.join_next().await?;
+        Some(ended.unwrap_or_else(|error| {
+            (Instant::now(), Err(Failure::Internal { message: error.to_string() }))
+        }))
     }
 
     /// Groups and sorted rows are sent again with each page, so their pages may be larger than those of a result.
@@ -164,7 +181,10 @@ impl Parts {
         let cut = cut.filter(|end| !reaches(end, &rest.end));
         self.has_rest = cut.is_some();
         let end = cut.unwrap_or_else(|| rest.end.clone());
+        self.last_id += 1;
         self.open.push_back(Part {
+            id: self.last_id,
+            is_reading: false,
             start: Some(std::mem::replace(&mut rest.start, end.clone())),
             end,
             page_bytes: FIRST_PAGE_BYTES,
@@ -174,31 +194,13 @@ impl Parts {
         });
     }
 
-    fn read(
-        &self,
-        page: QueryPage,
-        (position, begins_range): (usize, bool),
-        deadline: Instant,
-    ) -> BoxFuture<'static, Result<ReadPage, Failure>> {
-        let (dispatcher, origin) = (Arc::clone(&self.dispatcher), self.origin);
-        let read = async move {
-            let execution = Execution::new(Instant::now(), deadline, true).of(origin);
-            let answered = dispatcher.execute(&Operation::Query(Box::new(page)), execution).await?;
-            let range_end = Bytes::copy_from_slice(&answered.route.descriptor.span.end);
-            let Answer::Query(result) = answered.answer else {
-                return Err(Failure::unexpected_answer());
-            };
-            let reservation = answered.reservation;
-            Ok(ReadPage { result, begins_range, position, range_end, reservation })
-        };
-        read.boxed()
-    }
-
     /// Advances the part of a page. Returns the page, unless it has to wait for its turn in key order.
     pub fn complete(&mut self, page: ReadPage) -> Option<HeldPage> {
-        let ReadPage { result, position, range_end, reservation, .. } = page;
+        let ReadPage { result, part_id, range_end, reservation, .. } = page;
         let bytes_max = self.page_bytes_max();
-        let part = &mut self.open[position];
+        let part = self.open.iter_mut().find(|part| part.id == part_id);
+        let part = part.expect("a part stays open while it is read");
+        part.is_reading = false;
         part.begins_range = result.resume.is_none();
         part.is_scanned = !part.begins_range && result.index.is_empty();
         if part.begins_range {
@@ -214,14 +216,31 @@ impl Parts {
         }
         // A small page must not keep the whole message of its node in memory while it waits.
         let page = (crate::dispatch::detached(&result.partial), reservation);
-        if !self.is_in_key_order {
-            return Some(page);
+        let mut page = Some(page);
+        if self.is_in_key_order {
+            part.waiting.extend(page.take().filter(|(rows, _)| !rows.is_empty()));
         }
-        if !page.0.is_empty() {
-            part.waiting.push_back(page);
-        }
-        None
+        self.drop_finished();
+        page
     }
+}
+
+async fn read(
+    dispatcher: Arc<Dispatcher>,
+    page: QueryPage,
+    (part_id, begins_range): (u64, bool),
+    execution: Execution,
+) -> Read {
+    let began = Instant::now();
+    let answered = dispatcher.execute(&Operation::Query(Box::new(page)), execution).await;
+    let page = answered.and_then(|answered| {
+        let range_end = Bytes::copy_from_slice(&answered.route.descriptor.span.end);
+        let Answer::Query(result) = answered.answer else {
+            return Err(Failure::unexpected_answer());
+        };
+        Ok(ReadPage { result, begins_range, part_id, range_end, reservation: answered.reservation })
+    });
+    (began, page)
 }
 
 impl Drop for Parts {

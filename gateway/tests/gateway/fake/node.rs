@@ -100,6 +100,8 @@ impl Node for FakeNode {
         request: Request<Streaming<DataRequests>>,
     ) -> Result<Response<Self::DataStream>, Status> {
         let (node, store) = (self.node, Arc::clone(&self.store));
+        let sends_signs = store.is_newest_release.load(std::sync::atomic::Ordering::SeqCst);
+        let sign = DataResponses { is_sign_of_life: true, ..DataResponses::default() };
         let answers = request
             .into_inner()
             .map(move |message| {
@@ -109,8 +111,14 @@ impl Node for FakeNode {
                 let responses = answers?.into_iter().flatten().collect();
                 Ok(DataResponses { responses, ..DataResponses::default() })
             })
+            .filter(move |message: &Result<DataResponses, Status>| {
+                let is_empty = message.as_ref().is_ok_and(|it| it.responses.is_empty());
+                std::future::ready(!(sends_signs && is_empty))
+            })
             .take_until(self.cancel.clone().cancelled_owned());
-        Ok(Response::new(answers.boxed()))
+        Ok(Response::new(
+            futures::stream::iter(sends_signs.then_some(Ok(sign))).chain(answers).boxed(),
+        ))
     }
 
     async fn replica_checksum(

@@ -60,6 +60,8 @@ pub struct Store {
     pub placement_down: AtomicBool,
     /// Placement answers all calls but those for backup jobs.
     pub jobs_down: AtomicBool,
+    /// Nodes greet with a sign of life and then send nothing but answers, and they plan queries.
+    pub is_newest_release: AtomicBool,
     pub addresses: watch::Sender<wire::NodeAddresses>,
     pub changes: watch::Sender<wire::RangeChanges>,
     nodes: u64,
@@ -79,6 +81,7 @@ impl Store {
             lookups: AtomicUsize::new(0),
             placement_down: AtomicBool::new(false),
             jobs_down: AtomicBool::new(false),
+            is_newest_release: AtomicBool::new(false),
             addresses: watch::channel(wire::NodeAddresses::default()).0,
             changes: watch::channel(wire::RangeChanges::default()).0,
             nodes,
@@ -235,6 +238,9 @@ impl Store {
             Operation::Scan(scan) => Answer::Scan(self.scan(range, &scan)),
             Operation::TransactionStep(_) | Operation::History(_) | Operation::CloseRanges(_) => {
                 refusal(Kind::Invalid(wire::node_error::Invalid::default()))
+            }
+            Operation::Query(_) if self.is_newest_release.load(Ordering::SeqCst) => {
+                Answer::Query(wire::NodeQueryResult::default())
             }
             // As a node of feature level 1 does.
             Operation::Increment(_) | Operation::Query(_) => Answer::Error(wire::NodeError {
