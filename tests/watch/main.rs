@@ -13,6 +13,7 @@ mod latency;
 mod many;
 mod neighbours;
 mod positions;
+mod reads;
 mod recorder;
 mod slow;
 mod stale_reads;

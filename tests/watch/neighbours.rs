@@ -41,6 +41,8 @@ async fn a_reclaim_leaves_other_prefixes_their_history() -> Result<()> {
         client.put(key, "new").await?;
     }
     next_change(&mut logs).await?;
+    // The watch is not notified of this version, which becomes the safe point.
+    client.put("other/1", "new").await?;
     administer(&cluster, "reclaim logs/").await?;
 
     let written = client.put("logs/2", "new").await?;

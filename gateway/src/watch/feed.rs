@@ -1,16 +1,16 @@
-//! Follows the changes of one span, for all watches that need it.
+//! Follows the changes of some adjacent ranges, for all watches that need it.
 //!
 //! Owns: when the history is read, and up to which version. Must not know: clients. A feed reads only after a storage node
-//! has notified it, or a watch waits for a version. Without changes it moves on every few seconds, by reads that any
-//! replica may answer, so that the ranges stay quiescent.
+//! has notified it of keys that its watches need, or a watch waits for a version. Otherwise it moves on every few seconds,
+//! by reads that any replica may answer.
 
 use super::history::{HistoryFilter, HistoryReader};
 use super::hub::Hub;
-use super::subscriber::{Subscriber, Subscribers};
+use super::subscriber::{Subscriber, Subscribers, widen};
 use crate::backoff::Backoff;
 use crate::dispatch::ReadPolicy;
 use crate::errors::Failure;
-use crate::routing::KeyPosition;
+use crate::routing::{KeyPosition, reaches};
 use bytes::Bytes;
 use rangedb_types::{Span, Timestamp};
 use std::sync::Arc;
@@ -21,15 +21,17 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 /// The pause after a read during which further changes were notified, so that frequent changes are read together.
 const ROUND_PAUSE: Duration = Duration::from_millis(1);
+/// The same for each range of a feed, because every round closes its version in all of them.
+const PAUSE_PER_RANGE: Duration = Duration::from_micros(5);
 /// How often a feed without changes moves on, and how far behind the present. Followers have closed such a version.
-/// The sum must be less than the 15 seconds for which caches keep their versions.
-const IDLE_INTERVAL: Duration = Duration::from_secs(8);
-const IDLE_AGE_MS: u64 = 5_000;
+/// The sum must be less than ten seconds, the shortest `gc_retention`.
+const IDLE_INTERVAL: Duration = Duration::from_secs(4);
+const IDLE_AGE_MS: u64 = 4_000;
 /// A feed without watches ends after this time.
 const UNUSED_TIME: Duration = Duration::from_secs(10);
 const PAUSE_FIRST: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// A feed whose range was split ends if a read takes this long: one of its ranges must not hold up the watches of others.
+/// If a read takes this long, a feed ends that has a range which one of its watches does not need, as after a split.
 const STALL_TIME: Duration = Duration::from_secs(1);
 /// Maximum size of the changes that one range returns at a time.
 const PAGE_BYTES: u64 = 4 << 20;
@@ -96,6 +98,8 @@ pub(super) struct Feed {
     hub: Arc<Hub>,
     reader: HistoryReader,
     subscribers: Subscribers,
+    /// The spans about which the feed is notified. They contain those of all its watches.
+    notified: Vec<Span>,
     /// When the feed last moved on, and since when it has no watches.
     moved_at: Instant,
     unused_since: Instant,
@@ -114,8 +118,10 @@ impl Feed {
             notify: Notify::new(),
             subscriptions: sender,
         });
+        hub.notifier.add(&handle);
         let now = Instant::now();
         Self {
+            notified: Vec::new(),
             handle,
             subscriptions,
             reader,
@@ -140,7 +146,7 @@ impl Feed {
             } else if self.unused_since.elapsed() >= UNUSED_TIME
                 && self.hub.remove(&self.handle, || self.subscriptions.is_empty())
             {
-                return;
+                break;
             }
             let wanted = Timestamp(self.handle.wanted.load(Ordering::Acquire));
             let is_behind = wanted > self.reader.reached() && !self.subscribers.is_empty();
@@ -150,6 +156,7 @@ impl Feed {
                 biased;
                 // All that wait, because each pass of this loop visits every watch.
                 1.. = self.subscriptions.recv_many(&mut arrived, SUBSCRIPTIONS_MAX) => {
+                    self.set_notified(widen(&self.notified, arrived.iter().map(|it| &it.span)));
                     arrived.into_iter().for_each(|it| self.subscribe(it));
                     continue;
                 }
@@ -157,40 +164,74 @@ impl Feed {
                 () = self.handle.notify.notified() => continue,
                 () = sleep_until(idle_at) => {}
             }
-            let (hub, handle) = (Arc::clone(&self.hub), Arc::clone(&self.handle));
-            let advance = async {
-                if is_behind {
-                    self.advance(wanted, ReadPolicy::Leader).await
-                } else {
-                    self.advance_idle().await
-                }
-            };
-            let advanced = tokio::select! {
-                biased;
-                advanced = advance => advanced,
-                () = stalled_after_split(&hub, &handle.span) => break,
-            };
-            match advanced {
-                Ok(()) => {
-                    backoff.reset();
-                    if handle.wanted.load(Ordering::Acquire) > self.reader.reached().0 {
-                        tokio::time::sleep(ROUND_PAUSE).await;
-                    }
-                }
-                // This gateway was suspended or cut off for very long, or keys were reclaimed or recovered.
-                Err(Failure::VersionTooOld { .. }) => break,
-                Err(error) => {
-                    tracing::debug!(%error, feed = self.handle.id, "could not read changes");
-                    if is_split(&hub, &handle.span).await {
-                        break;
-                    }
-                    tokio::time::sleep(backoff.pause()).await;
-                }
+            if !self.run_round(is_behind.then_some(wanted), &mut backoff).await {
+                break;
             }
         }
-        // Each watch goes on from its own version, with a feed for each of its ranges.
+        // Each watch goes on from its own version, with the feed of its present ranges.
         self.hub.remove(&self.handle, || true);
+        self.hub.notifier.remove(self.handle.id, &self.notified);
         self.subscribers.end();
+    }
+
+    /// Reads on towards the wanted version, if there is one, and pauses. False if the feed must end.
+    async fn run_round(&mut self, wanted: Option<Timestamp>, backoff: &mut Backoff) -> bool {
+        let (hub, handle, began) =
+            (Arc::clone(&self.hub), Arc::clone(&self.handle), Instant::now());
+        let inner = self.subscribers.inner_bounds();
+        let inner = inner.map(|(start, end)| [start, end].map(Bytes::copy_from_slice));
+        let is_too_wide = || is_too_wide(&hub, &handle.span, inner.as_ref());
+        // A feed that is not stalled outlasts a split, so that its watches need not read the past.
+        let stalled = async {
+            tokio::time::sleep(STALL_TIME).await;
+            while !is_too_wide().await {
+                tokio::time::sleep(STALL_TIME).await;
+            }
+        };
+        let advance = async {
+            match wanted {
+                Some(wanted) => self.advance(wanted, ReadPolicy::Leader).await,
+                None => self.advance_idle().await,
+            }
+        };
+        let advanced = tokio::select! {
+            biased;
+            advanced = advance => advanced,
+            () = stalled => return false,
+        };
+        let was_held_up = advanced.is_err() || began.elapsed() >= STALL_TIME;
+        self.subscribers.has_backlog |= was_held_up && self.reader.parts() > 1;
+        match advanced {
+            Ok(()) => {
+                backoff.reset();
+                if wanted.is_some_and(|wanted| wanted > self.reader.reached()) {
+                    tokio::time::sleep(ROUND_PAUSE).await;
+                    return true;
+                }
+                self.subscribers.has_backlog &= was_held_up;
+                if handle.wanted.load(Ordering::Acquire) > self.reader.reached().0 {
+                    let ranges = u32::try_from(self.reader.parts()).unwrap_or(u32::MAX);
+                    tokio::time::sleep(ROUND_PAUSE.max(PAUSE_PER_RANGE * ranges)).await;
+                }
+            }
+            // This gateway was suspended or cut off for very long, or keys were reclaimed or recovered.
+            Err(Failure::VersionTooOld { .. }) => return false,
+            Err(error) => {
+                tracing::debug!(%error, feed = handle.id, "could not read changes");
+                if is_too_wide().await {
+                    return false;
+                }
+                tokio::time::sleep(backoff.pause()).await;
+            }
+        }
+        true
+    }
+
+    fn set_notified(&mut self, spans: Vec<Span>) {
+        if spans != self.notified {
+            self.hub.notifier.replace_spans(self.handle.id, &self.notified, &spans);
+            self.notified = spans;
+        }
     }
 
     fn subscribe(&mut self, subscription: Subscription) {
@@ -206,14 +247,18 @@ impl Feed {
 
     async fn advance(&mut self, until: Timestamp, policy: ReadPolicy) -> Result<(), Failure> {
         let previous_values = self.subscribers.need_previous_values();
-        let filter = HistoryFilter { spans: self.subscribers.filter(), previous_values, policy };
+        if self.subscribers.filter() != self.notified {
+            let spans = self.subscribers.filter().to_vec();
+            self.set_notified(spans);
+        }
+        let filter = HistoryFilter { spans: &self.notified, previous_values, policy };
         let changes = self.reader.advance(until, filter).await?;
         self.subscribers.publish(changes, self.reader.reached());
         self.moved_at = Instant::now();
         Ok(())
     }
 
-    /// Moves on without waking the ranges.
+    /// Moves on to a version that followers can answer for.
     async fn advance_idle(&mut self) -> Result<(), Failure> {
         self.moved_at = Instant::now();
         let Some(now) = self.hub.dispatcher.timestamps.estimate() else { return Ok(()) };
@@ -225,20 +270,13 @@ impl Feed {
     }
 }
 
-/// True if the span is known to lie in several ranges.
-async fn is_split(hub: &Hub, span: &Span) -> bool {
-    let position = KeyPosition::At(Bytes::copy_from_slice(&span.start));
-    let route = hub.dispatcher.routes.find(&position, Instant::now() + STALL_TIME).await;
-    route.is_ok_and(|route| !route.descriptor.span.covers(span))
-}
-
-/// Resolves after [`STALL_TIME`], as soon as the span lies in several ranges. A feed that is not stalled outlasts a
-/// split, so that its watches need not read the past.
-async fn stalled_after_split(hub: &Hub, span: &Span) {
-    loop {
-        tokio::time::sleep(STALL_TIME).await;
-        if is_split(hub, span).await {
-            return;
-        }
-    }
+/// True if some watch is known not to need the first or the last range of a feed's span. `inner` has the greatest start
+/// and the smallest end of the watches.
+async fn is_too_wide(hub: &Hub, span: &Span, inner: Option<&[Bytes; 2]>) -> bool {
+    let Some([start, end]) = inner.cloned() else { return false };
+    let (routes, deadline) = (&hub.dispatcher.routes, Instant::now() + STALL_TIME);
+    let first = routes.find(&KeyPosition::At(start), deadline).await;
+    let last = routes.find(&KeyPosition::Below(end), deadline).await;
+    first.is_ok_and(|route| route.descriptor.span.start > span.start)
+        || last.is_ok_and(|route| !reaches(&route.descriptor.span.end, &span.end))
 }

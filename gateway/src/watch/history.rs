@@ -3,22 +3,27 @@
 //! Owns: the position in each range, and the log index from which its next changes can be searched. Must not know: who
 //! needs the changes. Invariant: the changes that are returned are complete up to the returned version.
 
+#[cfg(test)]
+mod tests;
+
 use crate::dispatch::{Dispatcher, Execution, Operation, ReadOptions, ReadPolicy};
 use crate::errors::Failure;
-use crate::routing::KeyPosition;
+use crate::routing::{KeyPosition, Route};
 use bytes::Bytes;
-use futures::{StreamExt as _, stream};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::node_change::Kind;
 use rangedb_proto::internal::v1::{NodeChange, NodeHistory, NodeHistoryResult, transaction_step};
 use rangedb_types::{RangeDescriptor, RangeId, Span, Timestamp};
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// Ranges that are asked at the same time.
 const CONCURRENT_MAX: usize = 16;
+/// So many parts are read directly. Of more, their nodes are first asked which have changed, at the cost of a round trip.
+const FEW_PARTS: usize = 3;
 /// The time limit of one request. The caller tries again.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// If the span has many parts, each returns less at a time, but not less than this.
@@ -70,11 +75,14 @@ struct Part {
 /// Reads the history of a span, version by version.
 pub struct HistoryReader {
     dispatcher: Arc<Dispatcher>,
+    span: Span,
+    /// In key order.
     parts: Vec<Part>,
     /// Maximum size of the changes that all ranges return at a time, unless there are very many.
     page_bytes: u64,
     /// Look for a log index before a scan, so that no further scan is needed.
     follows: bool,
+    has_read: bool,
 }
 
 /// What a read needs besides its last version.
@@ -97,14 +105,14 @@ impl HistoryReader {
     ) -> Self {
         let position = HistoryPosition { after, from_key: None };
         let part = Part {
-            span,
+            span: span.clone(),
             position,
             reached: after,
             log: None,
             next_log: None,
             changes: VecDeque::new(),
         };
-        Self { dispatcher, parts: vec![part], page_bytes, follows }
+        Self { dispatcher, span, parts: vec![part], page_bytes, follows, has_read: false }
     }
 
     /// The version up to which all changes were returned.
@@ -118,11 +126,9 @@ impl HistoryReader {
         self.parts.iter().map(|part| part.position.after).max().unwrap_or_default()
     }
 
-    /// Divides the span where ranges probably begin, so that they are read together. A reader finds only one range with
-    /// each page, and returns no change before it has read all of them. `starts` are in key order.
-    pub(super) fn divide_at(&mut self, starts: &[&[u8]]) {
-        let parts = std::mem::take(&mut self.parts).into_iter();
-        self.parts = parts.flat_map(|part| part.divide_at(starts)).collect();
+    /// The number of parts, which is about that of the ranges.
+    pub(super) const fn parts(&self) -> usize {
+        self.parts.len()
     }
 
     /// Reads on towards `until`. Returns the changes up to [`Self::reached`], which may be less: then call it again.
@@ -134,59 +140,88 @@ impl HistoryReader {
         mut until: Timestamp,
         filter: HistoryFilter<'_>,
     ) -> Result<Vec<NodeChange>, Failure> {
-        let (mut floors, slowest) = (vec![None; self.parts.len()], self.reached());
+        // The first page of the past comes from one range, so that it is there in time however many ranges there are.
+        if std::mem::replace(&mut self.has_read, true) || self.follows {
+            self.skip_unchanged(until).await;
+        }
+        let (mut floors, slowest) = (HashMap::new(), self.reached());
         if self.follows && filter.policy == ReadPolicy::Leader {
-            for (part, floor) in self.parts.iter().zip(&mut floors) {
-                if part.log.is_none()
-                    && part.is_due(slowest, until)
-                    && !part.spans(filter.spans).is_empty()
-                {
-                    *floor = Some(self.log_floor(part).await?);
-                }
-            }
-            if floors.iter().any(Option::is_some) {
-                // Everything at or below the floors was applied before this timestamp was allocated.
-                until = until.max(self.dispatcher.timestamp(Instant::now() + TIMEOUT).await?);
-            }
+            floors = self
+                .log_floors(|part| {
+                    part.log.is_none()
+                        && part.is_due(slowest, until)
+                        && !part.spans(filter.spans).is_empty()
+                })
+                .await?;
         }
         let due: Vec<bool> = self.parts.iter().map(|part| part.is_due(slowest, until)).collect();
+        if !floors.is_empty() {
+            // Everything at or below the floors was applied before this timestamp was allocated.
+            until = until.max(self.dispatcher.timestamp(Instant::now() + TIMEOUT).await?);
+        }
         let due_count = due.iter().filter(|is_due| **is_due).count().max(1) as u64;
         // Parts that wait with a page count, too: a new reader finds one range after the other.
         let waiting = self.parts.iter().filter(|part| !part.changes.is_empty()).count() as u64;
         let bytes_max = (self.page_bytes / due_count.max(waiting)).max(PART_BYTES_MIN);
         let (parts, reader) = (std::mem::take(&mut self.parts), &*self);
-        let reads =
-            parts.into_iter().zip(floors).zip(due).map(|((part, floor), is_due)| async move {
-                if is_due {
-                    reader.read(part, floor, (until, bytes_max), filter).await
-                } else {
-                    (vec![part], Ok(()))
-                }
-            });
-        let read: Vec<_> = stream::iter(reads).buffered(CONCURRENT_MAX).collect().await;
+        let (mut next, mut reads) = (Vec::with_capacity(parts.len()), Vec::new());
+        for (at, part) in parts.into_iter().enumerate() {
+            if due[at] { reads.push((part, floors.remove(&at))) } else { next.push(part) }
+        }
+        let reads = stream::iter(reads)
+            .map(|(part, floor)| reader.read(part, floor, (until, bytes_max), filter));
+        let read: Vec<_> = reads.buffer_unordered(CONCURRENT_MAX).collect().await;
         let mut failure = Ok(());
         for (parts, done) in read {
-            self.parts.extend(parts);
+            next.extend(parts);
             failure = failure.and(done);
         }
+        next.sort_by(|a, b| a.span.start.cmp(&b.span.start));
+        self.parts = next;
         failure?;
         let changes = self.take_complete();
         join_parts(&mut self.parts);
         Ok(changes)
     }
 
+    /// Divides the parts at the bounds of the known ranges, and advances those whose ranges have no change up to `until`.
+    async fn skip_unchanged(&mut self, until: Timestamp) {
+        let routes = self.dispatcher.routes.cached_in(&self.span);
+        let starts: Vec<_> = routes.iter().map(|route| &*route.descriptor.span.start).collect();
+        let mut parts = Vec::with_capacity(self.parts.len());
+        self.parts.drain(..).for_each(|part| part.divide_at(&starts, &mut parts));
+        self.parts = parts;
+        let (mut asked, mut ranges) = (Vec::new(), Vec::<(&Route, _)>::new());
+        for (at, part) in self.parts.iter().enumerate() {
+            let Some(first) =
+                starts.partition_point(|start| **start <= *part.span.start).checked_sub(1)
+            else {
+                continue;
+            };
+            let is_behind = part.reached < until && part.position.from_key.is_none();
+            if is_behind && routes[first].descriptor.span.covers(&part.span) {
+                asked.push(at);
+                ranges.push((&*routes[first], part.position.after));
+            }
+        }
+        if asked.len() <= FEW_PARTS {
+            return;
+        }
+        let indexes = self.dispatcher.close_ranges(&ranges, until).await;
+        for ((at, (route, _)), index) in asked.into_iter().zip(ranges).zip(indexes) {
+            if index > 0 {
+                self.parts[at].skip_to(until, Some(LogCursor::new(&route.descriptor, index)));
+            }
+        }
+    }
+
     /// For a reader that stays behind the present: finds log indexes for the parts that had to be scanned. It asks only
-    /// the leaders of those, so idle ranges stay quiescent.
+    /// the leaders of those.
     ///
     /// # Errors
     /// Any failure to read. The parts are then scanned again.
     pub async fn find_log_cursors(&mut self) -> Result<(), Failure> {
-        let mut floors = Vec::new();
-        for (at, part) in self.parts.iter().enumerate() {
-            if part.log.is_none() && part.next_log.is_none() {
-                floors.push((at, self.log_floor(part).await?));
-            }
-        }
+        let floors = self.log_floors(|part| part.log.is_none() && part.next_log.is_none()).await?;
         let now = self.dispatcher.timestamp(Instant::now() + TIMEOUT).await?;
         for (at, floor) in floors {
             self.parts[at].next_log = Some((floor, now));
@@ -208,6 +243,17 @@ impl HistoryReader {
         }
         order_changes(&mut changes);
         changes
+    }
+
+    /// The floors of some parts, by their positions.
+    async fn log_floors(
+        &self,
+        is_wanted: impl Fn(&Part) -> bool,
+    ) -> Result<HashMap<usize, LogCursor>, Failure> {
+        let wanted: Vec<_> =
+            (0..self.parts.len()).filter(|at| is_wanted(&self.parts[*at])).collect();
+        let floor = |at: usize| async move { Ok((at, self.log_floor(&self.parts[at]).await?)) };
+        stream::iter(wanted).map(floor).buffer_unordered(CONCURRENT_MAX).try_collect().await
     }
 
     /// Asks the leader for its applied index.
@@ -233,7 +279,7 @@ impl HistoryReader {
     ) -> (Vec<Part>, Result<(), Failure>) {
         let spans = part.spans(filter.spans);
         if spans.is_empty() {
-            part.skip_to(until);
+            part.skip_to(until, None);
             return (vec![part], Ok(()));
         }
         let on_wire =
@@ -284,9 +330,8 @@ impl Part {
         }
     }
 
-    /// A part that holds something of its range stays whole.
-    fn divide_at(mut self, starts: &[&[u8]]) -> Vec<Self> {
-        let mut parts = Vec::new();
+    /// Appends the pieces between `starts`, which are in key order. A part that holds something of its range stays whole.
+    fn divide_at(mut self, starts: &[&[u8]], parts: &mut Vec<Self>) {
         if self.log.is_none() && self.changes.is_empty() {
             let first = starts.partition_point(|start| **start <= *self.span.start);
             for start in &starts[first..] {
@@ -298,7 +343,6 @@ impl Part {
             }
         }
         parts.push(self);
-        parts
     }
 
     /// The spans of a filter inside the part.
@@ -306,11 +350,11 @@ impl Part {
         filter.iter().filter_map(|span| span.intersect(&self.span)).collect()
     }
 
-    /// Passes over changes that no watch needs.
-    fn skip_to(&mut self, until: Timestamp) {
+    /// Passes over versions without a change that a watch needs.
+    fn skip_to(&mut self, until: Timestamp, log: Option<LogCursor>) {
         self.position = HistoryPosition { after: until, from_key: None };
         self.reached = until;
-        self.log = None;
+        self.log = log;
     }
 
     /// Adds a page that `range` has returned. Returns this part, reduced to the range, and what lies outside.
@@ -392,127 +436,4 @@ pub(super) fn order_changes(changes: &mut Vec<NodeChange>) {
         }
         continues
     });
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use rangedb_proto::internal::v1::HistoryPosition as WirePosition;
-    use rangedb_types::{Epoch, RangeId};
-
-    fn span(start: &str, end: &str) -> Span {
-        Span { start: start.into(), end: end.into() }
-    }
-
-    fn deletion(version: u64, start: &'static str, end: &'static str) -> NodeChange {
-        let kind = Kind::DeleteRange.into();
-        NodeChange { kind, key: start.into(), end: end.into(), version, ..NodeChange::default() }
-    }
-
-    fn put(version: u64, key: &'static str) -> NodeChange {
-        NodeChange { key: key.into(), version, ..NodeChange::default() }
-    }
-
-    #[test]
-    fn the_parts_of_a_deletion_are_joined() {
-        let mut changes = vec![
-            deletion(7, "m", "x"),
-            put(7, "a"),
-            deletion(7, "c", "m"),
-            deletion(8, "x", ""),
-            put(5, "z"),
-        ];
-        order_changes(&mut changes);
-        let expected = [put(5, "z"), put(7, "a"), deletion(7, "c", "x"), deletion(8, "x", "")];
-        assert_eq!(changes, expected);
-    }
-
-    fn part() -> Part {
-        let after = Timestamp(5);
-        Part {
-            span: span("c", "x"),
-            position: HistoryPosition { after, from_key: None },
-            reached: after,
-            log: None,
-            next_log: None,
-            changes: VecDeque::new(),
-        }
-    }
-
-    fn range(start: &str, end: &str) -> RangeDescriptor {
-        let epoch = Epoch { version: 3, conf_version: 1 };
-        RangeDescriptor { range_id: RangeId(1), span: span(start, end), epoch, replicas: vec![] }
-    }
-
-    #[test]
-    fn a_part_in_several_ranges_is_divided() {
-        let page = NodeHistoryResult { log_index: 40, ..NodeHistoryResult::default() };
-        let parts = part().advance(page, &range("e", "m"), None, Timestamp(9));
-        let state: Vec<_> =
-            parts.iter().map(|it| (it.span.clone(), it.reached.0, it.log.is_some())).collect();
-        let expected =
-            [(span("c", "e"), 5, false), (span("m", "x"), 5, false), (span("e", "m"), 9, true)];
-        assert_eq!(state, expected);
-    }
-
-    #[test]
-    fn a_part_is_divided_at_the_starts_inside_it_unless_it_holds_changes() {
-        let starts = ["", "c", "e", "m", "x", "z"].map(str::as_bytes);
-        let divided = |part: Part| -> Vec<_> {
-            part.divide_at(&starts).into_iter().map(|it| (it.span, it.reached.0)).collect()
-        };
-        let expected = [span("c", "e"), span("e", "m"), span("m", "x")].map(|span| (span, 5));
-        assert_eq!(divided(part()), expected);
-        let unbounded = part().with_span(span("x", ""));
-        assert_eq!(divided(unbounded), [(span("x", "z"), 5), (span("z", ""), 5)]);
-        let holding = Part { changes: [put(7, "d")].into(), ..part() };
-        assert_eq!(divided(holding), [(span("c", "x"), 5)]);
-    }
-
-    #[test]
-    fn a_range_that_was_searched_in_parts_becomes_one_part_again() {
-        let page = |log_index, end: Option<&'static str>| NodeHistoryResult {
-            log_index,
-            searched_end: end.map(Into::into),
-            ..NodeHistoryResult::default()
-        };
-        let (range, until) = (range("", ""), Timestamp(9));
-        let floor = Some(LogCursor::new(&range, 30));
-        let mut parts = part().advance(page(0, Some("m")), &range, floor, until);
-        let state = |parts: &[Part]| -> Vec<_> {
-            parts
-                .iter()
-                .map(|it| (it.span.clone(), it.reached.0, it.log.map(|it| it.index)))
-                .collect()
-        };
-        let expected = [(span("m", "x"), 5, None), (span("c", "m"), 9, Some(30))];
-        assert_eq!(state(&parts), expected);
-        join_parts(&mut parts);
-        let rest = parts.pop().unwrap();
-        parts.extend(rest.advance(page(40, None), &range, None, until));
-        join_parts(&mut parts);
-        assert_eq!(state(&parts), [(span("c", "x"), 9, Some(30))]);
-    }
-
-    #[test]
-    fn the_log_index_of_another_range_is_not_used() {
-        let other = RangeDescriptor { range_id: RangeId(2), ..range("", "") };
-        let floor = Some(LogCursor::new(&other, 900));
-        let page = NodeHistoryResult { log_index: 40, ..NodeHistoryResult::default() };
-        let parts = part().advance(page, &range("", ""), floor, Timestamp(9));
-        assert_eq!(parts[0].log, Some(LogCursor::new(&range("", ""), 40)));
-    }
-
-    #[test]
-    fn an_incomplete_version_is_not_reached() {
-        let resume = WirePosition { after_version: 8, from_key: Some("k".into()) };
-        let page = NodeHistoryResult {
-            changes: vec![put(7, "a"), put(8, "a")],
-            resume: Some(resume),
-            ..NodeHistoryResult::default()
-        };
-        let parts = part().advance(page, &range("", ""), None, Timestamp(9));
-        assert_eq!((parts.len(), parts[0].reached), (1, Timestamp(7)));
-        assert_eq!(parts[0].position.from_key.as_deref(), Some(&b"k"[..]));
-    }
 }

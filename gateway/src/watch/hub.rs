@@ -1,6 +1,7 @@
 //! The feeds of a gateway.
 //!
-//! Owns: which feed follows which keys. Must not know: clients. Invariant: feeds do not overlap.
+//! Owns: which feed follows which keys. Must not know: clients. Invariant: a watch joins a feed of exactly
+//! the ranges that it overlaps, so that no other range can delay it.
 
 use super::feed::{Feed, FeedHandle, SubscribeError, Subscribed};
 use super::notifier::Notifier;
@@ -11,7 +12,7 @@ use crate::routing::KeyPosition;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rangedb_types::{RangeId, Span, Timestamp};
-use std::collections::BTreeMap;
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::{Notify, Semaphore};
@@ -27,8 +28,8 @@ pub struct Hub {
     pub(super) dispatcher: Arc<Dispatcher>,
     pub(super) memory: QueueMemory,
     pub(super) catch_ups: Semaphore,
-    notifier: Arc<Notifier>,
-    feeds: Mutex<BTreeMap<Vec<u8>, Arc<FeedHandle>>>,
+    pub(super) notifier: Arc<Notifier>,
+    feeds: Mutex<HashMap<Span, Arc<FeedHandle>>>,
     next_id: AtomicU64,
     tasks: TaskTracker,
     stop: CancellationToken,
@@ -59,7 +60,7 @@ impl Hub {
         })
     }
 
-    /// Subscribes to all feeds of a span.
+    /// Subscribes to the feed of a span.
     ///
     /// # Errors
     /// `PlacementUnavailable` or `RangeUnavailable` at the deadline.
@@ -69,58 +70,57 @@ impl Hub {
         previous_values: bool,
         wake: &Arc<Notify>,
         deadline: Instant,
-    ) -> Result<Vec<(Arc<FeedHandle>, Subscribed)>, Failure> {
-        let mut subscriptions = Vec::new();
-        let mut rest = span.clone();
+    ) -> Result<(Arc<FeedHandle>, Subscribed), Failure> {
         loop {
-            let feed = self.feed_at(&rest.start, deadline).await?;
-            let part = feed.span.intersect(&rest).expect("the feed contains the start of the rest");
-            let end = part.end.clone();
-            match feed.subscribe(part, previous_values, Arc::clone(wake), deadline).await {
-                Ok(subscribed) => subscriptions.push((feed, subscribed)),
+            let feed = self.feed_of(self.ranges_of(span, deadline).await?, deadline).await?;
+            match feed.subscribe(span.clone(), previous_values, Arc::clone(wake), deadline).await {
+                Ok(subscribed) => return Ok((feed, subscribed)),
                 Err(SubscribeError::Ended) => {
                     // Usually it has removed itself.
                     self.remove(&feed, || true);
-                    continue;
                 }
                 Err(SubscribeError::TimedOut) => {
                     let why = "its changes cannot be read at present".to_owned();
                     return Err(Failure::RangeUnavailable { range_id: RangeId(0), why });
                 }
             }
-            if end.is_empty() || end == span.end {
-                return Ok(subscriptions);
-            }
-            rest.start = end;
         }
     }
 
-    /// The feed that contains a key. A new one follows the range of the key, as far as no other feed does.
-    async fn feed_at(
+    /// The keys of all ranges that overlap a span.
+    async fn ranges_of(&self, span: &Span, deadline: Instant) -> Result<Span, Failure> {
+        let find = async |position| {
+            let found = self.dispatcher.routes.find(&position, deadline).await;
+            found.map_err(|error| Failure::PlacementUnavailable { why: error.to_string() })
+        };
+        let first = find(KeyPosition::At(Bytes::copy_from_slice(&span.start))).await?;
+        let mut ranges = first.descriptor.span.clone();
+        if !ranges.covers(span) {
+            let last = find(KeyPosition::Below(Bytes::copy_from_slice(&span.end))).await?;
+            ranges.end.clone_from(&last.descriptor.span.end);
+        }
+        Ok(ranges)
+    }
+
+    /// The feed of exactly this span, which is started if there is none.
+    async fn feed_of(
         self: &Arc<Self>,
-        key: &[u8],
+        span: Span,
         deadline: Instant,
     ) -> Result<Arc<FeedHandle>, Failure> {
-        if let Some(feed) = find(&self.feeds.lock(), key) {
-            return Ok(feed);
+        if let Some(feed) = self.feeds.lock().get(&span) {
+            return Ok(Arc::clone(feed));
         }
-        let position = KeyPosition::At(Bytes::copy_from_slice(key));
-        let route = self.dispatcher.routes.find(&position, deadline).await;
-        let route =
-            route.map_err(|error| Failure::PlacementUnavailable { why: error.to_string() })?;
         let after = self.dispatcher.timestamp(deadline).await?;
         let mut feeds = self.feeds.lock();
-        if let Some(feed) = find(&feeds, key) {
-            return Ok(feed);
+        if let Some(feed) = feeds.get(&span) {
+            return Ok(Arc::clone(feed));
         }
-        let span = free_span(&feeds, &route.descriptor.span, key);
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let feed = Feed::new(self, id, span, after);
         let handle = Arc::clone(feed.handle());
-        feeds.insert(handle.span.start.clone(), Arc::clone(&handle));
+        feeds.insert(handle.span.clone(), Arc::clone(&handle));
         self.memory.metrics.watch_feeds.inc();
-        // While the feeds are locked, so that storage nodes hear of them in this order.
-        self.notifier.add(&handle);
         drop(feeds);
         let stop = self.stop.clone();
         self.tasks.spawn(async move { stop.run_until_cancelled(feed.run()).await });
@@ -133,10 +133,9 @@ impl Hub {
         if !may_end() {
             return false;
         }
-        if feeds.get(&feed.span.start).is_some_and(|known| known.id == feed.id) {
-            feeds.remove(&feed.span.start);
+        if feeds.get(&feed.span).is_some_and(|known| known.id == feed.id) {
+            feeds.remove(&feed.span);
             self.memory.metrics.watch_feeds.dec();
-            self.notifier.remove(feed.id);
         }
         true
     }
@@ -145,21 +144,4 @@ impl Hub {
     pub(super) async fn now(&self, deadline: Instant) -> Result<Timestamp, Failure> {
         self.dispatcher.timestamp(deadline).await
     }
-}
-
-fn find(feeds: &BTreeMap<Vec<u8>, Arc<FeedHandle>>, key: &[u8]) -> Option<Arc<FeedHandle>> {
-    let (_, feed) = feeds.range(..=key.to_vec()).next_back()?;
-    feed.span.contains(key).then(|| Arc::clone(feed))
-}
-
-/// The part of a range around `key` that no feed follows.
-fn free_span(feeds: &BTreeMap<Vec<u8>, Arc<FeedHandle>>, range: &Span, key: &[u8]) -> Span {
-    let before = feeds.range(..=key.to_vec()).next_back().map(|(_, feed)| feed.span.end.clone());
-    let start = before.unwrap_or_default().max(range.start.clone());
-    let next = feeds.range(key.to_vec()..).next().map(|(start, _)| start.clone());
-    let end = match next {
-        Some(next) if range.end.is_empty() || next < range.end => next,
-        _ => range.end.clone(),
-    };
-    Span { start, end }
 }

@@ -2,10 +2,11 @@
 //!
 //! Owns: when a change may be delivered, and to whom. Must not know: gRPC, HTTP, how a storage node finds changes.
 //!
-//! * A [`Feed`](feed) follows one span, usually that of a range, for all watches of the gateway. Storage nodes notify it
-//!   of changes ([`notifier`]); it then reads the history up to the notified version, which closes that version.
-//! * A [`Watcher`] belongs to one client. It combines the feeds of its span, and releases a version once all of them have
-//!   reached it. Before that it catches up with what happened since the version from which its client goes on.
+//! * A [`Feed`](feed) follows one range or several adjacent ones, for all watches of the gateway that overlap just
+//!   these. Storage nodes notify it of changes ([`notifier`]); it then reads the history up to the notified version,
+//!   which closes that version in all of its ranges.
+//! * A [`Watcher`] belongs to one client. It catches up with what happened since the version from which its client goes
+//!   on, and then takes the changes of its feed.
 //!
 //! Invariants: changes are delivered in the order of versions; every change above the first version is delivered once, in
 //! whatever way feeds begin and end; clients that do not read hold a limited amount of memory, and end no other watch.
@@ -13,6 +14,7 @@
 mod feed;
 mod history;
 mod hub;
+mod notified_spans;
 mod notifier;
 mod progress;
 mod subscriber;

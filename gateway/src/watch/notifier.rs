@@ -1,17 +1,18 @@
 //! Streams on which storage nodes tell that spans have changed.
 //!
-//! Owns: one stream to every node, and the spans of the feeds on it. Must not know: what has changed. Invariant: after a
+//! Owns: one stream to every node, and the spans that the feeds need. Must not know: what has changed. Invariant: after a
 //! change of a registered span its feed is notified, whatever happens to streams and leaders. A node reports the state of
 //! a span when the span reaches it, so nothing is missed while a stream is away.
 
 use super::feed::FeedHandle;
+use super::notified_spans::NotifiedSpans;
 use crate::backoff::Backoff;
 use crate::nodes::Nodes;
-use futures::StreamExt as _;
+use futures::{StreamExt as _, stream};
 use parking_lot::Mutex;
+use rangedb_proto::internal::v1::NotifyChangesRequest;
 use rangedb_proto::internal::v1::node_client::NodeClient;
-use rangedb_proto::internal::v1::{NotifiedSpan, NotifyChangesRequest};
-use rangedb_types::{NodeId, Timestamp};
+use rangedb_types::{NodeId, Span, Timestamp};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,20 +42,18 @@ pub(super) struct Notifier {
 #[derive(Default)]
 struct State {
     feeds: BTreeMap<u64, Arc<FeedHandle>>,
+    spans: NotifiedSpans,
     /// The open streams.
     streams: HashMap<NodeId, mpsc::Sender<NotifyChangesRequest>>,
 }
 
 impl State {
-    /// Sends a change of the spans to every node. A stream whose queue is full ends, and begins again with all spans.
-    fn send(&mut self, request: &NotifyChangesRequest) {
-        self.streams.retain(|_, stream| stream.try_send(request.clone()).is_ok());
+    /// Sends the changes of the spans to every node. A stream whose queue is full ends, and begins again with all spans.
+    fn send_changes(&mut self) {
+        for request in self.spans.take_changes() {
+            self.streams.retain(|_, stream| stream.try_send(request.clone()).is_ok());
+        }
     }
-}
-
-fn notified_span(feed: &FeedHandle) -> NotifiedSpan {
-    let (start, end) = (feed.span.start.clone().into(), feed.span.end.clone().into());
-    NotifiedSpan { id: feed.id, start, end }
 }
 
 impl Notifier {
@@ -63,18 +62,21 @@ impl Notifier {
     }
 
     pub(super) fn add(&self, feed: &Arc<FeedHandle>) {
-        let mut state = self.state.lock();
-        state.feeds.insert(feed.id, Arc::clone(feed));
-        let added = vec![notified_span(feed)];
-        state.send(&NotifyChangesRequest { added, removed: Vec::new() });
-        drop(state);
+        self.state.lock().feeds.insert(feed.id, Arc::clone(feed));
         self.is_used.notify_one();
     }
 
-    pub(super) fn remove(&self, id: u64) {
+    /// Replaces the spans about which a feed is notified. Those of each list do not overlap.
+    pub(super) fn replace_spans(&self, id: u64, old: &[Span], new: &[Span]) {
         let mut state = self.state.lock();
-        state.feeds.remove(&id);
-        state.send(&NotifyChangesRequest { added: Vec::new(), removed: vec![id] });
+        old.iter().filter(|span| !new.contains(span)).for_each(|it| state.spans.set(id, it, false));
+        new.iter().filter(|span| !old.contains(span)).for_each(|it| state.spans.set(id, it, true));
+        state.send_changes();
+    }
+
+    pub(super) fn remove(&self, id: u64, spans: &[Span]) {
+        self.replace_spans(id, spans, &[]);
+        self.state.lock().feeds.remove(&id);
     }
 
     /// Keeps a stream to every node, as long as there are feeds.
@@ -133,24 +135,21 @@ impl Notifier {
     async fn receive(&self, node: NodeId) -> Result<(), Status> {
         let listed = self.nodes.get(node).ok_or_else(|| Status::not_found("no such node"))?;
         let (requests, outgoing) = mpsc::channel(REQUESTS_QUEUED_MAX);
-        {
+        let all = {
             let mut state = self.state.lock();
-            let added = state.feeds.values().map(|feed| notified_span(feed)).collect();
-            let all = NotifyChangesRequest { added, removed: Vec::new() };
-            requests.try_send(all).expect("the queue is new and has room");
             state.streams.insert(node, requests);
-        }
+            state.spans.all()
+        };
         let mut client = NodeClient::new(listed.channel());
-        let opened = client.notify_changes(ReceiverStream::new(outgoing));
+        let opened = client.notify_changes(stream::iter(all).chain(ReceiverStream::new(outgoing)));
         let opened = timeout(OPEN_TIMEOUT, opened).await;
         let mut messages =
             opened.map_err(|_| Status::deadline_exceeded("no answer"))??.into_inner();
         while let Some(message) = messages.next().await {
             let state = self.state.lock();
             for span in message?.spans {
-                if let Some(feed) = state.feeds.get(&span.id) {
-                    feed.want(Timestamp(span.version));
-                }
+                let feeds = state.spans.feeds(span.id).filter_map(|id| state.feeds.get(&id));
+                feeds.for_each(|feed| feed.want(Timestamp(span.version)));
             }
         }
         Ok(())

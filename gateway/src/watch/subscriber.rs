@@ -1,6 +1,6 @@
 //! The changes that wait for one watch, and the set of all watches of a feed.
 //!
-//! Owns: which watch gets which change, and how much may wait for it. Must not know: versions of other feeds.
+//! Owns: which watch gets which change, and how much may wait for it. Must not know: ranges.
 
 use super::history::order_changes;
 use crate::metrics::Metrics;
@@ -84,7 +84,7 @@ fn to_i64(bytes: usize) -> i64 {
 pub(super) enum Interruption {
     /// It took its changes too slowly, and some were not added.
     Lagging,
-    /// The feed is gone, or had no memory for its changes: the watch subscribes again.
+    /// The feed is gone, or had no room for its changes: the watch subscribes again.
     Ended,
 }
 
@@ -150,7 +150,7 @@ impl Subscriber {
     }
 
     /// Adds changes, which are complete up to `reached`. Both at once, so that a watch that was woken finds both.
-    fn add(&self, batch: Option<&Arc<Batch>>, reached: Timestamp) {
+    fn add(&self, batch: Option<&Arc<Batch>>, reached: Timestamp, overflow: Interruption) {
         let mut queue = self.queue.lock();
         if queue.interruption.is_some() {
             return;
@@ -160,7 +160,7 @@ impl Subscriber {
                 if batch.memory.is_short() { QUEUE_BYTES_SHORT } else { QUEUE_BYTES_MAX };
             // An empty queue accepts a batch of any size.
             if queue.bytes > 0 && queue.bytes + batch.bytes > bytes_max {
-                queue.interrupt(Interruption::Lagging);
+                queue.interrupt(overflow);
             } else {
                 queue.bytes += batch.bytes;
                 queue.batches.push_back(Arc::clone(batch));
@@ -211,12 +211,21 @@ pub(super) struct Subscribers {
     /// For each group, the greatest end of it and of those before it; `None`: unbounded.
     ends: Vec<Option<Vec<u8>>>,
     filter: Vec<Span>,
+    /// The feed delivers what an unavailable range has held back. A watch whose queue overflows then is not too slow.
+    pub has_backlog: bool,
     memory: QueueMemory,
 }
 
 impl Subscribers {
     pub(super) const fn new(memory: QueueMemory) -> Self {
-        Self { groups: Vec::new(), is_indexed: true, ends: Vec::new(), filter: Vec::new(), memory }
+        Self {
+            groups: Vec::new(),
+            is_indexed: true,
+            ends: Vec::new(),
+            filter: Vec::new(),
+            has_backlog: false,
+            memory,
+        }
     }
 
     pub(super) fn add(&mut self, span: Span, subscriber: Arc<Subscriber>) {
@@ -256,6 +265,13 @@ impl Subscribers {
         self.groups.iter().flat_map(|group| &group.members)
     }
 
+    /// The greatest start and the smallest end of the watches' spans.
+    pub(super) fn inner_bounds(&self) -> Option<(&[u8], &[u8])> {
+        let ends = self.groups.iter().map(|group| group.span.end.as_slice());
+        let end = ends.filter(|end| !end.is_empty()).min().unwrap_or_default();
+        Some((&self.groups.last()?.span.start, end))
+    }
+
     /// Spans that contain those of all watches: disjoint, in key order, and not too many.
     pub(super) fn filter(&mut self) -> &[Span] {
         self.index();
@@ -291,6 +307,7 @@ impl Subscribers {
     /// Gives all watches their changes up to `reached`, in the order of versions.
     pub(super) fn publish(&mut self, changes: Vec<NodeChange>, reached: Timestamp) {
         self.index();
+        let overflow = if self.has_backlog { Interruption::Ended } else { Interruption::Lagging };
         // `None`: dropped, because overlapping spans need too many copies. Its watches read the history instead.
         let mut parts = vec![Some(Vec::new()); self.groups.len()];
         let (mut copies, copies_max) = (0, self.memory.copies_max(changes.len()));
@@ -322,7 +339,7 @@ impl Subscribers {
             };
             order_changes(&mut changes);
             let batch = (!changes.is_empty()).then(|| Arc::new(Batch::new(changes, &self.memory)));
-            group.members.iter().for_each(|member| member.add(batch.as_ref(), reached));
+            group.members.iter().for_each(|member| member.add(batch.as_ref(), reached, overflow));
         }
     }
 
@@ -330,6 +347,13 @@ impl Subscribers {
     pub(super) fn end(&self) {
         self.members().for_each(|member| member.end());
     }
+}
+
+/// A filter that also contains the keys of further spans.
+pub(super) fn widen<'a>(filter: &'a [Span], more: impl Iterator<Item = &'a Span>) -> Vec<Span> {
+    let mut spans: Vec<_> = filter.iter().chain(more).collect();
+    spans.sort_by_key(|span| &span.start);
+    combine(spans.into_iter(), FILTER_SPANS_MAX)
 }
 
 /// Combines spans, which are ordered by their start, until they are disjoint and at most `count`.
@@ -441,6 +465,18 @@ mod tests {
         }
         assert_eq!(slow.take().err(), Some(Interruption::Lagging));
         assert_eq!(memory.used.load(Ordering::Relaxed), 0);
+    }
+
+    #[test]
+    fn a_backlog_that_overflows_a_queue_makes_the_watch_read_the_past() {
+        let mut subscribers = Subscribers::new(memory());
+        let watch = Subscriber::new(Timestamp(1), false, Arc::default());
+        subscribers.add(Span::all(), Arc::clone(&watch));
+        subscribers.has_backlog = true;
+        for version in 2..5 {
+            subscribers.publish(vec![put(version, "k", 4 << 20)], Timestamp(version));
+        }
+        assert_eq!(watch.take().err(), Some(Interruption::Ended));
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,13 +1,13 @@
 //! The watch of one client.
 //!
 //! Owns: what the client has got, and what it gets next. Must not know: the transport. A watch first reads what happened
-//! since the version from which its client goes on, and then takes the changes of its feeds.
+//! since the version from which its client goes on, and then takes the changes of its feed.
 
 use super::feed::FeedHandle;
-use super::history::{HistoryFilter, HistoryReader, order_changes};
+use super::history::{HistoryFilter, HistoryReader};
 use super::hub::Hub;
 use super::progress::WatchProgress;
-use super::subscriber::{Batch, Interruption, Subscriber};
+use super::subscriber::{Interruption, Subscriber};
 use crate::backoff::Backoff;
 use crate::dispatch::ReadPolicy;
 use crate::errors::Failure;
@@ -27,25 +27,18 @@ use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 const RESPONSE_BYTES: usize = 1 << 20;
 /// Maximum size of the changes that one range returns at a time while the watch catches up.
 const PAGE_BYTES: u64 = 1 << 20;
-/// Without changes, the client hears at least this often how far it has got, if the feeds have moved on.
+/// Without changes, the client hears at least this often how far it has got, if the feed has moved on.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 const PAUSE_FIRST: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// A watch of many feeds pauses this long for each of them before it asks them for the next version.
-const PAUSE_PER_FEED: Duration = Duration::from_micros(100);
-const FEW_FEEDS: u32 = 16;
 
-/// How long a watch that goes on waits for its feeds before it tries again.
+/// How long a watch that goes on waits for its feed before it tries again.
 const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time that a watch has for reading a page of the past before another one has its turn. A range that does not answer
 /// must not hold up the watches of other ranges.
 const TURN_MAX: Duration = Duration::from_secs(1);
 /// How long a watch waits for memory. Clients that do not read are cancelled meanwhile.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// The size of the changes that a watch holds while it waits for some of its feeds. Then the changes of the others stay in
-/// their queues, which have a limit.
-const WAITING_BYTES_MAX: usize = 8 << 20;
 
 /// What a client wants to hear.
 #[derive(Clone, Debug)]
@@ -61,60 +54,6 @@ pub struct WatchOptions {
     pub keys_only: bool,
 }
 
-/// One feed of a watch.
-struct Part {
-    feed: Arc<FeedHandle>,
-    subscriber: Arc<Subscriber>,
-    reached: Timestamp,
-    waiting: WaitingChanges,
-    /// Its changes were left in the queue because other feeds are behind.
-    was_held: bool,
-}
-
-/// The changes that one feed has delivered, and other feeds not yet. They still count as memory of all watches.
-#[derive(Default)]
-struct WaitingChanges {
-    batches: VecDeque<Arc<Batch>>,
-    /// Changes of the first batch that were taken.
-    taken: usize,
-    bytes: usize,
-}
-
-impl WaitingChanges {
-    /// Returns the size of the new changes.
-    fn add(&mut self, batches: VecDeque<Arc<Batch>>) -> usize {
-        let bytes = batches.iter().map(|batch| batch.bytes).sum();
-        self.bytes += bytes;
-        self.batches.extend(batches);
-        bytes
-    }
-
-    fn count(&self) -> usize {
-        self.batches.iter().map(|batch| batch.changes.len()).sum::<usize>() - self.taken
-    }
-
-    fn newest(&self) -> Option<Timestamp> {
-        Some(Timestamp(self.batches.back()?.changes.last()?.version))
-    }
-
-    /// Moves the changes up to `reached` to `changes`. Those up to `after` were delivered in another way.
-    fn take(&mut self, after: Timestamp, reached: Timestamp, changes: &mut Vec<NodeChange>) {
-        while let Some(batch) = self.batches.front() {
-            let rest = &batch.changes[self.taken..];
-            let complete = rest.partition_point(|change| change.version <= reached.0);
-            let new = rest[..complete].iter().filter(|change| change.version > after.0);
-            changes.extend(new.cloned());
-            if complete < rest.len() {
-                self.taken += complete;
-                return;
-            }
-            self.bytes -= batch.bytes;
-            self.taken = 0;
-            self.batches.pop_front();
-        }
-    }
-}
-
 /// The watch of one client.
 pub struct Watcher {
     hub: Arc<Hub>,
@@ -125,16 +64,16 @@ pub struct Watcher {
     /// The version of the last response.
     sent: u64,
     sent_at: Instant,
-    parts: Vec<Part>,
+    feed: Arc<FeedHandle>,
+    subscriber: Arc<Subscriber>,
     catch_up: Option<(HistoryReader, Timestamp)>,
     /// The memory of `responses`, without the keys and values that other watches share.
     memory: CallReservation,
-    /// Changes were taken from the feeds since the watch has connected to them.
+    /// Changes were taken from the feed since the watch has connected to it.
     is_live: bool,
     /// The metric of open watches includes this one.
     is_counted: bool,
     progress: WatchProgress,
-    asked_at: Instant,
 }
 
 impl Watcher {
@@ -154,23 +93,25 @@ impl Watcher {
             let message = "the version is in the future; use one that was returned";
             return Err(Failure::invalid("after_version", message));
         }
-        let begun = Instant::now();
+        let progress = WatchProgress::default();
+        let (feed, (subscriber, reached)) =
+            hub.subscribe(&options.span, options.previous_values, &progress.wake, deadline).await?;
         let mut watcher = Self {
             hub: Arc::clone(hub),
             options,
             version,
             responses: VecDeque::new(),
             sent: 0,
-            sent_at: begun,
-            parts: Vec::new(),
+            sent_at: Instant::now(),
+            feed,
+            subscriber,
             catch_up: None,
             memory: CallReservation::default(),
             is_live: false,
             is_counted: false,
-            progress: WatchProgress::default(),
-            asked_at: begun,
+            progress,
         };
-        watcher.subscribe(deadline).await?;
+        watcher.catch_up_to(reached);
         watcher.read_past(deadline).await?;
         watcher.read_other_ranges(version, deadline).await?;
         // The client knows from the first response on from where it has to go on.
@@ -187,22 +128,13 @@ impl Watcher {
         self.progress.clone()
     }
 
-    /// Connects to the feeds. What they have passed already is read from the history.
+    /// Connects to the feed again. What it has passed already is read from the history.
     async fn subscribe(&mut self, deadline: Instant) -> Result<(), Failure> {
         let Self { hub, options, progress: WatchProgress { wake, .. }, .. } = self;
-        let subscriptions =
+        let (feed, (subscriber, reached)) =
             hub.subscribe(&options.span, options.previous_values, wake, deadline).await?;
-        let reached = subscriptions.iter().map(|(_, (_, reached))| *reached).max();
-        let part = |(feed, (subscriber, reached))| Part {
-            feed,
-            subscriber,
-            reached,
-            waiting: WaitingChanges::default(),
-            was_held: false,
-        };
-        self.parts = subscriptions.into_iter().map(part).collect();
-        self.is_live = false;
-        self.catch_up_to(reached.unwrap_or_default());
+        (self.feed, self.subscriber, self.is_live) = (feed, subscriber, false);
+        self.catch_up_to(reached);
         Ok(())
     }
 
@@ -317,9 +249,6 @@ impl Watcher {
                 }
             }
         };
-        // Not before the first page, which must come within the deadline of the call however many ranges there are.
-        let starts: Vec<_> = self.parts.iter().map(|part| &*part.feed.span.start).collect();
-        reader.divide_at(&starts);
         let (reached, until) = (reader.reached(), *until);
         self.deliver(changes, reached);
         if reached >= until {
@@ -341,55 +270,32 @@ impl Watcher {
         memory.grow(&mut self.memory, bytes, deadline).await.map_err(|_| Failure::WatchTooSlow)
     }
 
-    /// Takes what the feeds have delivered, or waits for more.
+    /// Takes what the feed has delivered, or waits for more.
     async fn take_changes(&mut self) -> Result<(), Failure> {
-        let slowest = self.reached();
-        let mut waiting_bytes: usize = self.parts.iter().map(|part| part.waiting.bytes).sum();
-        let mut is_interrupted = false;
-        for part in &mut self.parts {
-            // What the slowest feed has is always taken, so that the watch goes on.
-            if waiting_bytes >= WAITING_BYTES_MAX && part.reached > slowest {
-                part.was_held = true;
-                continue;
+        let (batches, reached) = match self.subscriber.take() {
+            Ok(taken) => taken,
+            Err(Interruption::Lagging) if self.is_live => {
+                self.hub.memory.metrics.watches_too_slow.inc();
+                return Err(Failure::WatchTooSlow);
             }
-            match part.subscriber.take() {
-                Ok((batches, reached)) => {
-                    waiting_bytes += part.waiting.add(batches);
-                    part.reached = part.reached.max(reached);
-                    part.was_held = false;
-                }
-                Err(Interruption::Lagging) if self.is_live && !part.was_held => {
-                    self.hub.memory.metrics.watches_too_slow.inc();
-                    return Err(Failure::WatchTooSlow);
-                }
-                Err(_) => is_interrupted = true,
-            }
-        }
-        if is_interrupted {
             // The feed has ended, or more has happened than its queue holds while the watch did something else. The
             // history has what is missing.
-            return self.subscribe(Instant::now() + SUBSCRIBE_TIMEOUT).await;
-        }
+            Err(_) => return self.subscribe(Instant::now() + SUBSCRIBE_TIMEOUT).await,
+        };
         self.is_live = true;
-        let reached = self.reached();
         if reached > self.version {
-            let count: usize = self.parts.iter().map(|part| part.waiting.count()).sum();
+            let count: usize = batches.iter().map(|batch| batch.changes.len()).sum();
             self.reserve(count * size_of::<Change>()).await?;
-            let mut changes = Vec::new();
-            for part in &mut self.parts {
-                part.waiting.take(self.version, reached, &mut changes);
-            }
-            if self.parts.len() > 1 {
-                order_changes(&mut changes);
-            }
+            let changes = batches.iter().flat_map(|batch| &batch.changes);
+            // Older ones were read from the history.
+            let changes = changes.filter(|it| it.version > self.version.0).cloned().collect();
             self.deliver(changes, reached);
-            if self.responses.is_empty() {
-                self.memory = CallReservation::default();
-            }
-            if !self.responses.is_empty() || self.parts.iter().any(|part| part.was_held) {
+            if !self.responses.is_empty() {
                 return Ok(());
             }
+            self.memory = CallReservation::default();
         }
+        drop(batches);
         let requested = self.progress.requested();
         let is_requested = self.sent < requested.0 && requested <= self.version;
         if is_requested || self.sent_at.elapsed() >= PROGRESS_INTERVAL {
@@ -404,25 +310,12 @@ impl Watcher {
         Ok(())
     }
 
-    /// The version that all feeds have reached.
-    fn reached(&self) -> Timestamp {
-        self.parts.iter().map(|part| part.reached).min().unwrap_or_default()
-    }
-
-    /// Waits for the feeds. Those that are behind the changes of others, or behind a requested version, are asked to follow.
-    async fn wait(&mut self) {
-        let requested = Some(self.progress.requested()).filter(|it| *it > self.version);
-        let waiting = self.parts.iter().filter_map(|part| part.waiting.newest());
-        if let Some(newest) = waiting.chain(requested).max() {
-            let feeds = u32::try_from(self.parts.len()).unwrap_or(u32::MAX);
-            if feeds > FEW_FEEDS {
-                sleep_until(self.asked_at + PAUSE_PER_FEED * feeds).await;
-                self.asked_at = Instant::now();
-            }
-            for part in self.parts.iter().filter(|part| part.reached < newest) {
-                part.feed.want(newest);
-                part.subscriber.wait_for(newest);
-            }
+    /// Waits for the feed, which is asked to follow if it is behind a requested version.
+    async fn wait(&self) {
+        let requested = self.progress.requested();
+        if requested > self.version {
+            self.feed.want(requested);
+            self.subscriber.wait_for(requested);
         }
         let progress_at = self.sent_at + PROGRESS_INTERVAL;
         tokio::select! {

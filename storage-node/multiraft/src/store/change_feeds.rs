@@ -3,6 +3,7 @@
 //! A notification names a range that this node leads, its largest version, and the smallest and the largest key that
 //! got a new version. It costs nothing without subscribers, and ranges without changes cause none.
 
+use super::Store;
 use parking_lot::{Mutex, RwLock};
 use rangedb_engine::{BatchOp, Family};
 use rangedb_mvcc::key::{decode_key, split_version};
@@ -130,6 +131,14 @@ impl ChangeFeeds {
             feeds.retain(|feed| feed.strong_count() > 0);
             self.count.store(feeds.len(), Ordering::Release);
         }
+    }
+}
+
+impl Store {
+    /// Notifies the subscribers as if every key of a range had changed. False if there are none.
+    pub fn mark_changed(&self, range_id: RangeId, largest_commit: Timestamp) -> bool {
+        self.shared.change_feeds.mark(range_id, largest_commit);
+        self.shared.change_feeds.has_subscribers()
     }
 }
 

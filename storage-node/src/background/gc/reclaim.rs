@@ -17,6 +17,10 @@ use tokio::time::{Instant, sleep};
 /// Writes from before the version may still be in flight when a pass begins.
 const IN_FLIGHT_PAUSE: Duration = Duration::from_millis(20);
 const IN_FLIGHT_LIMIT: Duration = Duration::from_secs(5);
+/// A watch passes the versions of keys that it does not need within this time.
+const WATCH_LAG_MAX: Duration = Duration::from_secs(10);
+/// The time that watches get to pass them at once.
+const WATCH_PAUSE: Duration = Duration::from_millis(250);
 /// How long a compaction waits for replicas that are behind their leaders.
 const APPLY_LIMIT: Duration = Duration::from_secs(20);
 
@@ -48,6 +52,13 @@ impl Reclaimer {
         }
         let Some(part) = range.span.intersect(span) else { return Ok((range, Removed::default())) };
         let state = self.states.get_or_create(range_id, handle.replica_id());
+        // A newer one would remove no more, and end the watches that have received every change.
+        let safe_point = version.min(handle.largest_commit());
+        if version.since(safe_point) < WATCH_LAG_MAX
+            && self.store.mark_changed(range_id, safe_point)
+        {
+            sleep(WATCH_PAUSE).await;
+        }
         // Dropped at the end: transactions may still be running here, and only complete passes report abandoned ones.
         let abandoned = Abandoned::default();
         let pass = Pass {
@@ -55,8 +66,7 @@ impl Reclaimer {
             handle: &handle,
             state: &state,
             leadership,
-            // A newer one would remove no more, and end the watches that have received every change.
-            safe_point: version.min(handle.largest_commit()),
+            safe_point,
             stores_spans: self.store.is_level_active(FeatureLevel::SECOND),
             ended_until: Timestamp::ZERO,
             now: Timestamp::ZERO,
