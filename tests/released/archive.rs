@@ -2,7 +2,7 @@
 
 use anyhow::{Context as _, Result, ensure};
 use rangedb_tests::ports;
-use rangedb_types::Timestamp;
+use rangedb_types::{FeatureLevel, Timestamp};
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -27,6 +27,49 @@ pub struct Expected {
     pub users: Option<Users>,
     /// The version of the last write that the backup's change log has.
     pub backup_version: Option<u64>,
+    /// The feature level of the cluster.
+    #[serde(default)]
+    pub level: FeatureLevel,
+    /// Of a `dev` folder from feature level 2 on.
+    pub engine: Option<String>,
+    /// The key is in `master.keys`.
+    #[serde(default)]
+    pub is_encrypted: bool,
+    pub index: Option<Index>,
+    pub counter: Option<Counter>,
+    pub etcd: Option<EtcdStore>,
+    pub link: Option<Link>,
+}
+
+/// An index of the field `colour`.
+#[derive(Deserialize)]
+pub struct Index {
+    pub name: String,
+    pub prefix: String,
+    pub red_keys: Vec<String>,
+}
+
+#[derive(Deserialize)]
+pub struct Counter {
+    pub key: String,
+    pub sum: i64,
+}
+
+#[derive(Deserialize)]
+pub struct EtcdStore {
+    pub prefix: String,
+    /// All keys with their revisions and leases, in the JSON of etcd's API.
+    pub kvs: serde_json::Value,
+}
+
+#[derive(Deserialize)]
+pub struct Link {
+    pub name: String,
+    pub prefix: String,
+    /// The version of the last write in its source.
+    pub source_version: u64,
+    /// The name of an export of the same cluster.
+    pub export: String,
 }
 
 #[derive(Deserialize)]

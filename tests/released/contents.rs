@@ -2,6 +2,7 @@
 
 use crate::archive::{Expected, Users};
 use crate::database::{Database, LIMIT};
+use crate::second_level;
 use anyhow::{Context as _, Result, ensure};
 use futures::TryStreamExt as _;
 use rangedb_client::{Client, Credentials, Entry, Options, RangeQuery};
@@ -22,6 +23,9 @@ pub async fn check(database: Database, expected: &Expected, replicas: usize) -> 
     if let Some(users) = &expected.users {
         check_user(&database, users).await?;
     }
+    second_level::check_reads(&database, expected).await?;
+    second_level::check_link(&database, expected).await?;
+    second_level::check_writes(&database, expected).await?;
     // Transactions that never ended have locked the first four.
     let keys = ["a/one", "t/locked", "a/abandoned", "a/last-locked", "m/new"];
     let newest = expected.writes.last().context("there are writes")?.version;
@@ -35,13 +39,18 @@ pub async fn check(database: Database, expected: &Expected, replicas: usize) -> 
     database.finish()
 }
 
-pub async fn all_entries(client: &Client) -> Result<Vec<Entry>> {
+/// All but the records of an etcd store, which are compared through its port.
+pub async fn all_entries(client: &Client, expected: &Expected) -> Result<Vec<Entry>> {
     let read = async || Ok(client.range(RangeQuery::all()).await?.try_collect().await?);
-    wait::until("all keys are read", LIMIT, read).await
+    let mut entries: Vec<Entry> = wait::until("all keys are read", LIMIT, read).await?;
+    if let Some(store) = &expected.etcd {
+        entries.retain(|entry| !entry.key.starts_with(store.prefix.as_bytes()));
+    }
+    Ok(entries)
 }
 
 async fn check_keys(client: &Client, expected: &Expected) -> Result<()> {
-    let mut entries = all_entries(client).await?;
+    let mut entries = all_entries(client, expected).await?;
     entries.retain(|entry| !expected.undecided.iter().any(|key| entry.key == key.as_bytes()));
     let mut found = Vec::new();
     for Entry { key, value, version, expires_in } in &entries {
@@ -61,7 +70,8 @@ async fn check_metadata(client: &Client, expected: &Expected) -> Result<()> {
     let starts: Vec<_> = admin::ranges(client).await?.into_iter().map(|it| it.start).collect();
     assert_eq!(starts, expected.range_starts);
     let levels = client.admin().get_upgrade(GetUpgradeRequest {}).await?.into_inner();
-    assert_eq!((levels.active_level, levels.target_level), (1, 1), "only `finalise` raises them");
+    let (found, level) = ((levels.active_level, levels.target_level), expected.level.get().into());
+    assert_eq!(found, (level, level), "only `finalise` raises them");
     Ok(())
 }
 

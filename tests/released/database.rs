@@ -37,6 +37,8 @@ pub struct Database {
     pub address: String,
     /// Exists only if the database has users.
     pub certs: PathBuf,
+    /// The address of the etcd port, if there is one.
+    pub etcd: Option<String>,
     pub client: Client,
     processes: Processes,
 }
@@ -64,9 +66,22 @@ impl Database {
     /// Starts `dev` in the folder `dev`, which may be new.
     pub async fn dev(folders: &Folders) -> Result<Self> {
         let (address, mut processes) = (ports::free_address()?, Processes::default());
-        let arguments = listening(&address, &["dev", "--data-dir", &folders.text("dev")])?;
+        let mut arguments = listening(&address, &["dev", "--data-dir", &folders.text("dev")])?;
+        let expected = &folders.expected;
+        if let Some(engine) = &expected.engine {
+            arguments.extend(words(&["--engine", engine]));
+        }
+        if expected.is_encrypted {
+            arguments.extend(words(&["--encryption-key-file", &folders.text("master.keys")]));
+        }
+        let mut etcd = None;
+        if let Some(store) = &expected.etcd {
+            let port = etcd.insert(ports::free_address()?);
+            arguments.extend(words(&["--etcd-listen", port, "--etcd-store", &store.prefix]));
+        }
         processes.spawn(CLI, &arguments, folders.path("dev.log"))?;
-        Self::connect(folders, address, Credentials::default(), processes).await
+        let database = Self::connect(folders, address, Credentials::default(), processes).await?;
+        Ok(Self { etcd, ..database })
     }
 
     /// Starts three members of placement, three storage nodes and a gateway; with new certificates if there are users.
@@ -111,7 +126,7 @@ impl Database {
             Ok(client.with_timeout(LIMIT))
         });
         let client = connected.await.with_context(|| processes.log_ends())?;
-        Ok(Self { address, certs: folders.path("certs"), client, processes })
+        Ok(Self { address, certs: folders.path("certs"), etcd: None, client, processes })
     }
 
     /// Checks that all processes still run and have logged no error. They warn of each other's old addresses.

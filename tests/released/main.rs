@@ -8,4 +8,5 @@ mod contents;
 mod database;
 mod migration;
 mod opening;
+mod second_level;
 mod stored;

@@ -1,8 +1,8 @@
-//! Folders and backups of c098985, the first release with feature levels, open unchanged.
+//! Folders and backups of the releases with feature levels, c098985 and 49b7c6a0, open unchanged.
 
 use crate::archive::Folders;
 use crate::database::{Database, LIMIT, NODE, cli, listening};
-use crate::{contents, stored};
+use crate::{contents, second_level, stored};
 use anyhow::{Context as _, Result, ensure};
 use rangedb_tests::child::{self, Child};
 use rangedb_tests::{admin, ports, wait};
@@ -55,19 +55,70 @@ async fn the_killed_cluster_of_c098985_opens_whole() -> Result<()> {
 
 #[tokio::test]
 async fn the_encrypted_backup_of_c098985_restores_with_its_change_log() -> Result<()> {
-    let folders = Folders::unpack("c098985-cluster")?;
+    check_restore("c098985-cluster").await
+}
+
+#[tokio::test]
+async fn the_dev_folder_of_49b7c6a0_opens_whole() -> Result<()> {
+    let copy = Folders::unpack("49b7c6a0-dev")?;
+    stored::check_versions(&copy.path("dev/node-1"), &copy.expected)?;
+    check_dev("49b7c6a0-dev").await
+}
+
+#[tokio::test]
+async fn the_folders_of_49b7c6a0_with_other_engines_open_whole() -> Result<()> {
+    tokio::try_join!(check_dev("49b7c6a0-btree"), check_dev("49b7c6a0-memory")).map(drop)
+}
+
+#[tokio::test]
+async fn the_encrypted_folders_of_49b7c6a0_open_whole() -> Result<()> {
+    tokio::try_join!(check_dev("49b7c6a0-encrypted"), check_dev("49b7c6a0-encrypted-btree"))
+        .map(drop)
+}
+
+#[tokio::test]
+async fn the_killed_cluster_of_49b7c6a0_opens_whole() -> Result<()> {
+    let copy = Folders::unpack("49b7c6a0-cluster")?;
+    stored::check_versions(&copy.path("node-1"), &copy.expected)?;
+    stored::check_open_work(&copy)?;
+    let folders = Folders::unpack("49b7c6a0-cluster")?;
+    contents::check(Database::cluster(&folders).await?, &folders.expected, 3).await
+}
+
+#[tokio::test]
+async fn the_encrypted_backups_of_49b7c6a0_restore_with_their_change_logs() -> Result<()> {
+    tokio::try_join!(check_restore("49b7c6a0-cluster"), check_restore("49b7c6a0-dev")).map(drop)
+}
+
+async fn check_dev(archive: &str) -> Result<()> {
+    let folders = Folders::unpack(archive)?;
+    let database = Database::dev(&folders).await.context(archive.to_owned())?;
+    contents::check(database, &folders.expected, 1).await.context(archive.to_owned())
+}
+
+/// Restores the backup of an archive into a new database.
+async fn check_restore(archive: &str) -> Result<()> {
+    let folders = Folders::unpack(archive)?;
+    if folders.path("dev").exists() {
+        std::fs::remove_dir_all(folders.path("dev"))?;
+    }
     let (expected, database) = (&folders.expected, Database::dev(&folders).await?);
     let version = expected.backup_version.context("there is a backup")?;
     let (location, key) = (folders.text("backups"), folders.text("backup.key"));
     let source = [location.as_str(), "--key-file", &key];
     let backup = ["--endpoints", &database.address, "--timeout", "60s", "admin", "backup"];
     cli(&[&backup[..], &["verify"], &source].concat()).await?;
+    if let Some(store) = &expected.etcd {
+        // `dev` has created an empty one.
+        let remove = ["--endpoints", &database.address, "admin", "etcd", "remove", &store.prefix];
+        wait::until("the store is removed", LIMIT, async || cli(&remove).await).await?;
+    }
     let restore = ["restore", "--metadata", "--to", &version.to_string()];
     cli(&[&backup[..], &restore, &source].concat()).await?;
 
     // Restored keys get new versions, and the time to live that they had left.
     let live = expected.live(version, Timestamp(version).physical_ms());
-    let entries = contents::all_entries(&database.client).await?;
+    let entries = contents::all_entries(&database.client, expected).await?;
     let mut found = Vec::new();
     for entry in &entries {
         let value = Some(str::from_utf8(&entry.value)?);
@@ -77,5 +128,7 @@ async fn the_encrypted_backup_of_c098985_restores_with_its_change_log() -> Resul
         live.into_iter().map(|(key, it)| (key, it.value.as_deref(), it.ttl_seconds.is_some()));
     assert_eq!(found, live.collect::<Vec<_>>());
     contents::check_settings(&database.client, expected).await?;
+    second_level::check_reads(&database, expected).await?;
+    second_level::check_writes(&database, expected).await?;
     database.finish()
 }

@@ -5,12 +5,13 @@
     tests/released/write_folders.py COMMIT FOLDER_OF_ITS_PROGRAMS
     tests/released/write_folders.py cc3cb9c FOLDER_OF_THE_PROGRAMS_OF_c098985 --refused
 
-The result is COMMIT-dev.tar.gz and COMMIT-cluster.tar.gz beside this file, each with an `expected.json`. The archives
-of a commit are written once: they stand for the data that its users have. The keys and passwords in them protect
-nothing else.
+The result is COMMIT-dev.tar.gz and COMMIT-cluster.tar.gz beside this file, each with an `expected.json`. From feature
+level 2 on there is also an archive for each other way to store data. The archives of a commit are written once: they
+stand for the data that its users have. The keys and passwords in them protect nothing else.
 """
 
 import argparse
+import base64
 import itertools
 import json
 import os
@@ -21,7 +22,9 @@ import subprocess
 import tarfile
 import tempfile
 import time
+import urllib.request
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -33,6 +36,14 @@ LEFT_OUT = ("RESERVE", "SPARE", "LOG", "RECENT_LOG", "first-admin-key")
 SETTINGS = {"gc_retention": "2h", "node_dead_after": "17m", "range_merge_size": "0B"}
 TEN_YEARS_SECONDS = 3650 * 24 * 3600
 PASSWORD = "a password for tests"
+# The engine of each further `dev` folder, and whether it is encrypted.
+STORAGES = {
+    "btree": ("btree", False),
+    "memory": ("memory", False),
+    "encrypted": ("rocksdb", True),
+    "encrypted-btree": ("btree", True),
+}
+ETCD_STORE = "w/etcd/"
 
 
 class Database:
@@ -47,6 +58,7 @@ class Database:
         self.expected: dict[str, Any] = {"writes": [], "undecided": [], "settings": SETTINGS}
         # The release before feature levels has no users, expiring keys, key spaces or backups.
         self.has_levels = "login" in self.run("--help")
+        self.has_second_level = "incr" in self.run("--help")
 
     def start(self, name: str, program: str, *arguments: str) -> None:
         with (self.work / f"{name}.log").open("ab") as log:
@@ -109,6 +121,10 @@ def wait_until(condition: Callable[[], object]) -> None:
     raise RuntimeError(f"a condition did not hold in time: {error}")
 
 
+def range_of(db: Database, key: str) -> int:
+    return int([it for it in db.ranges() if (it["start"] or "") <= key][-1]["range_id"])
+
+
 def write_history(db: Database) -> None:
     """Three ranges, with several versions of keys, deletions, and changed settings."""
     for name, value in SETTINGS.items():
@@ -116,7 +132,7 @@ def write_history(db: Database) -> None:
     for key in ("a/one", "m/one", "t/one"):
         db.put(key, "first")
     for key in ("m", "t"):
-        db.run("--timeout", "60s", "admin", "ranges", "split", db.ranges()[-1]["range_id"], "--at", key, "--wait")
+        db.run("--timeout", "60s", "admin", "ranges", "split", range_of(db, key), "--at", key, "--wait")
     db.put("a/one", "second")
     db.put("a/long", "long value " * 200)
     db.batch({"a/one": "third", "m/deleted": "soon gone", "t/long": "in a batch " * 200})
@@ -130,12 +146,71 @@ def write_history(db: Database) -> None:
         db.run("admin", "keyspaces", "set", "u/cache/", "--bytes-max", "8MiB", "--evict", "lru")
         db.expected["keyspace"] = {"prefix": "u/cache/", "bytes_max": 8 << 20}
         # Placement splits at both ends of a key space.
-        wait_until(lambda: len(db.ranges()) == 5)
+        wait_until(lambda: {"u/cache/", "u/cache0"} <= {it["start"] for it in db.ranges()})
         db.put("u/cache/entry", "cached")
         db.put("m/expired", "for a second", 1)
         time.sleep(1)
         db.put("m/expiring", "for ten years", TEN_YEARS_SECONDS)
+    if db.has_second_level:
+        write_index_and_counters(db)
+        db.expected["level"] = db.json("admin", "upgrade", "status")["active_level"]
     db.expected["range_starts"] = [it["start"] for it in db.ranges()]
+
+
+def write_index_and_counters(db: Database) -> None:
+    """The index is built from some rows, and gets the others with their writes."""
+    for number in range(6):
+        if number == 3:
+            index = ["by-colour", "--prefix", "v/rows/", "--field", "colour", "--wait"]
+            db.run("--timeout", "60s", "admin", "indexes", "create", *index)
+        db.put(f"v/rows/{number}", json.dumps({"colour": "red" if number % 2 else "blue"}))
+    db.put("v/rows/1", json.dumps({"colour": "green"}))
+    db.record({"v/rows/5": None}, db.json("delete", "v/rows/5"))
+    db.put("v/rows/0", json.dumps({"colour": "red"}))
+    db.expected["index"] = {"name": "by-colour", "prefix": "v/rows/", "red_keys": ["v/rows/0", "v/rows/3"]}
+    for delta, total in ((5, "5"), (-12, "-7")):
+        db.record({"v/counter": total}, db.json("incr", "v/counter", delta))
+    db.expected["counter"] = {"key": "v/counter", "sum": -7}
+
+
+def write_etcd_store(db: Database) -> None:
+    def call(path: str, **fields: object) -> Any:
+        texts = {name: base64.b64encode(it.encode()).decode() for name, it in fields.items() if isinstance(it, str)}
+        with urllib.request.urlopen(f"http://{address(5)}/v3/{path}", json.dumps(fields | texts).encode()) as answer:
+            return json.load(answer)
+
+    lease = int(call("lease/grant", TTL=TEN_YEARS_SECONDS)["ID"])
+    for key, value in (("changed", "first"), ("deleted", "soon gone"), ("changed", "second")):
+        call("kv/put", key=key, value=value)
+    call("kv/put", key="leased", value="for ten years", lease=lease)
+    call("kv/deleterange", key="deleted")
+    db.expected["etcd"] = {"prefix": ETCD_STORE, "kvs": call("kv/range", key="\0", range_end="\0")["kvs"]}
+
+
+def write_link(db: Database) -> None:
+    """A link that has copied keys and applied changes, and whose source is then gone. And an export."""
+    source = Database(db.programs, db.work / "source")
+    source.environment["RANGEDB_ENDPOINTS"] = address(30)
+    try:
+        start_dev(source, 30)
+        source.batch({"x/linked/copied": "before the link", "x/linked/deleted": "soon gone"})
+        source.run("admin", "replication", "allow", "linked", "--prefix", "x/linked/")
+        db.run("--timeout", "60s", "admin", "replication", "create", "linked", "--from", address(30), "--wait")
+        source.run("delete", "x/linked/deleted")
+        source.put("x/linked/followed", "through the link")
+        version = source.expected["writes"][-1]["version"]
+        wait_until(lambda: int(db.json("admin", "replication", "status")["links"][0]["source_version"]) >= version)
+    finally:
+        source.kill()
+    for key, value in (("x/linked/copied", "before the link"), ("x/linked/followed", "through the link")):
+        db.record({key: value}, db.json("get", key))
+    db.run("admin", "replication", "allow", "offered", "--prefix", "v/")
+    db.expected["link"] = {"name": "linked", "prefix": "x/linked/", "source_version": version, "export": "offered"}
+
+
+def start_dev(db: Database, number: int, *flags: str) -> None:
+    db.start("dev", "rangedb-cli", "dev", "--data-dir", str(db.data / "dev"), *listen(number), *flags)
+    wait_until(lambda: "ready grpc=" in (db.work / "dev.log").read_text())
 
 
 def lock_without_commit(db: Database, *keys: str) -> None:
@@ -144,10 +219,22 @@ def lock_without_commit(db: Database, *keys: str) -> None:
         db.run("txn", "put", key, "never committed")
 
 
-def write_dev(db: Database) -> None:
-    db.start("dev", "rangedb-cli", "dev", "--data-dir", str(db.data / "dev"), *listen(0))
-    wait_until(lambda: "ready grpc=" in (db.work / "dev.log").read_text())
+def write_dev(db: Database, engine: str = "rocksdb", is_encrypted: bool = False) -> None:
+    flags = []
+    if db.has_second_level:
+        flags = ["--engine", engine, "--etcd-listen", address(5), "--etcd-store", ETCD_STORE]
+        db.expected |= {"engine": engine, "is_encrypted": is_encrypted}
+    if is_encrypted:
+        (db.data / "master.keys").touch(0o600)
+        (db.data / "master.keys").write_text(secrets.token_hex(32) + "\n")
+        flags += ["--encryption-key-file", str(db.data / "master.keys")]
+    start_dev(db, 0, *flags)
     write_history(db)
+    if db.has_second_level:
+        write_etcd_store(db)
+        write_link(db)
+        if engine == "rocksdb" and not is_encrypted:
+            write_backup(db)
     lock_without_commit(db, "a/one", "t/locked")
     db.signal("dev", signal.SIGTERM)
     db.processes["dev"].wait(WAIT_SECONDS)
@@ -307,7 +394,10 @@ def main() -> None:
     arguments = parser.parse_args()
     work = Path(tempfile.mkdtemp(prefix="rangedb-released-"))
     print(f"logs are in {work} until the end")
-    for kind, write in (("dev", write_dev), ("cluster", write_cluster)):
+    writers: dict[str, Callable[[Database], None]] = {"dev": write_dev, "cluster": write_cluster}
+    if not arguments.refused and Database(arguments.programs.resolve(), work / "probe").has_second_level:
+        writers |= {kind: partial(write_dev, engine=it[0], is_encrypted=it[1]) for kind, it in STORAGES.items()}
+    for kind, write in writers.items():
         db = Database(arguments.programs.resolve(), work / kind)
         archive = Path(__file__).with_name(f"{arguments.commit}-{kind}.tar.gz")
         try:

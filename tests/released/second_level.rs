@@ -1,0 +1,91 @@
+//! Checks what only folders from feature level 2 on have: an index, a counter, an etcd store and a link.
+
+use crate::archive::{Expected, Index};
+use crate::database::{CLI, Database, LIMIT, cli, words};
+use anyhow::{Context as _, Result, ensure};
+use futures::TryStreamExt as _;
+use rangedb_client::Client;
+use rangedb_tests::{child, http, wait};
+use serde_json::{Value, json};
+
+/// Compares the answers of the index and of the etcd port.
+pub async fn check_reads(database: &Database, expected: &Expected) -> Result<()> {
+    if let Some(index) = &expected.index {
+        assert_eq!(red_keys(&database.client, index).await?, index.red_keys);
+    }
+    if let Some(store) = &expected.etcd {
+        let all = json!({ "key": "AA==", "range_end": "AA==" });
+        assert_eq!(etcd(database, "kv/range", &all).await?["kvs"], store.kvs);
+    }
+    Ok(())
+}
+
+/// The index, the counter and the store continue from their stored state.
+pub async fn check_writes(database: &Database, expected: &Expected) -> Result<()> {
+    let client = &database.client;
+    if let Some(index) = &expected.index {
+        let key = format!("{}new", index.prefix);
+        client.put(key.clone(), r#"{"colour": "red"}"#).await?;
+        assert_eq!(red_keys(client, index).await?, [&index.red_keys[..], &[key]].concat());
+    }
+    if let Some(counter) = &expected.counter {
+        assert_eq!(client.increment(counter.key.clone(), 10).await?, counter.sum + 10);
+    }
+    if let Some(store) = &expected.etcd {
+        let (old, number) = (&store.kvs[0], |it: &Value| it.as_str()?.parse::<u64>().ok());
+        etcd(database, "kv/put", &json!({ "key": old["key"], "value": "bmV3" })).await?;
+        let new = &etcd(database, "kv/range", &json!({ "key": old["key"] })).await?["kvs"][0];
+        assert_eq!(new["create_revision"], old["create_revision"]);
+        assert!(number(&new["mod_revision"]) > number(&old["mod_revision"]), "{new}");
+        assert!(number(&new["version"]) > number(&old["version"]), "{new}");
+    }
+    Ok(())
+}
+
+/// The link has its position, and its keys are read-only until it is promoted. Its source is gone.
+pub async fn check_link(database: &Database, expected: &Expected) -> Result<()> {
+    let Some(link) = &expected.link else { return Ok(()) };
+    let admin = ["--endpoints", &database.address, "--output", "json", "admin", "replication"];
+    // The exit code depends on how long the source has been gone.
+    let status = words(&[&admin[..], &["status"]].concat());
+    let status = child::run(CLI, &status, LIMIT).await?;
+    let status: Value = serde_json::from_str(&status.stdout).context(status.stderr)?;
+    let found = &status["links"][0];
+    ensure!(found["name"] == *link.name && found["prefix"] == *link.prefix, "{status:#}");
+    let position: u64 = found["source_version"].as_str().context("a position")?.parse()?;
+    ensure!(position >= link.source_version, "{status:#}");
+    ensure!(status["exports"][0]["name"] == *link.export, "{status:#}");
+
+    let key = format!("{}own", link.prefix);
+    let refused = database.client.put(key.clone(), "refused").await;
+    ensure!(refused.as_ref().is_err_and(rangedb_client::Error::is_read_only), "{refused:?}");
+    cli(&[&admin[..], &["promote", &link.name, "--timeout", "60s"]].concat()).await?;
+    let write = async || Ok(database.client.put(key.clone(), "accepted").await?);
+    wait::until("the promoted prefix takes writes", LIMIT, write).await.map(drop)
+}
+
+/// Waits until the query uses the index.
+async fn red_keys(client: &Client, index: &Index) -> Result<Vec<String>> {
+    let sql = format!(r#"SELECT _key FROM "{}" WHERE colour = 'red' ORDER BY _key"#, index.prefix);
+    wait::until("the query uses the index", LIMIT, async || {
+        let (mut rows, mut keys) = (client.query(sql.as_str()).await?, Vec::new());
+        while let Some(row) = rows.try_next().await? {
+            keys.push(row.get::<String>("_key")?);
+        }
+        let statistics = rows.statistics().context("the rows have ended")?;
+        ensure!(statistics.indexes == [index.name.clone()], "{statistics:?}");
+        Ok(keys)
+    })
+    .await
+}
+
+async fn etcd(database: &Database, path: &str, request: &Value) -> Result<Value> {
+    let address = database.etcd.as_ref().context("there is an etcd port")?;
+    let (line, body) = (format!("POST /v3/{path}"), request.to_string());
+    wait::until("the etcd port answers", LIMIT, async || {
+        let response = http::send(address, &line, &[], body.as_bytes()).await?;
+        ensure!(response.status == 200, "{}", String::from_utf8_lossy(&response.body));
+        response.json()
+    })
+    .await
+}
