@@ -26,11 +26,11 @@ def run(settings: Settings, results: Results) -> None:
         layout = Layout(nodes=3 * factor, gateways=factor)
         with results.attempt(name), started("separate", settings, layout=layout) as system:
             rates.fix_ranges(system)
+            rates.fill(system)
             splits.split(system, RANGES, KEYS)
             if factor > 1:
                 system.cli("admin", "ranges", "scatter", splits.key(0), splits.key(KEYS), "--wait", "--timeout", "5m")
             splits.wait_until_even(system)
-            rates.fill(system)
             for row in ROWS * settings.rounds:
                 rates.wait_until_quiet([system])
                 figures = rates.measure(replace(row, clients=row.clients * factor), system)

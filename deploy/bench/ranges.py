@@ -42,8 +42,9 @@ def add_figure(results: Results, title: str, figure: float) -> None:
 
 
 def shortened(settings: Settings) -> Settings:
-    """Fewer and shorter rounds than those of the part `rates`: by default three of a second and a half."""
-    return replace(settings, rounds=(settings.rounds + 1) // 2, seconds=settings.seconds / 2, split_by_load=False)
+    """Fewer and shorter rounds than those of the part `rates`: by default three of one second."""
+    rounds, seconds = (settings.rounds + 1) // 2, round(settings.seconds / 3, 2)
+    return replace(settings, rounds=rounds, seconds=seconds, split_by_load=False)
 
 
 def run(settings: Settings, results: Results) -> None:
