@@ -2,6 +2,7 @@
 //! acknowledged writes, and checks the cluster against the record.
 
 mod bulk;
+mod counts;
 mod hot;
 mod idle;
 mod nodes;

@@ -9,7 +9,7 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use rangedb_client::proto::{GetRangeRequest, MoveReplicaRequest, TransferLeaderRequest};
 use rangedb_client::{Client, RangeQuery, TransactionOptions, Version};
-use rangedb_proto::internal::v1::StoredPoints;
+use rangedb_proto::internal::v1::{StoredFloors, StoredPoints};
 use rangedb_tests::child::{self, Output};
 use rangedb_tests::logs::{MAJORITY_LOST, UNDER_FAULTS};
 use rangedb_tests::{ProcessCluster, Topology, admin, rounds, seed, wait};
@@ -229,9 +229,20 @@ async fn lose_two_nodes(
 /// Waits until the first node has stored, for all three ranges, a closed timestamp above this version.
 async fn wait_for_recovery_points(cluster: &ProcessCluster, version: Version) -> Result<()> {
     wait::until("the recovery points are stored", LIMIT, async || {
-        let file = std::fs::read(cluster.nodes[0].data_dir.join("RECOVERY_POINTS"))?;
-        let points = StoredPoints::decode(&file[1..file.len() - 4])?.points;
-        let newer = points.iter().filter(|point| point.version > version.0);
+        let content = |name| {
+            let file = std::fs::read(cluster.nodes[0].data_dir.join(name)).ok()?;
+            Some(file[1..file.len() - 4].to_vec())
+        };
+        let stored = content("RECOVERY_POINTS").context("no points are stored")?;
+        let StoredPoints { points, floors_id } = StoredPoints::decode(&stored[..])?;
+        let floors = StoredFloors::decode(&content("RECOVERY_FLOORS").unwrap_or_default()[..])?;
+        let floor = |number: u32| {
+            floors
+                .versions
+                .get((number as usize).checked_sub(1)?)
+                .filter(|_| floors.id == floors_id)
+        };
+        let newer = points.iter().filter(|it| floor(it.floor).unwrap_or(&it.version) > &version.0);
         ensure!(newer.count() == 3, "{points:?}");
         Ok(())
     })

@@ -1,100 +1,91 @@
-//! The leader's lease: until it expires, the leader answers reads without asking its followers. Pure.
+//! The leader's lease: while it is valid, the leader answers reads without asking its followers. Pure.
 //!
-//! Source: Ongaro 2014, §6.4.1, with additional guards for clocks and leadership transfers. Every ReadIndex round
-//! that a quorum confirms renews the lease. Followers that answer a round promise neither to vote nor to campaign
-//! for some time (`lease_promise`), counted from the receipt of the round, which is after its sending; the lease is
-//! a fifth shorter and counts from the sending. From the start of a leadership transfer to the end of the term
-//! there is no lease.
+//! A lease has no end of its own. It names the [`Support`] to which each follower is bound, and is valid while a
+//! majority of those are. So the rounds between nodes renew all leases without touching any: see `docs/leases.md`.
 
-use rangedb_types::MonotonicTime;
-use std::time::Duration;
+use crate::support::Support;
+use rangedb_types::{MonotonicTime, ReplicaRole};
+use std::sync::Arc;
 
-/// The lease of one replica.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+/// Why a member of the range votes for no other leader.
+#[derive(Debug)]
+pub(crate) enum Backing {
+    /// It is the leader, which withdraws its lease before it votes.
+    Leader,
+    Bound(Arc<Support>),
+    /// It may vote.
+    None,
+}
+
+/// The lease of one replica. The default is never valid.
+#[derive(Clone, Debug, Default)]
 pub struct Lease {
-    term: u64,
-    until: MonotonicTime,
-    /// The send time of the newest confirmed round.
-    sent: MonotonicTime,
-    /// The last term in which a leadership transfer was started, or the leader gave up its own vote. There is no
-    /// lease for the rest of that term.
-    suspended_term: u64,
+    pub(crate) term: u64,
+    pub(crate) members: Option<Arc<[(ReplicaRole, Backing)]>>,
+    /// Set while a change of the range's bounds is proposed and not applied.
+    pub(crate) fixed_end: Option<MonotonicTime>,
 }
 
 impl Lease {
-    /// Renews the lease, after a quorum has confirmed a round in `term` that was sent at `sent`.
-    pub fn renew(&mut self, term: u64, sent: MonotonicTime, length: Duration) {
-        if term == self.suspended_term {
-            return;
-        }
-        let until = sent + length;
-        if term != self.term {
-            *self = Self { term, until, sent, ..*self };
-        } else if until > self.until {
-            self.until = until;
-            self.sent = sent;
-        }
-    }
-
-    /// Ends the lease for the rest of `term`: another replica may be elected despite the followers' promises.
-    pub fn suspend(&mut self, term: u64) {
-        self.suspended_term = term;
-        self.revoke();
-    }
-
-    /// Ends the lease until the next renewal.
-    pub fn revoke(&mut self) {
-        self.until = MonotonicTime::default();
-    }
-
-    /// True if the lease is valid and was renewed by a round that was sent at `at` or later. Then no change of the
-    /// range's bounds was pending at that time.
-    #[must_use]
-    pub fn is_renewed_since(&self, term: u64, at: MonotonicTime, now: MonotonicTime) -> bool {
-        self.is_valid(term, now) && self.sent >= at
-    }
-
     #[must_use]
     pub fn is_valid(&self, term: u64, now: MonotonicTime) -> bool {
-        self.term == term && term != self.suspended_term && now < self.until
+        self.fixed_end.is_none_or(|end| now < end) && self.rests_on(term, |it| it.is_valid(now))
     }
+
+    /// True if the lease is valid for as long as all supports that `counts` accepts are, and no change of bounds is in
+    /// progress.
+    #[must_use]
+    pub fn lasts_with(&self, term: u64, counts: impl Fn(&Arc<Support>) -> bool) -> bool {
+        self.fixed_end.is_none() && self.rests_on(term, counts)
+    }
+
+    fn rests_on(&self, term: u64, counts: impl Fn(&Arc<Support>) -> bool) -> bool {
+        let backs = |backing: &Backing| match backing {
+            Backing::Leader => true,
+            Backing::Bound(support) => counts(support),
+            Backing::None => false,
+        };
+        let members = self.members.as_deref().filter(|_| self.term == term);
+        members.is_some_and(|it| is_majority(it.iter().map(|(role, by)| (*role, backs(by)))))
+    }
+}
+
+/// Leases with separately built lists of members differ, which only causes a needless update.
+impl PartialEq for Lease {
+    fn eq(&self, other: &Self) -> bool {
+        let members = |lease: &Self| lease.members.as_ref().map(|it| Arc::as_ptr(it).cast::<()>());
+        (self.term, self.fixed_end, members(self)) == (other.term, other.fixed_end, members(other))
+    }
+}
+
+/// True if the members that agree are a majority of the voters; in a joint configuration, of both sets of voters.
+pub(crate) fn is_majority(members: impl Iterator<Item = (ReplicaRole, bool)>) -> bool {
+    let (mut incoming, mut outgoing) = (0, 0);
+    for (role, agrees) in members {
+        let lead = if agrees { 1 } else { -1 };
+        if matches!(role, ReplicaRole::Voter | ReplicaRole::IncomingVoter) {
+            incoming += lead;
+        }
+        if matches!(role, ReplicaRole::Voter | ReplicaRole::DemotingVoter) {
+            outgoing += lead;
+        }
+    }
+    incoming > 0 && outgoing > 0
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    const LENGTH: Duration = Duration::from_millis(800);
-
-    fn at(ms: u64) -> MonotonicTime {
-        MonotonicTime(Duration::from_millis(ms))
-    }
+    use ReplicaRole::{DemotingVoter, IncomingVoter, Learner, Voter};
 
     #[test]
-    fn the_lease_starts_at_the_send_time() {
-        let mut lease = Lease::default();
-        lease.renew(3, at(100), LENGTH);
-        assert!(lease.is_valid(3, at(899)) && !lease.is_valid(3, at(900)));
-        assert!(!lease.is_valid(2, at(200)) && !lease.is_valid(4, at(200)));
-        lease.renew(3, at(50), LENGTH);
-        assert!(lease.is_valid(3, at(899)), "an older round does not shorten it");
-        assert!(lease.is_renewed_since(3, at(100), at(899)));
-        assert!(!lease.is_renewed_since(3, at(101), at(899)), "the round was sent before");
-        assert!(!lease.is_renewed_since(3, at(100), at(900)), "the lease has expired");
-    }
-
-    #[test]
-    fn a_transfer_suspends_the_lease_until_the_term_ends() {
-        let mut lease = Lease::default();
-        lease.renew(3, at(100), LENGTH);
-        lease.suspend(3);
-        assert!(!lease.is_valid(3, at(101)));
-        lease.renew(3, at(200), LENGTH);
-        assert!(
-            !lease.is_valid(3, at(201)),
-            "after an aborted transfer, reads need ReadIndex rounds"
-        );
-        lease.renew(4, at(300), LENGTH);
-        assert!(lease.is_valid(4, at(301)));
+    fn a_joint_configuration_needs_both_majorities() {
+        let holds = |members: &[(ReplicaRole, bool)]| is_majority(members.iter().copied());
+        assert!(holds(&[(Voter, true), (Learner, false)]));
+        assert!(!holds(&[(Voter, true), (Voter, false), (Learner, true)]));
+        let joint = |old, new| {
+            holds(&[(Voter, true), (Voter, false), (DemotingVoter, old), (IncomingVoter, new)])
+        };
+        assert!(joint(true, true) && !joint(true, false) && !joint(false, true));
     }
 }

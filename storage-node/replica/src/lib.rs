@@ -11,7 +11,7 @@
 //! * nothing steps the Raft core between `ready` and `persisted`;
 //! * a new term or vote is synced before any message of the same Ready is sent;
 //! * a ReadIndex context is never used twice;
-//! * the lease starts at the *send* time of a round that a quorum has confirmed;
+//! * a lease that counts a follower is withdrawn before that follower's release is taken;
 //! * a proposal is answered at most once, and with `Ok` only after it was applied here.
 
 pub mod apply;
@@ -22,7 +22,6 @@ pub mod error;
 pub mod halt;
 pub mod input;
 pub mod lease;
-pub mod lease_promise;
 pub mod log_sizer;
 pub mod log_storage;
 pub mod membership;
@@ -33,13 +32,14 @@ pub mod read_index;
 #[cfg(test)]
 mod sim;
 pub mod split;
+pub mod support;
 mod written_keys;
 
 pub use self::apply_queue::ApplyBudget;
-pub use self::core::{Effects, InvalidMessage, Persisted, Quiescence, Replica};
+pub use self::core::{Effects, InvalidMessage, Persisted, Replica};
 pub use self::error::{ProposeError, ReadError};
 pub use self::halt::Halt;
-pub use self::input::{Input, QuiescePoint};
+pub use self::input::{Input, Notice, QuiescePoint};
 pub use self::options::ReplicaOptions;
 pub use self::written_keys::WrittenKeys;
 

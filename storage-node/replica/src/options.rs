@@ -1,7 +1,7 @@
 //! The timing and the limits of a replica, and the configuration of raft-rs that follows from them.
 
-use super::lease_promise::LEASE_PROMISE_MAX;
 use super::log_sizer::LogBudget;
+use super::support::LEASE_PROMISE_MAX;
 use rangedb_types::ReplicaId;
 use std::time::Duration;
 
@@ -12,10 +12,6 @@ pub struct ReplicaOptions {
     pub election_ticks: usize,
     /// The range of the randomised election timeouts; the upper bound is exclusive.
     pub election_ticks_range: (usize, usize),
-    /// The number of ticks between the rounds that renew the lease.
-    pub lease_renewal_ticks: u32,
-    /// The number of ticks without use after which a range becomes quiescent.
-    pub quiesce_ticks: u32,
     /// How long writes, and appends to followers outside the quorum, may wait in order to be handled together. Zero:
     /// they do not wait, and neither do committed entries on followers.
     pub batch_delay: Duration,
@@ -32,8 +28,6 @@ impl Default for ReplicaOptions {
             tick: Duration::from_millis(100),
             election_ticks: 10,
             election_ticks_range: (10, 20),
-            lease_renewal_ticks: 2,
-            quiesce_ticks: 30,
             batch_delay: Duration::from_millis(10),
             sync_interval: None,
             log_budget: LogBudget { retain_bytes: 16 << 20, retain_entries: 50_000 },
@@ -43,17 +37,28 @@ impl Default for ReplicaOptions {
 }
 
 impl ReplicaOptions {
-    /// The leader's election timeout, which determines the length of its followers' promises (`lease_promise`).
     #[must_use]
     pub fn election_timeout(&self) -> Duration {
         self.tick * u32::try_from(self.election_ticks).expect("a small number of ticks")
     }
 
-    /// The length of the leader's lease. It is a fifth shorter than the followers' promises, because their clocks
-    /// may run faster by that much.
+    /// The length of the promise that other nodes give for a round of this one.
+    #[must_use]
+    pub fn promise_length(&self) -> Duration {
+        self.election_timeout().min(LEASE_PROMISE_MAX)
+    }
+
+    /// The time between two rounds. A lease outlasts two late ones.
+    #[must_use]
+    pub fn round_interval(&self) -> Duration {
+        self.lease_length() / 4
+    }
+
+    /// For how long a round supports leases. That is a fifth shorter than the promise, because the clocks of other
+    /// nodes may run faster by that much.
     #[must_use]
     pub fn lease_length(&self) -> Duration {
-        let promise = self.election_timeout().min(LEASE_PROMISE_MAX);
+        let promise = self.promise_length();
         promise - promise / 5
     }
 

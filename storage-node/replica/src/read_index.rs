@@ -1,12 +1,11 @@
-//! ReadIndex rounds: they confirm waiting reads and renew the lease. Pure.
+//! ReadIndex rounds: they confirm the reads that no lease covers. Pure.
 //!
 //! A round serves exactly the reads that arrived before it was started. Each round has a new context number,
 //! because raft-rs would let a repeated context confirm a later read. Rounds have no timeout, so that reads succeed
-//! however slow disks and links are: a lost round is confirmed by the next one, and reads that no quorum confirms
+//! however slow disks and links are: raft-rs repeats a lost round with its heartbeats, and reads that no quorum confirms
 //! fail when the leadership ends.
 
 use crate::error::ReadError;
-use rangedb_types::MonotonicTime;
 use std::collections::VecDeque;
 
 /// Receives the result of a read's confirmation.
@@ -19,7 +18,6 @@ const READS_MAX: usize = 100_000;
 
 struct Round {
     context: u64,
-    sent: MonotonicTime,
     reads: Vec<ReadReply>,
 }
 
@@ -64,37 +62,19 @@ impl ReadIndexQueue {
         self.waiting == 0
     }
 
-    /// Starts a round for all reads that arrived, and returns its context for Raft. If the limit of pending rounds is
-    /// reached, it replaces the newest one, because the oldest ones will be confirmed first.
-    pub fn start_round(&mut self, now: MonotonicTime) -> u64 {
-        let mut reads = Vec::new();
-        if self.rounds.len() >= ROUNDS_MAX
-            && let Some(newest) = self.rounds.pop_back()
-        {
-            reads = newest.reads;
-        }
-        reads.append(&mut self.arrived);
+    /// Starts a round for all reads that arrived, and returns its context for Raft.
+    pub fn start_round(&mut self) -> u64 {
         self.last_context += 1;
-        self.rounds.push_back(Round { context: self.last_context, sent: now, reads });
+        let reads = std::mem::take(&mut self.arrived);
+        self.rounds.push_back(Round { context: self.last_context, reads });
         self.last_context
     }
 
-    /// A quorum has confirmed a round at `index`, which also confirms all earlier rounds. Returns the time at which
-    /// the round was sent, or `None` if a later one has replaced it.
-    pub fn confirm(&mut self, context: u64, index: u64) -> Option<MonotonicTime> {
-        let mut sent = None;
-        let mut reads = Vec::new();
-        while self.rounds.front().is_some_and(|round| round.context <= context) {
-            let round = self.rounds.pop_front().expect("the queue is not empty");
-            if round.context == context {
-                sent = Some(round.sent);
-            }
-            reads.extend(round.reads);
+    /// A quorum has confirmed a round at `index`, which also confirms all earlier rounds.
+    pub fn confirm(&mut self, context: u64, index: u64) {
+        while let Some(round) = self.rounds.pop_front_if(|round| round.context <= context) {
+            self.confirmed.push_back(ConfirmedReads { index, reads: round.reads });
         }
-        if !reads.is_empty() {
-            self.confirmed.push_back(ConfirmedReads { index, reads });
-        }
-        sent
     }
 
     /// Answers the confirmed reads whose index is applied.
@@ -124,7 +104,6 @@ mod tests {
     use super::*;
     use parking_lot::Mutex;
     use std::sync::Arc;
-    use std::time::Duration;
 
     type Log = Arc<Mutex<Vec<(u32, bool)>>>;
 
@@ -133,15 +112,11 @@ mod tests {
         Box::new(move |result| log.lock().push((id, result.is_ok())))
     }
 
-    fn at(ms: u64) -> MonotonicTime {
-        MonotonicTime(Duration::from_millis(ms))
-    }
-
     /// If a context repeats, raft-rs confirms a later read by the answers to an earlier round.
     #[test]
     fn read_index_contexts_are_never_used_twice() {
         let mut reads = ReadIndexQueue::default();
-        let contexts: Vec<u64> = (0..200).map(|i| reads.start_round(at(i))).collect();
+        let contexts: Vec<u64> = (0..200).map(|_| reads.start_round()).collect();
         assert!(contexts.is_sorted_by(|a, b| a < b));
     }
 
@@ -149,9 +124,9 @@ mod tests {
     fn a_round_serves_only_reads_that_arrived_before_it() {
         let (mut reads, log) = (ReadIndexQueue::default(), Log::default());
         reads.push(reply(&log, 1));
-        let first = reads.start_round(at(0));
+        let first = reads.start_round();
         reads.push(reply(&log, 2));
-        assert_eq!(reads.confirm(first, 7), Some(at(0)));
+        reads.confirm(first, 7);
         reads.answer_applied(6);
         assert!(log.lock().is_empty(), "index 7 is not applied yet");
         reads.answer_applied(7);
@@ -163,12 +138,14 @@ mod tests {
     fn a_lost_round_is_confirmed_by_the_next_one() {
         let (mut reads, log) = (ReadIndexQueue::default(), Log::default());
         reads.push(reply(&log, 1));
-        let lost = reads.start_round(at(0));
-        let next = reads.start_round(at(200));
-        assert_eq!(reads.confirm(next, 5), Some(at(200)));
+        let lost = reads.start_round();
+        let next = reads.start_round();
+        reads.confirm(next, 5);
         reads.answer_applied(5);
         assert_eq!(*log.lock(), [(1, true)]);
-        assert_eq!(reads.confirm(lost, 5), None, "the answer to the lost round may still arrive");
+        // The answer to the lost round may still arrive.
+        reads.confirm(lost, 5);
+        assert!(reads.is_empty());
     }
 
     /// Regression test: rounds started faster than they were confirmed, and each took over the reads of the oldest
@@ -180,9 +157,8 @@ mod tests {
         let mut pending = VecDeque::new();
         for ms in 0..4 * ANSWER_MS {
             reads.push(reply(&log, ms));
-            // The renewal of the lease starts rounds regardless of the limit.
-            if reads.needs_round() || ms % 200 == 0 {
-                pending.push_back((ms + ANSWER_MS, reads.start_round(at(ms.into()))));
+            if reads.needs_round() {
+                pending.push_back((ms + ANSWER_MS, reads.start_round()));
             }
             assert!(reads.rounds.len() <= ROUNDS_MAX);
             while let Some((_, context)) = pending.pop_front_if(|(due, _)| *due <= ms) {
@@ -201,7 +177,7 @@ mod tests {
         for id in 0..3 {
             reads.push(reply(&log, id));
             if id < 2 {
-                let context = reads.start_round(at(0));
+                let context = reads.start_round();
                 if id == 0 {
                     reads.confirm(context, 9);
                 }

@@ -35,6 +35,7 @@ pub trait LocalReplica: Send + Sync {
     fn descriptor(&self) -> Arc<RangeDescriptor>;
     fn leader(&self) -> Option<Replica>;
     fn is_stalled(&self) -> bool;
+    fn wake(&self) {}
 
     /// Present only while this replica leads and has applied the first entry of its term, so that
     /// everything acknowledged by earlier leaders is in the engine.
@@ -111,6 +112,10 @@ impl LocalReplica for ReplicaHandle {
 
     fn leadership(&self) -> Option<Leadership> {
         ReplicaHandle::leadership(self)
+    }
+
+    fn wake(&self) {
+        ReplicaHandle::wake(self);
     }
 
     fn lease_holds(&self, term: u64) -> bool {

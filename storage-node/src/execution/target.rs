@@ -71,7 +71,10 @@ fn current_leadership(
             Some(leader) if leader.replica_id == replica.replica_id() => {
                 Err(RequestError::NotReady("the leader has just been elected"))
             }
-            leader => Err(RequestError::NotLeader { leader, range: Arc::clone(descriptor) }),
+            leader => {
+                replica.wake();
+                Err(RequestError::NotLeader { leader, range: Arc::clone(descriptor) })
+            }
         },
     }
 }

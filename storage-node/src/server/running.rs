@@ -37,10 +37,11 @@ use rangedb_multiraft::transport::{AddressBook, NodeIdentity, Outbox, Reachabili
 use rangedb_placement_client::TimestampClient;
 use rangedb_proto::internal::v1::node_server::NodeServer;
 use rangedb_proto::internal::v1::{DataRequests, DataResponses};
+use rangedb_replica::support::SupportTable;
 use rangedb_service::grpc::{self, ProcessKind};
 use rangedb_service::inspection::Inspector;
 use rangedb_service::server::{DirectOffer, GrpcPort, Messages, Tasks};
-use rangedb_types::SystemClock;
+use rangedb_types::{MonotonicClock as _, Random as _, SystemClock, SystemRandom};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 use std::time::Duration;
@@ -89,6 +90,8 @@ struct SharedParts {
 struct PeerConnections {
     identity: NodeIdentity,
     addresses: Arc<AddressBook>,
+    clock: Arc<SystemClock>,
+    support: Arc<SupportTable>,
     outbox: Arc<Outbox>,
     snapshots: Arc<SnapshotWorker>,
     reachability: Arc<ReachabilityChecker>,
@@ -433,9 +436,11 @@ fn connections(context: &Context, opened: &Opened) -> Result<PeerConnections, St
     let addresses = AddressBook::with_security(context.security.clone());
     let addresses = Arc::new(addresses.with_stream_metadata(context.folder_check.metadata()));
     let runtime = Handle::current();
-    let queue_bytes = context.settings.memory()?.outbox;
-    let outbox = Outbox::new(identity, queue_bytes, Arc::clone(&addresses), runtime.clone());
-    outbox.start_heartbeats();
+    let (memory, clock) = (context.settings.memory()?, Arc::new(SystemClock::new()));
+    let replicas = context.settings.store_settings(&memory).replica;
+    let support = Arc::new(SupportTable::new(SystemRandom.next_u64(), replicas, clock.now()));
+    let (book, table) = (Arc::clone(&addresses), Arc::clone(&support));
+    let outbox = Outbox::new(identity, memory.outbox, book, table, runtime.clone());
     let options = SnapshotOptions {
         identity,
         engine: Arc::clone(&opened.engine),
@@ -444,7 +449,8 @@ fn connections(context: &Context, opened: &Opened) -> Result<PeerConnections, St
         runtime,
     };
     let snapshots = SnapshotWorker::start(options).map_err(StartError::Thread)?;
-    Ok(PeerConnections { identity, addresses, outbox, snapshots, reachability: Arc::default() })
+    let reachability = Arc::default();
+    Ok(PeerConnections { identity, addresses, clock, support, outbox, snapshots, reachability })
 }
 
 /// Completes interrupted installations of snapshots, then loads and starts every replica.
@@ -460,6 +466,7 @@ async fn start_store(
     let settings = context.settings.store_settings(&context.settings.memory()?);
     let node_id = connections.identity.node_id;
     let levels = opened.data_dir.levels().clone();
+    let (clock, support) = (Arc::clone(&connections.clock), Arc::clone(&connections.support));
     let node_settings = context.settings.clone();
     let starting = tokio::task::spawn_blocking(move || {
         let installed = snapshot::recover(&*engine, &staged)?;
@@ -471,7 +478,8 @@ async fn start_store(
             log,
             sender,
             snapshots,
-            clock: Arc::new(SystemClock::new()),
+            clock,
+            support,
             settings,
             levels,
             installed,
@@ -480,10 +488,12 @@ async fn start_store(
         snapshot::finish_recovery(&*engine, recovered)?;
         Ok(store)
     });
-    match starting.await {
-        Ok(store) => store,
-        Err(panic) => Err(StartError::Thread(std::io::Error::other(panic))),
-    }
+    let store: Result<Store, StartError> =
+        starting.await.map_err(|panic| StartError::Thread(std::io::Error::other(panic)))?;
+    store.inspect(|store| {
+        let mut rounds = store.rounds();
+        connections.outbox.start_rounds(move || rounds.begin());
+    })
 }
 
 async fn trim_states(states: Arc<ExecutionStates>, store: Store, stop: CancellationToken) {

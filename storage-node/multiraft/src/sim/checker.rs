@@ -33,6 +33,8 @@ pub struct InvariantChecker {
     pub snapshots: u64,
     /// Number of quiescent replicas, summed over all advances of the time.
     pub quiescent: u64,
+    /// The number of Raft messages that were sent.
+    pub messages: u64,
     pub merges: u64,
     pub crashes: u64,
     pub removals: u64,
@@ -107,6 +109,7 @@ impl InvariantChecker {
     /// Checks a message that a node sent.
     pub fn check_sent(&mut self, node_id: NodeId, packet: &Packet) -> Result {
         (packet.to, packet.inbound.from_replica, packet.inbound.to_replica).hash(&mut self.trace);
+        self.messages += 1;
         let Some(message) = &packet.inbound.message else { return Ok(()) };
         (message.get_msg_type() as u64, message.index, message.term).hash(&mut self.trace);
         let from = packet.inbound.from_replica;

@@ -11,7 +11,7 @@ const DOWN_PART: usize = 3;
 impl SimCluster {
     pub(super) fn inject_fault(&mut self) -> Result {
         let at = self.random_node();
-        match self.random.below(16) {
+        match self.random.below(18) {
             0..2 => self.fail_power(at),
             2 => {
                 let gently = self.random.below(2) == 0;
@@ -28,11 +28,25 @@ impl SimCluster {
             10 => {
                 self.cut_off(at);
             }
-            11..14 => self.cut.clear(),
+            11..14 => self.mend_links(),
+            14..16 => {
+                let other = self.random_node();
+                let link = (self.nodes[at].id, self.nodes[other].id);
+                if self.random.below(2) == 0 {
+                    self.streams.one_way_cuts.insert(link);
+                } else {
+                    self.streams.open.remove(&link);
+                }
+            }
             _ => self.truncate_logs(at)?,
         }
         self.update_unreachable();
         Ok(())
+    }
+
+    pub(super) fn mend_links(&mut self) {
+        self.cut.clear();
+        self.streams.one_way_cuts.clear();
     }
 
     /// Disconnects a node from all others.
@@ -64,6 +78,7 @@ impl SimCluster {
     pub(super) fn crash(&mut self, at: usize, gently: bool) {
         let gently = gently || !self.record_power_failure(at);
         self.nodes[at].crash(gently, &mut self.random);
+        self.streams.close_all_of(self.nodes[at].id);
         self.checker.crashes += 1;
         self.checker.clear_node(self.nodes[at].id);
         self.update_unreachable();
@@ -86,6 +101,7 @@ impl SimCluster {
 
     pub(super) fn start(&mut self, at: usize) -> Result {
         self.checker.check_disk(&self.nodes[at])?;
+        self.streams.close_all_of(self.nodes[at].id);
         let started = self.nodes[at].start();
         self.collect(at)?;
         if self.nodes[at].power.is_off() {

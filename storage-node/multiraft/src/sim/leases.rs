@@ -12,13 +12,13 @@ use std::time::Duration;
 /// Rounds of 50 ms, more than enough for the other nodes to elect a leader.
 const ROUNDS: u32 = 200;
 
-fn is_leased(handle: &ReplicaHandle) -> bool {
+pub(super) fn is_leased(handle: &ReplicaHandle) -> bool {
     handle.leadership().is_some_and(|leadership| handle.lease_holds(leadership.term))
 }
 
 impl SimCluster {
     /// Waits until the left range has a leader with a lease, and returns its node.
-    fn until_leased(&mut self) -> usize {
+    pub(super) fn until_leased(&mut self) -> usize {
         let leased =
             |cluster: &Self| cluster.leader(LEFT).is_some_and(|(_, handle)| is_leased(&handle));
         self.until("a lease", leased);
@@ -42,6 +42,7 @@ impl SimCluster {
                 self.deliver(packet);
             }
         }
+        self.deliver_all_frames(Some(suspended));
         (0..self.nodes.len())
             .filter(|other| *other != at)
             .try_for_each(|it| self.run_node(it, true))
@@ -116,6 +117,7 @@ fn a_removed_leader_steps_down_before_its_data_is_deleted() {
         span: range.span.clone(),
         message: None,
         quiesce: None,
+        support_epoch: None,
         removal_proof: Some(newer.clone()),
     });
     store.run_raft_thread(0, 64).expect("the store works");

@@ -31,6 +31,8 @@ mod restarts;
 mod seeds;
 mod settings;
 mod splits;
+mod streams;
+mod support;
 
 use self::checker::InvariantChecker;
 use self::clients::Clients;
@@ -40,6 +42,7 @@ use self::network::{Packet, Receipt, SnapshotTransfer};
 use self::node::Node;
 use self::placement::Placement;
 use self::settings::Plan;
+use self::streams::Streams;
 use crate::snapshot::sim_worker;
 use crate::store::StoreSettings;
 use crate::store::handle::ReplicaHandle;
@@ -64,6 +67,7 @@ struct SimCluster {
     random: SeededRandom,
     nodes: Vec<Node>,
     packets: Vec<Packet>,
+    streams: Streams,
     transfers: Vec<SnapshotTransfer>,
     /// Pairs of disconnected nodes, the smaller id first.
     cut: BTreeSet<(NodeId, NodeId)>,
@@ -88,7 +92,6 @@ impl SimCluster {
             // Raft would choose them with randomness that cannot be replayed, so each node has its own fixed value.
             let ticks = settings.replica.election_ticks + 2 * id as usize;
             settings.replica.election_ticks_range = (ticks, ticks + 1);
-            settings.replica.quiesce_ticks = 5;
             settings.replica.batch_delay = Duration::from_millis(plan.batch_delay_ms);
             if id % 2 == 0 {
                 // Its apply thread is often behind, so that committed entries are deferred in the log.
@@ -109,6 +112,7 @@ impl SimCluster {
             random: SeededRandom::new(seed),
             nodes,
             packets: Vec::new(),
+            streams: Streams::default(),
             transfers: Vec::new(),
             cut: BTreeSet::new(),
             clients: Clients::default(),
@@ -155,10 +159,13 @@ impl SimCluster {
                 let all = self.random.below(3) == 0;
                 self.run_node(at, all)?;
             }
-            45..70 => self.deliver_some(),
+            45..70 => {
+                self.deliver_some();
+                self.deliver_some_frames();
+            }
             70..80 => {
                 let ms = 1 + self.random.below(40);
-                self.advance_time(ms)?;
+                self.advance_clocks(ms)?;
             }
             80..90 => self.run_client()?,
             90..92 => self.transfer_snapshot(),
@@ -204,22 +211,25 @@ impl SimCluster {
         if let Some(why) = running.transport.early_messages.lock().pop() {
             return Err(Violation::of("withdrawn first")(why));
         }
-        let packets = std::mem::take(&mut *running.transport.packets.lock());
-        for packet in &packets {
-            self.checker.check_sent(node.id, packet)?;
+        let mut packets = std::mem::take(&mut *running.transport.packets.lock());
+        self.transfers.append(&mut running.transport.transfers.lock());
+        for packet in &mut packets {
+            self.checker.check_sent(self.nodes[at].id, packet)?;
+            packet.header = Some(self.header(at, packet.to));
         }
+        self.collect_frames(at);
         self.packets.extend(packets);
         let excess = self.packets.len().saturating_sub(PACKETS_MAX);
         self.packets.drain(..excess);
-        self.transfers.append(&mut running.transport.transfers.lock());
         while self.transfers.len() > TRANSFERS_MAX {
             (self.transfers.remove(0).done)(false);
         }
         Ok(())
     }
 
-    fn is_connected(&self, one: NodeId, other: NodeId) -> bool {
-        !self.cut.contains(&(one.min(other), one.max(other)))
+    fn is_connected(&self, from: NodeId, to: NodeId) -> bool {
+        !self.cut.contains(&(from.min(to), from.max(to)))
+            && !self.streams.one_way_cuts.contains(&(from, to))
     }
 
     /// Delivers some messages. Any message may be lost, delayed, reordered or duplicated.
@@ -242,16 +252,6 @@ impl SimCluster {
                 }
                 _ => self.deliver(packet),
             }
-        }
-    }
-
-    fn deliver(&mut self, packet: Packet) {
-        if !self.is_connected(packet.inbound.from_node, packet.to) {
-            return;
-        }
-        let to = self.nodes.iter().find(|node| node.id == packet.to);
-        if let Some(running) = to.and_then(|node| node.running.as_ref()) {
-            running.store.deliver(packet.inbound);
         }
     }
 
@@ -286,32 +286,25 @@ impl SimCluster {
         self.checker.snapshots += 1;
     }
 
+    /// Advances the time, and delivers the rounds and notices.
     fn advance_time(&mut self, ms: u64) -> Result {
+        self.advance_clocks(ms)?;
+        self.deliver_all_frames(None);
+        self.checker.check_leases(&self.nodes)
+    }
+
+    fn advance_clocks(&mut self, ms: u64) -> Result {
         for at in 0..self.nodes.len() {
             let slow = self.plan.bugs.slow_clock && at == 0;
             let ms = if slow { ms / 3 } else { ms };
             let node = &mut self.nodes[at];
             node.clock.advance(Duration::from_millis(ms));
             node.tick_if_due();
-        }
-        self.exchange_heartbeats();
-        self.checker.check_leases(&self.nodes)
-    }
-
-    /// Exchanges heartbeats between all running nodes that are connected.
-    fn exchange_heartbeats(&mut self) {
-        let running = |node: &&Node| node.running.is_some();
-        for to in self.nodes.iter().filter(running) {
-            for from in self.nodes.iter().filter(running) {
-                if from.id != to.id && self.is_connected(from.id, to.id) {
-                    to.running
-                        .iter()
-                        .for_each(|running| running.store.record_node_heartbeat(from.id));
-                }
-            }
-            let cores = to.running.iter().flat_map(|running| running.store.cores());
+            let cores = node.running.iter().flat_map(|running| running.store.cores());
             self.checker.quiescent += cores.filter(|(_, core)| core.is_quiescent()).count() as u64;
+            self.collect_frames(at);
         }
+        self.checker.check_leases(&self.nodes)
     }
 
     /// The handles of all initialised replicas on running nodes.

@@ -3,8 +3,9 @@
 use crate::sim::invariants::withdrawn_first;
 use crate::snapshot::{InstallDone, SendDone, SendJob, Snapshots, StagedSnapshot};
 use crate::store::ReplicaHandle;
-use crate::transport::{Inbound, Outbound, RaftSender};
+use crate::transport::{Attachment, FrameHeader, Inbound, Outbound, RaftSender};
 use parking_lot::Mutex;
+use rangedb_proto::internal::v1::RangeNotice;
 use rangedb_types::{NodeId, RangeId};
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, OnceLock};
@@ -14,6 +15,8 @@ use std::sync::{Arc, OnceLock};
 pub struct Packet {
     pub to: NodeId,
     pub inbound: Inbound,
+    /// Of the frame in which it was sent; set when it leaves its node.
+    pub header: Option<FrameHeader>,
 }
 
 /// A snapshot in transit.
@@ -60,6 +63,8 @@ type HandleLookup = Box<dyn Fn(RangeId) -> Option<Arc<ReplicaHandle>> + Send + S
 pub struct SimTransport {
     node_id: NodeId,
     pub packets: Mutex<Vec<Packet>>,
+    /// Frames without messages: the receiver, and a notice if there is one.
+    pub frames: Mutex<Vec<(NodeId, Option<RangeNotice>)>>,
     pub transfers: Mutex<Vec<SnapshotTransfer>>,
     pub jobs: Mutex<VecDeque<SnapshotJob>>,
     pub unreachable: Mutex<BTreeSet<NodeId>>,
@@ -73,6 +78,7 @@ impl SimTransport {
         Self {
             node_id,
             packets: Mutex::default(),
+            frames: Mutex::default(),
             transfers: Mutex::default(),
             jobs: Mutex::default(),
             unreachable: Mutex::default(),
@@ -113,8 +119,24 @@ impl RaftSender for SimTransport {
                 message: message.message,
                 removal_proof: message.removal_proof.map(|range| (*range).clone()),
                 quiesce: message.quiesce,
+                support_epoch: message.support_epoch,
             },
+            header: None,
         }));
+    }
+
+    fn attach(&self, attachments: Vec<(NodeId, Attachment)>) {
+        for (to, attachment) in attachments {
+            let Attachment::Notice(notice) = attachment else { continue };
+            let handle = self.handles.get().and_then(|find| find(RangeId(notice.range_id)));
+            let early = handle.and_then(|it| withdrawn_first::check_notice(&it, to, &notice).err());
+            self.early_messages.lock().extend(early);
+            self.frames.lock().push((to, Some(notice)));
+        }
+    }
+
+    fn request_frame(&self, to: NodeId) {
+        self.frames.lock().push((to, None));
     }
 
     fn is_unreachable(&self, node_id: NodeId) -> bool {

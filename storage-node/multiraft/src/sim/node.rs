@@ -11,6 +11,7 @@ use crate::store::{StoreOptions, StoreSettings, mark_rejoining};
 use crate::transport::RaftSender;
 use rangedb_engine::Engine;
 use rangedb_raft_log::RaftLog;
+use rangedb_replica::support::SupportTable;
 use rangedb_types::{FeatureGate, ManualClock, MonotonicClock, MonotonicTime, NodeId, Random};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -34,6 +35,7 @@ pub struct Node {
     pub log: Arc<SimLog>,
     pub clock: Arc<ManualClock>,
     pub next_tick: MonotonicTime,
+    next_round: MonotonicTime,
     pub running: Option<RunningNode>,
     pub folder: PathBuf,
     pub staged: u64,
@@ -56,6 +58,7 @@ impl Node {
             log: Arc::new(SimLog::new(Arc::clone(&power), bugs.log_never_syncs)),
             power,
             next_tick: clock.now(),
+            next_round: clock.now(),
             clock,
             running: None,
             folder,
@@ -80,6 +83,8 @@ impl Node {
             self.may_have_lost_entries = false;
         }
         let transport = Arc::new(SimTransport::new(self.id));
+        let process_id = self.id.get() << 48 | self.incarnation << 24;
+        let support = SupportTable::new(process_id, self.settings.replica, self.clock.now());
         let store = SimStore::open(StoreOptions {
             node_id: self.id,
             engine: Arc::clone(&engine),
@@ -87,6 +92,7 @@ impl Node {
             sender: Arc::clone(&transport) as Arc<dyn RaftSender>,
             snapshots: Arc::clone(&transport) as Arc<dyn Snapshots>,
             clock: Arc::clone(&self.clock) as Arc<dyn MonotonicClock>,
+            support: Arc::new(support),
             settings: self.settings.clone(),
             levels: self.levels.clone(),
             installed,
@@ -123,6 +129,14 @@ impl Node {
             self.next_tick = now + self.settings.replica.tick;
             for pair in 0..running.store.pairs() {
                 running.store.tick(pair);
+            }
+        }
+        if let Some(RunningNode { store, transport }) = &mut self.running
+            && now >= self.next_round
+        {
+            self.next_round = now + self.settings.replica.round_interval();
+            if store.rounds.begin() {
+                store.support().nodes().into_iter().for_each(|to| transport.request_frame(to));
             }
         }
     }

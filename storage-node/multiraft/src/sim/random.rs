@@ -29,7 +29,7 @@ impl SimCluster {
 
     /// Ends all faults and runs the cluster until it has settled.
     fn heal(&mut self) -> Result {
-        self.cut.clear();
+        self.mend_links();
         self.placement.ranges_to_merge.clear();
         for node in &self.nodes {
             if node.running.is_some() {
@@ -103,6 +103,7 @@ impl SimCluster {
             for packet in std::mem::take(&mut self.packets) {
                 self.deliver(packet);
             }
+            self.deliver_all_frames(None);
             for transfer in std::mem::take(&mut self.transfers) {
                 self.deliver_transfer(transfer, true, true);
             }

@@ -137,7 +137,7 @@ impl SimCluster {
     }
 
     /// A round in which one node receives messages but runs none of its threads.
-    fn round_without(&mut self, at: usize) {
+    pub(super) fn round_without(&mut self, at: usize) {
         self.advance_time(50).expect("no invariant is violated");
         for packet in std::mem::take(&mut self.packets) {
             self.deliver(packet);
@@ -488,6 +488,7 @@ fn a_replica_is_not_removed_while_it_installs_a_snapshot() {
         span: range.span.clone(),
         message: None,
         quiesce: None,
+        support_epoch: None,
         removal_proof: Some(RangeDescriptor { epoch, ..range }),
     });
     // The leader's next message would repair it.

@@ -4,6 +4,7 @@
 //! A change costs its thread one atomic operation, and the first one also an entry in a common list. The reader that
 //! comes next passes that list on to all readers. Each of them holds a range at most once.
 
+use super::metrics::Metrics;
 use super::{IdSet, Store};
 use parking_lot::Mutex;
 use rangedb_types::RangeId;
@@ -58,7 +59,9 @@ impl ReplicaChanges {
     #[must_use]
     pub fn take(&self) -> Vec<RangeId> {
         self.all.distribute();
-        std::mem::take(&mut *self.unread.lock()).into_iter().collect()
+        let unread = std::mem::take(&mut *self.unread.lock());
+        Metrics::get().visits.inc_by(unread.len() as u64);
+        unread.into_iter().collect()
     }
 }
 

@@ -3,6 +3,8 @@
 use parking_lot::Mutex;
 use rangedb_types::Timestamp;
 use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Maximum number of closed timestamps that are kept until their index is applied. One arrives each second.
 const KNOWN_MAX: usize = 8;
@@ -14,38 +16,100 @@ pub struct ClosedTimestamp {
     pub index: u64,
 }
 
-/// The closed timestamps that one replica knows, in ascending order.
+/// A timestamp that is closed in all ranges of one node's list. It only grows.
+#[derive(Debug, Default)]
+pub struct ClosedFloor(AtomicU64);
+
+impl ClosedFloor {
+    #[must_use]
+    pub fn get(&self) -> Timestamp {
+        Timestamp(self.0.load(Ordering::SeqCst))
+    }
+
+    pub(super) fn raise(&self, timestamp: Timestamp) {
+        self.0.fetch_max(timestamp.0, Ordering::SeqCst);
+    }
+}
+
+/// The leader of `term` has listed the range: `floor` is closed at `index`, until the range leaves the list.
+pub(super) struct Listing {
+    pub floor: Arc<ClosedFloor>,
+    pub term: u64,
+    pub index: u64,
+}
+
+/// The closed timestamps that one replica knows.
 #[derive(Default)]
 pub struct ClosedTimestampTracker {
-    known: Mutex<VecDeque<ClosedTimestamp>>,
+    known: Mutex<Known>,
+}
+
+#[derive(Default)]
+struct Known {
+    /// In ascending order.
+    points: VecDeque<ClosedTimestamp>,
+    listing: Option<Listing>,
+}
+
+impl Known {
+    fn add(&mut self, closed: ClosedTimestamp, applied: u64) {
+        let points = &mut self.points;
+        if points.back().map_or(Timestamp::ZERO, |last| last.timestamp) >= closed.timestamp {
+            return;
+        }
+        if points.back().is_some_and(|last| last.index >= closed.index) {
+            points.pop_back();
+        }
+        points.push_back(closed);
+        while points.len() > 1 && points[1].index <= applied {
+            points.pop_front();
+        }
+        // The first one may be in use, and the last one is the newest: drop the one between them.
+        if points.len() > KNOWN_MAX {
+            points.remove(1);
+        }
+    }
+
+    /// Ends the listing if `is_over` says so. What it has closed so far stays closed.
+    fn unlist(&mut self, applied: u64, is_over: impl FnOnce(&mut Listing) -> bool) {
+        if let Some(Listing { floor, index, .. }) = self.listing.take_if(is_over) {
+            self.add(ClosedTimestamp { timestamp: floor.get(), index }, applied);
+        }
+    }
 }
 
 impl ClosedTimestampTracker {
     /// Adds a closed timestamp. `applied` is the replica's applied index: entries that it makes obsolete are dropped.
     pub fn add(&self, closed: ClosedTimestamp, applied: u64) {
-        let mut known = self.known.lock();
-        if known.back().is_some_and(|last| last.timestamp >= closed.timestamp) {
-            return;
-        }
-        if known.back().is_some_and(|last| last.index >= closed.index) {
-            known.pop_back();
-        }
-        known.push_back(closed);
-        while known.len() > 1 && known[1].index <= applied {
-            known.pop_front();
-        }
-        // The first one may be in use, and the last one is the newest: drop the one between them.
-        if known.len() > KNOWN_MAX {
-            known.remove(1);
-        }
+        self.known.lock().add(closed, applied);
     }
 
     /// The largest timestamp that is closed for a state with this applied index; zero if there is none.
     #[must_use]
     pub fn at(&self, applied: u64) -> Timestamp {
         let known = self.known.lock();
-        let closed = known.iter().rev().find(|closed| closed.index <= applied);
-        closed.map_or(Timestamp::ZERO, |closed| closed.timestamp)
+        let point = known.points.iter().rev().find(|closed| closed.index <= applied);
+        // Read under the lock: the floor goes on rising after the range has left its list.
+        let floor =
+            known.listing.as_ref().filter(|it| it.index <= applied).map(|it| it.floor.get());
+        floor.max(point.map(|closed| closed.timestamp)).unwrap_or(Timestamp::ZERO)
+    }
+
+    /// The floor of the list that has the range, and the index at which it is closed.
+    #[must_use]
+    pub fn floor(&self) -> Option<(Arc<ClosedFloor>, u64)> {
+        self.known.lock().listing.as_ref().map(|it| (Arc::clone(&it.floor), it.index))
+    }
+
+    /// Replaces the listing, unless that is of a later leader.
+    pub(super) fn list(&self, listing: Listing, applied: u64) {
+        let mut known = self.known.lock();
+        known.unlist(applied, |old| old.term <= listing.term);
+        known.listing.get_or_insert(listing);
+    }
+
+    pub(super) fn unlist(&self, applied: u64, is_over: impl FnOnce(&mut Listing) -> bool) {
+        self.known.lock().unlist(applied, is_over);
     }
 }
 
@@ -72,6 +136,23 @@ mod tests {
     }
 
     #[test]
+    fn a_floor_counts_while_the_range_is_listed_and_its_index_is_applied() {
+        let (tracker, floor) = (ClosedTimestampTracker::default(), Arc::<ClosedFloor>::default());
+        tracker.list(Listing { floor: Arc::clone(&floor), term: 3, index: 5 }, 4);
+        floor.raise(Timestamp(10));
+        assert_eq!((tracker.at(4), tracker.at(5)), (Timestamp::ZERO, Timestamp(10)));
+        tracker.list(Listing { floor: Arc::default(), term: 2, index: 4 }, 5);
+        floor.raise(Timestamp(20));
+        assert_eq!(tracker.at(5), Timestamp(20), "the listing of an earlier leader is ignored");
+        tracker.list(Listing { floor: Arc::clone(&floor), term: 3, index: 7 }, 5);
+        floor.raise(Timestamp(30));
+        assert_eq!((tracker.at(6), tracker.at(7)), (Timestamp(20), Timestamp(30)));
+        tracker.unlist(7, |_| true);
+        floor.raise(Timestamp(40));
+        assert_eq!(tracker.at(7), Timestamp(30));
+    }
+
+    #[test]
     fn an_older_timestamp_changes_nothing() {
         let tracker = tracker(&[(10, 5), (9, 1), (10, 7)], 5);
         assert_eq!(tracker.at(5), Timestamp(10));
@@ -82,9 +163,9 @@ mod tests {
     fn a_replica_that_lags_keeps_the_first_and_the_last() {
         let list: Vec<_> = (1..=40).map(|number| (number * 10, number)).collect();
         let tracker = tracker(&list, 1);
-        assert_eq!(tracker.known.lock().len(), KNOWN_MAX);
+        assert_eq!(tracker.known.lock().points.len(), KNOWN_MAX);
         assert_eq!((tracker.at(1), tracker.at(40)), (Timestamp(10), Timestamp(400)));
         let tracker = self::tracker(&list, 39);
-        assert_eq!(tracker.known.lock().len(), 2, "obsolete timestamps are dropped");
+        assert_eq!(tracker.known.lock().points.len(), 2, "obsolete timestamps are dropped");
     }
 }

@@ -16,13 +16,13 @@ use rangedb_replica::command::BoundaryChange;
 use rangedb_replica::lease::Lease;
 use rangedb_replica::membership::ReplicaChangeKind;
 use rangedb_replica::proposals::WriteProposal;
-use rangedb_replica::{Input, ProposeError, Quiescence, ReadError, WrittenKeys};
+use rangedb_replica::{Input, ProposeError, QuiescePoint, ReadError, WrittenKeys};
 use rangedb_types::{
-    Epoch, MonotonicClock, MonotonicTime, RangeDescriptor, RangeId, Replica, ReplicaId, Timestamp,
+    Epoch, MonotonicClock, RangeDescriptor, RangeId, Replica, ReplicaId, Timestamp,
 };
 use std::future::Future;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::oneshot;
 
@@ -65,6 +65,7 @@ pub(super) struct PublishedState {
     pub last_index: u64,
     pub leadership: Option<Leadership>,
     pub lease: Lease,
+    pub quiesce_point: Option<QuiescePoint>,
     pub caught_up: Vec<ReplicaId>,
     pub down: Vec<ReplicaId>,
     pub min_match_index: u64,
@@ -84,11 +85,8 @@ pub struct ReplicaHandle {
     pub(super) indexes: IndexVersions,
     size: RangeSize,
     frozen: RwLock<Option<Freeze>>,
-    /// Set by reads under the lease, cleared by the Raft thread: a range that is read does not become quiescent.
-    was_read: AtomicBool,
     checks: ConsistencyChecks,
     closed_timestamps: ClosedTimestampTracker,
-    quiescence: RwLock<Option<Quiescence>>,
     change_marker: ChangeMarker,
     /// Of the node; only read here. `None` in tests.
     log: Option<Arc<dyn RaftLog>>,
@@ -121,6 +119,7 @@ impl ReplicaHandle {
                 last_index: 0,
                 leadership: None,
                 lease: Lease::default(),
+                quiesce_point: None,
                 caught_up: Vec::new(),
                 down: Vec::new(),
                 min_match_index: 0,
@@ -132,10 +131,8 @@ impl ReplicaHandle {
             indexes: IndexVersions::default(),
             size: RangeSize::default(),
             frozen: RwLock::new(None),
-            was_read: AtomicBool::new(false),
             checks: ConsistencyChecks::default(),
             closed_timestamps: ClosedTimestampTracker::default(),
-            quiescence: RwLock::new(None),
             change_marker,
             log,
         }
@@ -202,12 +199,20 @@ impl ReplicaHandle {
     /// snapshot.
     #[must_use]
     pub fn lease_holds(&self, term: u64) -> bool {
-        // Stored only if it changes: readers on other cores share the cache line.
-        if !self.was_read.load(Ordering::Relaxed) {
-            self.was_read.store(true, Ordering::Relaxed);
-        }
-        let lease = self.published.read().lease;
-        lease.is_valid(term, self.clock.now())
+        let published = self.published.read();
+        published.lease.is_valid(term, self.clock.now())
+    }
+
+    /// The lease as of now.
+    #[must_use]
+    pub fn lease(&self) -> Lease {
+        self.published.read().lease.clone()
+    }
+
+    /// Call when a request finds that this replica does not lead: ranges in use elect their leaders first.
+    pub fn wake(&self) {
+        // The replica is also woken in its turn, so a full inbox is ignored.
+        let _ = self.raft_thread.try_send(RaftTask::Wake(self.range_id));
     }
 
     /// Confirms leadership with a quorum (ReadIndex) and waits until all entries committed before this call are
@@ -221,27 +226,7 @@ impl ReplicaHandle {
             // The caller may have timed out; the send error is ignored.
             let _ = reply.send(result);
         });
-        self.confirm_with_quorum(Input::Read(reply), answer).await
-    }
-
-    /// As [`Self::read_index`], but it does not count as use of the range, which may still become quiescent.
-    ///
-    /// # Errors
-    /// As for [`Self::read_index`].
-    pub async fn confirm_leadership(&self) -> Result<(), ReadError> {
-        let (reply, answer) = oneshot::channel();
-        let reply = Box::new(move |result| {
-            // The caller may have timed out; the send error is ignored.
-            let _ = reply.send(result);
-        });
-        self.confirm_with_quorum(Input::ConfirmLeadership(reply), answer).await
-    }
-
-    async fn confirm_with_quorum(
-        &self,
-        input: Input,
-        answer: oneshot::Receiver<Result<(), ReadError>>,
-    ) -> Result<(), ReadError> {
+        let input = Input::Read(reply);
         if !self.raft_thread.try_send(RaftTask::Replica { range_id: self.range_id, input }) {
             return Err(ReadError::NotReady);
         }
@@ -299,19 +284,11 @@ impl ReplicaHandle {
         self.indexes.cursor()
     }
 
-    /// True if no other replica can have been elected since `term` began, and at some moment since `at` no change of
-    /// bounds was in progress. Does not count as use of the range.
+    /// The point at which the replica is quiescent together with replicas of the previous release. Cleared before the
+    /// replica votes or sends any other message.
     #[must_use]
-    pub fn is_lease_renewed_since(&self, term: u64, at: MonotonicTime) -> bool {
-        let lease = self.published.read().lease;
-        lease.is_renewed_since(term, at, self.clock.now())
-    }
-
-    /// The term and index at which the replica became quiescent. Cleared before the replica votes or sends any other
-    /// message.
-    #[must_use]
-    pub fn quiescence(&self) -> Option<Quiescence> {
-        self.quiescence.read().clone()
+    pub fn quiesce_point(&self) -> Option<QuiescePoint> {
+        self.published.read().quiesce_point
     }
 
     /// The closed timestamps of the range, as far as this replica knows them.
@@ -439,15 +416,6 @@ impl ReplicaHandle {
         self.change_marker.mark();
     }
 
-    /// True if the range was read under the lease since the last call.
-    pub(super) fn take_was_read(&self) -> bool {
-        self.was_read.swap(false, Ordering::Relaxed)
-    }
-
-    pub(super) fn set_quiescence(&self, quiescence: Option<Quiescence>) {
-        *self.quiescence.write() = quiescence;
-    }
-
     #[must_use]
     pub fn is_leader(&self) -> bool {
         self.published.read().is_leader
@@ -456,6 +424,10 @@ impl ReplicaHandle {
     pub(super) fn transfer_leader(&self, to: ReplicaId) -> bool {
         let input = Input::TransferLeader { to };
         self.raft_thread.try_send(RaftTask::Replica { range_id: self.range_id, input })
+    }
+
+    pub(super) fn mark_changed(&self) {
+        self.change_marker.mark();
     }
 
     /// Lists the range as changed again, now that the registry contains the replica: a caller that took the range from

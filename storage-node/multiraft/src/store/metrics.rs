@@ -1,6 +1,6 @@
 //! Metrics of the store.
 
-use prometheus::{Histogram, HistogramOpts, HistogramTimer, IntCounter, IntGauge};
+use prometheus::{Histogram, HistogramOpts, HistogramTimer, HistogramVec, IntCounter, IntGauge};
 use rangedb_replica::apply::CommittedEntry;
 use std::sync::LazyLock;
 
@@ -41,6 +41,9 @@ impl Drop for WaitingProposal {
 pub struct Metrics {
     pub replicas: IntGauge,
     pub active: IntGauge,
+    pub visits: IntCounter,
+    /// By the id of the other node.
+    pub round_trip: HistogramVec,
     pub halted: IntGauge,
     pub rejoining: IntGauge,
     pub inbox_drained: Histogram,
@@ -85,7 +88,19 @@ impl Metrics {
             .expect(registered),
             active: prometheus::register_int_gauge!(
                 "rangedb_store_active_replicas_count",
-                "Replicas on this node that are not quiescent: ranges in use, or used a moment ago"
+                "Replicas on this node that are not quiescent: they have entries in progress, or lack a leader"
+            )
+            .expect(registered),
+            visits: prometheus::register_int_counter!(
+                "rangedb_store_replica_visits_total",
+                "Replicas that ticks and background work have looked at"
+            )
+            .expect(registered),
+            round_trip: prometheus::register_histogram_vec!(
+                "rangedb_node_peer_round_trip_seconds",
+                "Round trip of the rounds that support leases, to each other node",
+                &["peer"],
+                prometheus::exponential_buckets(0.001, 4.0, 6).expect("valid buckets")
             )
             .expect(registered),
             halted: prometheus::register_int_gauge!(

@@ -9,9 +9,11 @@ mod apply_task;
 mod apply_thread;
 mod change_feeds;
 mod changed_ranges;
+mod closed_lists;
 pub mod closed_timestamps;
 pub mod consistency_checks;
 mod damaged;
+mod frames;
 mod full_disks;
 mod halted;
 pub mod handle;
@@ -44,24 +46,23 @@ mod start;
 pub use change_feeds::ChangeFeed;
 pub use changed_ranges::ReplicaChanges;
 pub use damaged::DamagedReplicas;
+pub use frames::Rounds;
 pub use halted::HaltedReplica;
 pub use handle::{Leadership, ReplicaHandle, ReplicaStatus};
 pub use quorum_space::QuorumSpace;
 pub use range_indexes::{IndexCursor, RangeIndexes};
 pub use rangedb_replica::{ProposeError, ReadError, WrittenKeys};
+pub use recovery::PointsSnapshot;
 pub use rejoining::mark_rejoining;
 pub use removal_candidates::{RemovalCandidates, proves_removal};
 pub use settings::StoreSettings;
 pub use start::StoreOptions;
 
 use crate::snapshot::{DeliveryDone, SnapshotReceiver, StagedSnapshot};
-use crate::transport::{Inbound, RaftReceiver};
 use raft_task::{RaftTask, RaftTaskSender};
 use rangedb_replica::command::{BoundaryChange, SplitPlan};
 use rangedb_replica::membership::ReplicaChangeKind;
-use rangedb_types::{
-    DiskState, Epoch, MonotonicTime, NodeId, RangeDescriptor, RangeId, Replica, ReplicaId, Span,
-};
+use rangedb_types::{Epoch, MonotonicTime, RangeDescriptor, RangeId, Replica, ReplicaId, Span};
 use shared::Shared;
 use start::Threads;
 use std::collections::{HashMap, HashSet};
@@ -315,30 +316,6 @@ impl Store {
             // The store was dropped and cannot fail any more.
             Err(_) => std::future::pending().await,
         }
-    }
-}
-
-impl RaftReceiver for Store {
-    fn deliver(&self, message: Inbound) {
-        if self.must_drop_entries(&message) {
-            return;
-        }
-        // A message that does not fit is dropped; Raft sends it again.
-        if !self.raft_thread(message.range_id).deliver(message) {
-            self.shared.metrics.inbox_dropped.inc();
-        }
-    }
-
-    fn stream_opened(&self, from: NodeId) {
-        self.shared.peers.record_stream(from, self.shared.clock.now());
-    }
-
-    fn frame_received(&self, from: NodeId) {
-        self.shared.peers.record_frame(from, self.shared.clock.now());
-    }
-
-    fn disk_state_received(&self, from: NodeId, state: DiskState) {
-        self.shared.peers.set_disk_state(from, state);
     }
 }
 

@@ -1,6 +1,6 @@
 //! Liveness and disk states of the other nodes.
 //!
-//! Owns: for each node the time of its last frame, the number of its streams and its disk state. Must not know: ranges,
+//! Owns: for each node the time of its last frame and its disk state. Must not know: ranges,
 //! the contents of the messages.
 
 use parking_lot::RwLock;
@@ -14,7 +14,6 @@ use std::time::Duration;
 #[derive(Default)]
 struct PeerRecord {
     last_frame_micros: AtomicU64,
-    streams: AtomicU64,
     /// The last election timeout, different from this node's, that the node reported; 0 if there was none.
     timeout_ms: AtomicU64,
     disk: SharedDiskState,
@@ -25,9 +24,6 @@ struct PeerRecord {
 pub struct PeerActivity {
     pub node_id: NodeId,
     pub at: MonotonicTime,
-    /// Number of streams that the node has opened. A new one means that the node has restarted, or that some of its
-    /// messages may be lost.
-    pub streams: u64,
 }
 
 /// All nodes that ever sent a frame: nodes that identified themselves with this cluster's id.
@@ -40,21 +36,18 @@ pub struct PeerStates {
 }
 
 impl PeerStates {
-    /// Records that a node opened a stream.
-    pub fn record_stream(&self, node_id: NodeId, now: MonotonicTime) {
-        let mut peers = self.peers.write();
-        let peer = peers.entry(node_id).or_default();
-        peer.streams.fetch_add(1, Ordering::Relaxed);
-        peer.last_frame_micros.fetch_max(micros(now), Ordering::Relaxed);
-    }
-
     /// Records that a frame of a node arrived.
     pub fn record_frame(&self, node_id: NodeId, now: MonotonicTime) {
         if let Some(peer) = self.peers.read().get(&node_id) {
             peer.last_frame_micros.fetch_max(micros(now), Ordering::Relaxed);
             return;
         }
-        self.record_stream(node_id, now);
+        let mut peers = self.peers.write();
+        peers
+            .entry(node_id)
+            .or_default()
+            .last_frame_micros
+            .fetch_max(micros(now), Ordering::Relaxed);
     }
 
     /// Stores the disk state that a node reported.
@@ -100,7 +93,6 @@ impl PeerStates {
             at: MonotonicTime(Duration::from_micros(
                 peer.last_frame_micros.load(Ordering::Relaxed),
             )),
-            streams: peer.streams.load(Ordering::Relaxed),
         };
         self.peers.read().iter().map(activity).collect()
     }
@@ -118,8 +110,8 @@ mod tests {
     fn a_disk_is_full_until_it_has_space() {
         let (peers, node) = (PeerStates::default(), NodeId(3));
         peers.set_disk_state(node, DiskState::Full);
-        assert!(!peers.is_any_disk_full(), "the node has not opened a stream");
-        peers.record_stream(node, MonotonicTime::default());
+        assert!(!peers.is_any_disk_full(), "the node has sent no frame");
+        peers.record_frame(node, MonotonicTime::default());
         peers.set_disk_state(node, DiskState::Full);
         assert!(peers.is_any_disk_full() && peers.disk_of(node) == DiskState::Full);
         peers.set_disk_state(node, DiskState::Tight);
@@ -131,8 +123,8 @@ mod tests {
     #[test]
     fn a_different_election_timeout_is_new_once() {
         let (peers, node) = (PeerStates::default(), NodeId(3));
-        assert!(!peers.is_new_election_timeout(node, 200), "the node has not opened a stream");
-        peers.record_stream(node, MonotonicTime::default());
+        assert!(!peers.is_new_election_timeout(node, 200), "the node has sent no frame");
+        peers.record_frame(node, MonotonicTime::default());
         let is_new = [200, 200, 500, 500].map(|ms| peers.is_new_election_timeout(node, ms));
         assert_eq!(is_new, [true, false, true, false]);
     }

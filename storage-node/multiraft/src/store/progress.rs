@@ -20,7 +20,7 @@ impl StepCounter {
         self.0.store(self.get().wrapping_add(1), Ordering::Relaxed);
     }
 
-    fn get(&self) -> u64 {
+    pub(super) fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 }

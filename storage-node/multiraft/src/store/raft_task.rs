@@ -6,6 +6,7 @@ use crate::snapshot::{DeliveryDone, StagedSnapshot};
 use crate::transport::Inbound;
 use crossbeam_channel::Sender;
 use raft::eraftpb::ConfChangeV2;
+use rangedb_proto::internal::v1::RangeNotice;
 use rangedb_raft_log::LogPosition;
 use rangedb_replica::Input;
 use rangedb_replica::apply::Applier;
@@ -43,6 +44,9 @@ pub enum RaftTask {
         /// The part of the inbox's budget that the message occupies.
         memory: Reservation,
     },
+    Notices(Vec<RangeNotice>),
+    /// A request has found that the replica does not lead. If it has lost its leader, it does not wait for its turn.
+    Wake(RangeId),
     Staged {
         staged: Box<StagedSnapshot>,
         done: DeliveryDone,

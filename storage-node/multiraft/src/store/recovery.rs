@@ -1,6 +1,6 @@
 //! The store's interface for the recovery of ranges. See docs/recovery.md.
 
-use super::closed_timestamps::ClosedTimestamp;
+use super::closed_timestamps::{ClosedFloor, ClosedTimestamp};
 use super::raft_task::RaftTask;
 use super::recovery_task::{RaftSurvey, RecoveryPoints, RecoveryTask, Replacement};
 use super::{Store, StoreError};
@@ -8,8 +8,32 @@ use rangedb_proto::internal::v1::StoredPoint;
 use rangedb_replica::INITIAL_POSITION;
 use rangedb_types::{NodeId, RangeId, ReplicaId, Span, Timestamp};
 use std::collections::HashMap;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::oneshot;
+
+/// The recovery points of all replicas.
+#[derive(Default)]
+pub struct PointsSnapshot {
+    pub points: Vec<StoredPoint>,
+    /// What [`StoredPoint::floor`] refers to. Each point also holds at its floor, while `changes` is current.
+    pub floors: Vec<Weak<ClosedFloor>>,
+    /// [`Store::closed_timestamp_changes`] before the points were read.
+    pub changes: u64,
+    /// A replica has not applied the index of its listing, and gets a newer point without a further change.
+    pub is_lagging: bool,
+}
+
+impl PointsSnapshot {
+    fn number_of(&mut self, floor: &Arc<ClosedFloor>) -> u32 {
+        let known = self.floors.iter().position(|it| it.as_ptr() == Arc::as_ptr(floor));
+        let position = known.unwrap_or_else(|| {
+            self.floors.push(Arc::downgrade(floor));
+            self.floors.len() - 1
+        });
+        u32::try_from(position + 1).unwrap_or(0)
+    }
+}
 
 impl Store {
     /// Seals replicas. Does not wait: the next survey shows the result.
@@ -63,24 +87,31 @@ impl Store {
 
     /// Updates the recovery points of all replicas from their closed timestamps, and returns them.
     #[must_use]
-    pub fn update_recovery_points(&self) -> Vec<StoredPoint> {
+    pub fn update_recovery_points(&self) -> PointsSnapshot {
         let points = self.recovery_points();
-        let updated = self.replicas().into_iter().filter_map(|handle| {
+        let mut all =
+            PointsSnapshot { changes: self.closed_timestamp_changes(), ..Default::default() };
+        for handle in self.replicas() {
             let (range_id, index) = (handle.range_id(), handle.applied_index());
+            let listing = handle.closed_timestamps().floor();
             let timestamp = handle.closed_timestamps().at(index);
             points.add(range_id, ClosedTimestamp { timestamp, index });
-            let ClosedTimestamp { timestamp, index } = points.get(range_id)?;
+            let Some(ClosedTimestamp { timestamp, index }) = points.get(range_id) else { continue };
             // Read last: a point from after a split does not hold for the keys that were split off.
             let Span { start, end } = handle.descriptor().span.clone();
-            Some(StoredPoint {
+            all.is_lagging |= listing.as_ref().is_some_and(|(_, listed)| *listed > index);
+            let floor = listing.filter(|(_, listed)| *listed <= index);
+            let floor = floor.map_or(0, |(floor, _)| all.number_of(&floor));
+            all.points.push(StoredPoint {
                 range_id: range_id.get(),
                 start: start.into(),
                 end: end.into(),
                 version: timestamp.0,
                 index,
-            })
-        });
-        updated.collect()
+                floor,
+            });
+        }
+        all
     }
 
     /// Adds a point from before a restart, also to the ranges that were split off after it was stored.

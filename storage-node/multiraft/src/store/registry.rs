@@ -2,6 +2,7 @@
 //! without a replica here looks up whether its keys are free.
 
 use super::handle::ReplicaHandle;
+use super::metrics::Metrics;
 use rangedb_types::{RangeId, Span};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -46,6 +47,7 @@ impl Registry {
 
     /// All replicas, by range id.
     pub fn handles(&self) -> impl Iterator<Item = &Arc<ReplicaHandle>> {
+        Metrics::get().visits.inc_by(self.by_id.len() as u64);
         self.by_id.values()
     }
 

@@ -3,6 +3,7 @@
 use super::apply_task::{ApplyTask, MergeRequest};
 use super::change_feeds::ChangeFeeds;
 use super::changed_ranges::ChangedRanges;
+use super::closed_lists::ClosedLists;
 use super::consistency_checks::ComputedChecksum;
 use super::damaged::DamagedReplicas;
 use super::halted::HaltedReplicas;
@@ -24,6 +25,7 @@ use rangedb_raft_log::RaftLog;
 use rangedb_replica::ApplyBudget;
 use rangedb_replica::apply::Applier;
 use rangedb_replica::command::MergePlan;
+use rangedb_replica::support::SupportTable;
 use rangedb_types::{FeatureGate, MonotonicClock, NodeId, RangeId};
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock};
@@ -54,6 +56,8 @@ pub struct Shared {
     pub removal_candidates: Arc<RemovalCandidates>,
     /// When each other node last sent a frame, and how full its disk is.
     pub peers: PeerStates,
+    pub support: Arc<SupportTable>,
+    pub closed_lists: ClosedLists,
     pub metrics: &'static Metrics,
     pub logger: slog::Logger,
     /// Set before the threads start.

@@ -3,6 +3,7 @@
 //! Owns: the order of the steps only. Every step runs the code of the real threads.
 
 use super::apply_thread::ApplyThread;
+use super::frames::Rounds;
 use super::raft_task::RaftTask;
 use super::raft_thread::RaftThread;
 use super::recovery_task::RecoveryTask;
@@ -10,10 +11,12 @@ use super::shared::Shared;
 use super::start::{StoreParts, assemble};
 use super::{ReplicaHandle, StoreOptions, log_compaction};
 use crate::snapshot::{DeliveryDone, StagedSnapshot};
-use crate::transport::Inbound;
+use crate::transport::{FrameHeader, Inbound};
+use rangedb_proto::internal::v1::RangeNotice;
+use rangedb_replica::support::{SupportEpoch, SupportTable};
 use rangedb_replica::{Input, Replica};
 use rangedb_service::memory::Reservation;
-use rangedb_types::{NodeId, RangeDescriptor, RangeId};
+use rangedb_types::{RangeDescriptor, RangeId};
 use std::sync::Arc;
 
 pub(crate) use super::load::load_all as load_replicas;
@@ -23,12 +26,14 @@ pub(crate) use super::range_state::{checksum, load_all as load_states};
 pub(crate) struct SimStore {
     shared: Arc<Shared>,
     pairs: Vec<(RaftThread, ApplyThread)>,
+    pub rounds: Rounds,
 }
 
 impl SimStore {
     pub fn open(options: StoreOptions) -> Result<Self, String> {
         let StoreParts { shared, pairs } = assemble(options).map_err(|error| error.to_string())?;
-        Ok(Self { shared, pairs })
+        let rounds = Rounds::new(Arc::clone(&shared), pairs.iter().map(|it| it.0.steps.clone()));
+        Ok(Self { shared, pairs, rounds })
     }
 
     /// The number of pairs of a Raft thread and an apply thread.
@@ -40,6 +45,7 @@ impl SimStore {
     /// do.
     pub fn run_raft_thread(&mut self, pair: usize, tasks_max: u64) -> Result<bool, String> {
         let raft_thread = &mut self.pairs[pair].0;
+        raft_thread.steps.step();
         let mut worked = !raft_thread.check_ready.is_empty();
         for _ in 0..tasks_max {
             let Ok(task) = raft_thread.inbox.try_recv() else { break };
@@ -91,13 +97,19 @@ impl SimStore {
         self.shared.send(range_id, RaftTask::Recovery(task));
     }
 
-    /// Records a frame of another node.
-    pub fn record_node_heartbeat(&self, node_id: NodeId) {
-        self.shared.peers.record_frame(node_id, self.shared.clock.now());
+    pub fn support(&self) -> &SupportTable {
+        &self.shared.support
+    }
+
+    pub fn receive_header(&self, header: &FrameHeader) -> Option<SupportEpoch> {
+        self.shared.receive_header(header)
+    }
+
+    pub fn receive_notices(&self, notices: Vec<RangeNotice>) {
+        self.shared.receive_notices(notices);
     }
 
     pub fn deliver(&self, message: Inbound) {
-        self.record_node_heartbeat(message.from_node);
         let (range_id, memory) = (message.range_id, Reservation::default());
         self.shared.send(range_id, RaftTask::Inbound { inbound: Box::new(message), memory });
     }

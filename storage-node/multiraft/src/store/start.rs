@@ -3,6 +3,7 @@
 use super::apply_task::ApplyTask;
 use super::apply_thread::ApplyThread;
 use super::change_feeds::ChangeFeeds;
+use super::closed_lists::ClosedLists;
 use super::consistency_checks::UNCOMPARED_MAX;
 use super::damaged::DamagedReplicas;
 use super::halted::HaltedReplicas;
@@ -23,6 +24,7 @@ use crossbeam_channel::{Receiver, unbounded};
 use parking_lot::{Mutex, RwLock};
 use rangedb_engine::Engine;
 use rangedb_raft_log::{LogPosition, RaftLog};
+use rangedb_replica::support::SupportTable;
 use rangedb_replica::{ApplyBudget, InvalidMessage};
 use rangedb_service::panics;
 use rangedb_types::{FeatureGate, MonotonicClock, NodeId, RangeId};
@@ -40,6 +42,8 @@ pub struct StoreOptions {
     pub sender: Arc<dyn RaftSender>,
     pub snapshots: Arc<dyn Snapshots>,
     pub clock: Arc<dyn MonotonicClock>,
+    /// With the same options of replicas as `settings`, and the time of `clock`.
+    pub support: Arc<SupportTable>,
     pub settings: StoreSettings,
     /// The cluster's feature levels.
     pub levels: FeatureGate,
@@ -98,6 +102,8 @@ pub(super) fn assemble(options: StoreOptions) -> Result<StoreParts, StoreError> 
         span_reservations: Arc::default(),
         removal_candidates: Arc::default(),
         peers: PeerStates::default(),
+        support: options.support,
+        closed_lists: ClosedLists::default(),
         metrics: Metrics::get(),
         logger: raft_logger::logger(),
         raft_threads: OnceLock::new(),
@@ -176,7 +182,7 @@ fn pair(
         if let Some(nonce) = rejoining_nonce {
             raft_thread.start_rejoining(range_id, nonce);
         }
-        raft_thread.start_quiescent(range_id, now);
+        raft_thread.start_quiescent(range_id);
     }
     Ok((raft_thread, ApplyThread::new(Arc::clone(shared), apply_tasks, sender)))
 }

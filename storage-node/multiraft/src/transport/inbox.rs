@@ -2,38 +2,56 @@
 
 use super::metrics::{Metrics, dropped};
 use super::wire::{check_hello, decode_inbound, may_be_sent};
-use super::{NodeIdentity, RaftReceiver};
+use super::{FrameHeader, NodeIdentity, RaftReceiver};
 use futures::StreamExt as _;
 use rangedb_proto::convert::disk_state;
 use rangedb_proto::internal::v1 as wire;
+use rangedb_replica::support::StreamId;
 use rangedb_types::NodeId;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use tonic::{Status, Streaming};
 
 /// Decodes the frames of a stream and delivers their messages.
 pub struct RaftInbox {
     identity: NodeIdentity,
     receiver: Arc<dyn RaftReceiver>,
+    streams: AtomicU64,
 }
 
 impl RaftInbox {
     #[must_use]
     pub fn new(identity: NodeIdentity, receiver: Arc<dyn RaftReceiver>) -> Self {
-        Self { identity, receiver }
+        Self { identity, receiver, streams: AtomicU64::new(0) }
     }
 
-    fn deliver(&self, from: NodeId, messages: &[wire::RaftMessage]) -> Result<(), Status> {
+    fn deliver(
+        &self,
+        from: NodeId,
+        stream: StreamId,
+        frame: wire::RaftMessages,
+    ) -> Result<(), Status> {
+        let wire::RaftMessages { support, is_stalled, messages, notices, .. } = frame;
+        let header =
+            FrameHeader { from, stream, support, is_stalled, disk: disk_state(frame.disk) };
+        let epoch = self.receiver.receive_header(&header);
         let metrics = Metrics::get();
-        metrics.received.inc_by(messages.len() as u64);
-        for message in messages {
+        metrics.received.inc_by((messages.len() + notices.len()) as u64);
+        for message in &messages {
             let inbound = decode_inbound(from, message).inspect_err(|_| {
                 metrics.dropped.with_label_values(&[dropped::MALFORMED]).inc();
             })?;
             if inbound.message.as_ref().is_none_or(may_be_sent) {
-                self.receiver.deliver(inbound);
+                self.receiver.deliver(inbound.in_epoch(epoch));
             } else {
                 metrics.dropped.with_label_values(&[dropped::FORBIDDEN]).inc();
             }
+        }
+        if !notices.is_empty() {
+            self.receiver.receive_notices(notices);
+        }
+        for update in &frame.closed_timestamps {
+            self.receiver.receive_closed_timestamps(from, epoch, update);
         }
         Ok(())
     }
@@ -51,15 +69,10 @@ impl RaftInbox {
         if from == self.identity.node_id || from.get() == 0 {
             return Err(Status::invalid_argument("the stream has no valid sender id"));
         }
-        self.receiver.stream_opened(from);
-        self.receiver.disk_state_received(from, disk_state(first.disk));
-        self.deliver(from, &first.messages)?;
+        let stream = StreamId(self.streams.fetch_add(1, Ordering::Relaxed) + 1);
+        self.deliver(from, stream, first)?;
         while let Some(frame) = frames.next().await.transpose()? {
-            if !frame.is_stalled {
-                self.receiver.frame_received(from);
-            }
-            self.receiver.disk_state_received(from, disk_state(frame.disk));
-            self.deliver(from, &frame.messages)?;
+            self.deliver(from, stream, frame)?;
         }
         Ok(())
     }

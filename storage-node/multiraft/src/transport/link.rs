@@ -1,13 +1,15 @@
 //! The task that sends the queue of one node over one stream.
 
 use super::metrics::{Metrics, dropped};
-use super::queue::PeerQueue;
+use super::queue::{PeerQueue, Queued};
 use super::wire::{encode, hello};
-use super::{AddressBook, NodeIdentity, Outbound};
+use super::{AddressBook, Attachment, NodeIdentity};
 use futures::StreamExt as _;
 use futures::stream::{self, Stream};
+use prost::Message as _;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::raft_transport_client::RaftTransportClient;
+use rangedb_replica::support::SupportTable;
 use rangedb_service::disk::SharedDiskState;
 use rangedb_types::{Backoff, NodeId};
 use std::collections::HashMap;
@@ -36,6 +38,13 @@ pub(super) struct PeerOutbox {
     pub unreachable: AtomicBool,
 }
 
+/// The state of this node, which every frame contains.
+pub(super) struct OwnState {
+    pub disk: Arc<SharedDiskState>,
+    pub is_stalled: AtomicBool,
+    pub support: Arc<SupportTable>,
+}
+
 /// The state of the task.
 pub(super) struct PeerLink {
     pub identity: NodeIdentity,
@@ -44,10 +53,7 @@ pub(super) struct PeerLink {
     pub address_book: Arc<AddressBook>,
     /// The addresses in `address_book`.
     pub addresses: watch::Receiver<HashMap<NodeId, String>>,
-    /// The disk state of this node, which every frame contains.
-    pub disk: Arc<SharedDiskState>,
-    /// Whether this node is stalled, which every frame contains.
-    pub is_stalled: Arc<AtomicBool>,
+    pub own: Arc<OwnState>,
     pub cancel: CancellationToken,
 }
 
@@ -156,12 +162,10 @@ impl PeerLink {
         let metrics = Metrics::get();
         metrics.connects.inc();
         let connected = Connected::new(&self.peer);
-        let frames = frames(Arc::clone(&self.peer), self.identity, self.to, Arc::clone(&self.disk));
-        let is_stalled = Arc::clone(&self.is_stalled);
-        let frames = frames.map(move |frame| wire::RaftMessages {
-            is_stalled: is_stalled.load(Ordering::Relaxed),
-            ..frame
-        });
+        // The connection may outlive this call, and must not take frames that belong on the next stream.
+        let ended = CancellationToken::new();
+        let frames = self.frames(ended.clone());
+        let _end_frames = ended.drop_guard();
         let mut client = RaftTransportClient::new(channel);
         let call = client.raft(self.address_book.stream_request(frames));
         let healthy = tokio::time::sleep(HEALTHY_AFTER);
@@ -191,6 +195,20 @@ impl PeerLink {
         drop(connected);
         end
     }
+
+    /// The stream of frames: the handshake, then the queued messages as fast as the connection accepts them.
+    fn frames(&self, ended: CancellationToken) -> impl Stream<Item = wire::RaftMessages> + use<> {
+        let (from, to) = (self.identity.node_id, self.to);
+        let hello = Some(hello(self.identity, to));
+        let handshake =
+            wire::RaftMessages { hello, ..encode_frame(Vec::new(), from, to, &self.own) };
+        let parts = (Arc::clone(&self.peer), Arc::clone(&self.own));
+        let rest = stream::unfold(parts, move |(peer, own)| async move {
+            let frame = peer.queue.next_frame().await;
+            Some((encode_frame(frame, from, to, &own), (peer, own)))
+        });
+        stream::once(async { handshake }).chain(rest.take_until(ended.cancelled_owned()))
+    }
 }
 
 /// Counts the node as connected until this guard is dropped.
@@ -210,30 +228,32 @@ impl Drop for Connected {
     }
 }
 
-/// The stream of frames: the handshake, then the queued messages as fast as the connection accepts them.
-fn frames(
-    peer: Arc<PeerOutbox>,
-    identity: NodeIdentity,
+fn encode_frame(
+    queued: Vec<Queued>,
+    from: NodeId,
     to: NodeId,
-    disk: Arc<SharedDiskState>,
-) -> impl Stream<Item = wire::RaftMessages> + Send + 'static {
-    let handshake =
-        wire::RaftMessages { hello: Some(hello(identity, to)), ..encode_frame(&[], to, &disk) };
-    let rest = stream::unfold((peer, disk), move |(peer, disk)| async move {
-        let frame = peer.queue.next_frame().await;
-        Some((encode_frame(&frame, identity.node_id, &disk), (peer, disk)))
-    });
-    stream::once(async { handshake }).chain(rest)
-}
-
-fn encode_frame(frame: &[Outbound], from: NodeId, disk: &SharedDiskState) -> wire::RaftMessages {
-    let messages: Vec<_> = frame.iter().map(|outbound| encode(outbound, from)).collect();
-    let metrics = Metrics::get();
-    metrics.sent.inc_by(messages.len() as u64);
-    metrics.sent_bytes.inc_by(messages.iter().map(|message| message.message.len() as u64).sum());
-    metrics.frame_messages.observe(messages.len() as f64);
-    let disk = wire::DiskState::from(disk.state()).into();
-    wire::RaftMessages { messages, disk, ..wire::RaftMessages::default() }
+    own: &OwnState,
+) -> wire::RaftMessages {
+    let mut frame = wire::RaftMessages {
+        disk: wire::DiskState::from(own.disk.state()).into(),
+        is_stalled: own.is_stalled.load(Ordering::Relaxed),
+        support: Some(own.support.header(to)),
+        ..wire::RaftMessages::default()
+    };
+    for queued in queued {
+        match queued {
+            Queued::Message(outbound) => frame.messages.push(encode(&outbound, from)),
+            Queued::Attachment(Attachment::Notice(notice)) => frame.notices.push(notice),
+            Queued::Attachment(Attachment::ClosedTimestamps(update)) => {
+                frame.closed_timestamps.push(update);
+            }
+        }
+    }
+    let (metrics, messages) = (Metrics::get(), frame.messages.len() + frame.notices.len());
+    metrics.sent.inc_by(messages as u64);
+    metrics.sent_bytes.inc_by(frame.encoded_len() as u64);
+    metrics.frame_messages.observe(messages as f64);
+    frame
 }
 
 /// The text of an error and its causes: tonic's own text is only `transport error`.

@@ -39,9 +39,15 @@ impl Metrics {
         let registered = "the name is used once";
         let counter = |name, help| prometheus::register_int_counter!(name, help).expect(registered);
         Self {
-            sent: counter("rangedb_raft_messages_sent_total", "Raft messages sent"),
-            sent_bytes: counter("rangedb_raft_sent_bytes_total", "Bytes of Raft messages sent"),
-            received: counter("rangedb_raft_messages_received_total", "Raft messages received"),
+            sent: counter("rangedb_raft_messages_sent_total", "Raft messages and notices sent"),
+            sent_bytes: counter(
+                "rangedb_raft_sent_bytes_total",
+                "Bytes of frames sent to other nodes",
+            ),
+            received: counter(
+                "rangedb_raft_messages_received_total",
+                "Raft messages and notices received",
+            ),
             dropped: prometheus::register_int_counter_vec!(
                 "rangedb_raft_messages_dropped_total",
                 "Raft messages that were not sent, or rejected by the receiver",

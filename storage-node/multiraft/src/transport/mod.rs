@@ -1,4 +1,5 @@
-//! Raft messages between nodes: one stream to each other node, with many messages in a frame.
+//! One stream of frames to each other node. A frame has Raft messages, and what the two nodes exchange for all ranges
+//! together (`docs/leases.md`).
 //!
 //! Owns: connections, queues (bounded; a message that does not fit is dropped, and Raft sends it again), the handshake
 //! that rejects nodes of other clusters, and whether other nodes are reachable. Must not know: the meaning of a
@@ -26,9 +27,11 @@ pub use settings::TransportSettings;
 pub use wire::check_hello;
 pub(crate) use wire::{decode_inbound, encode_parts, hello};
 
-use raft::eraftpb::Message;
+use raft::eraftpb::{Message, MessageType};
 use rangedb_proto::destination::Destination;
+use rangedb_proto::internal::v1::{ClosedTimestampUpdate, RangeNotice, SupportHeader};
 use rangedb_replica::QuiescePoint;
+use rangedb_replica::support::{StreamId, SupportEpoch};
 use rangedb_types::{
     ClusterId, DiskState, Epoch, NodeId, RangeDescriptor, RangeId, ReplicaId, Span,
 };
@@ -70,6 +73,27 @@ pub struct Outbound {
     /// A descriptor that shows that `to_replica` was removed, or its range merged away.
     pub removal_proof: Option<Arc<RangeDescriptor>>,
     pub quiesce: Option<QuiescePoint>,
+    /// In a follower's answer: the epoch to which it is bound.
+    pub support_epoch: Option<SupportEpoch>,
+}
+
+/// What a node sends besides the messages of replicas. It is only lost together with its stream, and arrives after the
+/// messages that were queued before it.
+#[derive(Clone, Debug)]
+pub enum Attachment {
+    Notice(RangeNotice),
+    ClosedTimestamps(ClosedTimestampUpdate),
+}
+
+/// A frame without its messages and attachments.
+#[derive(Clone, Copy, Debug)]
+pub struct FrameHeader {
+    pub from: NodeId,
+    pub stream: StreamId,
+    /// Absent in frames of the previous release.
+    pub support: Option<SupportHeader>,
+    pub is_stalled: bool,
+    pub disk: DiskState,
 }
 
 /// A message from a replica on another node; see [`Outbound`].
@@ -84,9 +108,21 @@ pub struct Inbound {
     pub message: Option<Message>,
     pub removal_proof: Option<RangeDescriptor>,
     pub quiesce: Option<QuiescePoint>,
+    /// For a leader's message the epoch in which it has arrived, for a follower's answer the one that it names.
+    pub support_epoch: Option<SupportEpoch>,
 }
 
 impl Inbound {
+    /// Sets the epoch of a leader's message to that of its frame.
+    #[must_use]
+    pub fn in_epoch(mut self, epoch: Option<SupportEpoch>) -> Self {
+        let kind = self.message.as_ref().map(Message::get_msg_type);
+        if matches!(kind, Some(MessageType::MsgAppend | MessageType::MsgHeartbeat)) {
+            self.support_epoch = epoch;
+        }
+        self
+    }
+
     /// Estimate of the memory that the message occupies.
     #[must_use]
     pub fn payload_bytes(&self) -> u64 {
@@ -105,6 +141,12 @@ pub trait RaftSender: Send + Sync {
     /// Queues messages; drops those that do not fit into the queue or have no known address.
     fn send(&self, messages: Vec<Outbound>);
 
+    /// Queues attachments, also if the queue is full.
+    fn attach(&self, attachments: Vec<(NodeId, Attachment)>);
+
+    /// Sends a frame soon, even without a message.
+    fn request_frame(&self, to: NodeId);
+
     /// True if the stream to this node is broken. Leaders report this to Raft.
     fn is_unreachable(&self, node_id: NodeId) -> bool;
 }
@@ -113,12 +155,17 @@ pub trait RaftSender: Send + Sync {
 pub trait RaftReceiver: Send + Sync {
     fn deliver(&self, message: Inbound);
 
-    /// Another node opened a stream: it has restarted, or lost its connection.
-    fn stream_opened(&self, from: NodeId);
+    /// Handles the header of a frame, before its messages. Returns the epoch in which they arrive.
+    fn receive_header(&self, header: &FrameHeader) -> Option<SupportEpoch>;
 
-    /// A frame of a node that is not stalled arrived. Nodes send several frames a second, with or without messages.
-    fn frame_received(&self, from: NodeId);
+    /// Handles the notices of a frame, after its messages. None is dropped.
+    fn receive_notices(&self, notices: Vec<RangeNotice>);
 
-    /// The disk state of another node, which every frame contains.
-    fn disk_state_received(&self, _from: NodeId, _state: DiskState) {}
+    /// Handles closed timestamps that have arrived in this epoch.
+    fn receive_closed_timestamps(
+        &self,
+        from: NodeId,
+        epoch: Option<SupportEpoch>,
+        update: &ClosedTimestampUpdate,
+    );
 }

@@ -1,34 +1,28 @@
 //! Sends the messages of the Raft threads to other nodes.
 
-use super::link::{PeerLink, PeerOutbox};
+use super::link::{OwnState, PeerLink, PeerOutbox};
 use super::metrics::{Metrics, dropped};
 use super::queue::PeerQueue;
 use super::wire::may_be_sent;
-use super::{AddressBook, NodeIdentity, Outbound, RaftSender};
+use super::{AddressBook, Attachment, NodeIdentity, Outbound, RaftSender};
 use parking_lot::RwLock;
+use rangedb_replica::support::SupportTable;
 use rangedb_service::disk::SharedDiskState;
 use rangedb_types::NodeId;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-
-/// Time between two heartbeats to a node. Several fit into an election timeout.
-const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(200);
 
 /// One queue and one connection task for each other node, created when there is a message for it.
 pub struct Outbox {
     identity: NodeIdentity,
     queue_bytes_max: usize,
     addresses: Arc<AddressBook>,
-    /// The disk state of this node, which every frame contains.
-    disk: Arc<SharedDiskState>,
-    /// While true, no heartbeats are sent, and frames with messages do not count as heartbeats.
-    heartbeats_paused: Arc<AtomicBool>,
+    own: Arc<OwnState>,
     links: RwLock<HashMap<NodeId, (Arc<PeerOutbox>, CancellationToken)>>,
     runtime: Handle,
     tasks: TaskTracker,
@@ -43,14 +37,14 @@ impl Outbox {
         identity: NodeIdentity,
         queue_bytes: u64,
         addresses: Arc<AddressBook>,
+        support: Arc<SupportTable>,
         runtime: Handle,
     ) -> Arc<Self> {
         Arc::new(Self {
             identity,
             queue_bytes_max: usize::try_from(queue_bytes).unwrap_or(usize::MAX),
             addresses,
-            disk: Arc::default(),
-            heartbeats_paused: Arc::default(),
+            own: Arc::new(OwnState { disk: Arc::default(), is_stalled: false.into(), support }),
             links: RwLock::default(),
             runtime,
             tasks: TaskTracker::new(),
@@ -60,38 +54,32 @@ impl Outbox {
 
     /// The disk state of this node, set by the process's disk monitor.
     #[must_use]
-    pub const fn disk(&self) -> &Arc<SharedDiskState> {
-        &self.disk
+    pub fn disk(&self) -> &Arc<SharedDiskState> {
+        &self.own.disk
     }
 
-    /// Pauses or resumes the heartbeats. While this node is stalled or cannot append to its Raft log, heartbeats would
-    /// keep other nodes from waking the quiescent ranges that it leads.
+    /// Pauses or resumes the rounds. While this node is stalled or cannot append to its Raft log, they would keep other
+    /// nodes from taking over the ranges that it leads.
     pub fn set_heartbeats_paused(&self, paused: bool) {
-        self.heartbeats_paused.store(paused, Ordering::Relaxed);
+        self.own.is_stalled.store(paused, Ordering::Relaxed);
     }
 
-    /// Starts to send heartbeats several times a second, to every node that was ever sent a message, until
-    /// [`Outbox::stop`].
-    pub fn start_heartbeats(self: &Arc<Self>) {
+    /// Calls `begin_round` several times a second, and sends each round that it begins, until [`Outbox::stop`].
+    pub fn start_rounds(self: &Arc<Self>, mut begin_round: impl FnMut() -> bool + Send + 'static) {
         let outbox = Arc::clone(self);
-        let heartbeats = async move {
-            let mut ticks = tokio::time::interval(HEARTBEAT_INTERVAL);
+        let rounds = async move {
+            let support = &outbox.own.support;
+            let mut ticks = tokio::time::interval(support.options().round_interval());
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-            loop {
-                tokio::select! {
-                    () = outbox.cancel.cancelled() => return,
-                    _ = ticks.tick() => {}
-                }
-                if !outbox.heartbeats_paused.load(Ordering::Relaxed) {
-                    outbox
-                        .links
-                        .read()
-                        .values()
-                        .for_each(|(peer, _)| peer.queue.request_heartbeat());
+            while outbox.cancel.run_until_cancelled(ticks.tick()).await.is_some() {
+                if !outbox.own.is_stalled.load(Ordering::Relaxed) && begin_round() {
+                    let mut nodes: BTreeSet<_> = outbox.links.read().keys().copied().collect();
+                    nodes.extend(support.nodes());
+                    nodes.into_iter().for_each(|node_id| outbox.request_frame(node_id));
                 }
             }
         };
-        self.tasks.spawn_on(heartbeats, &self.runtime);
+        self.tasks.spawn_on(rounds, &self.runtime);
     }
 
     /// Replaces the addresses of all nodes. Streams to nodes whose address changed are reopened.
@@ -139,8 +127,7 @@ impl Outbox {
             peer: Arc::clone(&peer),
             address_book: Arc::clone(&self.addresses),
             addresses: self.addresses.subscribe(),
-            disk: Arc::clone(&self.disk),
-            is_stalled: Arc::clone(&self.heartbeats_paused),
+            own: Arc::clone(&self.own),
             cancel: cancel.clone(),
         };
         self.tasks.spawn_on(link.run(), &self.runtime);
@@ -168,6 +155,25 @@ impl RaftSender for Outbox {
                 Some(peer) => dropped_for(dropped::QUEUE_FULL, peer.queue.push(ours)),
                 None => dropped_for(dropped::NO_ADDRESS, ours.count()),
             }
+        }
+    }
+
+    fn attach(&self, mut attachments: Vec<(NodeId, Attachment)>) {
+        attachments.sort_by_key(|(to, _)| *to);
+        let mut attachments = attachments.into_iter().peekable();
+        while let Some(to) = attachments.peek().map(|(to, _)| *to) {
+            let ours = std::iter::from_fn(|| attachments.next_if(|it| it.0 == to)).map(|it| it.1);
+            match self.peer(to) {
+                Some(peer) => peer.queue.attach(ours),
+                // Without an address there is no stream.
+                None => ours.for_each(drop),
+            }
+        }
+    }
+
+    fn request_frame(&self, to: NodeId) {
+        if let Some(peer) = self.peer(to) {
+            peer.queue.request_heartbeat();
         }
     }
 

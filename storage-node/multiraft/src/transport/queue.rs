@@ -1,8 +1,9 @@
 //! The bounded queue of messages to one node: filled by the Raft threads, emptied by the node's connection task.
 
-use super::Outbound;
 use super::wire::queued_bytes;
+use super::{Attachment, Outbound};
 use parking_lot::Mutex;
+use prost::Message as _;
 use std::collections::VecDeque;
 use tokio::sync::Notify;
 
@@ -10,6 +11,21 @@ use tokio::sync::Notify;
 const MESSAGES_MAX: usize = 128 << 10;
 /// Target size of a frame; a larger message is sent in a frame of its own.
 const FRAME_BYTES: usize = 1 << 20;
+
+pub(super) enum Queued {
+    Message(Outbound),
+    Attachment(Attachment),
+}
+
+impl Queued {
+    fn bytes(&self) -> usize {
+        match self {
+            Self::Message(message) => queued_bytes(message),
+            Self::Attachment(Attachment::Notice(_)) => size_of::<Self>(),
+            Self::Attachment(Attachment::ClosedTimestamps(update)) => update.encoded_len(),
+        }
+    }
+}
 
 pub(super) struct PeerQueue {
     bytes_max: usize,
@@ -19,7 +35,7 @@ pub(super) struct PeerQueue {
 
 #[derive(Default)]
 struct QueuedMessages {
-    messages: VecDeque<Outbound>,
+    messages: VecDeque<Queued>,
     bytes: usize,
     /// A heartbeat was requested: the next frame is sent even if it is empty.
     heartbeat: bool,
@@ -43,11 +59,23 @@ impl PeerQueue {
                 continue;
             }
             waiting.bytes += bytes;
-            waiting.messages.push_back(message);
+            waiting.messages.push_back(Queued::Message(message));
         }
         drop(waiting);
         self.filled.notify_one();
         refused
+    }
+
+    /// Attachments are never refused. Their senders limit them: a node that returns no rounds gets only releases, one for
+    /// each leadership that ends.
+    pub fn attach(&self, attachments: impl Iterator<Item = Attachment>) {
+        let mut waiting = self.waiting.lock();
+        for attachment in attachments.map(Queued::Attachment) {
+            waiting.bytes += attachment.bytes();
+            waiting.messages.push_back(attachment);
+        }
+        drop(waiting);
+        self.filled.notify_one();
     }
 
     /// Requests a heartbeat: a frame is sent even if the queue is empty.
@@ -58,7 +86,7 @@ impl PeerQueue {
 
     /// Waits for messages or a heartbeat request, and takes a frame from the queue. The frame is empty if it is only a
     /// heartbeat.
-    pub async fn next_frame(&self) -> Vec<Outbound> {
+    pub async fn next_frame(&self) -> Vec<Queued> {
         loop {
             let (frame, heartbeat) = {
                 let mut waiting = self.waiting.lock();
@@ -91,11 +119,11 @@ impl QueuedMessages {
         self.heartbeat || !self.messages.is_empty()
     }
 
-    fn take_frame(&mut self) -> Vec<Outbound> {
+    fn take_frame(&mut self) -> Vec<Queued> {
         let mut frame = Vec::new();
         let mut frame_bytes = 0;
         while let Some(message) = self.messages.front() {
-            let bytes = queued_bytes(message);
+            let bytes = message.bytes();
             if !frame.is_empty() && frame_bytes + bytes > FRAME_BYTES {
                 break;
             }

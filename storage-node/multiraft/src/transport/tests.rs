@@ -1,7 +1,7 @@
 //! Two nodes in one process.
 
 use super::{
-    AddressBook, Inbound, NodeIdentity, Outbound, Outbox, RaftReceiver, RaftSender,
+    AddressBook, FrameHeader, Inbound, NodeIdentity, Outbound, Outbox, RaftReceiver, RaftSender,
     ReachabilityChecker,
 };
 use crate::service::raft_transport_service;
@@ -12,8 +12,10 @@ use futures::stream;
 use raft::eraftpb::{Entry, Message, MessageType};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::raft_transport_client::RaftTransportClient;
+use rangedb_replica::ReplicaOptions;
+use rangedb_replica::support::{SupportEpoch, SupportTable};
 use rangedb_service::grpc;
-use rangedb_types::{ClusterId, Epoch, NodeId, RangeId, ReplicaId, Span};
+use rangedb_types::{ClusterId, Epoch, MonotonicTime, NodeId, RangeId, ReplicaId, Span};
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -54,6 +56,7 @@ fn outbound(message: Message) -> Outbound {
         message: Some(message),
         removal_proof: None,
         quiesce: None,
+        support_epoch: None,
     }
 }
 
@@ -64,9 +67,19 @@ impl RaftReceiver for Receiver {
         self.0.send(message).expect("the test listens");
     }
 
-    fn stream_opened(&self, _from: NodeId) {}
+    fn receive_header(&self, _header: &FrameHeader) -> Option<SupportEpoch> {
+        None
+    }
 
-    fn frame_received(&self, _from: NodeId) {}
+    fn receive_notices(&self, _notices: Vec<wire::RangeNotice>) {}
+
+    fn receive_closed_timestamps(
+        &self,
+        _from: NodeId,
+        _epoch: Option<SupportEpoch>,
+        _update: &wire::ClosedTimestampUpdate,
+    ) {
+    }
 }
 
 struct NoSnapshots;
@@ -125,7 +138,8 @@ fn identity(node_id: NodeId) -> NodeIdentity {
 
 fn outbox() -> Arc<Outbox> {
     let addresses = Arc::new(AddressBook::new());
-    Outbox::new(identity(ONE), 64 << 20, addresses, Handle::current())
+    let support = SupportTable::new(1, ReplicaOptions::default(), MonotonicTime::default());
+    Outbox::new(identity(ONE), 64 << 20, addresses, Arc::new(support), Handle::current())
 }
 
 fn addresses(address: SocketAddr) -> HashMap<NodeId, String> {

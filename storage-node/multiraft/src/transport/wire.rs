@@ -7,6 +7,7 @@ use raft::eraftpb::{Message, MessageType};
 use rangedb_proto::convert::Malformed;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_replica::QuiescePoint;
+use rangedb_replica::support::SupportEpoch;
 use rangedb_types::{NodeId, RangeDescriptor, RangeId, ReplicaId, Span};
 use tonic::Status;
 
@@ -75,6 +76,7 @@ pub(super) fn encode(outbound: &Outbound, from_node: NodeId) -> wire::RaftMessag
     message.end = outbound.span.end.clone().into();
     message.quiesce =
         outbound.quiesce.map(|point| wire::QuiescePoint { term: point.term, index: point.index });
+    message.support_epoch = outbound.support_epoch.map_or(0, |epoch| epoch.0.get());
     message.removal_proof = outbound.removal_proof.as_deref().map(Into::into);
     message
 }
@@ -122,6 +124,7 @@ pub(crate) fn decode_inbound(
         message: decode_message(message)?,
         removal_proof,
         quiesce: message.quiesce.map(|point| QuiescePoint { term: point.term, index: point.index }),
+        support_epoch: SupportEpoch::from_wire(message.support_epoch),
     })
 }
 

@@ -137,8 +137,8 @@ impl Replica {
         entries.into_iter().map(with_replies).collect()
     }
 
-    /// Commits the log up to `position`, because another range's log proves that it is committed. Does nothing
-    /// unless the log has exactly that entry.
+    /// Commits the log up to `position`, because a commit notice or another range's log proves that it is committed.
+    /// Does nothing unless the log has exactly that entry.
     pub fn force_commit(&mut self, position: LogPosition) {
         self.apply.paused_until = None;
         let log = &mut self.node.raft.raft_log;
@@ -165,8 +165,10 @@ impl Replica {
                 ),
             }
         }
+        let is_changed = !Arc::ptr_eq(&self.descriptor, &descriptor);
         self.descriptor = descriptor;
-        if !changes.is_empty() {
+        if !changes.is_empty() || is_changed {
+            self.update_followers();
             self.step_down_unless_voter();
         }
         self.apply.applied = position;

@@ -1,13 +1,13 @@
 //! Votes and campaigns: when this replica must not vote for a candidate, and when it must not campaign.
 
 use super::Replica;
+use super::binding::Binding;
 use super::rejoining::Rejoining;
-use crate::lease_promise::{LEASE_PROMISE_MAX, LeasePromise};
+use crate::support::LEASE_PROMISE_MAX;
 use raft::CAMPAIGN_TRANSFER;
 use raft::eraftpb::{Message, MessageType};
 use rangedb_raft_log::LogPosition;
-use rangedb_types::{MonotonicTime, ReplicaId};
-use std::time::Duration;
+use rangedb_types::MonotonicTime;
 
 /// State that restricts the votes and campaigns of this replica.
 ///
@@ -22,8 +22,9 @@ pub(super) struct ElectionState {
     /// No log of the replica was found when it was started. So it has never answered a message, because its term
     /// would have been written to the log before.
     pub started_without_log: bool,
-    /// The promise to the current leader.
-    pub promise: LeasePromise,
+    pub binding: Option<Binding>,
+    /// The replica binds itself to no leader of this term or an earlier one.
+    pub released_term: u64,
     /// When the last message of a leader arrived, or the last stale check was started.
     pub last_leader_contact: MonotonicTime,
     /// The end of the entries that this replica had acknowledged, while its log lacks some of them.
@@ -38,7 +39,8 @@ impl ElectionState {
             started: now,
             has_no_earlier_promises: false,
             started_without_log: false,
-            promise: LeasePromise::default(),
+            binding: None,
+            released_term: 0,
             last_leader_contact: now,
             lost_entries: None,
             rejoining: None,
@@ -52,16 +54,8 @@ impl Replica {
         self.elections.started_without_log = true;
     }
 
-    /// Renews the promise to a leader whose message was stepped.
-    pub(super) fn renew_promise(
-        &mut self,
-        (from, term): (u64, u64),
-        election_timeout: Option<Duration>,
-        now: MonotonicTime,
-    ) {
-        if self.term() == term && self.leader_id() == Some(ReplicaId(from)) {
-            self.elections.promise.renew(term, election_timeout, now);
-        }
+    fn is_promised(&self, now: MonotonicTime) -> bool {
+        self.elections.binding.is_some() || self.previous_release.is_promised(now)
     }
 
     /// True if the message asks for a vote, or asks this replica to campaign, and must be ignored.
@@ -89,14 +83,14 @@ impl Replica {
         is_vote_request
             && message.term >= self.term()
             && message.context != CAMPAIGN_TRANSFER
-            && self.elections.promise.is_valid(now)
+            && self.is_promised(now)
     }
 
     /// True if the next tick has to be skipped, because it would start an election.
     pub(super) fn must_not_campaign(&self, now: MonotonicTime) -> bool {
         let raft = &self.node.raft;
         let would_campaign = raft.election_elapsed + 1 >= raft.randomized_election_timeout();
-        let has_promised = would_campaign && self.elections.promise.is_valid(now);
+        let has_promised = would_campaign && self.is_promised(now);
         !self.is_leader() && (self.is_in_start_up_silence(now) || has_promised)
     }
 

@@ -1,12 +1,131 @@
-//! The leader's view of its followers.
+//! The leader's view of its followers: their progress, their bindings, and the notices that they get.
 
 use super::Replica;
-use rangedb_types::{MonotonicTime, ReplicaId};
+use crate::input::Notice;
+use crate::lease::Backing;
+use crate::support::{Support, SupportEpoch};
+use raft::ProgressState;
+use raft::eraftpb::{Message, MessageType};
+use rangedb_raft_log::LogPosition;
+use rangedb_types::{MonotonicTime, Replica as Member, ReplicaId};
+use std::sync::Arc;
 
 /// A follower that lacks at most this many entries counts as caught up.
 const CAUGHT_UP_LAG_MAX: u64 = 1000;
 
+/// What a leader knows about another member in its term.
+pub(super) struct Follower {
+    member: Member,
+    last_message: Option<MonotonicTime>,
+    /// The support to which the follower has said that it is bound.
+    binding: Option<Arc<Support>>,
+    /// The index of the last commit notice in the epoch of that binding.
+    notified_commit: u64,
+}
+
 impl Replica {
+    fn follower(&self, id: ReplicaId) -> Option<&Follower> {
+        self.leadership.followers.iter().find(|it| it.member.replica_id == id)
+    }
+
+    fn follower_mut(&mut self, id: ReplicaId) -> Option<&mut Follower> {
+        self.leadership.followers.iter_mut().find(|it| it.member.replica_id == id)
+    }
+
+    /// Makes the followers those of the descriptor, and releases the members that have left.
+    pub(super) fn update_followers(&mut self) {
+        let Some(term) = self.leadership.term else { return };
+        let mut before = std::mem::take(&mut self.leadership.followers);
+        let others = self.descriptor.replicas.iter().filter(|it| it.replica_id != self.replica_id);
+        for &member in others {
+            let known =
+                before.extract_if(.., |it| it.member.replica_id == member.replica_id).next();
+            let new = Follower { member, last_message: None, binding: None, notified_commit: 0 };
+            self.leadership.followers.push(Follower { member, ..known.unwrap_or(new) });
+        }
+        self.notices.extend(before.iter().map(|it| (it.member, Notice::Release { term })));
+        self.update_lease();
+    }
+
+    /// Releases all followers of a leadership that has ended.
+    pub(super) fn release_followers(&mut self, term: u64) {
+        // A message that left after its release could bind a follower for ever.
+        self.node.raft.msgs.retain(|it| {
+            it.term != term
+                || !matches!(it.get_msg_type(), MessageType::MsgAppend | MessageType::MsgHeartbeat)
+        });
+        let followers = std::mem::take(&mut self.leadership.followers);
+        self.notices.extend(followers.iter().map(|it| (it.member, Notice::Release { term })));
+        self.leadership.lease.members = None;
+    }
+
+    fn update_lease(&mut self) {
+        let backing = |member: &Member| match self.follower(member.replica_id) {
+            _ if member.replica_id == self.replica_id => Backing::Leader,
+            Some(Follower { binding: Some(support), .. }) => Backing::Bound(Arc::clone(support)),
+            _ => Backing::None,
+        };
+        let members = self.descriptor.replicas.iter().map(|it| (it.role, backing(it))).collect();
+        self.leadership.lease.members = Some(members);
+    }
+
+    pub(super) fn record_message_of(&mut self, id: ReplicaId, now: MonotonicTime) {
+        if let Some(follower) = self.follower_mut(id) {
+            follower.last_message = Some(now);
+        }
+    }
+
+    /// Records that a follower has named its binding in an answer of this leader's term.
+    pub(super) fn record_binding(&mut self, id: ReplicaId, epoch: SupportEpoch) {
+        let Some(Follower { member, binding, .. }) = self.follower(id) else { return };
+        if binding.as_ref().is_some_and(|it| it.epoch() == epoch && !it.has_ended()) {
+            return;
+        }
+        let support = self.support.support_of(member.node_id).filter(|it| it.epoch() == epoch);
+        if let Some(support) = support
+            && let Some(follower) = self.follower_mut(id)
+        {
+            (follower.binding, follower.notified_commit) = (Some(support), 0);
+            self.update_lease();
+        }
+    }
+
+    /// True if the follower is bound to the newest epoch of its node.
+    pub(super) fn is_follower_bound(&self, id: ReplicaId) -> bool {
+        self.follower(id).and_then(|it| it.binding.as_ref()).is_some_and(|it| !it.has_ended())
+    }
+
+    /// A tick for a follower on a reachable node. If it is bound, its node's rounds count as its answers. `is_first`:
+    /// the leader was just woken, and raft-rs would send its first heartbeat only after some ticks.
+    pub(super) fn keep_in_contact(&mut self, id: ReplicaId, is_first: bool) {
+        let is_bound = self.is_follower_bound(id);
+        let raft = &mut self.node.raft;
+        let (from, term, committed) = (raft.id, raft.term, raft.raft_log.committed);
+        let Some(progress) = raft.mut_prs().get_mut(id.get()) else { return };
+        progress.recent_active |= is_bound;
+        let is_paused = progress.state == ProgressState::Probe && progress.paused;
+        if is_first && (!is_bound || is_paused) {
+            let mut heartbeat = Message::default();
+            heartbeat.set_msg_type(MessageType::MsgHeartbeat);
+            (heartbeat.from, heartbeat.to, heartbeat.term) = (from, id.get(), term);
+            heartbeat.commit = progress.matched.min(committed);
+            raft.msgs.push(heartbeat);
+        }
+    }
+
+    /// Sends a commit notice, unless the follower has got it.
+    pub(super) fn notify_commit(&mut self, member: Member, committed: LogPosition) {
+        let Some(follower) = self.follower_mut(member.replica_id) else { return };
+        if std::mem::replace(&mut follower.notified_commit, committed.index) < committed.index {
+            self.notices.push((member, Notice::Commit(committed)));
+        }
+    }
+
+    /// The notices to send, after the lease was published and after the messages of the last `ready`.
+    pub fn take_notices(&mut self) -> Vec<(Member, Notice)> {
+        std::mem::take(&mut self.notices)
+    }
+
     /// The followers that have (nearly) the whole log. Empty unless this replica leads.
     ///
     /// The decision is based on acknowledged entries, not on raft-rs' replication state: a follower that has received a
@@ -14,21 +133,29 @@ impl Replica {
     #[must_use]
     pub fn caught_up(&self) -> Vec<ReplicaId> {
         self.followers(|_, progress, last| {
-            progress.state != raft::ProgressState::Snapshot
+            progress.state != ProgressState::Snapshot
                 && progress.pending_request_snapshot == raft::INVALID_INDEX
                 && progress.matched > 0
                 && progress.matched + CAUGHT_UP_LAG_MAX >= last
         })
     }
 
-    /// The followers that have not sent a message for a long time. Empty unless this replica leads.
+    /// The followers that were out of contact for a long time. Empty unless this replica leads.
     #[must_use]
     pub fn down(&self, now: MonotonicTime) -> Vec<ReplicaId> {
         self.followers(|id, _, _| {
-            let contact = self.leadership.last_contact.get(&id).copied();
+            let contact = self.follower(ReplicaId(id)).and_then(|it| self.last_contact(it));
             let contact = contact.unwrap_or(self.elections.started);
             now.since(contact) > self.options.peer_down_after
         })
+    }
+
+    /// A bound follower sends nothing, and is in contact for as long as its node is in that epoch.
+    fn last_contact(&self, follower: &Follower) -> Option<MonotonicTime> {
+        let bound_until = follower.binding.as_ref().map(|support| support.until());
+        follower
+            .last_message
+            .max(bound_until.min(self.support.last_contact(follower.member.node_id)))
     }
 
     fn followers(&self, filter: impl Fn(u64, &raft::Progress, u64) -> bool) -> Vec<ReplicaId> {

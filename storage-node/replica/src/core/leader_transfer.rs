@@ -30,8 +30,8 @@ impl Replica {
             return;
         }
         let term = self.term();
-        // The target may win an election in spite of the followers' lease promises.
-        self.leadership.lease.suspend(term);
+        // The target may win an election in spite of the followers' bindings.
+        self.leadership.suspended_term = term;
         let transfer = &mut self.leadership.transfer;
         if transfer.term != term {
             *transfer = LeaderTransfer { term, ..LeaderTransfer::default() };

@@ -2,32 +2,33 @@
 
 use super::Replica;
 use super::bulk_appends::BulkAppends;
+use super::followers::Follower;
 use super::leader_transfer::LeaderTransfer;
+use super::quiescence::QuiescenceState;
 use crate::error::ReadError;
 use crate::lease::Lease;
-use crate::lease_promise::{round_context, round_number};
 use crate::read_index::ReadReply;
 use raft::Ready;
 use rangedb_types::{MonotonicTime, ReplicaRole};
-use std::collections::HashMap;
 
 /// State that only matters while this replica leads.
 ///
-/// Invariant: when `term` ends, the lease is revoked, the pending boundary change is cleared, and all waiting
+/// Invariant: when `term` ends, the followers are released, the pending boundary change is cleared, and all waiting
 /// proposals and reads are answered, before the replica handles anything else as leader of another term.
 #[derive(Default)]
 pub(super) struct LeadershipState {
     /// The term in which this replica was leading at the last `ready`.
     pub term: Option<u64>,
+    /// As the bindings give it, whether or not it may be used: see [`Replica::lease`].
     pub lease: Lease,
-    /// The number of ticks until the next round that renews the lease.
-    pub ticks_to_lease_renewal: u32,
+    /// The last term in which another replica may be elected in spite of the bindings: a leadership transfer was
+    /// started, or the leader gave up its own vote.
+    pub suspended_term: u64,
     pub transfer: LeaderTransfer,
-    /// The index of this leader's unapplied entry that changes the range's bounds. The lease is not renewed until
+    /// The index of this leader's unapplied entry that changes the range's bounds. The lease has a fixed end until
     /// the entry is applied.
     pub pending_boundary_change: Option<u64>,
-    /// The time of the last message of each peer.
-    pub last_contact: HashMap<u64, MonotonicTime>,
+    pub followers: Vec<Follower>,
 }
 
 impl Replica {
@@ -39,14 +40,22 @@ impl Replica {
 
     #[must_use]
     pub fn lease(&self) -> Lease {
-        self.leadership.lease
+        let is_usable = self.leadership_established()
+            && !self.frozen
+            && self.leadership.suspended_term != self.term();
+        if is_usable { self.leadership.lease.clone() } else { Lease::default() }
+    }
+
+    /// Replicas that a change of bounds creates may be elected a second after it was proposed, even if this one never
+    /// applies it.
+    pub(super) fn limit_lease_by_bounds(&mut self, now: MonotonicTime) {
+        let LeadershipState { lease, pending_boundary_change, .. } = &mut self.leadership;
+        let end = || lease.fixed_end.unwrap_or(now + self.options.lease_length());
+        lease.fixed_end = pending_boundary_change.map(|_| end());
     }
 
     pub fn set_frozen(&mut self, frozen: bool) {
         self.frozen = frozen;
-        if frozen {
-            self.leadership.lease.revoke();
-        }
     }
 
     pub(super) fn add_read(&mut self, reply: ReadReply) {
@@ -59,29 +68,18 @@ impl Replica {
         }
     }
 
-    /// Starts a ReadIndex round if reads are waiting or the lease has to be renewed.
-    pub(super) fn start_round(&mut self, now: MonotonicTime) {
-        if !self.leadership_established() || self.is_quiescent() {
-            return;
+    /// Starts a ReadIndex round if reads are waiting.
+    pub(super) fn start_round(&mut self) {
+        if self.leadership_established() && self.reads.needs_round() {
+            self.node.read_index(self.reads.start_round().to_be_bytes().to_vec());
         }
-        if self.leadership.ticks_to_lease_renewal > 0 && !self.reads.needs_round() {
-            return;
-        }
-        self.leadership.ticks_to_lease_renewal = self.options.lease_renewal_ticks;
-        let number = self.reads.start_round(now);
-        self.node.read_index(round_context(number, self.options.election_timeout()));
     }
 
     /// Handles the rounds that a quorum has confirmed.
     pub(super) fn confirm_rounds(&mut self, ready: &mut Ready) {
         for state in ready.take_read_states() {
-            let Some(number) = round_number(&state.request_ctx) else { continue };
-            if let Some(sent) = self.reads.confirm(number, state.index)
-                && self.leadership.pending_boundary_change.is_none()
-                && !self.frozen
-            {
-                let (term, length) = (self.term(), self.options.lease_length());
-                self.leadership.lease.renew(term, sent, length);
+            if let Ok(context) = state.request_ctx.try_into() {
+                self.reads.confirm(u64::from_be_bytes(context), state.index);
             }
         }
         self.reads.answer_applied(self.apply.applied.index);
@@ -94,18 +92,29 @@ impl Replica {
             return;
         }
         self.bulk_appends = BulkAppends::default();
-        if self.leadership.term.is_some() {
-            self.leadership.lease.revoke();
+        if let Some(ended) = self.leadership.term {
+            self.release_followers(ended);
             self.leadership.pending_boundary_change = None;
             self.proposals.fail_entries();
             self.reads.fail_all(&ReadError::NotLeader);
         }
-        if term.is_some() {
-            self.leadership.last_contact.clear();
-            self.leadership.ticks_to_lease_renewal = 0;
-            self.log_retention.snapshots_sending.clear();
-        }
         self.leadership.term = term;
+        self.quiescence = QuiescenceState::default();
+        if let Some(term) = term {
+            self.leadership.lease.term = term;
+            self.elections.binding = None;
+            self.log_retention.snapshots_sending.clear();
+            self.update_followers();
+        }
+    }
+
+    /// Ends the leadership of a replica that is being removed, so that its followers are released.
+    pub fn resign(&mut self) {
+        if self.is_leader() {
+            let term = self.term();
+            self.node.raft.become_follower(term, raft::INVALID_ID);
+        }
+        self.update_leadership();
     }
 
     /// Sends the commit index to the followers immediately, instead of with the next append.

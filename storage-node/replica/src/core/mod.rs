@@ -8,6 +8,7 @@
 //! belongs to its concern, with the invariant of that state.
 
 mod apply_progress;
+mod binding;
 mod bulk_appends;
 mod compaction;
 mod elections;
@@ -17,6 +18,7 @@ mod leader_transfer;
 mod leadership;
 mod lost_entries;
 mod message_check;
+mod previous_release;
 mod propose;
 mod quiescence;
 mod ready;
@@ -26,28 +28,30 @@ mod snapshot_request;
 
 pub use apply_progress::UNAPPLIED_BYTES_MAX;
 pub use message_check::InvalidMessage;
-pub use quiescence::Quiescence;
 pub use ready::{Effects, Persisted};
 
 use crate::apply_queue::ApplyBudget;
 use crate::error::{ProposeError, ReadError};
-use crate::input::Input;
-use crate::lease_promise::leader_election_timeout;
+use crate::input::{Input, Notice};
 use crate::log_storage::LogStorage;
 use crate::options::ReplicaOptions;
 use crate::proposals::ProposalQueue;
 use crate::read_index::ReadIndexQueue;
+use crate::support::{SupportEpoch, SupportTable};
 use apply_progress::ApplyProgress;
 use bulk_appends::BulkAppends;
 use compaction::LogRetention;
 use elections::ElectionState;
 use group_commit::GroupCommit;
 use leadership::LeadershipState;
+use previous_release::PreviousRelease;
 use quiescence::QuiescenceState;
 use raft::eraftpb::{Message, MessageType};
 use raft::{RawNode, SnapshotStatus, StateRole};
 use rangedb_raft_log::LogPosition;
-use rangedb_types::{FeatureGate, MonotonicTime, RangeDescriptor, ReplicaId, ReplicaRole};
+use rangedb_types::{
+    FeatureGate, MonotonicTime, NodeId, RangeDescriptor, Replica as Member, ReplicaId, ReplicaRole,
+};
 use ready::PersistenceState;
 use std::sync::Arc;
 
@@ -60,7 +64,7 @@ pub struct Replica {
     feature_gate: FeatureGate,
     /// As of the last applied entry.
     descriptor: Arc<RangeDescriptor>,
-    /// The range is frozen for a merge: nothing is served, and the lease is not renewed.
+    /// The range is frozen for a merge: nothing is served, and there is no lease.
     frozen: bool,
     /// A recovery has ended the replica's part in its group: it is a follower that ignores messages and ticks.
     sealed: bool,
@@ -74,6 +78,10 @@ pub struct Replica {
     apply: ApplyProgress,
     log_retention: LogRetention,
     quiescence: QuiescenceState,
+    /// Of the node.
+    support: Arc<SupportTable>,
+    notices: Vec<(Member, Notice)>,
+    previous_release: PreviousRelease,
 }
 
 impl Replica {
@@ -84,18 +92,19 @@ impl Replica {
         descriptor: Arc<RangeDescriptor>,
         storage: LogStorage,
         applied: LogPosition,
-        options: ReplicaOptions,
+        support: Arc<SupportTable>,
         logger: &slog::Logger,
         now: MonotonicTime,
     ) -> Result<Self, raft::Error> {
+        let options = *support.options();
         let config = options.raft_config(replica_id, applied.index);
         let persistence = PersistenceState::new(storage.hard_state().clone());
         // Batched appends stay off: raft-rs 0.7 adds entries to a queued append without entries without checking its
         // previous index, so that followers acknowledge entries that they do not have.
         let mut node = RawNode::new(&config, storage, logger)?;
-        // Followers learn of a commit with the next append or the next round (two ticks). A separate message would
-        // cost each of them a log write.
+        // Followers learn of a commit with the next append, or by a notice at the next tick.
         node.skip_bcast_commit(true);
+        node.raft.maybe_free_inflight_buffers();
         Ok(Self {
             replica_id,
             node,
@@ -114,6 +123,9 @@ impl Replica {
             apply: ApplyProgress::new(applied, ApplyBudget::new(u64::MAX)),
             log_retention: LogRetention::default(),
             quiescence: QuiescenceState::default(),
+            support,
+            notices: Vec::new(),
+            previous_release: PreviousRelease::default(),
         })
     }
 
@@ -171,22 +183,21 @@ impl Replica {
     /// Handles one event. Must not be called while `is_busy`.
     pub fn step(&mut self, input: Input, now: MonotonicTime) {
         debug_assert!(!self.is_busy(), "nothing steps between ready and persisted");
-        self.record_activity(&input);
-        if self.is_quiescent() {
-            if self.is_ignored_while_quiescent(&input) {
-                return;
-            }
-            self.wake(now, false);
-        }
+        self.wake_for(&input, now);
         match input {
-            Input::Message(_) if self.sealed => {}
-            Input::Message(message) => self.step_message(message, now),
+            Input::Message(_) | Input::Supported { .. } | Input::Committed(_) if self.sealed => {}
+            Input::Message(message) => self.step_message(message, None, now),
+            Input::Supported { message, node_id, epoch } => {
+                self.step_message(message, Some((node_id, epoch)), now);
+            }
+            Input::Committed(position) => self.force_commit(position),
+            Input::Release { term } => self.release(term),
             Input::Propose(write) => {
                 let puts = write.command.mutations.iter().filter(|it| it.value.is_some());
                 self.group_commit.add(puts.count(), write.size_bytes);
                 self.proposals.add_write(write);
             }
-            Input::Read(reply) | Input::ConfirmLeadership(reply) => self.add_read(reply),
+            Input::Read(reply) => self.add_read(reply),
             Input::ConsistencyCheck { check_id, reply } => {
                 self.propose_consistency_check(check_id, reply);
             }
@@ -201,7 +212,7 @@ impl Replica {
                 self.set_frozen(frozen);
                 self.handle_applied(position, descriptor, &changes);
             }
-            Input::Quiesce { from, point } => self.follow_quiesce(from, point, now),
+            Input::Quiesce { from, point } => self.follow_quiesce(from, point),
             Input::Unreachable(peer) => self.node.report_unreachable(peer.get()),
             Input::SnapshotSent { to, installed } => {
                 self.log_retention.snapshots_sending.remove(&to.get());
@@ -222,10 +233,10 @@ impl Replica {
             self.node.tick();
             return;
         }
+        self.review_binding(now);
         if self.is_quiescent() {
             return;
         }
-        self.quiescence.idle_ticks = self.quiescence.idle_ticks.saturating_add(1);
         self.tick_rejoining(now);
         if self.is_apply_blocked() || self.elections.lost_entries.is_some() || self.is_rejoining() {
             self.tick_without_campaign();
@@ -237,16 +248,10 @@ impl Replica {
             self.campaign();
             return;
         }
-        if self.must_not_campaign(now) {
-            return;
-        }
-        self.node.tick();
-        self.bulk_appends.choose_quorum_after(self.last_index());
-        self.limit_leader_transfer();
-        self.decline_impossible_snapshot_requests();
-        if self.leadership_established() {
-            let ticks = &mut self.leadership.ticks_to_lease_renewal;
-            *ticks = ticks.saturating_sub(1);
+        if self.is_leader() {
+            self.tick_leader(now);
+        } else if !self.must_not_campaign(now) {
+            self.node.tick();
         }
     }
 
@@ -263,7 +268,13 @@ impl Replica {
             && voters.next().is_none()
     }
 
-    fn step_message(&mut self, mut message: Message, now: MonotonicTime) {
+    /// `support`: see [`Input::Supported`].
+    fn step_message(
+        &mut self,
+        mut message: Message,
+        support: Option<(NodeId, SupportEpoch)>,
+        now: MonotonicTime,
+    ) {
         use MessageType as T;
         if rejoining::is_about_rejoining(&message) {
             return self.step_rejoining(&message);
@@ -275,6 +286,9 @@ impl Replica {
             return;
         }
         let kind = message.get_msg_type();
+        if matches!(kind, T::MsgRequestVote | T::MsgRequestPreVote) {
+            self.review_binding(now);
+        }
         if self.must_ignore_candidate(&message, now) || self.is_older_than_requested(&message) {
             return;
         }
@@ -285,7 +299,7 @@ impl Replica {
         ) {
             return;
         }
-        self.leadership.last_contact.insert(message.from, now);
+        self.record_message_of(ReplicaId(message.from), now);
         if kind == T::MsgAppend && self.must_refuse_entries() {
             // The leader retries the append, and sends no later entries until it is acknowledged.
             return;
@@ -293,9 +307,10 @@ impl Replica {
         if kind == T::MsgAppend {
             self.withdraw_unserved_snapshot_request();
         }
-        let is_from_leader = matches!(kind, T::MsgAppend | T::MsgHeartbeat | T::MsgSnapshot);
-        let (from, term, committed) = (message.from, message.term, message.commit);
-        let election_timeout = leader_election_timeout(&message);
+        let (from, term, committed) = (ReplicaId(message.from), message.term, message.commit);
+        let log_end = (message.index, message.log_term);
+        let is_transfer = kind == T::MsgTimeoutNow
+            || (kind == T::MsgRequestVote && message.context == raft::CAMPAIGN_TRANSFER);
         self.plan_bulk_apply(&message, now);
         let committed_before = self.node.raft.raft_log.committed;
         match self.node.step(message) {
@@ -310,9 +325,36 @@ impl Replica {
         if kind == T::MsgAppendResponse && self.node.raft.raft_log.committed > committed_before {
             self.record_quorum();
         }
-        if is_from_leader {
-            self.elections.last_leader_contact = now;
-            self.renew_promise((from, term), election_timeout, now);
+        match kind {
+            T::MsgAppend | T::MsgHeartbeat | T::MsgSnapshot => {
+                self.record_leader_contact((from, term), support, now);
+            }
+            T::MsgAppendResponse | T::MsgHeartbeatResponse => {
+                if let Some((_, epoch)) = support.filter(|_| self.leadership.term == Some(term)) {
+                    self.record_binding(from, epoch);
+                }
+            }
+            T::MsgRequestPreVote => self.outrun_stale_candidate(log_end),
+            _ if is_transfer && self.term() >= term => self.drop_outdated_binding(),
+            _ => {}
+        }
+    }
+
+    /// Gives the promise for a message of a leader that was stepped.
+    fn record_leader_contact(
+        &mut self,
+        (from, term): (ReplicaId, u64),
+        support: Option<(NodeId, SupportEpoch)>,
+        now: MonotonicTime,
+    ) {
+        self.elections.last_leader_contact = now;
+        if self.term() != term || self.leader_id() != Some(from) {
+            return;
+        }
+        self.drop_outdated_binding();
+        match support {
+            Some((node_id, epoch)) => self.bind(from, node_id, epoch),
+            None => self.previous_release.promise(now),
         }
     }
 

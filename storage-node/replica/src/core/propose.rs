@@ -191,7 +191,7 @@ impl Replica {
             |it: &Member| it.replica_id == self.replica_id && it.role != ReplicaRole::Learner;
         if !change.replicas.iter().any(is_own_voter) {
             // If only one voter remains, it leads as soon as it has applied this change.
-            self.leadership.lease.suspend(self.node.raft.term);
+            self.leadership.suspended_term = self.node.raft.term;
         }
         let context = encode_change_context(self.feature_gate.active(), epoch, &change.replicas);
         change.conf_change.context = context.into();

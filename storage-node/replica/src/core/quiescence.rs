@@ -1,222 +1,168 @@
-//! Quiescence of idle ranges: no ticks, no heartbeats, no rounds, until the range is used again (CockroachDB:
-//! quiescence; TiKV: hibernated regions).
+//! A replica ticks only while it has work; otherwise it is quiescent (CockroachDB: quiescence; TiKV: hibernated
+//! regions). Each replica decides that alone: see `docs/leases.md`.
 //!
-//! The leader becomes quiescent after the range was idle for some time and every follower has the whole log. It
-//! sends its term and last index to the followers, and a follower at the same point becomes quiescent as well. The
-//! lease is not renewed meanwhile, so the first read after quiescence needs a quorum. Any message, proposal or read
-//! wakes a replica.
-//!
-//! Heartbeats between nodes replace those of quiescent ranges: a follower is woken when the node of its leader is
-//! silent. Only then does the quiescent time count towards its election timeout. As long as the leader's node sends
-//! heartbeats, the follower keeps its promise not to vote.
+//! Any input wakes a replica. The host also wakes those that share a range with a node whose
+//! [status](crate::support::NodeStatus) has changed.
 
 use super::Replica;
 use super::rejoining::is_about_rejoining;
-use crate::input::{Input, QuiescePoint};
+use crate::input::{Input, Notice, QuiescePoint};
+use crate::lease::is_majority;
+use raft::ProgressState;
 use raft::eraftpb::MessageType;
-use rangedb_types::{FeatureLevel, MonotonicTime, NodeId, ReplicaId, ReplicaRole};
+use rangedb_types::{MonotonicTime, Replica as Member};
 
-/// The quiescence on which a leader and its followers have agreed.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Quiescence {
-    pub point: QuiescePoint,
-    pub is_leader: bool,
-    /// On the leader: followers that were down, and may be at another point.
-    pub lagging: Vec<ReplicaId>,
-    /// How many followers are a majority together with the leader (`docs/closed-timestamps.md`).
-    pub followers_needed: usize,
-}
+/// The first ticks of a leader that was woken do not reach raft-rs, so that a write causes no heartbeats.
+const TICKS_WITHOUT_HEARTBEATS: u32 = 2;
 
-/// Invariant: `agreed` is only set while `since` is.
 #[derive(Default)]
 pub(super) struct QuiescenceState {
-    /// When the replica became quiescent.
-    since: Option<MonotonicTime>,
-    /// `None` also if the replica is quiescent because it was just loaded.
-    agreed: Option<Quiescence>,
-    /// The number of ticks since the range was last used.
-    pub idle_ticks: u32,
+    is_quiescent: bool,
+    /// The number of ticks as leader since the replica was quiescent.
+    pub active_ticks: u32,
+}
+
+/// What a leader without pending work has to do for one follower.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FollowerNeed {
+    /// Nothing helps until its node is reachable again.
+    Unreachable,
+    /// It lacks entries or a binding.
+    Heartbeats,
+    /// It waits without ticks once it knows the commit index.
+    CommitNotice,
+    /// Its node runs the previous release.
+    Quiesce,
 }
 
 impl Replica {
     #[must_use]
-    pub fn is_quiescent(&self) -> bool {
-        self.quiescence.since.is_some()
-    }
-
-    /// The quiescence on which leader and followers have agreed. `None` also if the replica is quiescent because it
-    /// was just loaded.
-    #[must_use]
-    pub fn quiescence(&self) -> Option<&Quiescence> {
-        self.quiescence.agreed.as_ref()
+    pub const fn is_quiescent(&self) -> bool {
+        self.quiescence.is_quiescent
     }
 
     /// Makes a replica quiescent that was just loaded. The host wakes the loaded replicas gradually.
-    pub fn start_quiescent(&mut self, now: MonotonicTime) {
-        self.quiescence.since = Some(now);
+    pub fn start_quiescent(&mut self) {
+        self.quiescence.is_quiescent = true;
     }
 
-    /// Records a use of the range that did not involve this replica's core: a read under the lease.
-    pub fn record_use(&mut self) {
-        self.quiescence.idle_ticks = 0;
-    }
-
-    /// Makes the leader quiescent if the range is idle. `is_silent` returns whether a node has not sent heartbeats
-    /// for a long time: followers there need not agree if they are down.
-    pub fn quiesce(
-        &mut self,
-        now: MonotonicTime,
-        is_silent: impl Fn(NodeId) -> bool,
-    ) -> Option<QuiescePoint> {
-        if self.quiescence.idle_ticks < self.options.quiesce_ticks
-            || !self.has_no_pending_work()
-            || !self.can_close_while_quiescent()
-        {
-            return None;
+    /// Lets the replica find out whether it has work.
+    pub fn wake(&mut self, now: MonotonicTime) {
+        if std::mem::take(&mut self.quiescence.is_quiescent) {
+            // The leader was not expected to send messages meanwhile.
+            self.elections.last_leader_contact = now;
         }
-        let lagging = self.followers_to_ignore(now, is_silent)?;
-        let point = QuiescePoint { term: self.term(), index: self.last_index() };
-        self.quiescence.since = Some(now);
-        let followers_needed = self.voter_count() / 2;
-        self.quiescence.agreed =
-            Some(Quiescence { point, is_leader: true, lagging, followers_needed });
-        Some(point)
     }
 
-    /// True if timestamps of the range can be closed during quiescence (`docs/closed-timestamps.md`). Followers of
-    /// feature level 1 assume that they and the leader are a majority.
-    fn can_close_while_quiescent(&self) -> bool {
-        let voters = self.voter_count();
-        let has_learners = voters < self.descriptor.replicas.len();
-        let is_supported = voters <= 3 || self.feature_gate.is_active(FeatureLevel::SECOND);
-        voters == 1 || (!has_learners && is_supported)
+    pub(super) fn wake_for(&mut self, input: &Input, now: MonotonicTime) {
+        // The last answers to a leader's heartbeats bring no work.
+        let is_late_answer = input.message().is_some_and(|message| {
+            message.get_msg_type() == MessageType::MsgHeartbeatResponse
+                && message.term == self.term()
+                && !is_about_rejoining(message)
+        });
+        if !(is_late_answer && self.is_leader()) {
+            self.end_quiesce(input);
+            self.wake(now);
+        }
     }
 
-    fn voter_count(&self) -> usize {
-        self.descriptor.replicas.iter().filter(|member| member.role != ReplicaRole::Learner).count()
+    /// A bound follower needs no ticks: its leader's node sends what it lacks, or its promise runs out.
+    pub(super) fn quiesce_idle_follower(&mut self) {
+        if self.follows_by_binding() {
+            self.quiescence.is_quiescent = !self.frozen
+                && !self.is_apply_blocked()
+                && !self.is_rejoining()
+                && !self.has_deferred_entries()
+                && self.elections.lost_entries.is_none();
+        }
+    }
+
+    pub(super) fn tick_leader(&mut self, now: MonotonicTime) {
+        self.bulk_appends.choose_quorum_after(self.last_index());
+        self.quiescence.active_ticks = self.quiescence.active_ticks.saturating_add(1);
+        let descriptor = std::sync::Arc::clone(&self.descriptor);
+        let others = descriptor.replicas.iter().filter(|it| it.replica_id != self.replica_id);
+        let needs: Vec<_> = others.map(|member| (*member, self.need_of(member, now))).collect();
+        if self.has_no_pending_work() && self.may_leave_alone(&needs) {
+            return self.quiesce_leader(&needs);
+        }
+        for (member, need) in needs {
+            if need != FollowerNeed::Unreachable {
+                self.keep_in_contact(member.replica_id, self.quiescence.active_ticks == 1);
+            }
+        }
+        if self.quiescence.active_ticks > TICKS_WITHOUT_HEARTBEATS {
+            self.node.tick();
+        }
+        self.limit_leader_transfer();
+        self.decline_impossible_snapshot_requests();
+    }
+
+    fn need_of(&self, member: &Member, now: MonotonicTime) -> FollowerNeed {
+        let node = self.support.status(member.node_id, now);
+        let complete = self.node.raft.prs().get(member.replica_id.get()).filter(|progress| {
+            progress.matched == self.last_index()
+                && progress.state != ProgressState::Snapshot
+                && progress.pending_request_snapshot == raft::INVALID_INDEX
+        });
+        match complete {
+            _ if !node.is_reachable => FollowerNeed::Unreachable,
+            Some(it) if node.is_previous_release && self.is_ready_for_quiesce(it) => {
+                FollowerNeed::Quiesce
+            }
+            Some(_) if self.is_follower_bound(member.replica_id) => FollowerNeed::CommitNotice,
+            _ => FollowerNeed::Heartbeats,
+        }
+    }
+
+    /// Without a reachable majority, the leader goes on ticking, and raft-rs makes it step down.
+    fn may_leave_alone(&self, needs: &[(Member, FollowerNeed)]) -> bool {
+        let own = self.descriptor.replica(self.replica_id).map(|member| (member.role, true));
+        let others = needs.iter().map(|(it, need)| (it.role, *need != FollowerNeed::Unreachable));
+        needs.iter().all(|(_, need)| *need != FollowerNeed::Heartbeats)
+            && is_majority(others.chain(own))
+    }
+
+    fn quiesce_leader(&mut self, needs: &[(Member, FollowerNeed)]) {
+        let last = self.last_position();
+        for (member, need) in needs {
+            match need {
+                FollowerNeed::CommitNotice => self.notify_commit(*member, last),
+                FollowerNeed::Quiesce => {
+                    let point = QuiescePoint { term: last.term, index: last.index };
+                    self.previous_release.point = Some(point);
+                    self.notices.push((*member, Notice::Quiesce(point)));
+                }
+                FollowerNeed::Unreachable | FollowerNeed::Heartbeats => {}
+            }
+        }
+        self.quiescence = QuiescenceState { is_quiescent: true, active_ticks: 0 };
+        // Once it is woken, the leader has one election timeout to hear from a majority.
+        let raft = &mut self.node.raft;
+        raft.election_elapsed = 0;
+        raft.mut_prs().iter_mut().for_each(|(_, progress)| progress.recent_active = false);
+        raft.maybe_free_inflight_buffers();
     }
 
     /// True if this replica is an established leader without pending work.
     fn has_no_pending_work(&self) -> bool {
         self.leadership_established()
-            && !self.is_busy()
             && self.is_log_applied()
             && self.proposals.is_empty()
             && self.reads.is_empty()
-            && self.leadership.pending_boundary_change.is_none()
             && self.log_retention.snapshots_sending.is_empty()
-            && !self.descriptor.is_joint()
-            && !self.node.raft.has_pending_conf()
             && self.node.raft.lead_transferee.is_none()
+            && self.node.raft.msgs.is_empty()
     }
 
     /// True if the whole log is committed and applied, and the range is not frozen.
-    fn is_log_applied(&self) -> bool {
+    pub(super) fn is_log_applied(&self) -> bool {
         let last = self.last_index();
         !self.frozen
             && !self.is_apply_blocked()
             && self.is_all_applied()
             && self.apply.applied.index == last
             && self.node.raft.raft_log.committed == last
-    }
-
-    /// The followers that need not agree because they are down. `None` if any other follower lacks entries or was
-    /// silent.
-    fn followers_to_ignore(
-        &self,
-        now: MonotonicTime,
-        is_silent: impl Fn(NodeId) -> bool,
-    ) -> Option<Vec<ReplicaId>> {
-        let last = self.last_index();
-        let down = self.down(now);
-        let mut ignored = Vec::new();
-        let own = self.replica_id.get();
-        for (id, progress) in self.node.raft.prs().iter().filter(|(id, _)| **id != own) {
-            let id = ReplicaId(*id);
-            let node = self.descriptor.replica(id).map(|member| member.node_id);
-            if node.is_some_and(&is_silent) && down.contains(&id) {
-                ignored.push(id);
-                continue;
-            }
-            let contact = self.leadership.last_contact.get(&id.get()).copied();
-            let is_in_contact =
-                contact.is_some_and(|at| now.since(at) < self.options.election_timeout());
-            if progress.matched != last || !is_in_contact {
-                return None;
-            }
-        }
-        Some(ignored)
-    }
-
-    /// Makes a follower quiescent after its leader, if it is at the same point.
-    pub(super) fn follow_quiesce(
-        &mut self,
-        from: ReplicaId,
-        point: QuiescePoint,
-        now: MonotonicTime,
-    ) {
-        let agrees = !self.is_leader()
-            && !self.is_rejoining()
-            && self.leader_id() == Some(from)
-            && self.term() == point.term
-            && self.last_index() == point.index
-            && self.is_log_applied();
-        if agrees {
-            self.quiescence.since = Some(now);
-            let (lagging, followers_needed) = (Vec::new(), self.voter_count() / 2);
-            self.quiescence.agreed =
-                Some(Quiescence { point, is_leader: false, lagging, followers_needed });
-        }
-    }
-
-    /// True if the input does not wake a quiescent replica.
-    pub(super) fn is_ignored_while_quiescent(&self, input: &Input) -> bool {
-        match input {
-            // The last answers to the leader's heartbeats, and a request to rejoin that has reached a follower.
-            Input::Message(message) => {
-                message.get_msg_type() == MessageType::MsgHeartbeatResponse
-                    && message.term == self.term()
-                    && !(self.is_leader() && is_about_rejoining(message))
-            }
-            Input::Unreachable(_) | Input::Quiesce { .. } => true,
-            _ => false,
-        }
-    }
-
-    /// Restarts the idle time if the input shows that the range is used.
-    pub(super) fn record_activity(&mut self, input: &Input) {
-        let is_idle = match input {
-            Input::Message(message) if is_about_rejoining(message) => false,
-            Input::Message(message) => matches!(
-                message.get_msg_type(),
-                MessageType::MsgHeartbeat | MessageType::MsgHeartbeatResponse
-            ),
-            Input::Unreachable(_) | Input::Quiesce { .. } | Input::ConfirmLeadership(_) => true,
-            _ => false,
-        };
-        if !is_idle {
-            self.quiescence.idle_ticks = 0;
-        }
-    }
-
-    /// Ends the quiescence. `leader_silent`: the node of this follower's leader has not sent heartbeats for at least an
-    /// election timeout, so the promise to that leader has expired.
-    pub fn wake(&mut self, now: MonotonicTime, leader_silent: bool) {
-        let Some(since) = self.quiescence.since.take() else { return };
-        self.quiescence.agreed = None;
-        self.quiescence.idle_ticks = 0;
-        // The leader was not expected to send messages during quiescence.
-        self.elections.last_leader_contact = now;
-        if self.is_leader() {
-            // The leader starts a round, and has a full election timeout to get answers from a quorum.
-            self.leadership.ticks_to_lease_renewal = 0;
-            self.node.raft.election_elapsed = 0;
-        } else if leader_silent {
-            let ticks = now.since(since).as_nanos() / self.options.tick.as_nanos().max(1);
-            // One tick less, because the next tick may follow immediately.
-            let ticks = usize::try_from(ticks).unwrap_or(usize::MAX).saturating_sub(1);
-            let elapsed = self.node.raft.election_elapsed.saturating_add(ticks);
-            self.node.raft.election_elapsed = elapsed.min(self.options.election_ticks);
-        }
     }
 }

@@ -68,8 +68,11 @@ impl Replica {
             return None;
         }
         self.propose_writes(now);
-        self.start_round(now);
+        self.start_round();
         self.update_leadership();
+        self.limit_lease_by_bounds(now);
+        self.review_binding(now);
+        self.quiesce_idle_follower();
         if !self.node.has_ready() {
             let send_now = self.route_messages(Vec::new(), now);
             return (!send_now.is_empty()).then(|| Effects { send_now, ..Effects::default() });

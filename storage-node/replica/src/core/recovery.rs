@@ -8,7 +8,8 @@ impl Replica {
     /// Ends this replica's part in its group: its log never changes again, and it neither leads nor votes. It still
     /// applies the entries that it knows to be committed. Must not be called while `is_busy`.
     pub fn seal(&mut self, now: MonotonicTime) {
-        self.wake(now, false);
+        self.wake(now);
+        self.renounce_binding();
         let term = self.term();
         self.node.raft.become_follower(term, raft::INVALID_ID);
         self.sealed = true;

@@ -122,56 +122,6 @@ fn a_sole_voter_leads_at_once_after_a_restart() {
     assert_eq!(cluster.leader(), Some(1));
 }
 
-/// The receiver of a MsgTimeoutNow may win an election in spite of lease promises.
-#[test]
-fn a_transfer_ends_the_lease_for_the_rest_of_the_term() {
-    let mut cluster = Cluster::voters(3);
-    let leader = cluster.elect();
-    for _ in 0..3 {
-        cluster.tick();
-        cluster.deliver_all();
-    }
-    let (term, now) = (cluster.replica(leader).term(), cluster.now);
-    assert!(cluster.replica(leader).lease().is_valid(term, now));
-    let to = (1..=3).find(|id| *id != leader).expect("three replicas");
-    cluster.step(leader, Input::TransferLeader { to: ReplicaId(to) });
-    assert!(!cluster.replica(leader).lease().is_valid(term, now));
-    // The transfer message is lost, and the leader continues without a lease.
-    cluster.process(leader);
-    cluster.network.clear();
-    for _ in 0..12 {
-        cluster.tick();
-        cluster.deliver_all();
-    }
-    let (now, replica) = (cluster.now, cluster.replica(leader));
-    if replica.term() == term {
-        assert!(!replica.lease().is_valid(term, now));
-    }
-}
-
-#[test]
-fn a_lease_expires_without_answers_from_followers() {
-    let mut cluster = Cluster::voters(3);
-    let leader = cluster.elect();
-    for _ in 0..3 {
-        cluster.tick();
-        cluster.deliver_all();
-    }
-    let (term, start) = (cluster.replica(leader).term(), cluster.now);
-    assert!(cluster.replica(leader).lease().is_valid(term, start));
-    for _ in 0..8 {
-        cluster.tick();
-        cluster.process_all();
-        cluster.network.clear();
-    }
-    let now = cluster.now;
-    assert!(now.since(start) < options().election_timeout());
-    assert!(
-        !cluster.replica(leader).lease().is_valid(term, now),
-        "the lease is longer than its followers' promises"
-    );
-}
-
 /// Followers of raft-rs silently forward proposals and reads to the leader. This core never accepts them.
 #[test]
 fn forwarded_proposals_and_reads_are_dropped() {

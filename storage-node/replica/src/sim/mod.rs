@@ -1,6 +1,7 @@
 //! Simulation: the replicas of one range run in one thread, over a simulated network and simulated disks.
 //!
-//! Time is counted in ticks and randomness comes from a seed, so a seed reproduces its run exactly.
+//! Time is counted in ticks and randomness comes from a seed, so a seed reproduces its run exactly. There is no support
+//! between the nodes, and thus no lease: the simulation of whole nodes in `multiraft` has both.
 
 mod batching;
 mod disk;
@@ -8,10 +9,10 @@ mod engine_stalls;
 mod guards;
 mod invalid_messages;
 mod lagging_follower;
-mod lease_promises;
 mod lost_entries;
-mod quiescence;
+mod previous_release;
 mod random_faults;
+mod read_rounds;
 mod rejoining;
 
 use self::disk::SimDisk;
@@ -19,7 +20,8 @@ use super::apply::{Applier, CommittedEntry, Outcome};
 use super::log_storage::{LogStorage, SnapshotData, SnapshotSource};
 use super::membership::conf_state;
 use super::proposals::WriteProposal;
-use super::{INITIAL_POSITION, Input, Replica, ReplicaOptions};
+use super::support::{StreamId, SupportTable};
+use super::{INITIAL_POSITION, Input, Notice, Replica, ReplicaOptions};
 use crate::error::ProposeError;
 use parking_lot::Mutex;
 use raft::eraftpb::{HardState, Message, MessageType};
@@ -56,6 +58,7 @@ impl SnapshotSource for NoSnapshots {
 struct SimNode {
     disk: Arc<SimDisk>,
     replica: Option<Replica>,
+    support: Option<Arc<SupportTable>>,
     applier: Applier,
     /// The values of applied writes, in log order.
     applied: Vec<u64>,
@@ -72,8 +75,8 @@ struct Cluster {
     network: Vec<Message>,
     now: MonotonicTime,
     results: WriteResults,
-    /// The ticks of nodes that do not use the default.
-    ticks: BTreeMap<u64, Duration>,
+    /// Running nodes exchange frames as the previous release does, so that idle ranges become quiescent.
+    has_frames: bool,
     /// Zero unless a test sets it: most tests expect effects without a passage of time.
     batch_delay: Duration,
     /// The nodes that sync on an interval. Their timers never fire.
@@ -113,7 +116,7 @@ impl Cluster {
             network: Vec::new(),
             now: MonotonicTime(Duration::from_secs(100)),
             results: WriteResults::default(),
-            ticks: BTreeMap::new(),
+            has_frames: false,
             batch_delay: Duration::ZERO,
             deferring: Vec::new(),
             levels: FeatureGate::default(),
@@ -133,7 +136,7 @@ impl Cluster {
             };
             let disk = Arc::new(SimDisk::new(initial_log()));
             let (applied, stalled) = (Vec::new(), None);
-            let node = SimNode { disk, replica: None, applier, applied, stalled };
+            let node = SimNode { disk, replica: None, support: None, applier, applied, stalled };
             cluster.nodes.insert(id, node);
             cluster.start(id);
         }
@@ -156,7 +159,6 @@ impl Cluster {
 
     /// Starts a node from the contents of its disk.
     fn start(&mut self, id: u64) {
-        let tick = self.ticks.get(&id).copied().unwrap_or(options().tick);
         let sync_interval = self.deferring.contains(&id).then_some(Duration::from_secs(1));
         let node = self.nodes.get_mut(&id).expect("a node of the cluster");
         let mut state =
@@ -166,12 +168,14 @@ impl Cluster {
         let log: Arc<dyn RaftLog> = Arc::clone(&node.disk) as Arc<dyn RaftLog>;
         let snapshots = Box::new(self.snapshots.clone());
         let storage = LogStorage::new(ReplicaId(id), log, snapshots, state, members);
+        let options = ReplicaOptions { batch_delay: self.batch_delay, sync_interval, ..options() };
+        let support = node.support.insert(Arc::new(SupportTable::new(id, options, self.now)));
         let replica = Replica::new(
             ReplicaId(id),
             Arc::clone(&node.applier.descriptor),
             storage.expect("the log reads"),
             node.applier.applied,
-            ReplicaOptions { tick, batch_delay: self.batch_delay, sync_interval, ..options() },
+            Arc::clone(support),
             &self.logger,
             self.now,
         );
@@ -320,11 +324,28 @@ impl Cluster {
 
     fn tick(&mut self) {
         self.now = self.now + options().tick;
-        let now = self.now;
-        for node in self.nodes.values_mut() {
-            if let Some(replica) = node.replica.as_mut() {
-                replica.tick(now);
+        let (now, mut quiesced) = (self.now, Vec::new());
+        let running: Vec<u64> =
+            self.nodes.iter().filter(|it| it.1.replica.is_some()).map(|it| *it.0).collect();
+        for (id, node) in &mut self.nodes {
+            let (Some(replica), Some(support)) = (&mut node.replica, &node.support) else {
+                continue;
+            };
+            for from in running.iter().filter(|from| self.has_frames && *from != id) {
+                support.receive_without_header((NodeId(*from), StreamId(1)), now);
             }
+            replica.tick(now);
+            for (member, notice) in replica.take_notices() {
+                if let Notice::Quiesce(point) = notice {
+                    quiesced.push((
+                        member.node_id.get(),
+                        Input::Quiesce { from: ReplicaId(*id), point },
+                    ));
+                }
+            }
+        }
+        for (to, input) in quiesced.into_iter().filter(|(to, _)| running.contains(to)) {
+            self.step(to, input);
         }
     }
 

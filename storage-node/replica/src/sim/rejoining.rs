@@ -122,9 +122,10 @@ fn a_quiescent_leader_sends_lost_entries_again_to_both_followers_without_a_new_w
     let (mut cluster, [leader, one, other]) = led_cluster();
     cluster.nodes.get_mut(&other).expect("a node of the cluster").stalled = Some(Vec::new());
     cluster.write_unapplied(leader, one, 1);
+    cluster.has_frames = true;
     cluster.pass_ticks(TICKS);
-    let (now, term) = (cluster.now, cluster.replica(leader).term());
-    cluster.replica(leader).quiesce(now, |_| false).expect("the range is idle");
+    let term = cluster.replica(leader).term();
+    assert!(cluster.replica(leader).is_quiescent());
     for id in [one, other] {
         cluster.cycle_power(id, 7);
     }

@@ -1,17 +1,20 @@
 //! Metrics of closed timestamps.
 
-use prometheus::{Gauge, HistogramVec, IntGauge, exponential_buckets, register_histogram_vec};
+use prometheus::{Gauge, IntGauge};
+use rangedb_multiraft::store::{ReplicaChanges, Store};
+use rangedb_types::{RangeId, Timestamp};
+use std::collections::BTreeSet;
 use std::sync::LazyLock;
 
 /// In seconds.
-pub(super) static AGE: LazyLock<Gauge> = LazyLock::new(|| {
+static AGE: LazyLock<Gauge> = LazyLock::new(|| {
     let help = "Age of the oldest closed timestamp of the replicas on this node that do not lead.";
     let gauge = Gauge::new("rangedb_node_closed_age_seconds", help).expect("the name is valid");
     prometheus::register(Box::new(gauge.clone())).expect("the metric is registered once");
     gauge
 });
 
-pub(super) static UNKNOWN: LazyLock<IntGauge> = LazyLock::new(|| {
+static UNKNOWN: LazyLock<IntGauge> = LazyLock::new(|| {
     let help = "Replicas on this node that do not lead and have no closed timestamp.";
     let name = "rangedb_node_closed_unknown";
     let gauge = IntGauge::new(name, help).expect("the name is valid");
@@ -19,16 +22,40 @@ pub(super) static UNKNOWN: LazyLock<IntGauge> = LazyLock::new(|| {
     gauge
 });
 
-/// The receiver answers without a disk or a queue, so this is the time of the network. `peer` is a node id.
-pub(super) static ROUND_TRIP: LazyLock<HistogramVec> = LazyLock::new(|| {
-    let help = "Round trip of the message that each node with followers gets once a second.";
-    let buckets = exponential_buckets(0.001, 4.0, 6).expect("start, factor and count are positive");
-    register_histogram_vec!("rangedb_node_peer_round_trip_seconds", help, &["peer"], buckets)
-        .expect("the metric is registered once")
-});
-
 /// Registers every metric.
 pub fn register() {
     LazyLock::force(&AGE);
     LazyLock::force(&UNKNOWN);
+}
+
+/// Updates the metrics about the replicas of this node that do not lead.
+pub(super) struct FollowerAges {
+    changes: ReplicaChanges,
+    /// The followers that no floor covers. The others need no visit.
+    uncovered: BTreeSet<RangeId>,
+}
+
+impl FollowerAges {
+    pub fn new(store: &Store) -> Self {
+        register();
+        Self { changes: store.replica_changes(), uncovered: BTreeSet::new() }
+    }
+
+    pub fn update(&mut self, store: &Store, now: Timestamp) {
+        let (mut oldest, mut unknown) = (store.lowest_closed_floor().unwrap_or(now), 0);
+        self.uncovered.extend(self.changes.take());
+        self.uncovered.retain(|range_id| {
+            let Some(handle) = store.replica(*range_id).filter(|it| !it.is_leader()) else {
+                return false;
+            };
+            let (tracker, applied) = (handle.closed_timestamps(), handle.applied_index());
+            match tracker.at(applied) {
+                Timestamp::ZERO => unknown += 1,
+                closed => oldest = oldest.min(closed),
+            }
+            tracker.floor().is_none_or(|(floor, index)| index > applied || floor.get().is_zero())
+        });
+        AGE.set(now.since(oldest).as_secs_f64());
+        UNKNOWN.set(unknown);
+    }
 }

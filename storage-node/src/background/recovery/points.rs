@@ -2,12 +2,15 @@
 //! which version it is complete.
 //!
 //! Invariant: only a recovery depends on the file. A closed timestamp stays true, so an old file is never wrong.
+//!
+//! While only the floors of closed timestamps rise, the points stay as they are, and a small second file has the floors.
 
 use crate::background::walk_pause;
-use prost::Message as _;
-use rangedb_multiraft::store::Store;
-use rangedb_proto::internal::v1::{StoredPoint, StoredPoints};
+use prost::Message;
+use rangedb_multiraft::store::{PointsSnapshot, Store};
+use rangedb_proto::internal::v1::{StoredFloors, StoredPoint, StoredPoints};
 use rangedb_service::data_dir::FolderFiles;
+use rangedb_types::{FeatureLevel, Random as _, SystemRandom};
 use std::fs::File;
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -15,7 +18,10 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 const FILE: &str = "RECOVERY_POINTS";
+const FLOORS_FILE: &str = "RECOVERY_FLOORS";
 const FORMAT: u8 = 1;
+/// Of both files, from feature level 3 on.
+const FORMAT_WITH_FLOORS: u8 = 2;
 const WRITE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Loads the file. The returned future writes it regularly, and a last time when `stop` is cancelled.
@@ -24,16 +30,20 @@ pub fn keep(
     files: FolderFiles,
     stop: CancellationToken,
 ) -> impl Future<Output = ()> + Send {
-    let stored = files.read(FILE).ok().and_then(|bytes| decode(&bytes));
-    stored.iter().flatten().for_each(|point| store.restore_recovery_point(point));
+    let points = files.read(FILE).ok().and_then(|bytes| decode(&bytes));
+    let floors = files.read(FLOORS_FILE).ok().and_then(|bytes| decode(&bytes));
+    for point in raise_to_floors(points.unwrap_or_default(), floors.unwrap_or_default()) {
+        store.restore_recovery_point(&point);
+    }
     async move {
+        let mut written = None;
         loop {
-            let pause = walk_pause(WRITE_INTERVAL, store.replicas_count());
-            let is_last = tokio::time::timeout(pause, stop.cancelled()).await.is_ok();
-            let (store, files) = (store.clone(), files.clone());
-            let update = move || write(&files, encode(store.update_recovery_points()));
-            if let Ok(Err(error)) = tokio::task::spawn_blocking(update).await {
-                tracing::debug!(%error, "could not write the recovery points");
+            let is_last = tokio::time::timeout(WRITE_INTERVAL, stop.cancelled()).await.is_ok();
+            let (store, files, before) = (store.clone(), files.clone(), written.take());
+            match tokio::task::spawn_blocking(move || update(&store, &files, before)).await {
+                Ok(Ok(now)) => written = now,
+                Ok(Err(error)) => tracing::debug!(%error, "could not write the recovery points"),
+                Err(_) => {}
             }
             if is_last {
                 return;
@@ -42,29 +52,65 @@ pub fn keep(
     }
 }
 
-fn write(files: &FolderFiles, content: Vec<u8>) -> io::Result<()> {
-    let path = files.folder().join(FILE);
+/// The id and the floors of the points in the file.
+type Written = (u64, PointsSnapshot);
+
+/// Writes only the floors if the points that were written `before` still hold at them.
+fn update(
+    store: &Store,
+    files: &FolderFiles,
+    before: Option<Written>,
+) -> io::Result<Option<Written>> {
+    if let Some((id, snapshot)) = before {
+        let floors = snapshot.floors.iter().map(|floor| floor.upgrade().map_or(0, |it| it.get().0));
+        let floors = StoredFloors { id, versions: floors.collect() };
+        // Read after the floors: a range leaves its list before the floor rises without it.
+        if store.closed_timestamp_changes() == snapshot.changes {
+            write(files, FLOORS_FILE, encode(FORMAT_WITH_FLOORS, &floors))?;
+            return Ok(Some((id, snapshot)));
+        }
+    }
+    let mut snapshot = store.update_recovery_points();
+    let mut points = std::mem::take(&mut snapshot.points);
+    if !store.is_level_active(FeatureLevel::THIRD) {
+        points.iter_mut().for_each(|point| point.floor = 0);
+        return write(files, FILE, encode(FORMAT, &StoredPoints { points, floors_id: 0 }))
+            .map(|()| None);
+    }
+    let floors_id = SystemRandom.next_u64();
+    write(files, FILE, encode(FORMAT_WITH_FLOORS, &StoredPoints { points, floors_id }))?;
+    Ok((!snapshot.is_lagging).then_some((floors_id, snapshot)))
+}
+
+fn raise_to_floors(mut stored: StoredPoints, floors: StoredFloors) -> Vec<StoredPoint> {
+    for point in stored.points.iter_mut().filter(|_| floors.id == stored.floors_id) {
+        let floor = (point.floor as usize).checked_sub(1).and_then(|at| floors.versions.get(at));
+        point.version = floor.map_or(point.version, |floor| point.version.max(*floor));
+    }
+    stored.points
+}
+
+fn write(files: &FolderFiles, name: &str, content: Vec<u8>) -> io::Result<()> {
+    let path = files.folder().join(name);
     let next = path.with_extension("next");
     let mut file =
         File::options().write(true).create(true).truncate(true).mode(0o600).open(&next)?;
-    file.write_all(&files.seal(FILE, content))?;
+    file.write_all(&files.seal(name, content))?;
     file.sync_data()?;
     std::fs::rename(next, path)
 }
 
-fn encode(points: Vec<StoredPoint>) -> Vec<u8> {
-    let mut bytes = vec![FORMAT];
-    bytes.extend(StoredPoints { points, floors_id: 0 }.encode_to_vec());
+fn encode(format: u8, content: &impl Message) -> Vec<u8> {
+    let mut bytes = vec![format];
+    bytes.extend(content.encode_to_vec());
     bytes.extend(crc32fast::hash(&bytes).to_be_bytes());
     bytes
 }
 
-fn decode(bytes: &[u8]) -> Option<Vec<StoredPoint>> {
+fn decode<T: Message + Default>(bytes: &[u8]) -> Option<T> {
     let (body, checksum) = bytes.split_last_chunk::<4>()?;
-    if crc32fast::hash(body) != u32::from_be_bytes(*checksum) {
-        return None;
-    }
-    Some(StoredPoints::decode(body.strip_prefix(&[FORMAT])?).ok()?.points)
+    let (&(FORMAT | FORMAT_WITH_FLOORS), content) = body.split_first()? else { return None };
+    (crc32fast::hash(body) == u32::from_be_bytes(*checksum)).then(|| T::decode(content).ok())?
 }
 
 #[cfg(test)]
@@ -72,9 +118,21 @@ mod tests {
     use super::*;
 
     #[test]
+    fn floors_raise_only_the_points_that_they_were_written_for() {
+        let point = |floor| StoredPoint { version: 8, floor, ..Default::default() };
+        let stored = StoredPoints { points: [0, 1, 2, 3].map(point).into(), floors_id: 5 };
+        let versions = |id| -> Vec<u64> {
+            let floors = StoredFloors { id, versions: vec![20, 0] };
+            raise_to_floors(stored.clone(), floors).iter().map(|point| point.version).collect()
+        };
+        assert_eq!((versions(5), versions(4)), (vec![8, 20, 8, 8], vec![8; 4]));
+    }
+
+    #[test]
     fn a_damaged_file_has_no_recovery_points() {
         let points = vec![StoredPoint { range_id: 7, version: 8, index: 9, ..Default::default() }];
-        let bytes = encode(points.clone());
+        let points = StoredPoints { points, floors_id: 0 };
+        let (bytes, decode) = (encode(FORMAT, &points), decode::<StoredPoints>);
         assert_eq!(decode(&bytes), Some(points));
         for at in 0..bytes.len() {
             let mut damaged = bytes.clone();

@@ -10,6 +10,7 @@ mod recent_transactions;
 mod timestamp_gate;
 mod traffic;
 mod waiting_prewrites;
+mod write_floor;
 mod write_guards;
 
 pub use intent_table::{AWAITED_AGE_MAX, IntentChange, IntentLoad, IntentTable};
@@ -19,6 +20,7 @@ pub use recent_transactions::RecentTransactions;
 pub use timestamp_gate::{InFlightWrite, TimestampGate, TimestampGateError};
 pub use traffic::{Traffic, TrafficTotals};
 pub use waiting_prewrites::{WaitingPrewrite, WaitingPrewrites};
+pub use write_floor::WriteFloor;
 pub use write_guards::{WriteGuard, WriteGuards};
 
 use crate::execution::latch::{Latches, Scope};
@@ -61,11 +63,11 @@ pub struct SettledState {
 }
 
 impl ExecutionState {
-    fn new(replica_id: ReplicaId, node: &ExecutionStates) -> Self {
+    fn new(range_id: RangeId, replica_id: ReplicaId, node: &ExecutionStates) -> Self {
         Self {
             replica_id,
             latches: Latches::default(),
-            timestamp_gate: Arc::default(),
+            timestamp_gate: Arc::new(TimestampGate::new(range_id, Arc::clone(&node.write_floor))),
             metadata: RangeMetadataCache::default(),
             intents: IntentTable::new(Arc::clone(&node.intent_bytes)),
             recent_transactions: RecentTransactions::default(),
@@ -98,6 +100,7 @@ pub struct ExecutionStates {
     pub keyspaces: Arc<KeyspaceTable>,
     /// The secondary indexes.
     pub indexes: Arc<Indexes>,
+    pub write_floor: Arc<WriteFloor>,
     pub write_guards: Arc<WriteGuards>,
 }
 
@@ -120,13 +123,13 @@ impl ExecutionStates {
         let mut states = self.states.write();
         let state = states
             .entry(range_id)
-            .or_insert_with(|| Arc::new(ExecutionState::new(replica_id, self)));
+            .or_insert_with(|| Arc::new(ExecutionState::new(range_id, replica_id, self)));
         // Replica ids only grow: a caller that still holds the handle of an older replica must not replace the state
         // of the newer one.
         if state.replica_id < replica_id {
-            *state = Arc::new(ExecutionState::new(replica_id, self));
+            *state = Arc::new(ExecutionState::new(range_id, replica_id, self));
         } else if state.replica_id > replica_id {
-            return Arc::new(ExecutionState::new(replica_id, self));
+            return Arc::new(ExecutionState::new(range_id, replica_id, self));
         }
         Arc::clone(state)
     }

@@ -16,9 +16,10 @@
 //! fetched after the leader had applied everything before it: the writes of earlier terms and, after a merge, those of
 //! the right range. So it is above the commit timestamp of every retry that was applied there.
 
+use super::WriteFloor;
 use parking_lot::Mutex;
 use rangedb_multiraft::store::Leadership;
-use rangedb_types::Timestamp;
+use rangedb_types::{RangeId, Timestamp};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::oneshot;
@@ -27,8 +28,9 @@ use tokio::sync::oneshot;
 pub const WAITING_READS_MAX: usize = 4096;
 
 /// The state of one range, which belongs to one term at a time.
-#[derive(Default)]
 pub struct TimestampGate {
+    range_id: RangeId,
+    floor: Arc<WriteFloor>,
     state: Mutex<State>,
 }
 
@@ -42,6 +44,8 @@ struct State {
     /// The timestamps of writes in flight, and how many writes share each.
     in_flight: BTreeMap<Timestamp, usize>,
     waiting_reads: Vec<(Timestamp, oneshot::Sender<()>)>,
+    /// The range was reported to the [`WriteFloor`].
+    is_reported: bool,
 }
 
 /// Attempts with a smaller `seen_version` are looked up.
@@ -74,6 +78,11 @@ impl State {
 }
 
 impl TimestampGate {
+    #[must_use]
+    pub fn new(range_id: RangeId, floor: Arc<WriteFloor>) -> Self {
+        Self { range_id, floor, state: Mutex::default() }
+    }
+
     /// Admits a write with this timestamp. It is in flight until the returned value is dropped.
     ///
     /// # Errors
@@ -87,7 +96,10 @@ impl TimestampGate {
         if !state.enter_term(term) {
             return Err(TimestampGateError::StaleTerm);
         }
-        if version <= state.max_read_ts {
+        if !std::mem::replace(&mut state.is_reported, true) {
+            self.floor.report(self.range_id);
+        }
+        if version <= state.max_read_ts.max(self.floor.get()) {
             return Err(TimestampGateError::BelowServedRead);
         }
         *state.in_flight.entry(version).or_default() += 1;
@@ -137,6 +149,14 @@ impl TimestampGate {
         }
         state.max_read_ts = state.max_read_ts.max(version);
         state.in_flight.first_key_value().is_none_or(|(first, _)| *first > version)
+    }
+
+    /// True if no write is in flight. The next one then reports the range to the [`WriteFloor`] again.
+    #[must_use]
+    pub fn settle(&self) -> bool {
+        let mut state = self.state.lock();
+        state.is_reported = !state.in_flight.is_empty();
+        !state.is_reported
     }
 
     /// True if an attempt with this `seen_version` must be looked up before it is applied. Call it under the latch of
@@ -231,9 +251,26 @@ mod tests {
         Timestamp(version)
     }
 
+    fn gate() -> Arc<TimestampGate> {
+        Arc::new(TimestampGate::new(RangeId(1), Arc::default()))
+    }
+
+    #[test]
+    fn a_write_is_reported_to_the_floor_or_lies_above_it() {
+        let gate = gate();
+        let write = gate.begin_write(TERM, at(5)).unwrap();
+        assert_eq!(gate.floor.raise(at(10)), [RangeId(1)]);
+        assert_eq!(gate.begin_write(TERM, at(10)).err(), Some(TimestampGateError::BelowServedRead));
+        assert!(!gate.settle());
+        drop(write);
+        assert!(gate.settle() && gate.floor.raise(at(20)).is_empty());
+        drop(gate.begin_write(TERM, at(21)).unwrap());
+        assert_eq!(gate.floor.raise(at(30)), [RangeId(1)]);
+    }
+
     #[test]
     fn a_write_gets_a_timestamp_above_every_served_read() {
-        let gate = Arc::new(TimestampGate::default());
+        let gate = gate();
         assert!(matches!(gate.begin_read(TERM, at(10)), Ok(None)));
         assert_eq!(gate.begin_write(TERM, at(10)).err(), Some(TimestampGateError::BelowServedRead));
         assert_eq!(gate.begin_write(TERM, at(11)).expect("above").version(), at(11));
@@ -242,7 +279,7 @@ mod tests {
 
     #[test]
     fn a_read_waits_for_every_write_at_or_below_it() {
-        let gate = Arc::new(TimestampGate::default());
+        let gate = gate();
         let (five, also_five, nine) = (
             gate.begin_write(TERM, at(5)).unwrap(),
             gate.begin_write(TERM, at(5)).unwrap(),
@@ -261,7 +298,7 @@ mod tests {
 
     #[test]
     fn a_closed_timestamp_stays_closed_and_waits_for_writes_in_flight() {
-        let gate = Arc::new(TimestampGate::default());
+        let gate = gate();
         let five = gate.begin_write(TERM, at(5)).unwrap();
         assert!(gate.close(TERM, at(4)) && !gate.close(TERM, at(5)));
         drop(five);
@@ -272,7 +309,7 @@ mod tests {
 
     #[test]
     fn a_new_term_drops_the_old_state_and_fails_waiting_reads() {
-        let gate = Arc::new(TimestampGate::default());
+        let gate = gate();
         let old = gate.begin_write(TERM, at(5)).unwrap();
         let Ok(Some(mut read)) = gate.begin_read(TERM, at(100)) else {
             panic!("a write at 5 is in flight")
@@ -287,7 +324,7 @@ mod tests {
 
     #[test]
     fn a_late_first_attempt_is_looked_up_after_its_retry() {
-        let gate = Arc::new(TimestampGate::default());
+        let gate = gate();
         let under = |term, version| Leadership { term, epoch: Epoch { version, conf_version: 1 } };
         let now = under(TERM, 3);
         assert!(gate.needs_lookup(now, at(1_000)), "the floor is unknown");

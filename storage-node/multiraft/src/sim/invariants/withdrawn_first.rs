@@ -2,12 +2,13 @@
 
 use crate::store::ReplicaHandle;
 use raft::eraftpb::{Message, MessageType};
-use rangedb_types::MonotonicTime;
+use rangedb_proto::internal::v1::RangeNotice;
+use rangedb_types::NodeId;
 
 /// Checks a message that the replica is about to send.
 pub fn check(handle: &ReplicaHandle, message: &Message) -> Result<(), String> {
     let Some(leadership) = handle.leadership() else { return Ok(()) };
-    let leased = || handle.is_lease_renewed_since(leadership.term, MonotonicTime::default());
+    let leased = || handle.lease().lasts_with(leadership.term, |_| true);
     match message.get_msg_type() {
         // Pre-vote messages contain a term that no replica has entered.
         MessageType::MsgRequestPreVote | MessageType::MsgRequestPreVoteResponse => Ok(()),
@@ -19,4 +20,17 @@ pub fn check(handle: &ReplicaHandle, message: &Message) -> Result<(), String> {
         }
         _ => Ok(()),
     }
+}
+
+/// Checks a notice that the replica is about to send.
+pub fn check_notice(
+    handle: &ReplicaHandle,
+    to: NodeId,
+    notice: &RangeNotice,
+) -> Result<(), String> {
+    let is_member = handle.descriptor().replica_on(to).is_some();
+    if notice.commit_index == 0 && is_member && handle.lease().lasts_with(notice.term, |_| true) {
+        return Err(format!("node {to} is released while term {} has a lease", notice.term));
+    }
+    Ok(())
 }

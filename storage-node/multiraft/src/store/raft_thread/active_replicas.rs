@@ -1,5 +1,5 @@
-//! Which replicas of a Raft thread are active, and which quiescent ones are to be woken because a node stopped sending,
-//! returned or restarted.
+//! Which replicas of a Raft thread tick, and which quiescent ones are to be woken because the status of a node has
+//! changed (`docs/leases.md`).
 //!
 //! The number woken in one tick is limited: a node that fails takes the leaders of many ranges with it, and waking all
 //! their replicas at once would slow down the ranges in use. A replica that receives a request or a message wakes at
@@ -7,25 +7,24 @@
 
 use super::RaftThread;
 use crate::store::IdSet;
-use crate::store::peers::PeerActivity;
+use rangedb_replica::support::NodeStatus;
 use rangedb_types::{MonotonicTime, NodeId, RangeId};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::time::Duration;
+use std::collections::{BTreeMap, VecDeque};
 
-/// Maximum number of replicas that one Raft thread wakes in one tick without a request for them.
-const WAKE_MAX: usize = 256;
+/// Queued replicas are woken until this many are active …
+const ACTIVE_TARGET: usize = 2048;
+/// … and at least this many in a tick, because replicas without a majority stay active.
+const WAKE_MIN: usize = 256;
 
 /// The active replicas of a Raft thread, and the queue of quiescent ones to wake.
 #[derive(Default)]
 pub struct ActiveReplicas {
     active: IdSet<RangeId>,
-    /// Woken first: replicas whose leader's node is silent. Each replica is in at most one of the queues.
+    /// Woken first: followers whose binding has ended. Each replica is in at most one of the queues.
     wake_first: VecDeque<RangeId>,
     wake_later: VecDeque<RangeId>,
     queued: IdSet<RangeId>,
-    /// Nodes that have sent nothing for an election timeout.
-    silent_nodes: BTreeSet<NodeId>,
-    streams: BTreeMap<NodeId, u64>,
+    nodes: BTreeMap<NodeId, NodeStatus>,
 }
 
 impl ActiveReplicas {
@@ -50,37 +49,19 @@ impl ActiveReplicas {
         self.queued.remove(&range_id);
         Some(range_id)
     }
+}
 
-    /// Updates the silent nodes and the streams; returns the nodes that became silent, returned or opened a new stream.
-    fn update_nodes(
-        &mut self,
-        peers: &[PeerActivity],
-        now: MonotonicTime,
-        limit: Duration,
-    ) -> Vec<NodeId> {
-        let mut changed = Vec::new();
-        for peer in peers {
-            let silent = now.since(peer.at) > limit;
-            let was_silent = self.silent_nodes.contains(&peer.node_id);
-            let streams = self.streams.insert(peer.node_id, peer.streams).unwrap_or(peer.streams);
-            if silent {
-                self.silent_nodes.insert(peer.node_id);
-            } else {
-                self.silent_nodes.remove(&peer.node_id);
-            }
-            if silent != was_silent || streams != peer.streams {
-                changed.push(peer.node_id);
-            }
-        }
-        changed
-    }
+/// The part of a node's status on which the leaders of this node depend.
+fn status_for_leaders(status: NodeStatus) -> NodeStatus {
+    let promised = status.promised.filter(|_| status.is_previous_release);
+    NodeStatus { promised, has_earlier_promise: false, ..status }
 }
 
 impl RaftThread {
     /// Makes a loaded replica quiescent and queues it, so that a restarted node wakes its replicas gradually.
-    pub fn start_quiescent(&mut self, range_id: RangeId, now: MonotonicTime) {
+    pub fn start_quiescent(&mut self, range_id: RangeId) {
         if let Some(driver) = self.replicas.get_mut(&range_id) {
-            driver.core.start_quiescent(now);
+            driver.core.start_quiescent();
             self.active_replicas.queue_last(range_id);
         }
     }
@@ -89,54 +70,64 @@ impl RaftThread {
     pub fn tick(&mut self, now: MonotonicTime) {
         self.queue_affected(now);
         self.wake_queued(now);
-        let silent = self.active_replicas.silent_nodes.clone();
         let mut awake = std::mem::take(&mut self.active_replicas.active);
+        self.shared.metrics.visits.inc_by(awake.len() as u64);
         awake.retain(|range_id| {
             let Some(driver) = self.replicas.get_mut(range_id) else { return false };
-            self.check_ready.insert(*range_id);
-            let is_silent = |node_id| silent.contains(&node_id);
-            driver.tick(now, &self.shared, is_silent, &mut self.outbound);
+            if !driver.core.is_quiescent() {
+                self.check_ready.insert(*range_id);
+                driver.tick(now, &self.shared, &mut self.outbound);
+            }
             !driver.core.is_quiescent()
         });
+        if awake.is_empty() {
+            awake.shrink_to(ACTIVE_TARGET);
+        }
         self.active_replicas.active = awake;
         let gauge = |count: usize| i64::try_from(count).unwrap_or(i64::MAX);
         self.shared.metrics.replicas.set(gauge(self.replicas.len()));
         self.shared.metrics.active.set(gauge(self.active_replicas.active.len()));
     }
 
-    /// Queues the quiescent replicas that have a peer on a node that became silent, returned or restarted.
+    /// If the status of a node has changed, queues the followers that are not bound any more, and the leaders that have
+    /// a follower there.
     fn queue_affected(&mut self, now: MonotonicTime) {
-        let limit = self.shared.settings.replica.election_timeout();
-        let changed = self.active_replicas.update_nodes(&self.shared.peers.activity(), now, limit);
-        if changed.is_empty() {
+        let (mut is_changed, mut changed_for_leaders) = (false, Vec::new());
+        for node_id in self.shared.support.nodes() {
+            let status = self.shared.support.status(node_id, now);
+            let before = self.active_replicas.nodes.insert(node_id, status).unwrap_or_default();
+            is_changed |= before != status;
+            if status_for_leaders(before) != status_for_leaders(status) {
+                changed_for_leaders.push(node_id);
+            }
+        }
+        if !is_changed {
             return;
         }
-        for (range_id, driver) in &self.replicas {
+        self.shared.metrics.visits.inc_by(self.replicas.len() as u64);
+        for (range_id, driver) in self.replicas.iter().filter(|(_, it)| it.core.is_quiescent()) {
             let core = &driver.core;
-            let affected = |node_id: &NodeId| core.descriptor().replica_on(*node_id).is_some();
-            if !core.is_quiescent() || !changed.iter().any(affected) {
-                continue;
-            }
-            let leader = core.leader_id().and_then(|id| core.descriptor().replica(id));
-            if leader
-                .is_some_and(|member| self.active_replicas.silent_nodes.contains(&member.node_id))
-            {
+            let has_follower = |node_id: &NodeId| core.descriptor().replica_on(*node_id).is_some();
+            if !core.is_leader() && !core.is_bound(now) {
                 self.active_replicas.queue_first(*range_id);
-            } else {
+            } else if core.is_leader() && changed_for_leaders.iter().any(has_follower) {
                 self.active_replicas.queue_last(*range_id);
             }
         }
     }
 
     fn wake_queued(&mut self, now: MonotonicTime) {
-        for _ in 0..WAKE_MAX {
+        let count = ACTIVE_TARGET.saturating_sub(self.active_replicas.active.len()).max(WAKE_MIN);
+        for _ in 0..count {
             let Some(range_id) = self.active_replicas.next_to_wake() else { return };
-            let Some(driver) = self.replicas.get_mut(&range_id) else { continue };
-            let leader = driver.core.leader_id();
-            let member = leader.and_then(|id| driver.core.descriptor().replica(id).copied());
-            let silent =
-                member.is_some_and(|one| self.active_replicas.silent_nodes.contains(&one.node_id));
-            driver.core.wake(now, silent);
+            self.wake(range_id, now);
+        }
+    }
+
+    /// Wakes a replica, unless it is a bound follower.
+    pub(super) fn wake(&mut self, range_id: RangeId, now: MonotonicTime) {
+        if let Some(driver) = self.replicas.get_mut(&range_id).filter(|it| !it.core.is_bound(now)) {
+            driver.core.wake(now);
             self.active_replicas.add_active(range_id);
             self.check_ready.insert(range_id);
         }
@@ -146,25 +137,6 @@ impl RaftThread {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn activity(node: u64, at_ms: u64, streams: u64) -> PeerActivity {
-        let at = MonotonicTime(Duration::from_millis(at_ms));
-        PeerActivity { node_id: NodeId(node), at, streams }
-    }
-
-    #[test]
-    fn silence_return_and_restart_of_a_node_are_returned_once() {
-        let mut replicas = ActiveReplicas::default();
-        let now = |ms| MonotonicTime(Duration::from_millis(ms));
-        let limit = Duration::from_secs(1);
-        assert!(replicas.update_nodes(&[activity(1, 100, 1)], now(200), limit).is_empty());
-        assert!(replicas.update_nodes(&[activity(1, 100, 1)], now(1_100), limit).is_empty());
-        assert_eq!(replicas.update_nodes(&[activity(1, 100, 1)], now(1_101), limit), [NodeId(1)]);
-        assert!(replicas.update_nodes(&[activity(1, 100, 1)], now(9_000), limit).is_empty());
-        assert_eq!(replicas.update_nodes(&[activity(1, 9_100, 1)], now(9_101), limit), [NodeId(1)]);
-        assert_eq!(replicas.update_nodes(&[activity(1, 9_200, 2)], now(9_201), limit), [NodeId(1)]);
-        assert!(replicas.update_nodes(&[activity(1, 9_300, 2)], now(9_301), limit).is_empty());
-    }
 
     #[test]
     fn a_replica_without_its_leader_wakes_first() {

@@ -7,9 +7,10 @@ use super::replica_driver::ReplicaDriver;
 use super::splits::PendingVotes;
 use crate::transport::{Inbound, Outbound};
 use raft::eraftpb::{Message, MessageType};
-use rangedb_replica::lease_promise::leader_election_timeout;
+use rangedb_proto::internal::v1::RangeNotice;
+use rangedb_raft_log::LogPosition;
 use rangedb_replica::{Input, InvalidMessage};
-use rangedb_types::{MonotonicTime, NodeId, RangeDescriptor, ReplicaId, Span};
+use rangedb_types::{MonotonicTime, RangeDescriptor, RangeId, ReplicaId, Span};
 use std::sync::Arc;
 
 impl RaftThread {
@@ -49,7 +50,6 @@ impl RaftThread {
             return;
         }
         let Some(message) = &inbound.message else { return };
-        self.warn_of_different_timeout(inbound.from_node, message);
         let has_data = self.replicas.get(&range_id).is_some_and(|it| it.core.is_initialised());
         if !has_data && !self.prepare_receiver(&inbound, message, now) {
             self.pending_votes.add(inbound);
@@ -63,9 +63,24 @@ impl RaftThread {
         }
         driver.record_peer_node(inbound.from_replica, inbound.from_node);
         if let Some(message) = inbound.message {
-            driver.step(Input::Message(message), now);
+            let input = match inbound.support_epoch {
+                Some(epoch) => Input::Supported { message, node_id: inbound.from_node, epoch },
+                None => Input::Message(message),
+            };
+            driver.step(input, now);
         }
         self.check_ready.insert(range_id);
+    }
+
+    /// A notice needs no check of its sender: a term has one leader, and an entry is committed only if the log has it.
+    pub(super) fn handle_notices(&mut self, notices: Vec<RangeNotice>, now: MonotonicTime) {
+        for RangeNotice { range_id, term, commit_index } in notices {
+            let input = match commit_index {
+                0 => Input::Release { term },
+                index => Input::Committed(LogPosition { index, term }),
+            };
+            self.step_replica(RangeId(range_id), input, now);
+        }
     }
 
     /// Handles a message for a range without an initialised replica. False if no replica may step it.
@@ -110,6 +125,7 @@ impl RaftThread {
             message: None,
             removal_proof: Some(proof),
             quiesce: None,
+            support_epoch: None,
         });
         // Ensures that the next pass sends it, even if this node has no replica of the range.
         self.check_ready.insert(inbound.range_id);
@@ -168,22 +184,6 @@ impl RaftThread {
         let later = range.epoch.conf_version > driver.core.descriptor().epoch.conf_version;
         if later && driver.core.replica_id == replica_id && range.replica(replica_id).is_none() {
             self.add_removal_candidate(range.range_id);
-        }
-    }
-
-    /// Leases are safe with different election timeouts (`replica::promise`), but if heartbeats are rarer than another
-    /// node expects, it starts needless elections.
-    fn warn_of_different_timeout(&self, from: NodeId, message: &Message) {
-        let own_ms = self.shared.settings.replica.election_timeout().as_millis();
-        let Some(named) = leader_election_timeout(message) else { return };
-        let ms = u64::try_from(named.as_millis()).unwrap_or(u64::MAX);
-        if u128::from(ms) != own_ms && self.shared.peers.is_new_election_timeout(from, ms) {
-            tracing::warn!(
-                node_id = %from,
-                its_election_timeout_ms = ms,
-                own_election_timeout_ms = own_ms,
-                "nodes have different election timeouts: set raft_tick to the same value on all"
-            );
         }
     }
 }

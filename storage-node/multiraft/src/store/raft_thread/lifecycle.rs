@@ -164,7 +164,7 @@ impl RaftThread {
             Arc::clone(&applier.descriptor),
             storage,
             applier.applied,
-            self.shared.settings.replica,
+            Arc::clone(&self.shared.support),
             &self.shared.logger,
             now,
         )
@@ -231,6 +231,7 @@ impl RaftThread {
             return;
         }
         driver.begin_removal(&self.shared);
+        self.check_ready.insert(range_id);
         if driver.core.is_initialised() {
             let _ = self.apply_thread.send(ApplyTask::Destroy { range_id });
         } else {
@@ -263,7 +264,8 @@ impl RaftThread {
         if self.replicas.get(&range_id).is_some_and(same)
             && let Some(mut driver) = self.replicas.remove(&range_id)
         {
-            driver.stop();
+            driver.begin_removal(&self.shared);
+            driver.take_notices(&mut self.outbound, &mut self.attachments);
         }
         self.shared.registry.write().remove(range_id);
         self.shared.damaged.remove(range_id);

@@ -51,6 +51,7 @@ impl RaftThread {
         if let Some(driver) = self.replicas.get_mut(&range_id) {
             tracing::info!(%range_id, "requesting a snapshot: the range to merge no longer exists on this node");
             driver.core.request_snapshot();
+            self.check_ready.insert(range_id);
         }
     }
 }

@@ -19,13 +19,13 @@ use super::raft_task::{AppliedNotice, RaftTask, RaftTaskSender};
 use super::receive::receive;
 use super::shared::Shared;
 use super::{IdMap, IdSet, retention};
-use crate::transport::Outbound;
+use crate::transport::{Attachment, Outbound};
 use active_replicas::ActiveReplicas;
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender};
 use rangedb_raft_log::{LogChange, LogWrite};
 use rangedb_replica::Input;
 use rangedb_replica::apply::CommittedEntry;
-use rangedb_types::{MonotonicTime, RangeId, ReplicaId};
+use rangedb_types::{MonotonicTime, NodeId, RangeId, ReplicaId};
 use replica_driver::ReplicaDriver;
 use splits::PendingVotes;
 use std::sync::Arc;
@@ -56,6 +56,8 @@ pub struct RaftThread {
     pending_votes: PendingVotes,
     active_replicas: ActiveReplicas,
     outbound: Vec<Outbound>,
+    /// Sent at the end of a pass, so that no message of a leader follows its release.
+    attachments: Vec<(NodeId, Attachment)>,
     /// The last pass with new entries had them from several tasks.
     is_concurrent: bool,
     /// When the log must be synced, because a sync was deferred.
@@ -85,6 +87,7 @@ impl RaftThread {
             pending_votes: PendingVotes::default(),
             active_replicas: ActiveReplicas::default(),
             outbound: Vec::new(),
+            attachments: Vec::new(),
             is_concurrent: false,
             sync_due: None,
             rejoining: IdSet::default(),
@@ -113,7 +116,7 @@ impl RaftThread {
                 self.report_pause(now.since(next_tick));
                 self.tick(now);
                 self.remove_rejoined()?;
-                // Missed ticks are not made up for: a burst of ticks would shorten leases.
+                // Missed ticks are not made up for: a burst of ticks would start needless elections.
                 next_tick = now + tick;
             }
             self.process_ready(now)?;
@@ -177,6 +180,8 @@ impl RaftThread {
                 self.handle_message(*inbound, now);
                 drop(memory);
             }
+            RaftTask::Notices(notices) => self.handle_notices(notices, now),
+            RaftTask::Wake(range_id) => self.wake(range_id, now),
             RaftTask::Staged { staged, done } => self.handle_snapshot(*staged, done, now),
             RaftTask::Installed { range_id, result } => {
                 self.finish_installation(range_id, result)?
@@ -270,12 +275,13 @@ impl RaftThread {
         for range_id in check_ready {
             self.steps.step();
             let Some(driver) = self.replicas.get_mut(&range_id) else { continue };
-            if !driver.core.is_quiescent() {
-                self.active_replicas.add_active(range_id);
-            }
             let deferred = driver.core.take_deferred_entries(now)?;
             Self::send_entries(&self.apply_thread, range_id, deferred);
             let effects = driver.ready(&self.shared, now);
+            driver.take_notices(&mut self.outbound, &mut self.attachments);
+            if !driver.core.is_quiescent() {
+                self.active_replicas.add_active(range_id);
+            }
             match driver.core.deadline() {
                 Some(deadline) => self.deadlines.insert(range_id, deadline),
                 None => self.deadlines.remove(&range_id),
@@ -306,6 +312,9 @@ impl RaftThread {
             self.handle_persisted(range_id, now);
         }
         self.flush_outbound();
+        if !self.attachments.is_empty() {
+            self.shared.sender.attach(std::mem::take(&mut self.attachments));
+        }
         Ok(())
     }
 

@@ -6,10 +6,13 @@ use crate::store::handle::{Leadership, ReplicaHandle};
 use crate::store::raft_task::{RaftTask, RaftTaskSender};
 use crate::store::shared::Shared;
 use crate::store::span_reservations::SpanReservation;
-use crate::transport::Outbound;
+use crate::transport::{Attachment, Outbound};
 use raft::eraftpb::{Message, MessageType};
+use rangedb_proto::internal::v1::RangeNotice;
 use rangedb_replica::lease::Lease;
-use rangedb_replica::{Effects, Input, Persisted, ProposeError, QuiescePoint, ReadError, Replica};
+use rangedb_replica::{
+    Effects, Input, Notice, Persisted, ProposeError, QuiescePoint, ReadError, Replica,
+};
 use rangedb_types::{MonotonicTime, NodeId, Replica as Member, ReplicaId, Span};
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -35,7 +38,7 @@ struct PendingSnapshot {
 }
 
 /// The part of the Raft state that the handle publishes.
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
+#[derive(Debug, Default, PartialEq)]
 struct RaftStatus {
     leader: Option<Member>,
     is_leader: bool,
@@ -43,6 +46,7 @@ struct RaftStatus {
     last_index: u64,
     leadership: Option<Leadership>,
     lease: Lease,
+    quiesce_point: Option<QuiescePoint>,
     min_match_index: u64,
 }
 
@@ -60,8 +64,6 @@ pub struct ReplicaDriver {
     peer_nodes: HashMap<u64, NodeId>,
     /// The state last published to the handle.
     published: RaftStatus,
-    /// The handle shows the replica as quiescent.
-    quiescence_published: bool,
 }
 
 impl ReplicaDriver {
@@ -78,11 +80,10 @@ impl ReplicaDriver {
             installing: None,
             peer_nodes: HashMap::new(),
             published: RaftStatus::default(),
-            quiescence_published: false,
         }
     }
 
-    /// Collects the effects of the core. If they end the lease, the leadership or quiescence, the handle is updated
+    /// Collects the effects of the core. If they end the lease or the leadership, the handle is updated
     /// first: another replica may be elected as soon as a message has left, and writing the log takes time.
     pub fn ready(&mut self, shared: &Shared, now: MonotonicTime) -> Option<Effects> {
         let effects = self.core.ready(now);
@@ -104,15 +105,6 @@ impl ReplicaDriver {
         persisted
     }
 
-    /// The leader relies on this replica not having voted while it is published as quiescent.
-    fn publish_quiescence(&mut self) {
-        let quiescence = self.core.quiescence();
-        if quiescence.is_some() || self.quiescence_published {
-            self.quiescence_published = quiescence.is_some();
-            self.handle.set_quiescence(quiescence.cloned());
-        }
-    }
-
     /// Steps an input, or defers it until the snapshot that is being installed is complete.
     pub fn step(&mut self, input: Input, now: MonotonicTime) {
         if self.is_removing {
@@ -123,9 +115,12 @@ impl ReplicaDriver {
             match input {
                 input @ (Input::Propose(_)
                 | Input::Read(_)
-                | Input::ConfirmLeadership(_)
                 | Input::ConsistencyCheck { .. }
                 | Input::ChangeBoundary { .. }) => Self::reject(input),
+                // No leader repeats these.
+                input @ (Input::Committed(_) | Input::Release { .. }) => {
+                    self.deferred.push_back(input)
+                }
                 _ if self.deferred.len() >= DEFERRED_MAX => {}
                 input => self.deferred.push_back(input),
             }
@@ -142,9 +137,7 @@ impl ReplicaDriver {
             Input::ConsistencyCheck { reply, .. } | Input::ChangeBoundary { reply, .. } => {
                 reply(Err(ProposeError::NotLeader));
             }
-            Input::Read(reply) | Input::ConfirmLeadership(reply) => {
-                reply(Err(ReadError::NotLeader))
-            }
+            Input::Read(reply) => reply(Err(ReadError::NotLeader)),
             _ => {}
         }
     }
@@ -159,35 +152,26 @@ impl ReplicaDriver {
         self.step_snapshot(now);
     }
 
-    /// Ticks the replica. `is_silent` returns true for nodes that have sent nothing for an election timeout.
-    pub fn tick(
-        &mut self,
-        now: MonotonicTime,
-        shared: &Shared,
-        is_silent: impl Fn(NodeId) -> bool,
-        out: &mut Vec<Outbound>,
-    ) {
-        if self.core.is_busy() {
+    pub fn tick(&mut self, now: MonotonicTime, shared: &Shared, out: &mut Vec<Outbound>) {
+        if self.core.is_busy() || self.is_removing {
             return;
         }
-        if self.handle.take_was_read() {
-            self.core.record_use();
-        }
-        let is_free = self.pending.is_none() && self.deferred.is_empty();
-        // Before the tick: a heartbeat sent after the quiesce message would wake the followers.
-        if is_free && let Some(point) = self.core.quiesce(now, is_silent) {
-            self.broadcast(Some(point), out);
-            return;
-        }
-        self.core.tick(now);
-        if self.core.take_stale_check(now) {
-            self.broadcast(None, out);
-        }
-        for member in &self.core.descriptor().replicas.clone() {
+        let range = Arc::clone(self.core.descriptor());
+        let own = self.core.replica_id;
+        let others = range.replicas.iter().filter(|it| it.replica_id != own);
+        for member in others.clone() {
             if self.core.is_leader() && shared.sender.is_unreachable(member.node_id) {
                 self.core.step(Input::Unreachable(member.replica_id), now);
             }
         }
+        self.core.tick(now);
+        if self.core.take_stale_check(now) {
+            out.extend(others.map(|member| self.envelope(member.node_id, member.replica_id)));
+        }
+        self.publish_followers(shared, now);
+    }
+
+    fn publish_followers(&self, shared: &Shared, now: MonotonicTime) {
         let (caught_up, down) = (self.core.caught_up(), self.core.down(now));
         let follower_lag = self.core.follower_lag();
         self.handle.publish(|published| {
@@ -200,21 +184,47 @@ impl ReplicaDriver {
         });
     }
 
-    /// Sends a quiesce message to all other members, or, without one, a stale check.
-    fn broadcast(&self, quiesce: Option<QuiescePoint>, out: &mut Vec<Outbound>) {
+    /// Addresses the notices of the core. Call after the state was published.
+    pub fn take_notices(
+        &mut self,
+        out: &mut Vec<Outbound>,
+        attach: &mut Vec<(NodeId, Attachment)>,
+    ) {
+        let range_id = self.handle.range_id().get();
+        for (member, notice) in self.core.take_notices() {
+            let (term, commit_index) = match notice {
+                Notice::Commit(position) => (position.term, position.index),
+                Notice::Release { term } => (term, 0),
+                Notice::Quiesce(point) => {
+                    let envelope = self.envelope(member.node_id, member.replica_id);
+                    out.push(Outbound { quiesce: Some(point), ..envelope });
+                    continue;
+                }
+            };
+            let notice = RangeNotice { range_id, term, commit_index };
+            attach.push((member.node_id, Attachment::Notice(notice)));
+        }
+    }
+
+    /// A message without content, which is a stale check.
+    fn envelope(&mut self, to_node: NodeId, to_replica: ReplicaId) -> Outbound {
         let range = self.core.descriptor();
-        let others = range.replicas.iter().filter(|it| it.replica_id != self.core.replica_id);
-        out.extend(others.map(|member| Outbound {
-            to_node: member.node_id,
+        // Messages must carry the bounds that belong to the epoch they carry.
+        if *self.span != range.span {
+            self.span = Arc::new(range.span.clone());
+        }
+        Outbound {
+            to_node,
             range_id: range.range_id,
             from_replica: self.core.replica_id,
-            to_replica: member.replica_id,
+            to_replica,
             epoch: range.epoch,
-            span: Arc::new(range.span.clone()),
+            span: Arc::clone(&self.span),
             message: None,
             removal_proof: None,
-            quiesce,
-        }));
+            quiesce: None,
+            support_epoch: None,
+        }
     }
 
     /// Records the node of a peer: an uninitialised replica knows no members yet.
@@ -226,7 +236,6 @@ impl ReplicaDriver {
 
     /// Publishes the state to the handle.
     fn publish(&mut self, shared: &Shared) {
-        self.publish_quiescence();
         let core = &self.core;
         let now = RaftStatus {
             leader: core.leader_id().and_then(|id| core.descriptor().replica(id).copied()),
@@ -235,11 +244,17 @@ impl ReplicaDriver {
             last_index: core.last_index(),
             leadership: leadership_of(core).filter(|_| !self.is_removing),
             lease: core.lease(),
+            quiesce_point: core.quiesce_point(),
             min_match_index: core.min_match_index(),
         };
-        let before = std::mem::replace(&mut self.published, now);
-        if before == now {
+        if self.published == now {
             return;
+        }
+        let before = std::mem::replace(&mut self.published, now);
+        let now = &self.published;
+        if before.term != now.term {
+            // An earlier leader that has failed never takes the range from its list.
+            self.handle.closed_timestamps().unlist(core.applied().index, |it| it.term < now.term);
         }
         if before.is_leader != now.is_leader || (now.is_leader && before.term != now.term) {
             tracing::info!(
@@ -255,7 +270,12 @@ impl ReplicaDriver {
             published.term = now.term;
             published.last_index = now.last_index;
             published.leadership = now.leadership;
-            published.lease = now.lease;
+            published.lease = now.lease.clone();
+            published.quiesce_point = now.quiesce_point;
+            if !now.is_leader {
+                (published.caught_up, published.down) = (Vec::new(), Vec::new());
+                published.follower_lag = 0;
+            }
             published.min_match_index = now.min_match_index;
         });
         if before.leadership != now.leadership && now.leadership.is_some() {
@@ -263,7 +283,7 @@ impl ReplicaDriver {
             shared.change_feeds.mark(self.handle.range_id(), self.handle.largest_commit());
         }
         let reported = |it: &RaftStatus| (it.leader, it.is_leader, it.leadership);
-        if reported(&before) != reported(&now) {
+        if reported(&before) != reported(now) {
             shared.changed.notify_waiters();
         }
     }
@@ -276,10 +296,6 @@ impl ReplicaDriver {
         sender: &RaftTaskSender,
         out: &mut Vec<Outbound>,
     ) {
-        // Messages must carry the bounds that belong to the epoch they carry.
-        if *self.span != self.core.descriptor().span {
-            self.span = Arc::new(self.core.descriptor().span.clone());
-        }
         for message in messages {
             let to_replica = ReplicaId(message.to);
             let descriptor = self.core.descriptor();
@@ -291,17 +307,9 @@ impl ReplicaDriver {
                 self.send_snapshot(message, to_node, shared, sender);
                 continue;
             }
-            out.push(Outbound {
-                to_node,
-                range_id: descriptor.range_id,
-                from_replica: self.core.replica_id,
-                to_replica,
-                epoch: descriptor.epoch,
-                span: Arc::clone(&self.span),
-                message: Some(message),
-                removal_proof: None,
-                quiesce: None,
-            });
+            let support_epoch = self.core.bound_epoch(&message);
+            let envelope = self.envelope(to_node, to_replica);
+            out.push(Outbound { message: Some(message), support_epoch, ..envelope });
         }
     }
 
@@ -405,8 +413,9 @@ impl ReplicaDriver {
     /// leadership must be withdrawn from readers before the data is deleted, or they would read an empty range.
     pub fn begin_removal(&mut self, shared: &Shared) {
         self.is_removing = true;
-        self.publish(shared);
         self.stop();
+        self.core.resign();
+        self.publish(shared);
     }
 
     pub fn stop(&mut self) {

@@ -87,7 +87,7 @@ impl RaftThread {
                     ));
                 }
                 // The same replica, created by a message that arrived before the split was applied: it has no entries.
-                // But its answers may have given a leader a lease, so it does not vote for a while, as after a restart.
+                // But it may have promised a leader not to vote, so it keeps silent for a while, as after a restart.
                 newborn = false;
                 driver.stop();
                 self.replicas.remove(&range_id);

@@ -1,0 +1,106 @@
+//! The lists of ranges in which other nodes, and this one, close timestamps together: see `docs/closed-timestamps.md`.
+//!
+//! Invariant: a floor rises only after the changes of its list that precede the new timestamp were made.
+
+use super::Store;
+use super::closed_timestamps::{ClosedFloor, ClosedTimestamp, Listing};
+use crate::transport::Attachment;
+use parking_lot::Mutex;
+use rangedb_proto::internal::v1::ClosedTimestampUpdate;
+use rangedb_types::{NodeId, RangeId, Timestamp};
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+
+/// A list exists only as the listings that hold its floor.
+#[derive(Default)]
+pub struct ClosedLists {
+    state: Mutex<Lists>,
+    /// Counts the updates that have changed more than a floor.
+    changes: AtomicU64,
+}
+
+#[derive(Default)]
+struct Lists {
+    /// For each node, the support epoch in which its present list was begun, and the floor.
+    present: BTreeMap<NodeId, (u64, Weak<ClosedFloor>)>,
+    /// The floors of other nodes, also those of earlier lists.
+    remote: Vec<Weak<ClosedFloor>>,
+}
+
+impl Store {
+    /// Sends an update to the node with these followers. An update for this node is applied at once.
+    pub fn send_closed_timestamps(&self, to: NodeId, update: ClosedTimestampUpdate) {
+        if to == self.shared.node_id {
+            self.update_closed_timestamps(to, &update);
+        } else {
+            self.shared.sender.attach(vec![(to, Attachment::ClosedTimestamps(update))]);
+        }
+    }
+
+    pub(super) fn update_closed_timestamps(&self, from: NodeId, update: &ClosedTimestampUpdate) {
+        let (lists, timestamp) = (&self.shared.closed_lists, Timestamp(update.version));
+        let Lists { present, remote } = &mut *lists.state.lock();
+        if update.is_first {
+            present.insert(from, (update.support_epoch, Weak::new()));
+        }
+        let Some((_, known)) = present.get_mut(&from).filter(|it| it.0 == update.support_epoch)
+        else {
+            return;
+        };
+        let is_remote = from != self.shared.node_id;
+        let floor = known.upgrade().unwrap_or_else(|| {
+            let floor = Arc::<ClosedFloor>::default();
+            *known = Arc::downgrade(&floor);
+            remote.retain(|floor| floor.strong_count() > 0);
+            remote.extend(is_remote.then(|| Arc::downgrade(&floor)));
+            floor
+        });
+        let listed = update.listed.iter().chain(&update.unlisted_ranges).map(|it| &it.range_id);
+        if listed.chain(&update.unlisted_range_ids).next().is_some() {
+            lists.changes.fetch_add(1, Ordering::SeqCst);
+        }
+        // A mark for this node's own lists would make it close the range again.
+        let replica = |range_id: u64| self.replica(RangeId(range_id));
+        let mark = |handle: &super::ReplicaHandle| is_remote.then(|| handle.mark_changed());
+        for handle in update.unlisted_range_ids.iter().copied().filter_map(replica) {
+            let is_ours = |listing: &mut Listing| Arc::ptr_eq(&listing.floor, &floor);
+            handle.closed_timestamps().unlist(handle.applied_index(), is_ours);
+            mark(&handle);
+        }
+        for range in &update.listed {
+            let Some(handle) = replica(range.range_id) else { continue };
+            let listing =
+                Listing { floor: Arc::clone(&floor), term: range.term, index: range.index };
+            handle.closed_timestamps().list(listing, handle.applied_index());
+            mark(&handle);
+        }
+        for range in &update.unlisted_ranges {
+            self.add_closed_timestamp(RangeId(range.range_id), timestamp, range.index);
+        }
+        floor.raise(timestamp);
+    }
+
+    /// Adds a timestamp that is closed in one range.
+    pub fn add_closed_timestamp(&self, range_id: RangeId, timestamp: Timestamp, index: u64) {
+        if let Some(handle) = self.replica(range_id) {
+            let closed = ClosedTimestamp { timestamp, index };
+            handle.closed_timestamps().add(closed, handle.applied_index());
+            self.shared.closed_lists.changes.fetch_add(1, Ordering::SeqCst);
+        }
+    }
+
+    /// A number that grows before a floor rises for a changed list, and whenever a timestamp of a single range is added.
+    #[must_use]
+    pub fn closed_timestamp_changes(&self) -> u64 {
+        self.shared.closed_lists.changes.load(Ordering::SeqCst)
+    }
+
+    /// The lowest floor of another node that a replica of this node is listed with.
+    #[must_use]
+    pub fn lowest_closed_floor(&self) -> Option<Timestamp> {
+        let lists = self.shared.closed_lists.state.lock();
+        let floors = lists.remote.iter().filter_map(Weak::upgrade);
+        floors.map(|floor| floor.get()).filter(|floor| !floor.is_zero()).min()
+    }
+}

@@ -1,0 +1,142 @@
+//! Handles the frames of other nodes, and begins the rounds of this one (`docs/leases.md`).
+
+use super::progress::StepCounter;
+use super::raft_task::RaftTask;
+use super::shared::Shared;
+use super::{Store, thread_index};
+use crate::transport::{FrameHeader, Inbound, RaftReceiver};
+use rangedb_proto::internal::v1::{ClosedTimestampUpdate, RangeNotice};
+use rangedb_replica::support::{SupportEpoch, SupportTable};
+use rangedb_types::{MonotonicTime, NodeId, RangeId};
+use std::sync::Arc;
+
+impl Store {
+    /// The promises between this node and others.
+    #[must_use]
+    pub fn support(&self) -> &SupportTable {
+        &self.shared.support
+    }
+
+    #[must_use]
+    pub fn rounds(&self) -> Rounds {
+        Rounds::new(Arc::clone(&self.shared), self.threads.steps.iter().map(|it| it.0.clone()))
+    }
+}
+
+impl RaftReceiver for Store {
+    fn deliver(&self, message: Inbound) {
+        if self.must_drop_entries(&message) {
+            return;
+        }
+        // A message that does not fit is dropped; Raft sends it again.
+        if !self.raft_thread(message.range_id).deliver(message) {
+            self.shared.metrics.inbox_dropped.inc();
+        }
+    }
+
+    fn receive_header(&self, header: &FrameHeader) -> Option<SupportEpoch> {
+        self.shared.receive_header(header)
+    }
+
+    fn receive_notices(&self, notices: Vec<RangeNotice>) {
+        self.shared.receive_notices(notices);
+    }
+
+    fn receive_closed_timestamps(
+        &self,
+        from: NodeId,
+        epoch: Option<SupportEpoch>,
+        update: &ClosedTimestampUpdate,
+    ) {
+        // An update of another epoch may follow one that was lost.
+        if epoch.is_some() && epoch == SupportEpoch::from_wire(update.support_epoch) {
+            self.update_closed_timestamps(from, update);
+        }
+    }
+}
+
+impl Shared {
+    pub(super) fn receive_header(&self, header: &FrameHeader) -> Option<SupportEpoch> {
+        let (from, now) = (header.from, self.clock.now());
+        if !header.is_stalled {
+            self.peers.record_frame(from, now);
+        }
+        self.peers.set_disk_state(from, header.disk);
+        let Some(support) = &header.support else {
+            if !header.is_stalled {
+                self.support.receive_without_header((from, header.stream), now);
+            }
+            return None;
+        };
+        let frame = self.support.receive((from, header.stream), support, now);
+        if frame.has_new_round {
+            self.sender.request_frame(from);
+            self.warn_of_different_timeout(from, support.election_timeout_ms.into());
+        }
+        if let Some(round_trip) = frame.round_trip {
+            let metric = self.metrics.round_trip.with_label_values(&[&from.get().to_string()]);
+            metric.observe(round_trip.as_secs_f64());
+        }
+        frame.epoch
+    }
+
+    /// Leases are safe with different election timeouts, but if heartbeats are rarer than another node expects, it
+    /// starts needless elections.
+    fn warn_of_different_timeout(&self, from: NodeId, timeout_ms: u64) {
+        let own_ms = self.settings.replica.election_timeout().as_millis();
+        if u128::from(timeout_ms) != own_ms && self.peers.is_new_election_timeout(from, timeout_ms)
+        {
+            tracing::warn!(
+                node_id = %from,
+                its_election_timeout_ms = timeout_ms,
+                own_election_timeout_ms = own_ms,
+                "nodes have different election timeouts: set raft_tick to the same value on all"
+            );
+        }
+    }
+
+    /// The inboxes take notices without a limit: a node with a stalled Raft thread begins no rounds, and then gets only
+    /// releases.
+    pub(super) fn receive_notices(&self, mut notices: Vec<RangeNotice>) {
+        let threads = self.raft_threads.get().expect("set before the threads start");
+        for (index, thread) in threads.iter().enumerate() {
+            let is_ours =
+                |it: &mut RangeNotice| thread_index(RangeId(it.range_id), threads.len()) == index;
+            let ours: Vec<_> = notices.extract_if(.., is_ours).collect();
+            if !ours.is_empty() {
+                thread.send(RaftTask::Notices(ours));
+            }
+        }
+    }
+}
+
+/// Begins rounds while all Raft threads work. Otherwise a node with a stalled disk would keep its leaderships.
+pub struct Rounds {
+    shared: Arc<Shared>,
+    /// For each Raft thread: its count of steps, and when that was first seen.
+    threads: Vec<(StepCounter, u64, MonotonicTime)>,
+}
+
+impl Rounds {
+    pub(super) fn new(shared: Arc<Shared>, threads: impl Iterator<Item = StepCounter>) -> Self {
+        let now = shared.clock.now();
+        Self { shared, threads: threads.map(|counter| (counter, 0, now)).collect() }
+    }
+
+    /// False if a thread has taken no step for half a promise. A shorter stall, such as a slow fsync, costs no lease.
+    pub fn begin(&mut self) -> bool {
+        let now = self.shared.clock.now();
+        for (counter, steps, since) in &mut self.threads {
+            let present = counter.get();
+            if std::mem::replace(steps, present) != present {
+                *since = now;
+            }
+        }
+        let stall_max = self.shared.settings.replica.promise_length() / 2;
+        let works = self.threads.iter().all(|(_, _, since)| now.since(*since) <= stall_max);
+        if works {
+            self.shared.support.begin_round(now);
+        }
+        works
+    }
+}

@@ -1,0 +1,136 @@
+//! A follower's binding to its leader, and the election that follows when the binding ends: see `docs/leases.md`.
+//!
+//! Invariant: a binding that was named in an answer lasts until its promise is over, or until the leader of its term has
+//! no lease any more: it has sent a release, has begun a transfer, or has a successor.
+
+use super::Replica;
+use crate::support::{LEASE_PROMISE_MAX, Support, SupportEpoch};
+use raft::StateRole;
+use raft::eraftpb::{Message, MessageType};
+use rangedb_types::{MonotonicTime, NodeId, ReplicaId, ReplicaRole};
+use std::sync::Arc;
+
+/// The ticks between the campaigns of two followers that have lost their leader.
+const CAMPAIGN_GAP_TICKS: usize = 2;
+
+/// While it exists, the follower neither votes nor campaigns.
+pub(super) struct Binding {
+    pub term: u64,
+    pub leader: ReplicaId,
+    pub node_id: NodeId,
+    pub promise: Arc<Support>,
+}
+
+impl Replica {
+    /// Binds this follower to the leader of the present term, whose message has arrived in `epoch`.
+    pub(super) fn bind(&mut self, leader: ReplicaId, node_id: NodeId, epoch: SupportEpoch) {
+        let term = self.term();
+        let is_same = |it: &Binding| (it.term, it.promise.epoch()) == (term, epoch);
+        if self.elections.binding.as_ref().is_some_and(is_same)
+            || term <= self.elections.released_term
+            || !self.is_initialised()
+        {
+            return;
+        }
+        if let Some(promise) = self.support.promise_to(node_id).filter(|it| it.epoch() == epoch) {
+            self.elections.binding = Some(Binding { term, leader, node_id, promise });
+        }
+    }
+
+    /// The epoch that a message of this replica names, if it is an answer to the leader.
+    #[must_use]
+    pub fn bound_epoch(&self, message: &Message) -> Option<SupportEpoch> {
+        let binding = self.elections.binding.as_ref()?;
+        let is_answer = matches!(
+            message.get_msg_type(),
+            MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse
+        );
+        (is_answer && (message.term, message.to) == (binding.term, binding.leader.get()))
+            .then(|| binding.promise.epoch())
+    }
+
+    /// Drops a binding of an earlier term, after a message that shows that its leader has no lease.
+    pub(super) fn drop_outdated_binding(&mut self) {
+        let term = self.term();
+        self.elections.binding.take_if(|binding| binding.term < term);
+    }
+
+    /// Handles the release of a term.
+    pub(super) fn release(&mut self, term: u64) {
+        if term <= self.term() {
+            self.elections.released_term = self.elections.released_term.max(term);
+        }
+    }
+
+    /// True if this follower is bound to the leader that it follows.
+    pub(super) fn follows_by_binding(&self) -> bool {
+        self.elections.binding.as_ref().is_some_and(|binding| self.follows(binding))
+    }
+
+    fn follows(&self, binding: &Binding) -> bool {
+        self.term() == binding.term && self.leader_id() == Some(binding.leader)
+    }
+
+    /// True if this replica is bound by a promise that has not run out.
+    #[must_use]
+    pub fn is_bound(&self, now: MonotonicTime) -> bool {
+        self.elections.binding.as_ref().is_some_and(|binding| binding.promise.is_valid(now))
+    }
+
+    /// Ends a binding that is released or whose promise is over.
+    pub(super) fn review_binding(&mut self, now: MonotonicTime) {
+        let released_term = self.elections.released_term;
+        let is_over = |it: &mut Binding| it.term <= released_term || it.promise.end_if_over(now);
+        let Some(binding) = self.elections.binding.take_if(is_over) else { return };
+        self.wake(now);
+        self.elections.last_leader_contact = now;
+        if !self.follows(&binding) {
+            return;
+        }
+        let may_return = binding.term > released_term
+            && (self.options.election_timeout() > LEASE_PROMISE_MAX
+                || self.support.is_promised_again(binding.node_id, &binding.promise, now));
+        // A frozen range has usually lost its leader to the merge, which is about to remove this replica too.
+        if may_return || self.frozen {
+            self.node.raft.election_elapsed = 0;
+        } else {
+            // raft-rs ignores candidates for an election timeout, unless it knows no leader.
+            self.node.raft.leader_id = raft::INVALID_ID;
+            self.campaign_after(CAMPAIGN_GAP_TICKS * self.rank_among_successors(binding.leader));
+        }
+    }
+
+    /// The position of this replica among the other voters than `leader`, in an order that differs between ranges.
+    fn rank_among_successors(&self, leader: ReplicaId) -> usize {
+        let voters = self.descriptor.replicas.iter().filter(|it| it.role != ReplicaRole::Learner);
+        let others = voters.map(|it| it.replica_id).filter(|id| *id != leader);
+        let count = others.clone().count().max(1) as u64;
+        let position = others.filter(|id| *id < self.replica_id).count() as u64;
+        ((position + self.descriptor.range_id.get() % count) % count) as usize
+    }
+
+    /// Lets the tick after `ticks` further ones start a campaign.
+    fn campaign_after(&mut self, ticks: usize) {
+        let raft = &mut self.node.raft;
+        raft.election_elapsed = raft.randomized_election_timeout().saturating_sub(ticks + 1);
+    }
+
+    /// Call for a pre-vote request. A candidate that lacks entries of this replica may not be elected, so this replica
+    /// campaigns without waiting for its election timeout.
+    pub(super) fn outrun_stale_candidate(&mut self, (index, log_term): (u64, u64)) {
+        let raft = &self.node.raft;
+        if raft.leader_id == raft::INVALID_ID
+            && raft.state != StateRole::Candidate
+            && !raft.raft_log.is_up_to_date(index, log_term)
+        {
+            self.campaign_after(0);
+        }
+    }
+
+    /// Ends the leader's count on this follower, which cannot withdraw a binding: its node begins a new epoch.
+    pub(super) fn renounce_binding(&mut self) {
+        if let Some(binding) = &self.elections.binding {
+            self.support.renew_epoch(binding.node_id);
+        }
+    }
+}

@@ -1,0 +1,358 @@
+//! Support between nodes, on which the leases of all their ranges rest: see `docs/leases.md`. Pure.
+//!
+//! With a promise of one second, and times on A's clock:
+//!
+//! | ms | node A | node B |
+//! |---|---|---|
+//! | 0 | begins round 7 | |
+//! | 5 | | receives it, promises until 1,005 in epoch 41, and returns (7, 41) |
+//! | 10 | counts the support of epoch 41 until 800 | |
+//! | 1,005 | | has received no further round: epoch 41 ends, and the next round begins epoch 42 |
+//!
+//! Invariants: a promise is never shortened, and an epoch that was found to be over is never extended. All messages that
+//! arrive in one epoch come from one stream, so no notice between them is missing.
+
+use crate::options::ReplicaOptions;
+use parking_lot::Mutex;
+use rangedb_proto::internal::v1::{SupportGrant, SupportHeader};
+use rangedb_types::{MonotonicTime, NodeId};
+use std::collections::BTreeMap;
+use std::num::NonZeroU64;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+/// The longest promise. A replica that has just started does not know its earlier promises and keeps silent for this
+/// long, so a node with a smaller maximum must never run in the same cluster as one with a larger maximum.
+pub const LEASE_PROMISE_MAX: Duration = Duration::from_secs(1);
+
+/// Names a period in which one node's promise to another one lasts without a gap.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SupportEpoch(pub NonZeroU64);
+
+impl SupportEpoch {
+    /// `None` for 0, which stands for an absent field.
+    #[must_use]
+    pub fn from_wire(number: u64) -> Option<Self> {
+        NonZeroU64::new(number).map(Self)
+    }
+}
+
+/// Tells the streams that a node receives apart.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct StreamId(pub u64);
+
+/// One epoch at one of its two nodes: the promise of the node that gives it, or the shorter time for which the other
+/// one counts on it. All replicas that depend on the epoch share this value.
+#[derive(Debug)]
+pub struct Support {
+    epoch: SupportEpoch,
+    /// The process of the other node.
+    process_id: u64,
+    /// The end in microseconds, and `ENDED`.
+    state: AtomicU64,
+}
+
+const ENDED: u64 = 1 << 63;
+
+impl Support {
+    fn new(epoch: SupportEpoch, process_id: u64, until: MonotonicTime) -> Arc<Self> {
+        Arc::new(Self { epoch, process_id, state: AtomicU64::new(micros(until)) })
+    }
+
+    #[must_use]
+    pub const fn epoch(&self) -> SupportEpoch {
+        self.epoch
+    }
+
+    #[must_use]
+    pub fn is_valid(&self, now: MonotonicTime) -> bool {
+        let state = self.state.load(Ordering::SeqCst);
+        state & ENDED == 0 && micros(now) < state
+    }
+
+    /// Ends a promise that has run out. After `true`, nothing extends it, so the caller may vote.
+    pub(crate) fn end_if_over(&self, now: MonotonicTime) -> bool {
+        let end = |state| (state & ENDED == 0 && micros(now) >= state).then_some(state | ENDED);
+        let before = self.state.fetch_update(Ordering::SeqCst, Ordering::SeqCst, end);
+        before.map_or_else(|state| state & ENDED != 0, |_| true)
+    }
+
+    pub(crate) fn has_ended(&self) -> bool {
+        self.state.load(Ordering::SeqCst) & ENDED != 0
+    }
+
+    pub(crate) fn until(&self) -> MonotonicTime {
+        MonotonicTime(Duration::from_micros(self.state.load(Ordering::SeqCst) & !ENDED))
+    }
+
+    /// False if the epoch has ended.
+    fn extend(&self, until: MonotonicTime) -> bool {
+        let extend = |state| (state & ENDED == 0).then(|| micros(until).max(state));
+        self.state.fetch_update(Ordering::SeqCst, Ordering::SeqCst, extend).is_ok()
+    }
+}
+
+fn micros(time: MonotonicTime) -> u64 {
+    u64::try_from(time.0.as_micros()).unwrap_or(u64::MAX).min(!ENDED)
+}
+
+/// What a node knows about one other node.
+#[derive(Default)]
+struct Peer {
+    /// Its frames have no support: it runs the previous release.
+    is_previous_release: bool,
+    /// The stream, the process and the newest round for which `promise` was given.
+    requested: (StreamId, u64, u64),
+    promise: Option<Arc<Support>>,
+    /// The promises of earlier epochs last until then.
+    earlier_promises_until: MonotonicTime,
+    /// When its last new round arrived, and until when that shows that the node works.
+    heard: Option<(MonotonicTime, MonotonicTime)>,
+    support: Option<Arc<Support>>,
+    /// The newest round that it has returned, and when that arrived.
+    granted: Option<(u64, MonotonicTime)>,
+}
+
+impl Peer {
+    /// Gives no further promise in the present epoch.
+    fn retire_promise(&mut self) {
+        if let Some(promise) = self.promise.take() {
+            self.earlier_promises_until = self.earlier_promises_until.max(promise.until());
+        }
+    }
+
+    /// When frames last travelled in both directions.
+    fn last_contact(&self) -> Option<MonotonicTime> {
+        let (heard, _) = self.heard?;
+        if self.is_previous_release { Some(heard) } else { Some(heard.min(self.granted?.1)) }
+    }
+}
+
+/// The state of another node, as far as the replicas of this node depend on it. They are woken when it changes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct NodeStatus {
+    pub is_previous_release: bool,
+    /// It begins rounds, and returns those of this node.
+    pub is_reachable: bool,
+    /// It was unreachable for a little longer than [`ReplicaOptions::peer_down_after`], so its replicas count as down.
+    pub is_down: bool,
+    /// The epoch of this node's promise to it, while that lasts.
+    pub promised: Option<SupportEpoch>,
+    /// The promise of an earlier epoch still lasts.
+    pub has_earlier_promise: bool,
+    /// The newest epoch of its promise to this node.
+    pub granted: Option<SupportEpoch>,
+}
+
+/// What a frame has meant for the support between two nodes.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ReceivedFrame {
+    /// The epoch in which the messages of the frame arrive.
+    pub epoch: Option<SupportEpoch>,
+    /// The frame begins a round, which the sender should get back at once.
+    pub has_new_round: bool,
+    /// If it returns a round for the first time: the time since that began.
+    pub round_trip: Option<Duration>,
+}
+
+#[derive(Default)]
+struct State {
+    /// The time at which the newest round began, in microseconds; 0 before the first one.
+    round: u64,
+    last_epoch: u64,
+    peers: BTreeMap<NodeId, Peer>,
+}
+
+/// The promises of one process to other nodes, and theirs to it.
+pub struct SupportTable {
+    process_id: u64,
+    options: ReplicaOptions,
+    started: MonotonicTime,
+    state: Mutex<State>,
+}
+
+impl SupportTable {
+    /// `process_id` is random, so that no round or epoch of an earlier process is taken for one of this process.
+    #[must_use]
+    pub fn new(process_id: u64, options: ReplicaOptions, now: MonotonicTime) -> Self {
+        let state = State { last_epoch: process_id, ..State::default() };
+        Self { process_id, options, started: now, state: Mutex::new(state) }
+    }
+
+    #[must_use]
+    pub const fn options(&self) -> &ReplicaOptions {
+        &self.options
+    }
+
+    /// Begins a round. The caller sends a frame to each of [`Self::nodes`].
+    pub fn begin_round(&self, now: MonotonicTime) {
+        let mut state = self.state.lock();
+        state.round = state.round.max(micros(now));
+    }
+
+    /// The nodes that have sent a frame, or that a leader waits for.
+    #[must_use]
+    pub fn nodes(&self) -> Vec<NodeId> {
+        self.state.lock().peers.keys().copied().collect()
+    }
+
+    /// The header of a frame to another node.
+    #[must_use]
+    pub fn header(&self, to: NodeId) -> SupportHeader {
+        let state = self.state.lock();
+        let grant = state.peers.get(&to).and_then(|peer| {
+            let (_, process_id, round) = peer.requested;
+            let support_epoch = peer.promise.as_ref()?.epoch.0.get();
+            Some(SupportGrant { process_id, round, support_epoch })
+        });
+        let timeout_ms = self.options.election_timeout().as_millis();
+        SupportHeader {
+            process_id: self.process_id,
+            round: state.round,
+            election_timeout_ms: u32::try_from(timeout_ms).unwrap_or(u32::MAX),
+            grant,
+        }
+    }
+
+    /// Handles the header of a frame, before its messages.
+    pub fn receive(
+        &self,
+        (from, stream): (NodeId, StreamId),
+        header: &SupportHeader,
+        now: MonotonicTime,
+    ) -> ReceivedFrame {
+        let State { round, last_epoch, peers } = &mut *self.state.lock();
+        let peer = peers.entry(from).or_default();
+        peer.is_previous_release = false;
+        let (known_stream, known_process, known_round) = peer.requested;
+        let is_same_stream = (known_stream, known_process) == (stream, header.process_id);
+        if !is_same_stream {
+            peer.retire_promise();
+        }
+        let has_new_round = header.round > if is_same_stream { known_round } else { 0 };
+        if has_new_round {
+            peer.requested = (stream, header.process_id, header.round);
+            let timeout = Duration::from_millis(header.election_timeout_ms.into());
+            promise(peer, last_epoch, timeout, now);
+        }
+        let is_ours = |it: &SupportGrant| it.process_id == self.process_id && it.round <= *round;
+        let round_trip = header
+            .grant
+            .filter(is_ours)
+            .and_then(|grant| self.count_support(peer, &grant, header.process_id, now));
+        let epoch = peer.promise.as_ref().filter(|it| it.is_valid(now)).map(|it| it.epoch);
+        ReceivedFrame { epoch, has_new_round, round_trip }
+    }
+
+    fn count_support(
+        &self,
+        peer: &mut Peer,
+        grant: &SupportGrant,
+        process_id: u64,
+        now: MonotonicTime,
+    ) -> Option<Duration> {
+        let epoch = SupportEpoch::from_wire(grant.support_epoch)?;
+        let known_round = peer.granted.map_or(0, |(round, _)| round);
+        if grant.round < known_round {
+            return None;
+        }
+        let began = MonotonicTime(Duration::from_micros(grant.round));
+        let until = began + self.options.lease_length();
+        if !peer.support.as_ref().is_some_and(|it| it.epoch == epoch && it.extend(until)) {
+            end_support(peer.support.replace(Support::new(epoch, process_id, until)));
+        }
+        (grant.round > known_round).then(|| {
+            peer.granted = Some((grant.round, now));
+            now.since(began)
+        })
+    }
+
+    /// Handles a frame of the previous release, which counts like a round (`core/previous_release.rs`).
+    pub fn receive_without_header(&self, (from, stream): (NodeId, StreamId), now: MonotonicTime) {
+        let State { last_epoch, peers, .. } = &mut *self.state.lock();
+        let peer = peers.entry(from).or_default();
+        peer.is_previous_release = true;
+        end_support(peer.support.take());
+        if peer.requested.0 != stream {
+            peer.retire_promise();
+        }
+        peer.requested = (stream, 0, 0);
+        promise(peer, last_epoch, self.options.election_timeout().max(LEASE_PROMISE_MAX), now);
+    }
+
+    /// Begins a new epoch for a node, so that all bindings to it end with the present promise.
+    pub(crate) fn renew_epoch(&self, node_id: NodeId) {
+        if let Some(peer) = self.state.lock().peers.get_mut(&node_id) {
+            peer.retire_promise();
+        }
+    }
+
+    /// This node's promise to another one in the present epoch.
+    pub(crate) fn promise_to(&self, node_id: NodeId) -> Option<Arc<Support>> {
+        self.state.lock().peers.get(&node_id)?.promise.clone()
+    }
+
+    /// The support of another node in its newest epoch.
+    #[must_use]
+    pub fn support_of(&self, node_id: NodeId) -> Option<Arc<Support>> {
+        self.state.lock().peers.get(&node_id)?.support.clone()
+    }
+
+    /// True if the process to which `earlier` was promised has a promise in a later epoch.
+    pub(crate) fn is_promised_again(
+        &self,
+        node_id: NodeId,
+        earlier: &Support,
+        now: MonotonicTime,
+    ) -> bool {
+        let promise = self.promise_to(node_id);
+        promise.is_some_and(|it| it.process_id == earlier.process_id && it.is_valid(now))
+    }
+
+    pub(crate) fn last_contact(&self, node_id: NodeId) -> Option<MonotonicTime> {
+        self.state.lock().peers.get(&node_id)?.last_contact()
+    }
+
+    /// The status of a node, which gets this node's rounds from now on.
+    #[must_use]
+    pub fn status(&self, node_id: NodeId, now: MonotonicTime) -> NodeStatus {
+        let mut state = self.state.lock();
+        let peer = state.peers.entry(node_id).or_default();
+        let returns_rounds = peer.is_previous_release
+            || peer.granted.is_some_and(|(_, at)| now.since(at) < self.options.election_timeout());
+        let is_reachable = returns_rounds && peer.heard.is_some_and(|(_, until)| now < until);
+        let silence = now.since(peer.last_contact().unwrap_or(self.started));
+        NodeStatus {
+            is_previous_release: peer.is_previous_release,
+            is_reachable,
+            is_down: !is_reachable && silence > self.options.peer_down_after + LEASE_PROMISE_MAX,
+            promised: peer.promise.as_ref().filter(|it| it.is_valid(now)).map(|it| it.epoch),
+            has_earlier_promise: now < peer.earlier_promises_until,
+            granted: peer.support.as_ref().map(|it| it.epoch),
+        }
+    }
+}
+
+/// Extends the promise to a node with this election timeout, or begins an epoch.
+fn promise(peer: &mut Peer, last_epoch: &mut u64, timeout: Duration, now: MonotonicTime) {
+    peer.heard = Some((now, now + timeout));
+    // A replica that moves its binding to a new epoch keeps the promise of the old one that way.
+    let until = (now + timeout.min(LEASE_PROMISE_MAX)).max(peer.earlier_promises_until);
+    if peer.promise.as_ref().is_some_and(|it| !it.end_if_over(now) && it.extend(until)) {
+        return;
+    }
+    let epoch = NonZeroU64::new(last_epoch.wrapping_add(1)).unwrap_or(NonZeroU64::MIN);
+    *last_epoch = epoch.get();
+    peer.promise = Some(Support::new(SupportEpoch(epoch), peer.requested.1, until));
+}
+
+/// A node may stop counting on a promise at any time.
+fn end_support(support: Option<Arc<Support>>) {
+    if let Some(support) = support {
+        support.state.fetch_or(ENDED, Ordering::SeqCst);
+    }
+}
+
+#[cfg(test)]
+mod tests;
