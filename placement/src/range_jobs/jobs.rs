@@ -3,7 +3,7 @@
 use super::cluster_index::ClusterIndex;
 use super::evaluate::next_step;
 use super::next_step::NextStep;
-use crate::state::{Goal, RangeJob};
+use crate::state::{Goal, RangeJob, SplitMethod};
 use rangedb_planner::{ClusterView, Operator, Policy, SplitAt, Step};
 use rangedb_types::{Epoch, MonotonicTime, NodeId, RangeId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -75,10 +75,18 @@ impl RangeJobs {
         if split.is_empty() && self.id_blocks.is_empty() {
             return;
         }
+        let keys: BTreeSet<&[u8]> = (jobs.iter().chain(self.succeeded()))
+            .filter_map(|job| match &job.goal {
+                Goal::Split { at: SplitMethod::Key(key), .. } => Some(&key.0[..]),
+                _ => None,
+            })
+            .collect();
         for range in &mut view.ranges {
             let range_id = range.descriptor.range_id;
             let block = self.id_blocks.range(..=range_id.get()).next_back();
-            if split.contains(&range_id) || block.is_some_and(|(_, (end, _))| range_id.get() < *end)
+            if split.contains(&range_id)
+                || keys.contains(&range.descriptor.span.start[..])
+                || block.is_some_and(|(_, (end, _))| range_id.get() < *end)
             {
                 let size_bytes = range.size_bytes.unwrap_or_default();
                 range.size_bytes = Some(size_bytes.max(policy.merge_size_bytes));

@@ -231,6 +231,18 @@ fn two_jobs_whose_keys_lie_in_one_range_split_it_in_turn() {
     assert_eq!((plan.len(), finished.len()), (1, 0), "{plan:?}");
 }
 
+/// Regression: the right parts of two splits of one range were merged with each other at once.
+#[test]
+fn the_range_that_begins_at_the_key_of_a_job_is_not_merged() {
+    let parts = [(RANGE, "", "c"), (RIGHT, "c", "m"), (RangeId(3), "m", "")];
+    let mut view = cluster(1, parts.map(|(id, start, end)| range(id, start, end, &[1])).into());
+    let split = job(Goal::Split { at: SplitMethod::Key(StoredKey("m".into())), version: 1 });
+    let policy = Policy::default();
+    RangeJobs::default().prevent_merge_after_split(&[split], &mut view, &policy);
+    let kept = view.ranges.iter().map(|range| range.size_bytes >= Some(policy.merge_size_bytes));
+    assert_eq!(kept.collect::<Vec<_>>(), [true, false, true]);
+}
+
 #[test]
 fn ranges_from_splits_at_many_keys_or_by_load_are_not_merged_for_a_while() {
     let view =
