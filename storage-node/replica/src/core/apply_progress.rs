@@ -234,6 +234,7 @@ impl Replica {
             // It is refused while there is no leader or a request is pending; the next tick retries it.
             let ticks = self.apply.snapshot_request_ticks.saturating_add(1);
             self.apply.snapshot_request_ticks = self.node.request_snapshot().map_or(ticks, |()| 0);
+            self.repeat_snapshot_request();
         }
     }
 }

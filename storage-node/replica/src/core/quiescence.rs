@@ -73,6 +73,7 @@ impl Replica {
             self.quiescence.is_quiescent = !self.frozen
                 && !self.is_apply_blocked()
                 && !self.is_rejoining()
+                && !self.is_sole_voter()
                 && !self.has_deferred_entries()
                 && self.elections.lost_entries.is_none();
         }

@@ -7,7 +7,26 @@ use super::Replica;
 use raft::ProgressState;
 use raft::eraftpb::{Message, MessageType};
 
+/// The number of ticks between two repetitions of a request.
+const REPEAT_TICKS: usize = 3;
+
 impl Replica {
+    /// raft-rs repeats a request only as its answer to a heartbeat, and a quiescent leader sends none.
+    pub(super) fn repeat_snapshot_request(&mut self) {
+        let (last, ticks) = (self.last_position(), self.apply.snapshot_request_ticks);
+        let raft = &mut self.node.raft;
+        let is_pending = raft.pending_request_snapshot != raft::INVALID_INDEX;
+        if is_pending && raft.leader_id != raft::INVALID_ID && ticks % REPEAT_TICKS == 2 {
+            let mut request = Message::default();
+            request.set_msg_type(MessageType::MsgAppendResponse);
+            (request.from, request.to, request.term) = (raft.id, raft.leader_id, raft.term);
+            (request.reject, request.index) = (true, raft.raft_log.committed);
+            (request.reject_hint, request.log_term) = (last.index, last.term);
+            request.request_snapshot = raft.pending_request_snapshot;
+            raft.msgs.push(request);
+        }
+    }
+
     /// Withdraws a request of an earlier term. The new leader may need this replica's acknowledgement before it can
     /// commit, and therefore before it has a snapshot at the requested index.
     pub(super) fn withdraw_outdated_snapshot_request(&mut self) {

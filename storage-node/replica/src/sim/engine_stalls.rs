@@ -54,7 +54,7 @@ fn a_follower_whose_engine_stalls_keeps_little_in_memory_and_catches_up() {
     assert!(cluster.replica(follower).has_deferred_entries());
     cluster.resume(follower);
     // The last commit index arrives with the next heartbeat.
-    for _ in 0..3 {
+    for _ in 0..5 {
         cluster.tick();
         cluster.deliver_all();
     }

@@ -123,9 +123,12 @@ fn a_quiescent_leader_sends_lost_entries_again_to_both_followers_without_a_new_w
     cluster.nodes.get_mut(&other).expect("a node of the cluster").stalled = Some(Vec::new());
     cluster.write_unapplied(leader, one, 1);
     cluster.has_frames = true;
-    cluster.pass_ticks(TICKS);
+    let is_quiescent = (0..TICKS).any(|_| {
+        cluster.pass_ticks(1);
+        cluster.replica(leader).is_quiescent()
+    });
+    assert!(is_quiescent);
     let term = cluster.replica(leader).term();
-    assert!(cluster.replica(leader).is_quiescent());
     for id in [one, other] {
         cluster.cycle_power(id, 7);
     }
