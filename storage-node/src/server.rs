@@ -3,6 +3,7 @@
 //! Owns: the order in which the parts start and stop. Must not know: what they do. Invariants: no part of Raft runs
 //! before the node has its id; a store that has failed serves nothing; the engine is always closed at the end.
 
+mod connections;
 mod failure;
 mod folder_check;
 mod inspection;

@@ -5,10 +5,12 @@ use crate::incarnation::{FolderProcess, Lineage, SeenIncarnation};
 use crate::refusal::Refusal;
 use crate::seen::{Observed, RANK_FIRST, SeenFolders};
 use parking_lot::Mutex;
+use rangedb_proto::internal::v1 as wire;
 use rangedb_service::DataDir;
 use rangedb_service::data_dir::DataDirError;
 use rangedb_service::grpc::{ProcessKind, Security};
 use rangedb_types::{Random as _, SystemRandom};
+use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::{Arc, Weak};
@@ -50,6 +52,8 @@ pub struct FolderCheck {
     /// Invariant: it is on disk before it is here.
     lineage: Mutex<Lineage>,
     pub(crate) seen: Mutex<SeenFolders>,
+    /// For the addresses of known peers: when their counter last arrived on a stream.
+    pub(crate) streamed: Mutex<BTreeMap<String, Instant>>,
     /// Also notifies when an incarnation of a peer is superseded.
     pub(crate) phase: watch::Sender<Phase>,
     /// Held while the file is written.
@@ -100,6 +104,7 @@ impl FolderCheck {
             data_dir: Arc::downgrade(data_dir),
             lineage: Mutex::new(lineage),
             seen: Mutex::new(SeenFolders::new(seen)),
+            streamed: Mutex::default(),
             phase: watch::Sender::new(phase),
             writing: Mutex::new(()),
         })
@@ -193,6 +198,19 @@ impl FolderCheck {
                 tracing::info!(address, newer, "a process has an outdated copy of a data folder");
                 Some(newest)
             }
+        }
+    }
+
+    /// Records a presentation that has arrived on the stream of another node. Only the counter of a known incarnation is
+    /// taken from there; for any other one this process goes on calling the peer.
+    pub fn observe_streamed(&self, presentation: wire::FolderProcess) {
+        let Some(peer) = FolderProcess::decode(Some(presentation)) else { return };
+        let mut seen = self.seen.lock();
+        let is_known =
+            seen.newest(&peer.folder).is_some_and(|it| it.incarnation.id == peer.incarnation_id);
+        if is_known && peer.kind() == self.options.kind.name() {
+            seen.observe(&peer, Instant::now());
+            self.streamed.lock().insert(peer.address, Instant::now());
         }
     }
 

@@ -24,6 +24,8 @@ use tonic::{Code, Request, Status};
 
 /// Time between two values of the counter. A copy that lacks less than this may pass for its original.
 const COUNTER_INTERVAL: Duration = Duration::from_secs(1);
+/// A peer whose counter has not arrived on a stream for this long is called again.
+const STREAMED_AGE_MAX: Duration = Duration::from_millis(1500);
 /// How long a starting process waits for each peer.
 const START_TIMEOUT: Duration = Duration::from_secs(2);
 /// The same for a peer that has let a call time out, and for the last round before a stop.
@@ -80,6 +82,17 @@ impl FolderCheck {
     /// Gets this process [admitted](Self::admitted), and keeps its peers informed until `stop` is cancelled or the
     /// process is [refused](Self::refused). `peers` is asked before each round.
     pub async fn run(self: Arc<Self>, peers: impl Fn() -> Peers + Sync, stop: CancellationToken) {
+        self.run_with_streams(peers, |_| BTreeSet::new(), stop).await;
+    }
+
+    /// As [`Self::run`], for a process that has streams to peers of its kind. `stream` sends a presentation on those that
+    /// work, and returns their addresses. Such a peer is not called while its own presentations arrive.
+    pub async fn run_with_streams(
+        self: Arc<Self>,
+        peers: impl Fn() -> Peers + Sync,
+        stream: impl Fn(wire::FolderProcess) -> BTreeSet<String> + Sync,
+        stop: CancellationToken,
+    ) {
         if !self.options.is_enabled {
             return;
         }
@@ -89,7 +102,7 @@ impl FolderCheck {
             biased;
             _ = self.refused() => {}
             () = stop.cancelled() => {}
-            () = rounds.start_and_advance(&peers) => {}
+            () = rounds.start_and_advance(&peers, &stream) => {}
         }
         // Every copy that was made before a clean stop is outdated after it.
         self.advance().await;
@@ -107,7 +120,11 @@ struct Rounds {
 }
 
 impl Rounds {
-    async fn start_and_advance(&mut self, peers: &(impl Fn() -> Peers + Sync)) {
+    async fn start_and_advance(
+        &mut self,
+        peers: &(impl Fn() -> Peers + Sync),
+        stream: &(impl Fn(wire::FolderProcess) -> BTreeSet<String> + Sync),
+    ) {
         let check = Arc::clone(&self.check);
         if check.phase() == Phase::Starting {
             self.claim(peers).await;
@@ -127,7 +144,12 @@ impl Rounds {
             ticks.tick().await;
             check.advance().await;
             self.slow.clear();
-            self.call_all(&peers().callees(check.options.kind), false, COUNTER_INTERVAL).await;
+            let (mut peers, reached) = (peers(), stream(check.process().into()));
+            check.streamed.lock().retain(|_, at| at.elapsed() < STREAMED_AGE_MAX);
+            peers
+                .addresses
+                .retain(|it| !(reached.contains(it) && check.streamed.lock().contains_key(it)));
+            self.call_all(&peers.callees(check.options.kind), false, COUNTER_INTERVAL).await;
         }
     }
 

@@ -228,6 +228,22 @@ async fn the_certificate_of_a_node_does_not_stop_a_member_that_serves() {
     assert!(member.outcome().await.is_some());
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stream_raises_only_the_counter_of_a_known_incarnation() {
+    let (one_folder, other_folder) = (new_folder(), new_folder());
+    let one = Process::listen(ProcessKind::StorageNode, &one_folder).await.call(&[]);
+    let other = Process::listen(ProcessKind::StorageNode, &other_folder).await.call(&[]);
+    assert_eq!((one.outcome().await, other.outcome().await), (None, None));
+    let counter = || Some(one.check.seen.lock().newest(&other.check.folder)?.incarnation.counter);
+    one.check.observe_streamed(other.check.process().into());
+    assert!(counter().is_none() && one.check.streamed.lock().is_empty());
+    assert_eq!(one.check.observe(&other.check.process()).await, None);
+    let before = counter();
+    other.check.advance().await;
+    one.check.observe_streamed(other.check.process().into());
+    assert!(counter() > before && one.check.streamed.lock().contains_key(&other.address));
+}
+
 #[test]
 fn a_damaged_file_is_named() {
     let folder = new_folder();

@@ -1,7 +1,7 @@
 //! The gRPC service `RaftTransport`: receives the Raft streams and snapshot streams of other nodes.
 
 use crate::snapshot::SnapshotInbox;
-use crate::transport::{NodeIdentity, RaftInbox, RaftReceiver, check_hello};
+use crate::transport::{NodeIdentity, PresentationReceiver, RaftInbox, RaftReceiver, check_hello};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::raft_transport_server::{RaftTransport, RaftTransportServer};
 use rangedb_types::limits::MESSAGE_BYTES_MAX;
@@ -22,10 +22,11 @@ pub struct RaftTransportService {
 pub fn raft_transport_service(
     identity: NodeIdentity,
     receiver: Arc<dyn RaftReceiver>,
+    presentations: PresentationReceiver,
     snapshots: Arc<SnapshotInbox>,
     cancel: CancellationToken,
 ) -> RaftTransportServer<RaftTransportService> {
-    let messages = RaftInbox::new(identity, receiver);
+    let messages = RaftInbox::new(identity, receiver, presentations);
     let service = RaftTransportService { identity, messages, snapshots, cancel };
     RaftTransportServer::new(service).max_decoding_message_size(MESSAGE_BYTES_MAX)
 }

@@ -4,14 +4,18 @@
 //! not report to placement. So its replicas run, but cannot reach anything.
 
 use super::Context;
+use super::connections::PeerConnections;
 use super::open::Opened;
 use crate::background::heartbeat::{Heartbeat, PlacementLinkError};
 use crate::settings::Settings;
 use rangedb_folder_check::{FolderCheck, FolderCheckOptions, Peers};
-use rangedb_multiraft::transport::{AddressBook, known_addresses};
+use rangedb_multiraft::transport::{AddressBook, Attachment, RaftSender as _, known_addresses};
+use rangedb_proto::internal::v1::FolderProcess;
 use rangedb_service::data_dir::DataDirError;
 use rangedb_service::grpc::{ProcessKind, Security};
 use rangedb_service::server::Tasks;
+use rangedb_types::MonotonicClock as _;
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -36,12 +40,15 @@ pub(super) async fn open(
 pub(super) fn start(
     context: &Context,
     opened: &Opened,
-    book: &Arc<AddressBook>,
+    connections: &PeerConnections,
     heartbeat: Heartbeat,
     background: &Tasks,
 ) -> impl Future<Output = Result<(), PlacementLinkError>> + Send + use<> {
-    background
-        .spawn(|stop| Arc::clone(&context.folder_check).run(peers(context, opened, book), stop));
+    let (book, streams) = (&connections.addresses, connections.clone());
+    background.spawn(|stop| {
+        let (peers, stream) = (peers(context, opened, book), move |own| present(&streams, &own));
+        Arc::clone(&context.folder_check).run_with_streams(peers, stream, stop)
+    });
     let (folder_check, placement) =
         (Arc::clone(&context.folder_check), Arc::clone(&context.placement));
     let (book, background) = (Arc::clone(book), background.clone());
@@ -56,6 +63,15 @@ pub(super) fn start(
         });
         heartbeat.run().await
     }
+}
+
+/// Sends this node's presentation to the nodes that support it, and returns their addresses.
+fn present(connections: &PeerConnections, own: &FolderProcess) -> BTreeSet<String> {
+    let PeerConnections { support, clock, addresses, outbox, .. } = connections;
+    let mut nodes = support.nodes();
+    nodes.retain(|node_id| support.support_of(*node_id).is_some_and(|it| it.is_valid(clock.now())));
+    outbox.attach(nodes.iter().map(|to| (*to, Attachment::Presentation(own.clone()))).collect());
+    nodes.into_iter().filter_map(|node_id| addresses.get(node_id)).collect()
 }
 
 /// The other nodes and the members of placement: the stored ones, until placement has sent the present ones.

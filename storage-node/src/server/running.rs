@@ -1,5 +1,6 @@
 //! Starts and stops the parts of a node that has its id.
 
+use super::connections::{self, PeerConnections};
 use super::failure::failure_message;
 use super::open::{ENGINE_DIR, KIND, LOG_DIR, Opened, SNAPSHOT_DIR};
 use super::readiness::{self, LocalReplicaProgress};
@@ -31,21 +32,18 @@ use rangedb_engine::Engine;
 use rangedb_multiraft::merge::Merger;
 use rangedb_multiraft::removals;
 use rangedb_multiraft::service::raft_transport_service;
-use rangedb_multiraft::snapshot::{self, SnapshotInbox, SnapshotOptions, SnapshotWorker};
+use rangedb_multiraft::snapshot::{self, SnapshotInbox};
 use rangedb_multiraft::store::{Store, StoreOptions};
-use rangedb_multiraft::transport::{AddressBook, NodeIdentity, Outbox, ReachabilityChecker};
+use rangedb_multiraft::transport::NodeIdentity;
 use rangedb_placement_client::TimestampClient;
 use rangedb_proto::internal::v1::node_server::NodeServer;
 use rangedb_proto::internal::v1::{DataRequests, DataResponses};
-use rangedb_replica::support::SupportTable;
 use rangedb_service::grpc::{self, ProcessKind};
 use rangedb_service::inspection::Inspector;
 use rangedb_service::server::{DirectOffer, GrpcPort, Messages, Tasks};
-use rangedb_types::{MonotonicClock as _, Random as _, SystemClock, SystemRandom};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 use std::time::Duration;
-use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::{JoinError, JoinHandle};
 use tokio::time::timeout;
@@ -86,17 +84,6 @@ struct SharedParts {
     background: Tasks,
 }
 
-/// The connections to other nodes.
-struct PeerConnections {
-    identity: NodeIdentity,
-    addresses: Arc<AddressBook>,
-    clock: Arc<SystemClock>,
-    support: Arc<SupportTable>,
-    outbox: Arc<Outbox>,
-    snapshots: Arc<SnapshotWorker>,
-    reachability: Arc<ReachabilityChecker>,
-}
-
 /// Starts all parts. The data folder contains the node's id.
 pub(super) async fn start_parts(
     context: &Context,
@@ -108,7 +95,7 @@ pub(super) async fn start_parts(
     service::metrics::register();
     std::sync::LazyLock::force(&service::metrics::KINDS);
     write::metrics::register();
-    let connections = connections(context, &opened)?;
+    let connections = connections::open(context, &opened)?;
     heartbeat::metrics::NODE_ID.set(connections.identity.node_id.get().cast_signed());
     let background = Tasks::default();
     let query_pool = ReadPool::start_for_queries(context.settings.query_threads());
@@ -144,8 +131,14 @@ pub(super) async fn start_parts(
 
     let (registered, is_registered) = watch::channel(false);
     let heartbeat = parts.heartbeat(context, manager, registered, heartbeat_stop.clone());
-    let (heartbeat, book) = (heartbeat.with_stall(stalled.clone()), &parts.connections.addresses);
-    let heartbeat = folder_check::start(context, &parts.opened, book, heartbeat, &parts.background);
+    let heartbeat = heartbeat.with_stall(stalled.clone());
+    let heartbeat = folder_check::start(
+        context,
+        &parts.opened,
+        &parts.connections,
+        heartbeat,
+        &parts.background,
+    );
     let heartbeat = Some(tokio::spawn(heartbeat));
     context.health.set_not_ready("waiting for placement");
     let progress = LocalReplicaProgress {
@@ -352,9 +345,11 @@ impl SharedParts {
             .supporting(opened.data_dir.levels().supported())
             .with_keyring(opened.data_dir.keyring())
             .with_disk(Arc::clone(store.own_disk()));
+        let check = Arc::clone(&context.folder_check);
         let raft = raft_transport_service(
             identity,
             Arc::new(store.clone()),
+            Box::new(move |presentation| check.observe_streamed(presentation)),
             Arc::new(inbox),
             stop.clone(),
         );
@@ -426,31 +421,6 @@ fn offer_data(
             Ok(answers)
         }
     })
-}
-
-fn connections(context: &Context, opened: &Opened) -> Result<PeerConnections, StartError> {
-    let identity = NodeIdentity {
-        cluster_id: opened.data_dir.cluster_id().expect("set before the node's id"),
-        node_id: opened.data_dir.node_id().expect("the caller waits for the id"),
-    };
-    let addresses = AddressBook::with_security(context.security.clone());
-    let addresses = Arc::new(addresses.with_stream_metadata(context.folder_check.metadata()));
-    let runtime = Handle::current();
-    let (memory, clock) = (context.settings.memory()?, Arc::new(SystemClock::new()));
-    let replicas = context.settings.store_settings(&memory).replica;
-    let support = Arc::new(SupportTable::new(SystemRandom.next_u64(), replicas, clock.now()));
-    let (book, table) = (Arc::clone(&addresses), Arc::clone(&support));
-    let outbox = Outbox::new(identity, memory.outbox, book, table, runtime.clone());
-    let options = SnapshotOptions {
-        identity,
-        engine: Arc::clone(&opened.engine),
-        addresses: Arc::clone(&addresses),
-        settings: context.settings.snapshots.clone(),
-        runtime,
-    };
-    let snapshots = SnapshotWorker::start(options).map_err(StartError::Thread)?;
-    let reachability = Arc::default();
-    Ok(PeerConnections { identity, addresses, clock, support, outbox, snapshots, reachability })
 }
 
 /// Completes interrupted installations of snapshots, then loads and starts every replica.

@@ -8,7 +8,7 @@ use super::{
     SnapshotWorker, Snapshots, StagedSnapshot, finish_recovery, recover,
 };
 use crate::service::raft_transport_service;
-use crate::transport::{AddressBook, Inbound, NodeIdentity, RaftReceiver, hello};
+use crate::transport::{AddressBook, FrameHeader, Inbound, NodeIdentity, RaftReceiver, hello};
 use futures::stream;
 use parking_lot::Mutex;
 use raft::eraftpb::{Message, MessageType};
@@ -23,6 +23,7 @@ use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::raft_transport_client::RaftTransportClient;
 use rangedb_proto::internal::v1::snapshot_part::Part;
 use rangedb_raft_log::LogPosition;
+use rangedb_replica::support::SupportEpoch;
 use rangedb_service::disk::SharedDiskState;
 use rangedb_service::grpc;
 use rangedb_service::settings::{Bytes, Period};
@@ -326,9 +327,19 @@ struct NoMessages;
 impl RaftReceiver for NoMessages {
     fn deliver(&self, _message: Inbound) {}
 
-    fn stream_opened(&self, _from: NodeId) {}
+    fn receive_header(&self, _header: &FrameHeader) -> Option<SupportEpoch> {
+        None
+    }
 
-    fn frame_received(&self, _from: NodeId) {}
+    fn receive_notices(&self, _notices: Vec<wire::RangeNotice>) {}
+
+    fn receive_closed_timestamps(
+        &self,
+        _: NodeId,
+        _: Option<SupportEpoch>,
+        _: &wire::ClosedTimestampUpdate,
+    ) {
+    }
 }
 
 /// Node 1 with a full engine and node 2 with an empty one.
@@ -375,6 +386,7 @@ impl Pair {
         let service = raft_transport_service(
             identity(2),
             Arc::new(NoMessages),
+            Box::new(drop),
             Arc::new(inbox),
             cancel.clone(),
         );

@@ -12,17 +12,25 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tonic::{Status, Streaming};
 
+/// Receives what other nodes send for the folder check. Never blocks.
+pub type PresentationReceiver = Box<dyn Fn(wire::FolderProcess) + Send + Sync>;
+
 /// Decodes the frames of a stream and delivers their messages.
 pub struct RaftInbox {
     identity: NodeIdentity,
     receiver: Arc<dyn RaftReceiver>,
+    presentations: PresentationReceiver,
     streams: AtomicU64,
 }
 
 impl RaftInbox {
     #[must_use]
-    pub fn new(identity: NodeIdentity, receiver: Arc<dyn RaftReceiver>) -> Self {
-        Self { identity, receiver, streams: AtomicU64::new(0) }
+    pub fn new(
+        identity: NodeIdentity,
+        receiver: Arc<dyn RaftReceiver>,
+        presentations: PresentationReceiver,
+    ) -> Self {
+        Self { identity, receiver, presentations, streams: AtomicU64::new(0) }
     }
 
     fn deliver(
@@ -50,6 +58,7 @@ impl RaftInbox {
         if !notices.is_empty() {
             self.receiver.receive_notices(notices);
         }
+        frame.presentation.into_iter().for_each(&self.presentations);
         for update in &frame.closed_timestamps {
             self.receiver.receive_closed_timestamps(from, epoch, update);
         }

@@ -244,6 +244,7 @@ fn encode_frame(
         match queued {
             Queued::Message(outbound) => frame.messages.push(encode(&outbound, from)),
             Queued::Attachment(Attachment::Notice(notice)) => frame.notices.push(notice),
+            Queued::Attachment(Attachment::Presentation(own)) => frame.presentation = Some(own),
             Queued::Attachment(Attachment::ClosedTimestamps(update)) => {
                 frame.closed_timestamps.push(update);
             }

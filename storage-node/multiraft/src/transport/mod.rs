@@ -19,6 +19,7 @@ mod tests;
 mod wire;
 
 pub use address_book::AddressBook;
+pub use inbox::PresentationReceiver;
 pub(crate) use inbox::RaftInbox;
 pub(crate) use link::error_text;
 pub use outbox::Outbox;
@@ -29,7 +30,9 @@ pub(crate) use wire::{decode_inbound, encode_parts, hello};
 
 use raft::eraftpb::{Message, MessageType};
 use rangedb_proto::destination::Destination;
-use rangedb_proto::internal::v1::{ClosedTimestampUpdate, RangeNotice, SupportHeader};
+use rangedb_proto::internal::v1::{
+    ClosedTimestampUpdate, FolderProcess, RangeNotice, SupportHeader,
+};
 use rangedb_replica::QuiescePoint;
 use rangedb_replica::support::{StreamId, SupportEpoch};
 use rangedb_types::{
@@ -83,6 +86,8 @@ pub struct Outbound {
 pub enum Attachment {
     Notice(RangeNotice),
     ClosedTimestamps(ClosedTimestampUpdate),
+    /// For the folder check.
+    Presentation(FolderProcess),
 }
 
 /// A frame without its messages and attachments.

@@ -21,7 +21,9 @@ impl Queued {
     fn bytes(&self) -> usize {
         match self {
             Self::Message(message) => queued_bytes(message),
-            Self::Attachment(Attachment::Notice(_)) => size_of::<Self>(),
+            Self::Attachment(Attachment::Notice(_) | Attachment::Presentation(_)) => {
+                size_of::<Self>()
+            }
             Self::Attachment(Attachment::ClosedTimestamps(update)) => update.encoded_len(),
         }
     }

@@ -113,6 +113,7 @@ impl Node {
         let service = raft_transport_service(
             identity,
             Arc::new(Receiver(sender)),
+            Box::new(drop),
             Arc::new(inbox),
             cancel.clone(),
         );
