@@ -79,6 +79,10 @@ fn to_i64(bytes: usize) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX)
 }
 
+/// A watch takes this much progress even without a change. It resumes from there if its feed ends, which must be above
+/// the safe point.
+const UNTAKEN_PROGRESS_MAX: Duration = Duration::from_secs(1);
+
 /// Why a watch gets no more changes from a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Interruption {
@@ -93,6 +97,8 @@ struct Queue {
     bytes: usize,
     /// All changes up to this version are in the queue or were taken.
     reached: Timestamp,
+    /// `reached` when the watch last took its changes.
+    taken: Timestamp,
     /// The watch sleeps until this version is reached.
     waits_for: Timestamp,
     interruption: Option<Interruption>,
@@ -120,6 +126,7 @@ impl Subscriber {
             batches: VecDeque::new(),
             bytes: 0,
             reached,
+            taken: reached,
             waits_for: Timestamp::MAX,
             interruption: None,
             taken_at: Instant::now(),
@@ -134,7 +141,7 @@ impl Subscriber {
             return Err(interruption);
         }
         queue.bytes = 0;
-        queue.taken_at = Instant::now();
+        (queue.taken, queue.taken_at) = (queue.reached, Instant::now());
         Ok((std::mem::take(&mut queue.batches), queue.reached))
     }
 
@@ -172,8 +179,9 @@ impl Subscriber {
         if was_awaited {
             queue.waits_for = Timestamp::MAX;
         }
+        let is_behind = queue.reached.since(queue.taken) >= UNTAKEN_PROGRESS_MAX;
         drop(queue);
-        if batch.is_some() || was_awaited {
+        if batch.is_some() || was_awaited || is_behind {
             self.wake.notify_one();
         }
     }
@@ -420,6 +428,19 @@ mod tests {
         subscribers.prune();
         subscribers.publish(vec![put(2, "c", 1), put(3, "e", 1), put(4, "z", 1)], Timestamp(4));
         assert_eq!(later.map(|it| keys(&it).concat()), ["ce", "cez", "c", "ce"]);
+    }
+
+    #[test]
+    fn a_quiet_watch_is_woken_for_a_second_of_progress() {
+        let wake = Arc::new(Notify::new());
+        let subscriber = Subscriber::new(Timestamp(1), false, Arc::clone(&wake));
+        let is_woken_at = |ms| {
+            subscriber.add(None, Timestamp::new(ms, 0), Interruption::Lagging);
+            futures::FutureExt::now_or_never(wake.notified()).is_some()
+        };
+        assert!(!is_woken_at(500) && is_woken_at(1_500));
+        subscriber.take().unwrap();
+        assert!(!is_woken_at(2_000));
     }
 
     #[test]

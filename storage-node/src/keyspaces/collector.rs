@@ -6,7 +6,7 @@
 
 use super::cache_space::{CacheSpace, NodeSpace, RETENTION, SpacePressure};
 use super::{Keyspace, metrics};
-use crate::background::gc::{GarbageCollector, PassResult};
+use crate::background::gc::{GarbageCollector, PassResult, let_watches_pass};
 use futures::{StreamExt as _, stream};
 use parking_lot::Mutex;
 use rangedb_engine::DiskUsage;
@@ -141,7 +141,11 @@ impl CacheCollector {
                 let shortened = before(now, replica.space.retention()).min(replica.newest_version);
                 // Versions below `ended_until` may be removed in any range.
                 let safe_point = shortened.max(before(now, RETENTION)).min(unheld).max(ended_until);
-                self.collect(replica.handle, safe_point, ended_until)
+                async move {
+                    let_watches_pass(&self.collector.store, &replica.handle, now.since(safe_point))
+                        .await;
+                    self.collect(replica.handle, safe_point, ended_until).await
+                }
             });
             let mut passes = std::pin::pin!(passes.buffer_unordered(PASSES_MAX));
             while let Some((range_id, applied_index)) = passes.next().await {

@@ -21,7 +21,7 @@ mod schedule;
 pub use abandoned::{Abandoned, AbandonedBatch};
 pub(crate) use pass::PassResult;
 pub use pass::Removed;
-pub use reclaim::Reclaimer;
+pub use reclaim::{Reclaimer, let_watches_pass};
 
 use crate::execution::TimestampSource;
 use crate::execution::state::{ExecutionState, ExecutionStates};

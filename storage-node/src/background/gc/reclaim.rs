@@ -24,6 +24,13 @@ const WATCH_PAUSE: Duration = Duration::from_millis(250);
 /// How long a compaction waits for replicas that are behind their leaders.
 const APPLY_LIMIT: Duration = Duration::from_secs(20);
 
+/// Call before a safe point of this age is raised. Watches of keys that are not written may be behind it, and would end.
+pub async fn let_watches_pass(store: &Store, handle: &ReplicaHandle, age: Duration) {
+    if age < WATCH_LAG_MAX && store.mark_changed(handle.range_id(), handle.largest_commit()) {
+        sleep(WATCH_PAUSE).await;
+    }
+}
+
 /// Removes history on request.
 pub struct Reclaimer {
     pub store: Store,
@@ -54,11 +61,7 @@ impl Reclaimer {
         let state = self.states.get_or_create(range_id, handle.replica_id());
         // A newer one would remove no more, and end the watches that have received every change.
         let safe_point = version.min(handle.largest_commit());
-        if version.since(safe_point) < WATCH_LAG_MAX
-            && self.store.mark_changed(range_id, safe_point)
-        {
-            sleep(WATCH_PAUSE).await;
-        }
+        let_watches_pass(&self.store, &handle, version.since(safe_point)).await;
         // Dropped at the end: transactions may still be running here, and only complete passes report abandoned ones.
         let abandoned = Abandoned::default();
         let pass = Pass {
