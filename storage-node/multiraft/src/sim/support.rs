@@ -115,6 +115,18 @@ fn a_follower_that_is_away_wakes_its_leader_only_to_be_reported_and_when_it_retu
 }
 
 #[test]
+fn a_new_range_reports_the_follower_on_a_node_that_was_down_before() {
+    let (mut cluster, at) = SimCluster::idle();
+    cluster.crash((at + 1) % 3, true);
+    cluster.rounds(12 * PROMISE_ROUNDS);
+    let plan = cluster.split_plan(5);
+    cluster.change_bounds(LEFT, BoundaryChange::Split(plan));
+    cluster.rounds(PROMISE_ROUNDS);
+    let down: Vec<_> = cluster.leaders().iter().map(|(_, it)| it.status().down.len()).collect();
+    assert_eq!(down, [1; 3]);
+}
+
+#[test]
 fn a_leader_that_steps_down_on_a_living_node_releases_its_followers() {
     let (mut cluster, at) = SimCluster::idle();
     cluster.remove_leader(at);

@@ -93,6 +93,8 @@ impl Store {
     /// A number that grows before a floor rises for a changed list, and whenever a timestamp of a single range is added.
     #[must_use]
     pub fn closed_timestamp_changes(&self) -> u64 {
+        // Waits for an update that is counted and not complete.
+        let _lists = self.shared.closed_lists.state.lock();
         self.shared.closed_lists.changes.load(Ordering::SeqCst)
     }
 

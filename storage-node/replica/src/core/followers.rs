@@ -49,11 +49,6 @@ impl Replica {
 
     /// Releases all followers of a leadership that has ended.
     pub(super) fn release_followers(&mut self, term: u64) {
-        // A message that left after its release could bind a follower for ever.
-        self.node.raft.msgs.retain(|it| {
-            it.term != term
-                || !matches!(it.get_msg_type(), MessageType::MsgAppend | MessageType::MsgHeartbeat)
-        });
         let followers = std::mem::take(&mut self.leadership.followers);
         self.notices.extend(followers.iter().map(|it| (it.member, Notice::Release { term })));
         self.leadership.lease.members = None;
@@ -144,9 +139,16 @@ impl Replica {
     #[must_use]
     pub fn down(&self, now: MonotonicTime) -> Vec<ReplicaId> {
         self.followers(|id, _, _| {
-            let contact = self.follower(ReplicaId(id)).and_then(|it| self.last_contact(it));
-            let contact = contact.unwrap_or(self.elections.started);
-            now.since(contact) > self.options.peer_down_after
+            let follower = self.follower(ReplicaId(id));
+            match follower.and_then(|it| self.last_contact(it)) {
+                Some(contact) => now.since(contact) > self.options.peer_down_after,
+                // A node that was down before this replica started does not wake it again.
+                None => {
+                    now.since(self.elections.started) > self.options.peer_down_after
+                        || follower
+                            .is_some_and(|it| self.support.status(it.member.node_id, now).is_down)
+                }
+            }
         })
     }
 

@@ -9,6 +9,7 @@ use crate::error::ReadError;
 use crate::lease::Lease;
 use crate::read_index::ReadReply;
 use raft::Ready;
+use raft::eraftpb::MessageType;
 use rangedb_types::{MonotonicTime, ReplicaRole};
 
 /// State that only matters while this replica leads.
@@ -88,6 +89,13 @@ impl Replica {
     /// Detects that this replica has gained or lost leadership. When a term ends, all waiting proposals and reads fail.
     pub(super) fn update_leadership(&mut self) {
         let term = self.is_leader().then_some(self.term());
+        // No release follows these, so they could bind a follower for ever. The leadership may have begun since the last
+        // call, too.
+        self.node.raft.msgs.retain(|it| {
+            let binds =
+                matches!(it.get_msg_type(), MessageType::MsgAppend | MessageType::MsgHeartbeat);
+            !binds || Some(it.term) == term
+        });
         if term == self.leadership.term {
             return;
         }

@@ -173,6 +173,26 @@ fn reads_before_the_terms_first_commit_are_refused_as_not_ready() {
     assert_eq!(*answer.lock(), Some(Ok(())));
 }
 
+/// Its followers would bind themselves to a term whose release is never sent.
+#[test]
+fn a_leader_that_steps_down_before_its_first_ready_sends_no_append() {
+    let mut cluster = Cluster::voters(3);
+    let elected = 'election: loop {
+        cluster.tick();
+        cluster.process_all();
+        for message in std::mem::take(&mut cluster.network) {
+            let to = message.to;
+            cluster.deliver(message);
+            if cluster.replica(to).is_leader() {
+                break 'election to;
+            }
+        }
+    };
+    cluster.replica(elected).halt();
+    cluster.process(elected);
+    assert!(cluster.network.iter().all(|it| it.get_msg_type() != MessageType::MsgAppend));
+}
+
 #[test]
 fn a_leader_without_its_followers_confirms_no_read() {
     let mut cluster = Cluster::voters(3);

@@ -92,7 +92,7 @@ impl PreviousRelease {
     }
 
     /// Sends the messages. None is repeated, because the next round sends newer timestamps.
-    pub async fn send(&mut self) {
+    pub async fn send(&mut self, store: &Store) {
         let mut calls = Vec::new();
         for (node, mut message) in std::mem::take(&mut self.messages) {
             let Some(channel) = self.channel(node) else { continue };
@@ -104,9 +104,17 @@ impl PreviousRelease {
             let mut rpc = NodeClient::with_interceptor(channel, self.identity.destination_of(node))
                 .max_encoding_message_size(grpc::MESSAGE_BYTES_MAX);
             calls.push(async move {
-                if !matches!(timeout(TIMEOUT, rpc.push_closed_timestamps(message)).await, Ok(Ok(_)))
-                {
-                    tracing::debug!(%node, "could not send closed timestamps");
+                let timestamp = Timestamp(message.version);
+                let indexes: HashMap<_, _> =
+                    message.quiescent.iter().map(|it| (it.range_id, it.index)).collect();
+                let Ok(Ok(answer)) = timeout(TIMEOUT, rpc.push_closed_timestamps(message)).await
+                else {
+                    return tracing::debug!(%node, "could not send closed timestamps");
+                };
+                // Only the answer of a follower proves the timestamp to this node.
+                for range_id in answer.into_inner().accepted_range_ids {
+                    let Some(&index) = indexes.get(&range_id) else { continue };
+                    store.add_closed_timestamp(RangeId(range_id), timestamp, index);
                 }
             });
         }

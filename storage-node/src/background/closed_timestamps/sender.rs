@@ -105,7 +105,7 @@ impl ClosedTimestampSender {
             self.send(version);
             self.previous_release.add(confirmed.iter());
         }
-        self.previous_release.send().await;
+        self.previous_release.send(&self.store).await;
     }
 
     /// The order matters. A listed range that is not returned had its lease when the supports were read, and no write at
