@@ -5,7 +5,6 @@
 //!
 //! While only the floors of closed timestamps rise, the points stay as they are, and a small second file has the floors.
 
-use crate::background::walk_pause;
 use prost::Message;
 use rangedb_multiraft::store::{PointsSnapshot, Store};
 use rangedb_proto::internal::v1::{StoredFloors, StoredPoint, StoredPoints};
