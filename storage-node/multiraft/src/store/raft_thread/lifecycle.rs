@@ -278,10 +278,13 @@ impl RaftThread {
     }
 
     /// Uninitialised replicas are limited because a message is enough to create one.
-    fn has_too_many_uninitialised(&self) -> bool {
-        self.replicas.len() >= UNINITIALISED_MAX
-            && self.replicas.values().filter(|driver| !driver.core.is_initialised()).count()
-                >= UNINITIALISED_MAX
+    fn has_too_many_uninitialised(&mut self) -> bool {
+        if self.uninitialised.len() >= UNINITIALISED_MAX {
+            let replicas = &self.replicas;
+            self.uninitialised
+                .retain(|id| replicas.get(id).is_some_and(|it| !it.core.is_initialised()));
+        }
+        self.uninitialised.len() >= UNINITIALISED_MAX
     }
 
     /// Creates an uninitialised replica. False if it must not exist on this node.
@@ -316,6 +319,7 @@ impl RaftThread {
         });
         match adopted {
             Ok(unheard) => {
+                self.uninitialised.insert(range_id);
                 if let Some(driver) = self.replicas.get_mut(&range_id).filter(|_| unheard) {
                     driver.core.set_started_without_log();
                 }

@@ -53,6 +53,8 @@ pub struct RaftThread {
     deadlines: IdMap<RangeId, MonotonicTime>,
     /// Ranges whose logs may get shorter without further entries, with an applied index that is durable.
     pub(super) retaining: IdMap<RangeId, u64>,
+    /// Contains the ranges of all uninitialised replicas, and others that had one.
+    uninitialised: IdSet<RangeId>,
     pending_votes: PendingVotes,
     active_replicas: ActiveReplicas,
     outbound: Vec<Outbound>,
@@ -84,6 +86,7 @@ impl RaftThread {
             check_ready: IdSet::default(),
             deadlines: IdMap::default(),
             retaining: IdMap::default(),
+            uninitialised: IdSet::default(),
             pending_votes: PendingVotes::default(),
             active_replicas: ActiveReplicas::default(),
             outbound: Vec::new(),
