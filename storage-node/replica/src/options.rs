@@ -1,9 +1,12 @@
 //! The timing and the limits of a replica, and the configuration of raft-rs that follows from them.
 
 use super::log_sizer::LogBudget;
-use super::support::LEASE_PROMISE_MAX;
 use rangedb_types::ReplicaId;
 use std::time::Duration;
+
+/// The longest promise. A replica that has just started does not know its earlier promises and keeps silent for this
+/// long, so a node with a smaller maximum must never run in the same cluster as one with a larger maximum.
+pub const LEASE_PROMISE_MAX: Duration = Duration::from_secs(1);
 
 /// The timing and the limits of a replica.
 #[derive(Clone, Copy, Debug)]

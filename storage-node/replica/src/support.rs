@@ -12,7 +12,7 @@
 //! Invariants: a promise is never shortened, and an epoch that was found to be over is never extended. All messages that
 //! arrive in one epoch come from one stream, so no notice between them is missing.
 
-use crate::options::ReplicaOptions;
+use crate::options::{LEASE_PROMISE_MAX, ReplicaOptions};
 use parking_lot::Mutex;
 use rangedb_proto::internal::v1::{SupportGrant, SupportHeader};
 use rangedb_types::{MonotonicTime, NodeId};
@@ -21,10 +21,6 @@ use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-
-/// The longest promise. A replica that has just started does not know its earlier promises and keeps silent for this
-/// long, so a node with a smaller maximum must never run in the same cluster as one with a larger maximum.
-pub const LEASE_PROMISE_MAX: Duration = Duration::from_secs(1);
 
 /// Names a period in which one node's promise to another one lasts without a gap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,7 +4,8 @@
 //! no lease any more: it has sent a release, has begun a transfer, or has a successor.
 
 use super::Replica;
-use crate::support::{LEASE_PROMISE_MAX, Support, SupportEpoch};
+use crate::options::LEASE_PROMISE_MAX;
+use crate::support::{Support, SupportEpoch};
 use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};
 use rangedb_types::{MonotonicTime, NodeId, ReplicaId, ReplicaRole};

@@ -3,7 +3,7 @@
 use super::Replica;
 use super::binding::Binding;
 use super::rejoining::Rejoining;
-use crate::support::LEASE_PROMISE_MAX;
+use crate::options::LEASE_PROMISE_MAX;
 use raft::CAMPAIGN_TRANSFER;
 use raft::eraftpb::{Message, MessageType};
 use rangedb_raft_log::LogPosition;

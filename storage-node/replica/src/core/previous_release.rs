@@ -10,7 +10,7 @@
 use super::Replica;
 use super::binding::Binding;
 use crate::input::{Input, QuiescePoint};
-use crate::support::LEASE_PROMISE_MAX;
+use crate::options::LEASE_PROMISE_MAX;
 use rangedb_types::{MonotonicTime, ReplicaId};
 
 /// A leader ticks this often before it sends a quiesce message. Its heartbeats bring the followers to its point.

@@ -60,7 +60,7 @@ fn the_answer_to_a_round_does_not_wait_for_the_followers_disk() {
 /// The clock of a follower may run a fifth faster than the leader's, and the lease still ends first.
 #[test]
 fn a_lease_is_a_fifth_shorter_than_the_promises_on_which_it_rests() {
-    use crate::support::LEASE_PROMISE_MAX;
+    use crate::options::LEASE_PROMISE_MAX;
     for tick_ms in [5, 20, 100, 1_000, 10_000] {
         let options = crate::ReplicaOptions { tick: Duration::from_millis(tick_ms), ..options() };
         let promise = options.election_timeout().min(LEASE_PROMISE_MAX);
