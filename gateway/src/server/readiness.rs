@@ -62,11 +62,12 @@ pub async fn watch(
             probed = probe.run(!was_ready) => probed,
         };
         let reason = probed.as_ref().err().cloned();
+        if !was_ready && probed.is_ok() {
+            // First, so that a caller that has seen the gateway ready also finds it serving.
+            report(&reporter, ServingStatus::Serving).await;
+        }
         match readiness.update(probed, std::time::Instant::now()) {
-            Some(ReadinessChange::Ready) => {
-                tracing::info!("ready to serve");
-                report(&reporter, ServingStatus::Serving).await;
-            }
+            Some(ReadinessChange::Ready) => tracing::info!("ready to serve"),
             Some(ReadinessChange::NotReady) => {
                 tracing::warn!(reason, "no longer ready to serve");
                 report(&reporter, ServingStatus::NotServing).await;

@@ -168,8 +168,8 @@ async fn report_stalls(
             health.set_not_ready(format!("{thread} makes no progress"));
             report(reporter, ServingStatus::NotServing).await;
         } else {
-            health.set_ready(true);
             report(reporter, ServingStatus::Serving).await;
+            health.set_ready(true);
         }
         if stall.wait_for(|now| now.map(|stall| stall.thread) != thread).await.is_err() {
             return;
