@@ -108,7 +108,7 @@ impl Services {
 }
 
 /// Adds the job of a split. If the request names only its key, `add_job` is repeated while other splits change the
-/// range that contains the key.
+/// range that contains the key, or while that changes its leader.
 pub(super) async fn after_other_splits<T, F: Future<Output = Result<T, Status>>>(
     leader: &LeaderState,
     request: &SplitRangeRequest,
@@ -123,8 +123,10 @@ pub(super) async fn after_other_splits<T, F: Future<Output = Result<T, Status>>>
     let deadline = Instant::now() + OTHER_SPLITS_WAIT_MAX;
     let mut revisions = leader.consensus.revisions();
     let version = |state: &State| state.range_at(key).map(|range| range.epoch.version);
+    let range_leader =
+        || leader.with_state(|state, view, now| view.leader_of(state.range_at(key)?.range_id, now));
     loop {
-        let version_before = leader.consensus.read(version);
+        let (version_before, leader_before) = (leader.consensus.read(version), range_leader());
         let refusal = match add_job().await {
             // No job was stored after these.
             Err(status)
@@ -137,9 +139,11 @@ pub(super) async fn after_other_splits<T, F: Future<Output = Result<T, Status>>>
             }
             result => return result,
         };
-        let has_raced = leader.with_state(|state, view, _| {
-            version(state) != version_before || is_being_split(state, view, key)
-        });
+        let is_electing = leader_before.is_none() || range_leader() != leader_before;
+        let has_raced = is_electing
+            || leader.with_state(|state, view, _| {
+                version(state) != version_before || is_being_split(state, view, key)
+            });
         // Without a range, the request has waited for one already.
         let has_waited = refusal.code() == Code::NotFound
             && version_before.is_none()
