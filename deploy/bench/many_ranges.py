@@ -31,7 +31,7 @@ def run(settings: Settings, results: Results) -> None:
         write_all(system, count, "before the splits")
         empty = sum(processes.memory_bytes(name, "VmRSS") for name in NODES)
         add("splits a second", splits.split(system, count, count))
-        splits.wait_until_even(system)
+        splits.wait_until_even(system, WAIT_SECONDS_MAX)
         add("processors in use when idle", idle_processors(system))
         grown = sum(processes.memory_bytes(name, "VmRSS") for name in NODES) - empty
         add("memory of an idle replica, KiB", grown / 1024 / (3 * count))

@@ -57,18 +57,18 @@ def split(system: System, count: int, keys: int) -> float:
     return missing / (time.monotonic() - began)
 
 
-def wait_until_even(system: System) -> None:
+def wait_until_even(system: System, seconds_max: int = EVEN_SECONDS_MAX) -> None:
     """Goes on with uneven nodes after a while, and says so."""
 
     def is_even(counts: list[int]) -> bool:
         return max(counts) <= EVEN_FACTOR * sum(counts) / len(counts) + 1
 
-    deadline = time.monotonic() + EVEN_SECONDS_MAX
+    deadline = time.monotonic() + seconds_max
     while True:
         listed = nodes(system)
         counts = {what: [node[what] for node in listed] for what in ("replicas", "leaders")}
         if all(map(is_even, counts.values())):
             return
         if time.monotonic() > deadline:
-            return say(f"the nodes are still uneven after {EVEN_SECONDS_MAX} s: {counts}")
+            return say(f"the nodes are still uneven after {seconds_max} s: {counts}")
         time.sleep(0.5)
