@@ -1,4 +1,3 @@
-
 use super::*;
 use rangedb_proto::internal::v1::HistoryPosition as WirePosition;
 use rangedb_types::{Epoch, RangeId};

@@ -9,6 +9,7 @@ mod checker;
 mod clients;
 mod damage;
 mod deferred_syncs;
+mod elections;
 mod engine;
 mod faults;
 mod feature_levels;

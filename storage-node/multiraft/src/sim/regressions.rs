@@ -30,7 +30,12 @@ const ROUNDS: u32 = 400;
 impl SimCluster {
     /// A cluster of three nodes with two ranges, without faults.
     pub(super) fn healthy() -> Self {
-        let mut cluster = Self::new(1, Plan { nodes: 3, raft_threads: 1, ..Plan::of_seed(1) });
+        Self::healthy_with(3)
+    }
+
+    /// As [`Self::healthy`]. Only the first three nodes have replicas.
+    pub(super) fn healthy_with(nodes: u64) -> Self {
+        let mut cluster = Self::new(1, Plan { nodes, raft_threads: 1, ..Plan::of_seed(1) });
         cluster.until("a leader", |cluster| cluster.leader(LEFT).is_some());
         let plan = cluster.split_plan(12);
         cluster.change_bounds(LEFT, BoundaryChange::Split(plan));

@@ -8,7 +8,7 @@ use crate::options::LEASE_PROMISE_MAX;
 use crate::support::{Support, SupportEpoch};
 use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};
-use rangedb_types::{MonotonicTime, NodeId, ReplicaId, ReplicaRole};
+use rangedb_types::{MonotonicTime, NodeId, Replica as Member, ReplicaId, ReplicaRole};
 use std::sync::Arc;
 
 /// The ticks between the campaigns of two followers that have lost their leader.
@@ -97,35 +97,42 @@ impl Replica {
         } else {
             // raft-rs ignores candidates for an election timeout, unless it knows no leader.
             self.node.raft.leader_id = raft::INVALID_ID;
-            self.campaign_after(CAMPAIGN_GAP_TICKS * self.rank_among_successors(binding.leader));
+            self.node.raft.election_elapsed =
+                self.elapsed_ticks_for_turn(|it| it.replica_id != binding.leader);
         }
     }
 
-    /// The position of this replica among the other voters than `leader`, in an order that differs between ranges.
-    fn rank_among_successors(&self, leader: ReplicaId) -> usize {
+    /// The value of the election timer with which this replica campaigns in its turn. The voters that `may_lead` take
+    /// turns in an order that differs between ranges, and the first one campaigns with its next tick.
+    fn elapsed_ticks_for_turn(&self, may_lead: impl Fn(&Member) -> bool) -> usize {
         let voters = self.descriptor.replicas.iter().filter(|it| it.role != ReplicaRole::Learner);
-        let others = voters.map(|it| it.replica_id).filter(|id| *id != leader);
-        let count = others.clone().count().max(1) as u64;
-        let position = others.filter(|id| *id < self.replica_id).count() as u64;
-        ((position + self.descriptor.range_id.get() % count) % count) as usize
-    }
-
-    /// Lets the tick after `ticks` further ones start a campaign.
-    fn campaign_after(&mut self, ticks: usize) {
-        let raft = &mut self.node.raft;
-        raft.election_elapsed = raft.randomized_election_timeout().saturating_sub(ticks + 1);
+        let ids = voters.filter(|it| may_lead(it)).map(|it| it.replica_id);
+        let count = ids.clone().count().max(1) as u64;
+        let position = ids.filter(|id| *id < self.replica_id).count() as u64;
+        let turn = ((position + self.descriptor.range_id.get() % count) % count) as usize;
+        self.node.raft.randomized_election_timeout().saturating_sub(CAMPAIGN_GAP_TICKS * turn + 1)
     }
 
     /// Call for a pre-vote request. A candidate that lacks entries of this replica may not be elected, so this replica
-    /// campaigns without waiting for its election timeout.
-    pub(super) fn outrun_stale_candidate(&mut self, (index, log_term): (u64, u64)) {
+    /// campaigns without waiting for its election timeout. All voters get the request at once, so they take turns.
+    pub(super) fn outrun_stale_candidate(
+        &mut self,
+        candidate: ReplicaId,
+        (index, log_term): (u64, u64),
+        now: MonotonicTime,
+    ) {
         let raft = &self.node.raft;
-        if raft.leader_id == raft::INVALID_ID
-            && raft.state != StateRole::Candidate
-            && !raft.raft_log.is_up_to_date(index, log_term)
+        if raft.leader_id != raft::INVALID_ID
+            || raft.state == StateRole::Candidate
+            || raft.raft_log.is_up_to_date(index, log_term)
         {
-            self.campaign_after(0);
+            return;
         }
+        let elapsed = self.elapsed_ticks_for_turn(|it| {
+            it.replica_id == self.replica_id
+                || (it.replica_id != candidate && self.support.status(it.node_id, now).is_reachable)
+        });
+        self.node.raft.election_elapsed = self.node.raft.election_elapsed.max(elapsed);
     }
 
     /// Ends the leader's count on this follower, which cannot withdraw a binding: its node begins a new epoch.

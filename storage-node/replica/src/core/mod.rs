@@ -334,7 +334,7 @@ impl Replica {
                     self.record_binding(from, epoch);
                 }
             }
-            T::MsgRequestPreVote => self.outrun_stale_candidate(log_end),
+            T::MsgRequestPreVote => self.outrun_stale_candidate(from, log_end, now),
             _ if is_transfer && self.term() >= term => self.drop_outdated_binding(),
             _ => {}
         }
