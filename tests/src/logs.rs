@@ -98,8 +98,9 @@ impl LogCollector {
         static COLLECTED: OnceLock<LogCollector> = OnceLock::new();
         COLLECTED.get_or_init(|| {
             let collected = Self::default();
+            // As in the programs, openraft is silent: it logs an error for every heartbeat that is late.
             let filter = std::env::var("RANGEDB_TEST_LOG").unwrap_or_else(|_| {
-                "warn,rangedb_storage_node=info,rangedb_multiraft=info".to_owned()
+                "warn,openraft=off,rangedb_storage_node=info,rangedb_multiraft=info".to_owned()
             });
             // If the test has set a subscriber of its own, nothing is collected.
             let _ = tracing_subscriber::registry()
