@@ -28,6 +28,7 @@ const AGAINST_DEV: &[(&str, &str)] = &[
     ("batch delete", "b c"),
     ("batch apply", "@/batch.jsonl"),
     ("admin keys status", ""),
+    ("admin servers list", ""),
     ("admin ranges split", "--at m --at n --dry-run"),
     ("txn begin", ""),
     ("txn get", "a"),

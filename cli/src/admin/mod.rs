@@ -21,6 +21,7 @@ mod reclaim;
 mod recover;
 mod recover_placement;
 mod replication;
+mod servers;
 mod split_keys;
 mod upgrade;
 mod wait;
@@ -53,6 +54,9 @@ enum Subject {
     /// Material for bug reports
     #[command(subcommand)]
     Debug(diagnosis::bundle::Command),
+    /// Servers: the placement member, storage node and gateway of one process
+    #[command(subcommand)]
+    Servers(servers::Command),
     /// Storage nodes
     #[command(subcommand)]
     Nodes(nodes::Command),
@@ -110,6 +114,7 @@ pub async fn run(arguments: AdminArguments, options: &Options) -> Result<(), Fai
     let admin = || Admin::new(options);
     match arguments.subject {
         Subject::Doctor => diagnosis::doctor::run(options).await,
+        Subject::Servers(command) => servers::run(command, options).await,
         Subject::Keys(keys::Command::Status) => keys::status(options).await,
         Subject::Debug(command) => diagnosis::bundle::run(&command, options).await,
         Subject::Upgrade(upgrade::Command::Check(check)) => upgrade::check(&check, options).await,

@@ -5,9 +5,11 @@
 
 pub mod rolling;
 mod rules;
+mod servers;
 mod survey;
 
 pub use rules::{Diagnosis, Severity, diagnose};
+pub use servers::SurveyedServer;
 pub use survey::{ClusterFacts, ServerKind, Survey, SurveyedProcess, has_majority, is_live};
 
 #[cfg(test)]

@@ -1,0 +1,132 @@
+//! `admin servers list`. Owns: its output. Must not know: how parts are grouped into servers.
+
+use crate::admin::{Collector, Scope, require_gateway};
+use crate::exit::Failure;
+use crate::options::Options;
+use crate::{output, progress};
+use rangedb_diagnosis::{ClusterFacts, ServerKind, SurveyedServer};
+use rangedb_proto::v1::NodeStatus;
+use serde::Serialize;
+
+#[derive(Debug, Serialize)]
+struct ServerJson {
+    /// The peer address; for a separate gateway, its address for clients.
+    address: String,
+    /// `up`, `not ready`, `no response`, or another state of its node.
+    state: String,
+    /// Why it is not ready, or does not respond; empty if it is up.
+    problem: String,
+    /// Null unless its gateway responds.
+    client_address: Option<String>,
+    /// Only `dev` has several.
+    node_ids: Vec<u64>,
+    is_member: bool,
+    /// This field and the following ones are null without such a part, and without placement's leader.
+    member_id: Option<u64>,
+    /// leader | follower | learner | down
+    member_role: Option<String>,
+    zone: Option<String>,
+    replicas: Option<u64>,
+    leaders: Option<u64>,
+    used_bytes: Option<u64>,
+    software_version: Option<String>,
+}
+
+impl ServerJson {
+    fn new(server: &SurveyedServer, cluster: Option<&ClusterFacts>) -> Self {
+        let node_ids: Vec<_> = server.of_kind(ServerKind::Node).map(|node| node.id).collect();
+        let nodes: Vec<_> = node_ids.iter().filter_map(|id| cluster?.node(*id)).collect();
+        let sum = |of: fn(&NodeStatus) -> u64| nodes.iter().map(|it| of(it)).reduce(|a, b| a + b);
+        let member = server
+            .member()
+            .and_then(|part| cluster?.status.placement.iter().find(|member| member.id == part.id));
+        let report = server.parts.iter().find_map(|part| part.report.as_ref().ok());
+        let reported_version = report.map(|report| report.software_version.clone());
+        let gateway = server.gateway().and_then(|gateway| gateway.report.as_ref().ok());
+        let (state, problem) = state_of(server, nodes.first().copied());
+        Self {
+            address: server.address().to_owned(),
+            state,
+            problem,
+            client_address: gateway.map(|report| report.address.clone()),
+            is_member: server.member().is_some(),
+            member_id: member.map(|member| member.id),
+            member_role: member.map(|member| member.role.clone()),
+            zone: nodes.first().map(|node| node.zone.clone()),
+            replicas: sum(|node| node.replicas),
+            leaders: sum(|node| node.leaders),
+            used_bytes: sum(|node| node.used_bytes),
+            software_version: reported_version
+                .or_else(|| Some(nodes.first()?.software_version.clone())),
+            node_ids,
+        }
+    }
+
+    fn row(&self) -> Vec<String> {
+        let placement = match (self.member_id, &self.member_role) {
+            (Some(id), Some(role)) => Some(format!("{id} ({role})")),
+            _ => self.is_member.then(|| "member".to_owned()),
+        };
+        let node_ids: Vec<_> = self.node_ids.iter().map(u64::to_string).collect();
+        let cells = [
+            Some(self.address.clone()),
+            Some(self.state.clone()),
+            self.client_address.clone(),
+            placement,
+            Some(node_ids.join(",")),
+            self.zone.clone(),
+            self.replicas.map(|count| count.to_string()),
+            self.leaders.map(|count| count.to_string()),
+            self.used_bytes.map(|bytes| indicatif::BinaryBytes(bytes).to_string()),
+            self.software_version.clone(),
+        ];
+        let or_dash = |cell: Option<String>| cell.filter(|it| !it.is_empty()).unwrap_or("-".into());
+        cells.into_iter().map(or_dash).collect()
+    }
+}
+
+/// The state, and the reason for it.
+fn state_of(server: &SurveyedServer, node: Option<&NodeStatus>) -> (String, String) {
+    if let (Err(why), false) = (&server.parts[0].report, server.responds()) {
+        // Placement may still receive its heartbeats.
+        let is_down = node.is_some_and(|node| node.state == "down");
+        return (if is_down { "down" } else { "no response" }.to_owned(), why.clone());
+    }
+    if let Some(node) = node.filter(|node| node.state != "up") {
+        return (node.state.clone(), node.problem.clone());
+    }
+    let mut asked = server.parts.iter().filter(|it| it.report.is_ok() || !it.is_discovered);
+    match asked.find_map(|part| part.unavailability()) {
+        Some(why) => ("not ready".to_owned(), why),
+        None => ("up".to_owned(), String::new()),
+    }
+}
+
+pub async fn run(options: &Options) -> Result<(), Failure> {
+    let surveying = Collector::new(options, Scope::Summary)?.survey();
+    let survey = progress::during("asking all servers", surveying).await?;
+    require_gateway(&survey)?;
+    if let Err(why) = &survey.cluster {
+        eprintln!(
+            "placement's leader does not respond ({}); these are the servers that a gateway knows",
+            rangedb_types::text::printable(why)
+        );
+    }
+    let cluster = survey.cluster.as_ref().ok();
+    let servers: Vec<_> = survey.servers().iter().map(|it| ServerJson::new(it, cluster)).collect();
+    let head = [
+        "SERVER",
+        "STATE",
+        "CLIENTS",
+        "PLACEMENT",
+        "NODE",
+        "ZONE",
+        "REPLICAS",
+        "LEADERS",
+        "USED",
+        "RELEASE",
+    ];
+    output::print(options.output, &servers, |all| {
+        output::table(&head, all.iter().map(ServerJson::row))
+    })
+}
