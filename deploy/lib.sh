@@ -101,6 +101,15 @@ replicated() { # GATEWAY
 # Prints the first field of this name in a JSON document on stdin: a number, a string or a boolean.
 json_field() { sed -n "s/.*\"$1\":\"\{0,1\}\([^\",}]*\).*/\1/p" | head -n 1; }
 
+# Replaces each link to a file by the file's path in the repository, for a client's README that is packaged alone.
+replace_links() { # README FOLDER_IN_THE_REPOSITORY
+    sed -E -z -i \
+        -e "s|\]\(([a-z][^:)]*)\)|](../../$2/\1)|g" \
+        -e 's|\[RangeDB\]\(\.\./\.\./README.md\)|RangeDB|g' \
+        -e 's|\[`?([^][`]+)`?\]\(\.\./\.\./([^)]*\1)\)|`\2` of RangeDB|g' \
+        -e 's|\[([^][]+)\]\(\.\./\.\./([^)#]+)[^)]*\)|\1 (`\2` of RangeDB)|g' "$1"
+}
+
 # Copies the Python package and the .proto files, because setuptools writes files next to the sources and would
 # include those of an earlier build.
 copy_python_source() { # FOLDER

@@ -10,6 +10,7 @@ work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
 cp -r "$repository"/client/typescript/{package.json,README.md,src,tsconfig.json} "$repository/LICENSE" "$work/"
+replace_links "$work/README.md" client/typescript
 mkdir -p "$out"
 cd "$work"
 "$tools/.bin/tsc" --project . --noEmit false >&2

@@ -28,8 +28,8 @@ copy_programs() {
 }
 
 copy_documents() {
-    cp "$repository"/{README.md,CHANGELOG.md,LICENSE} "$tree/"
-    cp -r "$repository/docs" "$repository/deploy/systemd" "$repository/deploy/monitoring" "$tree/"
+    python3 "$repository/deploy/copy-documents.py" "$tree"
+    cp -r "$repository/deploy/systemd" "$repository/deploy/monitoring" "$tree/"
     rm "$tree/systemd/test.sh"
     {
         echo "The programs contain RocksDB (Apache-2.0), jemalloc (BSD-2-Clause), LZ4 (BSD-2-Clause),"
@@ -72,7 +72,8 @@ write_debian_package() {
     cp "$tree"/systemd/*.toml "$root/etc/rangedb/"
     cp "$tree/systemd/sysusers.conf" "$root/usr/lib/sysusers.d/rangedb.conf"
     cp -r "$tree/monitoring" "$root/usr/share/rangedb/"
-    cp -r "$tree"/{README.md,THIRD-PARTY,docs} "$documents/"
+    python3 "$repository/deploy/copy-documents.py" "$documents"
+    cp "$tree/THIRD-PARTY" "$documents/"
     cp "$tree/LICENSE" "$documents/copyright"
     gzip -9n <"$tree/CHANGELOG.md" >"$documents/changelog.gz"
 
@@ -91,6 +92,7 @@ write_python_packages() {
     local tools
     tools=$("$repository/deploy/python-tools.sh")
     copy_python_source "$work/source"
+    replace_links "$work/source/client/python/README.md" client/python
     # The wheel is built from the source package, which shows that it is complete.
     "$tools/python" -m build --no-isolation --outdir "$work/out" "$work/source/client/python" >"$work/python.log" 2>&1 ||
         die "the Python packages could not be built: $(tail -n 20 "$work/python.log")"
