@@ -86,10 +86,16 @@ case ${1:-} in
         check_servers deb/usr/bin
         check_completions_and_man_pages deb/usr/share vendor-completions
         check_program "$work/deb/usr/bin/rangedb" wheel
-        for server in "${servers[@]}"; do
-            read -r program _ settings < <(sed -n 's/^ExecStart=//p' "deb/lib/systemd/system/$server.service")
+        for server in "${servers[@]}" rangedb-server; do
+            read -r program settings < <(sed -n 's/^ExecStart=\(\S*\) .*--config /\1 /p' "deb/lib/systemd/system/$server.service")
             [[ -x deb$program && -f deb$settings ]] || die "$server.service names files that the package lacks"
         done
+
+        mkdir -p unpacked/{sdist,npm}
+        python3 -m zipfile --extract "$dist"/rangedb-*.whl unpacked/wheel
+        tar -xf "$dist"/rangedb-*.tar.gz -C unpacked/sdist
+        tar -xf "$dist"/rangedb-*.tgz -C unpacked/npm
+        "$repository/tests/packages/links.py" archive deb unpacked/*
 
         cd "$repository"
         "${CARGO:-cargo}" package --locked --allow-dirty -p rangedb-types -p rangedb-proto -p rangedb-grpc -p rangedb-client
