@@ -3,6 +3,7 @@
 import os
 import pickle
 import time
+from datetime import timedelta
 
 import pytest
 from processes import free_port, wait_until
@@ -218,18 +219,38 @@ def test_endpoints_come_from_a_string_a_list_or_the_environment(database, monkey
             Client(wrong)
 
 
-def test_a_closed_or_forked_client_raises_an_error(database):
+def test_a_closed_client_raises_an_error(database):
     with Client(database.address) as client:
-        client.get("k")
-        child = os.fork()
-        if child == 0:
-            try:
-                client.get("k")
-            except RangeDBError as error:
-                os._exit(0 if "forked" in str(error) else 1)
-            finally:
-                os._exit(2)
-        assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
         client.get("k")
     with pytest.raises(RangeDBError, match="closed"):
         client.get("k")
+
+
+def test_every_time_may_be_a_timedelta(database, prefix):
+    minute = timedelta(minutes=1)
+    with Client(database.address, timeout=minute) as client:
+        client.put(prefix + "put", "1", ttl=minute)
+        client.increment(prefix + "increment", ttl=minute)
+        client.batch({prefix + "batch": "1", prefix + "set": "1"}, ttl=minute, timeout=minute)
+        client.set_ttl(prefix + "set", minute)
+        client.transact(lambda txn: txn.put(prefix + "transact", "1", ttl=minute), timeout=minute)
+        with client.elect("lock/" + prefix).campaign("me", ttl=minute, timeout=minute) as lock:
+            lock.put(prefix + "guarded", "1", ttl=minute)
+            assert not lock.wait_lost(timedelta(0))
+        assert [0 < entry.ttl <= 60 for entry in client.range(prefix=prefix)] == [True] * 6
+        assert client.get(prefix + "put", max_age=minute) == b"1"
+        assert len(client.query(f'SELECT _key FROM "{prefix}"', timeout=minute).rows) == 6
+
+
+def test_an_argument_of_another_type_is_named(client):
+    for field, call in {
+        "ttl": lambda: client.put("k", "v", ttl="30"),
+        "timeout": lambda: client.lock("k", timeout="30"),
+        "max_age": lambda: client.get("k", max_age="5"),
+        "at": lambda: client.get("k", at="7"),
+        "if_version": lambda: client.delete("k", if_version="7"),
+        "after_version": lambda: client.watch("k", after_version="7"),
+        "limit": lambda: client.range(limit="7"),
+    }.items():
+        with pytest.raises(InvalidArgument, match=field):
+            call()

@@ -5,7 +5,7 @@ import pickle
 
 import pytest
 from processes import START_SECONDS, SecureDatabase
-from rangedb import AsyncClient, Client, InvalidArgument, NotAuthenticated, PermissionDenied
+from rangedb import AsyncClient, Client, InvalidArgument, NotAuthenticated, PermissionDenied, Unavailable
 from rangedb.v1 import auth_pb2, auth_pb2_grpc
 
 
@@ -67,3 +67,14 @@ def test_unusable_files_and_keys_are_reported(tmp_path):
         Client("127.0.0.1:1", certs_dir=tmp_path, api_key="two words")
     expired = pickle.loads(pickle.dumps(NotAuthenticated("log in again", True)))
     assert (str(expired), expired.expired) == ("log in again", True)
+
+
+def test_a_key_without_certificates_is_explained(secure, database, caplog):
+    with Client(secure.address, api_key=secure.admin_key, timeout=1) as client:
+        with pytest.raises(Unavailable, match="only sent over TLS.*certs_dir"):
+            client.put("k", "v")
+    assert "certs_dir" in caplog.text
+    with Client(secure.address, timeout=1) as client, pytest.raises(Unavailable, match="certs_dir"):
+        client.get("k")
+    with Client(database.address, api_key=secure.admin_key) as client:
+        assert client.get("absent") is None

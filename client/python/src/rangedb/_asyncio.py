@@ -14,6 +14,7 @@ import grpc
 from google.protobuf.message import Message
 from grpc import aio
 
+from rangedb._process import Usage
 from rangedb._runtime import ChannelOptions, Work
 from rangedb.errors import RangeDBError
 
@@ -111,6 +112,7 @@ class ResumableTask:
 
 class AsyncioRuntime:
     def __init__(self) -> None:
+        self.usage = Usage(is_asyncio=True)
         self._loop: asyncio.AbstractEventLoop | None = None
         # Tasks that `close` cancels, and tasks that `drain` waits for.
         self._background: set[asyncio.Task[None]] = set()

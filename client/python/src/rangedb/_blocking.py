@@ -13,6 +13,7 @@ from typing import Any, cast
 
 import grpc
 
+from rangedb._process import Usage, adapt_to_gevent
 from rangedb._runtime import ChannelOptions, Result, Work
 
 
@@ -34,17 +35,36 @@ def block_on(work: Work[Result]) -> Result:
 
 
 class BlockingStream:
-    def __init__(self, call: Any) -> None:
-        self._call = call
+    def __init__(self, call: Any, usage: Usage) -> None:
+        self._call, self._usage = call, usage
+        usage.calls.add(id(self))
+
+    def __del__(self) -> None:
+        self._end()
 
     async def read(self) -> Any:
-        return next(self._call, None)
+        self._usage.check_own()
+        try:
+            response = next(self._call, None)
+        except grpc.RpcError:
+            self._end()
+            raise
+        if response is None:
+            self._end()
+        return response
 
     async def metadata(self) -> Iterable[tuple[str, Any]]:
         return self._call.initial_metadata() or ()
 
     def cancel(self) -> None:
-        self._call.cancel()
+        if not self._usage.is_inherited:
+            self._call.cancel()
+        self._end()
+
+    def _end(self) -> None:
+        # A child keeps the record of what was in progress at the fork.
+        if not self._usage.is_inherited:
+            self._usage.calls.discard(id(self))
 
 
 class BlockingEvent:
@@ -64,8 +84,11 @@ class Inline:
 
 
 class BlockingRuntime:
+    def __init__(self) -> None:
+        self.usage = Usage(is_asyncio=False)
+
     def check_usable(self) -> None:
-        pass
+        adapt_to_gevent()
 
     def channel(self, address: str, credentials: grpc.ChannelCredentials | None, options: ChannelOptions) -> Any:
         if credentials is None:
@@ -76,7 +99,7 @@ class BlockingRuntime:
         return call
 
     def stream(self, call: Any) -> BlockingStream:
-        return BlockingStream(call)
+        return BlockingStream(call, self.usage)
 
     async def sleep(self, seconds: float) -> None:
         time.sleep(seconds)

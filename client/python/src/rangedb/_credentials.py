@@ -6,9 +6,10 @@ Owns: where certificates and API keys come from. Must not know: calls. Invariant
 from __future__ import annotations
 
 import codecs
+import logging
 import os
 from pathlib import Path
-from typing import Optional, Union
+from typing import NamedTuple, Optional, Union
 
 import grpc
 
@@ -17,14 +18,21 @@ from rangedb.errors import InvalidArgument
 Folder = Union[str, "os.PathLike[str]"]
 
 
-def channel_credentials(api_key: Optional[str], certs_dir: Optional[Folder]) -> Optional[grpc.ChannelCredentials]:
-    """Returns the credentials for new connections, or `None` if there are no certificates.
+class Credentials(NamedTuple):
+    # `None` for connections without TLS.
+    channel: Optional[grpc.ChannelCredentials]
+    # What to check if no gateway has ever answered.
+    advice: str = ""
+
+
+def read_credentials(api_key: Optional[str], certs_dir: Optional[Folder]) -> Credentials:
+    """Returns the credentials for new connections.
 
     What is not given comes from `RANGEDB_CERTS_DIR`, and from `RANGEDB_API_KEY` or the file `RANGEDB_API_KEY_FILE`.
     """
     folder = certs_dir or os.environ.get("RANGEDB_CERTS_DIR")
     if not folder:
-        return None
+        return _without_tls(api_key)
     files = Path(folder)
     certificate, key = _find(files, "client.crt"), _find(files, "client.key")
     has_certificate = certificate.exists() and key.exists()
@@ -35,10 +43,21 @@ def channel_credentials(api_key: Optional[str], certs_dir: Optional[Folder]) -> 
     )
     token = (api_key or _key_from_environment() or "").strip()
     if not token:
-        return tls
+        return Credentials(tls)
     if not token.isascii() or not token.isprintable() or " " in token:
         raise InvalidArgument("the text is not an API key or token", "api_key")
-    return grpc.composite_channel_credentials(tls, grpc.access_token_call_credentials(token))
+    return Credentials(grpc.composite_channel_credentials(tls, grpc.access_token_call_credentials(token)))
+
+
+def _without_tls(api_key: Optional[str]) -> Credentials:
+    """A key is no error: one program may serve a cluster with TLS, and one without it that needs no key."""
+    remedy = "set `certs_dir` or RANGEDB_CERTS_DIR to the folder with its ca.crt"
+    if not (api_key or os.environ.get("RANGEDB_API_KEY") or os.environ.get("RANGEDB_API_KEY_FILE")):
+        return Credentials(None, f"if the cluster uses TLS, {remedy}")
+    advice = f"the API key is not used, because it is only sent over TLS; for a cluster with TLS, {remedy}"
+    if api_key:
+        logging.getLogger("rangedb").warning(advice)
+    return Credentials(None, advice)
 
 
 def _key_from_environment() -> Optional[str]:

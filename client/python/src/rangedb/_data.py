@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import math
-from typing import NamedTuple, Optional, Union
+import operator
+from datetime import timedelta
+from typing import NamedTuple, Optional, SupportsFloat, SupportsIndex, Union
 
 from rangedb.errors import InvalidArgument
 
 # Keys and values as the application passes them. Text is encoded as UTF-8.
 Data = Union[str, bytes]
+# A length of time as the application passes it. A number counts seconds.
+Duration = Union[float, timedelta]
 
 KEY_BYTES_MAX = 8 << 10
 VALUE_BYTES_MAX = 8 << 20
@@ -59,10 +63,29 @@ def to_value(data: Data) -> bytes:
     return value
 
 
-def to_ttl_ms(ttl: Optional[float]) -> int:
-    """Converts a time to live from seconds. 0 means none."""
-    if ttl is None:
+def in_seconds(duration: Duration, field: str) -> float:
+    if isinstance(duration, timedelta):
+        return duration.total_seconds()
+    if isinstance(duration, (int, float)):
+        return duration
+    if not isinstance(duration, SupportsFloat):
+        kind = type(duration).__name__
+        raise InvalidArgument(f"{field} is of type {kind}; it must be a number of seconds or a timedelta", field)
+    return float(duration)
+
+
+def to_count(number: int, field: str) -> int:
+    """A version or a limit."""
+    if not isinstance(number, SupportsIndex) or not 0 <= operator.index(number) < 1 << 64:
+        raise InvalidArgument(f"{field} is {number!r}; it must be an integer that is not negative", field)
+    return number
+
+
+def to_ttl_ms(duration: Optional[Duration]) -> int:
+    """Converts a time to live. 0 means none."""
+    if duration is None:
         return 0
+    ttl = in_seconds(duration, "ttl")
     if not 0 < ttl <= TTL_SECONDS_MAX:
         raise InvalidArgument(f"the time to live is {ttl} s; it must be positive and at most ten years", "ttl")
     return math.ceil(ttl * 1000)

@@ -16,8 +16,10 @@ from typing import Any, Callable, Optional, TypeVar, Union
 
 import grpc
 
+from rangedb import _process
+from rangedb._credentials import Credentials
 from rangedb._runtime import Runtime
-from rangedb.errors import Failure, InvalidArgument, Overloaded, RangeDBError, classify
+from rangedb.errors import Failure, InvalidArgument, Overloaded, RangeDBError, Unavailable, classify
 from rangedb.v1.key_value_pb2_grpc import KeyValueStub
 from rangedb.v1.queries_pb2_grpc import QueriesStub
 from rangedb.v1.transactions_pb2 import CommitRequest, CommitResponse
@@ -67,7 +69,8 @@ class Gateway:
 
     def __init__(self, runtime: Runtime, address: str, credentials: Optional[grpc.ChannelCredentials]) -> None:
         self.address = address
-        self.channel = runtime.channel(address, credentials, _OPTIONS)
+        self.channel = runtime.channel(address, credentials, _OPTIONS + _process.channel_options())
+        _process.register(self.channel, runtime.usage)
         self.key_value = KeyValueStub(self.channel)
         self.queries = QueriesStub(self.channel)
         self.transactions = TransactionsStub(self.channel)
@@ -83,12 +86,7 @@ class Gateway:
 class Gateways:
     """All gateways that the client was given."""
 
-    def __init__(
-        self,
-        runtime: Runtime,
-        endpoints: Union[str, Sequence[str], None],
-        credentials: Optional[grpc.ChannelCredentials],
-    ) -> None:
+    def __init__(self, runtime: Runtime, endpoints: Union[str, Sequence[str], None], credentials: Credentials) -> None:
         self.runtime = runtime
         self._addresses = addresses(endpoints)
         self._credentials = credentials
@@ -98,16 +96,28 @@ class Gateways:
         # Random, which distributes clients over all gateways.
         self._current = random.randrange(len(self._addresses))
         self._reached = False
-        self._process: Optional[int] = os.getpid()
+        self.closed = False
 
     @property
-    def closed(self) -> bool:
-        return self._process is None
+    def is_inherited(self) -> bool:
+        """Whether the channels belong to a parent of this process. Gateways that were never used belong to nobody."""
+        usage = self.runtime.usage
+        if usage.is_inherited and not self._gateways and not self._creating.locked():
+            usage.process, self._current = os.getpid(), random.randrange(len(self._addresses))
+        return usage.is_inherited
+
+    def for_child(self, runtime: Runtime) -> Gateways:
+        """The same gateways, with channels of this process."""
+        _process.keep_inherited()
+        gateways = Gateways(runtime, self._addresses, self._credentials)
+        gateways.closed = self.closed
+        return gateways
 
     async def close(self) -> None:
         with self._creating:
-            self._process = None
+            self.closed = True
         await self.runtime.close([gateway.channel for gateway in self._gateways])
+        self.runtime.usage.is_open = False
 
     async def unary(self, method: Callable[[Gateway], Any], request: object, timeout: float) -> Any:
         """Runs a call that has one response, and that may be repeated even if an attempt was applied."""
@@ -135,6 +145,8 @@ class Gateways:
             self._check_usable()
             position = self._current
             gateway = (self._gateways or self._create_gateways())[position]
+            calls, running = self.runtime.usage.calls, object()
+            calls.add(running)
             try:
                 response = await attempt(gateway, self._attempt_time(began + timeout, long), maybe_applied)
                 self._reached = True
@@ -145,6 +157,8 @@ class Gateways:
                 # The error of gRPC if another thread has just closed the channel.
                 self._check_usable()
                 raise
+            finally:
+                calls.discard(running)
             maybe_applied |= failure.maybe_applied
             refusals = refusals + 1 if failure.refused else 0
             wait = pause * random.uniform(0.5, 1.0)
@@ -159,6 +173,8 @@ class Gateways:
             pause = min(pause * 2, _PAUSE_LONGEST)
         if maybe_applied and resolve_outcome is not None:
             return await resolve_outcome(failure.error)
+        if not self._reached and isinstance(failure.error, Unavailable) and self._credentials.advice:
+            raise Unavailable(f"{failure.error}; {self._credentials.advice}") from cause
         raise failure.error from cause
 
     def leave(self, gateway: Gateway) -> None:
@@ -169,7 +185,9 @@ class Gateways:
         with self._creating:
             self._check_usable()
             if not self._gateways:
-                self._gateways = [Gateway(self.runtime, address, self._credentials) for address in self._addresses]
+                _process.check_after_fork(self.runtime.usage.is_asyncio)
+                credentials = self._credentials.channel
+                self._gateways = [Gateway(self.runtime, address, credentials) for address in self._addresses]
             return self._gateways
 
     def _is_final(self, failure: Failure, refusals: int) -> bool:
@@ -189,11 +207,10 @@ class Gateways:
         return min(left, max(left * share, _ATTEMPT_SHORTEST))
 
     def _check_usable(self) -> None:
-        if self._process is None:
+        if self.closed:
             raise RangeDBError("the client is closed")
-        if self._process != os.getpid():
-            # The threads of gRPC do not exist after a fork, so a call would hang.
-            raise RangeDBError("the client was created before the process forked; create one in each process")
+        if self.is_inherited:
+            self.runtime.usage.check_own()
         self.runtime.check_usable()
 
 

@@ -12,7 +12,7 @@ import secrets
 import time
 from typing import NamedTuple
 
-from rangedb._data import KEY_BYTES_MAX, Data, key_after, to_bytes, to_ttl_ms, to_value
+from rangedb._data import KEY_BYTES_MAX, Data, Duration, in_seconds, key_after, to_bytes, to_ttl_ms, to_value
 from rangedb._runtime import Event
 from rangedb._watch import AsyncWatch
 from rangedb._writer import Writer
@@ -72,7 +72,8 @@ class Leases:
 class Lease:
     """One acquisition of a lock."""
 
-    def __init__(self, leases: Leases, name: Data, ttl: float, value: Data) -> None:
+    def __init__(self, leases: Leases, name: Data, ttl: Duration, value: Data) -> None:
+        ttl = in_seconds(ttl, "ttl")
         if not ttl >= _TTL_MIN:
             raise InvalidArgument(f"the time to live is {ttl} s; that of a lock is at least {_TTL_MIN:g} s", "ttl")
         self.keys = lock_keys(name)
@@ -91,6 +92,9 @@ class Lease:
 
     @property
     def held(self) -> bool:
+        # After a fork the lock stays with the parent.
+        if self._gateways.is_inherited:
+            return False
         if time.monotonic() >= self._valid_until:
             self.ended.set()
         return not self.ended.is_set()
@@ -98,7 +102,8 @@ class Lease:
     async def try_acquire(self) -> bool:
         return await self._attempt() is None
 
-    async def acquire(self, timeout: float | None) -> None:
+    async def acquire(self, timeout: Duration | None) -> None:
+        timeout = None if timeout is None else in_seconds(timeout, "timeout")
         if timeout is not None and not timeout >= 0:
             raise InvalidArgument(f"the timeout is {timeout} s; it must not be negative", "timeout")
         deadline = time.monotonic() + (float("inf") if timeout is None else timeout)
@@ -125,6 +130,8 @@ class Lease:
             removals.stop()
 
     async def release(self) -> None:
+        if self._gateways.is_inherited:
+            return
         self.ended.set()
         if not self._released:
             await self._runtime.complete(self._delete(wire.KeyCondition(key=self.keys.token, version_is=self.token)))

@@ -13,7 +13,7 @@ from typing import Optional
 import grpc
 
 from rangedb._blocking import block_on
-from rangedb._data import Entry, Span, key_after, to_seconds
+from rangedb._data import Entry, Span, key_after, to_count, to_seconds
 from rangedb._gateways import Gateway, Gateways
 from rangedb._runtime import Stream
 from rangedb.errors import InvalidArgument, classify
@@ -98,12 +98,12 @@ def read_range(
     transaction: bytes = b"",
 ) -> AsyncEntries:
     """Reads the entries of a span. Pages are fetched on demand, each within `timeout` seconds."""
-    if limit is not None and limit < 0:
+    if isinstance(limit, int) and limit < 0:
         raise InvalidArgument(f"the limit {limit} is negative; omit it to read all entries", "limit")
     request = RangeRequest(
         start=span.start,
         end=span.end,
-        limit=limit or 0,
+        limit=to_count(limit or 0, "limit"),
         reverse=reverse,
         keys_only=keys_only,
         context=RequestContext(transaction=transaction),

@@ -12,6 +12,8 @@ from typing import Any, Protocol, TypeVar
 
 import grpc
 
+from rangedb._process import Usage
+
 Result = TypeVar("Result")
 Work = Coroutine[Any, Any, Result]
 ChannelOptions = Sequence[tuple[str, Any]]
@@ -52,6 +54,8 @@ class Resumable(Protocol):
 
 
 class Runtime(Protocol):
+    usage: Usage
+
     def check_usable(self) -> None:
         """Raises if the caller cannot use the channels of this runtime."""
 

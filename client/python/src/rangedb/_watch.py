@@ -16,10 +16,11 @@ from typing import Any, Literal, NamedTuple, Optional
 import grpc
 
 from rangedb._blocking import block_on
-from rangedb._data import Entry, Span, to_seconds
+from rangedb._data import Entry, Span, to_count, to_seconds
 from rangedb._gateways import Gateway, Gateways
+from rangedb._process import check_endless_calls
 from rangedb._runtime import Stream
-from rangedb.errors import InvalidArgument, Overloaded, RangeDBError, classify
+from rangedb.errors import Overloaded, RangeDBError, classify
 from rangedb.v1 import key_value_pb2 as wire
 
 ChangeKind = Literal["put", "delete", "expire", "delete_range"]
@@ -201,6 +202,7 @@ class AsyncWatch(AsyncIterator[Change]):
 
     async def _open(self) -> None:
         """Opens a stream that begins after the last complete version."""
+        check_endless_calls()
         self._incomplete.clear()
         self._accept(await self._gateways.call(self._first_response, self._timeout))
 
@@ -253,12 +255,10 @@ def watch(
     gateways: Gateways, timeout: float, span: Span, after_version: int, previous: bool, keys_only: bool
 ) -> AsyncWatch:
     """Returns a watch that has not begun yet. Its begin takes at most `timeout` seconds."""
-    if after_version < 0:
-        raise InvalidArgument(f"the version {after_version} is negative", "after_version")
     request = wire.WatchRequest(
         start=span.start,
         end=span.end,
-        after_version=after_version,
+        after_version=to_count(after_version, "after_version"),
         previous_values=previous,
         keys_only=keys_only,
     )

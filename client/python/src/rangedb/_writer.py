@@ -14,7 +14,7 @@ import time
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Union
 
-from rangedb._data import Data
+from rangedb._data import Data, Duration, in_seconds
 from rangedb._gateways import Gateway, Gateways
 from rangedb._runtime import Result
 from rangedb.errors import Conflict, InvalidArgument, OutcomeUnknown, RangeDBError
@@ -50,6 +50,12 @@ class Writer:
         """At least the version of every write that this client has completed."""
         return self._seen[0]
 
+    def for_child(self, gateways: Gateways) -> Writer:
+        """A writer for a forked process. Its stale reads include the writes of this one."""
+        writer = Writer(gateways, self.timeout)
+        writer._seen = self._seen
+        return writer
+
     async def write(self, request: WriteRequest, method: Callable[[Gateway], Any]) -> int:
         """Writes one key, and returns the version."""
         outcome = await self._write(request, method)
@@ -68,10 +74,11 @@ class Writer:
         value: int = outcome.value
         return value
 
-    async def transact(self, run: Function[Result], isolation: Isolation, timeout: float) -> tuple[Result, int]:
+    async def transact(self, run: Function[Result], isolation: Isolation, limit: Duration) -> tuple[Result, int]:
         """Runs a transaction until it commits. Returns its result and its version."""
         if isolation not in LEVELS:
             raise InvalidArgument(f"unknown isolation level `{isolation}`; use one of {', '.join(LEVELS)}", "isolation")
+        timeout = in_seconds(limit, "timeout")
         deadline = time.monotonic() + timeout
         lifetime = min(max(timeout, _LIFETIME), _LIFETIME_MAX)
         pause = _RETRY_PAUSE_FIRST
@@ -179,7 +186,7 @@ def call_function(run: Function[Result], transaction: AsyncTransaction) -> Await
     return work
 
 
-def write_all(writes: Mapping[Data, Data | None], ttl: float | None) -> Function[None]:
+def write_all(writes: Mapping[Data, Data | None], ttl: Duration | None) -> Function[None]:
     """Returns the function of a transaction that applies a batch."""
     if not writes:
         raise InvalidArgument("the batch is empty", "writes")

@@ -10,8 +10,20 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
 
 from rangedb._asyncio import AsyncioRuntime
-from rangedb._credentials import Folder, channel_credentials
-from rangedb._data import TTL_SECONDS_MAX, Data, Entry, to_key, to_seconds, to_span, to_ttl_ms, to_value
+from rangedb._credentials import Folder, read_credentials
+from rangedb._data import (
+    TTL_SECONDS_MAX,
+    Data,
+    Duration,
+    Entry,
+    in_seconds,
+    to_count,
+    to_key,
+    to_seconds,
+    to_span,
+    to_ttl_ms,
+    to_value,
+)
 from rangedb._gateways import Gateway, Gateways
 from rangedb._lease import TTL_DEFAULT, Lease, Leases
 from rangedb._query import QueryResult, query_request, run_query
@@ -37,16 +49,29 @@ class AsyncClient:
         self,
         endpoints: str | Sequence[str] | None = None,
         *,
-        timeout: float = 10.0,
+        timeout: Duration = 10.0,
         api_key: str | None = None,
         certs_dir: Folder | None = None,
     ) -> None:
-        if timeout <= 0:
-            raise InvalidArgument("the timeout must be positive", "timeout")
-        self._gateways = Gateways(self._create_runtime(), endpoints, channel_credentials(api_key, certs_dir))
-        self._timeout = timeout
-        self._writer = Writer(self._gateways, timeout)
-        self._leases = Leases(self._writer)
+        self._timeout = _to_timeout(timeout)
+        gateways = Gateways(self._create_runtime(), endpoints, read_credentials(api_key, certs_dir))
+        self._state = Leases(Writer(gateways, self._timeout))
+
+    @property
+    def _leases(self) -> Leases:
+        """The state of this process. Watches, locks and transactions of a parent keep the old one, and fail."""
+        writer = self._state.writer
+        if writer.gateways.is_inherited:
+            self._state = Leases(writer.for_child(writer.gateways.for_child(self._create_runtime())))
+        return self._state
+
+    @property
+    def _writer(self) -> Writer:
+        return self._leases.writer
+
+    @property
+    def _gateways(self) -> Gateways:
+        return self._leases.writer.gateways
 
     async def __aenter__(self) -> AsyncClient:
         return self
@@ -62,12 +87,12 @@ class AsyncClient:
         finally:
             await self._gateways.close()
 
-    async def get(self, key: Data, *, at: int | None = None, max_age: float | None = None) -> bytes | None:
+    async def get(self, key: Data, *, at: int | None = None, max_age: Duration | None = None) -> bytes | None:
         """Returns the value of a key, or `None`: the latest, the one `at` a version, or one up to `max_age` s old."""
         entry = await self.get_entry(key, at=at, max_age=max_age)
         return entry and entry.value
 
-    async def get_entry(self, key: Data, *, at: int | None = None, max_age: float | None = None) -> Entry | None:
+    async def get_entry(self, key: Data, *, at: int | None = None, max_age: Duration | None = None) -> Entry | None:
         """Like `get`, with the version and the remaining time to live."""
         request = wire.GetRequest(key=to_key(key), context=self._read_context(at, max_age))
         response: wire.GetResponse = await self._gateways.unary(lambda it: it.key_value.Get, request, self._timeout)
@@ -98,15 +123,14 @@ class AsyncClient:
         parameters: Sequence[object] = (),
         *,
         at: int | None = None,
-        max_age: float | None = None,
+        max_age: Duration | None = None,
         no_index: bool = False,
-        timeout: float | None = None,
+        timeout: Duration | None = None,
     ) -> QueryResult:
         """Runs a SELECT or an EXPLAIN over the JSON values of a prefix, and returns all rows. See `Client.query`."""
-        if timeout is not None and not timeout > 0:
-            raise InvalidArgument("the timeout must be positive", "timeout")
+        seconds = self._timeout if timeout is None else _to_timeout(timeout)
         request = query_request(sql, parameters, self._read_context(at, max_age), no_index)
-        return await run_query(self._gateways, timeout or self._timeout, request)
+        return await run_query(self._gateways, seconds, request)
 
     def watch(
         self,
@@ -126,7 +150,7 @@ class AsyncClient:
         key: Data,
         value: Data,
         *,
-        ttl: float | None = None,
+        ttl: Duration | None = None,
         if_absent: bool = False,
         if_version: int | None = None,
     ) -> int:
@@ -135,7 +159,7 @@ class AsyncClient:
         request = wire.PutRequest(key=to_key(key), value=to_value(value), condition=condition, ttl_ms=to_ttl_ms(ttl))
         return await self._write(request, lambda it: it.key_value.Put)
 
-    async def set_ttl(self, key: Data, ttl: float | None, *, if_version: int | None = None) -> int:
+    async def set_ttl(self, key: Data, ttl: Duration | None, *, if_version: int | None = None) -> int:
         """Lets an existing key expire `ttl` seconds from now, or never, and returns the version of this write."""
         condition = _condition(False, if_version)
         request = wire.PutRequest(key=to_key(key), keep_value=True, condition=condition, ttl_ms=to_ttl_ms(ttl))
@@ -146,7 +170,7 @@ class AsyncClient:
         request = wire.DeleteRequest(key=to_key(key), condition=_condition(False, if_version))
         return await self._write(request, lambda it: it.key_value.Delete)
 
-    async def increment(self, key: Data, by: int = 1, *, ttl: float | None = None) -> int:
+    async def increment(self, key: Data, by: int = 1, *, ttl: Duration | None = None) -> int:
         """Adds to the decimal number in a key, and returns the sum. `ttl` applies if the call creates the key."""
         if not isinstance(by, int) or not -(1 << 63) <= by < 1 << 63:
             raise InvalidArgument(f"cannot add {by!r}; it must be a signed 64-bit integer", "by")
@@ -155,7 +179,7 @@ class AsyncClient:
         )
 
     async def batch(
-        self, writes: Mapping[Data, Data | None], *, ttl: float | None = None, timeout: float = 30.0
+        self, writes: Mapping[Data, Data | None], *, ttl: Duration | None = None, timeout: Duration = 30.0
     ) -> int:
         """Writes several keys atomically, and returns their version. `None` deletes a key."""
         return (await self._writer.transact(write_all(writes, ttl), "read_committed", timeout))[1]
@@ -165,7 +189,7 @@ class AsyncClient:
         run: Callable[[AsyncTransaction], Awaitable[Result]],
         *,
         isolation: Isolation = "serializable",
-        timeout: float = 30.0,
+        timeout: Duration = 30.0,
     ) -> Result:
         """Runs an `async def` function in a transaction, commits, and returns the result of the function.
 
@@ -175,7 +199,7 @@ class AsyncClient:
         return (await self._writer.transact(run, isolation, timeout))[0]
 
     def lock(
-        self, name: Data, *, ttl: float = TTL_DEFAULT, timeout: float | None = None, value: Data = b""
+        self, name: Data, *, ttl: Duration = TTL_DEFAULT, timeout: Duration | None = None, value: Data = b""
     ) -> Acquisition[AsyncLock]:
         """For `async with` or `await`: waits until it holds the lock with this name. See `Client.lock`.
 
@@ -183,7 +207,7 @@ class AsyncClient:
         """
         return Acquisition(AsyncLock._acquire(Lease(self._leases, name, ttl, value), timeout))
 
-    async def try_lock(self, name: Data, *, ttl: float = TTL_DEFAULT, value: Data = b"") -> AsyncLock | None:
+    async def try_lock(self, name: Data, *, ttl: Duration = TTL_DEFAULT, value: Data = b"") -> AsyncLock | None:
         """Like `lock`, but returns `None` at once if another holder has the lock."""
         lease = Lease(self._leases, name, ttl, value)
         return AsyncLock(lease) if await lease.try_acquire() else None
@@ -199,15 +223,16 @@ class AsyncClient:
     def _create_runtime(self) -> Runtime:
         return AsyncioRuntime()
 
-    def _read_context(self, at: int | None, max_age: float | None) -> wire.RequestContext | None:
+    def _read_context(self, at: int | None, max_age: Duration | None) -> wire.RequestContext | None:
         if at is not None and max_age is not None:
             raise InvalidArgument("use either at or max_age", "at")
         if at is not None:
-            if not 0 < at < 1 << 64:
+            if not to_count(at, "at"):
                 raise InvalidArgument(f"{at} is not a version", "at")
             return wire.RequestContext(at_version=at)
         if max_age is None:
             return None
+        max_age = in_seconds(max_age, "max_age")
         if not 0 < max_age <= TTL_SECONDS_MAX:
             raise InvalidArgument(f"the age is {max_age} s; it must be positive and at most ten years", "max_age")
         stale = wire.Consistency(stale=wire.Consistency.Stale(max_age_ms=math.ceil(max_age * 1000)))
@@ -224,9 +249,16 @@ class AsyncClient:
         raise ConditionFailed(entry.value, entry.version) if entry else ConditionFailed(None, 0)
 
 
+def _to_timeout(timeout: Duration) -> float:
+    seconds = in_seconds(timeout, "timeout")
+    if not seconds > 0:
+        raise InvalidArgument("the timeout must be positive", "timeout")
+    return seconds
+
+
 def _condition(if_absent: bool, if_version: int | None) -> wire.Condition | None:
     if if_absent and if_version is not None:
         raise InvalidArgument("use either if_absent or if_version", "condition")
     if if_absent:
         return wire.Condition(absent=wire.Condition.Absent())
-    return None if if_version is None else wire.Condition(version_is=if_version)
+    return None if if_version is None else wire.Condition(version_is=to_count(if_version, "if_version"))

@@ -12,7 +12,8 @@ from typing import Callable, Optional, Union
 
 from rangedb._blocking import BlockingRuntime, block_on
 from rangedb._credentials import Folder
-from rangedb._data import Data, Entry
+from rangedb._data import Data, Duration, Entry
+from rangedb._gateways import Gateways
 from rangedb._lease import TTL_DEFAULT
 from rangedb._query import QueryResult
 from rangedb._runtime import Result, Runtime
@@ -30,11 +31,11 @@ class _BlockingClient(AsyncClient):
 
 
 class Client:
-    """A client of a RangeDB cluster. Thread-safe. After a fork, each process needs a client of its own.
+    """A client of a RangeDB cluster. Thread-safe. After a fork it connects anew.
 
     `endpoints` are the gateways, as "a:8081,b:8081" or a list. The default is `RANGEDB_ENDPOINTS`, or 127.0.0.1:8081
     if that is not set. `timeout` is the timeout of one call in seconds, including retries. Keys and values are bytes,
-    or strings that are encoded as UTF-8.
+    or strings that are encoded as UTF-8. Wherever a time is given in seconds, a `timedelta` works, too.
 
     For a cluster with TLS, `certs_dir` is a folder with `ca.crt`, and with `client.crt` and `client.key` if the client
     authenticates with a certificate. Otherwise `api_key` is an API key or a token; it is only sent over TLS. The
@@ -45,12 +46,15 @@ class Client:
         self,
         endpoints: Union[str, Sequence[str], None] = None,
         *,
-        timeout: float = 10.0,
+        timeout: Duration = 10.0,
         api_key: Optional[str] = None,
         certs_dir: Optional[Folder] = None,
     ) -> None:
         self._client = _BlockingClient(endpoints, timeout=timeout, api_key=api_key, certs_dir=certs_dir)
-        self._gateways = self._client._gateways
+
+    @property
+    def _gateways(self) -> Gateways:
+        return self._client._gateways
 
     def __enter__(self) -> Client:
         return self
@@ -64,7 +68,7 @@ class Client:
         """Closes the connections. Calls in progress in other threads fail, and locks are no longer renewed."""
         block_on(self._client.close())
 
-    def get(self, key: Data, *, at: Optional[int] = None, max_age: Optional[float] = None) -> Optional[bytes]:
+    def get(self, key: Data, *, at: Optional[int] = None, max_age: Optional[Duration] = None) -> Optional[bytes]:
         """Returns the value of a key, or `None`. Linearizable: includes all writes acknowledged before the call.
 
         With `at` it returns the value at this version. With `max_age` any replica may answer, with a state that is at
@@ -72,7 +76,7 @@ class Client:
         """
         return block_on(self._client.get(key, at=at, max_age=max_age))
 
-    def get_entry(self, key: Data, *, at: Optional[int] = None, max_age: Optional[float] = None) -> Optional[Entry]:
+    def get_entry(self, key: Data, *, at: Optional[int] = None, max_age: Optional[Duration] = None) -> Optional[Entry]:
         """Like `get`, but also returns the version, which conditional writes need, and the remaining time to live."""
         return block_on(self._client.get_entry(key, at=at, max_age=max_age))
 
@@ -103,9 +107,9 @@ class Client:
         parameters: Sequence[object] = (),
         *,
         at: Optional[int] = None,
-        max_age: Optional[float] = None,
+        max_age: Optional[Duration] = None,
         no_index: bool = False,
-        timeout: Optional[float] = None,
+        timeout: Optional[Duration] = None,
     ) -> QueryResult:
         """Runs a SELECT or an EXPLAIN over the JSON values of a prefix, at one version, and returns all its rows.
 
@@ -141,7 +145,7 @@ class Client:
         key: Data,
         value: Data,
         *,
-        ttl: Optional[float] = None,
+        ttl: Optional[Duration] = None,
         if_absent: bool = False,
         if_version: Optional[int] = None,
     ) -> int:
@@ -153,7 +157,7 @@ class Client:
         """
         return block_on(self._client.put(key, value, ttl=ttl, if_absent=if_absent, if_version=if_version))
 
-    def set_ttl(self, key: Data, ttl: Optional[float], *, if_version: Optional[int] = None) -> int:
+    def set_ttl(self, key: Data, ttl: Optional[Duration], *, if_version: Optional[int] = None) -> int:
         """Lets an existing key expire `ttl` seconds from now, or never if `ttl` is `None`, and returns the version of
         this write. The value stays as it is. Raises `ConditionFailed` if the key does not exist."""
         return block_on(self._client.set_ttl(key, ttl, if_version=if_version))
@@ -162,7 +166,7 @@ class Client:
         """Deletes a key, if it exists, and returns the version of the write. `if_version` works as in `put`."""
         return block_on(self._client.delete(key, if_version=if_version))
 
-    def increment(self, key: Data, by: int = 1, *, ttl: Optional[float] = None) -> int:
+    def increment(self, key: Data, by: int = 1, *, ttl: Optional[Duration] = None) -> int:
         """Adds to the decimal number in a key, atomically, and returns the sum. An absent key counts as 0.
 
         `ttl` applies if this call creates the key; a key that exists keeps its time to live. Raises `NotANumber` for
@@ -171,7 +175,7 @@ class Client:
         return block_on(self._client.increment(key, by, ttl=ttl))
 
     def batch(
-        self, writes: Mapping[Data, Optional[Data]], *, ttl: Optional[float] = None, timeout: float = 30.0
+        self, writes: Mapping[Data, Optional[Data]], *, ttl: Optional[Duration] = None, timeout: Duration = 30.0
     ) -> int:
         """Writes several keys atomically at one version, and returns the version. `None` deletes a key. `ttl` applies
         to all written keys."""
@@ -182,7 +186,7 @@ class Client:
         run: Callable[[Transaction], Result],
         *,
         isolation: Isolation = "serializable",
-        timeout: float = 30.0,
+        timeout: Duration = 30.0,
     ) -> Result:
         """Runs a function in a transaction, commits, and returns the result of the function.
 
@@ -192,7 +196,9 @@ class Client:
         """
         return block_on(self._client.transact(_from_plain(run), isolation=isolation, timeout=timeout))
 
-    def lock(self, name: Data, *, ttl: float = TTL_DEFAULT, timeout: Optional[float] = None, value: Data = b"") -> Lock:
+    def lock(
+        self, name: Data, *, ttl: Duration = TTL_DEFAULT, timeout: Optional[Duration] = None, value: Data = b""
+    ) -> Lock:
         """Waits until it holds the lock with this name, and returns it. Use the result in a `with` statement.
 
         A thread renews the lock until it is released. If this process dies or hangs, the lock expires after `ttl`
@@ -201,7 +207,7 @@ class Client:
         """
         return Lock(block_on(self._client.lock(name, ttl=ttl, timeout=timeout, value=value)))
 
-    def try_lock(self, name: Data, *, ttl: float = TTL_DEFAULT, value: Data = b"") -> Optional[Lock]:
+    def try_lock(self, name: Data, *, ttl: Duration = TTL_DEFAULT, value: Data = b"") -> Optional[Lock]:
         """Like `lock`, but returns `None` at once if another holder has the lock."""
         lock = block_on(self._client.try_lock(name, ttl=ttl, value=value))
         return None if lock is None else Lock(lock)

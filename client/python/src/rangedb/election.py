@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Generator
 from typing import NamedTuple
 
 from rangedb._blocking import block_on
-from rangedb._data import Data, to_span
+from rangedb._data import Data, Duration, to_span
 from rangedb._lease import TTL_DEFAULT, Lease, Leases, lock_keys
 from rangedb._watch import watch
 from rangedb.errors import RangeDBError
@@ -48,7 +48,7 @@ class Election:
     def __init__(self, election: AsyncElection) -> None:
         self._election = election
 
-    def campaign(self, value: Data, *, ttl: float = TTL_DEFAULT, timeout: float | None = None) -> Leadership:
+    def campaign(self, value: Data, *, ttl: Duration = TTL_DEFAULT, timeout: Duration | None = None) -> Leadership:
         """Waits until this caller is the leader. Others see `value`. `ttl` and `timeout` are those of `Client.lock`."""
         return Leadership(block_on(self._election.campaign(value, ttl=ttl, timeout=timeout)))
 
@@ -74,7 +74,7 @@ class AsyncElection:
         self._keys = lock_keys(name)
 
     def campaign(
-        self, value: Data, *, ttl: float = TTL_DEFAULT, timeout: float | None = None
+        self, value: Data, *, ttl: Duration = TTL_DEFAULT, timeout: Duration | None = None
     ) -> Acquisition[AsyncLeadership]:
         """For `async with` or `await`: waits until this caller is the leader. Others see `value`."""
         return Acquisition(AsyncLeadership._acquire(Lease(self._leases, self._keys.name, ttl, value), timeout))

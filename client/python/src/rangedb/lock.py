@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Generator, Mapping
 from typing import Any, TypeVar
 
 from rangedb._blocking import block_on
-from rangedb._data import Data, to_key, to_value
+from rangedb._data import Data, Duration, in_seconds, to_key, to_value
 from rangedb._lease import Lease
 from rangedb._runtime import Result, Work
 from rangedb._writer import Function, call_function, write_all
@@ -62,11 +62,11 @@ class Lock(_State):
         """Lets another caller have the lock. If the call fails, the lock expires. A second release does nothing."""
         block_on(self._lock.release())
 
-    def wait_lost(self, timeout: float | None = None) -> bool:
+    def wait_lost(self, timeout: Duration | None = None) -> bool:
         """Waits until the lock is lost or released. Returns `False` if it is still held after `timeout` seconds."""
         return block_on(self._lock.wait_lost(timeout))
 
-    def put(self, key: Data, value: Data, *, ttl: float | None = None) -> int:
+    def put(self, key: Data, value: Data, *, ttl: Duration | None = None) -> int:
         """A guarded `Client.put`."""
         return block_on(self._lock.put(key, value, ttl=ttl))
 
@@ -74,11 +74,13 @@ class Lock(_State):
         """A guarded `Client.delete`."""
         return block_on(self._lock.delete(key))
 
-    def batch(self, writes: Mapping[Data, Data | None], *, ttl: float | None = None, timeout: float = 30.0) -> int:
+    def batch(
+        self, writes: Mapping[Data, Data | None], *, ttl: Duration | None = None, timeout: Duration = 30.0
+    ) -> int:
         """A guarded `Client.batch`."""
         return block_on(self._lock.batch(writes, ttl=ttl, timeout=timeout))
 
-    def transact(self, run: Callable[[Transaction], Result], *, timeout: float = 30.0) -> Result:
+    def transact(self, run: Callable[[Transaction], Result], *, timeout: Duration = 30.0) -> Result:
         """A guarded `Client.transact`. It is always serializable."""
         return block_on(self._lock.transact(_from_plain(run), timeout=timeout))
 
@@ -90,7 +92,7 @@ class AsyncLock(_State):
         self._lease = lease
 
     @classmethod
-    async def _acquire(cls: type[Held], lease: Lease, timeout: float | None) -> Held:
+    async def _acquire(cls: type[Held], lease: Lease, timeout: Duration | None) -> Held:
         await lease.acquire(timeout)
         return cls(lease)
 
@@ -109,11 +111,12 @@ class AsyncLock(_State):
         """See `Lock.release`."""
         await self._lease.release()
 
-    async def wait_lost(self, timeout: float | None = None) -> bool:
+    async def wait_lost(self, timeout: Duration | None = None) -> bool:
         """See `Lock.wait_lost`."""
-        return not self.held or await self._lease.ended.wait(timeout)
+        seconds = None if timeout is None else in_seconds(timeout, "timeout")
+        return not self.held or await self._lease.ended.wait(seconds)
 
-    async def put(self, key: Data, value: Data, *, ttl: float | None = None) -> int:
+    async def put(self, key: Data, value: Data, *, ttl: Duration | None = None) -> int:
         """A guarded `AsyncClient.put`."""
         return await self.batch({to_key(key): to_value(value)}, ttl=ttl)
 
@@ -122,16 +125,18 @@ class AsyncLock(_State):
         return await self.batch({to_key(key): None})
 
     async def batch(
-        self, writes: Mapping[Data, Data | None], *, ttl: float | None = None, timeout: float = 30.0
+        self, writes: Mapping[Data, Data | None], *, ttl: Duration | None = None, timeout: Duration = 30.0
     ) -> int:
         """A guarded `AsyncClient.batch`."""
         return (await self._guarded(write_all(writes, ttl), timeout))[1]
 
-    async def transact(self, run: Callable[[AsyncTransaction], Awaitable[Result]], *, timeout: float = 30.0) -> Result:
+    async def transact(
+        self, run: Callable[[AsyncTransaction], Awaitable[Result]], *, timeout: Duration = 30.0
+    ) -> Result:
         """A guarded `AsyncClient.transact`. It is always serializable."""
         return (await self._guarded(run, timeout))[0]
 
-    async def _guarded(self, run: Function[Result], timeout: float) -> tuple[Result, int]:
+    async def _guarded(self, run: Function[Result], timeout: Duration) -> tuple[Result, int]:
         lease = self._lease
 
         async def guarded(transaction: AsyncTransaction) -> Result:

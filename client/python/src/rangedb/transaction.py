@@ -14,9 +14,11 @@ from rangedb._blocking import EscapedStop, block_on
 from rangedb._data import (
     TRANSACTION_BYTES_MAX,
     Data,
+    Duration,
     Entry,
     Span,
     key_after,
+    to_count,
     to_key,
     to_seconds,
     to_span,
@@ -75,7 +77,7 @@ class Transaction:
             self._transaction.range(start, end, prefix=prefix, limit=limit, reverse=reverse, keys_only=keys_only)
         )
 
-    def put(self, key: Data, value: Data, *, ttl: Optional[float] = None) -> None:
+    def put(self, key: Data, value: Data, *, ttl: Optional[Duration] = None) -> None:
         """Writes a key when the transaction commits. The key expires `ttl` seconds later."""
         self._transaction.put(key, value, ttl=ttl)
 
@@ -120,6 +122,7 @@ class AsyncTransaction:
         """See `Transaction.range`."""
         self._check_open()
         span = to_span(start, end, prefix)
+        limit = limit and to_count(limit, "limit")
         own = {key: self._own_entry(key, keys_only) for key in self._writes if key in span}
         # Each own write can hide one stored entry.
         asked = limit + len(own) if limit else limit
@@ -130,7 +133,7 @@ class AsyncTransaction:
             self._spans_read.append(_read_span(span, result, limit, reverse))
         return result
 
-    def put(self, key: Data, value: Data, *, ttl: Optional[float] = None) -> None:
+    def put(self, key: Data, value: Data, *, ttl: Optional[Duration] = None) -> None:
         """Writes a key when the transaction commits. The key expires `ttl` seconds later."""
         self._check_open()
         name, written, ttl_ms = to_key(key), to_value(value), to_ttl_ms(ttl)

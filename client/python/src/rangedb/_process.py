@@ -1,0 +1,111 @@
+"""What gRPC can do in a process that has forked, or whose threads are green threads.
+
+gRPC hangs or crashes where it cannot work, so the clients check first and raise an error that names the remedy.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+import weakref
+from typing import Any
+
+import grpc
+
+from rangedb.errors import RangeDBError
+
+# Earlier releases of gRPC do not survive a fork while a call is in progress or a channel of asyncio exists.
+_FORKS_DURING_CALLS_SINCE = (1, 81)
+_SPAWN = "or start the processes with the method `spawn`"
+
+
+class Usage:
+    """The channels of one client in one process. A child of that process gets a copy, which tells what it inherited."""
+
+    def __init__(self, is_asyncio: bool) -> None:
+        self.process = os.getpid()
+        self.is_asyncio = is_asyncio
+        self.is_open = True
+        # One item for each unary call in progress and each open stream. Adding and removing one is atomic.
+        self.calls: set[object] = set()
+
+    @property
+    def is_inherited(self) -> bool:
+        return self.process != os.getpid()
+
+    def check_own(self) -> None:
+        if self.is_inherited:
+            raise RangeDBError(
+                "this watch, range, lock, election or transaction began before the process forked; "
+                "begin it again in this process"
+            )
+
+
+# The channels of this process and of its ancestors, as long as they exist.
+_channels: weakref.WeakKeyDictionary[Any, Usage] = weakref.WeakKeyDictionary()
+# Inherited channels are never destroyed, because their sockets also belong to the parent.
+_inherited: list[Any] = []
+_gevent_process: int | None = None
+
+
+def register(channel: Any, usage: Usage) -> None:
+    _channels[channel] = usage
+
+
+def keep_inherited() -> None:
+    _inherited[:] = [channel for channel, usage in _all_channels() if usage.is_inherited]
+
+
+def check_after_fork(is_asyncio: bool) -> None:
+    """Raises if this process cannot open a channel because of what it has inherited."""
+    usages = [usage for _, usage in _all_channels() if usage.is_inherited]
+    has_asyncio = any(usage.is_asyncio for usage in usages)
+    if has_asyncio and is_asyncio:
+        raise RangeDBError(
+            f"an AsyncClient was used before the process forked, which gRPC does not survive; "
+            f"make its first call after the fork, {_SPAWN}"
+        )
+    forks_are_off = os.environ.get("GRPC_ENABLE_FORK_SUPPORT", "").lower() in ("0", "f", "false", "n", "no")
+    if forks_are_off and any(usage.is_open for usage in usages):
+        raise RangeDBError(f"a client was connected when the process forked; unset GRPC_ENABLE_FORK_SUPPORT, {_SPAWN}")
+    release = tuple(int(number) for number in re.findall(r"\d+", grpc.__version__)[:2])
+    if release < _FORKS_DURING_CALLS_SINCE and (has_asyncio or any(usage.calls for usage in usages)):
+        raise RangeDBError(
+            f"a call, a watch or an AsyncClient was active when the process forked, which grpcio {grpc.__version__} "
+            f"does not survive; install grpcio 1.81 or later, {_SPAWN}"
+        )
+
+
+def channel_options() -> tuple[tuple[str, int], ...]:
+    # Channels with equal options share their connections, and a child must not share those of its parent.
+    own = ("rangedb.process", os.getpid())
+    # With green threads of eventlet, only the calling thread can read a stream.
+    return (own, ("SingleThreadedUnaryStream", 1)) if _has_eventlet() else (own,)
+
+
+def adapt_to_gevent() -> None:
+    """Lets gRPC yield to other greenlets while it waits, if gevent has patched the threads."""
+    global _gevent_process
+    monkey = sys.modules.get("gevent.monkey")
+    if monkey is not None and _gevent_process != os.getpid() and monkey.is_module_patched("threading"):
+        from grpc.experimental.gevent import init_gevent
+
+        _gevent_process = os.getpid()
+        init_gevent()
+
+
+def check_endless_calls() -> None:
+    if _has_eventlet():
+        raise RangeDBError("gRPC does not support eventlet, so a watch would stop the process; use gevent or threads")
+
+
+def _has_eventlet() -> bool:
+    patcher = sys.modules.get("eventlet.patcher")
+    return patcher is not None and bool(patcher.is_monkey_patched("thread"))
+
+
+def _all_channels() -> list[tuple[Any, Usage]]:
+    """Other threads may add channels meanwhile, so this iterates over a copy of the references."""
+    channels = [reference() for reference in _channels.keyrefs()]
+    return [(channel, _channels[channel]) for channel in channels if channel is not None]
