@@ -184,4 +184,26 @@ describe("failover", { concurrency: true }, () => {
     const watch = await (await connect({ fetch: foreign })).watch({ prefix: newPrefix() });
     await rejects(watch.next(), VersionTooOldError);
   });
+
+  it("serves requests while many watches wait for a gateway that hangs", async (test) => {
+    const [watches, full] = [70, 64];
+    let [streams, hanging, onFull] = [0, 0, undefined];
+    const allHang = new Promise((resolve) => {
+      onFull = resolve;
+    });
+    const headers = { "Content-Type": "text/event-stream" };
+    const breaking = async (url, init) => {
+      if (!url.includes("/watch")) return fetch(url, init);
+      if (streams++ < watches) return new Response("event: progress\nid: 1\ndata: {}\n\n", { headers });
+      if (++hanging === full) onFull();
+      return new Promise((_, reject) => init.signal.addEventListener("abort", () => reject(init.signal.reason)));
+    };
+    const [db, prefix] = [await connect({ fetch: breaking, timeoutMs: 600_000 }), newPrefix()];
+    test.after(() => db.close());
+    const opened = await Promise.all(Array.from({ length: watches }, () => db.watch({ prefix })));
+    for (const watch of opened) watch.next();
+    await allHang;
+    equal(await db.get(prefix, { timeoutMs: 20_000 }), undefined);
+    equal(hanging, full);
+  });
 });

@@ -56,7 +56,9 @@ export async function readVersion(response: Response): Promise<bigint> {
 
 export class Gateways {
   readonly #settings: Settings;
-  readonly #slots = new Slots();
+  readonly #requestSlots = new Slots();
+  /** Watches that reconnect to a gateway that hangs must not delay requests. */
+  readonly #streamSlots = new Slots();
   readonly #closing = new AbortController();
   #current: number;
   /** A gateway has answered before, so the endpoints are right. */
@@ -140,7 +142,8 @@ export class Gateways {
     const start = { deadline: lastStart, signal: limit.signal };
     const asked = call.path === LOGIN_PATH ? undefined : this.#token(limit);
     const token = asked && (await within(asked, start, "the credentials"));
-    if (!call.isUrgent) await this.#slots.take(start);
+    const slots = call.isStream ? this.#streamSlots : this.#requestSlots;
+    if (!call.isUrgent) await slots.take(start);
     try {
       this.#checkRunning(limit);
       const gateway = this.#settings.urls[this.#current] as string;
@@ -151,7 +154,7 @@ export class Gateways {
       }
       return outcome;
     } finally {
-      if (!call.isUrgent) this.#slots.release();
+      if (!call.isUrgent) slots.release();
     }
   }
 
