@@ -27,6 +27,7 @@ CHART = Path(__file__).resolve().parents[2] / "deploy/helm/rangedb"
 TOOLS = CACHE / "helm-4/bin"
 KUBECTL_IMAGE = re.search(r"kubectlImage: (\S+)", (CHART / "values.yaml").read_text())[1]
 WAIT_SECONDS = 600
+CONTROL_PLANE = "node-role.kubernetes.io/control-plane"
 # Only the controllers that the chart needs; that of nodes would miss the kubelets' heartbeats.
 CONTROLLERS = (
     "cronjob,deployment,disruption,endpointslice,garbagecollector,job,namespace,persistentvolume-binder,pv-protection,"
@@ -93,6 +94,7 @@ class Bed:
             stack.callback(self.stop, self.kubelet, self.provisioner, Services(self.api, self.stopped))
             for number, zone in enumerate(self.zones):
                 self.kubelet.add_node(f"machine-{number}", zone)
+            self.kubelet.add_node("control-plane", self.zones[0], taint=CONTROL_PLANE)
             labels = {"pod-security.kubernetes.io/enforce": "restricted"}
             self.api("POST", "/api/v1/namespaces", {"metadata": {"name": self.namespace, "labels": labels}})
             self.wait("the controllers run", lambda: self.get("serviceaccount", "default"))

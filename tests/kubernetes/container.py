@@ -14,8 +14,8 @@ from pathlib import Path
 from control_plane import CONNECTION_ERRORS
 from volumes import MissingError, field
 
-# Seconds before each restart; the last one repeats. A kubelet waits from 10 s to 5 minutes.
-PAUSES = (0, 1, 2, 4, 8)
+# A kubelet's seconds before each restart; the last one repeats. They begin again after a run of ten minutes.
+PAUSES, PAUSES_RESET_SECONDS = (0, 10, 20, 40, 80, 160, 300), 600
 # As in a kubelet, probes do not verify certificates.
 UNVERIFIED = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 UNVERIFIED.check_hostname, UNVERIFIED.verify_mode = False, ssl.CERT_NONE
@@ -80,6 +80,7 @@ class Container:
         self.process, self.starts, self.due, self.probes, self.log_start = None, 0, 0, {}, 0
         self.state, self.last_state = {"waiting": {"reason": "ContainerCreating"}}, {}
         self.is_started = self.is_ready = False
+        self.began, self.crashes = 0, 0
 
     def environment(self):
         """The variables of the pod's description; only these are expanded in others."""
@@ -148,7 +149,7 @@ class Container:
         with self.log.open("ab") as log:
             self.log_start = log.tell()
             self.process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
-        self.starts, self.state = self.starts + 1, {"running": {"startedAt": now()}}
+        self.starts, self.began, self.state = self.starts + 1, time.monotonic(), {"running": {"startedAt": now()}}
         kinds = [kind for kind in ("startup", "liveness", "readiness") if f"{kind}Probe" in self.spec]
         self.probes = {kind: Probe(self.spec[f"{kind}Probe"], self) for kind in kinds}
 
@@ -175,7 +176,8 @@ class Container:
         self.process, self.is_started, self.is_ready = None, False, False
         if restart_policy == "Always" or (restart_policy == "OnFailure" and code):
             self.last_state, self.state = self.state, {"waiting": {"reason": "CrashLoopBackOff"}}
-            self.due = time.monotonic() + PAUSES[min(self.starts, len(PAUSES)) - 1]
+            self.crashes = 1 if time.monotonic() - self.began > PAUSES_RESET_SECONDS else self.crashes + 1
+            self.due = time.monotonic() + PAUSES[min(self.crashes, len(PAUSES)) - 1]
 
     def status(self):
         return {

@@ -25,12 +25,15 @@ class Kubelet:
         self.objects, self.pods = Objects(api, "/api/v1/pods", stopped), {}
         self.threads = [spawn(self.run)]
 
-    def add_node(self, name, zone=None):
-        labels = {"kubernetes.io/hostname": name, "kubernetes.io/os": "linux"}
+    def add_node(self, name, zone=None, taint=None, **labels):
+        labels |= {"kubernetes.io/hostname": name, "kubernetes.io/os": "linux"}
         labels |= {"topology.kubernetes.io/region": "test", ZONE: zone} if zone else {}
         capacity = {"cpu": "64", "memory": "256Gi", "pods": "110"}
         status = {"capacity": capacity, "allocatable": capacity, "conditions": [{"type": "Ready", "status": "True"}]}
-        self.api("POST", "/api/v1/nodes", {"metadata": {"name": name, "labels": labels}, "status": status})
+        spec = {"taints": [{"key": taint, "effect": "NoSchedule"}] if taint else []}
+        self.api(
+            "POST", "/api/v1/nodes", {"metadata": {"name": name, "labels": labels}, "spec": spec, "status": status}
+        )
 
     def run(self):
         while not self.stopped.wait(TICK_SECONDS):
@@ -61,7 +64,7 @@ class Pod:
         self.files = {f"/etc/{name}": str(self.folder / name) for name in (*files, "hosts")}
 
     def run(self):
-        with self.kubelet.bridge.attach(self.folder / "network") as self.address:
+        with self.kubelet.bridge.attach(self.folder / "network", self.name) as self.address:
             try:
                 while self.is_wanted():
                     if self.phase() in ("Pending", "Running"):

@@ -109,7 +109,7 @@ class Killer(Background):
                 break
         self.fruitless = 0 if has_event() else self.fruitless + 1
         # Without the pauses between restarts.
-        container.starts = 1
+        container.crashes = 0
         process.send_signal(signal.SIGKILL)
         process.wait()
         self.kills += 1

@@ -13,7 +13,7 @@ import ssl
 import sys
 import time
 
-from bed import CHART, Bed
+from bed import CHART, CONTROL_PLANE, Bed
 from cert_manager import CertManager, define
 from harness import Etcdctl, fetch, program, scratch_folder
 from load import Writer
@@ -85,6 +85,14 @@ def follow_notes(bed, notes):
         elif ">" in words:
             (bed.folder / words[-1]).write_text(bed.kubectl(*words[1:-2]))
     return outputs
+
+
+def check_jobs_waited(bed, release):
+    """No container of a hook has ended for want of a gateway, which would have cost it a kubelet's backoff."""
+    jobs = [it for it in bed.kubelet.pods.values() if it.name.startswith((f"{release}-admin-", f"{release}-setup-"))]
+    assert jobs
+    for container in [it for job in jobs for it in (*job.first, *job.containers)]:
+        assert container.last_state.get("terminated", {}).get("exitCode") != 3, container.log.read_text()
 
 
 def served_certificate(bed, release):
@@ -193,6 +201,30 @@ def test_an_upgrade_fails_no_write(bed):
         bed.wait("the upgrade is finalised", lambda: bed.cli("old", "admin", "upgrade", "finalise", check=False))
     wait_until_healthy(bed, "old")
     remove(bed, "old")
+
+
+def test_a_required_spread_lets_a_rollout_end(bed):
+    """On zones of unequal size, and beside a machine and a zone that no pod may use."""
+    for number, zone in enumerate("abbb"):
+        bed.kubelet.add_node(f"front-{number}", zone, pool="front")
+    bed.kubelet.add_node("front-control-plane", "c", taint=CONTROL_PLANE, pool="front")
+    values = f"{SMALL},tls.mode=none,spread=required,gateway.replicas=3,gateway.nodeSelector.pool=front"
+
+    def is_rolled_out(revision):
+        gateways = pods(bed, "wide", "gateway")
+        conditions = [it for pod in gateways for it in pod["status"].get("conditions", [])]
+        assert not [it for it in conditions if it.get("reason") == "Unschedulable"], conditions
+        placed = [it["metadata"]["annotations"]["revision"] for it in gateways if it["spec"].get("nodeName")]
+        return placed == [revision] * 3
+
+    bed.helm("install", "wide", CHART, "--no-hooks", f"--set={values},gateway.podAnnotations.revision=first")
+    bed.wait("the gateways have machines", lambda: is_rolled_out("first"))
+    upgrade(bed, "wide", "gateway.podAnnotations.revision=second", wait=["--no-hooks"])
+    bed.wait("the gateways are replaced", lambda: is_rolled_out("second"))
+    machines = {it["spec"]["nodeName"] for it in pods(bed, "wide", "gateway")}
+    assert len(machines) == 3 and "front-0" in machines, machines
+    remove(bed, "wide")
+    bed.kubectl("delete", "node", "--selector", "pool=front")
 
 
 def test_scaling_and_repairs_by_hand_lose_no_write(bed):
@@ -322,7 +354,8 @@ def test_an_installation_that_has_failed_is_completed(bed):
     remove(bed, "own", claims=False)
 
     # Without `--wait`, Helm still waits for its jobs.
-    bed.helm("install", "own", CHART, "--timeout=9m", f"--set={values}")
+    bed.helm("install", "own", CHART, f"--set={values}")
+    check_jobs_waited(bed, "own")
     in_gateway(bed, "own", "put", "a", "1")
     assert [(it["zone"], it["rack"]) for it in bed.cli("own", "admin", "nodes", "list")] == [("/", "no-zone")]
     remove(bed, "own")
@@ -331,8 +364,11 @@ def test_an_installation_that_has_failed_is_completed(bed):
 
 def test_a_small_cluster_without_tls_can_switch_it_on(bed):
     small = f"{SMALL},placement.memory=256Mi,storage.memory=256Mi,gateway.memory=256Mi"
-    assert "TLS and logins are off" in install(bed, "open", small, "tls.mode=none")
+    assert "TLS and logins are off" in bed.helm("install", "open", CHART, f"--set={small},tls.mode=none")
+    check_jobs_waited(bed, "open")
+    assert fetch("http://open-gateway:8080/metrics")
     bed.run([program("rangedb-cli"), "--endpoints", "open-gateway:8081", "put", "a", "1"])
+    assert fetch("http://open-gateway:8080/keys/a") and fetch(f"http://{bed.gateway('open')}:8080/keys/a")
     remove(bed, "open", claims=False)
     install(bed, "open", small)
     assert in_gateway(bed, "open", "get", "a").strip() == "1"

@@ -1,5 +1,6 @@
 """The chart without a cluster: `helm lint`, and the refusal of bad values. Arguments are those of `unittest`."""
 
+import re
 import subprocess
 import unittest
 from concurrent.futures import ThreadPoolExecutor
@@ -25,6 +26,7 @@ REFUSALS = {
     "storage.volume.size=10GB": "/storage/volume/size",
     "gateway.memory=100Mi": "at least 256Mi",
     "storage.settings.memory_limit=9GiB": "the chart derives",
+    "seLinuxLevel=high": "/seLinuxLevel",
     "tls.mode=off": "/tls/mode",
     "tls.hosts={db.example:8081}": "/tls/hosts",
     "backup.enabled=true": "either backup.url or backup.claim",
@@ -59,6 +61,20 @@ class Values(unittest.TestCase):
         keys += ["imagePullSecrets", "gateway.service.annotations", "monitoring.labels"]
         result = render("--set", ",".join(f"{it}=null" for it in keys))
         self.assertEqual((result.returncode, result.stdout), (0, render().stdout), result.stderr)
+
+    def test_all_pods_of_a_namespace_have_one_selinux_level(self):
+        def levels(*arguments, **options):
+            text = render("--set", "operator.enabled=true", *arguments, **options).stdout
+            found = re.findall(r'seLinuxOptions: {level: "(.*)"}', text)
+            self.assertIn(len(found), (0, text.count("runAsNonRoot")))
+            return set(found)
+
+        (level,) = levels()
+        self.assertRegex(level, r"^s0:c\d+,c\d+$")
+        self.assertEqual(levels(release="other"), {level})
+        self.assertNotEqual(levels("--namespace=other"), {level})
+        self.assertEqual(levels("--set-literal", "seLinuxLevel=s0:c1,c2"), {"s0:c1,c2"})
+        self.assertEqual(levels("--set", "seLinuxLevel=none"), set())
 
     def test_settings_stay_text_and_numbers_stay_whole(self):
         settings = r'gateway.settings={"routes_max": 2000000, "log.filter": "a: \"$(POD_IP)\"\n- b"}'

@@ -80,6 +80,8 @@ class PodVolumes:
         self.kubelet, self.pod, self.folder = kubelet, pod, folder
         self.namespace, self.group = key_of(pod)[0], pod["spec"]["securityContext"].get("fsGroup")
         self.paths, self.written, self.token = {}, {}, None
+        # A container runtime gives a pod without a level one of its own, and labels the pod's volumes with it.
+        self.label = pod["spec"]["securityContext"].get("seLinuxOptions", {}).get("level", pod["metadata"]["uid"])
 
     def refresh(self):
         for volume in self.pod["spec"].get("volumes", []):
@@ -102,6 +104,11 @@ class PodVolumes:
         if not claim or claim["status"]["phase"] != "Bound":
             raise MissingError("ContainerCreating", f"the claim {name} is not bound")
         path = self.kubelet.provisioner.path(claim)
+        for other in list(self.kubelet.pods.values()):
+            is_locked_out = (
+                other.running() and path in other.volumes.paths.values() and other.volumes.label != self.label
+            )
+            assert not is_locked_out, f"with SELinux, {key_of(self.pod)[1]} relabels {name} and locks {other.name} out"
         if self.group is not None:
             os.chown(path, 0, self.group)
             path.chmod(0o2775)

@@ -55,6 +55,9 @@ gateway:
 spread: preferred
 priorityClassName: ""
 clusterDomain: cluster.local
+# The SELinux level of all pods, such as s0:c12,c34; default: one that is derived from the name of the namespace.
+# `none` sets no level, for clusters that give all pods of a namespace the same one.
+seLinuxLevel: ""
 
 tls:
   # chart          jobs of the chart create the certificates, and renew them every month

@@ -60,6 +60,12 @@ labels:
 {{ eq . "storage" | ternary "storage-node" . }}
 {{- end }}
 
+{{/* (root): an SELinux level with two of the 1,024 categories, the same for all releases of a namespace. */}}
+{{- define "rangedb.seLinuxLevel" -}}
+{{- $hash := sha256sum .Release.Namespace | adler32sum | int64 -}}
+s0:c{{ mod $hash 512 }},c{{ add 512 (mod (div $hash 65536) 512) }}
+{{- end }}
+
 {{/* (quantity of Kubernetes): its bytes. */}}
 {{- define "rangedb.bytes" -}}
 {{- $binary := dict "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 "Pi" 1125899906842624 }}

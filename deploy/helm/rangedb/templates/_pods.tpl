@@ -13,6 +13,10 @@ securityContext:
   # Otherwise every start would make all files of a data folder readable for the group.
   fsGroupChangePolicy: OnRootMismatch
   seccompProfile: {type: RuntimeDefault}
+  {{- if ne ($values.seLinuxLevel | default "") "none" }}
+  # Pods with different levels would lock each other out of a volume that they share.
+  seLinuxOptions: {level: {{ $values.seLinuxLevel | default (include "rangedb.seLinuxLevel" (first .)) | quote }}}
+  {{- end }}
 {{- with $values.imagePullSecrets }}
 imagePullSecrets: {{ toJson . }}
 {{- end }}
@@ -64,6 +68,12 @@ topologySpreadConstraints:
   - topologyKey: {{ $key }}
     maxSkew: 1
     whenUnsatisfiable: {{ eq (first $).Values.spread "required" | ternary "DoNotSchedule" "ScheduleAnyway" }}
+    # Machines that the pod may not use, such as those of the control plane, do not count as empty ones.
+    nodeTaintsPolicy: Honor
+    {{- if eq (last $) "gateway" }}
+    # Nor do the pods count that a rollout is about to replace.
+    matchLabelKeys: [pod-template-hash]
+    {{- end }}
     labelSelector:
       matchLabels:
         {{- include "rangedb.selector" $ | nindent 8 }}
@@ -197,6 +207,23 @@ env:
           name: {{ .Release.Name }}-admin-tls
           items: [{key: {{ $key }}.crt, path: client.crt}, {key: {{ $key }}.key, path: client.key}]
 {{- end }}
+{{- end }}
+
+{{/*
+(root): the `initContainers` of a job that calls a gateway. The service refuses connections until one is ready, and a
+container that fails is started again only after up to five minutes. The variable stands for `--wait`, which the images
+of earlier releases would refuse.
+*/}}
+{{- define "rangedb.waitForGateway" -}}
+initContainers:
+  - name: wait
+    {{- include "rangedb.jobContainer" (list . (include "rangedb.image" .)) | nindent 4 }}
+    command: [rangedb-cli, --timeout, 30m, health, "{{ include "rangedb.host" (list . "gateway") }}:8080"]
+    env:
+      {{- include "rangedb.adminEnv" . | nindent 6 }}
+      - {name: RANGEDB_HEALTH_WAIT, value: "true"}
+    volumeMounts:
+      {{- include "rangedb.adminMount" . | nindent 6 }}
 {{- end }}
 
 {{/* (root, component): fields of a StatefulSet's `spec` beside `template`. */}}

@@ -38,11 +38,11 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   {{- include "rangedb.metadata" (list . "setup" "admin") | nindent 2 }}
+  # Afterwards its pod must go, because it keeps the claim from being deleted.
   annotations:
     helm.sh/hook: post-install,post-upgrade
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:
-  # It fails until a gateway is ready. Afterwards its pod must go, because it keeps the claim from being deleted.
   backoffLimit: 20
   template:
     metadata:
@@ -58,6 +58,7 @@ spec:
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname
               labelSelector: {matchLabels: {statefulset.kubernetes.io/pod-name: {{ .Release.Name }}-placement-0}}
+      {{- include "rangedb.waitForGateway" . | nindent 6 }}
       containers:
         - name: create-user
           {{- include "rangedb.jobContainer" (list . (include "rangedb.image" .)) | nindent 10 }}

@@ -1,4 +1,4 @@
-{{/* The files of deploy/monitoring. They need the three job names and the label `cluster`. */}}
+{{/* The files of deploy/monitoring. They need the label `cluster`, and job names that begin with `rangedb`. */}}
 {{- $monitoring := .Values.monitoring }}
 {{- if $monitoring.podMonitor }}
 {{- range $component := list "placement" "storage" "gateway" }}

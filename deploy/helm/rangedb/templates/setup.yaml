@@ -26,6 +26,7 @@ spec:
       {{- include "rangedb.pod" (list . "gateway") | nindent 6 }}
       automountServiceAccountToken: false
       restartPolicy: OnFailure
+      {{- include "rangedb.waitForGateway" . | nindent 6 }}
       containers:
         {{- range $name, $arguments := $commands }}
         - name: {{ $name }}
