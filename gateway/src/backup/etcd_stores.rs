@@ -102,7 +102,7 @@ pub(super) async fn ahead_of_log(
 pub(super) async fn check_restore_target(jobs: &Jobs, into: &[u8]) -> Result<(), JobError> {
     match overlapping(jobs, &Span::of_prefix(into)).await?.first() {
         Some(store) => Err(JobError::Refused(format!(
-            "the target overlaps the etcd store `{}`, and a restore overwrites nothing; remove it with `admin etcd remove`, or restore under another prefix with --into",
+            "the target overlaps the etcd store `{}`, and a restore overwrites nothing; restore under another prefix with --into, or, if its keys are no longer needed, remove it with `admin etcd remove`",
             store.prefix().escape_ascii()
         ))),
         None => Ok(()),

@@ -38,7 +38,7 @@ pub(super) async fn check_empty(jobs: &Jobs, prefix: &[u8]) -> Result<(), JobErr
     let what =
         if prefix.is_empty() { "the cluster has keys" } else { "the target prefix has keys" };
     Err(JobError::Refused(format!(
-        "{what}, and a restore overwrites nothing; delete them, or restore under another prefix with --into"
+        "{what}, and a restore overwrites nothing; restore under another prefix with --into, or delete them if they are no longer needed"
     )))
 }
 

@@ -103,7 +103,7 @@ impl Target {
         let KeyValue { key, create_revision, mod_revision, version, value, lease } = kv;
         if key.len() > self.keys.key_bytes_max() {
             return Err(Failure::not_met(format!(
-                "the etcd's key `{}` has {} bytes, and this store allows {}; delete it there",
+                "the etcd's key `{}` has {} bytes, and this store allows {}; save it elsewhere, and only then delete it there",
                 rangedb_types::text::excerpt(&key),
                 key.len(),
                 self.keys.key_bytes_max()
