@@ -8,6 +8,7 @@ mod create;
 mod error;
 mod etcd_stores;
 mod jobs;
+mod log_history;
 mod metadata_log;
 mod metadata_restore;
 mod requests;

@@ -6,6 +6,7 @@
 use super::create::back_up;
 use super::error::{JobError, Retries};
 use super::etcd_stores::{Numberings, ahead_of_log};
+use super::log_history::has_lost_changes;
 use super::metadata_log::MetadataLog;
 use super::run::{Activity, Run};
 use crate::admission::Priority;
@@ -146,6 +147,12 @@ async fn write_log(
     // Before the first file, so that only the holder of the lease can begin a log.
     run.report(JobState::Running).await?;
     let log = ChangeLog::new(&archive, position.start);
+    if has_lost_changes(&run.jobs, &log, position.until).await? {
+        let why = "the cluster has gone back in time, and lacks writes that its change log has";
+        let error = JobError::Refused(why.to_owned());
+        abandon_log(run, &error);
+        return Err(error);
+    }
     if position.until == position.start {
         log.set_checkpoint(checkpoint(position, None, metadata)).await?;
     }
