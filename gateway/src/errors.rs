@@ -92,7 +92,7 @@ pub enum Failure {
     #[error("{message}")]
     TooLarge { message: String },
     #[error(
-        "this version is older than those that are kept, the oldest of which is {oldest} (gc_retention, a reclaim, a replaced cluster; for watches also a recovery); read the keys at a newer one"
+        "this version is older than those that are kept, the oldest of which is {oldest} (gc_retention, a reclaim, a replaced cluster, the copy of a link; for watches also a recovery); read the keys at a newer one"
     )]
     VersionTooOld { oldest: Timestamp },
     /// The client of a watch reads more slowly than keys change.

@@ -231,6 +231,12 @@ class Region:
         _, output, _ = self.run("admin", "replication", "status")
         return json.loads(output) if output else None
 
+    def verify(self, name, *flags):
+        """The exit code and the report of `admin replication verify`."""
+        code, output, error = self.run("admin", "replication", "verify", name, *flags)
+        assert output, f"verify {name} in {self.name}: {error}"
+        return code, json.loads(output)
+
     def link(self, name):
         """The status of a link into this cluster; empty if there is none, or no answer."""
         return next((it for it in (self.status() or {"links": []})["links"] if it["name"] == name), {})

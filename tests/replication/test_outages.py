@@ -96,8 +96,10 @@ class Recoveries(RegionsTest):
         wait_until("the recovery is planned", lambda: east.cli("admin", "recover", "plan", "--lost", ids, check=False))
         east.cli("admin", "recover", "apply", "--timeout", "100s")
 
-        self.assertIn("recovered", west.wait_for_state("out", "needs_resync")["error"])
+        self.assertRegex(west.wait_for_state("out", "needs_resync")["error"], "recovered.*better copy")
+        self.assertIn("promote out", west.status()["warnings"][0])
         self.assertEqual(east.link("in")["state"], "needs_resync")
+        wait_until("the damaged keys are closed", lambda: "resync" in east.call("GET", "/keys/in/key").text)
         self.assertIn("recovery", east.refusal("admin", "replication", "promote", "in"))
         for target, source, name in ((west, east, "out"), (east, west, "in")):
             source.put(f"{name}/key", "2")

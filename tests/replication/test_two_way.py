@@ -8,7 +8,7 @@ from pathlib import Path
 
 from bank import Background, Cuts
 from harness import wait_until
-from regions import SEED, RegionsTest
+from regions import SEED, Region, RegionsTest
 
 LOST = "rangedb_gateway_replication_lost_writes_total"
 AHEAD_SECONDS = int(os.environ.get("RANGEDB_TEST_SECONDS") or 60)
@@ -126,6 +126,27 @@ class TwoWay(TwoWayTest):
         east.replication("resume", "collected")
         self.assert_converged("collected", writes)
 
+    def test_a_link_whose_deletions_were_reclaimed_needs_a_resync(self):
+        east, west, writes = self.east, self.west, self.join("reclaimed")
+        east.replication("pause", "reclaimed")
+        writes.write(west, "key", "put")
+        writes.write(east, "key", "delete")
+        deleted = east.now()
+        hold = next(it for it in east.cli("admin", "holds", "list") if it["purpose"] == "link reclaimed")
+        east.cli("admin", "holds", "release", hold["hold_id"])
+
+        def is_released():
+            return min(int(it["version"]) for it in east.cli("admin", "holds", "list")) > deleted
+
+        wait_until("nothing holds the deletion", is_released)
+        east.cli("admin", "reclaim", "reclaimed/")
+        east.replication("resume", "reclaimed")
+        now = west.now()
+        link = east.wait_for_link("reclaimed", lambda it: it["state"] != "following" or int(it["source_version"]) > now)
+        self.assertEqual((link["state"], east.dump("reclaimed/")), ("needs_resync", {}))
+        for region in (east, west):
+            region.replication("remove", "reclaimed", "--link", "--export")
+
     def test_delete_range_is_refused_on_both_sides(self):
         writes = self.join("spans")
         writes.write(self.east, "a", "put")
@@ -157,13 +178,11 @@ class SkewedTest(TwoWayTest):
     QUIET_ROUNDS = 1
 
     @classmethod
-    def clock_ahead(cls):
+    def clock_ahead(cls, seconds=AHEAD_SECONDS):
         folder = tempfile.TemporaryDirectory()
         cls.addClassCleanup(folder.cleanup)
         source, library = Path(__file__).with_name("clock_ahead.c"), f"{folder.name}/clock_ahead.so"
-        subprocess.run(
-            ["cc", "-shared", "-fPIC", f"-DAHEAD_SECONDS={AHEAD_SECONDS}", source, "-o", library], check=True
-        )
+        subprocess.run(["cc", "-shared", "-fPIC", f"-DAHEAD_SECONDS={seconds}", source, "-o", library], check=True)
         return {"environment": {"LD_PRELOAD": library}}
 
     def check_conflicts(self, ahead, behind):
@@ -202,3 +221,25 @@ class SourceAhead(SkewedTest):
 
     def test_conflicts_converge(self):
         self.check_conflicts(self.east, self.west)
+
+
+class FormerSourceAhead(SkewedTest):
+    DELAY = 0
+
+    def test_keys_of_a_retired_cluster_are_replaced_and_deleted(self):
+        east, west = self.east, self.west
+        retired = Region(east.folder.parent / "retired", self.wan, **self.clock_ahead(3600))
+        self.addCleanup(retired.kill)
+        retired.start()
+        retired.put_many({f"moved/{key}": "retired" for key in ("put", "delete")})
+        east.follow(retired, "old", "moved/")
+        east.replication("switch", "old", *east.reverse_flags(retired, "old", "moved/"))
+        retired.kill()
+        east.replication("remove", "old", "--link", "--export")
+
+        writes = self.join("moved")
+        for kind in ("put", "delete"):
+            writes.write(west, kind, kind)
+        self.catch_up("moved")
+        self.assertEqual(east.dump("moved/"), writes.state())
+        self.assert_converged("moved", writes)

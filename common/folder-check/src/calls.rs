@@ -10,6 +10,7 @@ use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::Response;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::Status;
@@ -20,6 +21,15 @@ use tonic::service::Routes;
 const INCARNATION_METADATA: &str = "rangedb-incarnation";
 /// How long a call waits for the admission of this process.
 const ADMISSION_WAIT_MAX: Duration = Duration::from_secs(1);
+/// Numbers of incarnations in this range are times: an override has begun their lineage at the time of day.
+const OVERRIDE_NUMBERS: Range<u64> = 1 << 40..1 << 44;
+
+/// When the sender of a call last accepted an outdated folder, in milliseconds since 1970, plus one for each start since.
+#[must_use]
+pub fn outdated_since_ms(metadata: &MetadataMap) -> Option<u64> {
+    let number = metadata.get(INCARNATION_METADATA)?.to_str().ok()?.split(' ').nth(1)?;
+    number.parse().ok().filter(|number| OVERRIDE_NUMBERS.contains(number))
+}
 
 impl FolderCheck {
     /// The metadata that names this process in its calls and responses.

@@ -24,6 +24,7 @@ mod service;
 #[cfg(test)]
 mod tests;
 
+pub use calls::outdated_since_ms;
 pub use check::{FolderCheck, FolderCheckOptions};
 pub use refusal::Refusal;
 pub use rounds::Peers;

@@ -28,6 +28,15 @@ pub struct Export {
     pub frozen: Option<Timestamp>,
     /// The greatest one with which it was frozen or thawed.
     pub switch_id: u64,
+    /// Stored before the target gets changes up to it, so a target that is further has writes that this cluster has lost.
+    /// Feature level 3; zero below it.
+    #[serde(default, skip_serializing_if = "is_unknown")]
+    pub sent_version: Timestamp,
+}
+
+#[allow(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+const fn is_unknown(version: &Timestamp) -> bool {
+    version.is_zero()
 }
 
 impl Export {
@@ -41,6 +50,25 @@ impl Export {
     #[must_use]
     pub fn admits(&self, cluster_id: &str) -> bool {
         self.target_cluster_id.is_empty() || self.target_cluster_id == cluster_id
+    }
+
+    /// True if the record tells which versions the target may have received.
+    #[must_use]
+    pub const fn records_sent_version(&self) -> bool {
+        !self.sent_version.is_zero()
+    }
+
+    /// True if a target with this position has versions that were not sent: this cluster has gone back in time.
+    #[must_use]
+    pub fn is_behind(&self, received: Timestamp) -> bool {
+        self.records_sent_version() && received > self.sent_version
+    }
+
+    /// Makes the target's position void, because this cluster may have lost writes that it has sent.
+    pub(crate) fn interrupt(&mut self, history_id: u64) {
+        self.history_id = history_id;
+        // A switch must not end without a copy.
+        self.frozen = self.frozen.map(|_| Timestamp::ZERO);
     }
 
     pub(crate) fn hold(&mut self, version: Timestamp, now: Timestamp) {

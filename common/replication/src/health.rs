@@ -28,7 +28,7 @@ fn link_warning(link: &Link, now: Timestamp) -> Option<String> {
             )
         }
         LinkState::NeedsResync | LinkState::Damaged => {
-            format!("cannot go on without `admin replication resync {name}`: {error}")
+            format!("has stopped: {error}. {}", resync_advice(link))
         }
         LinkState::Copying if link.is_paused => "is paused, and its keys are closed".to_owned(),
         LinkState::Copying if !error.is_empty() => format!("cannot copy: {error}"),
@@ -40,6 +40,22 @@ fn link_warning(link: &Link, now: Timestamp) -> Option<String> {
         LinkState::Copying | LinkState::Following => return None,
     };
     Some(format!("link `{name}` {problem}"))
+}
+
+/// A resync discards the keys of this cluster, which may be the better copy or the last one.
+fn resync_advice(link: &Link) -> String {
+    let name = &link.name;
+    let choice = if link.is_two_way() {
+        format!(
+            "Each cluster may have writes that the other lacks, and `admin replication resync {name}` discards those of the one that runs it"
+        )
+    } else {
+        let keep = if link.state == LinkState::Damaged { "remove" } else { "promote" };
+        format!(
+            "`admin replication {keep} {name}` keeps the keys of this cluster, and `admin replication resync {name}` replaces them by the source's"
+        )
+    };
+    format!("`admin replication verify {name}` names the keys that differ. {choice}")
 }
 
 fn export_warning(export: &Export, now: Timestamp) -> Option<String> {
@@ -95,7 +111,8 @@ mod tests {
         let failing = "link `a` is 1 s behind its source: the key is revoked";
         assert_eq!(warnings(&links, &[], at(1_001)), [failing]);
         links[0].state = LinkState::NeedsResync;
-        assert!(warnings(&links, &[], at(1_001))[0].contains("admin replication resync a"));
+        let advice = &warnings(&links, &[], at(1_001))[0];
+        assert!(advice.contains("resync a` replaces") && advice.contains("promote a` keeps"));
         links[0].state = LinkState::Promoted { local_version: at(1_001) };
         assert!(warnings(&links, &[], at(9_000)).is_empty());
     }

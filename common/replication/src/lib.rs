@@ -16,6 +16,6 @@ mod tests;
 pub use change::{Change, Credentials, NewLink, Rejection, Report, check_name};
 pub use export::{Export, HOLD_MAX};
 pub use health::warnings;
-pub use link::{Direction, Link, LinkProgress, LinkState, Source, Start};
+pub use link::{CopyTime, Direction, Link, LinkProgress, LinkState, Source, Start};
 pub use position::{CopyProgress, Phase, Position};
 pub use rules::{Context, Records};

@@ -1,11 +1,12 @@
 //! The record of a link, which the target stores.
 
+use crate::position::Position;
 use rangedb_backup_jobs::Lease;
 use rangedb_types::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// A link as placement stores it. What it has applied is decided by its [`crate::Position`].
+/// A link as placement stores it. What it has applied is decided by its [`Position`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Link {
     /// Also that of its hold. It is never used again.
@@ -27,6 +28,16 @@ pub struct Link {
     pub switch_id: u64,
     pub lease: Lease,
     pub progress: LinkProgress,
+    /// The copies that have ended, oldest first. Feature level 3; empty below it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub copies: Vec<CopyTime>,
+}
+
+/// Between these versions of the target, its keys were no state of the source.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CopyTime {
+    pub began: Timestamp,
+    pub ended: Timestamp,
 }
 
 /// How a link gets its first position.
@@ -58,7 +69,7 @@ pub enum LinkState {
     Following,
     /// The link cannot go on. The keys are those of one version of the source.
     NeedsResync,
-    /// A recovery of this cluster may have lost keys or the position.
+    /// A recovery of this cluster, or an outdated data folder, may have lost keys or the position. A standby is closed.
     Damaged,
     /// The promotion cannot be abandoned any more, and the prefix is still read-only.
     Promoting,
@@ -118,10 +129,11 @@ impl Link {
         !self.is_promoted() && !self.is_two_way()
     }
 
-    /// The prefix that applications cannot read either.
+    /// The prefix that applications cannot read either, because its keys may be no state of the source.
     #[must_use]
     pub fn closed_prefix(&self) -> Option<&[u8]> {
-        (self.state == LinkState::Copying).then_some(&self.prefix[..])
+        let is_torn = matches!(self.state, LinkState::Copying | LinkState::Damaged);
+        (is_torn && self.is_standby()).then_some(&self.prefix[..])
     }
 
     /// How far the keys are behind the source at the oracle's time `now`; during a copy, its duration.
@@ -154,6 +166,52 @@ impl Link {
             (Direction::TwoWay { sent_after }, _) => sent_after,
             (_, LinkState::Promoted { local_version }) => local_version,
             _ => Timestamp::MAX,
+        }
+    }
+
+    /// The version of the source at which the link begins without a copy.
+    #[must_use]
+    pub const fn start_version(&self) -> Option<Timestamp> {
+        match self.start {
+            Start::Switch { version, .. } | Start::TwoWay { version, .. } => Some(version),
+            Start::Empty | Start::Overwrite => None,
+        }
+    }
+
+    /// The version that the source must have sent if the link has this position. Zero for a start without a copy.
+    #[must_use]
+    pub fn received_version(&self, position: &Position) -> Timestamp {
+        if self.start_version() == Some(position.version) {
+            Timestamp::ZERO
+        } else {
+            position.version
+        }
+    }
+
+    /// The versions of this cluster that lose against every write of the other one, if the position has `sent_after`.
+    ///
+    /// The other cluster takes writes only above the creation of the link. Older records may have origins from the clock
+    /// of a former source, which the other cluster has never seen.
+    #[must_use]
+    pub fn uncontested_version(&self, sent_after: Timestamp) -> Timestamp {
+        match self.start {
+            Start::TwoWay { .. } => sent_after.max(self.since),
+            _ => sent_after,
+        }
+    }
+
+    /// Stops the link, or begins its copy again, because this cluster may have lost keys or the position.
+    pub(crate) fn interrupt(&mut self, history_id: u64, cause: &str) {
+        self.restart();
+        match &mut self.state {
+            LinkState::Copying => self.copy = history_id.max(self.copy + 1),
+            // The former source cannot begin at this version any more.
+            LinkState::Promoted { local_version } => *local_version = Timestamp::ZERO,
+            state => {
+                *state = LinkState::Damaged;
+                self.progress.error =
+                    format!("{cause} of this cluster may have lost keys of the link");
+            }
         }
     }
 

@@ -284,7 +284,66 @@ fn a_recovery_stops_links_and_gives_exports_another_history() {
     cluster.records = cluster.records.clone().after_recovery(at(50).0);
     assert_eq!(cluster.export().history_id, at(50).0);
     assert!(cluster.link().is_standby() && !cluster.link().is_running());
+    assert_eq!(cluster.link().closed_prefix(), Some(&b"a/"[..]));
     cluster.refuses(cluster.promotion(0), "recovery");
     let copying = cluster.records.link("m").unwrap();
     assert_eq!((copying.is_running(), copying.copy), (true, at(50).0), "the copy begins again");
+}
+
+#[test]
+fn an_export_knows_from_the_third_level_on_which_versions_its_target_cannot_have() {
+    let mut cluster = Cluster::default();
+    cluster.apply(allow("l", "a/")).unwrap();
+    let (id, send) =
+        (cluster.export().id, |id, after, version| Change::Send { id, after, version });
+    cluster.apply(cluster.hold("west", Timestamp::ZERO)).unwrap();
+    assert!(!cluster.export().is_behind(at(100)));
+
+    (cluster.context.has_third_level, cluster.context.timestamps_until) = (true, at(5));
+    cluster.apply(cluster.hold("west", at(2))).unwrap();
+    cluster.apply(send(id, at(5), at(6))).unwrap();
+    assert!(!cluster.export().is_behind(at(6)) && cluster.export().is_behind(at(7)));
+    // The target is at 7, after this record was put back. Only a copy makes the export usable again.
+    cluster.context.now = at(50);
+    for change in [send(id, at(7), at(50)), cluster.hold("west", at(7)), allow("l", "a/")] {
+        cluster.apply(change).unwrap();
+        assert!(cluster.export().is_behind(at(7)));
+    }
+    cluster.apply(cluster.hold("west", Timestamp::ZERO)).unwrap();
+    assert_eq!(cluster.export().sent_version, cluster.export().held_version);
+}
+
+#[test]
+fn an_outdated_folder_interrupts_once_what_began_before_it() {
+    let mut cluster = Cluster::following();
+    cluster.apply(allow("l", "a/")).unwrap();
+    cluster.apply(Change::AcceptOutdated { since: at(1) }).unwrap();
+    assert_eq!(
+        (cluster.link().state, cluster.export().history_id),
+        (LinkState::Following, at(4).0)
+    );
+    cluster.apply(Change::AcceptOutdated { since: at(5) }).unwrap();
+    assert_eq!((cluster.link().state, cluster.export().history_id), (LinkState::Damaged, at(6).0));
+    cluster.apply(Change::Resync { id: cluster.link().id, copy: 0 }).unwrap();
+    let before = cluster.records.clone();
+    cluster.apply(Change::AcceptOutdated { since: Timestamp::new(5_001, 0) }).unwrap();
+    assert_eq!(cluster.records, before);
+}
+
+#[test]
+fn a_link_remembers_a_bounded_number_of_copies_from_the_third_level_on() {
+    let mut cluster = Cluster::following();
+    assert_eq!(cluster.link().copies, []);
+    cluster.context.has_third_level = true;
+    let mut resync = |oldest_kept| {
+        cluster.context.oldest_kept = oldest_kept;
+        cluster.apply(Change::Resync { id: cluster.link().id, copy: cluster.link().copy }).unwrap();
+        cluster.apply(cluster.claim(1)).unwrap();
+        cluster.apply(Change::Report(cluster.report(1, LinkState::Following, at(2)))).unwrap();
+        cluster.link().copies.iter().map(|it| (it.began, it.ended)).collect::<Vec<_>>()
+    };
+    let copies = [Timestamp::ZERO; 5].map(&mut resync);
+    assert_eq!(copies[0], [(at(4), at(6))]);
+    assert_eq!(copies[4], [(at(4), at(9)), (at(10), at(12)), (at(13), at(15)), (at(16), at(18))]);
+    assert_eq!(resync(at(17)), [(at(16), at(18)), (at(19), at(21))]);
 }

@@ -9,12 +9,15 @@ use crate::errors::Failure;
 use crate::transaction::{Isolation, TokenSigner};
 use rangedb_proto::v1::RequestContext;
 use rangedb_proto::v1::consistency::{Level, Stale};
-use rangedb_types::Timestamp;
+use rangedb_types::{Span, Timestamp};
+use std::time::Duration;
 use tokio::time::Instant;
 
 /// Below this maximum age, the time must be exact: the estimate may be some milliseconds late, and a version in the
 /// future cannot be read.
 const PRECISE_AGE_MS: u64 = 1000;
+/// A range chooses the version of a scan from the last seconds.
+const SCAN_VERSION_AGE_MAX: Duration = Duration::from_secs(10);
 
 /// The options of a read with this context.
 ///
@@ -52,6 +55,55 @@ pub async fn read_options(
     };
     let accepts_newer = at_version.is_zero();
     Ok(ReadOptions { version, policy, accepts_newer, ..ReadOptions::default() })
+}
+
+/// Keeps a read away from the versions at which a link was copying its keys, which were no state of the source then.
+/// `reads` tells whether it has keys of a span.
+///
+/// # Errors
+/// `VersionTooOld`, or `Expired` in a transaction, if the read cannot take a newer version.
+pub fn outside_copies(
+    caller: &Caller,
+    mut at: ReadOptions,
+    reads: impl Fn(&Span) -> bool,
+) -> Result<ReadOptions, Failure> {
+    if at.version.is_zero() {
+        return Ok(at);
+    }
+    let copy = caller.last_copy(|span, copy| {
+        at.version < copy.ended && (at.accepts_newer || at.version > copy.began) && reads(span)
+    });
+    match copy {
+        None => {}
+        Some(copy) if at.accepts_newer => at.version = copy.ended,
+        Some(_) if at.policy == ReadPolicy::LeaderAtSnapshot => return Err(Failure::Expired),
+        Some(copy) => return Err(Failure::VersionTooOld { oldest: copy.ended }),
+    }
+    Ok(at)
+}
+
+/// As [`outside_copies`], for a scan. Its caller may read further pages at its version, so shortly after a copy it gets
+/// a new timestamp.
+///
+/// # Errors
+/// Those of [`outside_copies`]; `PlacementUnavailable`.
+pub async fn scan_outside_copies(
+    dispatcher: &Dispatcher,
+    caller: &Caller,
+    mut at: ReadOptions,
+    (start, end): (&[u8], &[u8]),
+    deadline: Instant,
+) -> Result<ReadOptions, Failure> {
+    let reads = |span: &Span| {
+        (end.is_empty() || span.start[..] < *end) && (span.end.is_empty() || *start < span.end[..])
+    };
+    let now = dispatcher.timestamps.latest_seen();
+    let recent =
+        caller.last_copy(|span, it| now.since(it.ended) < SCAN_VERSION_AGE_MAX && reads(span));
+    if at.version.is_zero() && recent.is_some() {
+        at.version = dispatcher.timestamp(deadline).await?;
+    }
+    outside_copies(caller, at, reads)
 }
 
 /// The oracle's time minus the maximum age. For larger ages the local estimate is precise enough, and needs no request to

@@ -238,6 +238,14 @@ impl Caller {
         if allowed { Ok(()) } else { Err(denied(action, key)) }
     }
 
+    /// The last copy of a link that is wanted, among those that have ended. `is_wanted` also gets its keys.
+    pub fn last_copy(
+        &self,
+        is_wanted: impl Fn(&rangedb_types::Span, rangedb_replication::CopyTime) -> bool,
+    ) -> Option<rangedb_replication::CopyTime> {
+        self.auth.closed.last_copy(is_wanted)
+    }
+
     /// For keys whose permissions an earlier call has checked. An empty `end` is unbounded.
     ///
     /// # Errors

@@ -1,12 +1,14 @@
 //! The prefixes that are closed to callers, as placement last reported them. No caller may use one whose keys a
 //! restore, a rewind or the copy of a link is replacing. Native calls may read the stores of the etcd API, but not
-//! write them.
+//! write them. No caller reads the prefix of a link at a version during one of its copies.
 //!
 //! Invariant: all keys are closed until placement has reported once.
 
 use crate::errors::Failure;
+use parking_lot::RwLock;
 use rangedb_auth::End;
 use rangedb_proto::v1::EtcdStore;
+use rangedb_replication::{CopyTime, Link};
 use rangedb_types::Span;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -30,6 +32,8 @@ pub struct ClosedPrefixes {
     /// True if the last report closes no prefix to all calls, and none to native writes: then they take no lock.
     all_open: AtomicBool,
     all_writable: AtomicBool,
+    /// The copies of links that have ended.
+    copies: RwLock<Vec<(Span, CopyTime)>>,
 }
 
 impl ClosedPrefixes {
@@ -46,6 +50,24 @@ impl ClosedPrefixes {
             self.all_writable.store(replaced.is_empty() && stores.is_empty(), Ordering::Release);
             *listed = Some(Listed { replaced, stores, at: Instant::now() });
         });
+    }
+
+    /// Must precede the [`Self::replace`] that opens their prefixes.
+    pub fn replace_copies(&self, links: &[Link]) {
+        let copies = links
+            .iter()
+            .flat_map(|link| link.copies.iter().map(|copy| (Span::of_prefix(&link.prefix), *copy)));
+        *self.copies.write() = copies.collect();
+    }
+
+    /// The last of the copies that are wanted.
+    pub(super) fn last_copy(
+        &self,
+        is_wanted: impl Fn(&Span, CopyTime) -> bool,
+    ) -> Option<CopyTime> {
+        let copies = self.copies.read();
+        let wanted = copies.iter().filter(|(span, copy)| is_wanted(span, *copy));
+        wanted.map(|(_, copy)| *copy).max_by_key(|copy| copy.ended)
     }
 
     /// The time since the last report; `None` before the first one. Placement reports once a second.

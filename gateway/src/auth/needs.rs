@@ -158,7 +158,8 @@ needs! {
     // Every recognised caller may make these. Those with a token belong to its owner.
     BeginRequest, TakeSnapshotRequest, RenewRequest, WhoAmIRequest => |_, _| Ok(()), |_| 0;
     // They name an export. `ExportCall` checks the permission to read its prefix, before and after each read.
-    DescribeExportRequest, HoldExportRequest, ReadExportPagesRequest, ReadExportChangesRequest
+    DescribeExportRequest, HoldExportRequest, ReadExportPagesRequest, ReadExportChangesRequest,
+    ChecksumExportRequest
         => |_, _| Ok(()), |_| 0;
     CheckPermissionRequest => |check, caller| check_user(caller, Some(&check.identity)), |_| 1;
     RevokeTokensRequest => |revoke, caller| {
@@ -220,6 +221,7 @@ needs! {
     RemoveReplicationRequest,
     FreezeExportRequest,
     ThawExportRequest,
+    VerifyLinkRequest,
     SetKeyspaceRequest,
     SetKeyspaceTierRequest,
     ListKeyspacesRequest,
@@ -233,6 +235,8 @@ needs! {
     ListPlacementRequest,
     AddPlacementRequest,
     RemovePlacementRequest,
+    GrowPlacementRequest,
+    RemoveServerRequest,
     GetUpgradeRequest,
     FinaliseUpgradeRequest,
     DeleteUserRequest,

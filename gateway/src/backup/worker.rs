@@ -10,7 +10,7 @@ use crate::backoff::Backoff;
 use futures::FutureExt as _;
 use rangedb_backup::{Entry, Verifier};
 use rangedb_backup_jobs::{Job, JobState, LEASE, Location, Task};
-use rangedb_replication::Link;
+use rangedb_replication::{Link, LinkState};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,6 +39,7 @@ pub async fn execute_jobs(
     while let Some(listed) = cancel.run_until_cancelled(next_list(&jobs, &auth, revision)).await {
         let mut all = listed.jobs;
         revision = listed.revision;
+        auth.closed.replace_copies(&listed.links);
         auth.closed.replace(closed_prefixes(&all, &listed.links), listed.stores);
         links.send_replace(listed.links);
         all.retain(Job::is_running);
@@ -65,7 +66,8 @@ fn closed_prefixes<'a>(
     });
     let of_links = links.iter().filter_map(|link| {
         let (name, prefix) = (&link.name, link.closed_prefix()?);
-        let why = format!("the link `{name}` copies them; `admin replication status`");
+        let what = if link.state == LinkState::Copying { "copies" } else { "needs a resync of" };
+        let why = format!("the link `{name}` {what} them; `admin replication status`");
         Some((why, prefix))
     });
     let text = |why: String| format!("these keys are closed while {why} shows its progress");

@@ -47,7 +47,7 @@ impl Replication {
         };
         if request.overwrite && known.is_some_and(may_differ) {
             return Err(LinkError::refused(format!(
-                "the link `{name}` exists; copy its keys again with `admin replication resync {name}`"
+                "the link `{name}` exists; `admin replication resync {name}` replaces its keys by the source's, and `admin replication verify {name}` names those that would change"
             )));
         }
         let start = known.is_none().then(|| start(&request, &export)).transpose()?;
@@ -56,7 +56,7 @@ impl Replication {
             stored.records.check_writable(&prefix)?;
             if self.has_keys(&stored, &prefix, self.0.now().await?).await? {
                 return Err(LinkError::refused(format!(
-                    "this cluster has keys with the prefix `{}`; delete them, or let the link replace them with --overwrite",
+                    "this cluster has keys with the prefix `{}`; back them up if they are needed, and then let the link replace them with --overwrite",
                     excerpt(&prefix)
                 )));
             }
@@ -157,7 +157,7 @@ fn start(request: &CreateLinkRequest, export: &DescribeExportResponse) -> Result
             Ok(Start::Switch { version: Timestamp(version), history_id, received })
         }
         _ => Err(LinkError::refused(
-            "the source was not promoted at this version, so the link cannot begin without a copy; create it with --overwrite",
+            "the source was not promoted at this version, so the link cannot begin without a copy; back these keys up, and then let `create --overwrite` replace them",
         )),
     }
 }

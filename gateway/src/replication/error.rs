@@ -4,7 +4,8 @@ use crate::backup::JobError;
 use crate::errors::Failure;
 use rangedb_placement_client::PlacementError;
 use rangedb_replication::Rejection;
-use tonic::Code;
+use rangedb_types::Timestamp;
+use tonic::{Code, Status};
 
 #[derive(Debug, thiserror::Error)]
 pub enum LinkError {
@@ -19,6 +20,36 @@ pub enum LinkError {
     /// Only a new copy can make the keys equal again.
     #[error("{0}")]
     Gap(String),
+    /// In the source: it may have lost writes that its target has.
+    #[error("the source may have lost writes that the link has received")]
+    LostHistory { cause: LostHistory, oldest: Timestamp },
+}
+
+/// Why the history of a source does not continue the position of its target.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LostHistory {
+    /// The export has another history id.
+    Replaced,
+    /// The export has not sent the position.
+    PutBack,
+}
+
+impl LostHistory {
+    /// Accompanies `VersionTooOld`, which is all that targets of older releases read.
+    pub const METADATA: &str = "rangedb-lost-history";
+
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Replaced => "replaced",
+            Self::PutBack => "put-back",
+        }
+    }
+
+    pub(super) fn of_status(status: &Status) -> Option<Self> {
+        let name = status.metadata().get(Self::METADATA)?;
+        [Self::Replaced, Self::PutBack].into_iter().find(|cause| name == cause.name())
+    }
 }
 
 impl LinkError {
@@ -29,6 +60,11 @@ impl LinkError {
     /// True if placement has refused a change, and would do so again.
     pub(super) const fn is_rejection(&self) -> bool {
         matches!(self, Self::Local(JobError::Placement(PlacementError::Refused(_))))
+    }
+
+    /// True if this cluster or the source does not have a version that was read.
+    pub(super) const fn is_version_gone(&self) -> bool {
+        matches!(self, Self::Gap(_) | Self::Local(JobError::Cluster(Failure::VersionTooOld { .. })))
     }
 
     /// True if another gateway or an administrator has replaced the position.

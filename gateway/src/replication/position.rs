@@ -4,7 +4,7 @@ use super::error::LinkError;
 use super::registry::Replication;
 use crate::backup::deadline;
 use crate::errors::Failure;
-use crate::transaction::{Chunk, ChunkContent, TwoWay, commit_chunk, read_position};
+use crate::transaction::{Chunk, ChunkContent, TwoWay, commit_chunk, position_at, read_position};
 use bytes::Bytes;
 use futures::FutureExt as _;
 use rangedb_replication::{Link, Phase, Position, Start};
@@ -28,24 +28,16 @@ pub(super) struct Cursor {
 impl Cursor {
     pub(super) async fn read(cluster: &Replication, link_id: u64) -> Result<Self, LinkError> {
         let stored = read_position(&cluster.0.dispatcher, link_id, deadline()).boxed().await?;
-        let position = stored.as_deref().map(serde_json::from_slice::<Position>).transpose();
-        let position = position.map_err(|error| Failure::Corrupt {
-            message: format!("the position of link {link_id} cannot be read: {error}"),
-        })?;
+        let position = stored.as_deref().map(|json| decode(link_id, json)).transpose()?;
         Ok(Self { cluster: cluster.clone(), link_id, stored, position })
     }
 
     /// Gives a link that begins without a copy its first position, unless it has one.
     pub(super) async fn begin(&mut self, link: &Link) -> Result<(), LinkError> {
-        let (version, history_id, phase) = match link.start {
-            _ if self.position.is_some() => return Ok(()),
-            Start::Empty | Start::Overwrite => return Ok(()),
-            Start::Switch { version, history_id, .. } => (version, history_id, Phase::Following),
-            Start::TwoWay { version, history_id } => {
-                (version, history_id, Phase::TwoWay { sent_after: Timestamp::ZERO })
-            }
-        };
-        self.replace(Position { nonce: 0, copy: link.copy, history_id, version, phase }).await
+        match first_position(link).filter(|_| self.position.is_none()) {
+            Some(position) => self.replace(position).await,
+            None => Ok(()),
+        }
     }
 
     /// Stores a position without other writes.
@@ -71,6 +63,24 @@ impl Cursor {
     }
 }
 
+/// That of a link that begins without a copy.
+const fn first_position(link: &Link) -> Option<Position> {
+    let (version, history_id, phase) = match link.start {
+        Start::Empty | Start::Overwrite => return None,
+        Start::Switch { version, history_id, .. } => (version, history_id, Phase::Following),
+        Start::TwoWay { version, history_id } => {
+            (version, history_id, Phase::TwoWay { sent_after: Timestamp::ZERO })
+        }
+    };
+    Some(Position { nonce: 0, copy: link.copy, history_id, version, phase })
+}
+
+fn decode(link_id: u64, json: &[u8]) -> Result<Position, Failure> {
+    serde_json::from_slice(json).map_err(|error| Failure::Corrupt {
+        message: format!("the position of link {link_id} cannot be read: {error}"),
+    })
+}
+
 fn time_for(content: &ChunkContent) -> Duration {
     let ChunkContent::Writes(writes) = content else { return Duration::ZERO };
     let sizes = writes.iter().map(|it| it.key.len() + it.value.as_ref().map_or(0, Bytes::len));
@@ -79,6 +89,19 @@ fn time_for(content: &ChunkContent) -> Duration {
 }
 
 impl Replication {
+    /// The position that a link had at a version of this cluster, if its present copy had ended then.
+    pub(super) async fn position_at(
+        &self,
+        link: &Link,
+        version: Timestamp,
+    ) -> Result<Option<Position>, LinkError> {
+        let stored = position_at(&self.0.dispatcher, link.id, version, deadline()).boxed().await?;
+        let position = stored.map(|(json, _)| decode(link.id, &json)).transpose()?;
+        Ok(position
+            .or_else(|| first_position(link))
+            .filter(|it| it.source_version(link.copy).is_some()))
+    }
+
     /// Replaces the position of a link, so that no chunk that was read before can be committed. `next` gets the present
     /// position and a version above all its writes, and returns `None` to leave it. Returns the position afterwards.
     pub(super) async fn fence(

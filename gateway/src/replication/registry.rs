@@ -50,12 +50,15 @@ impl Stored {
 
     /// The keys with this prefix from `start` on, without the key spaces that evict.
     pub(super) fn replicated_spans(&self, prefix: &[u8], start: &[u8]) -> Vec<Span> {
-        let caches = self.keyspaces.iter().filter(|it| it.eviction() != Eviction::None);
-        let caches: Vec<_> = caches.map(|cache| Span::of_prefix(&cache.prefix)).collect();
-        let rest = Span { start: start.to_vec(), end: Vec::new() };
-        let span = Span::of_prefix(prefix).intersect(&rest);
-        span.map(|span| span.without(&caches)).unwrap_or_default()
+        replicated_spans(&self.keyspaces, prefix, &Span { start: start.to_vec(), end: Vec::new() })
     }
+}
+
+/// The keys of a span that have this prefix, without the key spaces that evict.
+pub(super) fn replicated_spans(keyspaces: &[Keyspace], prefix: &[u8], span: &Span) -> Vec<Span> {
+    let caches = keyspaces.iter().filter(|it| it.eviction() != Eviction::None);
+    let caches: Vec<_> = caches.map(|cache| Span::of_prefix(&cache.prefix)).collect();
+    Span::of_prefix(prefix).intersect(span).map(|span| span.without(&caches)).unwrap_or_default()
 }
 
 impl Replication {

@@ -2,17 +2,18 @@
 //!
 //! Owns: the connection, the credentials, and what the source's errors mean for a link.
 
-use super::error::LinkError;
+use super::error::{LinkError, LostHistory};
 use crate::errors::Failure;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use rangedb_proto::error::detail_of;
 use rangedb_proto::v1::error_detail::Kind;
 use rangedb_proto::v1::replication_source_client::ReplicationSourceClient;
 use rangedb_proto::v1::{
-    DescribeExportRequest, DescribeExportResponse, ExportChanges, ExportPage, ExportReader,
-    HoldExportRequest, HoldExportResponse, ReadExportChangesRequest, ReadExportPagesRequest,
+    ChecksumExportRequest, ChecksumExportResponse, DescribeExportRequest, DescribeExportResponse,
+    ExportChanges, ExportPage, ExportReader, HoldExportRequest, HoldExportResponse,
+    ReadExportChangesRequest, ReadExportPagesRequest,
 };
-use rangedb_replication::{Credentials, Source};
+use rangedb_replication::{Credentials, Link, Position, Source};
 use rangedb_service::grpc::{self, Endpoint, ProcessKind, Security};
 use rangedb_types::limits::MESSAGE_BYTES_MAX;
 use rangedb_types::text::{printable, shortened};
@@ -79,7 +80,7 @@ impl Remote {
             protocol: PROTOCOL,
             target_cluster_id: own_cluster_id,
             source_cluster_id: source.cluster_id.clone(),
-            history_id: 0,
+            ..ExportReader::default()
         };
         Ok(Self { endpoints, authorization: authorization(credentials)?, reader })
     }
@@ -147,15 +148,28 @@ fn is_unreachable(status: &Status) -> bool {
     status.source().is_some() || status.code() == Code::DeadlineExceeded
 }
 
+fn gap_text(lost: Option<LostHistory>) -> String {
+    let cause = match lost {
+        Some(LostHistory::Replaced) => "was recovered, runs on an outdated data folder, or has a new export",
+        Some(LostHistory::PutBack) => "has gone back in time, as when its data folders are put back",
+        // A source of an older release gives no cause.
+        None => return "the source no longer has the changes that the link needs: its hold has ended, or it was recovered".to_owned(),
+    };
+    format!(
+        "the source {cause}, so this cluster may have the better copy, which `promote` keeps and `resync` discards"
+    )
+}
+
 async fn answer<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Status> {
     let answered = timeout(CALL_TIMEOUT, call).await;
     answered.map_err(|_| Status::deadline_exceeded("no answer in time"))?.map(Response::into_inner)
 }
 
 impl Session {
-    /// From now on the source refuses calls if it has another history.
-    pub(super) const fn expect_history(&mut self, history_id: u64) {
-        self.reader.history_id = history_id;
+    /// From now on the source refuses calls unless its history leads to this position.
+    pub(super) fn expect_history(&mut self, link: &Link, position: &Position) {
+        self.reader.history_id = position.history_id;
+        self.reader.received_version = link.received_version(position).0;
     }
 
     fn request<M>(&self, message: M) -> Request<M> {
@@ -205,6 +219,19 @@ impl Session {
         changes.map_err(|status| self.error(&status))
     }
 
+    pub(super) async fn checksums(
+        &self,
+        request: ChecksumExportRequest,
+    ) -> Result<ChecksumExportResponse, LinkError> {
+        let request = ChecksumExportRequest { reader: Some(self.reader.clone()), ..request };
+        match answer(self.client.clone().checksum_export(self.request(request))).await {
+            Err(status) if status.code() == Code::Unimplemented => Err(LinkError::Source(
+                "the source runs an older release, which cannot be compared; upgrade it".to_owned(),
+            )),
+            answered => answered.map_err(|status| self.error(&status)),
+        }
+    }
+
     /// The next message of a stream that must not end yet. Cancelling it loses nothing.
     pub(super) async fn next<T>(&self, stream: &mut Streaming<T>) -> Result<T, LinkError> {
         let status = match timeout(MESSAGE_TIMEOUT, stream.message()).await {
@@ -224,10 +251,7 @@ impl Session {
         let text = text.split_once(": https://").map_or(text.as_str(), |(before, _)| before);
         let text = printable(&shortened(text, TEXT_BYTES_MAX)).into_owned();
         if let Some(Kind::VersionTooOld(_)) = detail_of(status).and_then(|detail| detail.kind) {
-            return LinkError::Gap(
-                "the source no longer has the changes that the link needs: its hold has ended, or it was recovered"
-                    .to_owned(),
-            );
+            return LinkError::Gap(gap_text(LostHistory::of_status(status)));
         }
         match status.code() {
             _ if is_unreachable(status) => {

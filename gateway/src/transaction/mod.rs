@@ -38,7 +38,7 @@ pub use digest::digest;
 pub use intent_conflict::intent_resolver;
 pub use link::{
     Chunk, ChunkContent, LinkWrite, TwoWay, await_guards, await_oracle, commit_chunk,
-    final_version, read_position,
+    final_version, position_at, read_position,
 };
 pub use outcome::{decide_outcome, resolve_failed_commit, roll_back};
 pub use pessimistic::{acquire, commit_pessimistic, renew, roll_back_pessimistic};

@@ -8,6 +8,7 @@ use crate::state::{Command, Locality, NodeRecord, NodeState, Rejection, Response
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::node_command::Command as NodeCommand;
 use rangedb_proto::internal::v1::node_report::Report;
+use rangedb_service::advice::KEEP_FOLDER;
 use rangedb_service::grpc;
 use rangedb_types::{FeatureLevel, NodeId, Tier};
 use std::time::Duration;
@@ -18,9 +19,11 @@ use tonic::{Code, Status, Streaming};
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Serves the stream until it ends. The node receives an error as the last message.
+/// `outdated_ms`: when the node last accepted an outdated data folder.
 pub(super) async fn serve(
     services: &Services,
     leader: &LeaderState,
+    outdated_ms: Option<u64>,
     mut reports: Streaming<wire::NodeReport>,
     outgoing: &ResponseSender<wire::NodeCommand>,
 ) -> Result<(), Status> {
@@ -42,6 +45,9 @@ pub(super) async fn serve(
             return Err(status);
         }
     };
+    if let Some(since_ms) = outdated_ms {
+        super::replication::accept_outdated(services, since_ms).await?;
+    }
     let cluster_id = services.consensus.cluster_id().map(|id| id.to_string()).unwrap_or_default();
     let confirmation = wire::Registered { cluster_id, node_id: node.node_id.get() };
     send(outgoing, NodeCommand::Registered(confirmation))?;
@@ -218,7 +224,7 @@ fn command(services: &Services, request: &wire::RegisterNode) -> Result<Command,
     let theirs = &request.cluster_id;
     if !theirs.is_empty() && *theirs != own {
         return Err(Status::failed_precondition(format!(
-            "the node belongs to cluster {theirs}, this is cluster {own}; correct --placement, or give the node an empty data folder"
+            "the node belongs to cluster {theirs}, this is cluster {own}; correct --placement, or give the node a new data folder and {KEEP_FOLDER}"
         )));
     }
     let store_id: StoreId =

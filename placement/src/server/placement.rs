@@ -100,10 +100,11 @@ impl Placement for Services {
         self.consensus.folder_check().check_sender(request.metadata())?;
         let (outgoing, commands) = mpsc::channel(COMMANDS_MAX);
         let services = self.clone();
+        let outdated_ms = rangedb_folder_check::outdated_since_ms(request.metadata());
         let reports = request.into_inner();
         self.tasks.spawn(async move {
             let _open = OpenStream::new("node");
-            let refused = node::serve(&services, &leader, reports, &outgoing).await;
+            let refused = node::serve(&services, &leader, outdated_ms, reports, &outgoing).await;
             if let Err(status) = refused {
                 // The status follows the queued commands. If the node has disconnected, the channel is closed.
                 let _gone = outgoing.send_timeout(Err(status), super::CALL_TIMEOUT).await;

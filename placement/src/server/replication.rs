@@ -1,13 +1,13 @@
 //! Links and exports as gateways see them.
 //!
-//! Invariant: no command about them is proposed below feature level 2, where a member may not know it.
+//! Invariant: no command about them is proposed below its feature level, where a member may not know it.
 
 use super::holds::now;
 use super::{Services, keyspaces};
 use crate::state::{Command, State};
 use rangedb_proto::internal::v1 as wire;
-use rangedb_replication::Change;
-use rangedb_types::FeatureLevel;
+use rangedb_replication::{Change, Records};
+use rangedb_types::{FeatureLevel, Timestamp};
 use tonic::Status;
 
 fn json(record: &impl serde::Serialize) -> String {
@@ -36,8 +36,24 @@ pub(super) async fn change(
             "replication needs feature level 2, and the cluster's is {active}; finish the upgrade with `admin upgrade finalise` first"
         )));
     }
-    let change: Box<Change> = serde_json::from_str(&request.change)
-        .map_err(|_| Status::invalid_argument("`change` is no change of a link or an export"))?;
-    services.propose(Command::ChangeReplication { change, now: now(services).await? }).await?;
+    let change =
+        serde_json::from_str(&request.change).ok().filter(|it: &Change| it.level() <= active);
+    let change = change
+        .ok_or_else(|| Status::invalid_argument("`change` is no change of a link or an export"))?;
+    let now = now(services).await?;
+    let change = services.consensus.read(|state| state.checked_replication_change(change, now));
+    services.propose(Command::ChangeReplication { change: Box::new(change), now }).await?;
     Ok(services.consensus.read(|state| list(state, request.credentials_of)))
+}
+
+/// Stops the replication that began before a storage node was made to use an outdated data folder at `since_ms`.
+pub(super) async fn accept_outdated(services: &Services, since_ms: u64) -> Result<(), Status> {
+    let change = Box::new(Change::AcceptOutdated { since: Timestamp::new(since_ms, 0) });
+    // Not a new timestamp: after a recovery the oracle waits for the nodes.
+    let now = services.consensus.read(|state| {
+        let is_needed = state.replication() != Records::default();
+        (is_needed && change.level() <= state.levels().active).then(|| state.timestamps_until())
+    });
+    let Some(now) = now else { return Ok(()) };
+    services.propose(Command::ChangeReplication { change, now }).await.map(drop)
 }

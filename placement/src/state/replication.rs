@@ -10,7 +10,7 @@ use super::{Eviction, HOLDS, NEXT_ID, State};
 use rangedb_replication::{
     Change as ReplicationChange, Context, Credentials, Export, Link, LinkState, Records,
 };
-use rangedb_types::Timestamp;
+use rangedb_types::{FeatureLevel, Timestamp};
 
 /// Links, by id.
 pub const LINKS: &str = "_/cluster/replication/links/";
@@ -54,6 +54,23 @@ impl State {
         self.meta_list(prefix, "").map(|entry| read(&entry.value)).collect()
     }
 
+    /// The change that the leader proposes for a request: a report stops a link whose deletions were reclaimed. Members of
+    /// feature level 2 know only the safe point of the whole cluster, so this is not decided when the command is applied.
+    #[must_use]
+    pub fn checked_replication_change(
+        &self,
+        change: ReplicationChange,
+        now: Timestamp,
+    ) -> ReplicationChange {
+        if let ReplicationChange::Report(report) = &change
+            && let Some(link) = self.links().iter().find(|link| link.id == report.id)
+        {
+            let reclaimed = self.reclaimed_version(&link.prefix);
+            return ReplicationChange::Report(link.checked(report, reclaimed, now));
+        }
+        change
+    }
+
     pub(super) fn change_replication(
         &self,
         change: &ReplicationChange,
@@ -63,6 +80,8 @@ impl State {
         let context = Context {
             now,
             oldest_kept: self.oldest_kept_version(now),
+            timestamps_until: self.timestamps_until,
+            has_third_level: self.levels.active >= FeatureLevel::THIRD,
             next_id: self.next_id.max(1),
             etcd_stores: self.etcd_stores().into_iter().map(|store| store.prefix.0).collect(),
             job_targets: jobs.filter_map(|it| Some((it.id, it.task.target()?.to_vec()))).collect(),

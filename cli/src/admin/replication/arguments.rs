@@ -23,11 +23,18 @@ pub enum Command {
     Create(CreateArguments),
     /// Show links and exports, with progress and lag; exit code 1 if something needs attention
     Status,
+    /// On the standby: compare its keys with the source's, and name those that differ; exit code 1 if there are any
+    Verify {
+        name: String,
+        /// Stop after naming so many keys; 1 to 10000
+        #[arg(long, value_name = "COUNT", default_value_t = 100, value_parser = clap::value_parser!(u16).range(1..=10_000))]
+        limit: u16,
+    },
     /// Stop applying changes; the source keeps them for the time of its hold
     Pause { name: String },
     /// Continue a paused link
     Resume { name: String },
-    /// Copy the prefix again; it cannot be read meanwhile. A two-way link gives up this side's writes and becomes one-way
+    /// Replace the keys by the source's; they cannot be read meanwhile. A two-way link gives up this side's writes and becomes one-way
     Resync {
         name: String,
         /// Wait until the copy is complete

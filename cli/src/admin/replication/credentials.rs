@@ -6,7 +6,7 @@ use crate::connect;
 use crate::exit::Failure;
 use crate::login_file;
 use crate::options::Options;
-use crate::user_file::{expand, shown};
+use crate::user_file::shown;
 use rangedb_client::{Client, Credentials};
 use rangedb_proto::v1::LinkCredentials;
 use rangedb_service::grpc::text_file;
@@ -24,18 +24,17 @@ pub fn of_link(
     key_file: Option<&Path>,
     key_flag: &str,
 ) -> Result<LinkCredentials, Failure> {
-    let folder = expand(certs_dir);
     // Names the file that is missing or malformed.
-    Credentials::default().with_certs_dir(&folder)?;
+    Credentials::default().with_certs_dir(certs_dir)?;
     let pem = |name| {
-        let path = text_file::find(&folder, name);
+        let path = text_file::find(certs_dir, name);
         let bytes = text_file::read_bytes(&path).map_err(|error| unreadable(&path, &error))?;
         Ok::<_, Failure>(text_file::decode_pem(&bytes).into())
     };
     let trusted = LinkCredentials { ca_certificate: pem("ca.crt")?, ..LinkCredentials::default() };
     match key_file {
         Some(file) => Ok(LinkCredentials { api_key: read_api_key(file)?, ..trusted }),
-        None if text_file::find(&folder, "client.crt").exists() => Ok(LinkCredentials {
+        None if text_file::find(certs_dir, "client.crt").exists() => Ok(LinkCredentials {
             client_certificate: pem("client.crt")?,
             client_key: pem("client.key")?,
             ..trusted
@@ -61,7 +60,7 @@ pub fn of_reverse_link(
 }
 
 /// An administrator's connection to the source of a link with these endpoints.
-pub fn connect_to_source(
+pub async fn connect_to_source(
     arguments: &SwitchArguments,
     link_endpoints: &[String],
     options: &Options,
@@ -81,11 +80,11 @@ pub fn connect_to_source(
     if let Some(key) = key {
         credentials = credentials.with_api_key(&key)?;
     }
-    connect::lazy_as(&options, &credentials)
+    connect::lazy_as(&connect::connected_gateway_first(&options, &credentials).await, &credentials)
 }
 
 fn read_api_key(file: &Path) -> Result<String, Failure> {
-    let text = text_file::read(&expand(file)).map_err(|error| unreadable(file, &error))?;
+    let text = text_file::read(file).map_err(|error| unreadable(file, &error))?;
     if Credentials::default().with_api_key(&text).is_err() {
         return Err(Failure::usage(format!(
             "{} must hold nothing but an API key, as `auth api-key create` prints it",

@@ -5,6 +5,7 @@ mod arguments;
 mod credentials;
 mod report;
 mod switch;
+mod verify;
 
 pub use arguments::Command;
 
@@ -64,6 +65,9 @@ pub async fn run(command: Command, options: &Options) -> Result<(), Failure> {
     let mut this = Replication { rpc: Rpc::new(connect::lazy(options)?.channel()), options };
     let link = match command {
         Command::Status => return this.print_status().await,
+        Command::Verify { name, limit } => {
+            return verify::run(name, limit.into(), this.rpc, options).await;
+        }
         Command::Switch(arguments) => {
             return Box::pin(switch::run(&arguments, this.rpc, options)).await;
         }
@@ -88,7 +92,7 @@ pub async fn run(command: Command, options: &Options) -> Result<(), Failure> {
             written(this.rpc.resume_link(request(options, ResumeLinkRequest { name })).await)?
         }
         Command::Resync { name, wait, confirmation } => {
-            let effect = "Its keys cannot be read until those of the source have replaced them";
+            let effect = "The keys of the source replace those of this cluster, which cannot be read meanwhile; `verify` names those that would change";
             this.confirm(confirmation, "Resynchronise", &name, effect).await?;
             let request = request(options, ResyncLinkRequest { name });
             let link = written(this.rpc.resync_link(request).await)?;

@@ -41,7 +41,7 @@ pub struct LinkJson {
     source_cluster_id: String,
     state: String,
     two_way: bool,
-    /// The keys cannot be read, because a copy has not ended.
+    /// The keys cannot be read, because a copy has not ended, or this cluster has lost some of them.
     closed: bool,
     source_version: Option<String>,
     lag_ms: u64,
@@ -95,6 +95,7 @@ fn details(link: &ReplicationLink) -> String {
             let time = time_of(Version(version));
             return format!("the last version of the source was {version} ({time})");
         }
+        State::NeedsResync if link.closed => "closed".to_owned(),
         _ if link.closed && link.total_bytes > link.copied_bytes => {
             format!("closed; {keys} copied, {done} of about {}", HumanBytes(link.total_bytes))
         }
@@ -211,7 +212,9 @@ impl RemovedJson {
         let mut lines = Vec::new();
         if let Some(link) = &self.link {
             lines.push(format!("removed the link {}", link.name));
-            if link.closed {
+            if link.closed && link.state == "needs_resync" {
+                lines.push("its keys may be incomplete".to_owned());
+            } else if link.closed {
                 lines.push("its copy had not ended, so its keys are incomplete".to_owned());
             }
             if let Some(version) = link.replaced_version.as_ref().filter(|_| link.closed) {

@@ -67,7 +67,8 @@ pub async fn run(
     let request = connect::request(GetReplicationStatusRequest {}, options.timeout());
     let status = connect::read(standby.get_replication_status(request).await)?;
     let link = find_link(&status, &arguments.name)?;
-    let source_database = credentials::connect_to_source(arguments, &link.endpoints, options)?;
+    let source_database =
+        credentials::connect_to_source(arguments, &link.endpoints, options).await?;
     let deadline = Instant::now() + options.timeout();
     let mut switch = Switch {
         name: link.name.clone(),
@@ -131,12 +132,7 @@ impl Switch<'_> {
                     "a two-way link needs no switch: both sides take writes",
                 ));
             }
-            _ => {
-                return Err(Failure::not_met(format!(
-                    "a switch needs a link that follows its source, but its state is {}; see `admin replication status`",
-                    state_name(&link)
-                )));
-            }
+            _ => return Err(not_following(link)),
         };
         let reverse_link = self.start_reverse_link(&promoted, reverse).await.map_err(|failure| {
             let state = "this cluster takes writes, but the former source does not follow it yet; run the command again";
@@ -226,13 +222,17 @@ impl Switch<'_> {
             let database = database.with_timeout(timeout);
             async move { moment::now(&database).await }
         };
-        let version = self.step.repeat(now).await?;
+        // The link must advance: a source that has gone back in time refuses that, but its clock may be behind the position.
+        let version = self.step.repeat(now).await?.0.max(self.link().await?.source_version + 1);
         loop {
             let link = self.link().await?;
-            if link.source_version >= version.0 {
+            if link.state() != State::Following {
+                return Err(not_following(link));
+            }
+            if link.source_version >= version {
                 return Ok(());
             }
-            if link.state() != State::Following || Instant::now() >= self.step.deadline {
+            if Instant::now() >= self.step.deadline {
                 return Err(behind(link));
             }
             sleep(POLL_PAUSE).await;
@@ -279,7 +279,8 @@ impl Switch<'_> {
         }
         let name = &self.name;
         Err(Failure::not_met(format!(
-            "`{name}` was promoted, and its former source may have writes that this cluster lacks. To make that one \
+            "`{name}` was promoted, and its former source may have writes that this cluster lacks; \
+             `admin replication verify {name}` names the keys that differ. To discard those writes and make that cluster \
              a standby, run `admin replication allow` here, and `admin replication create {name} --overwrite` there"
         )))
     }
@@ -379,6 +380,14 @@ fn answer<T>(response: Result<Response<T>, Status>) -> Result<T, Failure> {
             _ => Failure::of_status(&status, Effect::Write),
         }
     })
+}
+
+fn not_following(link: ReplicationLink) -> Failure {
+    Failure::not_met(format!(
+        "a switch needs a link that follows its source, but its state is {}; see `admin replication status`\n{}",
+        state_name(&link),
+        LinkJson::new(link).text()
+    ))
 }
 
 fn behind(link: ReplicationLink) -> Failure {

@@ -39,6 +39,7 @@ impl Records {
                 hold_time: HOLD_MAX,
                 frozen: None,
                 switch_id: 0,
+                sent_version: if context.has_third_level { context.now } else { Timestamp::ZERO },
             });
         }
         let export = self.export_with(self.export(name)?.id)?;
@@ -72,11 +73,27 @@ impl Records {
             return Err(Rejection::Invalid("the version lies in the future".to_owned()));
         }
         target_cluster_id.clone_into(&mut export.target_cluster_id);
+        if context.has_third_level && !export.records_sent_version() {
+            // The export is older than the level.
+            export.sent_version = context.timestamps_until;
+        } else if context.has_third_level && version.is_zero() {
+            export.sent_version = export.sent_version.max(context.now);
+        }
         let version = if version.is_zero() { context.now } else { version };
         if version >= context.oldest_kept {
             export.hold(version, context.now);
         }
         Ok(())
+    }
+
+    /// The sender finds out from the records whether the export is gone, or has gone back in time.
+    pub(super) fn send(&mut self, id: u64, after: Timestamp, version: Timestamp) {
+        if let Ok(export) = self.export_with(id)
+            && export.records_sent_version()
+            && !export.is_behind(after)
+        {
+            export.sent_version = export.sent_version.max(version);
+        }
     }
 
     pub(super) fn freeze(

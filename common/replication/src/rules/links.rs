@@ -2,7 +2,7 @@
 
 use super::{Context, RECORDS_MAX, Records, refuse};
 use crate::change::{NewLink, Rejection, check_name};
-use crate::link::{Direction, Link, LinkProgress, LinkState, Start};
+use crate::link::{CopyTime, Direction, Link, LinkProgress, LinkState, Start};
 use rangedb_backup_jobs::Lease;
 use rangedb_types::Timestamp;
 use rangedb_types::text::excerpt;
@@ -51,6 +51,7 @@ impl Records {
             switch_id: context.now.0,
             lease: Lease::default(),
             progress: LinkProgress { source_version, ..LinkProgress::default() },
+            copies: Vec::new(),
         });
         Ok(())
     }
@@ -78,7 +79,7 @@ impl Records {
             }
             (Start::Switch { .. }, _) => {
                 return refuse(
-                    "this cluster may have writes that the promoted one lacks, so the link cannot begin without a copy; create it with --overwrite",
+                    "this cluster may have writes that the promoted one lacks, so the link cannot begin without a copy; back these keys up, and then let `create --overwrite` replace them",
                 );
             }
             (Start::Overwrite, Some(at)) => self.exports[at].frozen = None,
@@ -108,11 +109,20 @@ impl Records {
         Ok(())
     }
 
-    pub(super) fn resync(&mut self, id: u64, copy: u64, now: Timestamp) -> Result<(), Rejection> {
-        let link = self.link_with(id)?;
+    pub(super) fn resync(
+        &mut self,
+        id: u64,
+        copy: u64,
+        context: &Context,
+    ) -> Result<(), Rejection> {
+        let (link, now) = (self.link_with(id)?, context.now);
         link.check_not_promoted()?;
         if link.copy != copy {
             return Ok(());
+        }
+        if context.has_third_level && link.state == LinkState::Damaged && link.is_standby() {
+            // What was lost is missing at earlier versions, too.
+            link.copies = vec![CopyTime { began: Timestamp::ZERO, ended: now }];
         }
         // An unfinished copy keeps its hold: only older versions are consistent.
         if link.state != LinkState::Copying {
@@ -181,7 +191,7 @@ impl Link {
                 "the promotion of `{name}` has begun; complete it with `admin replication promote {name}`"
             )),
             LinkState::Promoted { .. } => refuse(format!(
-                "`{name}` was promoted; to follow its source again, create the link with --overwrite"
+                "`{name}` was promoted; `create --overwrite` follows its source again, and discards the keys of this cluster"
             )),
             _ => Ok(()),
         }
@@ -198,7 +208,7 @@ impl Link {
                 "`{name}` cannot be promoted before its copy has ended, because its keys are incomplete; wait for it, or give it up with `admin replication remove {name}`"
             )),
             LinkState::Damaged => refuse(format!(
-                "a recovery of this cluster may have lost keys of `{name}`; copy them again with `admin replication resync {name}`, or use them as they are after `admin replication remove {name}`"
+                "a recovery or an outdated data folder of this cluster may have lost keys of `{name}`; replace them by the source's with `admin replication resync {name}`, or use them as they are after `admin replication remove {name}`"
             )),
             _ => Ok(()),
         }

@@ -5,13 +5,16 @@ mod links;
 mod progress;
 
 use crate::change::{Change, Rejection};
-use crate::export::Export;
+use crate::export::{Export, later};
 use crate::link::{Link, LinkState};
 use rangedb_types::Timestamp;
 use rangedb_types::text::excerpt;
+use std::time::Duration;
 
 /// Of links, and of exports.
 pub(crate) const RECORDS_MAX: usize = 16;
+/// Two outdated folders that are accepted within this time count as one.
+const OUTDATED_MARGIN: Duration = Duration::from_secs(1);
 
 /// All links and exports of a cluster, each ordered by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -27,6 +30,10 @@ pub struct Context {
     pub now: Timestamp,
     /// Older versions may be removed.
     pub oldest_kept: Timestamp,
+    /// The oracle has returned no timestamp above it.
+    pub timestamps_until: Timestamp,
+    /// Feature level 3 is active.
+    pub has_third_level: bool,
     /// For a new record.
     pub next_id: u64,
     /// The prefixes of the stores of the etcd API.
@@ -78,6 +85,8 @@ impl Records {
             Change::Hold { id, target_cluster_id, version } => {
                 self.hold(*id, target_cluster_id, *version, context)?;
             }
+            Change::Send { id, after, version } => self.send(*id, *after, *version),
+            Change::AcceptOutdated { since } => self.accept_outdated(*since, context.now),
             Change::Freeze { name, switch_id, version } => {
                 self.freeze(name, *switch_id, *version, context)?;
             }
@@ -89,7 +98,7 @@ impl Records {
             Change::Report(report) => self.link_with(report.id)?.report(report, context)?,
             Change::Pause { name } => self.pause(name)?,
             Change::Resume { name } => self.resume(name, context.now)?,
-            Change::Resync { id, copy } => self.resync(*id, *copy, context.now)?,
+            Change::Resync { id, copy } => self.resync(*id, *copy, context)?,
             Change::BeginPromotion { id, copy, switch_id } => {
                 self.link_with(*id)?.begin_promotion(*copy, *switch_id)?;
             }
@@ -109,25 +118,22 @@ impl Records {
     /// `history_id` is greater than all earlier ones.
     #[must_use]
     pub fn after_recovery(mut self, history_id: u64) -> Self {
-        for export in &mut self.exports {
-            export.history_id = history_id;
-            // A switch must not end without a copy.
-            export.frozen = export.frozen.map(|_| Timestamp::ZERO);
-        }
-        for link in &mut self.links {
-            link.restart();
-            match &mut link.state {
-                LinkState::Copying => link.copy = history_id.max(link.copy + 1),
-                // The former source cannot begin at this version any more.
-                LinkState::Promoted { local_version } => *local_version = Timestamp::ZERO,
-                state => {
-                    *state = LinkState::Damaged;
-                    "a recovery of this cluster may have lost keys of the link"
-                        .clone_into(&mut link.progress.error);
-                }
-            }
-        }
+        self.exports.iter_mut().for_each(|export| export.interrupt(history_id));
+        self.links.iter_mut().for_each(|link| link.interrupt(history_id, "a recovery"));
         self
+    }
+
+    /// Interrupts the links and exports that began before a storage node took an outdated folder. The node reports that
+    /// at each registration, with a time that grows by a millisecond at each of its starts.
+    fn accept_outdated(&mut self, since: Timestamp, now: Timestamp) {
+        let history_id = later(since, OUTDATED_MARGIN).max(now).0;
+        for export in self.exports.iter_mut().filter(|it| it.history_id < since.0) {
+            export.interrupt(history_id);
+        }
+        // A copy has the number of its interruption.
+        for link in self.links.iter_mut().filter(|it| it.since.0.max(it.copy) < since.0) {
+            link.interrupt(history_id, "an outdated data folder");
+        }
     }
 
     fn sort(&mut self) {

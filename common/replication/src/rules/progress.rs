@@ -3,8 +3,12 @@
 use super::Context;
 use crate::change::{Rejection, Report};
 use crate::export::later;
-use crate::link::{Direction, Link, LinkState};
+use crate::link::{CopyTime, Direction, Link, LinkProgress, LinkState};
 use rangedb_backup_jobs::{LEASE, Lease};
+use rangedb_types::Timestamp;
+
+/// Of the copies that a link remembers. Beyond it, the two oldest count as one.
+const COPIES_MAX: usize = 4;
 
 impl Link {
     pub(super) fn claim(
@@ -29,14 +33,13 @@ impl Link {
         }
         self.lease.sequence = report.sequence;
         self.lease.expires = self.lease.expires.max(later(context.now, LEASE));
-        let held = self.held_version(context.now).filter(|_| self.is_two_way());
-        if held.is_some_and(|version| version < context.oldest_kept) {
-            self.state = LinkState::NeedsResync;
-            "this cluster no longer keeps the deletions that writes of the other one must be compared with"
-                .clone_into(&mut self.progress.error);
-            return Ok(());
-        }
+        let report = &self.checked(report, context.oldest_kept, context.now);
         self.progress = report.progress.clone();
+        if context.has_third_level
+            && (self.state, report.state) == (LinkState::Copying, LinkState::Following)
+        {
+            self.end_copy(context);
+        }
         if matches!(report.state, LinkState::Following | LinkState::NeedsResync) {
             self.state = report.state;
         }
@@ -46,6 +49,27 @@ impl Link {
             (self.direction, self.since) = (Direction::TwoWay { sent_after }, context.now);
         }
         Ok(())
+    }
+
+    /// The report, or one that stops a two-way link which needs versions of this cluster below `oldest_kept`.
+    #[must_use]
+    pub fn checked(&self, report: &Report, oldest_kept: Timestamp, now: Timestamp) -> Report {
+        let held = self.held_version(now).filter(|_| self.is_two_way());
+        if held.is_none_or(|version| version >= oldest_kept) {
+            return report.clone();
+        }
+        let error = "this cluster no longer keeps the deletions that writes of the other one must be compared with";
+        let progress = LinkProgress { error: error.to_owned(), ..self.progress.clone() };
+        Report { state: LinkState::NeedsResync, progress, ..*report }
+    }
+
+    fn end_copy(&mut self, context: &Context) {
+        self.copies.retain(|copy| copy.ended > context.oldest_kept);
+        if self.copies.len() == COPIES_MAX {
+            let oldest = self.copies.remove(0);
+            self.copies[0].began = oldest.began;
+        }
+        self.copies.push(CopyTime { began: self.since, ended: context.now });
     }
 
     const fn check_holder(&self, holder: u64) -> Result<(), Rejection> {

@@ -11,7 +11,7 @@ use super::responses::{
     CLUSTER_ID_METADATA, ReadAnswer, SEEN_VERSION_METADATA, set_version_metadata,
 };
 use super::watch::{OpenWatch, REQUIRE_PLACEMENT_METADATA, requires_placement};
-use crate::api::read_options::read_options;
+use crate::api::read_options::{outside_copies, read_options, scan_outside_copies};
 use crate::api::transaction_buffers::WriteBuffer;
 use crate::api::values::{get_response, get_responses, range_response};
 use crate::api::{conditional, validation};
@@ -182,8 +182,9 @@ impl KeyValueService {
             count_only: request.count_only,
             page_bytes: self.limits.page_bytes,
         };
-        let at =
-            self.read_options(&caller, request.context.as_ref(), page_deadline.deadline()).await?;
+        let (keys, deadline) = ((&query.start[..], &query.end[..]), page_deadline.deadline());
+        let at = self.read_options(&caller, request.context.as_ref(), deadline).await?;
+        let at = scan_outside_copies(&self.dispatcher, &caller, at, keys, deadline).await?;
         let reader = RangeReader::new(Arc::clone(&self.dispatcher), query, at, page_deadline);
         Ok((reader, open))
     }
@@ -224,6 +225,7 @@ impl KeyValue for KeyValueService {
             let (caller, request) = request.into_parts();
             validation::key("key", &request.key)?;
             let at = self.read_options(&caller, request.context.as_ref(), deadline).await?;
+            let at = outside_copies(&caller, at, |span| span.contains(&request.key))?;
             let read = |at| {
                 let operation = Operation::Get { keys: vec![request.key.clone()], at };
                 async move { self.execute(&operation, deadline).await }
@@ -252,6 +254,8 @@ impl KeyValue for KeyValueService {
                     self.renew_seen_version(deadline).await;
                 }
                 let at = self.read_options(&caller, request.context.as_ref(), deadline).await?;
+                let reads = |span: &Span| request.keys.iter().any(|key| span.contains(key));
+                let at = outside_copies(&caller, at, reads)?;
                 let read = |at| batch_get(&self.dispatcher, &request.keys, at, deadline, false, 0);
                 let ((values, reservation), version) =
                     read_at_kept_version(&self.dispatcher, at, deadline, read).await?;

@@ -5,6 +5,7 @@
 
 use super::KeyValueService;
 use super::call_timer::CallTimer;
+use crate::api::read_options::outside_copies;
 use crate::auth::{Authorized, OpenCall, authorized};
 use crate::dispatch::QueryPage;
 use crate::errors::Failure;
@@ -63,6 +64,8 @@ impl QueryService {
         if at.version.is_zero() {
             at.version = dispatcher.timestamp(deadline.deadline()).await?;
         }
+        let at =
+            outside_copies(&caller, at, |it| query.span().is_some_and(|span| span.overlaps(it)))?;
         let columns = match query.is_explain() {
             true => EXPLAIN_COLUMNS.map(str::to_owned).to_vec(),
             false => query.columns().to_vec(),

@@ -4,24 +4,27 @@
 use super::backups::audited;
 use crate::auth::Authorized;
 use crate::errors::Failure;
-use crate::replication::{ExportCall, LinkError, Replication};
+use crate::replication::{ExportCall, LinkError, LostHistory, Replication};
 use futures::stream::{self, BoxStream, StreamExt as _};
 use rangedb_proto::v1::replication_server::Replication as ReplicationCalls;
 use rangedb_proto::v1::replication_source_server::ReplicationSource;
 use rangedb_proto::v1::{
-    AllowReplicationRequest, CreateLinkRequest, DescribeExportRequest, DescribeExportResponse,
-    ExportChanges, ExportPage, FreezeExportRequest, GetReplicationStatusRequest, HoldExportRequest,
-    HoldExportResponse, PauseLinkRequest, PromoteLinkRequest, ReadExportChangesRequest,
-    ReadExportPagesRequest, RemoveReplicationRequest, RemoveReplicationResponse, ReplicationExport,
-    ReplicationLink, ReplicationStatus, ResumeLinkRequest, ResyncLinkRequest, ThawExportRequest,
+    AllowReplicationRequest, ChecksumExportRequest, ChecksumExportResponse, CreateLinkRequest,
+    DescribeExportRequest, DescribeExportResponse, ExportChanges, ExportPage, FreezeExportRequest,
+    GetReplicationStatusRequest, HoldExportRequest, HoldExportResponse, PauseLinkRequest,
+    PromoteLinkRequest, ReadExportChangesRequest, ReadExportPagesRequest, RemoveReplicationRequest,
+    RemoveReplicationResponse, ReplicationExport, ReplicationLink, ReplicationStatus,
+    ResumeLinkRequest, ResyncLinkRequest, ThawExportRequest, VerifyLinkRequest, VerifyLinkResponse,
 };
 use rangedb_types::Timestamp;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
+use tonic::metadata::AsciiMetadataValue;
 use tonic::{Code, Request, Response, Status};
 
 /// Each holds a few pages in memory. A link has one; that of a lost connection stays for some seconds.
+/// A call that compares keys counts as one.
 const STREAMS_MAX: usize = 32;
 
 type Answer<T> = Result<Response<T>, Status>;
@@ -33,6 +36,12 @@ impl From<LinkError> for Status {
             LinkError::Local(error) => error.into(),
             LinkError::Unavailable(message) => {
                 Failure::ChangeRefused { code: Code::Unavailable, message }.into()
+            }
+            LinkError::LostHistory { cause, oldest } => {
+                let mut status = Self::from(Failure::VersionTooOld { oldest });
+                let cause = AsciiMetadataValue::from_static(cause.name());
+                status.metadata_mut().insert(LostHistory::METADATA, cause);
+                status
             }
             LinkError::Source(message) | LinkError::Gap(message) => {
                 Failure::ChangeRefused { code: Code::FailedPrecondition, message }.into()
@@ -126,6 +135,12 @@ impl ReplicationCalls for ReplicationService {
     async fn thaw_export(&self, request: Request<ThawExportRequest>) -> Answer<ReplicationExport> {
         Ok(Response::new(self.cluster.thaw(audited(request).await?).await?))
     }
+
+    async fn verify_link(&self, request: Request<VerifyLinkRequest>) -> Answer<VerifyLinkResponse> {
+        let request = Authorized::check(request)?.into_inner();
+        let _place = self.streams.try_acquire().map_err(|_| Failure::Overloaded)?;
+        Ok(Response::new(self.cluster.verify(request).await?))
+    }
 }
 
 #[tonic::async_trait]
@@ -146,6 +161,16 @@ impl ReplicationSource for ReplicationService {
         let (caller, request) = Authorized::check(request)?.into_parts();
         let call = ExportCall::open(self.cluster.clone(), caller, request.reader).await?;
         Ok(Response::new(call.hold(Timestamp(request.version)).await?))
+    }
+
+    async fn checksum_export(
+        &self,
+        request: Request<ChecksumExportRequest>,
+    ) -> Answer<ChecksumExportResponse> {
+        let (caller, mut request) = Authorized::check(request)?.into_parts();
+        let call = ExportCall::open(self.cluster.clone(), caller, request.reader.take()).await?;
+        let _place = self.streams.try_acquire().map_err(|_| Failure::Overloaded)?;
+        Ok(Response::new(call.checksums(&request).await?))
     }
 
     async fn read_export_pages(

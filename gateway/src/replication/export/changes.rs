@@ -56,7 +56,7 @@ impl ChangeReader {
                     break changes;
                 }
             };
-            self.call.check_again().await?;
+            self.call.check_and_record(self.history.reached()).await?;
             // Known only now: the prefix may have been opened for applications during the read.
             let sent_after = self.call.reverse_links().map(Link::sends_after).min();
             let two_way = self.two_way.then(|| sent_after.unwrap_or_default());

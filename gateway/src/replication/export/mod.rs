@@ -1,11 +1,14 @@
 //! The side of the source: answers the calls of a target.
 //!
 //! Invariant: keys are sent only after the export and the caller's permission were checked again, later than the read.
+//! From feature level 3 on, placement stores a version before it is sent.
 
 mod changes;
 
-use super::error::LinkError;
-use super::registry::{Replication, Stored};
+use super::checksum;
+use super::error::{LinkError, LostHistory};
+use super::keys::StoredKeys;
+use super::registry::{Replication, Stored, replicated_spans};
 use super::remote::PROTOCOL;
 use super::status::link_to_wire;
 use crate::auth::{Caller, OpenCall};
@@ -16,8 +19,8 @@ use changes::ChangeReader;
 use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 use rangedb_backup::Entry;
 use rangedb_proto::v1::{
-    DescribeExportResponse, ExportChanges, ExportPage, ExportReader, ExportedChange,
-    HoldExportResponse, RangeRequest, ReplicationLink,
+    ChecksumExportRequest, ChecksumExportResponse, DescribeExportResponse, ExportChanges,
+    ExportPage, ExportReader, ExportedChange, HoldExportResponse, RangeRequest, ReplicationLink,
 };
 use rangedb_replication::{Change, Export, Link};
 use rangedb_types::text::excerpt;
@@ -29,6 +32,8 @@ pub struct ExportCall {
     cluster_id: String,
     target_cluster_id: String,
     export: Export,
+    /// The target has this version, or gets it from this call. Zero: not known.
+    received: Timestamp,
     /// As of the last check.
     stored: Stored,
     /// It needs what a read of the whole prefix needs.
@@ -59,12 +64,16 @@ fn check_reader(reader: &ExportReader, cluster_id: &str) -> Result<(), LinkError
     Ok(())
 }
 
-/// The target may have received writes that a recovery has lost.
-fn check_history(export: &Export, history_id: u64) -> Result<(), Failure> {
-    if history_id == 0 || history_id == export.history_id {
-        return Ok(());
-    }
-    Err(Failure::VersionTooOld { oldest: Timestamp(export.history_id) })
+/// The target may have received writes that a recovery has lost, or that data folders which were put back do not have.
+fn check_history(export: &Export, history_id: u64, received: Timestamp) -> Result<(), LinkError> {
+    let (cause, oldest) = match history_id {
+        id if id != 0 && id != export.history_id => {
+            (LostHistory::Replaced, Timestamp(export.history_id))
+        }
+        _ if export.is_behind(received) => (LostHistory::PutBack, export.sent_version),
+        _ => return Ok(()),
+    };
+    Err(LinkError::LostHistory { cause, oldest })
 }
 
 impl ExportCall {
@@ -89,15 +98,45 @@ impl ExportCall {
                 export.target_cluster_id, export.name
             )));
         }
-        check_history(&export, reader.history_id)?;
+        let received = Timestamp(reader.received_version);
+        check_history(&export, reader.history_id, received)?;
         let target_cluster_id = reader.target_cluster_id;
-        Ok(Self { cluster, cluster_id, target_cluster_id, export, stored, permission })
+        Ok(Self { cluster, cluster_id, target_cluster_id, export, received, stored, permission })
     }
 
     async fn check_again(&mut self) -> Result<(), LinkError> {
-        self.stored = self.cluster.stored().await?;
-        check_history(self.stored.records.export(&self.export.name)?, self.export.history_id)?;
+        let stored = self.cluster.stored().await?;
+        self.check_with(stored).await
+    }
+
+    async fn check_with(&mut self, stored: Stored) -> Result<(), LinkError> {
+        let export = stored.records.export(&self.export.name)?;
+        check_history(export, self.export.history_id, self.received)?;
+        self.export.sent_version = export.sent_version;
+        self.stored = stored;
         Ok(self.permission.check().await?)
+    }
+
+    /// As [`Self::check_again`], and stores that the target gets the changes up to this version. The gateway may outlast
+    /// the folders of its cluster, so each version must follow the one that this call has sent before.
+    async fn check_and_record(&mut self, version: Timestamp) -> Result<(), LinkError> {
+        if !self.export.records_sent_version() || version <= self.export.sent_version {
+            self.check_again().await?;
+        }
+        if self.export.is_behind(version) {
+            let send = Change::Send { id: self.export.id, after: self.received, version };
+            let stored = self.cluster.change(&send).await?;
+            self.check_with(stored).await?;
+        }
+        self.received = self.received.max(version);
+        Ok(())
+    }
+
+    async fn check_past(&self, version: Timestamp) -> Result<(), LinkError> {
+        if version.is_zero() || version > self.cluster.0.now().await? {
+            return Err(Failure::invalid("version", "the version must lie in the past").into());
+        }
+        Ok(())
     }
 
     /// The links by which this cluster pulls keys of the export from the caller's.
@@ -164,9 +203,7 @@ impl ExportCall {
         version: Timestamp,
         start: &[u8],
     ) -> Result<BoxStream<'static, Result<ExportPage, LinkError>>, LinkError> {
-        if version.is_zero() || version > self.cluster.0.now().await? {
-            return Err(Failure::invalid("version", "the version must lie in the past").into());
-        }
+        self.check_past(version).await?;
         let spans = self.stored.replicated_spans(&self.export.prefix, start);
         let jobs = self.cluster.0.clone();
         let pages = stream::iter(spans).flat_map(move |span| pages_at(&jobs, &span, version));
@@ -179,6 +216,30 @@ impl ExportCall {
             Ok(Some((ExportPage { entries, is_last }, (!is_last).then_some((call, pages)))))
         });
         Ok(pages.boxed())
+    }
+
+    /// # Errors
+    /// The version is zero, lies in the future, or is no longer kept.
+    pub async fn checksums(
+        mut self,
+        request: &ChecksumExportRequest,
+    ) -> Result<ChecksumExportResponse, LinkError> {
+        let (version, prefix) = (Timestamp(request.version), &self.export.prefix);
+        self.check_past(version).await?;
+        let span = Span { start: request.start.to_vec(), end: request.end.to_vec() };
+        let spans = replicated_spans(&self.stored.keyspaces_at(prefix), prefix, &span);
+        let mut listed =
+            checksum::list(StoredKeys::new(&self.cluster, spans, version), request).await?;
+        let reverse = self.reverse_links().find(|link| link.name == self.export.name).cloned();
+        if let Some(link) = reverse.filter(|_| !request.each_key) {
+            // The position is outside of the prefix, and may have lost this version sooner.
+            listed.received_version = match self.cluster.position_at(&link, version).await {
+                Err(error) if error.is_version_gone() => 0,
+                position => position?.map_or(0, |it| it.version.0),
+            };
+        }
+        self.check_again().await?;
+        Ok(listed)
     }
 
     /// The changes above a version. The stream ends only with an error.

@@ -4,21 +4,20 @@
 
 use super::backlog::{check_change, invalid_change, to_write};
 use super::run::Run;
-use crate::backup::{CLOSING_TIME, JobError, deadline, pages_at};
+use crate::backup::{CLOSING_TIME, deadline};
 use crate::replication::error::LinkError;
+use crate::replication::keys::StoredKeys;
 use crate::replication::position::Cursor;
 use crate::replication::remote::Session;
 use crate::transaction::{ChunkContent, LinkWrite, final_version};
 use bytes::Bytes;
 use futures::FutureExt as _;
-use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 use rangedb_backup::Entry;
 use rangedb_proto::v1::ExportedChange;
 use rangedb_proto::v1::exported_change::Kind;
 use rangedb_replication::{CopyProgress, Phase, Position, Start};
 use rangedb_types::key::next_key;
 use rangedb_types::{Span, Timestamp};
-use std::collections::VecDeque;
 use tokio::time::sleep;
 
 /// Limits of a chunk. A single value may be larger.
@@ -72,7 +71,8 @@ pub(super) async fn copy(
 ) -> Result<(), LinkError> {
     let Phase::Copying(progress) = start.phase.clone() else { return Ok(()) };
     let mut pages = source.pages(start.version, &progress.next_key).await?;
-    let mut own = OwnKeys::new(run, &progress.next_key).await?;
+    let spans = run.cluster.stored().await?.replicated_spans(&run.link.prefix, &progress.next_key);
+    let mut own = StoredKeys::new(&run.cluster, spans, run.cluster.0.now().await?);
     let span = Span::of_prefix(&run.link.prefix);
     let mut writer = Writer { run, cursor, start, progress, writes: Vec::new(), size: (0, 0) };
     loop {
@@ -83,7 +83,7 @@ pub(super) async fn copy(
                 return Err(invalid_change());
             }
             let mut is_same = false;
-            while let Some(present) = own.next_up_to(Some(&entry.key)).await? {
+            while let Some(present) = own.next_if(|key| *key <= entry.key[..]).await? {
                 if present.key == entry.key {
                     is_same = is_unchanged(&present, &entry);
                 } else {
@@ -96,7 +96,7 @@ pub(super) async fn copy(
             break;
         }
     }
-    while let Some(present) = own.next_up_to(None).await? {
+    while let Some(present) = own.next_if(|_| true).await? {
         writer.delete(present.key).await?;
     }
     writer.commit(Phase::Copying(writer.progress.clone())).await?;
@@ -105,32 +105,6 @@ pub(super) async fn copy(
 
 fn is_unchanged(present: &Entry, wanted: &ExportedChange) -> bool {
     present.value == wanted.value && present.expiry_version == wanted.expiry_version
-}
-
-/// The keys that the target has, in key order.
-struct OwnKeys {
-    pages: BoxStream<'static, Result<Vec<Entry>, JobError>>,
-    page: VecDeque<Entry>,
-}
-
-impl OwnKeys {
-    async fn new(run: &Run, start: &[u8]) -> Result<Self, LinkError> {
-        let spans = run.cluster.stored().await?.replicated_spans(&run.link.prefix, start);
-        let (jobs, now) = (run.cluster.0.clone(), run.cluster.0.now().await?);
-        let pages = stream::iter(spans).flat_map(move |span| pages_at(&jobs, &span, now));
-        Ok(Self { pages: pages.fuse().boxed(), page: VecDeque::new() })
-    }
-
-    /// The next entry, unless its key is above `last`.
-    async fn next_up_to(&mut self, last: Option<&Bytes>) -> Result<Option<Entry>, LinkError> {
-        while self.page.is_empty()
-            && let Some(page) = self.pages.try_next().await?
-        {
-            self.page = page.into();
-        }
-        let is_due = self.page.front().is_some_and(|it| last.is_none_or(|last| it.key <= *last));
-        Ok(if is_due { self.page.pop_front() } else { None })
-    }
 }
 
 /// Collects the differences into chunks.

@@ -62,7 +62,8 @@ pub(super) async fn follow(
                 "the other cluster has deleted a span of keys, which a two-way link cannot apply";
             return Err(LinkError::Gap(why.to_owned()));
         }
-        let two_way = sent_after.map(|sent_after| TwoWay { wins_ties, sent_after });
+        let uncontested = sent_after.map(|it| run.link.uncontested_version(it));
+        let two_way = uncontested.map(|sent_after| TwoWay { wins_ties, sent_after });
         cursor.commit(Position { version, ..start.clone() }, content, two_way).await?;
         run.advance(&cursor);
         (idle_commit_at, reached) = (Instant::now() + IDLE_INTERVAL, version);

@@ -118,7 +118,7 @@ async fn attempt(run: &Run, is_copy_void: &mut bool) -> Result<(), LinkError> {
     let Some(position) = cursor.position.clone().filter(|it| it.copy == link.copy) else {
         return Err(LinkError::Gap("the link has lost its position".to_owned()));
     };
-    source.expect_history(position.history_id);
+    source.expect_history(link, &position);
     let work = if is_copying {
         Priority::Batch.scope(copy::copy(run, cursor, position, &source)).boxed()
     } else {

@@ -46,7 +46,7 @@ pub struct LinkWrite {
 pub struct TwoWay {
     /// The other cluster has the greater id.
     pub wins_ties: bool,
-    /// Versions of this cluster at or below it are never sent to the other one, so they always lose.
+    /// Versions of this cluster at or below it always lose: they are older than the link, or never sent to the other one.
     pub sent_after: Timestamp,
 }
 

@@ -49,7 +49,10 @@ pub async fn read_position(
 }
 
 /// The position at a version, and the version at which it was written.
-async fn position_at(
+///
+/// # Errors
+/// Those of a read.
+pub async fn position_at(
     dispatcher: &Dispatcher,
     link_id: u64,
     version: Timestamp,

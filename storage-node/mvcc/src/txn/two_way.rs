@@ -25,7 +25,8 @@ pub struct Link {
 pub struct ConflictRule {
     /// The other cluster has the greater id.
     pub wins_ties: bool,
-    /// Versions at or below it are never sent to the other cluster. They would win only here, so they always lose.
+    /// Versions at or below it always lose. They are never sent to the other cluster and would win only here, or they are
+    /// older than the link, and their origins may be versions of a third cluster.
     pub sent_after: Timestamp,
 }
 
