@@ -1,5 +1,6 @@
 //! Why a process must not act for its data folder.
 
+use rangedb_service::advice::KEEP_FOLDER;
 use rangedb_service::grpc::ProcessKind;
 
 /// One line that names both addresses and says what to do.
@@ -29,10 +30,11 @@ impl Refusal {
     }
 }
 
-fn remedy(kind: &str) -> &'static str {
-    if kind == ProcessKind::Placement.name() {
-        "use that folder, or add a member with an empty folder and a new id"
+fn remedy(kind: &str) -> String {
+    let other_way = if kind == ProcessKind::Placement.name() {
+        "add a member with a new folder and a new id"
     } else {
-        "use that folder, or give this process an empty one to add a new node"
-    }
+        "give this process a new one to add a new node"
+    };
+    format!("use that folder, or {other_way}; {KEEP_FOLDER}")
 }

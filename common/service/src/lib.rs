@@ -4,6 +4,7 @@
 //! Owns: how a process is configured, observed, started and stopped. Must not know: ranges, Raft, storage engines, or
 //! what the process serves. Invariant: every start-up error is one line that says what to do next.
 
+pub mod advice;
 mod allocator;
 mod atomic_file;
 pub mod calls;

@@ -27,6 +27,7 @@ pub use engine::{EngineLog, FatalHook};
 pub use settings::{RaftLogSettings, RaftLogSettingsError};
 
 use raft::eraftpb::{Entry, HardState};
+use rangedb_service::advice::REPLACE_NODE;
 use rangedb_types::ReplicaId;
 use std::time::Duration;
 
@@ -55,11 +56,11 @@ pub struct LogState {
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
     #[error(
-        "the raft log of replica {replica_id} is damaged: {detail}; if its ranges have other copies, remove the node and add it again with an empty data folder, else restore a backup"
+        "the raft log of replica {replica_id} is damaged: {detail}; {REPLACE_NODE}"
     )]
     Damaged { replica_id: ReplicaId, detail: String },
     #[error(
-        "the raft log in {path} cannot be opened: {detail}; if it is damaged and other nodes hold copies, remove the node and add it again with an empty data folder, else see that the disk works or restore a backup"
+        "the raft log in {path} cannot be opened: {detail}; see that the disk works; if the log is damaged, {REPLACE_NODE}"
     )]
     Open { path: String, detail: String },
     #[error("the raft log cannot be read or written: {0}")]

@@ -1,5 +1,6 @@
 //! Errors of data folders. Owns: their texts. Must not know: how a folder is opened.
 
+use crate::advice::KEEP_FOLDER;
 use crate::encryption::KeyError;
 use rangedb_types::{ClusterId, UnsupportedLevel};
 use std::io::ErrorKind;
@@ -67,17 +68,17 @@ pub enum DataDirError {
     #[error("data folder {} was written by a newer or older release: {source}", path.display())]
     Level { path: PathBuf, source: UnsupportedLevel },
     #[error(
-        "data folder {} belongs to cluster {found}, not to {wanted}; use this cluster's folder or an empty one",
+        "data folder {} belongs to cluster {found}, not to {wanted}; use this cluster's folder or a new one, and {KEEP_FOLDER}",
         path.display()
     )]
     OtherCluster { path: PathBuf, found: ClusterId, wanted: ClusterId },
     #[error(
-        "data folder {} belongs to node {found}, not to node {wanted}; use this node's folder or an empty one",
+        "data folder {} belongs to node {found}, not to node {wanted}; use this node's folder or a new one, and {KEEP_FOLDER}",
         path.display()
     )]
     OtherNode { path: PathBuf, found: u64, wanted: u64 },
     #[error(
-        "file {} is damaged: {why}; restore the folder from a copy, or start with an empty one",
+        "file {} is damaged: {why}; put back this file from a recent copy, or start with a new folder and {KEEP_FOLDER}",
         path.display()
     )]
     Damaged { path: PathBuf, why: String },

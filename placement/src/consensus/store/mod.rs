@@ -16,6 +16,7 @@ use super::types::{LogId, StorageError};
 use crate::engine::Engine;
 use crate::state::{StoreId, UnsupportedCommand};
 use openraft::{AnyError, StorageIOError};
+use rangedb_service::advice::REPLACE_MEMBER;
 use rangedb_service::DataDir;
 use rangedb_service::encryption::Keyring;
 use rangedb_types::PlacementId;
@@ -43,17 +44,17 @@ pub enum StoreError {
     #[error("the database of this member failed: {0}")]
     Database(#[from] DatabaseError),
     #[error(
-        "the database in {path} cannot be opened: {source}; if another process has it, stop that one; if it is damaged, remove this member with `rangedb-cli admin placement remove` and add it again under a new id with an empty folder, or restore a backup if it is the only one"
+        "the database in {path} cannot be opened: {source}; if another process has it, stop that one; if it is damaged, {REPLACE_MEMBER}"
     )]
     Open { path: String, source: DatabaseError },
     #[error(
-        "the database in {path} is damaged: {source}; remove this member with `rangedb-cli admin placement remove` and add it again under a new id with an empty folder, or restore a backup if it is the only one"
+        "the database in {path} is damaged: {source}; {REPLACE_MEMBER}"
     )]
     Damaged { path: String, source: Box<StoreError> },
     #[error("the row `{row}` of this member's database cannot be read: {why}")]
     Corrupt { row: String, why: String },
     #[error(
-        "the database in {path} is gone, but the data folder has been part of a cluster: this member lost its data; remove it with `rangedb-cli admin placement remove` and add it again under a new id with an empty folder"
+        "the database in {path} is gone, but the data folder has been part of a cluster: this member lost its data; {REPLACE_MEMBER}"
     )]
     Lost { path: String },
     #[error(

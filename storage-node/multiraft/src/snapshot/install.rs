@@ -9,6 +9,7 @@ use rangedb_mvcc::state::{
     AppliedState, DamageMark, GcState, PendingInstall, RangeRecord, RangeState, ReplicaTombstone,
 };
 use rangedb_raft_log::LogPosition;
+use rangedb_service::advice::REPLACE_NODE;
 use rangedb_service::disk::is_full;
 use rangedb_types::{RangeDescriptor, RangeId, Timestamp};
 use std::collections::{HashMap, HashSet};
@@ -202,8 +203,7 @@ pub enum RecoverError {
     #[error("the folder {path} cannot be used: {detail}")]
     Folder { path: PathBuf, detail: String },
     #[error(
-        "range {range_id} was being replaced by a snapshot that is damaged ({detail}); remove the \
-         node and add it again with an empty data folder"
+        "range {range_id} was being replaced by a snapshot that is damaged ({detail}); {REPLACE_NODE}"
     )]
     Damaged { range_id: RangeId, detail: String },
 }

@@ -17,6 +17,7 @@ use rangedb_mvcc::state::{RangeRecord as _, RejoiningReplica};
 use rangedb_raft_log::{LogChange, LogError, LogPosition, LogState, LogWrite, RaftLog};
 use rangedb_replica::INITIAL_POSITION;
 use rangedb_replica::apply::Applier;
+use rangedb_service::advice::REPLACE_NODE;
 use rangedb_types::{RangeId, ReplicaId, SupportedLevels};
 use std::collections::{HashMap, HashSet};
 
@@ -190,15 +191,14 @@ fn repair_commit_index(applier: &Applier, mut state: LogState) -> Result<LogStat
     if state.truncated.index > applied {
         return Err(format!(
             "the data of replica {} ends at its applied index {applied}, and the raft log begins after {}: data on \
-             disk was lost; remove the node and add it again with an empty data folder",
+             disk was lost; {REPLACE_NODE}",
             applier.replica_id, state.truncated.index
         ));
     }
     let HardState { commit, .. } = state.hard_state;
     if commit > state.last_index {
         return Err(format!(
-            "the raft log of replica {} ends at {} although its commit index is {commit}; remove the \
-             node and add it again with an empty data folder",
+            "the raft log of replica {} ends at {} although its commit index is {commit}; {REPLACE_NODE}",
             applier.replica_id, state.last_index
         ));
     }
@@ -234,7 +234,7 @@ fn check_entries(
 fn ends_early(applier: &Applier, last: u64) -> String {
     format!(
         "the raft log of replica {} ends at {last}, before its applied index {}: it is damaged; \
-         remove the node and add it again with an empty data folder",
+         {REPLACE_NODE}",
         applier.replica_id, applier.applied.index
     )
 }

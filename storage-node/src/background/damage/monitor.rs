@@ -310,7 +310,7 @@ impl DamageMonitor {
     }
 }
 
-const REPLACE_NODE: &str = "add a node with an empty data folder, then drain and remove this one";
+const REPLACE_NODE: &str = "add a node with an empty data folder, then drain and remove this one (for a server: `admin servers remove`)";
 
 /// `waiting`: the ranges of the file that no other node has led yet.
 fn describe_file(file: &DamagedFile, waiting: &[RangeId]) -> String {
