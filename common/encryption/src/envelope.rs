@@ -22,7 +22,8 @@ const PURPOSE: &[u8] = b"rangedb envelope 1";
 
 pub(crate) type Trailer = [u8; TRAILER_BYTES];
 
-/// Stored bytes are not what was written. A wrong master key never gets this far, so this is damage.
+/// Stored bytes are not what was written. A wrong master key and wrong data keys are refused at the start, so this is
+/// damage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("encrypted data fails its integrity check")]
 pub struct DecryptError;

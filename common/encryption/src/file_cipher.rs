@@ -48,11 +48,15 @@ impl FileCipher {
     /// # Errors
     /// The header is short, both its copies are damaged, or it belongs to another folder's data key.
     pub fn from_header(keyring: &Keyring, header: &[u8]) -> Result<Self, DecryptError> {
-        let header = header.get(..HEADER_BYTES).ok_or(DecryptError)?;
-        let copies = COPIES_AT.map(|start| field::<RECORD_BYTES>(header, start));
-        let record = copies.into_iter().find(is_intact).ok_or(DecryptError)?;
+        let record = intact_record(header).ok_or(DecryptError)?;
         let secret: Secret = keyring.secret(u32::from_be_bytes(field(&record, ID_AT)))?;
         Ok(Self(Aes256Enc::new(&secret.derive(&field(&record, SALT_AT), PURPOSE).into())))
+    }
+
+    /// The id of the data key of a file; `None` if these bytes are no intact header.
+    #[must_use]
+    pub fn data_key_id(header: &[u8]) -> Option<u32> {
+        intact_record(header).map(|record| u32::from_be_bytes(field(&record, ID_AT)))
     }
 
     /// Encrypts or decrypts bytes that lie at `offset` in the file. The header counts.
@@ -62,6 +66,11 @@ impl FileCipher {
         stream.seek(offset);
         stream.apply_keystream(data);
     }
+}
+
+fn intact_record(header: &[u8]) -> Option<[u8; RECORD_BYTES]> {
+    let header = header.get(..HEADER_BYTES)?;
+    COPIES_AT.map(|start| field(header, start)).into_iter().find(is_intact)
 }
 
 fn is_intact(record: &[u8; RECORD_BYTES]) -> bool {

@@ -21,6 +21,8 @@ const CONTEXT: &[u8] = b"data keys";
 const STORED_KEY_BYTES: usize = 8 + KEY_BYTES;
 /// Derived keys in memory: one for each start and rotation whose envelopes are read. All are dropped at this limit.
 const OPENERS_MAX: usize = 1024;
+/// A greater id in a trailer is taken for garbage. An hourly rotation reaches it after a century.
+const PLAUSIBLE_ID_MAX: u32 = 1 << 20;
 
 /// The data keys of a folder as they are stored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,6 +53,16 @@ pub struct DataKeys {
     pub count: u32,
     /// When the newest was made (Unix time).
     pub newest_at_seconds: u64,
+}
+
+/// What an envelope tells about a keyring.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum KeyFit {
+    Opens,
+    /// It names the data key with this id, which is newer than all of the keyring.
+    Lacks(u32),
+    /// It is damaged, or from another folder.
+    Fails,
 }
 
 #[derive(Clone)]
@@ -224,6 +236,25 @@ impl Keyring {
         Ok(data)
     }
 
+    /// As [`Self::open`], but tells a missing data key from other failures.
+    #[must_use]
+    pub fn try_envelope(&self, context: &[u8], sealed: &[u8]) -> KeyFit {
+        if self.open(context, sealed).is_ok() {
+            return KeyFit::Opens;
+        }
+        let Some((data, trailer)) = sealed.split_last_chunk() else { return KeyFit::Fails };
+        let (name, keys) = (KeyName::of(trailer), self.0.keys.read());
+        // The tag does not cover the id, so an envelope with a damaged id still opens with its real key.
+        let opens = |key: &DataKey| {
+            Opener::new(&key.secret, &name.salt).open(context, &mut data.to_vec(), trailer).is_ok()
+        };
+        let is_newer = (keys.data_keys.len() as u32 + 1..=PLAUSIBLE_ID_MAX).contains(&name.id);
+        if is_newer && !keys.data_keys.iter().any(opens) {
+            return KeyFit::Lacks(name.id);
+        }
+        KeyFit::Fails
+    }
+
     pub(crate) fn newest_id(&self) -> u32 {
         self.0.keys.read().data_keys.len() as u32
     }
@@ -322,6 +353,22 @@ mod tests {
         assert_eq!(restarted.data_keys(), expected);
         let refused = Keyring::from_wrapped(&stored, &master_keys("a"));
         assert_eq!(refused, Err(UnwrapError::WrongKey { needed }));
+    }
+
+    #[test]
+    fn a_newer_data_key_is_told_from_a_flipped_bit() {
+        let mut stored = None;
+        let keyring = Keyring::create(&master_keys("a"), 5, |it| keep(&mut stored, it)).unwrap();
+        let older = Keyring::from_wrapped(&stored.unwrap(), &master_keys("a")).unwrap();
+        let sealed = keyring.seal(b"", b"old");
+        for bit in 0..8 * sealed.len() {
+            let mut damaged = sealed.clone();
+            damaged[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(older.try_envelope(b"", &damaged), KeyFit::Fails, "bit {bit}");
+        }
+        keyring.rotate(&master_keys("a"), 9, |it| keep(&mut None, it)).unwrap();
+        assert_eq!(older.try_envelope(b"", &sealed), KeyFit::Opens);
+        assert_eq!(older.try_envelope(b"", &keyring.seal(b"", b"new")), KeyFit::Lacks(2));
     }
 
     #[test]

@@ -14,5 +14,5 @@ mod secret;
 
 pub use envelope::{DecryptError, TRAILER_BYTES};
 pub use file_cipher::{FileCipher, HEADER_BYTES};
-pub use keyring::{DataKeys, Keyring, UnwrapError, WrappedKeys};
+pub use keyring::{DataKeys, KeyFit, Keyring, UnwrapError, WrappedKeys};
 pub use master_keys::{MasterKeys, ParseError};

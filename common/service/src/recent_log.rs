@@ -27,7 +27,7 @@ pub const FILES: [&str; 2] = ["RECENT_LOG.old", "RECENT_LOG"];
 /// Maximum size of the lines in memory, and of each file.
 pub const BYTES_MAX: usize = 512 << 10;
 /// Of the envelopes of lines.
-const CONTEXT: &[u8] = b"recent log";
+pub(crate) const CONTEXT: &[u8] = b"recent log";
 /// Longer fields are cut.
 const FIELD_CHARS_MAX: usize = 4096;
 /// Lines that may wait for the disk. Further ones are only kept in memory.
@@ -165,7 +165,7 @@ pub(crate) fn flush() {
 }
 
 /// An encrypted line is its envelope in Base64.
-fn seal(line: String, keyring: Option<&Keyring>) -> String {
+pub(crate) fn seal(line: String, keyring: Option<&Keyring>) -> String {
     let Some(keyring) = keyring else { return line };
     STANDARD.encode(keyring.seal(CONTEXT, line.as_bytes())) + "\n"
 }

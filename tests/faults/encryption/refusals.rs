@@ -66,6 +66,55 @@ async fn a_wrong_key_changes_no_file_and_the_right_one_then_works() -> Result<()
     cluster.finish(PEER_LOST).await
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn older_foreign_and_missing_data_keys_are_named_and_the_right_ones_then_work() -> Result<()>
+{
+    let topology = Topology { gateways: 1, ..Topology::default() };
+    let (mut cluster, old_key) = prepare(&topology, &ENGINES, true)?;
+    for server in stores(&mut cluster) {
+        let name = "RANGEDB_ENCRYPTION__RELOAD_INTERVAL".to_owned();
+        server.environment.push((name, "200ms".to_owned()));
+    }
+    let mut cluster = cluster.start_all().await?;
+    cluster.wait_until_replicated().await?;
+    let files: Vec<_> = stores(&mut cluster).map(|server| server.data_dir.join("KEYS")).collect();
+    let read_all = || files.iter().map(std::fs::read).collect::<Result<Vec<_>, _>>();
+    let older = read_all()?;
+    save_keys(cluster.folder(), &(new_key() + &old_key))?;
+    wait::until("all have rotated", LIMIT, async || {
+        ensure!(read_all()?.iter().zip(&older).all(|(now, before)| now != before));
+        settled_status(&cluster.gateways[0].grpc).await
+    })
+    .await?;
+    let client = cluster.client().await?;
+    let version = client.put("k", "v").await?;
+    stores(&mut cluster).try_for_each(|server| server.kill())?;
+
+    let right = read_all()?;
+    for (at, server) in stores(&mut cluster).enumerate() {
+        for wrong in [Some(&older[at]), Some(&right[(at + 1) % right.len()]), None] {
+            match wrong {
+                Some(keys) => std::fs::write(&files[at], keys)?,
+                None => std::fs::remove_file(&files[at])?,
+            }
+            let before = listing(&server.data_dir)?;
+            let line = child::expect_refusal(server.kind.program(), &server.arguments).await?;
+            ensure!(
+                line.contains(&format!("{} with the data keys", files[at].display())),
+                "{line}"
+            );
+            ensure!(!["damaged", "remove", "empty"].iter().any(|it| line.contains(it)), "{line}");
+            ensure!(wrong.is_none() || listing(&server.data_dir)? == before, "the folder changed");
+        }
+        std::fs::write(&files[at], &right[at])?;
+    }
+    stores(&mut cluster).try_for_each(|server| server.start())?;
+    cluster.wait_until_ready().await?;
+    let found = wait::until("reads resume", LIMIT, async || Ok(client.get("k").await?)).await?;
+    ensure!(found.is_some_and(|found| found.version == version));
+    cluster.finish(PEER_LOST).await
+}
+
 /// The tools read the folder of a stopped placement member only with its key.
 async fn check_tools(gateway: &str, member: &Path, keys: &str) -> Result<()> {
     let (folder, member) = (tempfile::tempdir()?, member.display());

@@ -132,7 +132,9 @@ impl DataDir {
         if let Some(supplied) = supplied {
             // A first start may have been interrupted between the identity and the data keys.
             let is_empty = !identity::has_content(&self.path, &[IDENTITY_FILE, "KEYS.next"])?;
-            let keys = FolderKeys::open(&self.path, &self.lock, supplied, is_empty)?;
+            let keys =
+                FolderKeys::open(&self.path, &self.lock, supplied, is_empty, self.levels.clone())?;
+            keys.update_key_check();
             crate::recent_log::persist_in(&self.path, Some(keys.keyring()));
             self.keys = Some(Arc::new(keys));
         }
@@ -229,6 +231,7 @@ impl DataDir {
             Ok(())
         })?;
         self.levels.raise(levels);
+        self.keys.iter().for_each(|keys| keys.update_key_check());
         Ok(())
     }
 

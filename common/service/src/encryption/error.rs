@@ -1,5 +1,6 @@
 //! Errors of keys. Owns: their texts.
 
+use crate::advice::KEEP_FOLDER;
 use std::path::PathBuf;
 
 /// Why the keys of a data folder cannot be used. Every variant is one line that says what to do.
@@ -29,10 +30,15 @@ pub enum KeyError {
     )]
     WrongKey { source_name: String, folder: PathBuf, needed: String, offered: Vec<String> },
     #[error(
-        "file {} with the data keys cannot be used: {why}; restore it from a copy of this folder, or replace the process with one that has an empty folder",
+        "file {} with the data keys cannot be used: {why}; put back the newest copy of this file; without one, {KEEP_FOLDER}",
         path.display()
     )]
     KeysUnusable { path: PathBuf, why: String },
+    #[error(
+        "file {} with the data keys is an older copy, or that of another folder: {why}; put back the one with which this folder was last used, and change nothing else",
+        path.display()
+    )]
+    OtherDataKeys { path: PathBuf, why: String },
     #[error("file {} with the data keys cannot be written: {source}; see that the disk works and has space", path.display())]
     KeysNotWritten { path: PathBuf, source: std::io::Error },
 }

@@ -6,11 +6,11 @@
 
 use super::metrics::Metrics;
 use super::supplied_keys::store;
-use super::{EncryptionSettings, KEYS_FILE, KeyError, SuppliedKeys};
+use super::{EncryptionSettings, KEYS_FILE, KeyError, SuppliedKeys, key_check};
 use parking_lot::Mutex;
 use rangedb_encryption::{Keyring, WrappedKeys};
 use rangedb_report::EncryptionStatus;
-use rangedb_types::{SystemClock, WallClock as _};
+use rangedb_types::{FeatureGate, FeatureLevel, SystemClock, WallClock as _};
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
@@ -26,6 +26,9 @@ pub struct FolderKeys {
     keyring: Keyring,
     settings: EncryptionSettings,
     state: Mutex<Refreshed>,
+    levels: FeatureGate,
+    /// The number of data keys when this process last wrote `KEY_CHECK`. Locked while that file is written.
+    checked_keys: Mutex<u32>,
 }
 
 #[derive(Debug)]
@@ -43,6 +46,7 @@ impl FolderKeys {
         lock: &Arc<File>,
         supplied: SuppliedKeys,
         is_empty: bool,
+        levels: FeatureGate,
     ) -> Result<Self, KeyError> {
         let keyring = match supplied.stored_keyring(folder)? {
             Some(keyring) => keyring,
@@ -60,7 +64,22 @@ impl FolderKeys {
             keyring,
             settings: supplied.settings.clone(),
             state: Mutex::new(Refreshed { supplied, must_store: false, last_error: None }),
+            levels,
+            checked_keys: Mutex::new(0),
         })
+    }
+
+    /// Records which data key is the newest, if the feature level allows it. Blocks on the disk.
+    pub(crate) fn update_key_check(&self) {
+        let mut checked_keys = self.checked_keys.lock();
+        let count = self.keyring.data_keys().count;
+        let is_due = *checked_keys != count && self.levels.is_active(FeatureLevel::THIRD);
+        let Some(_lock) = self.lock.upgrade().filter(|_| is_due) else { return };
+        match key_check::store(&self.folder, &self.keyring) {
+            Ok(()) => *checked_keys = count,
+            // The next round tries again. A full disk must not prevent a start.
+            Err(error) => tracing::debug!(%error, "could not record the newest data key"),
+        }
     }
 
     #[must_use]
@@ -108,6 +127,7 @@ impl FolderKeys {
         let reloaded = if reloads { self.reload() } else { Ok(()) };
         // If the source has failed, the data key is still replaced in time, with the master keys that it gave last.
         let rotated = self.rotate_if_due(now_seconds);
+        self.update_key_check();
         let has_rotated = matches!(rotated, Ok(true));
         let error = reloaded.and(rotated).err().map(|error| error.to_string());
         let before = std::mem::replace(&mut self.state.lock().last_error, error.clone());

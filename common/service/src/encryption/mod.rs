@@ -6,6 +6,7 @@
 
 mod error;
 mod folder_keys;
+mod key_check;
 mod key_command;
 mod metrics;
 mod settings;

@@ -1,6 +1,6 @@
 //! The master keys at the start of a process, and the file with the data keys that they unwrap.
 
-use super::{EncryptionSettings, KeyError};
+use super::{EncryptionSettings, KeyError, key_check};
 use crate::atomic_file::replace_json;
 use rangedb_encryption::{Keyring, MasterKeys, UnwrapError, WrappedKeys};
 use std::path::Path;
@@ -39,7 +39,7 @@ impl SuppliedKeys {
     /// The data keys of a folder; `None` if it has no file with them. Changes nothing. Blocks on the disk.
     ///
     /// # Errors
-    /// No master key fits, or the file is damaged.
+    /// No master key fits, or the file is damaged, outdated or from another folder.
     pub fn stored_keyring(&self, folder: &Path) -> Result<Option<Keyring>, KeyError> {
         let path = folder.join(KEYS_FILE);
         let unusable = |why: String| KeyError::KeysUnusable { path: path.clone(), why };
@@ -52,7 +52,7 @@ impl SuppliedKeys {
         let wrapped: WrappedKeys =
             serde_json::from_slice(&bytes).map_err(|_| unusable("it is damaged".to_owned()))?;
         match Keyring::from_wrapped(&wrapped, &self.master_keys) {
-            Ok(keyring) => Ok(Some(keyring)),
+            Ok(keyring) => key_check::verify(folder, &keyring).map(|()| Some(keyring)),
             Err(UnwrapError::WrongKey { needed }) => Err(self.lacks(needed, folder)),
             Err(error) => Err(unusable(error.to_string())),
         }
