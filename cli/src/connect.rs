@@ -1,19 +1,26 @@
 //! Connections to gateways, and the credentials for them.
 //!
-//! Owns: the order in which credentials are looked up. Must not know: what is called, and failover, which belongs to
-//! the SDK.
+//! Owns: the order in which credentials are looked up, and the gateway with which administration begins. Must not know:
+//! what is called, and failover, which belongs to the SDK.
 
 use crate::exit::{Effect, Failure};
 use crate::login_file;
 use crate::options::Options;
+use futures::future::select_ok;
 use rangedb_client::{Client, Credentials};
-use rangedb_service::grpc::{self, Endpoint};
+use rangedb_proto::v1::BeginRequest;
+use rangedb_proto::v1::transactions_client::TransactionsClient;
+use rangedb_service::grpc::{self, Endpoint, ProcessKind};
 use rangedb_types::limits::MESSAGE_BYTES_MAX;
 use std::time::Duration;
-use tonic::{Request, Response, Status};
+use tokio::time::{sleep, timeout};
+use tonic::{Code, Request, Response, Status};
 
 /// Maximum size of a response.
 pub const RESPONSE_BYTES_MAX: usize = MESSAGE_BYTES_MAX;
+/// How long the preferred gateway may take to reach placement before the others are tried too, and how long all may.
+const PROBE_HEAD_START: Duration = Duration::from_millis(250);
+const PROBE_TIMEOUT_MAX: Duration = Duration::from_secs(3);
 
 /// Parses the address of a server.
 ///
@@ -84,6 +91,53 @@ pub fn lazy_as(options: &Options, credentials: &Credentials) -> Result<Client, F
     let timeout = options.timeout();
     let in_order = rangedb_client::Options { timeout, prefer_first: true, ..Default::default() };
     Ok(Client::connect_lazy(options.gateways(), credentials, in_order)?)
+}
+
+/// The options with a gateway in front that reaches placement's leader. One that is cut off accepts a call, and fails
+/// it only at its deadline. The order stays if no gateway reaches the leader; the command then reports why.
+pub async fn prefer_connected_gateway(options: &Options) -> Options {
+    match credentials(options) {
+        Ok(credentials) => connected_gateway_first(options, &credentials).await,
+        // The command reports the error, if it needs them.
+        Err(_) => options.clone(),
+    }
+}
+
+/// Like [`prefer_connected_gateway`], with the given credentials.
+pub async fn connected_gateway_first(options: &Options, credentials: &Credentials) -> Options {
+    let (mut chosen, mut gateways) = (options.clone(), options.gateways());
+    if gateways.len() < 2 {
+        return chosen;
+    }
+    let in_use = session_client(options).map(|client| client.endpoint());
+    gateways.sort_by_key(|gateway| Some(gateway) != in_use.as_ref());
+    let limit = (options.timeout() / 2).min(PROBE_TIMEOUT_MAX);
+    let probes = gateways.iter().enumerate().map(|(index, gateway)| {
+        Box::pin(async move {
+            if index > 0 {
+                sleep(PROBE_HEAD_START.min(limit / 4)).await;
+            }
+            probe(gateway, credentials, limit).await.map(|()| index).ok_or(())
+        })
+    });
+    let first = timeout(limit, select_ok(probes)).await.map(|it| it.map(|(index, _)| index));
+    if let Ok(Ok(index @ 1..)) = first {
+        gateways[..=index].rotate_right(1);
+        chosen.endpoints = gateways;
+        chosen.session.iter_mut().for_each(|session| session.client = None);
+    }
+    chosen
+}
+
+/// Begins a transaction, which needs a timestamp of placement but no permission, and leaves no state. A caller that
+/// is refused would be refused everywhere, so that counts as an answer.
+async fn probe(gateway: &str, credentials: &Credentials, limit: Duration) -> Option<()> {
+    let endpoint = endpoint(gateway).ok()?;
+    let channel =
+        endpoint.with_security(credentials.security(), ProcessKind::Gateway).connect_lazy();
+    let mut rpc = TransactionsClient::new(credentials.authenticate(channel));
+    let answer = rpc.begin(request(BeginRequest::default(), limit)).await;
+    answer.err().is_none_or(|status| status.code() == Code::Unauthenticated).then_some(())
 }
 
 fn session_client(options: &Options) -> Option<Client> {

@@ -76,3 +76,31 @@ async fn doctor_names_dead_and_frozen_processes_and_lost_majorities() -> Result<
     wait_until_healthy(&cli, 8).await?;
     cluster.finish(UNDER_FAULTS).await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn admin_and_doctor_look_past_a_gateway_that_is_cut_off() -> Result<()> {
+    let topology = Topology { placement: 1, nodes: 1, gateways: 2, ..Topology::default() };
+    let cluster = ProcessCluster::start_with_faults(topology).await?;
+    let (cli, gateway) = (Cli::of(&cluster), &cluster.gateways[0]);
+    let others = [cluster.placement[0].process(), cluster.nodes[0].process()];
+    let links = others.map(|other| [(gateway.process(), other), (other, gateway.process())]);
+    let cut = cluster.network()?.cut(links.into_iter().flatten());
+
+    for command in ["admin nodes list", "admin config set gc_retention 1h"] {
+        let output = cli.run(command).await?;
+        ensure!(output.code == Some(0), "{command}: {output:?}");
+    }
+    let alone = Cli::at(&gateway.grpc);
+    let (both, alone) = tokio::try_join!(
+        cli.json("admin doctor --timeout 1s"),
+        alone.json("admin doctor --timeout 1s")
+    )?;
+    let rules = both.1["problems"].as_array().context("no list")?.iter().map(|it| &it["rule"]);
+    let rules: Vec<_> = rules.filter_map(|rule| rule.as_str()).collect();
+    ensure!(rules.contains(&"cut_off") && both.1["ranges"] == 1, "{:#}", both.1);
+    ensure!(!rules.contains(&"no_response"), "{:#}", both.1);
+    let worst = alone.1["problems"][0]["problem"].to_string();
+    ensure!(worst.contains(&format!("as seen from the gateway at {}", gateway.grpc)), "{worst}");
+    drop(cut);
+    cluster.finish(UNDER_FAULTS).await
+}

@@ -20,6 +20,7 @@ mod ranges;
 mod reclaim;
 mod recover;
 mod recover_placement;
+mod recover_server;
 mod replication;
 mod servers;
 mod split_keys;
@@ -110,6 +111,19 @@ enum Subject {
 /// # Errors
 /// The error message and the exit code.
 pub async fn run(arguments: AdminArguments, options: &Options) -> Result<(), Failure> {
+    if let Subject::Recover(recover::Command::Server(arguments)) = &arguments.subject {
+        return recover_server::run(arguments, options).await;
+    }
+    let surveys = matches!(
+        arguments.subject,
+        Subject::Doctor
+            | Subject::Debug(_)
+            | Subject::Keys(_)
+            | Subject::Upgrade(upgrade::Command::Check(_))
+    );
+    // A survey asks all gateways anyway.
+    let options =
+        &if surveys { options.clone() } else { connect::prefer_connected_gateway(options).await };
     // Some commands connect by themselves, because they must work while gateways are down or frozen.
     let admin = || Admin::new(options);
     match arguments.subject {

@@ -64,8 +64,9 @@ impl ReclaimedJson {
                 if hold.purpose.is_empty() { "without description" } else { &hold.purpose };
             let purpose = rangedb_types::text::printable(purpose);
             text.push_str(&format!(
-                "hold {} ({purpose}) keeps newer versions; release it with `rangedb-cli admin holds release {}`\n",
-                hold.hold_id, hold.hold_id
+                "hold {} ({purpose}) keeps newer versions; {}\n",
+                hold.hold_id,
+                rangedb_diagnosis::hold_advice(hold.hold_id, &hold.purpose)
             ));
         }
         for node in &self.unreachable_node_ids {

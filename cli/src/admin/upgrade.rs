@@ -36,7 +36,7 @@ pub struct CheckArguments {
     /// earlier are to be restarted [default: those with an older release than others]
     #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = moment::parse_time)]
     since: Option<SystemTime>,
-    /// Check whether this process may be stopped now: placement/ID, node/ID or gateway/ADDRESS
+    /// Check whether this process may be stopped now: server/ADDRESS, placement/ID, node/ID or gateway/ADDRESS
     #[arg(long, value_name = "PROCESS", conflicts_with = "since")]
     stop: Option<ProcessName>,
     /// Wait until the step is safe, at most for --timeout [default: 10m]

@@ -75,6 +75,7 @@ impl Auth {
 /// # Errors
 /// The error message and the exit code.
 pub async fn run(arguments: AuthArguments, options: &Options) -> Result<(), Failure> {
+    let options = &connect::prefer_connected_gateway(options).await;
     let client = AuthClient::new(connect::lazy(options)?.channel())
         .max_decoding_message_size(connect::RESPONSE_BYTES_MAX);
     let auth = Auth { client, timeout: options.timeout(), output: options.output };

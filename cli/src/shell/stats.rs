@@ -309,7 +309,7 @@ mod tests {
             }),
         };
         let processes = vec![server(ServerKind::Node), server(ServerKind::Gateway)];
-        Survey { taken: now, cluster: Err("no leader".to_owned()), processes }
+        Survey { taken: now, cluster: Err("no leader".to_owned()), processes, cut_off: Vec::new() }
     }
 
     #[test]

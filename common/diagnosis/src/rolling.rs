@@ -1,8 +1,10 @@
 //! The next step of a rolling restart or upgrade, and whether it is safe now (docs/upgrades.md). Pure.
 //!
-//! Owns: the order of the processes, and when one may be stopped. Must not know: how it is stopped. Invariant: a step
-//! without blockers leaves a majority of placement and of every range that has caught up, and a ready gateway.
+//! Owns: the order of the processes, and when one may be stopped. Must not know: how it is stopped. Invariants: a step
+//! without blockers leaves a majority of placement and of every range that has caught up, and a ready gateway; the parts
+//! of a combined server stop together, whichever of them is named.
 
+use super::servers::SurveyedServer;
 use super::survey::{
     ClusterFacts, MEMBER_LAG_MAX, ServerKind, Survey, SurveyedProcess, has_majority, is_live,
     range_list, release_order,
@@ -22,7 +24,7 @@ pub enum RollingGoal {
     Stop(ProcessName),
 }
 
-/// `placement/ID`, `node/ID` or `gateway/ADDRESS`.
+/// `server/ADDRESS`, `placement/ID`, `node/ID` or `gateway/ADDRESS`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct ProcessName(String);
 
@@ -31,8 +33,8 @@ impl FromStr for ProcessName {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         match text.split_once('/') {
-            Some(("placement" | "node" | "gateway", _)) => Ok(Self(text.to_owned())),
-            _ => Err("write placement/ID, node/ID or gateway/ADDRESS"),
+            Some(("server" | "placement" | "node" | "gateway", _)) => Ok(Self(text.to_owned())),
+            _ => Err("write server/ADDRESS, placement/ID, node/ID or gateway/ADDRESS"),
         }
     }
 }
@@ -43,6 +45,11 @@ impl ProcessName {
             ServerKind::Gateway => format!("gateway/{}", process.address),
             kind => format!("{}/{}", kind.name(), process.id),
         })
+    }
+
+    fn is_of(&self, server: &SurveyedServer) -> bool {
+        self.0.strip_prefix("server/").is_some_and(|address| server.has_address(address))
+            || server.parts.iter().any(|part| Self::of(part) == *self)
     }
 }
 
@@ -55,7 +62,7 @@ pub enum RollingAction {
         /// For people.
         #[serde(skip)]
         name: String,
-        /// The processes that are still to be restarted, including this one.
+        /// The processes that are still to be restarted, including this one. A combined server counts once.
         remaining: usize,
     },
     Finalise,
@@ -82,63 +89,72 @@ pub fn next_step(survey: &Survey, goal: &RollingGoal) -> Result<RollingStep, Str
             return Ok(RollingStep { action: RollingAction::Wait, blockers });
         }
     };
-    let remaining = remaining(survey, cluster, goal);
+    let servers = survey.servers();
+    let remaining = remaining(&servers, cluster, goal);
     let Some(&next) = remaining.first() else {
         if let RollingGoal::Stop(ProcessName(name)) = goal {
-            return Err(format!("there is no {name}; `admin upgrade status` lists the processes"));
+            return Err(format!("there is no {name}; `admin servers list` shows what there is"));
         }
-        return Ok(last_step(survey, cluster));
+        return Ok(last_step(survey, &servers, cluster));
     };
     // A process that is not ready may be catching up after its restart, unless it was chosen or waits for a release.
     let is_exempt = matches!(goal, RollingGoal::Stop(_)) || has_halted_replicas(cluster, next);
-    let others = survey.processes.iter().filter(|it| !(is_exempt && std::ptr::eq(*it, next)));
-    let mut blockers: Vec<_> = others.filter_map(|it| process_blocker(cluster, it)).collect();
+    let others = servers.iter().filter(|it| !(is_exempt && std::ptr::eq(*it, next)));
+    let mut blockers: Vec<_> = others.filter_map(|it| server_blocker(cluster, it)).collect();
+    blockers.extend(stray_blockers(survey, &servers));
     blockers.extend(leaderless_blocker(cluster));
-    // The member and the node of `rangedb-cli server` have one address, and stop together.
-    let siblings =
-        survey.processes.iter().filter(|it| it.address == next.address && it.kind != next.kind);
-    blockers.extend(siblings.chain([next]).filter_map(|part| match part.kind {
+    blockers.extend(next.parts.iter().filter_map(|part| match part.kind {
         ServerKind::Placement | ServerKind::Node => majority_blocker(cluster, part),
-        ServerKind::Gateway => gateway_blocker(survey, part, goal),
+        ServerKind::Gateway => gateway_blocker(survey, next, part, goal),
     }));
     let action = RollingAction::Restart {
-        process: ProcessName::of(next),
-        address: next.address.clone(),
+        process: ProcessName::of(next.parts[0]),
+        address: next.address().to_owned(),
         name: next.to_string(),
         remaining: remaining.len(),
     };
     Ok(RollingStep { action, blockers })
 }
 
-/// The processes to restart, in order. Placement's leader is the last member, so that there is only one election.
-fn remaining<'a>(
-    survey: &'a Survey,
+/// The servers to restart, in order. Placement's leader is the last member, so that there is only one election.
+fn remaining<'s, 'a>(
+    servers: &'s [SurveyedServer<'a>],
     cluster: &ClusterFacts,
     goal: &RollingGoal,
-) -> Vec<&'a SurveyedProcess> {
+) -> Vec<&'s SurveyedServer<'a>> {
     let newest = cluster.upgrade.processes.iter().map(release_order).max();
-    let is_remaining = |process: &&SurveyedProcess| match goal {
-        RollingGoal::Stop(name) => *name == ProcessName::of(process),
-        RollingGoal::StartedSince(since) => process.started().is_none_or(|at| at < *since),
-        RollingGoal::NewestRelease => cluster.release_of(process).map(release_order) < newest,
+    let is_remaining = |server: &&SurveyedServer| {
+        // What a gateway that cannot be asked would tell, the other parts of its server do.
+        let mut parts = server.parts.iter().filter(|it| it.report.is_ok() || !server.responds());
+        match goal {
+            RollingGoal::Stop(name) => name.is_of(server),
+            RollingGoal::StartedSince(since) => {
+                parts.any(|part| part.started().is_none_or(|at| at < *since))
+            }
+            RollingGoal::NewestRelease => {
+                parts.any(|part| cluster.release_of(part).map(release_order) < newest)
+            }
+        }
     };
     let leader = cluster.status.placement.iter().find(|member| member.role == "leader");
-    let mut remaining: Vec<_> = survey.processes.iter().filter(is_remaining).collect();
-    remaining.sort_by_key(|process| {
-        let leads =
-            process.kind == ServerKind::Placement && leader.is_some_and(|it| it.id == process.id);
-        (!has_halted_replicas(cluster, process), process.kind, leads)
+    let mut remaining: Vec<_> = servers.iter().filter(is_remaining).collect();
+    remaining.sort_by_key(|server| {
+        let leads = server.member().zip(leader).is_some_and(|(own, leader)| own.id == leader.id);
+        let first = server.parts[0];
+        (!has_halted_replicas(cluster, server), first.kind, leads, first.id)
     });
     remaining
 }
 
-fn has_halted_replicas(cluster: &ClusterFacts, process: &SurveyedProcess) -> bool {
-    cluster.release_of(process).is_some_and(|release| !release.halted.is_empty())
+fn has_halted_replicas(cluster: &ClusterFacts, server: &SurveyedServer) -> bool {
+    let mut releases = server.parts.iter().filter_map(|part| cluster.release_of(part));
+    releases.any(|release| !release.halted.is_empty())
 }
 
-fn last_step(survey: &Survey, cluster: &ClusterFacts) -> RollingStep {
+fn last_step(survey: &Survey, servers: &[SurveyedServer], cluster: &ClusterFacts) -> RollingStep {
     let mut blockers: Vec<_> =
-        survey.processes.iter().filter_map(|it| process_blocker(cluster, it)).collect();
+        servers.iter().filter_map(|it| server_blocker(cluster, it)).collect();
+    blockers.extend(stray_blockers(survey, servers));
     blockers.extend(leaderless_blocker(cluster));
     blockers.extend(cluster.upgrade.blockers.iter().cloned());
     let action = if cluster.upgrade.newest_level > cluster.upgrade.active_level {
@@ -151,7 +167,21 @@ fn last_step(survey: &Survey, cluster: &ClusterFacts) -> RollingStep {
     RollingStep { action, blockers }
 }
 
-/// Why the process is not back from an earlier step.
+/// Why the server is not back from an earlier step.
+fn server_blocker(cluster: &ClusterFacts, server: &SurveyedServer) -> Option<String> {
+    match &server.parts[0].report {
+        Err(why) if server.is_combined && !server.responds() => {
+            Some(format!("{server} does not respond: {why}"))
+        }
+        _ => server.parts.iter().find_map(|part| process_blocker(cluster, part)),
+    }
+}
+
+/// An address of `--endpoints` that belongs to no server may be that of a separate gateway which is not back yet.
+fn stray_blockers(survey: &Survey, servers: &[SurveyedServer]) -> Vec<String> {
+    survey.strays(servers).filter_map(SurveyedProcess::unavailability).collect()
+}
+
 fn process_blocker(cluster: &ClusterFacts, process: &SurveyedProcess) -> Option<String> {
     if process.is_discovered && process.report.is_err() {
         // It is connected to placement, so it runs.
@@ -225,19 +255,17 @@ fn damage_blocker(cluster: &ClusterFacts, node: &SurveyedProcess) -> Option<Stri
 
 fn gateway_blocker(
     survey: &Survey,
+    server: &SurveyedServer,
     gateway: &SurveyedProcess,
     goal: &RollingGoal,
 ) -> Option<String> {
-    if gateway.is_discovered
-        && gateway.report.is_err()
-        && matches!(goal, RollingGoal::StartedSince(_))
-    {
+    if gateway.is_discovered && !server.responds() && matches!(goal, RollingGoal::StartedSince(_)) {
         return Some(format!(
             "it is not known when {gateway} started; name every gateway in --endpoints"
         ));
     }
     let mut others = survey.of_kind(ServerKind::Gateway).filter(|it| !std::ptr::eq(*it, gateway));
-    others.all(|other| other.unavailability().is_some()).then(|| {
+    others.all(|it| it.unavailability().is_some() || !survey.unreached_by(it).is_empty()).then(|| {
         format!("without {gateway}, no gateway is known to be ready; start another one, and name it in --endpoints")
     })
 }

@@ -3,19 +3,22 @@
 //! Owns: what counts as a problem, and the words for it. Must not know: how the survey is collected. Invariant: a
 //! remedy that can lose data is named only after the one that cannot.
 
+mod availability;
+mod holds;
 mod storage;
 
+pub use holds::hold_advice;
+
+use super::servers::SurveyedServer;
 use super::survey::{
-    ClusterFacts, MEMBER_LAG_MAX, ServerKind, Survey, SurveyedProcess, has_majority, is_live,
-    range_list, release_order,
+    ClusterFacts, ServerKind, Survey, SurveyedProcess, has_majority, range_list, release_order,
 };
 use Severity::{Critical, Note, Warning};
+use availability::is_on;
 use rangedb_report::{ERROR_AGE_MAX, ProcessReport};
-use rangedb_types::Timestamp;
 use serde::Serialize;
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
 const DAY_SECONDS: u64 = 24 * 3600;
 /// The end of the year 9999. Later times cannot be written as dates.
@@ -30,6 +33,8 @@ const CALL_MEMORY_SHARE_MAX: f64 = 0.9;
 const DISK_FULL: f64 = 3.0;
 /// Sentences of one list of placement that are shown.
 const SENTENCES_MAX: usize = 10;
+/// Processes or nodes that a message names.
+const NAMED_MAX: usize = 5;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -53,36 +58,58 @@ pub struct Diagnosis {
 
 /// All problems, the most severe first.
 pub fn diagnose(survey: &Survey) -> Vec<Diagnosis> {
-    let mut found = Diagnoses(Vec::new());
+    let servers = survey.servers();
+    let mut rules = Diagnoses { survey, servers: &servers, found: Vec::new() };
     match &survey.cluster {
         Ok(cluster) => {
-            found.check_ranges(survey, cluster);
-            found.check_members(survey, cluster);
-            found.check_nodes(survey, cluster);
-            found.check_reported_problems(cluster);
-            found.check_storage(cluster);
-            found.check_upgrade(cluster);
-            found.check_configuration(cluster, survey.taken);
+            rules.check_ranges(cluster);
+            rules.check_members(cluster);
+            rules.check_nodes(cluster);
+            rules.check_reported_problems(cluster);
+            rules.check_storage(cluster);
+            rules.check_upgrade(cluster);
+            rules.check_settings(cluster);
+            rules.check_holds(cluster);
         }
-        Err(why) => found.explain_missing_leader(survey, why),
+        Err(why) => rules.explain_missing_leader(why),
     }
-    found.check_encryption(survey);
-    for process in &survey.processes {
-        found.check_availability(process);
-        if let Ok(report) = &process.report {
-            found.check_resources(process, report);
-            found.check_times(process, report);
+    rules.check_encryption();
+    for server in &servers {
+        rules.check_availability(server);
+        // The parts of a process report the same gauges and errors. The remedies for its node fit best.
+        let mut parts = server.of_kind(ServerKind::Node).chain(server.parts.iter().copied());
+        if let Some((part, report)) = parts.find_map(|it| Some((it, it.report.as_ref().ok()?))) {
+            rules.check_resources(server, part, report);
+            rules.check_certificate(server, report);
         }
+        rules.check_clock(server);
     }
-    found.0.sort_by_key(|diagnosis| diagnosis.severity);
-    found.0
+    for stray in survey.strays(&servers) {
+        rules.check_response(stray, false);
+    }
+    rules.found.sort_by_key(|diagnosis| diagnosis.severity);
+    rules.found
 }
 
-struct Diagnoses(Vec<Diagnosis>);
+struct Diagnoses<'a> {
+    survey: &'a Survey,
+    servers: &'a [SurveyedServer<'a>],
+    found: Vec<Diagnosis>,
+}
 
-impl Diagnoses {
+impl<'a> Diagnoses<'a> {
     fn add(&mut self, severity: Severity, rule: &'static str, problem: String, remedy: &str) {
-        self.0.push(Diagnosis { severity, rule, problem, remedy: remedy.to_owned() });
+        self.found.push(Diagnosis { severity, rule, problem, remedy: remedy.to_owned() });
+    }
+
+    /// The combined server that the process is a part of. The several nodes of a `dev` count as separate ones.
+    fn server_of(&self, process: &SurveyedProcess) -> Option<&'a SurveyedServer<'a>> {
+        let server = self.servers.iter().find(|it| it.is_combined && it.contains(process));
+        server.filter(|it| it.of_kind(ServerKind::Node).count() <= 1)
+    }
+
+    fn name(&self, process: &SurveyedProcess) -> String {
+        self.server_of(process).map_or_else(|| process.to_string(), ToString::to_string)
     }
 
     fn add_sentences(
@@ -101,38 +128,8 @@ impl Diagnoses {
         }
     }
 
-    fn explain_missing_leader(&mut self, survey: &Survey, why: &str) {
-        if !survey.has_gateway() {
-            let problem = "no gateway reports its state, so nothing is known about the cluster";
-            let remedy = "check --endpoints and --certs-dir, and start the gateways. A gateway that cannot check \
-                callers needs placement: ask its members with `rangedb-cli health HOST:8280`";
-            return self.add(Critical, "no_gateway", problem.to_owned(), remedy);
-        }
-        let members = || survey.of_kind(ServerKind::Placement);
-        let missing: Vec<_> =
-            members().filter(|it| it.report.is_err()).map(|it| &*it.address).collect();
-        let (all, running) = (members().count(), members().count() - missing.len());
-        if !missing.is_empty() && 2 * running <= all {
-            let problem = format!(
-                "placement has no leader, because only {running} of its {all} members respond; writes fail"
-            );
-            let remedy = format!(
-                "start the members at {} with their data folders, or repair the network to them. Only if they are \
-                 lost for good, follow docs/recovery.md",
-                missing.join(", ")
-            );
-            return self.add(Critical, "placement_no_majority", problem, &remedy);
-        }
-        let problem = format!(
-            "no leader of placement responds, although {running} of its {all} members do: {why}"
-        );
-        let remedy = "an election takes seconds, so ask again. If it stays so, check the network between the \
-            members, and their disks";
-        self.add(Critical, "placement_no_leader", problem, remedy);
-    }
-
-    fn check_ranges(&mut self, survey: &Survey, cluster: &ClusterFacts) {
-        let lost = survey.lost_nodes();
+    fn check_ranges(&mut self, cluster: &ClusterFacts) {
+        let (lost, absent) = (self.survey.lost_nodes(), self.absent_nodes());
         let (working, stopped): (Vec<_>, Vec<_>) =
             cluster.ranges.iter().partition(|range| has_majority(range, |id| !lost.contains(&id)));
         if let Some(ranges) = range_list(stopped) {
@@ -140,9 +137,11 @@ impl Diagnoses {
             let problem = format!(
                 "most replicas of {ranges} are on nodes that are down; reads and writes there fail"
             );
+            let nodes = self.survey.of_kind(ServerKind::Node).filter(|it| lost.contains(&it.id));
+            let names = named(&nodes.map(|node| self.name(node)).collect::<Vec<_>>());
             let remedy = format!(
-                "start the nodes {ids} with their data folders; then nothing is lost. Only if they are lost for \
-                 good, run `admin recover plan --lost {ids}` (docs/recovery.md)"
+                "start {names} with their data folders; then nothing is lost. Only if they are lost for good, run \
+                 `admin recover plan --lost {ids}` (docs/recovery.md)"
             );
             self.add(Critical, "range_no_majority", problem, &remedy);
         }
@@ -160,9 +159,8 @@ impl Diagnoses {
         }
         let lagging = led.into_iter().filter(|range| {
             let mut voters = range.replicas.iter().filter(|it| it.role != "learner");
-            voters.any(|it| {
-                range.lagging_node_ids.contains(&it.node_id) && !lost.contains(&it.node_id)
-            })
+            let is_away = |id| lost.contains(id) || absent.contains(id);
+            voters.any(|it| range.lagging_node_ids.contains(&it.node_id) && !is_away(&it.node_id))
         });
         if let Some(ranges) = range_list(lagging) {
             let remedy = "this is normal shortly after a restart. Otherwise look for a slow disk or network; stop no \
@@ -174,7 +172,14 @@ impl Diagnoses {
                 remedy,
             );
         }
-        if let count @ 1.. = cluster.status.under_replicated {
+        self.check_replication_factor(cluster, &absent);
+    }
+
+    /// The findings of the servers of the `absent` nodes cover their ranges.
+    fn check_replication_factor(&mut self, cluster: &ClusterFacts, absent: &[u64]) {
+        let covered = cluster.ranges.iter().filter(|it| absent.iter().any(|id| is_on(it, *id)));
+        let count = cluster.status.under_replicated;
+        if count > covered.count() as u64 {
             let problem =
                 format!("{count} of {} ranges have too few live replicas", cluster.status.ranges);
             let remedy = "start the nodes that are down, or add nodes; placement rebuilds replicas after \
@@ -183,53 +188,19 @@ impl Diagnoses {
         }
     }
 
-    fn check_members(&mut self, survey: &Survey, cluster: &ClusterFacts) {
-        for process in survey.of_kind(ServerKind::Placement).filter(|it| it.report.is_ok()) {
-            let mut members = cluster.status.placement.iter().filter(|it| it.id == process.id);
-            if members.any(|it| it.role == "down" || it.lag_entries > Some(MEMBER_LAG_MAX)) {
-                let problem = format!("{process} runs, but does not keep up with the leader");
-                let remedy = "check its disk, and the network between the members";
-                self.add(Warning, "member_lags", problem, remedy);
-            }
-        }
-        // Members on other machines could not reach a member on loopback, such as that of `dev`.
-        let is_local =
-            |address: &str| address.parse().is_ok_and(|it: SocketAddr| it.ip().is_loopback());
-        let is_alone = matches!(&cluster.status.placement[..], [only] if is_local(&only.address));
-        if cluster.voting_members().count() < 3 && !is_alone {
-            let problem = "placement has fewer than three members; writes fail while one is down";
-            let remedy = "add members with `admin placement add` (docs/operating.md)";
-            self.add(Note, "few_members", problem.to_owned(), remedy);
-        }
-    }
-
-    fn check_nodes(&mut self, survey: &Survey, cluster: &ClusterFacts) {
-        for process in survey.of_kind(ServerKind::Node) {
-            let Some(node) = cluster.node(process.id) else { continue };
-            if node.state == "unreachable" {
-                let remedy = "correct its --advertise, or the firewall between the nodes";
-                self.add(
-                    Warning,
-                    "node_unreachable",
-                    format!("{process} {}", node.problem),
-                    remedy,
-                );
-            } else if !is_live(node) && process.report.is_ok() {
-                let problem = format!("{process} runs, but {}", node.problem);
-                let remedy =
-                    "check its --placement, its network to the placement members, and its disk";
-                self.add(Warning, "node_no_heartbeat", problem, remedy);
-            } else if node.state == "drained" {
-                let remedy = format!("stop it and run `admin nodes remove {}`", node.node_id);
-                self.add(Note, "node_drained", format!("{process} is drained"), &remedy);
-            }
-        }
-    }
-
     /// The problems that placement has put into words.
     fn check_reported_problems(&mut self, cluster: &ClusterFacts) {
-        let blocked: Vec<_> =
-            cluster.status.pending.iter().map(|work| work.reason.clone()).collect();
+        // The finding of an absent server covers the sentences about its node and its ranges.
+        let absent = self.absent_nodes();
+        let ranges = cluster.ranges.iter().filter(|it| absent.iter().any(|id| is_on(it, *id)));
+        let ranges: BTreeSet<_> = ranges.map(|range| range.range_id).collect();
+        let is_covered = |reason: &String| match reason.splitn(3, ' ').collect::<Vec<_>>()[..] {
+            ["node", id, _] => id.parse().is_ok_and(|id| absent.contains(&id)),
+            ["range", id, _] => id.parse().is_ok_and(|id| ranges.contains(&id)),
+            _ => false,
+        };
+        let reasons = cluster.status.pending.iter().map(|work| work.reason.clone());
+        let blocked: Vec<_> = reasons.filter(|reason| !is_covered(reason)).collect();
         let remedy = "placement makes these changes as soon as their reasons are gone";
         self.add_sentences(Warning, "blocked_change", &blocked, remedy);
         let remedy = "`admin backup status` shows the jobs and their errors (docs/backup.md)";
@@ -254,7 +225,7 @@ impl Diagnoses {
         }
     }
 
-    fn check_configuration(&mut self, cluster: &ClusterFacts, now: SystemTime) {
+    fn check_settings(&mut self, cluster: &ClusterFacts) {
         for setting in cluster.settings.iter().filter(|setting| !setting.warning.is_empty()) {
             let problem = format!("{} is {}: {}", setting.name, setting.value, setting.warning);
             let remedy = format!(
@@ -263,98 +234,65 @@ impl Diagnoses {
             );
             self.add(Note, "setting", problem, &remedy);
         }
-        for hold in &cluster.holds {
-            let version = UNIX_EPOCH + Duration::from_millis(Timestamp(hold.version).physical_ms());
-            let age_seconds = now.duration_since(version).unwrap_or_default().as_secs();
-            if age_seconds > DAY_SECONDS {
-                let (id, hours) = (hold.hold_id, age_seconds / 3600);
-                let problem =
-                    format!("hold {id} keeps all versions of the last {hours} hours on disk");
-                let remedy = format!(
-                    "see its purpose in `admin holds list`; `admin holds release {id}` ends it"
-                );
-                self.add(Warning, "old_hold", problem, &remedy);
-            }
-        }
     }
 
-    fn check_availability(&mut self, process: &SurveyedProcess) {
-        let Some(problem) = process.unavailability() else { return };
-        if process.report.is_ok() {
-            let remedy = "wait if it has just started; otherwise resolve the reason that it gives";
-            return self.add(Warning, "not_ready", problem, remedy);
-        }
-        if process.is_discovered {
-            let remedy =
-                "it is connected to placement. To check it, give its address in --endpoints";
-            return self.add(Note, "gateway_not_checked", problem, remedy);
-        }
-        let if_lost = match process.kind {
-            ServerKind::Placement => "replace the member (docs/operating.md)".to_owned(),
-            ServerKind::Node => {
-                format!("run `admin nodes remove {}` when its replicas are rebuilt", process.id)
-            }
-            ServerKind::Gateway => "remove it from the endpoints of clients".to_owned(),
-        };
-        let remedy = format!(
-            "read the end of its log, and start it again; if it runs, check the network to it. If it is lost for \
-             good, {if_lost}"
-        );
-        self.add(Warning, "no_response", problem, &remedy);
-    }
-
-    fn check_resources(&mut self, process: &SurveyedProcess, report: &ProcessReport) {
+    fn check_resources(
+        &mut self,
+        server: &SurveyedServer,
+        part: &SurveyedProcess,
+        report: &ProcessReport,
+    ) {
         let gauge = |name: &str| report.gauges.get(name).copied().unwrap_or_default();
         let disk = gauge("rangedb_process_disk_state");
-        let remedy = match process.kind {
+        let remedy = match part.kind {
             ServerKind::Node => {
                 "enlarge it, add storage nodes, or delete data and run `admin reclaim PREFIX`"
             }
-            _ => "enlarge it, or remove other files from it",
+            _ => "enlarge it, or remove files from it that are outside the data folder",
         };
         let memory = gauge("rangedb_engine_memory_data_state");
         // The state of the disk includes that of this memory, and is measured more often.
         if memory > 0.0 && disk <= memory + 1.0 {
-            self.report_full_memory_engine(process, disk.max(memory) >= DISK_FULL);
+            self.report_full_memory_engine(part, disk.max(memory) >= DISK_FULL);
         } else if disk >= DISK_FULL {
-            self.add(Critical, "disk_full", format!("the disk of {process} is full"), remedy);
+            self.add(Critical, "disk_full", format!("the disk of {server} is full"), remedy);
         } else if disk > 0.0 {
-            self.add(Warning, "disk_low", format!("the disk of {process} is nearly full"), remedy);
+            self.add(Warning, "disk_low", format!("the disk of {server} is nearly full"), remedy);
         }
         if gauge("rangedb_engine_stalling") > 0.0 {
-            let problem = format!("{process} delays writes, because its compactions are behind");
+            let problem = format!("{server} delays writes, because its compactions are behind");
             let remedy = "write more slowly, add storage nodes, or use faster disks";
             self.add(Warning, "engine_stalls", problem, remedy);
         }
         let memory_max = CALL_MEMORY_SHARE_MAX * gauge("rangedb_grpc_call_memory_limit_bytes");
         if gauge("rangedb_grpc_call_memory_bytes") > memory_max {
-            let problem = format!("{process} has nearly no memory left for calls");
+            let problem = format!("{server} has nearly no memory left for calls");
             let remedy = "raise its memory_limit, or add processes (docs/overload.md)";
             self.add(Warning, "memory_short", problem, remedy);
         }
         if gauge("rangedb_gateway_audit_failing") > 0.0 {
             let problem =
-                format!("{process} cannot write its audit log, and refuses administrative changes");
+                format!("{server} cannot write its audit log, and refuses administrative changes");
             self.add(Warning, "audit_failing", problem, "check the disk of its --audit-log");
         }
         if let Some(error) = &report.last_error {
             let minutes = ERROR_AGE_MAX.as_secs() / 60;
             let problem =
-                format!("{process} logged an error in the last {minutes} minutes: {error}");
+                format!("{server} logged an error in the last {minutes} minutes: {error}");
             let remedy =
                 "read its log; `admin debug bundle FILE` collects the logs of all processes";
             self.add(Warning, "logged_error", problem, remedy);
         }
     }
 
-    fn check_times(&mut self, process: &SurveyedProcess, report: &ProcessReport) {
+    fn check_certificate(&mut self, server: &SurveyedServer, report: &ProcessReport) {
         if let Some(expires) = report.gauges.get("rangedb_certificate_expires_seconds") {
             let days = (*expires as u64).saturating_sub(report.clock_ms / 1000) / DAY_SECONDS;
             if days < CERTIFICATE_DAYS_MIN {
                 let when = humantime::format_rfc3339_seconds(
                     UNIX_EPOCH + Duration::from_secs((*expires as u64).min(DATE_SECONDS_MAX)),
                 );
-                let problem = format!("a certificate of {process} is valid only until {when}");
+                let problem = format!("a certificate of {server} is valid only until {when}");
                 let remedy =
                     "replace it in its --certs-dir; no restart is needed (docs/security.md)";
                 self.add(
@@ -365,16 +303,29 @@ impl Diagnoses {
                 );
             }
         }
-        // Only the clocks of placement members matter. The time of the call does not count as a difference.
+    }
+
+    /// Only the clocks of placement members matter. The time of the call does not count as a difference.
+    fn check_clock(&mut self, server: &SurveyedServer) {
+        let Some(process @ SurveyedProcess { report: Ok(report), .. }) = server.member() else {
+            return;
+        };
         let clock = UNIX_EPOCH + Duration::from_millis(report.clock_ms);
         let difference =
             clock.duration_since(process.answered).or(process.asked.duration_since(clock));
         let difference = difference.unwrap_or_default();
-        if process.kind == ServerKind::Placement && difference > CLOCK_DIFFERENCE_MAX {
+        if difference > CLOCK_DIFFERENCE_MAX {
             let seconds = difference.as_secs();
             let problem =
-                format!("the clock of {process} differs from this machine's by {seconds} s");
+                format!("the clock of {server} differs from this machine's by {seconds} s");
             self.add(Warning, "clock", problem, "synchronise the clocks of both machines");
         }
+    }
+}
+
+fn named(names: &[String]) -> String {
+    match names.split_at_checked(NAMED_MAX) {
+        Some((first, rest @ [_, ..])) => format!("{} and {} more", first.join(", "), rest.len()),
+        _ => names.join(", "),
     }
 }

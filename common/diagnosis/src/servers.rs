@@ -104,6 +104,12 @@ impl Survey {
         servers.sort_by_key(SurveyedServer::address);
         servers
     }
+
+    /// The addresses of `--endpoints` that are a part of none of the [`Self::servers`].
+    pub fn strays(&self, servers: &[SurveyedServer]) -> impl Iterator<Item = &SurveyedProcess> {
+        let silent = self.of_kind(ServerKind::Gateway).filter(|it| it.report.is_err());
+        silent.filter(move |it| !servers.iter().any(|server| server.contains(it)))
+    }
 }
 
 fn add_part<'a>(

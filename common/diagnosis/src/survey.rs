@@ -21,6 +21,16 @@ pub struct Survey {
     /// `Err`: why placement's leader did not respond.
     pub cluster: Result<ClusterFacts, String>,
     pub processes: Vec<SurveyedProcess>,
+    pub cut_off: Vec<CutOff>,
+}
+
+/// A gateway does not reach something that another gateway does.
+#[derive(Debug)]
+pub struct CutOff {
+    /// Its address in [`Survey::processes`].
+    pub gateway: String,
+    /// For people.
+    pub target: String,
 }
 
 /// The answers of placement's leader.
@@ -105,6 +115,13 @@ impl Survey {
     /// False if no gateway returned a report; then nothing is known about the cluster.
     pub fn has_gateway(&self) -> bool {
         self.of_kind(ServerKind::Gateway).any(|gateway| gateway.report.is_ok())
+    }
+
+    /// What a gateway does not reach although others do. Empty for members and nodes.
+    pub fn unreached_by(&self, process: &SurveyedProcess) -> Vec<String> {
+        let is_own =
+            |it: &&CutOff| process.kind == ServerKind::Gateway && it.gateway == process.address;
+        self.cut_off.iter().filter(is_own).map(|it| it.target.clone()).collect()
     }
 
     /// The nodes with which neither placement nor the gateway has contact. None without placement's leader.

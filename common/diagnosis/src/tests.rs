@@ -1,3 +1,5 @@
+mod servers;
+
 use super::rolling::{RollingAction, RollingGoal, next_step};
 use super::rules::diagnose;
 use super::survey::{ClusterFacts, ServerKind, Survey, SurveyedProcess};
@@ -59,7 +61,7 @@ fn healthy() -> Survey {
             report,
         });
     }
-    Survey { taken: now, cluster: Ok(cluster), processes }
+    Survey { taken: now, cluster: Ok(cluster), processes, cut_off: Vec::new() }
 }
 
 fn replica(node_id: u64, role: &str) -> ReplicaStatus {

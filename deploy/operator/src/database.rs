@@ -73,7 +73,7 @@ impl Database {
         let calls = stream::iter(listed).map(|(kind, id, at)| inspect(&channel, kind, id, at));
         let mut processes: Vec<_> = calls.buffered(CALLS_MAX).collect().await;
         processes.push(gateway);
-        Survey { taken, cluster, processes }
+        Survey { taken, cluster, processes, cut_off: Vec::new() }
     }
 }
 

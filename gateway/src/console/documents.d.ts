@@ -6,6 +6,17 @@ interface Overview {
   /** Null without placement's leader. */
   cluster: Cluster | null;
   processes: Process[];
+  servers: Server[];
+}
+
+/** One process of the operating system. */
+interface Server {
+  address: string;
+  /** True for a `server` or `dev`. */
+  is_combined: boolean;
+  responds: boolean;
+  /** Positions in `processes`. */
+  parts: number[];
 }
 
 interface Finding {

@@ -1,8 +1,10 @@
-//! The overview of a cluster as JSON: findings, processes with their figures, and changes of ranges. Pure.
+//! The overview of a cluster as JSON: findings, servers, their parts with figures, and changes of ranges. Pure.
 //!
 //! Owns: which requests count as reads and writes. Must not know: rates; the pages compute them from two overviews.
 
-use rangedb_diagnosis::{ClusterFacts, ServerKind, Survey, SurveyedProcess, diagnose};
+use rangedb_diagnosis::{
+    ClusterFacts, ServerKind, Survey, SurveyedProcess, SurveyedServer, diagnose,
+};
 use rangedb_proto::v1::{NodeStatus, RangeStatus};
 use rangedb_service::inspection::{ProcessReport, RequestCounts};
 use serde_json::{Value, json};
@@ -31,6 +33,17 @@ pub fn overview_json(survey: &Survey) -> Value {
         "findings": diagnose(survey),
         "cluster": survey.cluster.as_ref().ok().map(cluster_json),
         "processes": survey.processes.iter().map(process_json).collect::<Value>(),
+        "servers": survey.servers().iter().map(|it| server_json(it, survey)).collect::<Value>(),
+    })
+}
+
+fn server_json(server: &SurveyedServer, survey: &Survey) -> Value {
+    let parts = survey.processes.iter().enumerate().filter(|(_, it)| server.contains(it));
+    json!({
+        "address": server.address(),
+        "is_combined": server.is_combined,
+        "responds": server.responds(),
+        "parts": parts.map(|(index, _)| index).collect::<Value>(),
     })
 }
 

@@ -102,7 +102,7 @@ impl Surveyor {
         let mut processes: Vec<SurveyedProcess> =
             stream::iter(calls).buffer_unordered(CALLS_MAX).collect().await;
         processes.sort_by_key(|process| (process.kind, process.id, process.address.clone()));
-        Survey { taken, cluster, processes }
+        Survey { taken, cluster, processes, cut_off: Vec::new() }
     }
 
     async fn ask_placement(&self) -> Result<ClusterFacts, PlacementError> {

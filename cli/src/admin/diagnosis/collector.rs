@@ -1,21 +1,22 @@
 //! Asks the gateways, and through one of them placement and every other process.
 //!
-//! Owns: the limits of time, size and concurrency. Must not know: what the answers mean. Invariant: a process that does
-//! not respond is part of the result, not an error.
+//! Owns: the limits of time, size and concurrency. Must not know: what the answers mean. Invariants: a process that
+//! does not respond is part of the result, not an error; what one gateway does not reach is asked through others.
 
 use crate::connect::{self, RESPONSE_BYTES_MAX, read};
 use crate::exit::{ENDPOINTS_HINT, Exit, Failure};
 use crate::options::Options;
 use bytes::Bytes;
+use futures::future::{join_all, select_ok};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use rangedb_client::{AuthenticatedChannel, Credentials};
-use rangedb_diagnosis::{ClusterFacts, ServerKind, Survey, SurveyedProcess};
+use rangedb_diagnosis::{ClusterFacts, CutOff, ServerKind, Survey, SurveyedProcess};
 use rangedb_proto::v1::admin_client::AdminClient;
 use rangedb_proto::v1::diagnostics_client::DiagnosticsClient;
 use rangedb_proto::v1::inspect_process_request::Process;
 use rangedb_proto::v1::{
     ClusterStatusRequest, GetUpgradeRequest, InspectProcessRequest, ListConfigRequest,
-    ListHoldsRequest, ListProcessesRequest, ListRangesRequest, RangeStatus,
+    ListHoldsRequest, ListPlacementRequest, ListProcessesRequest, ListRangesRequest, RangeStatus,
 };
 use rangedb_service::grpc::ProcessKind;
 use rangedb_service::inspection::ProcessReport;
@@ -33,6 +34,8 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const CALL_TIMEOUT_MAX: Duration = Duration::from_secs(10);
 /// Processes that are asked at a time.
 const CALLS_MAX: usize = 16;
+/// Further gateways through which a member or a node is asked that the first one does not reach.
+const DETOURS_MAX: usize = 8;
 /// After reports of this size, the remaining processes are asked without details.
 const DETAILS_BYTES_MAX: usize = 64 << 20;
 
@@ -78,21 +81,102 @@ impl Collector {
         let given = self.endpoints.iter().map(|address| (ServerKind::Gateway, 0, address.clone()));
         let mut processes = self.inspect_all(given.collect(), None).await?;
         remove_duplicates(&mut processes);
-        let responding = processes.iter().filter(|gateway| gateway.report.is_ok());
-        let Some(best) = responding.min_by_key(|gateway| gateway.unavailability().is_some()) else {
-            return Ok(Survey { taken, cluster: Err("no gateway responds".to_owned()), processes });
+        let mut gateways: Vec<_> = processes.iter().filter(|it| it.report.is_ok()).collect();
+        gateways.sort_by_key(|gateway| gateway.unavailability().is_some());
+        let gateways: Vec<_> = gateways.into_iter().map(|it| it.address.clone()).collect();
+        let Some(first) = gateways.first() else {
+            let cluster = Err("no gateway responds".to_owned());
+            return Ok(Survey { taken, cluster, processes, cut_off: Vec::new() });
         };
-        let gateway = self.channel(&best.address)?;
-        let cluster = timeout_at(self.began + PLACEMENT_LIMIT, self.cluster(gateway.clone())).await;
-        let cluster = cluster.unwrap_or_else(|_| Err(timed_out())).map_err(|it| it.message);
+        let (main, cluster, mut cut_off) = match self.find_leader(&gateways).await {
+            Ok((main, cut_off)) => (main, self.cluster_in_time(main).await, cut_off),
+            Err(failure) => (first, Err(failure), Vec::new()),
+        };
+        let (gateway, cluster) = (self.channel(main)?, cluster.map_err(|it| it.message));
         let others = match &cluster {
             Ok(cluster) => listed_by_placement(cluster, &processes),
             Err(_) => self.listed_by_gateway(gateway.clone()).await,
         };
         processes.extend(self.inspect_all(others, Some(&gateway)).await?);
         remove_duplicates(&mut processes);
+        let unreached = self.inspect_through_others(&mut processes, main, &cut_off).await?;
+        cut_off.extend(unreached);
         processes.sort_by_key(|process| (process.kind, process.id));
-        Ok(Survey { taken, cluster, processes })
+        Ok(Survey { taken, cluster, processes, cut_off })
+    }
+
+    /// The first of the gateways that reaches placement's leader, and those that do not. A single one is not tried.
+    async fn find_leader<'a>(
+        &self,
+        gateways: &'a [String],
+    ) -> Result<(&'a String, Vec<CutOff>), Failure> {
+        if let [only] = gateways {
+            return Ok((only, Vec::new()));
+        }
+        let ask = async |gateway: &String| {
+            // The call may have to wait for an election.
+            let request = connect::request(ListPlacementRequest {}, 2 * self.call_timeout);
+            let mut rpc = AdminClient::new(self.channel(gateway)?);
+            let call = timeout_at(self.began + PLACEMENT_LIMIT, rpc.list_placement(request));
+            read(call.await.map_err(|_| timed_out())?).map(drop)
+        };
+        let mut answers = join_all(gateways.iter().map(ask)).await;
+        let Some(main) = answers.iter().position(Result::is_ok) else {
+            return Err(answers.swap_remove(0).expect_err("no gateway has succeeded"));
+        };
+        let failed = gateways.iter().zip(answers).filter(|(_, answer)| {
+            answer.as_ref().is_err_and(|failure| failure.exit == Exit::Unavailable)
+        });
+        let target = "placement's leader";
+        let cut_off = failed.map(|(it, _)| CutOff { gateway: it.clone(), target: target.into() });
+        Ok((&gateways[main], cut_off.collect()))
+    }
+
+    /// Replaces the failures of members and nodes by the reports that other gateways get. Returns what the gateway at
+    /// `main` still does not reach, unless the process is cut off itself: only such gateways reach it.
+    async fn inspect_through_others(
+        &self,
+        processes: &mut [SurveyedProcess],
+        main: &str,
+        cut_off: &[CutOff],
+    ) -> Result<Vec<CutOff>, Failure> {
+        let is_cut_off = |address: &str| cut_off.iter().any(|it| it.gateway == address);
+        let mut others: Vec<_> = processes
+            .iter()
+            .filter(|it| it.kind == ServerKind::Gateway && it.report.is_ok() && it.address != main)
+            .map(|it| Ok((is_cut_off(&it.address), self.channel(&it.address)?)))
+            .collect::<Result<_, Failure>>()?;
+        others.sort_by_key(|(is_cut_off, _)| !is_cut_off);
+        others.truncate(DETOURS_MAX);
+        if others.is_empty() {
+            return Ok(Vec::new());
+        }
+        let (others, main_channel) = (&others, &self.channel(main)?);
+        let silent = processes.iter_mut();
+        let silent = silent.filter(|it| it.kind != ServerKind::Gateway && it.report.is_err());
+        let calls = silent.map(|process| async move {
+            let addressee = &(process.kind, process.id, process.address.clone());
+            let through = |channel| async move {
+                let asked = self.inspect(addressee.clone(), Some(channel)).await;
+                asked.ok().filter(|it| it.report.is_ok()).ok_or(())
+            };
+            let detours = others.iter().map(|(is_cut_off, channel)| {
+                Box::pin(async move { Ok::<_, ()>((*is_cut_off, through(channel).await?)) })
+            });
+            let ((is_behind_cut, answered), _) = select_ok(detours).await.ok()?;
+            *process = answered;
+            // It may have started since it was first asked.
+            let is_unreached = !is_behind_cut && through(main_channel).await.is_err();
+            is_unreached.then(|| CutOff { gateway: main.to_owned(), target: process.to_string() })
+        });
+        let calls: Vec<_> = calls.collect();
+        let unreached: Vec<_> = stream::iter(calls).buffered(CALLS_MAX).collect().await;
+        Ok(unreached.into_iter().flatten().collect())
+    }
+
+    async fn cluster_in_time(&self, gateway: &str) -> Result<ClusterFacts, Failure> {
+        let asking = self.cluster(self.channel(gateway)?);
+        timeout_at(self.began + PLACEMENT_LIMIT, asking).await.map_err(|_| timed_out())?
     }
 
     fn channel(&self, gateway: &str) -> Result<AuthenticatedChannel, Failure> {

@@ -12,7 +12,10 @@ use serde::Serialize;
 pub struct DoctorJson {
     /// True if there is nothing but notes.
     healthy: bool,
+    /// Members, nodes and gateways, also where they share a process.
     processes: usize,
+    servers: usize,
+    servers_responding: usize,
     /// Null without placement's leader.
     ranges: Option<usize>,
     pub problems: Vec<Diagnosis>,
@@ -20,10 +23,12 @@ pub struct DoctorJson {
 
 impl DoctorJson {
     pub fn new(survey: &Survey) -> Self {
-        let problems = diagnose(survey);
+        let (problems, servers) = (diagnose(survey), survey.servers());
         Self {
             healthy: problems.iter().all(|problem| problem.severity == Severity::Note),
             processes: survey.processes.len(),
+            servers: servers.len(),
+            servers_responding: servers.iter().filter(|server| server.responds()).count(),
             ranges: survey.cluster.as_ref().ok().map(|cluster| cluster.ranges.len()),
             problems,
         }
@@ -37,8 +42,10 @@ impl DoctorJson {
         };
         let problems: String = self.problems.iter().map(paragraph).collect();
         let state = if self.healthy { "is healthy" } else { "needs attention" };
-        let (processes, ranges) = (self.processes, self.ranges.unwrap_or_default());
-        format!("{problems}the cluster {state} (processes checked: {processes}, ranges: {ranges})")
+        let Self { servers, servers_responding, .. } = self;
+        let ranges = self.ranges.map(|count| format!(", ranges: {count}")).unwrap_or_default();
+        let checked = format!("servers that respond: {servers_responding} of {servers}{ranges}");
+        format!("{problems}the cluster {state} ({checked})")
     }
 }
 

@@ -4,7 +4,7 @@ use crate::admin::{Collector, Scope, require_gateway};
 use crate::exit::Failure;
 use crate::options::Options;
 use crate::{output, progress};
-use rangedb_diagnosis::{ClusterFacts, ServerKind, SurveyedServer};
+use rangedb_diagnosis::{ServerKind, Survey, SurveyedServer};
 use rangedb_proto::v1::NodeStatus;
 use serde::Serialize;
 
@@ -12,7 +12,7 @@ use serde::Serialize;
 struct ServerJson {
     /// The peer address; for a separate gateway, its address for clients.
     address: String,
-    /// `up`, `not ready`, `no response`, or another state of its node.
+    /// `up`, `not ready`, `no response`, `cut off`, or another state of its node.
     state: String,
     /// Why it is not ready, or does not respond; empty if it is up.
     problem: String,
@@ -33,7 +33,8 @@ struct ServerJson {
 }
 
 impl ServerJson {
-    fn new(server: &SurveyedServer, cluster: Option<&ClusterFacts>) -> Self {
+    fn new(server: &SurveyedServer, survey: &Survey) -> Self {
+        let cluster = survey.cluster.as_ref().ok();
         let node_ids: Vec<_> = server.of_kind(ServerKind::Node).map(|node| node.id).collect();
         let nodes: Vec<_> = node_ids.iter().filter_map(|id| cluster?.node(*id)).collect();
         let sum = |of: fn(&NodeStatus) -> u64| nodes.iter().map(|it| of(it)).reduce(|a, b| a + b);
@@ -43,7 +44,7 @@ impl ServerJson {
         let report = server.parts.iter().find_map(|part| part.report.as_ref().ok());
         let reported_version = report.map(|report| report.software_version.clone());
         let gateway = server.gateway().and_then(|gateway| gateway.report.as_ref().ok());
-        let (state, problem) = state_of(server, nodes.first().copied());
+        let (state, problem) = state_of(server, survey, nodes.first().copied());
         Self {
             address: server.address().to_owned(),
             state,
@@ -86,11 +87,18 @@ impl ServerJson {
 }
 
 /// The state, and the reason for it.
-fn state_of(server: &SurveyedServer, node: Option<&NodeStatus>) -> (String, String) {
+fn state_of(
+    server: &SurveyedServer,
+    survey: &Survey,
+    node: Option<&NodeStatus>,
+) -> (String, String) {
     if let (Err(why), false) = (&server.parts[0].report, server.responds()) {
         // Placement may still receive its heartbeats.
         let is_down = node.is_some_and(|node| node.state == "down");
         return (if is_down { "down" } else { "no response" }.to_owned(), why.clone());
+    }
+    if let Some(target) = server.gateway().and_then(|it| survey.unreached_by(it).pop()) {
+        return ("cut off".to_owned(), format!("it does not reach {target}"));
     }
     if let Some(node) = node.filter(|node| node.state != "up") {
         return (node.state.clone(), node.problem.clone());
@@ -108,12 +116,11 @@ pub async fn run(options: &Options) -> Result<(), Failure> {
     require_gateway(&survey)?;
     if let Err(why) = &survey.cluster {
         eprintln!(
-            "placement's leader does not respond ({}); these are the servers that a gateway knows",
+            "rangedb-cli: placement's leader does not respond ({}); these are the servers that a gateway knows",
             rangedb_types::text::printable(why)
         );
     }
-    let cluster = survey.cluster.as_ref().ok();
-    let servers: Vec<_> = survey.servers().iter().map(|it| ServerJson::new(it, cluster)).collect();
+    let servers: Vec<_> = survey.servers().iter().map(|it| ServerJson::new(it, &survey)).collect();
     let head = [
         "SERVER",
         "STATE",

@@ -1,20 +1,18 @@
 //! The rules about how data is stored: engines, damage, interval sync, tiers and encryption.
 
-use super::Diagnoses;
 use super::Severity::{Critical, Note, Warning};
-use crate::survey::{ClusterFacts, ServerKind, Survey, SurveyedProcess};
+use super::{Diagnoses, named};
+use crate::survey::{ClusterFacts, ServerKind, SurveyedProcess};
 use rangedb_proto::v1::NodeStatus;
 use std::collections::BTreeSet;
 
-/// Processes or nodes that a message names.
-const NAMED_MAX: usize = 5;
-
-impl Diagnoses {
+impl Diagnoses<'_> {
     pub(super) fn check_storage(&mut self, cluster: &ClusterFacts) {
         let status = &cluster.status;
         let (lasting, other): (Vec<_>, Vec<_>) =
             status.damage.iter().cloned().partition(|it| it.contains("cannot be repaired"));
-        let remedy = "replace the node while the others run (docs/damage.md)";
+        let remedy = "add a node, then drain and remove this one, or for a server run `admin servers remove`; keep \
+            its data folder until that has succeeded (docs/damage.md)";
         self.add_sentences(Critical, "damage_unrepairable", &lasting, remedy);
         let remedy =
             "check the disks of these nodes; docs/damage.md says what is repaired automatically";
@@ -49,11 +47,11 @@ impl Diagnoses {
         }
     }
 
-    /// The other servers of the process report the same gauges.
     pub(super) fn report_full_memory_engine(&mut self, process: &SurveyedProcess, is_full: bool) {
         if process.kind != ServerKind::Node {
             return;
         }
+        let process = self.name(process);
         let remedy = "raise its memory_data and memory_limit, add storage nodes, or delete data and run `admin \
             reclaim PREFIX`";
         if is_full {
@@ -65,26 +63,31 @@ impl Diagnoses {
         }
     }
 
-    pub(super) fn check_encryption(&mut self, survey: &Survey) {
-        let (mut plain, mut master_keys) = (Vec::new(), BTreeSet::new());
-        for process in survey.processes.iter().filter(|it| it.kind != ServerKind::Gateway) {
+    pub(super) fn check_encryption(&mut self) {
+        let (mut plain, mut failing, mut master_keys) =
+            (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+        for process in self.survey.processes.iter().filter(|it| it.kind != ServerKind::Gateway) {
             let Ok(report) = &process.report else { continue };
+            let name = self.name(process);
             let Some(encryption) = &report.encryption else {
-                plain.push(process.to_string());
+                plain.insert(name);
                 continue;
             };
             master_keys.insert(&encryption.master_key);
-            if let Some(error) = &encryption.last_error {
-                let problem = format!("{process} serves, but may not start again: {error}");
+            if let Some(error) = &encryption.last_error
+                && failing.insert(name.clone())
+            {
+                let problem = format!("{name} serves, but may not start again: {error}");
                 let remedy =
                     "repair its key file or key command before it stops (docs/encryption.md)";
                 self.add(Warning, "keys_unreadable", problem, remedy);
             }
         }
         if !master_keys.is_empty() && !plain.is_empty() {
-            let problem = format!("data is encrypted, but not that of {}", named(&plain));
-            let remedy =
-                "replace these processes by ones with a key, one by one (docs/encryption.md)";
+            let problem =
+                format!("data is encrypted, but not that of {}", named(&Vec::from_iter(plain)));
+            let remedy = "one by one, add a process with a key, and then remove one of these; a server with `admin \
+                servers remove` (docs/encryption.md)";
             self.add(Warning, "partly_encrypted", problem, remedy);
         }
         if master_keys.len() > 1 {
@@ -101,11 +104,4 @@ fn nodes_where(cluster: &ClusterFacts, holds: fn(&NodeStatus) -> bool) -> Option
     let ids: Vec<_> = nodes.map(|node| node.node_id.to_string()).collect();
     let noun = if ids.len() == 1 { "node" } else { "nodes" };
     (!ids.is_empty()).then(|| format!("{noun} {}", named(&ids)))
-}
-
-fn named(names: &[String]) -> String {
-    match names.split_at_checked(NAMED_MAX) {
-        Some((first, rest @ [_, ..])) => format!("{} and {} more", first.join(", "), rest.len()),
-        _ => names.join(", "),
-    }
 }

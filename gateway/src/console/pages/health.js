@@ -7,8 +7,8 @@ import { percentile } from "./rates.js";
 const TONES = { critical: "bad", warning: "warn", note: "info" };
 /** The headlines for critical findings, by their rule. @type {Record<string, string>} */
 const OUTAGES = {
-  placement_no_majority: "Writes are not available",
-  placement_no_leader: "Placement has no leader",
+  placement_no_majority: "Writes are not available at this gateway",
+  placement_no_leader: "This gateway finds no leader of placement",
   range_no_majority: "Some keys are not available",
   range_no_leader: "Some keys are not available",
   disk_full: "A disk is full",
@@ -19,7 +19,7 @@ const OUTAGES = {
 
 /** @param {import("./rates.js").Sample} sample */
 export function showHealth({ overview, node }) {
-  const { findings, cluster, processes } = overview;
+  const { findings, cluster, processes, servers } = overview;
   const [worst] = findings;
   if (worst?.severity === "critical")
     showVerdict("bad", "Critical", OUTAGES[worst.rule] ?? "Operations are about to fail");
@@ -27,7 +27,7 @@ export function showHealth({ overview, node }) {
   else showVerdict("good", "Healthy", "Everything is available");
 
   const responding = processes.filter((process) => process.figures);
-  const checked = `${responding.length} of ${counted(processes.length, "server")} respond`;
+  const checked = `${servers.filter((it) => it.responds).length} of ${counted(servers.length, "server")} respond`;
   fill(find("summary"), cluster ? `${checked} · cluster ${cluster.id.slice(0, 8)}` : checked);
   const [up, all] = [responding, processes].map((list) => list.filter((it) => it.kind === "node").length);
   const figures = [

@@ -54,8 +54,8 @@ export function nodePanel(history) {
     );
 
     const order = ["node", "placement", "gateway"];
-    const processes = newest.overview.processes.toSorted((a, b) => order.indexOf(a.kind) - order.indexOf(b.kind));
-    fill(find("processes"), ...processes.map((process) => processRow(newest, process)));
+    const rows = tableRows(newest.overview).toSorted((a, b) => order.indexOf(a.main.kind) - order.indexOf(b.main.kind));
+    fill(find("processes"), ...rows.map((row) => processRow(newest, row)));
   }
 
   find("source").addEventListener("change", show);
@@ -67,13 +67,42 @@ function statusOf({ cluster }, { kind, id }) {
   return kind === "node" ? cluster?.nodes.find((node) => node.id === id) : undefined;
 }
 
-/** @param {Sample} sample @param {Process} process */
-function processRow({ overview, servers }, process) {
-  const { kind, id, address, figures } = process;
+/**
+ * A row of the table shows the figures of `main`. `parts` are those of a combined server, and otherwise empty.
+ * @typedef {{ main: Process, parts: Process[] }} Row
+ */
+
+/**
+ * One row for each server. The several nodes of a `dev` keep their own rows.
+ * @param {Overview} overview
+ * @returns {Row[]}
+ */
+function tableRows({ servers, processes }) {
+  return servers.flatMap((server) => {
+    const parts = processes.filter((_, at) => server.parts.includes(at));
+    const [main, second] = parts.filter((it) => it.kind === "node");
+    return server.is_combined && main && !second ? [{ main, parts }] : parts.map((it) => ({ main: it, parts: [] }));
+  });
+}
+
+/** @param {Process} process */
+const partName = ({ kind, id }) =>
+  ({ node: `Node ${id}`, placement: `Placement ${id || ""}`, gateway: "This gateway" })[kind];
+
+/** @param {Overview} overview @param {Process} process */
+function roleOf({ cluster }, { kind, id }) {
+  return kind === "placement" ? cluster?.members.find((it) => it.id === id)?.role : undefined;
+}
+
+/** @param {Sample} sample @param {Row} row */
+function processRow({ overview, servers }, { main: process, parts }) {
+  const { kind, address, figures } = process;
   const [node, activity] = [statusOf(overview, process), servers.get(serverName(process))];
   const served = kind === "placement" ? undefined : activity;
-  const name = { node: `Node ${id}`, placement: `Placement ${id || ""}`, gateway: "This gateway" }[kind];
-  const place = [address, node?.locality.filter(Boolean).join("/"), ...storage(process, node)].filter(Boolean);
+  const name = parts.length > 0 ? `Server ${address}` : partName(process);
+  const roles = parts.map((it) => `${partName(it).trim()} ${roleOf(overview, it) ?? ""}`.trim().toLowerCase());
+  const where = parts.length > 0 ? roles : [address];
+  const place = [...where, node?.locality.filter(Boolean).join("/"), ...storage(process, node)].filter(Boolean);
   const numbers = [
     count(node?.replicas),
     count(node?.leaders),
@@ -111,8 +140,7 @@ function storage({ figures }, node) {
 
 /** @param {Overview} overview @param {Process} process */
 function stateBadge(overview, process) {
-  const member = process.kind === "placement" && overview.cluster?.members.find((it) => it.id === process.id);
-  const state = member ? member.role : (statusOf(overview, process)?.state ?? "up");
+  const state = roleOf(overview, process) ?? statusOf(overview, process)?.state ?? "up";
   if (!process.figures) return badge("bad", state === "down" ? state : "no response");
   if (statusOf(overview, process)?.rejoining_replicas) return badge("warn", "rejoining");
   if (!process.figures.is_ready) return badge("warn", "not ready");

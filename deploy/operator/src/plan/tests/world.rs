@@ -172,7 +172,7 @@ impl World {
         let responding = facts.status.placement.iter().filter(|it| it.role != "down").count();
         let has_leader = 2 * responding > facts.status.placement.len();
         let cluster = if has_leader { Ok(facts) } else { Err("no leader".to_owned()) };
-        Survey { taken: UNIX_EPOCH, cluster, processes }
+        Survey { taken: UNIX_EPOCH, cluster, processes, cut_off: Vec::new() }
     }
 
     fn list(
