@@ -6,11 +6,12 @@ use crate::state::{MetaEntry, NodeRecord, NodeState, RangeJob, SettingView, Stat
 use crate::view::View;
 use rangedb_planner::{Liveness, Operator};
 use rangedb_proto::v1 as wire;
-use rangedb_types::{MonotonicTime, RangeDescriptor, RangeId, ReplicaRole};
-use std::collections::BTreeSet;
+use rangedb_types::{MonotonicTime, NodeId, RangeDescriptor, RangeId, ReplicaRole, Span};
+use std::collections::{BTreeMap, BTreeSet};
 
 pub(super) fn nodes(leader: &LeaderState) -> Vec<wire::NodeStatus> {
     leader.with_state(|state, view, now| {
+        let (replicas, leaders) = count_replicas_and_leaders(state, view, now);
         let present = state.nodes().filter(|node| node.state != NodeState::Removed);
         present
             .map(|node| {
@@ -23,8 +24,11 @@ pub(super) fn nodes(leader: &LeaderState) -> Vec<wire::NodeStatus> {
                     address: node.address.clone(),
                     zone: node.locality.zone.clone(),
                     state: state_name(node.state, liveness, is_reachable).to_owned(),
-                    replicas: stats.replicas,
-                    leaders: stats.leaders,
+                    replicas: match liveness {
+                        Liveness::Up if view.has_full_report(node.node_id) => stats.replicas,
+                        _ => replicas.get(&node.node_id).copied().unwrap_or_default(),
+                    },
+                    leaders: leaders.get(&node.node_id).copied().unwrap_or_default(),
                     used_bytes: stats.used_bytes,
                     capacity_bytes: stats.capacity_bytes,
                     region: node.locality.region.clone(),
@@ -41,6 +45,25 @@ pub(super) fn nodes(leader: &LeaderState) -> Vec<wire::NodeStatus> {
             })
             .collect()
     })
+}
+
+/// By the range map. The last heartbeat of a silent node still counts ranges that others lead by now, and a new leader
+/// of placement, which has no heartbeat of it, would show it as empty.
+fn count_replicas_and_leaders(
+    state: &State,
+    view: &View,
+    now: MonotonicTime,
+) -> (BTreeMap<NodeId, u64>, BTreeMap<NodeId, u64>) {
+    let (mut replicas, mut leaders, all) = (BTreeMap::new(), BTreeMap::new(), Span::all());
+    for range in state.ranges_overlapping(&all) {
+        for replica in &range.replicas {
+            *replicas.entry(replica.node_id).or_default() += 1;
+        }
+        if let Some(leader) = view.leader_of(range.range_id, now) {
+            *leaders.entry(leader).or_default() += 1;
+        }
+    }
+    (replicas, leaders)
 }
 
 /// The state of a node as shown: whether it drains matters only while it is up.

@@ -1,8 +1,12 @@
 //! Values of runtime settings. Owns: rewriting the sizes and durations that settings files and flags accept in the
-//! narrower grammar of the log, which members of all releases read. Must not know: which values are allowed.
+//! narrower grammar of the log, which members of all releases read, and refusing a change that would lose data now.
+//! Must not know: which values are allowed.
 
+use super::convert;
+use crate::leader::LeaderState;
 use crate::state::settings;
 use rangedb_service::{Bytes, Period};
+use tonic::Status;
 
 const UNITS_MS: [(&str, u128); 5] =
     [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1000), ("ms", 1)];
@@ -18,6 +22,23 @@ pub(super) fn stored_form(name: &str, value: &str) -> String {
         None
     };
     rewritten.unwrap_or_else(|| value.to_owned())
+}
+
+/// Refuses fewer replicas while a node reports damage: the planner does not know which replicas are intact, and might
+/// keep the damaged one.
+pub(super) fn check_safe(leader: &LeaderState, name: &str, value: &str) -> Result<(), Status> {
+    let factor = settings::parse_integer(value).filter(|_| name == settings::REPLICATION_FACTOR);
+    let present =
+        leader.with_state(|state, _, _| state.integer_setting(settings::REPLICATION_FACTOR));
+    if factor.is_none_or(|factor| factor >= present) {
+        return Ok(());
+    }
+    match convert::damage(leader).into_iter().find(|it| !it.contains(": repaired: ")) {
+        None => Ok(()),
+        Some(damage) => Err(Status::failed_precondition(format!(
+            "fewer replicas might leave only a damaged one; wait for the repair, or replace that node first ({damage})"
+        ))),
+    }
 }
 
 /// Parts of a millisecond are cut off.

@@ -55,7 +55,6 @@ pub struct NodeStats {
     pub available_bytes: u64,
     pub used_bytes: u64,
     pub replicas: u64,
-    pub leaders: u64,
     /// How long the node's disk takes to sync a write; zero if unknown.
     pub disk_sync: Duration,
     pub disk: DiskState,
@@ -258,7 +257,6 @@ impl View {
             available_bytes: heartbeat.available_bytes,
             used_bytes: heartbeat.used_bytes,
             replicas: heartbeat.replicas,
-            leaders: heartbeat.leaders,
             disk_sync: Duration::from_micros(heartbeat.disk_sync_micros),
             disk: disk_state(heartbeat.disk),
             sync_interval_ms: heartbeat.sync_interval_ms,

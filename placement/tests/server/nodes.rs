@@ -337,3 +337,40 @@ async fn streams_end_with_the_next_leader_when_their_member_stops_leading() {
     eventually("the leader", async || routes(&client).await[0].leader_replica_id != 0).await;
     quorum.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_more_leaders_are_listed_than_there_are_ranges() {
+    let (quorum, first, range) = with_first_range().await;
+    let client = quorum.client();
+    let second = FakeNode::register(&client, registration(2)).await.unwrap();
+    // The first node does not report that it has lost the leadership.
+    first.keyspaces.send_modify(|heartbeat| heartbeat.leaders = 1);
+    second.report(&range, 6).await;
+    eventually("only the second node leads", async || {
+        status(&client).await.nodes.iter().map(|node| node.leaders).eq([0, 1])
+    })
+    .await;
+    quorum.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replicas_are_not_reduced_while_a_node_reports_damage() {
+    let (quorum, node, _) = with_first_range().await;
+    let client = quorum.client();
+    let set_factor = async |value: &str| {
+        let (name, value) = ("replication_factor".to_owned(), value.to_owned());
+        let change = v1::SetConfigRequest { name, value, expected_version: 0 };
+        admin!(client, set_config, change)
+    };
+    for (damage, is_refused) in [("a page cannot be repaired", true), ("repaired: a file", false)] {
+        node.keyspaces.send_modify(|heartbeat| heartbeat.damage = vec![damage.to_owned()]);
+        eventually("the damage is reported", async || {
+            status(&client).await.damage.iter().any(|it| it.ends_with(damage))
+        })
+        .await;
+        set_factor("5").await.unwrap();
+        let refusal = set_factor("1").await.err().map(|error| error.to_string());
+        assert_eq!(refusal.is_some_and(|it| it.contains("wait for the repair")), is_refused);
+    }
+    quorum.stop().await;
+}
