@@ -39,6 +39,7 @@ function linkRow(link) {
 /** @param {ReplicationLink} link */
 function linkSummary(link) {
   if (link.state === "promoted") return `has the source's writes up to ${versionMoment(link.source_version)}`;
+  if (link.closed && link.state === "needs_resync") return "closed to applications until a resync";
   if (link.closed) return "closed to applications until the copy has ended";
   return `${duration(link.lag_ms)} behind · ${link.two_way ? "two-way" : "read-only"}`;
 }
