@@ -4,10 +4,13 @@
 use crate::connect;
 use crate::exit::{Exit, Failure};
 use crate::options::Options;
-use rangedb_service::grpc::ProcessKinds;
+use rangedb_service::grpc::{Endpoint, ProcessKinds};
+use rangedb_types::Backoff;
+use rangedb_types::text::printable;
 use std::future::poll_fn;
 use std::pin::Pin;
-use tokio::time::timeout;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
 use tonic::body::Body;
 use tonic::codegen::{Body as _, Service as _, http};
 use tonic::transport::Channel;
@@ -15,12 +18,19 @@ use tonic::transport::Channel;
 const DEFAULT_ADDRESS: &str = "127.0.0.1:8080";
 /// The reason is one line. More is not read.
 const REASON_BYTES_MAX: usize = 4096;
+/// With `--wait`: the pauses between checks, and the time for one, since an address may drop all packets for a while.
+const PAUSES: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, clap::Args)]
 pub struct HealthArguments {
     /// HTTP address of a gateway, storage node or placement member
     #[arg(value_name = "HOST:PORT", default_value = DEFAULT_ADDRESS)]
     address: String,
+
+    /// Repeat the check until the server is ready, or --timeout has passed
+    #[arg(long, env = "RANGEDB_HEALTH_WAIT")]
+    wait: bool,
 }
 
 /// Runs `health`.
@@ -28,20 +38,37 @@ pub struct HealthArguments {
 /// # Errors
 /// `Unavailable` with the reason if the server is not ready or does not respond.
 pub async fn run(arguments: HealthArguments, options: &Options) -> Result<(), Failure> {
-    let address = arguments.address;
+    let HealthArguments { address, wait } = arguments;
     let unavailable = |why: String| Failure::new(Exit::Unavailable, format!("{address}: {why}"));
     let certificates = connect::certificates(options)?;
     let endpoint =
         connect::endpoint(&address)?.with_security(certificates.security(), ProcessKinds::ALL);
-    let checked = timeout(options.timeout(), async {
+    if !wait {
+        return connect_and_check(&endpoint, options.timeout()).await.map_err(unavailable);
+    }
+    let (began, mut reported) = (Instant::now(), String::new());
+    let left = || options.timeout().saturating_sub(began.elapsed());
+    let mut backoff = Backoff::new(PAUSES.0, PAUSES.1);
+    while let Err(why) = connect_and_check(&endpoint, left().min(CHECK_TIMEOUT)).await {
+        let pause = backoff.pause();
+        if pause >= left() {
+            return Err(unavailable(why));
+        }
+        if why != reported {
+            eprintln!("waiting for {}", printable(&format!("{address}: {why}")));
+            reported = why;
+        }
+        sleep(pause).await;
+    }
+    Ok(())
+}
+
+async fn connect_and_check(endpoint: &Endpoint, limit: Duration) -> Result<(), String> {
+    let checked = timeout(limit, async {
         let channel = endpoint.connect().await.map_err(|error| connect::cause(&error))?;
         check(channel).await
     });
-    match checked.await {
-        Ok(Ok(())) => Ok(()),
-        Ok(Err(why)) => Err(unavailable(why)),
-        Err(_) => Err(unavailable("no response in time".to_owned())),
-    }
+    checked.await.unwrap_or_else(|_| Err("no response in time".to_owned()))
 }
 
 /// The HTTP ports also serve HTTP/2, which the gRPC connection uses.
@@ -81,7 +108,7 @@ mod tests {
         let (health, stop) = (Health::new(), CancellationToken::new());
         let task = server::serve(listener, server::router(&health), stop.clone());
         let options = Options::default();
-        let check = || run(HealthArguments { address: address.clone() }, &options);
+        let check = || run(HealthArguments { address: address.clone(), wait: false }, &options);
         health.set_not_ready("no placement leader");
         let failure = check().await.unwrap_err();
         assert_eq!(failure.exit, Exit::Unavailable);
@@ -91,5 +118,26 @@ mod tests {
         stop.cancel();
         task.await.unwrap();
         assert_eq!(check().await.unwrap_err().exit, Exit::Unavailable);
+    }
+
+    #[tokio::test]
+    async fn waiting_outlasts_a_refused_connection_and_ends_with_the_timeout() {
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let address = socket.local_addr().unwrap().to_string();
+        let wait = async |timeout| {
+            let options = Options { timeout: Some(timeout), ..Options::default() };
+            run(HealthArguments { address: address.clone(), wait: true }, &options).await
+        };
+        let (health, stop) = (Health::new(), CancellationToken::new());
+        let start_late = async {
+            let failure = wait(Duration::from_millis(300)).await.unwrap_err();
+            assert_eq!(failure.exit, Exit::Unavailable);
+            health.set_ready(true);
+            server::serve(socket.listen(8).unwrap(), server::router(&health), stop.clone());
+        };
+        let (waited, ()) = tokio::join!(wait(Duration::from_secs(60)), start_late);
+        waited.unwrap();
+        stop.cancel();
     }
 }
