@@ -36,6 +36,8 @@ pub enum Exit {
     Other = 5,
     /// The write may or may not have been applied.
     OutcomeUnknown = 6,
+    /// `server` was removed from its cluster.
+    Removed = rangedb_service::process::EXIT_CODE_REMOVED,
 }
 
 /// Whether a call changes data.

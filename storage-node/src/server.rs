@@ -91,6 +91,7 @@ pub struct Server {
     levels: FeatureGate,
     failure: watch::Receiver<Option<String>>,
     restart: CancellationToken,
+    removed: CancellationToken,
     stop: CancellationToken,
     running_task: JoinHandle<()>,
     http: Option<JoinHandle<()>>,
@@ -108,6 +109,8 @@ struct Context {
     cluster_settings: watch::Sender<ClusterSettings>,
     /// Cancelled when damage can only be repaired by a restart.
     restart: CancellationToken,
+    /// Cancelled when the node must end because it was removed from the cluster.
+    removed: CancellationToken,
     stop: CancellationToken,
 }
 
@@ -201,6 +204,7 @@ async fn start_node(
         placement,
         health: Health::new(),
         restart: CancellationToken::new(),
+        removed: CancellationToken::new(),
         stop: CancellationToken::new(),
         settings,
         security: security.clone(),
@@ -210,7 +214,7 @@ async fn start_node(
     };
     let (health, stop) = (context.health.clone(), context.stop.clone());
     let (levels, restart) = (opened.data_dir.levels().clone(), context.restart.clone());
-    let http_stop = CancellationToken::new();
+    let (removed, http_stop) = (context.removed.clone(), CancellationToken::new());
     let running_task = match opened.data_dir.node_id() {
         // Started here, so that `start` returns every error in the data on disk.
         Some(_) => {
@@ -231,6 +235,7 @@ async fn start_node(
         levels,
         failure,
         restart,
+        removed,
         stop,
         running_task,
         http,
@@ -301,6 +306,10 @@ impl Running for Server {
     /// The next start handles the damage that the node has found (`docs/damage.md`).
     fn needs_restart(&self) -> bool {
         self.restart.is_cancelled()
+    }
+
+    fn is_removed(&self) -> bool {
+        self.removed.is_cancelled()
     }
 
     async fn stop(self) -> Result<(), impl std::error::Error> {

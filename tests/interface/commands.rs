@@ -22,6 +22,7 @@ async fn no_command_or_flag_disappears() -> Result<()> {
         Exit::Refused,
         Exit::Other,
         Exit::OutcomeUnknown,
+        Exit::Removed,
     ] {
         items.insert(format!("rangedb-cli exits with {}: {exit:?}", exit as u8));
     }

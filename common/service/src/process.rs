@@ -8,6 +8,8 @@ use std::io::Write as _;
 pub const EXIT_CODE_DONE: u8 = 0;
 /// Exit code of a server that could not start or had to stop because of an error.
 pub const EXIT_CODE_FAILED: u8 = 1;
+/// Exit code of a server that was removed from its cluster. A supervisor need not start it again.
+pub const EXIT_CODE_REMOVED: u8 = 7;
 
 /// The name under which the program was started, for messages and traces.
 #[must_use]

@@ -27,6 +27,11 @@ pub trait Running {
         false
     }
 
+    /// True if the failure is that the server was removed from its cluster, so that every start would fail too.
+    fn is_removed(&self) -> bool {
+        false
+    }
+
     /// Stops the server in bounded time. The error says what had to be aborted.
     fn stop(self) -> impl Future<Output = Result<(), impl Error>>;
 }
@@ -42,6 +47,8 @@ pub enum RunError<E> {
     Start(E),
     #[error("{0}")]
     Failed(String),
+    #[error("{0}")]
+    Removed(String),
 }
 
 /// The `main` of a program that is one server.
@@ -51,7 +58,10 @@ pub fn main<S: ProcessSettings, R: Running, E: Error>(
 ) -> ! {
     process::exit(match settings.map(|settings| run(settings, start)) {
         Ok(Ok(())) => process::EXIT_CODE_DONE,
-        Ok(Err(error)) => process::report_failure(&error),
+        Ok(Err(error)) => {
+            let code = process::report_failure(&error);
+            if matches!(error, RunError::Removed(_)) { process::EXIT_CODE_REMOVED } else { code }
+        }
         Err(error) => process::report_failure(&error),
     })
 }
@@ -81,7 +91,7 @@ async fn serve<S: ProcessSettings, R: Running, E>(
     let Some(started) = signals.run_until_cancelled(start(settings)).await else { return Ok(()) };
     let server = started.map_err(RunError::Start)?;
     let failure = signals.run_until_cancelled(server.failure()).await;
-    let needs_restart = server.needs_restart();
+    let (needs_restart, is_removed) = (server.needs_restart(), server.is_removed());
     if let Err(error) = server.stop().await {
         tracing::warn!(%error, "unclean shutdown");
     }
@@ -95,7 +105,7 @@ async fn serve<S: ProcessSettings, R: Running, E>(
         reason = format!("{reason} (the restart failed: {})", replace_process());
     }
     tracing::error!(reason, "fatal error, exiting");
-    Err(RunError::Failed(reason))
+    Err(if is_removed { RunError::Removed(reason) } else { RunError::Failed(reason) })
 }
 
 /// Starts the program again under the same process id, so that no supervisor is needed. Returns only if that fails.
