@@ -1,10 +1,11 @@
 # Alert rules for Prometheus. Each has an entry in docs/alerts.md and a fault in tests/monitoring that makes it fire.
 # A former leader of placement keeps its last values, so rules about the cluster select the present leader.
+# A process may be one program or a whole `server`, so rules tell the parts by their metrics, never by the job.
 groups:
   - name: rangedb
     rules:
       - alert: RangeDBProcessDown
-        expr: up{job=~"rangedb-.+"} == 0
+        expr: up{job=~"rangedb.*"} == 0
         for: 1m
         labels: { severity: warning }
         annotations:
@@ -84,13 +85,13 @@ groups:
 
       - alert: RangeDBPlacementWithoutLeader
         expr: |
-          count by (cluster) (up{job="rangedb-placement"})
+          count by (cluster) (up{job=~"rangedb.*"})
           unless count by (cluster) (rangedb_placement_is_leader == 1)
         for: 1m
         labels: { severity: critical }
         annotations:
           summary: 'Placement has no leader, so writes fail'
-          runbook: 'Start a majority of the placement members with their old data folders.'
+          runbook: 'Start a majority of the placement members, or of their servers, with their old data folders.'
 
       - alert: RangeDBNodeDown
         expr: |
@@ -102,7 +103,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: '{{ $value }} storage nodes are not up'
-          runbook: 'Find the node with `rangedb-cli admin nodes list`; start it, or remove it.'
+          runbook: 'Start the node or its server; `rangedb-cli admin doctor` names it. Remove it only if it will not return.'
 
       - alert: RangeDBNodeUnreachable
         expr: |
@@ -282,4 +283,4 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: 'A link is {{ $value | humanizeDuration }} behind its source'
-          runbook: 'Read its state and error in `rangedb-cli admin replication status`. Promote it only if the source is lost.'
+          runbook: 'Read its state and error in `rangedb-cli admin replication status`. Promote it only if the source is lost, or has lost writes.'

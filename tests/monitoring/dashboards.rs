@@ -17,13 +17,7 @@ const FAMILIES_MIN: usize = 15;
 
 pub async fn check(drill: &Drill, cluster: &mut ProcessCluster) -> Result<()> {
     check_names(&drill.prometheus).await?;
-    for dashboard in DASHBOARDS {
-        let dashboard: Value = serde_json::from_str(dashboard)?;
-        ensure!(!list(&dashboard["panels"]).is_empty(), "{dashboard}");
-        for panel in list(&dashboard["panels"]) {
-            check_panel(&drill.prometheus, panel).await.context(panel["title"].to_string())?;
-        }
-    }
+    check_panels(&drill.prometheus, &[]).await?;
     for server in cluster.servers() {
         let page = wait::until("metrics are served", LIMIT, async || {
             server.http_client.send(&server.http, "GET /metrics", &[], b"").await
@@ -47,6 +41,20 @@ async fn check_names(prometheus: &Prometheus) -> Result<()> {
         Ok(())
     })
     .await
+}
+
+/// Checks all panels, except those with metrics whose names begin with one of `absent`.
+pub async fn check_panels(prometheus: &Prometheus, absent: &[&str]) -> Result<()> {
+    for dashboard in DASHBOARDS {
+        let dashboard: Value = serde_json::from_str(dashboard)?;
+        ensure!(!list(&dashboard["panels"]).is_empty(), "{dashboard}");
+        for panel in list(&dashboard["panels"]) {
+            if !absent.iter().any(|name| panel["targets"].to_string().contains(name)) {
+                check_panel(prometheus, panel).await.context(panel["title"].to_string())?;
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Each query must have a result, with the labels that its legend shows.

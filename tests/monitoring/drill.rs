@@ -24,6 +24,8 @@ pub struct Drill {
     quiet: BTreeSet<&'static str>,
     fired: BTreeSet<&'static str>,
     began: Instant,
+    /// The HTTP addresses of placement.
+    members: Vec<String>,
     _load: AbortOnDropHandle<()>,
 }
 
@@ -35,7 +37,8 @@ impl Drill {
         let _load = load(&client);
         prometheus.wait_until_scraped().await?;
         let (quiet, fired) = Default::default();
-        Ok(Self { prometheus, client, quiet, fired, began, _load })
+        let members = cluster.placement.iter().map(|member| member.http.clone()).collect();
+        Ok(Self { prometheus, client, quiet, fired, began, members, _load })
     }
 
     /// Waits until none of these alerts is pending or firing.
@@ -86,7 +89,8 @@ impl Drill {
         let mut alerts = list(&self.prometheus.get("alerts").await?["alerts"]).to_vec();
         // Placement reports the whole disk of the machine, which the test does not control.
         alerts.retain(|it| {
-            !(name_of(it).starts_with("Disk") && it["labels"]["job"] == "rangedb-placement")
+            let is_member = self.members.iter().any(|member| it["labels"]["instance"] == *member);
+            !(name_of(it).starts_with("Disk") && is_member)
         });
         Ok(alerts)
     }

@@ -6,6 +6,7 @@ mod collector;
 mod dashboards;
 mod drill;
 mod prometheus;
+mod servers;
 mod storage_states;
 mod traces;
 

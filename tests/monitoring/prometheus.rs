@@ -6,10 +6,14 @@ use anyhow::{Context as _, Result, ensure};
 use rangedb_tests::{ProcessCluster, http, ports, wait};
 use serde_json::Value;
 use std::fs::{self, File};
+use std::path::Path;
 use std::process::{Child, Command};
 
 pub const RULES: &str = include_str!("../../deploy/monitoring/alerts.yml");
 const CONFIGURATION: &str = include_str!("../../deploy/monitoring/prometheus.yml");
+
+/// A port of the example's machines, and the addresses that replace these.
+type Targets = (u16, Vec<String>);
 
 /// Dropping this kills the server.
 pub struct Prometheus {
@@ -21,12 +25,25 @@ pub struct Prometheus {
 impl Prometheus {
     /// Starts the server. Its files and its log are in the folder of the cluster.
     pub fn start(cluster: &ProcessCluster) -> Result<Self> {
-        let folder = cluster.folder().join("prometheus");
+        let authority = cluster.secured().ok().map(|it| it.certificates.processes.pem());
+        let kinds = [(8280, &cluster.placement), (8180, &cluster.nodes), (8080, &cluster.gateways)];
+        let targets =
+            kinds.map(|(port, kind)| (port, kind.iter().map(|it| it.http.clone()).collect()));
+        Self::start_in(cluster.folder(), authority.as_deref(), &targets)
+    }
+
+    /// Starts it for the HTTP addresses of `rangedb-cli server`s without TLS.
+    pub fn start_for_servers(folder: &Path, addresses: &[String]) -> Result<Self> {
+        Self::start_in(folder, None, &[(8080, addresses.to_vec())])
+    }
+
+    fn start_in(parent: &Path, authority: Option<&str>, targets: &[Targets]) -> Result<Self> {
+        let folder = parent.join("prometheus");
         fs::create_dir(&folder)?;
-        if let Ok(secured) = cluster.secured() {
-            fs::write(folder.join("ca.crt"), secured.certificates.processes.pem())?;
+        if let Some(authority) = authority {
+            fs::write(folder.join("ca.crt"), authority)?;
         }
-        fs::write(folder.join("prometheus.yml"), configuration(cluster))?;
+        fs::write(folder.join("prometheus.yml"), configuration(authority.is_some(), targets))?;
         fs::write(folder.join("alerts.yml"), shortened_rules())?;
         let (address, log) = (ports::free_address()?, File::create(folder.join("log"))?);
         let process = Command::new("prometheus")
@@ -37,7 +54,7 @@ impl Prometheus {
             .stderr(log)
             .spawn()
             .context("cannot start prometheus; `deploy/setup.sh test` installs it")?;
-        let targets = cluster.placement.len() + cluster.nodes.len() + cluster.gateways.len();
+        let targets = targets.iter().map(|(_, addresses)| addresses.len()).sum();
         Ok(Self { process, address, targets })
     }
 
@@ -97,17 +114,15 @@ pub fn list(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }
 
-fn configuration(cluster: &ProcessCluster) -> String {
+fn configuration(has_tls: bool, targets: &[Targets]) -> String {
     let is_tls = |line: &str| line.contains("scheme:") || line.contains("tls_config:");
-    let lines = CONFIGURATION.lines().filter(|line| cluster.secured().is_ok() || !is_tls(line));
+    let lines = CONFIGURATION.lines().filter(|line| has_tls || !is_tls(line));
     let mut text = lines.collect::<Vec<_>>().join("\n").replace("15s", "1s");
-    for (port, servers) in
-        [(8280, &cluster.placement), (8180, &cluster.nodes), (8080, &cluster.gateways)]
-    {
-        let example = format!(r#"["a:{port}", "b:{port}", "c:{port}"]"#);
+    for (port, addresses) in targets {
+        let example = format!(r#""a:{port}", "b:{port}", "c:{port}","#);
         assert!(text.contains(&example), "{example} is not in the configuration");
-        let addresses: Vec<_> = servers.iter().map(|server| &server.http).collect();
-        text = text.replace(&example, &format!("{addresses:?}"));
+        let own = format!(r#""{}","#, addresses.join(r#"", ""#));
+        text = text.replace(&format!("# {example}"), &own).replace(&example, &own);
     }
     text
 }
