@@ -164,9 +164,15 @@ if [ "$purpose" = etcd-clients ] && ! cmp -s "$requirements" "$clients/installed
     cp "$requirements" "$clients/installed.txt"
 fi
 
-# The tests of backups in S3 start MinIO, which Debian does not have. Without it `tests/run.sh` leaves them out.
-minio=${XDG_CACHE_HOME:-$HOME/.cache}/rangedb/minio
-if [ "$purpose" = test ] && ! PATH=$PATH:$minio/bin command -v minio >/dev/null 2>&1; then
-    { command -v micromamba >/dev/null 2>&1 && micromamba create -q -y -p "$minio" -c conda-forge minio-server </dev/null >&2; } ||
-        echo "setup: minio is not installed, so backups are not tested with S3; install it, or micromamba" >&2
+# The tests of backups in S3 start MinIO and `rclone serve s3`, which Debian does not have. Without them `tests/run.sh`
+# leaves these tests out.
+install_s3_server() { # PROGRAM PACKAGE
+    local prefix=${XDG_CACHE_HOME:-$HOME/.cache}/rangedb/$1
+    [ -x "$prefix/bin/$1" ] || { command -v micromamba >/dev/null 2>&1 &&
+        micromamba create -q -y -p "$prefix" --override-channels -c conda-forge "$2" </dev/null >&2; } ||
+        echo "setup: $1 is not installed, so backups are not tested with it; install micromamba" >&2
+}
+if [ "$purpose" = test ]; then
+    command -v minio >/dev/null 2>&1 || install_s3_server minio minio-server
+    install_s3_server rclone rclone
 fi

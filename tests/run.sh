@@ -45,6 +45,10 @@ if ! PATH=$PATH:${XDG_CACHE_HOME:-$HOME/.cache}/rangedb/minio/bin command -v min
         echo "SKIPPED: BACKUPS WERE NOT TESTED WITH S3. Install minio, or micromamba" >>"$RANGEDB_TEST_SKIPPED" ;;
     esac
 fi
+if [ ! -x "${XDG_CACHE_HOME:-$HOME/.cache}/rangedb/rclone/bin/rclone" ]; then
+    available+=" & not test(a_server_that_ignores_conditions)"
+    [ "$part" != short ] || echo "SKIPPED: backups were not tested with rclone. Install micromamba" >>"$RANGEDB_TEST_SKIPPED"
+fi
 
 say "=== tests: $part"
 case $part in

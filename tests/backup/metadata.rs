@@ -9,7 +9,7 @@ use rangedb_proto::internal::v1::placement_backups_client::PlacementBackupsClien
 use rangedb_proto::v1::{DeleteApiKeyRequest, ListApiKeysRequest};
 use rangedb_tests::logs::{PEER_LOST, UNDER_FAULTS};
 use rangedb_tests::processes::READY_LIMIT;
-use rangedb_tests::{ProcessCluster, wait};
+use rangedb_tests::{ProcessCluster, Topology, wait};
 use rangedb_types::Timestamp;
 
 const PASSWORD: &str = "the password of ann";
@@ -175,4 +175,43 @@ async fn a_change_of_the_metadata_outlasts_the_gateway_that_has_seen_it() -> Res
     ensure!(compare((&client, "bulk/", moment), (&target.client().await?, "bulk/")).await? == 400);
     target.finish(&[]).await?;
     source.finish(&[UNDER_FAULTS, JOB_ERRORS].concat()).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn metadata_keeps_its_time_when_the_schedule_changes_hands_in_an_outage() -> Result<()> {
+    let mut source = ProcessCluster::start(Topology { gateways: 2, ..smallest() }).await?;
+    let (admin, url) = (Administrator::of(&source.endpoints()), folder_of(&source));
+    let place = format!("{url} {}", key_option(&source, "5")?);
+    let schedule = admin.run(&format!("backup schedule {place} --log")).await?;
+    let job = admin.wait_for_job(&schedule, |job| job["version"].is_string()).await?;
+    let holder = usize::from(job["gateway"] == source.endpoints()[1].as_str());
+    let client = source.client_of(1 - holder).await?;
+    admin.wait_until_restorable(client.put("first", "key").await?).await?;
+
+    std::fs::rename(&url, format!("{url}-away"))?;
+    admin.run("keyspaces set before/ --ttl-default 1h").await?;
+    admin.wait_for_job(&schedule, |job| job["error"] != "").await?;
+    let moment = client.put("last", "key").await?;
+    admin.run("keyspaces set later/ --ttl-default 1h").await?;
+    source.gateways[holder].kill()?;
+    std::fs::rename(format!("{url}-away"), &url)?;
+    admin.wait_until_restorable(client.put("later/key", "value").await?).await?;
+
+    // A gateway that starts cannot know when the metadata last changed, but here it has not.
+    let unchanged = client.put("later/other", "value").await?;
+    source.gateways[1 - holder].kill()?;
+    source.gateways[holder].start()?;
+    admin.wait_until_restorable(unchanged).await?;
+
+    let target = ProcessCluster::start(smallest()).await?;
+    let admin = Administrator::of(&target.endpoints());
+    for (into, to, count) in [("a/", moment.0, 1), ("b/", unchanged.0, 2)] {
+        let restore = format!("backup restore {place} --into {into} --to {to} --metadata");
+        let message = admin.run(&restore).await?["message"].to_string();
+        let keyspaces = admin.run("keyspaces list").await?;
+        ensure!(keyspaces.as_array().map(Vec::len) == Some(count), "{keyspaces}");
+        ensure!(!message.contains("the metadata is that of"), "{message}");
+    }
+    target.finish(&[]).await?;
+    source.finish(&[JOB_ERRORS, UNDER_FAULTS].concat()).await
 }

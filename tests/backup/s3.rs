@@ -1,4 +1,4 @@
-//! A MinIO server on loopback. `deploy/setup.sh test` installs it where that is possible.
+//! S3 servers on loopback. `deploy/setup.sh test` installs them where that is possible.
 
 use anyhow::{Context as _, Result, ensure};
 use rangedb_tests::child::Child;
@@ -21,12 +21,14 @@ pub struct S3Server {
     pub environment: Vec<(String, String)>,
 }
 
-fn program() -> Option<PathBuf> {
+fn program(name: &str) -> Option<PathBuf> {
     let cache = var_os("XDG_CACHE_HOME").map(PathBuf::from);
     let cache = cache.or_else(|| Some(PathBuf::from(var_os("HOME")?).join(".cache")));
     let path = var_os("PATH").unwrap_or_default();
-    let folders = split_paths(&path).chain(cache.map(|cache| cache.join("rangedb/minio/bin")));
-    folders.map(|folder| folder.join("minio")).find(|file| file.is_file())
+    let installed = cache.map(|cache| cache.join("rangedb").join(name).join("bin"));
+    // The installed one first: the rclone of older distributions cannot serve S3.
+    let folders = installed.into_iter().chain(split_paths(&path));
+    folders.map(|folder| folder.join(name)).find(|file| file.is_file())
 }
 
 fn variables<const N: usize>(pairs: [(&str, &str); N]) -> Vec<(String, String)> {
@@ -36,7 +38,8 @@ fn variables<const N: usize>(pairs: [(&str, &str); N]) -> Vec<(String, String)> 
 impl S3Server {
     /// Fails if MinIO is not installed: a test without it would prove nothing.
     pub async fn start() -> Result<Self> {
-        let program = program().context("minio is not installed; run `deploy/setup.sh test`")?;
+        let program =
+            program("minio").context("minio is not installed; run `deploy/setup.sh test`")?;
         let (folder, address) = (tempfile::tempdir()?, ports::free_address()?);
         let data = folder.path().join("data");
         std::fs::create_dir_all(data.join("bucket"))?;
@@ -58,6 +61,28 @@ impl S3Server {
             Ok(())
         })
         .await?;
+        Ok(Self::at(&address, process, folder))
+    }
+
+    /// A server that ignores `If-None-Match`.
+    pub async fn start_rclone() -> Result<Self> {
+        let program =
+            program("rclone").context("rclone is not installed; run `deploy/setup.sh test`")?;
+        let (folder, address) = (tempfile::tempdir()?, ports::free_address()?);
+        let (data, key) = (folder.path().join("data"), format!("{USER},{PASSWORD}"));
+        std::fs::create_dir_all(data.join("bucket"))?;
+        let data = data.display().to_string();
+        let arguments =
+            ["serve", "s3", "--addr", &address, "--auth-key", &key, &data].map(str::to_owned);
+        let settings = variables([("HOME", &folder.path().display().to_string())]);
+        let (program, log) = (program.display().to_string(), folder.path().join("log"));
+        let process = Child::spawn_in(&program, &arguments, &settings, None, &log)?;
+        let connects = async || Ok(tokio::net::TcpStream::connect(&address).await?);
+        wait::until("rclone listens", READY_LIMIT, connects).await?;
+        Ok(Self::at(&address, process, folder))
+    }
+
+    fn at(address: &str, process: Child, folder: TempDir) -> Self {
         let environment = variables([
             ("AWS_ENDPOINT_URL", &format!("http://{address}")),
             ("AWS_ALLOW_HTTP", "true"),
@@ -66,6 +91,6 @@ impl S3Server {
             ("AWS_SECRET_ACCESS_KEY", PASSWORD),
             ("NO_PROXY", "127.0.0.1"),
         ]);
-        Ok(Self { _process: process, _folder: folder, environment })
+        Self { _process: process, _folder: folder, environment }
     }
 }

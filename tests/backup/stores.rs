@@ -1,6 +1,6 @@
 //! Stores that refuse writes or lack features, and wrong settings for them.
 
-use crate::commands::{Administrator, folder_of, smallest};
+use crate::commands::{Administrator, folder_of, key_option, smallest};
 use crate::s3::{self, S3Server};
 use crate::state::compare;
 use anyhow::{Context as _, Result, ensure};
@@ -60,6 +60,7 @@ async fn a_write_that_s3_refuses_with_a_conflict_is_repeated() -> Result<()> {
     let (client, admin) = (cluster.client().await?, Administrator::of(&cluster.endpoints()));
     client.put("data/a", "in the backup").await?;
     let schedule = admin.run(&format!("backup schedule {} --log", s3::URL)).await?;
+    ensure!(schedule["message"] == "", "{schedule}");
     admin.wait_for_job(&schedule, |job| job["version"].is_string()).await?;
     let moment = client.put("data/b", "in the log").await?;
     admin.wait_until_restorable(moment).await?;
@@ -106,5 +107,25 @@ async fn a_folder_without_hard_links_takes_backups() -> Result<()> {
     admin.run(&format!("backup create {url} --incremental --wait")).await?;
     admin.run(&format!("backup restore {url} --prefix data/ --into copy/")).await?;
     ensure!(compare((&client, "data/", moment), (&client, "copy/")).await? == 2);
+    cluster.finish(&[]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_server_that_ignores_conditions_is_named_and_keeps_its_files() -> Result<()> {
+    let server = S3Server::start_rclone().await?;
+    let mut cluster = ProcessCluster::prepare(&smallest())?;
+    cluster.gateways[0].environment.clone_from(&server.environment);
+    let cluster = cluster.start_all().await?;
+    let (client, admin) = (cluster.client().await?, Administrator::of(&cluster.endpoints()));
+    let moment = client.put("data/a", "1").await?;
+    let place = format!("{} {}", s3::URL, key_option(&cluster, "5")?);
+    let started = admin.run(&format!("backup create {place}")).await?;
+    for job in [&started, &admin.wait_for_success(&started).await?] {
+        ensure!(job["message"].to_string().contains("ignores `If-None-Match`"), "{job}");
+    }
+    let other = format!("backup create {} {}", s3::URL, key_option(&cluster, "6")?);
+    admin.fails(&other, 1, "key").await?;
+    admin.run(&format!("backup restore {place} --prefix data/ --into copy/")).await?;
+    ensure!(compare((&client, "data/", moment), (&client, "copy/")).await? == 1);
     cluster.finish(&[]).await
 }

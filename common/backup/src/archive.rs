@@ -81,6 +81,20 @@ impl Archive {
         }
     }
 
+    /// Probes the store with one write, and returns what its administrator must know.
+    ///
+    /// # Errors
+    /// Those of the store.
+    pub async fn warning(&self) -> Result<Option<String>> {
+        let is_ignored = self.store.replaces_on_create(&self.path(layout::MARKER)).await?;
+        Ok(is_ignored.then(|| {
+            format!(
+                "warning: the server of {} ignores `If-None-Match`, so a backup can be damaged when its job passes to another gateway; use a server with conditional writes, or check each backup with `admin backup verify`",
+                self.url()
+            )
+        }))
+    }
+
     #[must_use]
     pub fn url(&self) -> &str {
         self.store.url()

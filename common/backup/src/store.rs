@@ -123,6 +123,10 @@ impl Store {
     pub(crate) async fn write(&self, name: &str, bytes: Vec<u8>, mode: PutMode) -> Result<()> {
         let (path, bytes, creates) =
             (Path::from(name), Bytes::from(bytes), mode == PutMode::Create);
+        // Some servers ignore `If-None-Match`. With them, only writers that meet replace each other's file.
+        if creates && self.is_s3() && self.exists(name).await? {
+            return Ok(());
+        }
         let mut conflicts = 0;
         loop {
             let put = self.objects.put_opts(&path, bytes.clone().into(), mode.clone().into());
@@ -131,23 +135,45 @@ impl Store {
                 // Also stands for every HTTP 409, with which S3 refuses a write that has met another operation.
                 Err(conflict @ AlreadyExists { .. }) => conflict,
                 // File systems without hard links report that by many different errors.
-                Err(error) if creates && self.url.starts_with('/') => {
+                Err(error) if creates && !self.is_s3() => {
                     return self.create_without_link(name, bytes, &error).await;
                 }
                 Err(error) => return Err(self.error(name, error)),
             };
-            if creates {
-                match self.timed(name, self.objects.head(&path)).await? {
-                    Ok(_) => return Ok(()),
-                    Err(NotFound { .. }) => {}
-                    Err(error) => return Err(self.error(name, error)),
-                }
+            if creates && self.exists(name).await? {
+                return Ok(());
             }
             if conflicts == CONFLICTS_MAX {
                 return Err(self.error(name, format!("the store refuses the write: {conflict}")));
             }
             conflicts += 1;
             tokio::time::sleep(CONFLICT_PAUSE).await;
+        }
+    }
+
+    /// Asks the server to create a file that exists, with the same content. Returns whether it has replaced the file.
+    pub(crate) async fn replaces_on_create(&self, name: &str) -> Result<bool> {
+        if !self.is_s3() {
+            return Ok(false);
+        }
+        let (path, content) = (Path::from(name), self.read(name).await?);
+        let put = self.objects.put_opts(&path, content.into(), PutMode::Create.into());
+        match self.timed(name, put).await? {
+            Ok(_) => Ok(true),
+            Err(AlreadyExists { .. }) => Ok(false),
+            Err(error) => Err(self.error(name, error)),
+        }
+    }
+
+    fn is_s3(&self) -> bool {
+        self.url.starts_with("s3://")
+    }
+
+    async fn exists(&self, name: &str) -> Result<bool> {
+        match self.timed(name, self.objects.head(&Path::from(name))).await? {
+            Ok(_) => Ok(true),
+            Err(NotFound { .. }) => Ok(false),
+            Err(error) => Err(self.error(name, error)),
         }
     }
 

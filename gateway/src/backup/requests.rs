@@ -54,6 +54,20 @@ impl Jobs {
         self.administer(&Change::Start { request, task, bytes_per_second, key }).await
     }
 
+    /// The message of the returned job has a warning about the store, for callers that do not wait for the result.
+    async fn start_writing(
+        &self,
+        task: Task,
+        archive: &Archive,
+        bytes_per_second: u64,
+        key: &[u8],
+    ) -> Result<Job, JobError> {
+        let warning = archive.warning().await?;
+        let mut job = self.start(task, bytes_per_second, key).await?;
+        job.progress.message = warning.unwrap_or(job.progress.message);
+        Ok(job)
+    }
+
     /// Makes a change whose outcome an administrator must know.
     async fn administer(&self, change: &Change) -> Result<Job, JobError> {
         match self.change(change).await {
@@ -86,7 +100,7 @@ impl Jobs {
             }
         }
         let task = Task::Backup { location: location_of(&archive), parent };
-        self.start(task, request.bytes_per_second, &location.encryption_key).await
+        self.start_writing(task, &archive, request.bytes_per_second, &location.encryption_key).await
     }
 
     /// # Errors
@@ -111,7 +125,7 @@ impl Jobs {
         let keep = (request.keep_ms > 0).then(|| Duration::from_millis(request.keep_ms));
         let (location, log) = (location_of(&archive), request.log);
         let task = Task::Schedule(Schedule { location, full_interval, log, keep });
-        self.start(task, request.bytes_per_second, &given.encryption_key).await
+        self.start_writing(task, &archive, request.bytes_per_second, &given.encryption_key).await
     }
 
     /// # Errors

@@ -48,6 +48,9 @@ impl PlacementBackups for Services {
             history_start: state.history_start().0,
             etcd_stores: Vec::new(),
             links: state.meta_list(LINKS, "").map(|entry| entry.value).collect(),
+            encrypted_job_ids: (state.backup_jobs().into_iter().map(|job| job.id))
+                .filter(|id| state.backup_key(*id).is_some_and(|key| !key.0.is_empty()))
+                .collect(),
         });
         // Read later, so that they are at least as new as the revision and the jobs.
         listed.etcd_stores = etcd_stores::list(&leader);

@@ -19,7 +19,7 @@ use rangedb_types::Timestamp;
 /// The metadata that another cluster can import.
 const PORTABLE: [&str; 5] = [CONFIG, KEYSPACES, INDEXES, ETCD_STORES, rangedb_auth::AUTH_PREFIX];
 
-fn key_of(job_id: impl std::fmt::Display) -> String {
+pub(super) fn key_of(job_id: impl std::fmt::Display) -> String {
     format!("{SECRETS}backup_keys/{job_id}")
 }
 
@@ -99,15 +99,12 @@ impl State {
 
     /// True if a rewind of all keys has succeeded that began after this id was allocated.
     pub(super) fn is_rewound_since(&self, id: u64) -> bool {
-        let is_rewind =
-            |job: &Job| matches!(&job.task, Task::Rewind { prefix, .. } if prefix.is_empty());
-        self.backup_jobs
-            .values()
-            .any(|job| job.id > id && job.state == JobState::Succeeded && is_rewind(job))
+        let mut later = self.backup_jobs.values().filter(|job| job.id > id);
+        later.any(|job| job.state == JobState::Succeeded && job.task.is_rewind_of_all_keys())
     }
 
     /// The oldest version that the retention or a hold keeps.
-    pub(super) fn oldest_kept_version(&self, now: Timestamp) -> Timestamp {
+    pub(crate) fn oldest_kept_version(&self, now: Timestamp) -> Timestamp {
         self.oldest_holdable_version(now).min(self.unheld_version(now))
     }
 
