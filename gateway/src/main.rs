@@ -32,6 +32,10 @@ struct Args {
     #[arg(long, value_name = "ORIGIN,…", value_delimiter = ',')]
     cors_origins: Vec<String>,
 
+    /// Let browsers use these host names without TLS [default: only localhost and IP addresses]
+    #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
+    http_hosts: Vec<String>,
+
     #[command(flatten)]
     #[serde(flatten)]
     etcd: rangedb_gateway::EtcdArgs,

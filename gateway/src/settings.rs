@@ -1,6 +1,7 @@
 //! The gateway's settings and their defaults.
 
 use rangedb_service::MemoryLimit;
+use rangedb_service::http::AllowedHosts;
 use rangedb_service::logging::LogSettings;
 use rangedb_service::server::ProcessSettings;
 use rangedb_service::settings::{Bytes, Period, comma_list};
@@ -51,6 +52,9 @@ pub struct Settings {
     /// Origins whose pages may use REST from a browser, such as `https://app.example`. Those of all others are refused.
     #[serde(deserialize_with = "comma_list")]
     pub cors_origins: Vec<String>,
+    /// Host names by which browsers may reach the HTTP ports without TLS, besides `localhost` and IP addresses.
+    #[serde(deserialize_with = "comma_list")]
+    pub http_hosts: Vec<String>,
     /// Address at which etcd's v3 API is served, with gRPC and JSON. Without it, the other `etcd_` settings have no
     /// effect.
     pub etcd_listen: Option<String>,
@@ -115,6 +119,7 @@ impl Default for Settings {
             certs_dir: None,
             insecure: false,
             cors_origins: Vec::new(),
+            http_hosts: Vec::new(),
             etcd_listen: None,
             etcd_store: "etcd/".to_owned(),
             etcd_advertise: None,
@@ -168,6 +173,11 @@ impl Settings {
     pub(crate) fn memory_limit(&self) -> Result<MemoryLimit, InvalidSetting> {
         MemoryLimit::resolve(self.memory_limit, MACHINE_PARTS)
             .map_err(|error| InvalidSetting { name: "memory_limit", problem: error.to_string() })
+    }
+
+    pub(crate) fn http_hosts(&self) -> Result<AllowedHosts, InvalidSetting> {
+        AllowedHosts::new(&self.http_hosts)
+            .map_err(|problem| InvalidSetting { name: "http_hosts", problem })
     }
 
     /// `cors_origins` as browsers write them in the header `Origin`.
@@ -233,6 +243,7 @@ impl Settings {
             return refuse("page_bytes", "at most 4MiB");
         }
         self.cors_origins()?;
+        self.http_hosts()?;
         self.check_etcd()?;
         self.memory_limit().map(|_| ())
     }

@@ -94,6 +94,21 @@ impl Permissions {
         self.around(action, start).is_some_and(|span| span.reaches(end))
     }
 
+    /// The first key from `start` on for which the action is not allowed. `None` if there is none before `end`.
+    #[must_use]
+    pub fn first_denied<'a>(
+        &'a self,
+        action: Action,
+        start: &'a [u8],
+        end: End<'_>,
+    ) -> Option<&'a [u8]> {
+        if self.allows_span(action, start, end) {
+            return None;
+        }
+        let end_of_allowed = self.around(action, start).and_then(|span| span.end.as_deref());
+        Some(end_of_allowed.map_or(start, |key| key.max(start)))
+    }
+
     /// True if the action is allowed for at least one key from `start` to before `end`.
     #[must_use]
     pub fn allows_some(&self, action: Action, start: &[u8], end: &[u8]) -> bool {
@@ -182,6 +197,12 @@ mod tests {
             let allowed = permissions.allows_span(Action::Read, &start, End::Before(&end));
             // An empty span may be refused: the services refuse it as well.
             prop_assert!(allowed == expected || start >= end, "{inside:?}");
+            let denied = permissions.first_denied(Action::Read, &start, End::Before(&end));
+            prop_assert_eq!(denied.is_none(), allowed);
+            if let Some(denied) = denied.filter(|_| start < end) {
+                let first = inside.iter().filter(|key| !permissions.allows_key(Action::Read, key)).min();
+                prop_assert_eq!(Some(denied), first.map(|key| key.as_slice()));
+            }
             for key in keys {
                 let expected = grants.iter().any(|it| key.starts_with(&it.prefix));
                 prop_assert_eq!(permissions.allows_key(Action::Read, &key), expected);

@@ -54,12 +54,18 @@ impl Query {
     /// The keys of the prefix that the conditions on `_key` leave. `None` if there are none.
     #[must_use]
     pub fn span(&self) -> Option<Span> {
+        let spans = self.key_spans().into_iter();
+        spans.reduce(|first, last| Span { start: first.start, end: last.end }).and_then(shortened)
+    }
+
+    /// The parts of [`Self::span`] in which keys can match, in order.
+    #[must_use]
+    pub fn key_spans(&self) -> Vec<Span> {
         let prefix = Span::of_prefix(&self.prefix);
-        let Some(keys) = Restriction::of(&self.filter, Source::Key) else {
-            return shortened(prefix);
-        };
-        let inside = keys.spans.iter().filter_map(|span| span.intersect(&prefix));
-        inside.reduce(|first, last| Span { start: first.start, end: last.end }).and_then(shortened)
+        match Restriction::of(&self.filter, Source::Key) {
+            Some(keys) => keys.spans.iter().filter_map(|span| span.intersect(&prefix)).collect(),
+            None => vec![prefix],
+        }
     }
 
     /// The only keys that can match, in order, if the filter lists them: `_key IN (…)`.

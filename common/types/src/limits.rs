@@ -8,6 +8,8 @@ pub const KEY_BYTES_MAX: usize = 8 << 10;
 pub const VALUE_BYTES_MAX: usize = 8 << 20;
 /// Maximum size of the keys and values in a batch or transaction.
 pub const BATCH_BYTES_MAX: usize = 64 << 20;
+/// Maximum number of writes in a batch or transaction.
+pub const BATCH_WRITES_MAX: usize = 1_000_000;
 /// Maximum size of one page of a range read. A page always has at least one entry, even if that is larger.
 pub const PAGE_BYTES_MAX: usize = 4 << 20;
 /// Maximum size of a Raft entry.

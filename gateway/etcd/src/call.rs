@@ -1,7 +1,8 @@
-//! What belongs to one call besides its request: the caller, the deadline and the reserved memory.
+//! What belongs to one call besides its request: the caller, the deadline, its steps and the reserved memory.
 
 use crate::error::Error;
 use crate::keys::KeySpan;
+use crate::work::Steps;
 use parking_lot::Mutex;
 use rangedb_service::calls::{CallMemory, CallReservation, RESERVATION_TIMEOUT};
 use std::sync::Arc;
@@ -27,8 +28,8 @@ pub trait Caller: Send + Sync {
     fn may(&self, access: Access, span: &KeySpan) -> Result<(), Error>;
 
     /// # Errors
-    /// `PermissionDenied` unless the caller may write at least one key of the span.
-    fn may_write_some(&self, span: &KeySpan) -> Result<(), Error>;
+    /// `PermissionDenied` unless the access is allowed for at least one key of the span.
+    fn may_some(&self, access: Access, span: &KeySpan) -> Result<(), Error>;
 
     /// True if the caller may write every key of the span. False is no refusal, and is not audited.
     fn writes_all(&self, span: &KeySpan) -> bool;
@@ -39,6 +40,7 @@ pub struct Call {
     /// `None`: the gateway itself, which may do everything.
     pub caller: Option<Arc<dyn Caller>>,
     pub deadline: Instant,
+    pub(crate) steps: Steps,
     /// For what the call has read.
     memory: Mutex<CallReservation>,
 }
@@ -46,7 +48,7 @@ pub struct Call {
 impl Call {
     #[must_use]
     pub fn new(caller: Option<Arc<dyn Caller>>, deadline: Instant) -> Self {
-        Self { caller, deadline, memory: Mutex::default() }
+        Self { caller, deadline, steps: Steps::until(deadline), memory: Mutex::default() }
     }
 
     /// # Errors
@@ -56,9 +58,9 @@ impl Call {
     }
 
     /// # Errors
-    /// As [`Caller::may_write_some`].
-    pub fn may_write_some(&self, span: &KeySpan) -> Result<(), Error> {
-        self.caller.as_ref().map_or(Ok(()), |caller| caller.may_write_some(span))
+    /// As [`Caller::may_some`].
+    pub fn may_some(&self, access: Access, span: &KeySpan) -> Result<(), Error> {
+        self.caller.as_ref().map_or(Ok(()), |caller| caller.may_some(access, span))
     }
 
     /// Keeps memory reserved until [`Self::take_memory`], or the end of the call.

@@ -33,6 +33,8 @@ pub struct Data {
     versions: BTreeMap<Bytes, Vec<(Timestamp, Option<Bytes>)>>,
     /// The names of the methods that were called.
     pub calls: Vec<&'static str>,
+    /// The records that scans and counts have visited, and that commits have checked in spans.
+    pub records_read: u64,
     /// One for each of the next commits.
     pub faults: VecDeque<Fault>,
     pub is_placement_down: bool,
@@ -66,7 +68,7 @@ impl Data {
 
     pub fn read(&self, span: &KeySpan, at: Timestamp) -> Vec<Record> {
         let at = if at.is_zero() { Timestamp::MAX } else { at };
-        let keys = self.versions.iter().filter(|(key, _)| span.contains(key));
+        let keys = self.versions.range::<Bytes, _>(&span.start..&span.end);
         keys.filter_map(|(key, versions)| {
             let (version, value) = versions.iter().rfind(|it| it.0 <= at)?.clone();
             Some(Record { key: key.clone(), value: value?, version })
@@ -75,6 +77,8 @@ impl Data {
     }
 
     fn commit(&mut self, commit: Commit) -> Result<Timestamp, Error> {
+        let checked = commit.read_spans.iter().map(|span| self.read(span, commit.snapshot).len());
+        self.records_read += checked.sum::<usize>() as u64;
         let fault = self.faults.pop_front();
         if let Some(Fault::Overtaken(key, value)) = &fault {
             self.write([(key.clone(), Some(value.clone()))]);
@@ -140,6 +144,7 @@ impl Backend for Fake {
     fn scan<'a>(&'a self, _: &'a Call, scan: Scan) -> BoxFuture<'a, Result<Vec<Record>, Error>> {
         self.answer("scan", |data| {
             let mut records = data.read(&scan.span, scan.version);
+            data.records_read += records.len() as u64;
             if scan.reverse {
                 records.reverse();
             }
@@ -157,7 +162,11 @@ impl Backend for Fake {
         span: KeySpan,
         version: Timestamp,
     ) -> BoxFuture<'a, Result<u64, Error>> {
-        self.answer("count", |data| Ok(data.read(&span, version).len() as u64))
+        self.answer("count", |data| {
+            let count = data.read(&span, version).len() as u64;
+            data.records_read += count;
+            Ok(count)
+        })
     }
 
     fn commit<'a>(

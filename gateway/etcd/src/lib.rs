@@ -23,6 +23,7 @@ mod revision;
 mod store;
 mod watch;
 pub mod wire;
+mod work;
 mod write_queues;
 
 pub use backend::{
@@ -35,3 +36,4 @@ pub use open_call::StreamOptions;
 pub use records::{Envelope, LeaseRecord, Metadata};
 pub use revision::{REVISION_SHIFT, Revisions};
 pub use store::{Limits, Store};
+pub use work::Computations;

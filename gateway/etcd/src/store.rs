@@ -11,6 +11,7 @@ use crate::keys::Keys;
 use crate::records::{Envelope, Metadata};
 use crate::revision::Revisions;
 use crate::wire::{KeyValue, ResponseHeader};
+use crate::work::Computations;
 use crate::write_queues::WriteQueues;
 use bytes::Bytes;
 use parking_lot::RwLock;
@@ -46,6 +47,7 @@ pub struct Store {
     pub(crate) limits: Limits,
     pub(crate) counts: Counts,
     pub(crate) write_queues: WriteQueues,
+    pub computations: Computations,
     /// From the metadata as it was last read, with the id that the store had before that read.
     revisions: RwLock<Option<(u64, Revisions)>>,
     cluster_id: AtomicU64,
@@ -62,6 +64,7 @@ impl Store {
             limits,
             counts: Counts::default(),
             write_queues: WriteQueues::default(),
+            computations: Computations::default(),
             revisions: RwLock::default(),
             cluster_id: AtomicU64::default(),
             member_id: AtomicU64::default(),

@@ -10,7 +10,7 @@ use crate::errors::Failure;
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;
 use axum::response::Response;
-use rangedb_service::calls::{ADMINISTRATION, CallLimits, Protocol};
+use rangedb_service::calls::{ADMINISTRATION, CallAccount, CallLimits, Protocol};
 use rangedb_service::grpc::ConnectionInfo;
 use rangedb_service::traces;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
@@ -88,7 +88,9 @@ impl Entrance {
             Err(refusal) => return (interface.refuse)(refusal),
         };
         // Only known callers can have their calls traced.
-        let mut response = origin.scope(traces::serve_call(request, !is_open, service)).await;
+        let mut response = CallAccount::default()
+            .scope(origin.scope(traces::serve_call(request, !is_open, service)))
+            .await;
         call.finish(&mut response, (place, held));
         response
     }

@@ -8,14 +8,14 @@ use crate::transaction::{Keyed as _, ReadSet, Write, WriteOp, digest};
 use bytes::Bytes;
 use rangedb_proto::v1;
 use rangedb_proto::v1::transaction_write::WriteOp as WireWriteOp;
-use rangedb_types::limits::BATCH_BYTES_MAX;
+use rangedb_types::limits::{BATCH_BYTES_MAX, BATCH_WRITES_MAX};
 
 /// Up to these limits, writes are sorted and hashed on the async runtime; more are moved to a blocking thread.
 const SORT_INLINE_MAX: usize = 2_048;
 const DIGEST_INLINE_BYTES_MAX: usize = 64 << 10;
 
 /// Maximum number of writes, and of reads, in one transaction: even the smallest ones use memory.
-const ITEMS_MAX: usize = 1_000_000;
+const ITEMS_MAX: usize = BATCH_WRITES_MAX;
 
 /// Collects writes.
 #[derive(Default)]

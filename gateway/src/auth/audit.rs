@@ -48,9 +48,11 @@ pub struct AuditEvent {
 }
 
 impl AuditEvent {
+    /// `call` is the name of a call or of its request, or a path.
     #[must_use]
     pub fn new(caller: &str, call: &str, outcome: Outcome, detail: &str) -> Self {
         let time = humantime::format_rfc3339_millis(SystemTime::now()).to_string();
+        let call = if call.starts_with('/') { call } else { call.trim_end_matches("Request") };
         let [caller, call, detail] = [caller, call, detail].map(shortened);
         Self { time, caller, call, outcome, detail }
     }

@@ -38,7 +38,7 @@ use futures::future::BoxFuture;
 use rangedb_placement_client::{PlacementError, TimestampClient};
 use rangedb_proto::internal::v1::ReplicaRead;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
-use rangedb_service::calls::{CALL_BYTES, CallMemory, CallReservation};
+use rangedb_service::calls::{CALL_BYTES, CallAccount, CallMemory, CallReservation};
 use rangedb_service::traces::{self, TraceSpan};
 use rangedb_types::{NodeId, RangeId, Timestamp};
 use request::{attempt_span, out_of_range};
@@ -123,7 +123,7 @@ impl Dispatcher {
         T: Send + 'static,
         F: Future<Output = Result<T, Failure>> + Send + 'static,
     {
-        let work = Origin::current().scope(traces::follow(work));
+        let work = CallAccount::current().scope(Origin::current().scope(traces::follow(work)));
         let done = self.tasks.spawn(work).await;
         done.map_err(|error| Failure::Internal { message: error.to_string() })?
     }

@@ -26,6 +26,8 @@ const PAGE_BYTES: u64 = 1 << 20;
 const EXPECTED_RECORD_BYTES: u64 = 2 << 10;
 /// Memory of a record on its way into an answer, besides its key and value.
 const RECORD_OVERHEAD_BYTES: u64 = 256;
+/// Keys that are read together. Memory for the answers is reserved for each of them, whether it exists or not.
+const PART_KEYS_MAX: usize = 4096;
 /// As in a native transaction.
 const WRITES_MAX: usize = 1_000_000;
 
@@ -70,7 +72,9 @@ impl GatewayBackend {
         keys: &[Bytes],
         version: Timestamp,
     ) -> Result<Vec<NodeValue>, Failure> {
-        let (mut values, mut part_keys) = (Vec::new(), keys.len());
+        // Parts show one state only at a given version.
+        let mut part_keys = if version.is_zero() { keys.len() } else { PART_KEYS_MAX };
+        let mut values = Vec::new();
         while values.len() < keys.len() {
             let part = &keys[values.len()..keys.len().min(values.len() + part_keys)];
             match batch_get(&self.dispatcher, part, at(version), call.deadline, false, 0).await {
@@ -78,7 +82,7 @@ impl GatewayBackend {
                     call.hold(reservation);
                     values.append(&mut found);
                 }
-                // The values exceed one message. Parts show one state only at a given version.
+                // The values exceed one message.
                 Err(Failure::TooLarge { .. }) if part.len() > 1 && !version.is_zero() => {
                     part_keys = part.len() / 2;
                 }

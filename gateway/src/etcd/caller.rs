@@ -5,25 +5,31 @@ use crate::auth::Caller;
 use crate::errors::Failure;
 use parking_lot::RwLock;
 use rangedb_auth::{Action, End};
+use rangedb_etcd::port::Method;
 use rangedb_etcd::{Access, Call, Error, KeySpan};
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// The name of the call in the audit log's record of a missing permission.
-const AUDITED_CALL: &str = "etcd";
-
 /// The context of a call of a recognised client.
 #[must_use]
-pub fn new_call(caller: Caller, deadline: Instant) -> Call {
-    Call::new(Some(Arc::new(EtcdCaller(RwLock::new(caller.of_etcd_port())))), deadline)
+pub fn new_call(caller: Caller, method: Method, deadline: Instant) -> Call {
+    let caller = EtcdCaller(RwLock::new(caller.of_etcd_port()), method);
+    Call::new(Some(Arc::new(caller)), deadline)
 }
 
-struct EtcdCaller(RwLock<Caller>);
+const fn to_action(access: Access) -> Action {
+    match access {
+        Access::Read => Action::Read,
+        Access::Write => Action::Write,
+    }
+}
+
+struct EtcdCaller(RwLock<Caller>, Method);
 
 impl EtcdCaller {
     fn refuse(&self, failure: Failure) -> Error {
-        if matches!(failure, Failure::PermissionDenied { .. }) {
-            self.0.read().record_refusal(AUDITED_CALL, &failure);
+        if matches!(failure, Failure::PermissionDenied { .. } | Failure::NotAuthenticated { .. }) {
+            self.0.read().record_refusal(self.1.audited_name(), &failure);
         }
         to_error(failure)
     }
@@ -31,14 +37,12 @@ impl EtcdCaller {
 
 impl rangedb_etcd::Caller for EtcdCaller {
     fn renew(&self) -> Result<(), Error> {
-        self.0.write().renew().map_err(to_error)
+        let renewed = self.0.write().renew();
+        renewed.map_err(|failure| self.refuse(failure))
     }
 
     fn may(&self, access: Access, span: &KeySpan) -> Result<(), Error> {
-        let action = match access {
-            Access::Read => Action::Read,
-            Access::Write => Action::Write,
-        };
+        let action = to_action(access);
         let allowed = self.0.read().may_in_span(action, &span.start, End::Before(&span.end));
         allowed.map_err(|failure| self.refuse(failure))
     }
@@ -52,8 +56,8 @@ impl rangedb_etcd::Caller for EtcdCaller {
         )
     }
 
-    fn may_write_some(&self, span: &KeySpan) -> Result<(), Error> {
-        let (action, key) = (Action::Write, span.start.clone());
+    fn may_some(&self, access: Access, span: &KeySpan) -> Result<(), Error> {
+        let (action, key) = (to_action(access), span.start.clone());
         let allowed = self.0.read().session().permissions().allows_some(action, &key, &span.end);
         if allowed { Ok(()) } else { Err(self.refuse(Failure::PermissionDenied { action, key })) }
     }

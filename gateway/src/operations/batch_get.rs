@@ -9,7 +9,7 @@ use crate::dispatch::{
 use crate::errors::Failure;
 use crate::routing::KeyPosition;
 use bytes::Bytes;
-use futures::future::join_all;
+use futures::{StreamExt as _, stream};
 use rangedb_proto::internal::v1::NodeValue;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_service::calls::{CallReservation, RESERVATION_TIMEOUT, SMALL_BYTES_MAX};
@@ -20,6 +20,9 @@ use tokio::time::Instant;
 
 /// Keys in one request. With large values, a node may still cut the answer short.
 const GROUP_KEYS_MAX: usize = 256;
+/// Requests of one call that are sent at a time. A link refuses those of a caller beyond half of its smallest window,
+/// and those behind one that has waited for long, so a call with more could be refused on an idle cluster.
+const CONCURRENT_GROUPS_MAX: usize = 128;
 /// Size of a value's fields besides its bytes.
 const VALUE_OVERHEAD_BYTES: usize = 16;
 
@@ -108,9 +111,11 @@ pub async fn batch_get(
             };
             (group, operation, result, execution.reservation)
         });
+        let attempts = stream::iter(attempts.collect::<Vec<_>>()).buffered(CONCURRENT_GROUPS_MAX);
+        let attempts: Vec<_> = attempts.collect().await;
         let (mut retry, mut locked) = (unrouted, None);
         let (mut cut_short, mut lacking) = (false, 0);
-        for (group, operation, result, own_reservation) in join_all(attempts).await {
+        for (group, operation, result, own_reservation) in attempts {
             reservation.merge(own_reservation);
             match result {
                 AttemptResult::Done(Answer::Get(page)) => {

@@ -167,6 +167,7 @@ async fn start_server(
     settings.check()?;
     settings.warn_about_retired();
     let (limit, cors_origins) = (settings.memory_limit()?, settings.cors_origins()?);
+    let hosts = settings.http_hosts()?;
     let memory = CallMemory::new(limit, host.usage.unwrap_or_else(|| MemoryUsage::new(limit)));
     let listen = (settings.listen.as_str(), settings.http_listen.as_str());
     let bind = || {
@@ -279,7 +280,8 @@ async fn start_server(
 
     let entrance = Entrance::new(Arc::clone(&auth), call_limits(memory.clone()));
     let services = Arc::new(GrpcRouter::new(entrance.clone(), key_value, services));
-    let http_calls = HttpCalls { entrance, open: TaskTracker::new(), stop: stop.clone() };
+    let http_calls =
+        HttpCalls { entrance, hosts: hosts.clone(), open: TaskTracker::new(), stop: stop.clone() };
     let (failed, failure) = watch::channel(None);
     let levels = FeatureGate::new(supported, ClusterLevels::default());
     let (listed_links, links) = watch::channel(Vec::new());
@@ -330,9 +332,11 @@ async fn start_server(
     let open_http_calls = http_calls.open.clone();
     let rest_routes = rest::router(rest, http_calls, http_address.ip().is_loopback());
     let rest_routes = rest::allow_origins(rest_routes, cors_origins);
-    let http_routes = http::router(process_health).merge(rest_routes);
-    let http_routes =
-        http::with_grpc_hint(http_routes.merge(console::file_routes()), grpc_address.port());
+    let http_routes = http::router_for(process_health, &hosts).merge(rest_routes);
+    let http_routes = http::with_grpc_hint(
+        http_routes.merge(hosts.protect(console::file_routes())),
+        grpc_address.port(),
+    );
     let console = console::url(http_address, security.is_enabled());
     let (clients, stopped) = (http::ClientKind::Applications, background.cancel.clone());
     let http = http.map(|port| http::serve_clients(port, http_routes, clients, security, stopped));

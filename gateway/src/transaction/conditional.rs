@@ -12,8 +12,9 @@ use crate::errors::Failure;
 use crate::operations::batch_get;
 use bytes::Bytes;
 use rangedb_proto::internal::v1::NodeValue;
-use rangedb_service::calls::CallReservation;
+use rangedb_service::calls::{CALL_BYTES, CallReservation, RESERVATION_TIMEOUT};
 use rangedb_types::Timestamp;
+use rangedb_types::limits::MESSAGE_BYTES_MAX;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,6 +23,8 @@ use tokio::time::Instant;
 /// Pauses before a retry.
 const RETRY_PAUSE_FIRST: Duration = Duration::from_millis(2);
 const RETRY_PAUSE_MAX: Duration = Duration::from_millis(100);
+/// The values in an answer: enough for each key that can be read to be both a condition and a get.
+const ANSWER_BYTES_MAX: usize = 2 * MESSAGE_BYTES_MAX;
 
 /// What must hold for a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -115,9 +118,12 @@ impl Conditional {
         deadline: Instant,
     ) -> Result<ConditionalResult, Failure> {
         let id = dispatcher.timestamp(deadline).await?;
-        let (found, reservation) = self.read(dispatcher, id, deadline).await?;
+        let (found, mut reservation) = self.read(dispatcher, id, deadline).await?;
         let succeeded = self.conditions.iter().all(|(key, predicate)| predicate.holds(&found[key]));
         let branch = if succeeded { &self.then } else { &self.otherwise };
+        let answered = self.conditions.iter().map(|(key, _)| key).chain(&branch.gets);
+        let bytes = answered.map(|key| found[key].value.len()).sum();
+        reserve_answer(dispatcher, &mut reservation, bytes, deadline).await?;
         let version = if branch.writes.is_empty() {
             id
         } else {
@@ -160,6 +166,27 @@ impl Conditional {
         all.extend(writes.map(|write| (write.key.clone(), write)));
         all.into_values().collect()
     }
+}
+
+/// A key is read once, but its value is in the answer as often as the call names it.
+async fn reserve_answer(
+    dispatcher: &Dispatcher,
+    reservation: &mut CallReservation,
+    bytes: usize,
+    deadline: Instant,
+) -> Result<(), Failure> {
+    if bytes > ANSWER_BYTES_MAX {
+        let most = ANSWER_BYTES_MAX >> 20;
+        let message =
+            format!("the values in the answer exceed {most} MiB in total; name each key once");
+        return Err(Failure::TooLarge { message });
+    }
+    let (bytes, held) = (bytes as u64, reservation.bytes());
+    if bytes > held.max(CALL_BYTES) {
+        let deadline = deadline.min(Instant::now() + RESERVATION_TIMEOUT);
+        reservation.merge(dispatcher.memory.wait_for(bytes, held, deadline).await?);
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 mod endings;
 mod leases;
 mod locks;
+mod sizes;
 mod watches;
 
 use anyhow::{Result, ensure};

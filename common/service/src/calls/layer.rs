@@ -1,6 +1,7 @@
 //! Applies [`CallMemory`] to a call, over gRPC and HTTP alike: before its service gets the request, and after it has
 //! responded.
 
+use super::account::CallAccount;
 use super::memory::{CallMemory, CallMemoryExhausted, CallReservation};
 use super::metrics;
 use super::request_body::{RequestBody, RequestReservation};
@@ -118,7 +119,7 @@ pub fn limit(services: Routes, limits: CallLimits) -> Routes {
 async fn serve(State(limits): State<CallLimits>, mut request: Request, next: Next) -> Response {
     match limits.begin(&mut request, Protocol::Grpc { message_bytes_max: MESSAGE_BYTES_MAX }) {
         Ok(call) => {
-            let mut response = next.run(request).await;
+            let mut response = CallAccount::default().scope(next.run(request)).await;
             call.finish(&mut response, ());
             response
         }

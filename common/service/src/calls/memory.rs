@@ -1,6 +1,7 @@
 //! The memory budget of a server's calls, and the reservations of single calls.
 
 use super::CALL_BYTES;
+use super::account::{CallAccount, CountedReservation};
 use super::response_body::UnsentResponses;
 use crate::memory::{ByteBudget, MemoryLimit, MemoryUsage, Reservation};
 use std::sync::Arc;
@@ -42,7 +43,7 @@ struct Shared {
 #[derive(Debug, Default)]
 pub struct CallReservation {
     small: Reservation,
-    large: Reservation,
+    large: CountedReservation,
     administrators: Reservation,
 }
 
@@ -95,9 +96,13 @@ impl CallReservation {
         Self { small, large, administrators }
     }
 
-    /// The part that grows if the whole is to have `bytes`.
-    const fn part_for(&mut self, bytes: u64) -> &mut Reservation {
-        if bytes <= SMALL_BYTES_MAX { &mut self.small } else { &mut self.large }
+    /// Adds to the part that grows if the whole is to have `bytes`.
+    fn add(&mut self, reserved: Reservation, bytes: u64) {
+        if bytes <= SMALL_BYTES_MAX {
+            self.small.merge(reserved);
+        } else {
+            self.large.merge(CountedReservation::new(reserved));
+        }
     }
 }
 
@@ -194,7 +199,7 @@ impl CallMemory {
             return Err(self.exhausted(bytes));
         }
         let reserved = self.budget_for(bytes).try_reserve(missing);
-        reservation.part_for(bytes).merge(reserved.ok_or_else(|| self.exhausted(bytes))?);
+        reservation.add(reserved.ok_or_else(|| self.exhausted(bytes))?, bytes);
         Ok(())
     }
 
@@ -210,7 +215,8 @@ impl CallMemory {
     /// reservation covers.
     ///
     /// # Errors
-    /// The memory did not become available in time, or `bytes` exceeds the budget.
+    /// The memory did not become available in time. The error is final if `bytes` exceeds the budget, alone or with
+    /// the other reservations of the running call.
     pub async fn grow(
         &self,
         reservation: &mut CallReservation,
@@ -240,16 +246,21 @@ impl CallMemory {
             return Err(exhausted);
         }
         let _waiting = Arc::clone(&self.0.waiting);
+        let missing = bytes.saturating_sub(held);
         let reserve = async {
-            let reserved = self.budget_for(bytes).reserve(bytes.saturating_sub(held)).await;
+            let reserved = self.budget_for(bytes).reserve(missing).await;
             while self.is_held_back(bytes) {
                 sleep(USAGE_PAUSE).await;
             }
             let mut reservation = CallReservation::default();
-            reservation.part_for(bytes).merge(reserved);
+            reservation.add(reserved, bytes);
             reservation
         };
-        timeout_at(deadline, reserve).await.map_err(|_| exhausted)
+        // What the call holds is judged only after the wait: its concurrent parts may release theirs.
+        timeout_at(deadline, reserve).await.map_err(|_| match bytes {
+            ..=SMALL_BYTES_MAX => exhausted,
+            _ => self.exhausted(bytes.max(CallAccount::current().bytes() + missing)),
+        })
     }
 }
 
@@ -309,6 +320,29 @@ mod tests {
         };
         let (first, second) = tokio::join!(grow(first), grow(second));
         assert_eq!((first, second), (Ok(()), Ok(())));
+    }
+
+    #[tokio::test]
+    async fn a_call_that_waits_for_its_own_memory_is_too_large() {
+        let memory = memory();
+        let part = memory.large_bytes_max() / 3 * 2;
+        let reserve = || memory.wait_for(part, 0, Instant::now());
+        let mut held = CallAccount::default()
+            .scope(async {
+                let mut first = reserve().await.unwrap();
+                assert!(reserve().await.unwrap_err().is_final());
+                let continued = CallAccount::current().scope(reserve());
+                assert!(continued.await.unwrap_err().is_final());
+                first.shrink_to(part / 4);
+                first.merge(reserve().await.unwrap());
+                assert_eq!(CallAccount::current().bytes(), first.bytes());
+                first
+            })
+            .await;
+        let other_call = || CallAccount::default().scope(reserve());
+        assert!(!other_call().await.unwrap_err().is_final());
+        held.shrink_to(0);
+        other_call().await.unwrap();
     }
 
     #[test]

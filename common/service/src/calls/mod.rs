@@ -7,16 +7,19 @@
 //! Invariants:
 //! * Memory for a message above [`CALL_BYTES`] is reserved before the message is received or sent.
 //! * A call that cannot reserve its memory is refused before it has any effect.
+//! * A call whose reservations exceed the budget together is told that it is too large, not that it may retry.
 //! * Large calls cannot use the budget of small ones.
 //! * A client that stops sending or receiving is cancelled, and so is one that sends too slowly while other calls wait
 //!   for memory.
 
+mod account;
 mod layer;
 mod memory;
 mod metrics;
 mod request_body;
 mod response_body;
 
+pub use account::CallAccount;
 pub use layer::{ADMINISTRATION, CallLimits, LimitedCall, Protocol, limit};
 pub use memory::{
     CallMemory, CallMemoryExhausted, CallReservation, RESERVATION_TIMEOUT, SMALL_BYTES_MAX,

@@ -18,13 +18,15 @@ struct State {
     reason: Option<String>,
     /// If set, `reason` no longer changes.
     stopping: bool,
+    /// A server that the process starts and stops while it runs, and that must be ready too.
+    followed: Option<Health>,
 }
 
 impl Health {
     /// Not ready, with the reason "starting".
     #[must_use]
     pub fn new() -> Self {
-        let state = State { reason: Some("starting".to_owned()), stopping: false };
+        let state = State { reason: Some("starting".to_owned()), stopping: false, followed: None };
         Self { state: Arc::new(Mutex::new(state)), others: Vec::new() }
     }
 
@@ -32,6 +34,11 @@ impl Health {
     #[must_use]
     pub fn with_others(&self, others: Vec<Self>) -> Self {
         Self { state: Arc::clone(&self.state), others }
+    }
+
+    /// From now on this state and its clones are ready only while `other` is, in place of the one before.
+    pub fn follow(&self, other: Option<Self>) {
+        self.state.lock().followed = other;
     }
 
     /// Sets the state without a specific reason.
@@ -61,13 +68,16 @@ impl Health {
     /// True if the process can serve requests.
     #[must_use]
     pub fn is_ready(&self) -> bool {
-        self.state.lock().reason.is_none() && self.others.iter().all(Self::is_ready)
+        let state = self.state.lock();
+        state.reason.is_none() && state.followed.iter().chain(&self.others).all(Self::is_ready)
     }
 
     /// Why the process is not ready; `None` if it is.
     #[must_use]
     pub fn reason(&self) -> Option<String> {
-        self.others.iter().find_map(Self::reason).or_else(|| self.state.lock().reason.clone())
+        let state = self.state.lock();
+        let mut others = state.followed.iter().chain(&self.others);
+        others.find_map(Self::reason).or_else(|| state.reason.clone())
     }
 }
 

@@ -81,7 +81,11 @@ mod tests {
 
     #[test]
     fn only_administrators_of_the_machine_may_change_the_filter() {
-        let peer = |address: &str, peer| ConnectionInfo { address: address.parse().ok(), peer };
+        let peer = |address: &str, peer| ConnectionInfo {
+            address: address.parse().ok(),
+            peer,
+            ..Default::default()
+        };
         let process = || Some(PeerIdentity::Process(ProcessKinds::NONE));
         let client = || Some(PeerIdentity::Client("ann".to_owned()));
         let may_change = |peer, has_certificates| {

@@ -4,6 +4,7 @@
 //! know: what makes the process ready.
 
 mod health;
+mod hosts;
 mod lingering;
 mod listener;
 mod log;
@@ -12,6 +13,7 @@ mod readiness;
 mod serve;
 
 pub use health::Health;
+pub use hosts::{AllowedHosts, host_of};
 pub use lingering::{LINGER_PAUSE_MAX, LINGER_TIMEOUT};
 pub use listener::ClientKind;
 pub use misdirected_grpc::with_grpc_hint;
@@ -33,14 +35,20 @@ static READY: LazyLock<IntGauge> = LazyLock::new(|| {
 
 /// The routes that all processes have. Merge them with the process's own.
 pub fn router(health: impl Into<Health>) -> Router {
+    router_for(health, &AllowedHosts::default())
+}
+
+/// Like [`router`], for a process that browsers may reach by host names.
+pub fn router_for(health: impl Into<Health>, hosts: &AllowedHosts) -> Router {
     crate::process_metrics::register();
     crate::connection_metrics::register();
-    Router::new()
+    let routes = Router::new()
         .route("/metrics", get(metrics))
         .route("/health/live", get(live))
         .route("/health/ready", get(ready))
         .route("/log", get(log::show).put(log::change))
-        .with_state(health.into())
+        .with_state(health.into());
+    hosts.protect(routes)
 }
 
 /// Liveness: any response means that the process is alive.

@@ -1,24 +1,30 @@
-//! Evaluates a Txn on the state that was read for it. Pure.
+//! Evaluates a Txn on the state that was read for it. Reads and writes nothing.
 //!
 //! All comparisons, also nested ones, see the state before the Txn, and so choose a [`Path`]. Its operations then run
 //! in order on an overlay, twice: before the commit for the writes, with 0 for the unknown revision, and after it for
 //! the answer.
 
+use super::compare::Comparer;
+use super::overlay::{Overlay, Slot};
 use super::program::{Operation, Program};
-use super::select::select;
+use super::span_set::SpanSet;
 use crate::backend::Write;
 use crate::error::Error;
 use crate::keys::{KeySpan, Keys, LeaseId};
 use crate::records::{Envelope, LeaseRecord};
-use crate::wire::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::wire::response_op::Response;
 use crate::wire::{
-    Compare, DeleteRangeResponse, KeyValue, PutRequest, PutResponse, RangeResponse, ResponseHeader,
-    ResponseOp, TxnResponse,
+    DeleteRangeResponse, KeyValue, PutResponse, RangeResponse, ResponseHeader, ResponseOp,
+    TxnResponse,
 };
+use crate::work::Steps;
 use bytes::Bytes;
-use std::cmp::Ordering;
+use rangedb_service::calls::CallMemoryExhausted;
 use std::collections::BTreeMap;
+
+/// So many Ranges may read keys again that earlier ones of their Txn have read. For further ones the spans are read
+/// into the state, once.
+const REPEATED_RANGES_MAX: usize = 128;
 
 /// What exists of the keys and leases that were read, at one version.
 #[derive(Debug, Default)]
@@ -26,14 +32,6 @@ pub(super) struct State {
     /// By native key.
     pub keys: BTreeMap<Bytes, KeyValue>,
     pub leases: BTreeMap<LeaseId, LeaseRecord>,
-}
-
-fn in_span<'a, V>(
-    map: &'a BTreeMap<Bytes, V>,
-    span: &KeySpan,
-) -> impl Iterator<Item = (&'a Bytes, &'a V)> + use<'a, V> {
-    let end = if span.is_empty() { &span.start } else { &span.end };
-    map.range::<Bytes, _>(&span.start..end)
 }
 
 /// What the comparisons of a Txn have chosen.
@@ -45,48 +43,79 @@ pub(super) struct Path<'a> {
     compared: Vec<&'a KeySpan>,
     /// In their order. None is a Txn.
     pub operations: Vec<&'a Operation>,
+    /// For each operation: it is a Range that is answered from the state. The others are read like single ones.
+    pub is_from_state: Vec<bool>,
+    /// How many of these are for more than one key.
+    spans_from_state: usize,
 }
 
 impl<'a> Path<'a> {
     /// `state` has the keys of all comparisons.
-    pub fn choose(program: &'a Program, state: &State) -> Self {
+    pub fn choose(program: &'a Program, state: &State, steps: &Steps) -> Result<Self, Error> {
         let mut path = Self::default();
-        path.follow(program, state);
-        path
+        path.follow(program, &mut Comparer::new(&state.keys, steps), steps)?;
+        path.choose_sources(steps)?;
+        Ok(path)
     }
 
-    fn follow(&mut self, program: &'a Program, state: &State) {
-        let succeeded = program.comparisons.iter().all(|(span, compare)| {
+    fn follow(
+        &mut self,
+        program: &'a Program,
+        comparer: &mut Comparer<'_>,
+        steps: &Steps,
+    ) -> Result<(), Error> {
+        let mut succeeded = true;
+        for (span, compare) in &program.comparisons {
+            steps.begin()?;
             self.compared.push(span);
-            holds_in_span(compare, span, state)
-        });
+            succeeded = comparer.holds(compare, span);
+            if !succeeded {
+                break;
+            }
+        }
         self.succeeded.push(succeeded);
         for operation in if succeeded { &program.success } else { &program.failure } {
             match operation {
-                Operation::Txn(nested) => self.follow(nested, state),
+                Operation::Txn(nested) => self.follow(nested, comparer, steps)?,
                 operation => self.operations.push(operation),
             }
         }
+        Ok(())
     }
 
-    /// True if the operation at this index is a Range that may see an earlier write of the Txn, and is therefore
-    /// answered from the state. The other Ranges are read like single ones.
-    pub fn sees_own_writes(&self, index: usize) -> bool {
-        let Operation::Range(span, request) = self.operations[index] else { return false };
-        let mut written = self.operations[..index].iter().filter_map(|it| it.written());
-        request.revision == 0 && written.any(|it| it.start < span.end && span.start < it.end)
+    /// A Range of the present is answered from the state if it may see an earlier write of the Txn, or if that saves
+    /// reads: it names one key, or keys that many other Ranges have read.
+    fn choose_sources(&mut self, steps: &Steps) -> Result<(), Error> {
+        let (mut written, mut read, mut repeated) = (SpanSet::default(), SpanSet::default(), 0);
+        let last_range = self.operations.iter().rposition(|it| matches!(it, Operation::Range(..)));
+        self.is_from_state = vec![false; self.operations.len()];
+        for index in 0..last_range.map_or(0, |last| last + 1) {
+            steps.begin()?;
+            self.is_from_state[index] = match self.operations[index] {
+                Operation::Range(_, request) if request.revision != 0 => false,
+                Operation::Range(span, _) if span.is_one_key() => true,
+                Operation::Range(span, _) => {
+                    let is_repeated = read.overlaps(span);
+                    repeated += usize::from(is_repeated);
+                    read.insert(span);
+                    let is_from_state =
+                        written.overlaps(span) || (is_repeated && repeated > REPEATED_RANGES_MAX);
+                    self.spans_from_state += usize::from(is_from_state);
+                    is_from_state
+                }
+                operation => {
+                    operation.written().into_iter().for_each(|span| written.insert(span));
+                    false
+                }
+            };
+        }
+        Ok(())
     }
 
-    /// A bound of the size of a span's keys and values at any point of the Txn, with an overhead for each key.
-    pub fn bytes_in(&self, span: &KeySpan, state: &State, overhead_bytes: u64) -> u64 {
-        let old = in_span(&state.keys, span).map(|(key, it)| key.len() + it.value.len());
-        let new = self.operations.iter().filter_map(|operation| match operation {
-            Operation::Put(key, put) if span.contains(&key.start) => {
-                Some(put.key.len() + put.value.len())
-            }
-            _ => None,
-        });
-        old.chain(new).map(|bytes| bytes as u64 + overhead_bytes).sum()
+    /// A bound of the steps in which the operations run on an overlay.
+    pub fn steps_max(&self, state: &State) -> usize {
+        let keys = state.keys.len() + self.operations.len();
+        keys.saturating_mul(1 + self.spans_from_state) + self.succeeded.len() + self.compared.len()
     }
 
     /// Checks that the keys and leases exist which the puts refer to. If both are missing, etcd names the lease for a
@@ -104,41 +133,62 @@ impl<'a> Path<'a> {
         Ok(())
     }
 
-    /// The native writes. Empty if the Txn changes nothing.
-    pub fn writes(&self, keys: &Keys, state: &State) -> Result<Vec<Write>, Error> {
-        let mut overlay = Overlay { state, changed: BTreeMap::new(), revision: 0 };
-        for operation in &self.operations {
+    /// The native writes, sorted and empty if the Txn changes nothing, and the memory for the Ranges that are answered
+    /// from the state. Any number of them may repeat the same keys, so it fails as soon as they exceed `bytes_max`.
+    pub fn writes(
+        &self,
+        keys: &Keys,
+        state: &State,
+        bytes_max: u64,
+        steps: &Steps,
+    ) -> Result<(Vec<Write>, u64), Error> {
+        let (mut overlay, mut answer_bytes) = (self.overlay(state, 0, steps), 0);
+        for (operation, is_from_state) in self.operations.iter().zip(&self.is_from_state) {
+            steps.begin()?;
             match operation {
                 Operation::Put(span, put) => drop(overlay.put(&span.start, put)?),
-                Operation::Delete { span, .. } => drop(overlay.delete(span)),
+                Operation::Delete { span, .. } => overlay.delete(span, |_| {}),
+                Operation::Range(span, request) if *is_from_state => {
+                    answer_bytes += overlay.range_bytes(span, request);
+                }
                 Operation::Range(..) | Operation::Txn(_) => {}
             }
+            if answer_bytes > bytes_max {
+                return Err(CallMemoryExhausted { wanted_bytes: answer_bytes, bytes_max }.into());
+            }
         }
-        let mut writes = Vec::with_capacity(overlay.changed.len());
-        for (key, after) in overlay.changed {
+        let mut writes = Vec::new();
+        for Slot { key, before, after, .. } in overlay.into_written() {
+            steps.begin()?;
             let lease_of = |it: Option<&KeyValue>| LeaseId(it.map_or(0, |it| it.lease));
-            let (old, new) = (lease_of(state.keys.get(&key)), lease_of(after.as_ref()));
+            let (old, new) = (lease_of(before), lease_of(after.as_deref()));
             for (lease, value) in [(old, None), (new, Some(Bytes::new()))] {
                 if old != new && !lease.is_none() {
-                    let key = keys.attachment(lease, &keys.client_key(&key));
+                    let key = keys.attachment(lease, &keys.client_key(key));
                     writes.push(Write { key, value });
                 }
             }
-            writes.push(Write { key, value: after.map(|it| Envelope::from(it).encode()) });
+            let value = after.map(|it| Envelope::from(*it).encode());
+            writes.push(Write { key: key.clone(), value });
         }
-        Ok(writes)
+        writes.sort_by(|a, b| a.key.cmp(&b.key));
+        Ok((writes, answer_bytes))
     }
 
-    /// The keys and spans that must be unchanged at the commit, besides those that are written.
-    pub fn reads(&self, keys: &Keys, state: &State) -> (Vec<Bytes>, Vec<KeySpan>) {
-        let (mut read_keys, mut read_spans) = (Vec::new(), Vec::new());
+    /// The keys and spans that must be unchanged at the commit, besides those of the sorted `writes`.
+    pub fn reads(
+        &self,
+        keys: &Keys,
+        state: &State,
+        writes: &[Write],
+    ) -> (Vec<Bytes>, Vec<KeySpan>) {
+        let (mut read_keys, mut read_spans) = (Vec::new(), SpanSet::default());
         let mut spans = self.compared.clone();
         for operation in &self.operations {
             match operation {
                 Operation::Range(span, request) if request.revision == 0 => spans.push(span),
                 Operation::Delete { span, .. } => spans.push(span),
                 Operation::Put(span, put) => {
-                    spans.retain(|read| *read != span);
                     // The revocation of a lease that has the key already writes it, and conflicts by that.
                     let old = state.keys.get(&span.start).map_or(0, |it| it.lease);
                     if put.lease != 0 && put.lease != old {
@@ -149,33 +199,43 @@ impl<'a> Path<'a> {
             }
         }
         for span in spans {
-            if span.is_one_key() {
+            if !span.is_one_key() {
+                read_spans.insert(span);
+            } else if writes.binary_search_by(|write| write.key.cmp(&span.start)).is_err() {
                 read_keys.push(span.start.clone());
-            } else if !span.is_empty() && !read_spans.contains(span) {
-                read_spans.push(span.clone());
             }
         }
-        (read_keys, read_spans)
+        read_keys.sort_unstable();
+        (read_keys, read_spans.iter().collect())
     }
 
     /// The answer, without its header. `revision` is that of the commit if `has_written`, and otherwise that of the
-    /// state. `ranges` are the answers of the Ranges that see no own writes, in their order.
+    /// state. `ranges` are the answers of the Ranges that are not from the state, in their order.
     pub fn respond(
         &self,
         program: &Program,
         state: &State,
         ranges: Vec<RangeResponse>,
         (revision, has_written): (i64, bool),
+        steps: &Steps,
     ) -> Result<TxnResponse, Error> {
         let mut responder = Responder {
             path: self,
-            overlay: Overlay { state, changed: BTreeMap::new(), revision },
+            overlay: self.overlay(state, revision, steps),
             revision_before: revision - i64::from(has_written),
             ranges: ranges.into_iter(),
             next_txn: 0,
             next_operation: 0,
         };
         responder.txn(program)
+    }
+
+    fn overlay<'b>(&'b self, state: &'b State, revision: i64, steps: &'b Steps) -> Overlay<'b> {
+        let put_keys = self.operations.iter().filter_map(|operation| match operation {
+            Operation::Put(span, _) => Some(&span.start),
+            _ => None,
+        });
+        Overlay::new(&state.keys, put_keys, revision, steps)
     }
 }
 
@@ -184,85 +244,6 @@ fn check_lease(state: &State, lease: LeaseId) -> Result<(), Error> {
         Some(record) if record.revoking => Err(Error::LeaseRevoking(lease)),
         None if !lease.is_none() => Err(Error::LeaseNotFound),
         _ => Ok(()),
-    }
-}
-
-/// A span without keys compares as zeros, and fails every comparison of values.
-fn holds_in_span(compare: &Compare, span: &KeySpan, state: &State) -> bool {
-    let mut keys = in_span(&state.keys, span).peekable();
-    if keys.peek().is_none() {
-        return compare.target != CompareTarget::Value as i32
-            && holds(compare, &KeyValue::default());
-    }
-    keys.all(|(_, key)| holds(compare, key))
-}
-
-/// As in etcd, an unknown target compares as equal, and an unknown relation holds.
-fn holds(compare: &Compare, key: &KeyValue) -> bool {
-    use {CompareTarget as Target, TargetUnion as Operand};
-    let ordering = match (Target::try_from(compare.target), &compare.target_union) {
-        (Ok(Target::Version), Some(Operand::Version(it))) => key.version.cmp(it),
-        (Ok(Target::Version), _) => key.version.cmp(&0),
-        (Ok(Target::Create), Some(Operand::CreateRevision(it))) => key.create_revision.cmp(it),
-        (Ok(Target::Create), _) => key.create_revision.cmp(&0),
-        (Ok(Target::Mod), Some(Operand::ModRevision(it))) => key.mod_revision.cmp(it),
-        (Ok(Target::Mod), _) => key.mod_revision.cmp(&0),
-        (Ok(Target::Lease), Some(Operand::Lease(it))) => key.lease.cmp(it),
-        (Ok(Target::Lease), _) => key.lease.cmp(&0),
-        (Ok(Target::Value), Some(Operand::Value(it))) => key.value.cmp(it),
-        (Ok(Target::Value), _) => key.value.len().cmp(&0),
-        (Err(_), _) => Ordering::Equal,
-    };
-    match CompareResult::try_from(compare.result) {
-        Ok(CompareResult::Equal) => ordering.is_eq(),
-        Ok(CompareResult::NotEqual) => ordering.is_ne(),
-        Ok(CompareResult::Greater) => ordering.is_gt(),
-        Ok(CompareResult::Less) => ordering.is_lt(),
-        Err(_) => true,
-    }
-}
-
-/// The state with the writes of the Txn so far.
-struct Overlay<'a> {
-    state: &'a State,
-    /// `None`: deleted.
-    changed: BTreeMap<Bytes, Option<KeyValue>>,
-    /// The revision of the writes.
-    revision: i64,
-}
-
-impl Overlay<'_> {
-    /// The keys of a span that exist, in their order.
-    fn list(&self, span: &KeySpan) -> Vec<(Bytes, KeyValue)> {
-        let old = in_span(&self.state.keys, span).filter(|it| !self.changed.contains_key(it.0));
-        let new = in_span(&self.changed, span).filter_map(|(key, it)| Some((key, it.as_ref()?)));
-        let mut all: Vec<_> = old.chain(new).map(|(key, it)| (key.clone(), it.clone())).collect();
-        all.sort_by(|a, b| a.0.cmp(&b.0));
-        all
-    }
-
-    /// Returns the previous state of the key.
-    fn put(&mut self, key: &Bytes, put: &PutRequest) -> Result<Option<KeyValue>, Error> {
-        let before =
-            self.changed.get(key).map_or(self.state.keys.get(key), Option::as_ref).cloned();
-        let kept = || before.as_ref().ok_or(Error::KeyNotFound);
-        let after = KeyValue {
-            key: put.key.clone(),
-            create_revision: before.as_ref().map_or(self.revision, |it| it.create_revision),
-            mod_revision: self.revision,
-            version: before.as_ref().map_or(1, |it| it.version + 1),
-            value: if put.ignore_value { kept()?.value.clone() } else { put.value.clone() },
-            lease: if put.ignore_lease { kept()?.lease } else { put.lease },
-        };
-        self.changed.insert(key.clone(), Some(after));
-        Ok(before)
-    }
-
-    /// Returns the previous states of the keys.
-    fn delete(&mut self, span: &KeySpan) -> Vec<KeyValue> {
-        let (keys, deleted): (Vec<_>, Vec<_>) = self.list(span).into_iter().unzip();
-        self.changed.extend(keys.into_iter().map(|key| (key, None)));
-        deleted
     }
 }
 
@@ -295,8 +276,8 @@ impl Responder<'_> {
         let response = match operation {
             Operation::Txn(nested) => return self.txn(nested).map(Response::ResponseTxn),
             Operation::Range(span, request) => {
-                let response = if self.path.sees_own_writes(self.next_operation) {
-                    select(request, self.overlay.list(span).into_iter().map(|it| it.1).collect())
+                let response = if self.path.is_from_state[self.next_operation] {
+                    self.overlay.range(span, request)
                 } else {
                     self.ranges.next().expect("each other Range was read")
                 };
@@ -307,12 +288,13 @@ impl Responder<'_> {
                 Response::ResponsePut(PutResponse { header: self.header(), prev_kv })
             }
             Operation::Delete { span, returns_previous } => {
-                let previous = self.overlay.delete(span);
-                Response::ResponseDeleteRange(DeleteRangeResponse {
-                    header: self.header(),
-                    deleted: previous.len() as i64,
-                    prev_kvs: if *returns_previous { previous } else { Vec::new() },
-                })
+                let (mut deleted, mut prev_kvs) = (0, Vec::new());
+                self.overlay.delete(span, |previous| {
+                    deleted += 1;
+                    prev_kvs.extend(returns_previous.then(|| previous.clone()));
+                });
+                let header = self.header();
+                Response::ResponseDeleteRange(DeleteRangeResponse { header, deleted, prev_kvs })
             }
         };
         self.next_operation += 1;
@@ -321,8 +303,8 @@ impl Responder<'_> {
 
     /// The header of an operation names only the revision.
     fn header(&self) -> Option<ResponseHeader> {
-        let has_written = !self.overlay.changed.is_empty();
-        let revision = if has_written { self.overlay.revision } else { self.revision_before };
+        let Overlay { has_written, revision, .. } = self.overlay;
+        let revision = if has_written { revision } else { self.revision_before };
         Some(ResponseHeader { revision, ..ResponseHeader::default() })
     }
 }

@@ -1,16 +1,22 @@
 //! The service KV: Range, Put, DeleteRange, Txn and Compact.
 //!
-//! Put and DeleteRange are a Txn with one operation. `validate`, `program`, `evaluate` and `select` are pure; `txn`
-//! and `range` read what they need, and commit.
+//! Put and DeleteRange are a Txn with one operation. `txn` and `range` read what they need, and commit; the other
+//! modules only compute. Invariant: up to a logarithm, the work of a Txn is linear in its request, the distinct keys
+//! that it reads, and the memory that it reserves for its answer.
 
+mod compare;
 mod evaluate;
+mod overlay;
 mod program;
 mod range;
 mod select;
+mod span_set;
 #[cfg(test)]
 mod tests;
 mod txn;
 mod validate;
+#[cfg(test)]
+mod work_tests;
 
 use crate::backend::{Commit, Write};
 use crate::call::{Access, Call};
@@ -66,8 +72,11 @@ impl Store {
     /// # Errors
     /// After `Timeout` the writes may have been committed; after all other errors they were not.
     pub async fn txn(&self, call: &Call, request: TxnRequest) -> Result<TxnResponse, Error> {
-        validate::txn(&request, &self.keys, self.limits)?;
-        self.run_program(call, &Program::new(&self.keys, request)).await
+        let prepared = self.computations.run_until(call.deadline, program::parts(&request), || {
+            validate::txn(&request, &self.keys, self.limits, &call.steps)?;
+            Ok(Program::new(&self.keys, request))
+        });
+        self.run_program(call, &prepared.await?).await
     }
 
     /// Refuses reads and watches below a revision from now on. Garbage collection frees the space independently.
@@ -79,7 +88,7 @@ impl Store {
         call: &Call,
         request: CompactionRequest,
     ) -> Result<CompactionResponse, Error> {
-        call.may_write_some(&self.keys.all_keys())?;
+        call.may_some(Access::Write, &self.keys.all_keys())?;
         let revision =
             until_no_conflict(call, |_| self.try_compact(call, request.revision)).await?;
         Ok(CompactionResponse { header: Some(self.header(revision)) })

@@ -85,6 +85,15 @@ impl<'a> Part<'a> {
     }
 }
 
+/// The number of comparisons and operations of a Txn, at any depth.
+pub(super) fn parts(request: &TxnRequest) -> usize {
+    let operations = request.success.iter().chain(&request.failure).map(|it| match &it.request {
+        Some(Request::RequestTxn(nested)) => 1 + parts(nested),
+        _ => 1,
+    });
+    request.compare.len() + operations.sum::<usize>()
+}
+
 impl Program {
     pub fn new(keys: &Keys, request: TxnRequest) -> Self {
         let branch = |operations: Vec<RequestOp>| -> Vec<Operation> {
@@ -102,6 +111,15 @@ impl Program {
 
     pub fn of_one(operation: Operation) -> Self {
         Self { success: vec![operation], is_single_call: true, ..Self::default() }
+    }
+
+    /// As [`parts`].
+    pub fn parts(&self) -> usize {
+        let operations = self.success.iter().chain(&self.failure).map(|it| match it {
+            Operation::Txn(nested) => 1 + nested.parts(),
+            _ => 1,
+        });
+        self.comparisons.len() + operations.sum::<usize>()
     }
 
     pub fn visit<'a>(&'a self, visitor: &mut dyn FnMut(Part<'a>)) {

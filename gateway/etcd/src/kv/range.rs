@@ -118,7 +118,10 @@ impl RangeRead<'_> {
         let all = Scan { value_bytes_max, ..Scan::all(span.clone(), version) };
         let Some(limit) = select::limit(request).filter(|_| select::is_in_key_order(request))
         else {
-            return Ok(select(request, self.decode(store.backend.scan(call, all).await?)?));
+            let records = store.backend.scan(call, all).await?;
+            let count = records.len();
+            let answer = || Ok(select(request, self.decode(records)?));
+            return store.computations.run_until(call.deadline, count, answer).await;
         };
         let reverse = request.sort_order() == SortOrder::Descend;
         let scan = Scan { limit: Some(limit as u64), reverse, ..all };
@@ -130,7 +133,9 @@ impl RangeRead<'_> {
             _ => 0,
         };
         let count = (records.len() as u64 + rest).cast_signed();
-        Ok(select::respond(request, self.decode(records)?, rest > 0, count))
+        let steps = records.len();
+        let answer = || Ok(select::respond(request, self.decode(records)?, rest > 0, count));
+        store.computations.run_until(call.deadline, steps, answer).await
     }
 
     /// Counts the keys behind a full page. The result is kept for the request of the next page.

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-fn call() -> Call {
+pub(super) fn call() -> Call {
     Call::new(None, Instant::now() + Duration::from_secs(60))
 }
 
@@ -38,7 +38,11 @@ fn unchanged(key: &'static str, range_end: &'static str, revision: i64) -> Compa
     }
 }
 
-fn txn(compare: Vec<Compare>, success: Vec<Request>, failure: Vec<Request>) -> TxnRequest {
+pub(super) fn txn(
+    compare: Vec<Compare>,
+    success: Vec<Request>,
+    failure: Vec<Request>,
+) -> TxnRequest {
     let branch = |all: Vec<Request>| -> Vec<RequestOp> {
         all.into_iter().map(|it| RequestOp { request: Some(it) }).collect()
     };
@@ -176,7 +180,7 @@ impl Caller for Writer {
         if is_allowed { Ok(()) } else { Err(Error::PermissionDenied) }
     }
 
-    fn may_write_some(&self, _: &KeySpan) -> Result<(), Error> {
+    fn may_some(&self, _: Access, _: &KeySpan) -> Result<(), Error> {
         Ok(())
     }
 

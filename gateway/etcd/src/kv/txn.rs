@@ -4,7 +4,8 @@
 use super::evaluate::{Path, State};
 use super::program::{Operation, Part, Program};
 use super::range::Present;
-use crate::backend::{Commit, Scan};
+use super::span_set::SpanSet;
+use crate::backend::{Commit, Record, Scan};
 use crate::call::Call;
 use crate::error::Error;
 use crate::keys::{KeySpan, Keys, LeaseId};
@@ -12,23 +13,22 @@ use crate::records::{Envelope, LeaseRecord};
 use crate::store::{Store, until_no_conflict};
 use crate::wire::{RangeResponse, TxnResponse};
 use bytes::Bytes;
+use tokio::task::coop::consume_budget;
 
 /// A Txn that writes at most so many single keys and leases in its branches reads them together with the keys of its
 /// comparisons, before it knows which it needs.
 const EARLY_KEYS_MAX: usize = 8;
-/// Memory for a key in an answer, besides the bytes that it shares with the state.
-const ANSWER_KEY_BYTES: u64 = 256;
 
 /// Native keys and spans to read.
 #[derive(Default)]
-struct Wanted<'a> {
+struct Wanted {
     keys: Vec<Bytes>,
-    spans: Vec<&'a KeySpan>,
+    spans: SpanSet,
 }
 
-impl<'a> Wanted<'a> {
+impl Wanted {
     /// What the comparisons need, and what the operations probably need.
-    fn at_first(program: &'a Program, keys: &Keys) -> Self {
+    fn at_first(program: &Program, keys: &Keys) -> Self {
         let (mut wanted, mut early) = (Self::default(), Self::default());
         program.visit(&mut |part| match part {
             Part::Comparison(span, _) => wanted.add(span),
@@ -40,15 +40,27 @@ impl<'a> Wanted<'a> {
         wanted.without(&Self::default())
     }
 
-    fn add(&mut self, span: &'a KeySpan) {
+    /// What the operations of a path need besides `first`.
+    fn for_path(path: &Path<'_>, keys: &Keys, first: &Self) -> Self {
+        let mut wanted = Self::default();
+        for (operation, is_from_state) in path.operations.iter().zip(&path.is_from_state) {
+            match operation {
+                Operation::Range(span, _) if *is_from_state => wanted.add(span),
+                operation => wanted.add_written(operation, keys),
+            }
+        }
+        wanted.without(first)
+    }
+
+    fn add(&mut self, span: &KeySpan) {
         if span.is_one_key() {
             self.keys.push(span.start.clone());
-        } else if !span.is_empty() {
-            self.spans.push(span);
+        } else {
+            self.spans.insert(span);
         }
     }
 
-    fn add_written(&mut self, operation: &'a Operation, keys: &Keys) {
+    fn add_written(&mut self, operation: &Operation, keys: &Keys) {
         if let Some(span) = operation.written() {
             self.add(span);
         }
@@ -64,10 +76,9 @@ impl<'a> Wanted<'a> {
         self.keys.retain(|key| read.keys.binary_search(key).is_err());
         self.keys.sort_unstable();
         self.keys.dedup();
-        self.spans.retain(|span| read.spans.binary_search(span).is_err());
-        self.spans.sort_unstable();
-        self.spans.dedup();
-        self
+        let mut spans = SpanSet::default();
+        self.spans.iter().filter(|it| !read.spans.covers(it)).for_each(|it| spans.insert(&it));
+        Self { spans, ..self }
     }
 }
 
@@ -76,6 +87,8 @@ struct Attempt<'a> {
     store: &'a Store,
     call: &'a Call,
     program: &'a Program,
+    /// The number of its comparisons and operations.
+    parts: usize,
     present: Present,
 }
 
@@ -85,20 +98,23 @@ impl Store {
         call: &Call,
         program: &Program,
     ) -> Result<TxnResponse, Error> {
-        let mut permitted = Ok(());
-        program.visit(&mut |part| {
-            if let (true, Some((access, span))) = (permitted.is_ok(), part.access()) {
-                permitted = call.may(access, span);
-            }
-        });
-        permitted?;
-        let turn = match program.only_written_key() {
+        let parts = program.parts();
+        let check = || {
+            let mut permitted = Ok(());
+            program.visit(&mut |part| {
+                if let (true, Some((access, span))) = (permitted.is_ok(), part.access()) {
+                    permitted = call.may(access, span);
+                }
+            });
+            permitted.map(|()| program.only_written_key())
+        };
+        let turn = match self.computations.run_until(call.deadline, parts, check).await? {
             Some(key) => Some(self.write_queues.wait_for_turn(key, call.deadline).await?),
             None => None,
         };
         let done = until_no_conflict(call, |conflicts| async move {
             let present = self.present(call, program.is_serializable_read()).await?;
-            Attempt { store: self, call, program, present }.run(conflicts).await
+            Attempt { store: self, call, program, parts, present }.run(conflicts).await
         })
         .await;
         drop(turn);
@@ -113,92 +129,102 @@ impl Store {
 
 impl Attempt<'_> {
     async fn run(self, conflicts: usize) -> Result<TxnResponse, Error> {
-        let Self { store, call, program, present } = self;
-        let (keys, mut state) = (&store.keys, State::default());
-        let first = Wanted::at_first(program, keys);
-        self.load(&first, &mut state).await?;
-        let path = Path::choose(program, &state);
-        let mut rest = Wanted::default();
-        for (index, operation) in path.operations.iter().enumerate() {
-            match operation {
-                Operation::Range(span, _) if path.sees_own_writes(index) => rest.add(span),
-                operation => rest.add_written(operation, keys),
-            }
-        }
-        self.load(&rest.without(&first), &mut state).await?;
-        path.check_puts(&state, program.is_single_call)?;
-        let ranges = self.read_ranges(&path, &first, &state).await?;
+        let Self { store, call, program, parts, present } = self;
+        let (keys, steps, mut state) = (&store.keys, &call.steps, State::default());
+        let prepare = || Ok((Wanted::at_first(program, keys), program.reads_values_of_spans()));
+        let (first, with_values) = self.compute(parts, prepare).await?;
+        self.load(&first, with_values, &mut state).await?;
+        let choose = || {
+            let path = Path::choose(program, &state, steps)?;
+            Ok((Wanted::for_path(&path, keys, &first), path))
+        };
+        let (rest, path) = self.compute(parts + state.keys.len(), choose).await?;
+        self.load(&rest, with_values, &mut state).await?;
+        self.compute(parts, || path.check_puts(&state, program.is_single_call)).await?;
+        let ranges = self.read_ranges(&path).await?;
 
-        let writes = path.writes(keys, &state)?;
-        let (has_written, mut revision) = (!writes.is_empty(), present.revision());
-        if has_written {
-            let (read_keys, read_spans) = path.reads(keys, &state);
-            let snapshot = present.version;
-            let commit = Commit { snapshot, writes, read_keys, read_spans, conflicts };
+        let (memory, steps_max) = (store.backend.memory(), path.steps_max(&state));
+        let plan = || {
+            let (writes, bytes) = path.writes(keys, &state, memory.large_bytes_max(), steps)?;
+            let commit = (!writes.is_empty()).then(|| {
+                let (read_keys, read_spans) = path.reads(keys, &state, &writes);
+                Commit { snapshot: present.version, writes, read_keys, read_spans, conflicts }
+            });
+            Ok((commit, bytes))
+        };
+        let (commit, answer_bytes) = self.compute(steps_max, plan).await?;
+        call.reserve(memory, answer_bytes).await?;
+        let (has_written, mut revision) = (commit.is_some(), present.revision());
+        if let Some(commit) = commit {
             revision = present.revisions.revision(store.backend.commit(call, commit).await?);
         }
-        let response = path.respond(program, &state, ranges, (revision, has_written))?;
+        // A commit is reported even after the deadline.
+        let respond = || path.respond(program, &state, ranges, (revision, has_written), steps);
+        let response = store.computations.run(steps_max, respond).await?;
         Ok(TxnResponse { header: Some(store.header(revision)), ..response })
     }
 
-    async fn load(&self, wanted: &Wanted<'_>, state: &mut State) -> Result<(), Error> {
-        let Self { store, call, program, present } = *self;
+    fn compute<T>(
+        &self,
+        steps: usize,
+        work: impl FnOnce() -> Result<T, Error>,
+    ) -> impl Future<Output = Result<T, Error>> {
+        self.store.computations.run_until(self.call.deadline, steps, work)
+    }
+
+    /// `with_values`: those of spans are needed, too.
+    async fn load(
+        &self,
+        wanted: &Wanted,
+        with_values: bool,
+        state: &mut State,
+    ) -> Result<(), Error> {
+        let Self { store, call, present, .. } = *self;
         if !wanted.keys.is_empty() {
             let records = store.backend.get(call, &wanted.keys, present.version).await?;
-            for record in records.into_iter().flatten() {
-                if let Some(lease) = store.keys.lease_of(&record.key) {
-                    state.leases.insert(lease, LeaseRecord::decode(&record.value)?);
-                } else {
-                    let key = record.key.clone();
-                    state.keys.insert(key, store.key_value(present.revisions, record)?);
-                }
-            }
+            let count = records.len();
+            let add = || records.into_iter().flatten().try_for_each(|it| self.add(it, state));
+            self.compute(count, add).await?;
         }
-        for span in &wanted.spans {
-            let value_bytes_max =
-                (!program.reads_values_of_spans()).then_some(Envelope::HEADER_BYTES);
-            let scan = Scan { value_bytes_max, ..Scan::all((*span).clone(), present.version) };
-            for record in store.backend.scan(call, scan).await? {
-                // A key that was read by itself has its value, which this record may lack.
-                if !state.keys.contains_key(&record.key) {
-                    let key = record.key.clone();
-                    state.keys.insert(key, store.key_value(present.revisions, record)?);
-                }
-            }
+        for span in wanted.spans.iter() {
+            let value_bytes_max = (!with_values).then_some(Envelope::HEADER_BYTES);
+            let scan = Scan { value_bytes_max, ..Scan::all(span, present.version) };
+            let records = store.backend.scan(call, scan).await?;
+            let count = records.len();
+            // A key that was read by itself has its value, which this record may lack.
+            let add_new = |it: Record| {
+                if state.keys.contains_key(&it.key) { Ok(()) } else { self.add(it, state) }
+            };
+            self.compute(count, || records.into_iter().try_for_each(add_new)).await?;
         }
         Ok(())
     }
 
-    /// Answers the Ranges that see no writes of the Txn, and reserves the memory of the others. `loaded` is a part of
-    /// what `state` has.
-    async fn read_ranges(
-        &self,
-        path: &Path<'_>,
-        loaded: &Wanted<'_>,
-        state: &State,
-    ) -> Result<Vec<RangeResponse>, Error> {
+    fn add(&self, record: Record, state: &mut State) -> Result<(), Error> {
+        self.call.steps.begin()?;
+        if let Some(lease) = self.store.keys.lease_of(&record.key) {
+            state.leases.insert(lease, LeaseRecord::decode(&record.value)?);
+        } else {
+            let key = record.key.clone();
+            state.keys.insert(key, self.store.key_value(self.present.revisions, record)?);
+        }
+        Ok(())
+    }
+
+    /// Answers the Ranges that are not answered from the state.
+    async fn read_ranges(&self, path: &Path<'_>) -> Result<Vec<RangeResponse>, Error> {
         let Self { store, call, present, .. } = *self;
         let mut responses = Vec::new();
-        for (index, operation) in path.operations.iter().enumerate() {
+        for (operation, is_from_state) in path.operations.iter().zip(&path.is_from_state) {
             let Operation::Range(span, request) = operation else { continue };
             if request.revision < 0 {
                 // Unlike a single Range, etcd's Txn does not take it for the present.
                 return Err(Error::Compacted);
             }
-            let sees_own_writes = path.sees_own_writes(index);
-            let is_loaded = request.revision == 0
-                && span.is_one_key()
-                && loaded.keys.binary_search(&span.start).is_ok();
-            if !sees_own_writes && !is_loaded {
+            if !is_from_state {
+                // A Range of an empty span waits for nothing else.
+                consume_budget().await;
                 responses.push(Box::pin(store.read_range(call, present, span, request)).await?);
-                continue;
-            }
-            // Any number of Ranges may repeat the same keys in the encoded answer.
-            let bytes = path.bytes_in(span, state, ANSWER_KEY_BYTES);
-            call.reserve(store.backend.memory(), bytes).await?;
-            if !sees_own_writes {
-                let found = state.keys.get(&span.start).cloned();
-                responses.push(super::select::select(request, found.into_iter().collect()));
             }
         }
         Ok(responses)

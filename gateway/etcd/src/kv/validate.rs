@@ -1,11 +1,14 @@
 //! Refuses the requests that etcd refuses, with the same error if there are several reasons. Pure.
 
+use super::span_set::SpanSet;
 use crate::error::Error;
-use crate::keys::Keys;
+use crate::keys::{KeySpan, Keys};
 use crate::store::Limits;
 use crate::wire::range_request::{SortOrder, SortTarget};
 use crate::wire::request_op::Request;
 use crate::wire::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
+use crate::work::Steps;
+use bytes::Bytes;
 use std::collections::BTreeSet;
 
 pub(super) const fn key(key: &[u8]) -> Result<(), Error> {
@@ -36,11 +39,16 @@ pub(super) fn put(request: &PutRequest, keys: &Keys) -> Result<(), Error> {
     if bytes > bytes_max { Err(Error::KeyTooLong { bytes, bytes_max }) } else { Ok(()) }
 }
 
-pub(super) fn txn(request: &TxnRequest, keys: &Keys, limits: Limits) -> Result<(), Error> {
+pub(super) fn txn(
+    request: &TxnRequest,
+    keys: &Keys,
+    limits: Limits,
+    steps: &Steps,
+) -> Result<(), Error> {
     operations(request, keys, limits.operations_max)?;
     for branch in [&request.success, &request.failure] {
         if !matches!(&branch[..], [RequestOp { request: Some(Request::RequestPut(_)) }]) {
-            Written::by(branch)?;
+            Written::by(branch, steps)?;
         }
     }
     size(request, limits)
@@ -63,49 +71,57 @@ fn operations(request: &TxnRequest, keys: &Keys, operations_max: usize) -> Resul
 /// What a branch may write, in whichever way its nested comparisons turn out.
 #[derive(Default)]
 struct Written<'a> {
-    puts: BTreeSet<&'a [u8]>,
-    deletions: Vec<&'a DeleteRangeRequest>,
+    puts: BTreeSet<&'a Bytes>,
+    deletions: SpanSet,
 }
 
 impl<'a> Written<'a> {
     /// Fails if a key is put twice, or both put and deleted. Like etcd, it overlooks a deletion without an end, and
-    /// one in a nested Txn that follows the nested Txn with the put.
-    fn by(branch: &'a [RequestOp]) -> Result<Self, Error> {
-        let (mut written, mut nested, mut puts) = (Self::default(), Vec::new(), BTreeSet::new());
+    /// one in a nested Txn that follows the nested Txn with the put. Each write takes a step for each level of nesting.
+    fn by(branch: &'a [RequestOp], steps: &Steps) -> Result<Self, Error> {
+        let (mut written, mut nested, mut puts) = (Self::default(), Vec::new(), Vec::new());
         for request in branch.iter().filter_map(|it| it.request.as_ref()) {
+            steps.begin()?;
             match request {
-                Request::RequestPut(put) => {
-                    if !puts.insert(&put.key[..]) {
-                        return Err(Error::DuplicateKey);
-                    }
+                Request::RequestPut(put) => puts.push(&put.key),
+                Request::RequestDeleteRange(deletion) => {
+                    written.deletions.insert(&span_of(deletion))
                 }
-                Request::RequestDeleteRange(deletion) => written.deletions.push(deletion),
                 Request::RequestTxn(txn) => nested.push(txn),
                 Request::RequestRange(_) => {}
             }
         }
         for txn in nested {
-            let (mut either, other) = (Self::by(&txn.success)?, Self::by(&txn.failure)?);
-            either.puts.extend(other.puts);
-            written.add_puts(either.puts)?;
-            written.deletions.extend(either.deletions.into_iter().chain(other.deletions));
+            let (first, second) = (Self::by(&txn.success, steps)?, Self::by(&txn.failure, steps)?);
+            written.add_puts(first.puts.union(&second.puts).copied(), steps)?;
+            for span in first.deletions.iter().chain(second.deletions.iter()) {
+                steps.begin()?;
+                written.deletions.insert(&span);
+            }
         }
-        written.add_puts(puts)?;
+        written.add_puts(puts.into_iter(), steps)?;
         Ok(written)
     }
 
-    fn add_puts(&mut self, puts: BTreeSet<&'a [u8]>) -> Result<(), Error> {
-        let is_deleted = self.deletions.iter().any(|deletion| {
-            let (start, end): (&'a [u8], &'a [u8]) = (&deletion.key, &deletion.range_end);
-            if end.is_empty() {
-                return puts.contains(start);
+    fn add_puts(
+        &mut self,
+        keys: impl Iterator<Item = &'a Bytes>,
+        steps: &Steps,
+    ) -> Result<(), Error> {
+        for key in keys {
+            steps.begin()?;
+            if self.deletions.contains(key) || !self.puts.insert(key) {
+                return Err(Error::DuplicateKey);
             }
-            start < end && puts.range::<&'a [u8], _>(start..end).next().is_some()
-        });
-        if is_deleted || !self.puts.is_disjoint(&puts) {
-            return Err(Error::DuplicateKey);
         }
-        self.puts.extend(puts);
         Ok(())
     }
+}
+
+/// In the client's keys.
+fn span_of(deletion: &DeleteRangeRequest) -> KeySpan {
+    if deletion.range_end.is_empty() {
+        return KeySpan::of_key(&deletion.key);
+    }
+    KeySpan { start: deletion.key.clone(), end: deletion.range_end.clone() }
 }

@@ -59,8 +59,8 @@ impl Store {
         call: &Call,
         request: LeaseGrantRequest,
     ) -> Result<LeaseGrantResponse, Error> {
+        call.may_some(Access::Write, &self.keys.all_keys())?;
         let revisions = self.revisions(call).await?;
-        call.may_write_some(&self.keys.all_keys())?;
         if request.ttl > TTL_SECONDS_MAX {
             return Err(Error::LeaseTtlTooLarge);
         }
@@ -94,8 +94,8 @@ impl Store {
     }
 
     async fn renew_lease(&self, call: &Call, id: LeaseId) -> Result<LeaseKeepAliveResponse, Error> {
+        call.may_some(Access::Write, &self.keys.all_keys())?;
         let revisions = self.revisions(call).await?;
-        call.may_write_some(&self.keys.all_keys())?;
         let renewed = until_no_conflict(call, |conflicts| async move {
             let (now, lease) = self.live_lease(call, id).await?;
             let Some(Lease { record, .. }) = lease else { return Ok((now, 0)) };
@@ -109,12 +109,14 @@ impl Store {
     /// A lease that does not exist has a time to live of -1.
     ///
     /// # Errors
-    /// `PermissionDenied` if the keys are asked for and the caller may not read one of them; those of a read.
+    /// `PermissionDenied` without a grant in the store, or if the keys are asked for and the caller may not read one of
+    /// them; those of a read.
     pub async fn lease_time_to_live(
         &self,
         call: &Call,
         request: LeaseTimeToLiveRequest,
     ) -> Result<LeaseTimeToLiveResponse, Error> {
+        call.may_some(Access::Read, &self.keys.all_keys())?;
         let revisions = self.revisions(call).await?;
         let (now, lease) = self.live_lease(call, LeaseId(request.id)).await?;
         let header = Some(self.header(revisions.revision(now)));
@@ -134,19 +136,23 @@ impl Store {
     /// Lists the leases in the order in which they end.
     ///
     /// # Errors
-    /// Those of a read.
+    /// `PermissionDenied` without a grant in the store; those of a read.
     pub async fn lease_leases(
         &self,
         call: &Call,
         _request: LeaseLeasesRequest,
     ) -> Result<LeaseLeasesResponse, Error> {
+        call.may_some(Access::Read, &self.keys.all_keys())?;
         let revisions = self.revisions(call).await?;
         let now = self.backend.timestamp(call).await?;
         let records = self.backend.scan(call, Scan::all(self.keys.all_leases(), now)).await?;
-        let mut leases: Vec<Lease> =
-            records.iter().map(|it| self.decode_lease(it)).collect::<Result<_, _>>()?;
-        leases.sort_by_key(|lease| (lease.time_left(now), lease.version));
-        let leases = leases.iter().map(|lease| LeaseStatus { id: lease.id.0 }).collect();
+        let list = || {
+            let mut leases: Vec<Lease> =
+                records.iter().map(|it| self.decode_lease(it)).collect::<Result<_, _>>()?;
+            leases.sort_by_key(|lease| (lease.time_left(now), lease.version));
+            Ok(leases.iter().map(|lease| LeaseStatus { id: lease.id.0 }).collect())
+        };
+        let leases = self.computations.run_until(call.deadline, records.len(), list).await?;
         Ok(LeaseLeasesResponse { header: Some(self.header(revisions.revision(now))), leases })
     }
 
@@ -205,8 +211,11 @@ impl Store {
     ) -> Result<Vec<Bytes>, Error> {
         let records =
             self.backend.scan(call, Scan::all(self.keys.attachments(id), version)).await?;
-        let keys: Vec<_> = records.iter().map(|it| self.keys.attached_key(&it.key)).collect();
-        keys.iter().try_for_each(|key| call.may(access, &self.keys.span(key, &[])))?;
-        Ok(keys)
+        let check = || {
+            let keys: Vec<_> = records.iter().map(|it| self.keys.attached_key(&it.key)).collect();
+            keys.iter().try_for_each(|key| call.may(access, &self.keys.span(key, &[])))?;
+            Ok(keys)
+        };
+        self.computations.run_until(call.deadline, records.len(), check).await
     }
 }

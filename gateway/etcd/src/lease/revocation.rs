@@ -53,9 +53,9 @@ impl Store {
         call: &Call,
         request: LeaseRevokeRequest,
     ) -> Result<LeaseRevokeResponse, Error> {
-        let (revisions, id) = (self.revisions(call).await?, LeaseId(request.id));
         let all_keys = self.keys.all_keys();
-        call.may_write_some(&all_keys)?;
+        call.may_some(Access::Write, &all_keys)?;
+        let (revisions, id) = (self.revisions(call).await?, LeaseId(request.id));
         let is_restricted = call.caller.as_ref().is_some_and(|it| !it.writes_all(&all_keys));
         until_no_conflict(call, |conflicts| async move {
             let (now, lease) = self.live_lease(call, id).await?;

@@ -41,6 +41,8 @@ pub struct Route {
     pub json_path: &'static str,
     /// The value of the label `method` in metrics.
     pub label: &'static str,
+    /// The name in the audit log.
+    pub audited_name: &'static str,
 }
 
 macro_rules! routes {
@@ -50,6 +52,7 @@ macro_rules! routes {
             grpc_path: concat!("/", $service, "/", stringify!($method)),
             json_path: $json_path,
             label: concat!("etcd_", $label),
+            audited_name: concat!("etcd.", stringify!($method)),
         }),*]
     };
 }
@@ -94,6 +97,12 @@ impl Method {
         let path = path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"))?;
         let path = path.strip_prefix("kv/").filter(|it| it.starts_with("lease/")).unwrap_or(path);
         ROUTES.iter().find(|route| route.json_path == path).map(|route| route.method)
+    }
+
+    /// The name of the call in the audit log, such as `etcd.Put`.
+    #[must_use]
+    pub fn audited_name(self) -> &'static str {
+        ROUTES[self as usize].audited_name
     }
 
     /// True if the client may send any number of requests.

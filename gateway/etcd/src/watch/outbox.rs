@@ -9,7 +9,7 @@
 use crate::wire::{Event, ResponseHeader, WatchResponse};
 use prost::Message as _;
 use rangedb_service::calls::CallReservation;
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -53,6 +53,8 @@ struct Position {
 struct Barrier {
     revision: i64,
     since: Instant,
+    /// The watches that have not reached the revision.
+    behind: HashSet<i64>,
     /// What lies above the revision: at most one delivery for each watch.
     held: HashMap<i64, Delivery>,
 }
@@ -126,6 +128,7 @@ impl Outbox {
         self.watches.remove(&id);
         self.ready.retain(|ready| *ready != id);
         if let Some(barrier) = &mut self.barrier {
+            barrier.behind.remove(&id);
             barrier.held.remove(&id);
         }
         self.answer_progress(now);
@@ -139,6 +142,9 @@ impl Outbox {
         let is_due = |event: &Event| event.kv.as_ref().is_none_or(|kv| kv.mod_revision <= revision);
         let later = delivery.events.split_off(delivery.events.partition_point(is_due));
         watch.reached = if later.is_empty() { delivery.reached } else { revision };
+        if let Some(barrier) = self.barrier.as_mut().filter(|it| watch.reached >= it.revision) {
+            barrier.behind.remove(&id);
+        }
         let notifies = watch.options.progress_notify
             && limit.is_none()
             && revision > watch.reported.max(watch.options.start - 1)
@@ -171,7 +177,9 @@ impl Outbox {
     pub fn begin_progress(&mut self, revision: i64, now: Instant) {
         self.is_progress_requested = false;
         if self.watches.values().all(|watch| watch.options.start - 1 <= revision) {
-            self.barrier = Some(Barrier { revision, since: now, held: HashMap::new() });
+            let behind = self.watches.iter().filter(|(_, watch)| watch.reached < revision);
+            let behind = behind.map(|(id, _)| *id).collect();
+            self.barrier = Some(Barrier { revision, since: now, behind, held: HashMap::new() });
             self.answer_progress(now);
         }
     }
@@ -190,10 +198,8 @@ impl Outbox {
     }
 
     fn answer_progress(&mut self, now: Instant) {
-        let Some(revision) = self.barrier.as_ref().map(|barrier| barrier.revision) else { return };
-        if self.watches.values().any(|watch| watch.reached < revision) {
-            return;
-        }
+        let reached = self.barrier.as_ref().filter(|barrier| barrier.behind.is_empty());
+        let Some(revision) = reached.map(|barrier| barrier.revision) else { return };
         for watch in self.watches.values_mut() {
             (watch.reported, watch.reported_at) = (revision, now);
         }

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 use prost::Message;
 use rangedb_etcd::port::{Chunks, Method, framed};
-use rangedb_etcd::{Call, Error, StreamOptions, wire};
+use rangedb_etcd::{Access, Call, Error, StreamOptions, wire};
 use rangedb_service::calls::{
     CALL_BYTES, CallMemoryExhausted, CallReservation, RESERVATION_TIMEOUT, RequestReservation,
     ResponseReservation,
@@ -31,6 +31,9 @@ use tonic::metadata::MetadataMap;
 const ELEMENT_BYTES: u64 = 200;
 /// The elements of a shorter Txn are not counted.
 const UNCOUNTED_BYTES_MAX: usize = 4 << 10;
+/// So many bytes of a request, and of the memory of a response, count as one step of a computation.
+pub(super) const REQUEST_STEP_BYTES: usize = 16;
+const RESPONSE_STEP_BYTES: u64 = 512;
 
 /// A call without its messages.
 pub struct Exchange {
@@ -91,7 +94,7 @@ impl Port {
         if method != Method::Txn {
             caller.charge(request_units(1, request.len(), writes)).map_err(to_error)?;
         }
-        let call = &new_call(caller.clone(), deadline);
+        let call = &new_call(caller.clone(), method, deadline);
         if method.streams_responses() {
             return self.begin_stream(exchange, (caller, call), request, requests);
         }
@@ -107,9 +110,11 @@ impl Port {
                     .await
             }
             Method::Txn => {
-                let (txn, _memory) = self.decode_txn(caller, request).await?;
-                self.encode(may_write(&txn), store.txn(call, txn).await?, Some(call)).await
+                let steps = request.len() / REQUEST_STEP_BYTES;
+                let (txn, writes, _memory) = self.decode_txn(caller, request).await?;
+                self.encode_in_steps(steps, writes, store.txn(call, txn).await?, Some(call)).await
             }
+            Method::Compact => Box::pin(self.compact(caller, call, decode(request)?)).await,
             _ => Box::pin(self.answer_rare(method, call, request)).await,
         }
     }
@@ -123,9 +128,6 @@ impl Port {
     ) -> Result<Answer, Error> {
         let (store, writes) = (&self.parts.store, method.writes());
         match method {
-            Method::Compact => {
-                self.encode(writes, store.compact(call, decode(request)?).await?, Some(call)).await
-            }
             Method::LeaseGrant => {
                 self.encode(writes, store.lease_grant(call, decode(request)?).await?, Some(call))
                     .await
@@ -184,6 +186,21 @@ impl Port {
         }
     }
 
+    /// A compaction takes the history away from all users of the store, so it is audited like a change of the cluster.
+    async fn compact(
+        &self,
+        caller: &Caller,
+        call: &Call,
+        request: wire::CompactionRequest,
+    ) -> Result<Answer, Error> {
+        let store = &self.parts.store;
+        call.may_some(Access::Write, &store.keys().all_keys())?;
+        let target =
+            format!("{} revision {}", store.keys().prefix().escape_ascii(), request.revision);
+        caller.record_change(Method::Compact.audited_name(), &target).await.map_err(to_error)?;
+        self.encode(true, store.compact(call, request).await?, Some(call)).await
+    }
+
     /// The calls for which the entrance recognises no caller.
     async fn answer_anonymous(&self, exchange: &Exchange, request: Bytes) -> Result<Answer, Error> {
         let (method, writes) = (exchange.method, false);
@@ -228,21 +245,26 @@ impl Port {
         Ok(Answer::Many(until_failure(frames, failure, self.stop.clone()), memory))
     }
 
-    /// Charges the operations of the longer branch, and reserves the memory of all.
+    /// Charges the operations that can be executed, and reserves the memory of all. Also returns whether it may write.
     async fn decode_txn(
         &self,
         caller: &Caller,
         request: Bytes,
-    ) -> Result<(wire::TxnRequest, CallReservation), Error> {
+    ) -> Result<(wire::TxnRequest, bool, CallReservation), Error> {
         let (bytes, mut memory) = (request.len(), CallReservation::default());
+        let (computations, steps) = (&self.parts.store.computations, bytes / REQUEST_STEP_BYTES);
         if bytes > UNCOUNTED_BYTES_MAX {
-            let elements = self.schema.request(Method::Txn).count_nested(&request);
+            let count = || self.schema.request(Method::Txn).count_nested(&request);
+            let elements = computations.run(steps, count).await;
             memory = self.reserve(elements as u64 * ELEMENT_BYTES, 0).await?.unwrap_or_default();
         }
-        let txn: wire::TxnRequest = decode(request)?;
-        let operations = txn.success.len().max(txn.failure.len()).max(1);
-        caller.charge(request_units(operations, bytes, may_write(&txn))).map_err(to_error)?;
-        Ok((txn, memory))
+        let decode_and_charge = || {
+            let txn: wire::TxnRequest = decode(request)?;
+            let writes = may_write(&txn);
+            caller.charge(request_units(operations(&txn), bytes, writes)).map_err(to_error)?;
+            Ok((txn, writes, memory))
+        };
+        computations.run(steps, decode_and_charge).await
     }
 
     async fn until_stop<T>(
@@ -259,10 +281,23 @@ impl Port {
         response: impl Message,
         call: Option<&Call>,
     ) -> Result<Answer, Error> {
-        let length = response.encoded_len();
-        let reserved = self.reserve_copy(writes, length, call.map_or(0, Call::held_bytes)).await?;
-        let frame = framed(&response, length)?;
-        drop(response);
+        self.encode_in_steps(0, writes, response, call).await
+    }
+
+    /// `steps`: those for the parts of the response that have no reserved memory.
+    async fn encode_in_steps(
+        &self,
+        steps: usize,
+        writes: bool,
+        response: impl Message,
+        call: Option<&Call>,
+    ) -> Result<Answer, Error> {
+        let (computations, held) =
+            (&self.parts.store.computations, call.map_or(0, Call::held_bytes));
+        let steps = steps + (held / RESPONSE_STEP_BYTES) as usize;
+        let length = computations.run(steps, || response.encoded_len()).await;
+        let reserved = self.reserve_copy(writes, length, held).await?;
+        let frame = computations.run(steps, move || framed(&response, length)).await?;
         let memory = reserved.or_else(|| call.map(Call::take_memory)).unwrap_or_default();
         Ok(Answer::One { frame, memory, writes })
     }
@@ -295,6 +330,17 @@ impl Port {
         Box::pin(memory.grow(&mut reserved, bytes, Instant::now() + RESERVATION_TIMEOUT)).await?;
         Ok(Some(reserved))
     }
+}
+
+/// The length of the longest list of a Txn, in which a nested one counts with its own operations; at least 1.
+fn operations(txn: &wire::TxnRequest) -> usize {
+    let count = |operation: &wire::RequestOp| match &operation.request {
+        Some(wire::request_op::Request::RequestTxn(nested)) => operations(nested),
+        _ => 1,
+    };
+    let [success, failure] =
+        [&txn.success, &txn.failure].map(|it| it.iter().map(count).sum::<usize>());
+    success.max(failure).max(txn.compare.len()).max(1)
 }
 
 fn may_write(txn: &wire::TxnRequest) -> bool {

@@ -3,7 +3,7 @@
 //! Owns: statuses, and the forms of errors and streams. Must not know: the messages. The whole body is received before
 //! a call begins, so the requests of a stream are those in its body.
 
-use super::calls::{Answer, Exchange};
+use super::calls::{Answer, Exchange, REQUEST_STEP_BYTES};
 use super::{Port, chunks_of, refuse};
 use crate::api::Interface;
 use axum::body::Body;
@@ -20,6 +20,9 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use tokio::time::Instant;
 use tonic::Code;
+
+/// Writing the JSON of so many bytes of a response counts as one step of a computation.
+const TEXT_STEP_BYTES: usize = 32;
 
 static JSON: Interface = Interface {
     protocol: Protocol::Http,
@@ -86,8 +89,9 @@ async fn call(port: &Arc<Port>, method: Method, request: Request) -> Result<Resp
     let (head, body) = request.into_parts();
     // base64 takes a third more.
     let body = read_body(chunks_of(body), port.message_bytes_max / 3 * 4).await?;
-    let mut requests = port.schema.request(method).read_json(&body)?;
-    drop(body);
+    let (shape, steps) = (port.schema.request(method), body.len() / REQUEST_STEP_BYTES);
+    let mut requests =
+        port.parts.store.computations.run(steps, move || shape.read_json(&body)).await?;
     if requests.is_empty() && method != Method::LeaseKeepAlive {
         requests.push(Bytes::new());
     }
@@ -137,11 +141,13 @@ async fn to_text(
     let (shape, encoded) = (port.schema.response(method), &frame[PREFIX_BYTES..]);
     let (before, after) =
         if method.streams_responses() { ("{\"result\":", "}\n") } else { ("", "") };
-    let length = before.len() + shape.json_bytes(encoded) + after.len();
+    let (computations, steps) = (&port.parts.store.computations, frame.len() / TEXT_STEP_BYTES);
+    let length =
+        before.len() + computations.run(steps, || shape.json_bytes(encoded)).await + after.len();
     let reserved = port.reserve_copy(writes, length, memory.bytes()).await?;
     let mut text = String::with_capacity(length);
     text.push_str(before);
-    shape.write_json(encoded, &mut text);
+    computations.run(steps, || shape.write_json(encoded, &mut text)).await;
     text.push_str(after);
     if let Some(reserved) = reserved {
         *memory = reserved;

@@ -13,8 +13,9 @@ use axum::response::{IntoResponse as _, Response};
 use rangedb_json::{
     Batch, BatchJson, ConditionalJson, ENTRY_BYTES, VersionJson, VersionNumber, string_bytes_max,
 };
+use rangedb_proto::v1::conditional_operation::Operation;
 use rangedb_proto::v1::key_value_server::KeyValue as _;
-use rangedb_proto::v1::{BatchRequest, ConditionalRequest};
+use rangedb_proto::v1::{BatchRequest, ConditionalOperation, ConditionalRequest};
 use rangedb_service::calls::ResponseReservation;
 use serde::Serialize;
 use std::sync::Arc;
@@ -66,6 +67,10 @@ pub async fn apply(State(rest): State<Arc<Rest>>, request: Request) -> Result<Re
         }
         BatchCall::Conditional(message) => message,
     };
+    let writes = |branch: &[ConditionalOperation]| {
+        branch.iter().any(|it| matches!(it.operation, Some(Operation::Write(_))))
+    };
+    let (then_writes, otherwise_writes) = (writes(&message.then), writes(&message.otherwise));
     let mut response = rest.key_value.conditional(call.request(message)).await?;
     let _until_written = response.extensions_mut().remove::<ResponseReservation>();
     let done = response.into_inner();
@@ -77,5 +82,10 @@ pub async fn apply(State(rest): State<Arc<Rest>>, request: Request) -> Result<Re
     };
     let values = done.current.iter().chain(&done.values);
     let length: usize = values.map(|it| ENTRY_BYTES + string_bytes_max(&it.value)).sum();
-    answer::document(&ResultJson::Conditional(json), ENTRY_BYTES + length, &rest.memory).await
+    let (json, bytes_max) = (ResultJson::Conditional(json), ENTRY_BYTES + length);
+    let has_written = if done.succeeded { then_writes } else { otherwise_writes };
+    if has_written {
+        return Ok(answer::document_of_write(&json, bytes_max, &rest.memory).await);
+    }
+    answer::document(&json, bytes_max, &rest.memory).await
 }

@@ -5,7 +5,8 @@
 //!
 //! Owns: which requests of browsers are refused. Must not know: the routes. Invariants: programs that are not browsers
 //! are never refused because of the headers `Origin` and `Sec-Fetch-Site`, which they do not send; a server that
-//! listens on loopback only accepts `localhost` and IP addresses as host names, because DNS can map others to it.
+//! listens on loopback only accepts no other names than its [`AllowedHosts`] from anybody, and other servers without
+//! logins accept none from browsers.
 
 use super::cors::ListedOrigin;
 use super::problem::Problem;
@@ -13,14 +14,20 @@ use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
+use rangedb_service::http::{AllowedHosts, host_of};
 use rangedb_types::text::excerpt;
-use std::net::IpAddr;
 
-/// Refuses requests that other sites caused. `is_loopback`: the server listens on loopback only.
-pub async fn guard(State(is_loopback): State<bool>, request: Request, next: Next) -> Response {
-    let authority = request.uri().authority().map(|authority| authority.as_str().to_owned());
-    let is_listed = request.extensions().get::<ListedOrigin>().is_some();
-    if let Err(problem) = check(authority.as_deref(), request.headers(), is_loopback, is_listed) {
+/// What the check knows about a port.
+#[derive(Clone)]
+pub struct GuardedPort {
+    pub hosts: AllowedHosts,
+    /// The server listens on loopback only.
+    pub is_loopback: bool,
+}
+
+/// Refuses requests that other sites caused.
+pub async fn guard(State(port): State<GuardedPort>, request: Request, next: Next) -> Response {
+    if let Err(problem) = check(&request, &port) {
         return problem.into_response();
     }
     let mut response = next.run(request).await;
@@ -31,16 +38,28 @@ pub async fn guard(State(is_loopback): State<bool>, request: Request, next: Next
     response
 }
 
-/// `authority` is that of the URI; HTTP/1 has it in the header `Host` instead. `is_listed`: the setting
-/// `cors_origins` has the origin of the request.
-fn check(
-    authority: Option<&str>,
-    headers: &HeaderMap,
-    is_loopback: bool,
-    is_listed: bool,
-) -> Result<(), Problem> {
+fn check(request: &Request, port: &GuardedPort) -> Result<(), Problem> {
+    let host = host_of(request);
+    // The setting `cors_origins` has the origin, which a page cannot choose.
+    let is_listed = request.extensions().get::<ListedOrigin>().is_some();
+    if !is_listed {
+        check_origin(host, request.headers())?;
+    }
+    let foreign_host =
+        |message| Problem::new(StatusCode::MISDIRECTED_REQUEST, "foreign_host", message);
+    if port.is_loopback && !port.hosts.contains(host) {
+        let host = excerpt(host.as_bytes());
+        return Err(foreign_host(format!(
+            "this server listens on loopback and accepts only `localhost` and IP addresses as host name, not \
+             `{host}`: anybody can let a name point here. A proxy must send `Host: localhost`, or a name in the \
+             setting `http_hosts`"
+        )));
+    }
+    if is_listed { Ok(()) } else { port.hosts.check_browser(request).map_err(foreign_host) }
+}
+
+fn check_origin(host: &str, headers: &HeaderMap) -> Result<(), Problem> {
     let text = |name| headers.get(name).map(|value| value.to_str().unwrap_or_default());
-    let host = authority.or_else(|| text("host")).unwrap_or_default();
     let is_own_origin = text("origin").is_none_or(|origin| {
         // A proxy that replaces the host names the first one. A page of another site cannot send these headers.
         let proxied = text("x-forwarded-host").and_then(|hosts| hosts.split(',').next());
@@ -53,18 +72,10 @@ fn check(
         None | Some("none") => is_own_origin,
         Some(_) => false,
     };
-    if !is_own_page && !is_listed {
+    if !is_own_page {
         let message = "pages of other sites must not use the database; let their server call it, or list their \
                        origin in the setting `cors_origins`. A proxy that replaces Host must send the original one as X-Forwarded-Host";
         return Err(Problem::new(StatusCode::FORBIDDEN, "foreign_origin", message));
-    }
-    if is_loopback && !host.is_empty() && !is_local_name(host) {
-        let host = excerpt(host.as_bytes());
-        let message = format!(
-            "this server listens on loopback and accepts only `localhost` and IP addresses as host name, not \
-             `{host}`: anybody can let a name point here. A proxy must send `Host: localhost`"
-        );
-        return Err(Problem::new(StatusCode::MISDIRECTED_REQUEST, "foreign_host", message));
     }
     Ok(())
 }
@@ -86,15 +97,6 @@ fn is_origin_of(origin: &str, host: &str) -> bool {
     !host.is_empty() && of_page.eq_ignore_ascii_case(host)
 }
 
-/// True for host names that a page elsewhere cannot have: IP addresses, and what every system resolves to loopback.
-fn is_local_name(host: &str) -> bool {
-    if host.starts_with('[') {
-        return true;
-    }
-    let name = host.split(':').next().unwrap_or_default().to_ascii_lowercase();
-    name.parse::<IpAddr>().is_ok() || name == "localhost" || name.ends_with(".localhost")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -103,7 +105,9 @@ mod tests {
         let headers = headers.iter().map(|(name, value)| {
             (header::HeaderName::from_static(name), HeaderValue::from_static(value))
         });
-        check(None, &headers.collect(), is_loopback, false).is_ok()
+        let mut request = Request::default();
+        *request.headers_mut() = headers.collect();
+        check(&request, &GuardedPort { hosts: AllowedHosts::default(), is_loopback }).is_ok()
     }
 
     #[test]

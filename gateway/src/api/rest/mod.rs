@@ -52,6 +52,7 @@ use problem::Problem;
 use rangedb_proto::v1::key_value_server::KeyValue as _;
 use rangedb_proto::v1::{BatchGetRequest, RequestContext};
 use rangedb_service::calls::{CallMemory, Protocol};
+use rangedb_service::http::AllowedHosts;
 use rangedb_types::Timestamp;
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
@@ -98,6 +99,7 @@ static HTTP: Interface =
 #[derive(Clone)]
 pub struct HttpCalls {
     pub entrance: Entrance,
+    pub hosts: AllowedHosts,
     /// The open calls. Shutdown waits until their responses are sent or dropped.
     pub open: TaskTracker,
     /// Cancelled when the server stops. Later calls are refused.
@@ -143,8 +145,9 @@ pub fn starting_routes(settings: &crate::Settings) -> Router {
 /// Adds what all routes for applications need: pages of other sites are refused, and a refusal reaches its client.
 pub fn protect(router: Router, calls: &HttpCalls, is_loopback: bool) -> Router {
     let receivers = unread::Receivers { tasks: calls.open.clone(), stop: calls.stop.clone() };
+    let port = browser::GuardedPort { hosts: calls.hosts.clone(), is_loopback };
     router
-        .layer(from_fn_with_state(is_loopback, browser::guard))
+        .layer(from_fn_with_state(port, browser::guard))
         .layer(from_fn_with_state(receivers, unread::receive_rest))
 }
 

@@ -26,7 +26,6 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use tonic::transport::{Channel, Endpoint};
 
 /// Leads all ranges at first.
 pub(super) const FIRST: NodeId = NodeId(1);
@@ -95,7 +94,7 @@ impl Gateway {
         let links = nodes.iter().map(|node| NodeLink { link: Link::manual(), node: *node });
         let links: Vec<_> = links.collect();
         let listed = links.iter().map(|link| (link.node, &link.link));
-        let nodes = Nodes::manual(listed, unused_channel());
+        let nodes = Nodes::manual(listed);
         self.links.extend(links);
         Arc::new(Dispatcher {
             routes,
@@ -211,18 +210,4 @@ fn memory() -> CallMemory {
         CallMemory::new(limit, MemoryUsage::new(limit))
     });
     memory.clone()
-}
-
-/// A node needs a channel for calls that transactions do not make. It is created once, because it needs a runtime.
-fn unused_channel() -> &'static Channel {
-    static CHANNEL: OnceLock<(tokio::runtime::Runtime, Channel)> = OnceLock::new();
-    let (_, channel) = CHANNEL.get_or_init(|| {
-        let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
-        let channel = {
-            let _inside = runtime.enter();
-            Endpoint::from_static("http://unused.invalid").connect_lazy()
-        };
-        (runtime, channel)
-    });
-    channel
 }

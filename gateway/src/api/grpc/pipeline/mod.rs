@@ -144,6 +144,9 @@ impl PipelineStream {
             if let Err(failure) = self.caller.renew() {
                 self.backlog = Vec::new().into_iter();
                 if matches!(self.input, InputState::Open) {
+                    if matches!(failure, Failure::NotAuthenticated { .. }) {
+                        self.caller.record_refusal("Pipeline", &failure);
+                    }
                     self.input = InputState::Ended(Some(failure.into()));
                 }
             }
