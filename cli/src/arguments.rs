@@ -1,7 +1,7 @@
 //! The command line. Owns: the commands that exist only outside the shell, and the text around the help.
 
 use crate::options::Options;
-use crate::{command, completions, dev, help, server, shell};
+use crate::{command, completions, dev, help, prefix_flag, server, shell};
 use clap::{CommandFactory as _, FromArgMatches as _};
 use std::ffi::OsString;
 
@@ -14,6 +14,7 @@ Exit codes:
   4 not logged in, no permission, or a reserved or read-only key
   5 anything else
   6 a write whose outcome is unknown
+  7 `server` was removed from its cluster
 
 Credentials, with --certs-dir only: RANGEDB_API_KEY, else the file
 RANGEDB_API_KEY_FILE, else the last `login`, else the client certificate.";
@@ -53,7 +54,9 @@ pub enum TopCommand {
 /// # Errors
 /// What clap prints, with its exit code.
 pub fn parse(words: &[OsString]) -> Result<Arguments, clap::Error> {
-    Arguments::from_arg_matches(&help::matches(&Arguments::command(), words)?)
+    let (root, (program, rest)) = (Arguments::command(), words.split_at(words.len().min(1)));
+    let words = [program, &prefix_flag::respelled(&root, rest.to_vec())].concat();
+    Arguments::from_arg_matches(&help::matches(root, &words)?)
 }
 
 #[cfg(test)]
@@ -225,6 +228,24 @@ mod tests {
             "x watch --end b",
         ] {
             assert!(parse(line).is_ok(), "{line}: {}", parse(line).unwrap_err());
+        }
+    }
+
+    #[test]
+    fn the_help_of_a_flag_lists_the_values_that_it_names() {
+        let mut commands = vec![Arguments::command()];
+        while let Some(command) = commands.pop() {
+            for argument in command.get_arguments().filter(|it| it.get_action().takes_values()) {
+                let values = argument.get_possible_values();
+                let listed = values.iter().filter(|it| !it.is_hide_set()).map(|it| it.get_name());
+                let listed = listed.collect::<Vec<_>>().join("|");
+                for name in argument.get_value_names().unwrap_or_default() {
+                    let differs =
+                        name.contains('|') && !listed.is_empty() && name.as_str() != listed;
+                    assert!(!differs, "<{name}> of {} lists {listed}", command.get_name());
+                }
+            }
+            commands.extend(command.get_subcommands().cloned());
         }
     }
 

@@ -12,7 +12,7 @@ use crate::user_file;
 use bytes::Bytes;
 use rangedb_client::{Client, Conditional, Error, Operations, Version};
 use rangedb_json::WriteOp;
-use rangedb_types::limits::BATCH_BYTES_MAX;
+use rangedb_types::limits::{BATCH_BYTES_MAX, BATCH_WRITES_MAX};
 use std::collections::HashMap;
 use std::ffi::OsString;
 use std::io::Read;
@@ -65,6 +65,51 @@ pub struct Write {
     pub ttl: Option<Duration>,
 }
 
+impl Write {
+    /// The size of the key and the value.
+    pub fn bytes(&self) -> usize {
+        self.key.len() + self.value.as_ref().map_or(0, Bytes::len)
+    }
+}
+
+/// Collects the writes of a batch, and refuses one that cannot be committed before all of it is in memory.
+#[derive(Default)]
+pub struct Writes {
+    writes: Vec<Write>,
+    bytes: usize,
+}
+
+impl Writes {
+    /// # Errors
+    /// The batch is too large, or writes a key twice.
+    pub fn add(&mut self, write: Write) -> Result<(), Failure> {
+        self.bytes += write.bytes();
+        if self.bytes > BATCH_BYTES_MAX || self.writes.len() == BATCH_WRITES_MAX {
+            return Err(too_many());
+        }
+        self.writes.push(write);
+        // All these checks together take twice as long as the last one.
+        if self.writes.len().is_power_of_two() {
+            check_duplicates(&self.writes, "write")?;
+        }
+        Ok(())
+    }
+
+    /// # Errors
+    /// A key is written twice.
+    pub fn finish(self) -> Result<Vec<Write>, Failure> {
+        check_duplicates(&self.writes, "write")?;
+        Ok(self.writes)
+    }
+}
+
+pub fn too_many() -> Failure {
+    let most = BATCH_BYTES_MAX >> 20;
+    Failure::usage(format!(
+        "a batch has at most {most} MiB and {BATCH_WRITES_MAX} writes; `import` has no limit"
+    ))
+}
+
 impl BatchArguments {
     /// # Errors
     /// An argument or the file is invalid.
@@ -75,7 +120,9 @@ impl BatchArguments {
                 .into_iter()
                 .map(|key| Ok(Write { key: encoding.bytes(key)?, value: None, ttl: None }))
                 .collect::<Result<_, Failure>>()?,
-            BatchCommand::Apply { file } => read(file).await?,
+            BatchCommand::Apply { file } => {
+                return user_file::blocking(move || parse(user_file::open(&file)?)).await;
+            }
         };
         check_duplicates(&writes, "argument")?;
         Ok(writes)
@@ -128,7 +175,7 @@ fn puts(
 }
 
 /// Finds keys that are written twice. The server refuses them, too, but its error does not contain their positions.
-pub fn check_duplicates(writes: &[Write], what: &str) -> Result<(), Failure> {
+fn check_duplicates(writes: &[Write], what: &str) -> Result<(), Failure> {
     let mut first = HashMap::new();
     for (at, Write { key, .. }) in writes.iter().enumerate() {
         if let Some(before) = first.insert(key, at) {
@@ -140,26 +187,16 @@ pub fn check_duplicates(writes: &[Write], what: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn read(file: PathBuf) -> Result<Vec<Write>, Failure> {
-    let writes = user_file::blocking(move || parse(user_file::open(&file)?)).await?;
-    check_duplicates(&writes, "write")?;
-    Ok(writes)
-}
-
 /// Reads all writes. Errors contain the line number.
 fn parse(input: impl Read + Send + 'static) -> Result<Vec<Write>, Failure> {
     let mut objects = Objects::new(Lines::open(input, None)?.0, false);
-    let (mut writes, mut bytes) = (Vec::new(), 0);
+    let mut writes = Writes::default();
     while let Some(object) = objects.next_object()? {
         let wrong = |words: String| Failure::usage(format!("line {}: {words}", object.line));
         let write = write_of(&object).map_err(wrong)?;
-        bytes += write.key.len().max(1) + write.value.as_ref().map_or(0, Bytes::len);
-        if bytes > BATCH_BYTES_MAX {
-            let limit = BATCH_BYTES_MAX >> 20;
-            return Err(wrong(format!("a batch has at most {limit} MiB; `import` has no limit")));
-        }
-        writes.push(write);
+        writes.add(write).map_err(|failure| wrong(failure.message))?;
     }
+    let writes = writes.finish()?;
     if writes.is_empty() {
         return Err(Failure::usage("the file contains no writes"));
     }

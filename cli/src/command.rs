@@ -77,7 +77,7 @@ pub fn root() -> clap::Command {
 /// What clap prints, with its exit code.
 pub fn parse_line(words: &[OsString], base: &Options) -> Result<(Command, Options), clap::Error> {
     let words: Vec<OsString> = ["rangedb-cli".into()].into_iter().chain(words.to_vec()).collect();
-    let matches = help::matches(&Command::augment_subcommands(root()), &words)?;
+    let matches = help::matches(Command::augment_subcommands(root()), &words)?;
     Ok((Command::from_arg_matches(&matches)?, options_of(&matches, base)?))
 }
 

@@ -3,7 +3,7 @@
 
 use crate::exit::Failure;
 use crate::output::Output;
-use crate::user_file::{self, shown};
+use crate::user_file::shown;
 use clap::Command;
 use clap_complete::{Shell, generate};
 use std::io;
@@ -103,13 +103,13 @@ fn omitted_for_fish(command: &Command, words: &[&str]) -> Vec<String> {
 /// # Errors
 /// The folder cannot be written.
 pub fn write_man_pages(arguments: &ManPagesArguments, root: Command) -> Result<(), Failure> {
-    let folder = user_file::expand(&arguments.folder);
+    let folder = &arguments.folder;
     let mut root = root.disable_help_subcommand(true);
     root.build();
-    let pages = std::fs::create_dir_all(&folder).and_then(|()| write_pages(&root, &folder));
+    let pages = std::fs::create_dir_all(folder).and_then(|()| write_pages(&root, folder));
     let pages = pages
-        .map_err(|error| Failure::other(format!("cannot write to {}: {error}", shown(&folder))))?;
-    eprintln!("rangedb-cli: wrote {pages} pages to {}", shown(&folder));
+        .map_err(|error| Failure::other(format!("cannot write to {}: {error}", shown(folder))))?;
+    eprintln!("rangedb-cli: wrote {pages} pages to {}", shown(folder));
     Ok(())
 }
 

@@ -4,7 +4,7 @@
 
 use crate::confirm::{self, Confirmation};
 use crate::connect::{self, client};
-use crate::exit::Failure;
+use crate::exit::{Exit, Failure};
 use crate::moment::{Moment, version_of};
 use crate::options::{Options, timeout, ttl};
 use crate::output::{self, CountJson, EntryJson, Output, OutputFormat, VersionJson, escape};
@@ -17,6 +17,7 @@ use rangedb_client::{Client, Condition, Consistency, Entry, Error, Pipeline, Ran
 use rangedb_proto::v1::ClusterStatusRequest;
 use rangedb_proto::v1::admin_client::AdminClient;
 use rangedb_types::key::prefix_end;
+use rangedb_types::text::excerpt;
 use std::ffi::OsString;
 use std::io::{IsTerminal as _, Read as _};
 use std::os::unix::ffi::OsStringExt as _;
@@ -61,6 +62,7 @@ pub struct PutArguments {
 
 #[derive(Debug, clap::Args)]
 pub struct GetArguments {
+    /// With --prefix, the command is `range --prefix KEY`
     #[arg(value_name = "KEY", allow_negative_numbers = true)]
     key: OsString,
     /// Read the value of this moment: a version, a time ago like 5m, or a time like 2026-12-24T18:00+01:00
@@ -148,7 +150,27 @@ pub(crate) struct Span {
     prefix: Option<OsString>,
 }
 
+/// What a terminal shows after a range read.
+pub(crate) struct Hint(Option<String>);
+
+impl Hint {
+    pub(crate) fn print(self) {
+        if let Some(text) = self.0.filter(|_| std::io::stderr().is_terminal()) {
+            eprintln!("hint: {text}");
+        }
+    }
+}
+
 impl Span {
+    /// START alone is easily taken for a prefix.
+    pub(crate) fn hint(&self) -> Hint {
+        let start = self.start.as_ref().filter(|start| self.end.is_none() && !start.is_empty());
+        Hint(start.map(|start| {
+            let start = excerpt(start.as_encoded_bytes());
+            format!("without END, the range goes from `{start}` to the last key of all; --prefix reads only the keys that begin with it")
+        }))
+    }
+
     pub(crate) fn query(self, encoding: Encoding) -> Result<RangeQuery, Failure> {
         let bytes = |text: Option<OsString>| encoding.bytes(text.unwrap_or_default());
         Ok(match self.prefix {
@@ -390,6 +412,16 @@ async fn delete_many(arguments: DeleteArguments, options: &Options) -> Result<()
 }
 
 pub async fn range(arguments: RangeArguments, options: &Options) -> Result<(), Failure> {
+    let hint = arguments.span.hint();
+    let result = print_range(arguments, options).await;
+    // Last, so that it does not scroll away; also after `head` has closed the pipe.
+    if result.as_ref().err().is_none_or(|failure| failure.exit == Exit::Done) {
+        hint.print();
+    }
+    result
+}
+
+async fn print_range(arguments: RangeArguments, options: &Options) -> Result<(), Failure> {
     let query = arguments.span.query(arguments.encoding)?;
     let mut query = query.consistency(arguments.freshness.consistency());
     if let Some(limit) = arguments.limit {
@@ -463,7 +495,6 @@ pub(crate) fn print_version(options: &Options, version: Version) -> Result<(), F
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::exit::Exit;
 
     #[test]
     fn arguments_may_be_any_bytes() {

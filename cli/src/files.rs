@@ -2,6 +2,7 @@
 //! content.
 
 use crate::exit::Failure;
+use crate::user_file::{is_descriptor, is_standard_stream, shown, written_file};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::Path;
@@ -24,17 +25,22 @@ impl Access {
     }
 }
 
-/// Writes a file, or replaces it. Creates its folder if necessary.
+/// Writes a file, or replaces it. Creates its folder if necessary. A pipe or device is written to, and a link is followed.
 ///
 /// # Errors
 /// The file cannot be written. An existing one is then unchanged.
 pub fn write(path: &Path, content: &[u8], access: Access) -> Result<(), Failure> {
     replace(path, content, access)
-        .map_err(|error| Failure::other(format!("cannot write {}: {error}", path.display())))
+        .map_err(|error| Failure::other(format!("cannot write {}: {error}", shown(path))))
 }
 
 fn replace(path: &Path, content: &[u8], access: Access) -> io::Result<()> {
-    if let Some(folder) = path.parent().filter(|folder| !folder.as_os_str().is_empty()) {
+    let is_stream = path.metadata().is_ok_and(|it| !it.is_file() && !it.is_dir());
+    if is_stream || (is_descriptor(path) && !is_standard_stream(path)) {
+        return std::fs::OpenOptions::new().append(true).open(path)?.write_all(content);
+    }
+    let path = &written_file(path)?;
+    if let Some(folder) = path.parent() {
         std::fs::DirBuilder::new().recursive(true).mode(0o755).create(folder)?;
     }
     let mut name = path.file_name().unwrap_or_default().to_owned();

@@ -1,28 +1,32 @@
-//! Tells a request for help from a key or value that looks like one.
+//! Matches a command line, and tells a request for help from a key or value that looks like one.
 //!
 //! Invariant: a command that was given data and did nothing does not exit with 0.
 
-use clap::error::ErrorKind;
+use crate::{prefix_flag, user_file};
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Command};
 use std::ffi::OsString;
 
 const HINT: &str =
     "nothing was done; put `--` before keys and values that begin with `-`, and options before it";
+const PREFIX_TIP: &str = "this command takes no --prefix; `get`, `range`, `watch` and `export` do, and `delete` outside transactions";
 
 /// Matches a command line, whose first word is the program.
 ///
 /// # Errors
 /// What clap prints, with its exit code.
-pub fn matches(root: &Command, words: &[OsString]) -> Result<ArgMatches, clap::Error> {
+pub fn matches(root: Command, words: &[OsString]) -> Result<ArgMatches, clap::Error> {
+    let root = &user_file::with_path_parsers(root);
     let parse = |words: &[OsString]| root.clone().try_get_matches_from(words);
     let error = match parse(words) {
         Err(error) if is_information(&error) => error,
-        parsed => return parsed,
+        parsed => return parsed.map_err(with_fitting_tip),
     };
     // clap stops at the word that asks, and takes `-host` for `-h` with more letters.
     let asks = |end: &usize| parse(&words[..*end]).is_err_and(|it| is_information(&it));
-    let Some(end) = (2..=words.len()).find(asks) else { return Err(error) };
+    let ends: Vec<usize> = (2..=words.len()).collect();
+    let Some(&end) = ends.get(ends.partition_point(|end| !asks(end))) else { return Err(error) };
     let (word, before) = (words[end - 1].to_string_lossy(), &words[..end - 1]);
     let message = if word.starts_with('-') && !word.starts_with("--") && word.len() > 2 {
         format!("unexpected argument '{}': {HINT}\n", rangedb_types::text::excerpt(word.as_bytes()))
@@ -32,6 +36,18 @@ pub fn matches(root: &Command, words: &[OsString]) -> Result<ArgMatches, clap::E
         return Err(error);
     };
     Err(clap::Error::raw(ErrorKind::UnknownArgument, message))
+}
+
+/// clap would advise passing `--prefix` as a key.
+fn with_fitting_tip(mut error: clap::Error) -> clap::Error {
+    let flag = ContextValue::String(prefix_flag::FLAG.to_owned());
+    if error.kind() == ErrorKind::UnknownArgument
+        && error.get(ContextKind::InvalidArg) == Some(&flag)
+    {
+        error.remove(ContextKind::SuggestedArg);
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![PREFIX_TIP.into()]));
+    }
+    error
 }
 
 fn is_information(error: &clap::Error) -> bool {

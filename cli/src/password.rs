@@ -2,6 +2,7 @@
 //! argument, because all users of the machine can see those.
 
 use crate::exit::Failure;
+use crate::signals;
 use rangedb_auth::PASSWORD_BYTES_MAX;
 use rangedb_service::grpc::text_file;
 use std::io::{self, BufRead, IsTerminal as _, Read as _};
@@ -34,6 +35,9 @@ pub async fn read_new(user: &str) -> Result<String, Failure> {
 async fn blocking(
     read: impl FnOnce() -> Result<String, Failure> + Send + 'static,
 ) -> Result<String, Failure> {
+    if io::stdin().is_terminal() {
+        signals::restore_terminal_at_end()?;
+    }
     tokio::task::spawn_blocking(read).await.map_err(|error| Failure::other(error.to_string()))?
 }
 

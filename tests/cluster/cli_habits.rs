@@ -250,6 +250,82 @@ async fn long_work_shows_its_progress_only_on_a_terminal() -> Result<()> {
     Ok(())
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn prefix_may_be_a_flag_beside_the_key() -> Result<()> {
+    let (cli, cluster, client) = Cli::start().await?;
+    let before = client.delete("clock").await?;
+    write(&client, &["k/a", "k/b", "z"]).await?;
+    for line in ["get k/ --prefix", "get --prefix k/", "range k/ --prefix"] {
+        ensure!(cli.prints(&format!("{line} --keys-only")).await? == "k/a\nk/b\n", "{line}");
+    }
+    let changes = cli.prints(&format!("watch --prefix k/ --from {before} --limit 1")).await?;
+    ensure!(changes.contains("\tput\tk/"), "{changes}");
+    let script = b"GET k/ --prefix --limit 1\nBEGIN\nGET k/ --PREFIX --count\nROLLBACK\n";
+    let shell = child::run_with_input("rangedb-cli", &cli.words("shell"), script, LIMIT).await?;
+    ensure!(shell.stdout == "k/a\t1\n2\n", "{shell:?}");
+    cli.refuses("incr k/ --prefix", "this command takes no --prefix").await?;
+    cli.refuses("del '' --prefix", "the prefix is empty").await?;
+    cli.prints("del k/ --prefix").await?;
+    ensure!(count(&client, "").await? == 1);
+    cluster.finish(&[]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_range_without_an_end_gets_a_hint_only_on_a_terminal() -> Result<()> {
+    let (cli, cluster, client) = Cli::start().await?;
+    write(&client, &["k/a", "z"]).await?;
+    for (line, has_hint) in [("range k/", true), ("range k/ ''", false), ("range", false)] {
+        let mut terminal = cli.on_terminal(line)?;
+        ensure!(terminal.exit_code().await? == Some(0));
+        ensure!(terminal.shown().contains("--prefix") == has_hint, "{line}: {}", terminal.shown());
+    }
+    ensure!(cli.run("range k/").await?.stderr.is_empty());
+    let mut shell = cli.on_terminal("shell")?;
+    shell.expect("rangedb> ").await?;
+    shell.send("BEGIN\rRANGE k/\r")?;
+    shell.expect("z\t1\nhint: ").await?;
+    drop(shell);
+    cluster.finish(&[]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_signal_at_a_prompt_leaves_the_terminal_as_it_was() -> Result<()> {
+    let cluster = InProcessCluster::start(1, 1, 1).await?;
+    let (cli, mut raw) = (Cli::new(cluster.endpoints().join(","))?, Vec::new());
+    for (line, prompt, signals) in [
+        ("shell", "rangedb> ", &["-TERM", "-HUP", "-QUIT"][..]),
+        ("auth user create ann", "password of ann: ", &["-TERM", "-INT"]),
+    ] {
+        for signal in signals {
+            // SIGQUIT must leave no core file.
+            let line = format!("ulimit -c 0; exec {}", cli.shell_line(line)?);
+            let mut terminal =
+                Terminal::spawn("/bin/bash", &["-c".to_owned(), line], cli.home.path())?;
+            terminal.expect(prompt).await?;
+            wait::until("the terminal is raw", LIMIT, async || {
+                ensure!(!terminal.is_cooked()?);
+                Ok(())
+            })
+            .await?;
+            terminal.signal(signal)?;
+            ensure!(terminal.exit_code().await?.is_none(), "the signal ends it");
+            let written = terminal.written();
+            let is_pasting = written.rfind("\x1b[?2004h") > written.rfind("\x1b[?2004l");
+            raw.extend((!terminal.is_cooked()? || is_pasting).then_some((prompt, signal)));
+        }
+    }
+    ensure!(raw.is_empty(), "{raw:?}");
+    cluster.finish(&[]).await
+}
+
+#[tokio::test]
+async fn the_switches_of_import_list_yes_and_no() -> Result<()> {
+    let help = child::run("rangedb-cli", &["import", "-h"].map(str::to_owned), LIMIT).await?.stdout;
+    let listed = help.matches("[possible values: yes, no]").count();
+    ensure!(listed > 0 && listed == help.matches("<yes|no>").count(), "{help}");
+    Ok(())
+}
+
 async fn script_for(shell: &str) -> Result<String> {
     let words = ["completions", shell].map(str::to_owned);
     let output = child::run("rangedb-cli", &words, LIMIT).await?;

@@ -8,9 +8,11 @@ use crate::wait;
 use anyhow::{Context as _, Result, ensure};
 use nix::fcntl::OFlag;
 use nix::pty::{self, PtyMaster};
+use nix::sys::termios::{LocalFlags, tcgetattr};
 use parking_lot::Mutex;
 use std::fs::File;
 use std::io::{Read as _, Write as _};
+use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::sync::Arc;
@@ -76,6 +78,23 @@ impl Terminal {
     /// The terminal is closed.
     pub fn send(&self, keys: &str) -> Result<()> {
         Ok((&*self.keyboard).write_all(keys.as_bytes())?)
+    }
+
+    /// Sends a signal, such as `-TERM`, to the program.
+    ///
+    /// # Errors
+    /// It has exited.
+    pub fn signal(&self, signal: &str) -> Result<()> {
+        self.child.signal(signal)
+    }
+
+    /// True if the terminal echoes keys and collects lines, as it does at first.
+    ///
+    /// # Errors
+    /// The terminal is closed.
+    pub fn is_cooked(&self) -> Result<bool> {
+        let flags = tcgetattr(self.keyboard.as_raw_fd())?.local_flags;
+        Ok(flags.contains(LocalFlags::ECHO | LocalFlags::ICANON))
     }
 
     /// Waits until `text` appears after the previous match. Returns all from there to the end of `text`, without

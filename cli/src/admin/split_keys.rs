@@ -13,6 +13,7 @@ use rangedb_proto::v1::{GetRangeRequest, SplitAtKeysRequest};
 use rangedb_service::grpc::text_file;
 use rangedb_types::limits::{LimitError, SPLIT_KEYS_MAX, check_key};
 use serde::Serialize;
+use std::collections::BTreeSet;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -177,7 +178,7 @@ fn parse_keys(bytes: &[u8], name: &str) -> Result<Vec<Bytes>, Failure> {
     }
     let text =
         text_file::decode(bytes).map_err(|error| Failure::usage(format!("{name}: {error}")))?;
-    let mut keys = Vec::new();
+    let mut keys = BTreeSet::new();
     // Files that were joined have further byte order marks, and DOS ends a file with Ctrl-Z.
     for (line, number) in text.trim_end_matches('\u{1a}').lines().zip(1_u64..) {
         let key = line.trim_matches(|it: char| it.is_whitespace() || it == '\u{feff}');
@@ -185,14 +186,19 @@ fn parse_keys(bytes: &[u8], name: &str) -> Result<Vec<Bytes>, Failure> {
             let why = "it has a zero byte; save the file as UTF-8";
             return Err(Failure::usage(format!("{name}, line {number}: {why}")));
         }
-        if !key.is_empty() {
-            keys.push(checked(key, format_args!("{name}, line {number}"))?);
+        if !key.is_empty() && !keys.contains(key.as_bytes()) {
+            keys.insert(checked(key, format_args!("{name}, line {number}"))?);
+        }
+        if keys.len() > KEYS_MAX {
+            return Err(Failure::usage(format!(
+                "{name} has too many keys; the limit is {KEYS_MAX}"
+            )));
         }
     }
     if keys.is_empty() {
         return Err(Failure::usage(format!("{name} has no keys; give one key a line")));
     }
-    Ok(keys)
+    Ok(keys.into_iter().collect())
 }
 
 /// All keys are checked before the first split.

@@ -14,6 +14,7 @@ use crate::formats::{Compression, Format};
 use crate::moment::{Moment, version_of};
 use crate::options::Options;
 use crate::output::{Output, OutputFormat};
+use crate::signals;
 use crate::user_file::{self, blocking};
 use futures::FutureExt as _;
 use indicatif::{ProgressBar, ProgressStyle};
@@ -86,7 +87,7 @@ struct ExportedJson {
 /// The keys cannot be read, or not be written in the format. An existing file is then unchanged.
 pub async fn run(arguments: ExportArguments, options: &Options) -> Result<(), Failure> {
     let started = Instant::now();
-    let path = user_file::expand(&arguments.file);
+    let path = arguments.file.clone();
     let is_stream = user_file::is_descriptor(&path);
     let format = arguments.format.or_else(|| Format::of_path(&path));
     let format = format.or(is_stream.then_some(Format::Json)).ok_or_else(|| {
@@ -142,13 +143,11 @@ fn stop_request(options: &Options) -> Result<impl Future<Output = Failure>, Fail
     let stopped = if let Some(session) = &options.session {
         session.cancel.cancelled().left_future()
     } else {
-        let mut interrupt = signal(SignalKind::interrupt())?;
-        let mut terminate = signal(SignalKind::terminate())?;
+        let kinds = [SignalKind::interrupt(), SignalKind::terminate()].into_iter();
+        let mut signals =
+            kinds.chain(signals::fatal()).map(signal).collect::<Result<Vec<_>, _>>()?;
         let received = async move {
-            tokio::select! {
-                _ = interrupt.recv() => {}
-                _ = terminate.recv() => {}
-            }
+            futures::future::select_all(signals.iter_mut().map(|it| Box::pin(it.recv()))).await;
         };
         received.right_future()
     };

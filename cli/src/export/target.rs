@@ -5,7 +5,7 @@
 
 use crate::exit::Failure;
 use crate::formats::{Compression, Format, Record, WriteError, Writer};
-use crate::user_file::{is_descriptor, is_standard_stream, shown};
+use crate::user_file::{is_descriptor, is_standard_stream, shown, written_file};
 use flate2::write::GzEncoder;
 use std::fs::{File, OpenOptions};
 use std::io::{self, BufWriter, ErrorKind, IsTerminal as _, Write};
@@ -59,8 +59,7 @@ fn open(path: &Path) -> io::Result<(File, Option<Partial>)> {
     if is_descriptor(path) || existing.as_ref().is_some_and(|metadata| !metadata.is_file()) {
         return Ok((OpenOptions::new().append(true).open(path)?, None));
     }
-    // The file that a link names is replaced, not the link.
-    let path = path.canonicalize().or_else(|_| std::path::absolute(path))?;
+    let path = written_file(path)?;
     let temporary = path.with_file_name(format!("export-{:016x}.partial", rand::random::<u64>()));
     let mode = existing.map_or(0o666, |metadata| metadata.permissions().mode() & 0o777);
     let file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary)?;

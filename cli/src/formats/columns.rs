@@ -75,6 +75,8 @@ pub fn is_header(row: &Row, options: &ReadOptions) -> bool {
     let has_field = |name: &str| has(name) || has(&format!("{name}_base64"));
     let selected = selected_names(options);
     match selected.is_empty() {
+        // A cell `key` in one of the records would be taken for the header.
+        true if options.row_as_json && options.key_column.is_some() => false,
         true => has_field("key") && (options.row_as_json || has_field("value")),
         false => selected.into_iter().all(has) && (options.row_as_json || row.width() > 1),
     }
@@ -187,6 +189,10 @@ impl Columns {
     pub fn is_used(&self, at: usize) -> bool {
         let is_extra = self.ttl.contains(&Some(at)) || self.marks == Some(at);
         self.value.is_none() || self.is_key_or_value(at) || is_extra
+    }
+
+    pub const fn width(&self) -> usize {
+        self.width
     }
 
     pub const fn is_exported(&self) -> bool {

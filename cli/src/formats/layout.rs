@@ -5,6 +5,7 @@
 //! change the layout, so it is reported when it is reached.
 
 use super::columns::{self, Columns};
+use super::header::Head;
 use super::lines::NOT_UTF_8;
 use super::rows::{Cell, Dialect, Row, Rows};
 use super::{Charset, Format, Lines, ReadError, ReadOptions, SAMPLE_BYTES, excerpt, tsv};
@@ -13,6 +14,8 @@ use super::{Charset, Format, Lines, ReadError, ReadOptions, SAMPLE_BYTES, excerp
 const SEPARATORS: [u8; 4] = [b'\t', b',', b';', b'|'];
 /// A header is looked for in this many rows.
 const HEAD_ROWS_MAX: usize = 32;
+/// A row is compared with those below it among this many rows.
+const COMPARED_ROWS_MAX: usize = 100;
 /// Separators are counted in this many rows.
 const COUNTED_ROWS_MAX: usize = 1000;
 
@@ -36,6 +39,8 @@ pub struct Layout {
     pub header_line: Option<u64>,
     /// The line from which on rows are records.
     pub data_line: u64,
+    /// What the user should check, each with its line.
+    pub doubts: Vec<String>,
 }
 
 /// The beginning of a table, and what is known about it.
@@ -151,7 +156,7 @@ impl Sample<'_> {
             return Ok(None);
         };
         let above: Vec<_> = self.rows(dialect).take_while(|row| row.line < header.line).collect();
-        let is_title = |row: &Row| row.filled().count() == 1 || row.cells[0].text.starts_with(b"#");
+        let is_title = |row: &Row| row.filled().count() == 1 || row.is_comment();
         let is_set_off = above.last().is_none_or(|row| row.next_line < header.line);
         let is_certain = options.header.is_some() || !columns::selected_names(options).is_empty();
         if is_certain || is_set_off || above.iter().all(is_title) {
@@ -167,11 +172,11 @@ impl Sample<'_> {
 
     /// Chooses the separator that splits the most rows, and of those the one that leaves no quotes inside cells.
     fn choose_separator(&self, separators: &[u8]) -> Result<u8, ReadError> {
+        let has_records = self.rows(self.dialect(b'\t')).any(|row| !row.is_comment());
+        let is_counted = move |row: &Row| row.cells.len() > 1 && !(has_records && row.is_comment());
         let score = |separator| {
             let dialect = Dialect { quoting: true, ..self.dialect(separator) };
-            let split = |dialect| {
-                self.rows(dialect).take(COUNTED_ROWS_MAX).filter(|row| row.cells.len() > 1)
-            };
+            let split = |dialect| self.rows(dialect).take(COUNTED_ROWS_MAX).filter(is_counted);
             let is_clean = |cell: &Cell| cell.is_quoted || !cell.text.contains(&b'"');
             let clean = split(dialect).filter(|row| row.cells.iter().all(is_clean)).count();
             (split(self.dialect(separator)).count(), clean)
@@ -194,14 +199,18 @@ impl Sample<'_> {
 
     fn layout(&self, mut dialect: Dialect, header: Option<Row>) -> Result<Layout, ReadError> {
         let options = self.options;
-        let start = header.as_ref().map_or(self.lines.line(), |header| header.line);
+        let mut start = header.as_ref().map_or(self.lines.line(), |header| header.line);
         if self.is_tsv(dialect.separator) && options.quoting.is_none() {
             let is_literal = options.format == Some(Format::Tsv);
             dialect.quoting = !is_literal && self.is_all_quoted(dialect, header.as_ref())?;
         }
-        let mut rows = self.rows(dialect).skip_while(|row| row.line < start).peekable();
         let needs_header = options.row_as_json || !columns::selected_names(options).is_empty();
         let has_header = header.is_some() || options.header.unwrap_or(needs_header);
+        let mut doubts = Vec::new();
+        if has_header && header.is_none() && columns::selected_names(options).is_empty() {
+            start = self.find_unnamed_header(dialect, &mut doubts)?.unwrap_or(start);
+        }
+        let mut rows = self.rows(dialect).skip_while(|row| row.line < start).peekable();
         let Some(first) = rows.next() else {
             // The table is empty, or its first row is invalid or longer than the sample.
             let first = Row { line: start, next_line: start, cells: Vec::new() };
@@ -218,6 +227,7 @@ impl Sample<'_> {
                 columns,
                 header_line: None,
                 data_line: start,
+                doubts,
             });
         };
         if !has_header {
@@ -230,7 +240,49 @@ impl Sample<'_> {
         let padded = rows.take(if has_header { 0 } else { usize::MAX });
         dialect.trim = options.trim.unwrap_or_else(|| is_padded([first].into_iter().chain(padded)));
         let backslashes = self.backslashes(dialect, &columns, has_header, data_line)?;
-        Ok(Layout { dialect, backslashes, columns, header_line, data_line })
+        doubts.extend(self.doubt_first_record(dialect, data_line, has_header));
+        Ok(Layout { dialect, backslashes, columns, header_line, data_line, doubts })
+    }
+
+    /// The rows that are compared with each other, from a line on.
+    fn head(&self, dialect: Dialect, line: u64) -> Vec<Row> {
+        self.rows(dialect).skip_while(|row| row.line < line).take(COMPARED_ROWS_MAX).collect()
+    }
+
+    /// The line of a header that has none of the names that are looked for. `None` if there is no row.
+    fn find_unnamed_header(
+        &self,
+        dialect: Dialect,
+        doubts: &mut Vec<String>,
+    ) -> Result<Option<u64>, ReadError> {
+        let rows = self.head(dialect, 0);
+        let head = Head::new(&rows, self.options);
+        let at = if self.options.skip_lines.is_some() { 0 } else { head.preamble() };
+        let Some(row) = rows.get(at) else { return Ok(None) };
+        doubts.extend(head.check(at)?.map(|doubt| format!("line {}: {doubt}", row.line)));
+        Ok(Some(row.line))
+    }
+
+    /// Names a first record that may be a header, or a second row of one. Files as `export` and `range` write them
+    /// are left out: their rows need not be alike.
+    fn doubt_first_record(
+        &self,
+        dialect: Dialect,
+        data_line: u64,
+        has_header: bool,
+    ) -> Option<String> {
+        let options = self.options;
+        let rows = self.head(dialect, data_line);
+        let (head, line) = (Head::new(&rows, options), rows.first()?.line);
+        let is_free = !options.selects_columns() && (has_header || self.is_tsv(dialect.separator));
+        (options.header.is_none() && !is_free && head.looks_like_names(0)).then(|| {
+            let advice = if has_header {
+                "remove it if it is a part of the header"
+            } else {
+                "use --header yes if it is the header"
+            };
+            format!("line {line}: {} is imported as a record; {advice}", head.shown(0))
+        })
     }
 
     /// True if every cell of a TSV file is quoted. `header` was read in `dialect`.
@@ -279,6 +331,20 @@ impl Sample<'_> {
     ) -> Result<(), ReadError> {
         let options = self.options;
         let shown = excerpt(&first.cells[0].text);
+        let rows = self.head(dialect, first.line);
+        let preamble = Head::new(&rows, options).preamble();
+        if first.cells.len() == 1
+            && preamble > 0
+            && (first.is_comment() || options.selects_columns())
+        {
+            let why = format!(
+                "`{shown}` is no record; use --skip-lines {} if the records begin in line {}, or --header yes if \
+                 that line names the columns",
+                rows[preamble].line - 1,
+                rows[preamble].line
+            );
+            return Err(ReadError::bad(first.line, why));
+        }
         if first.cells.len() == 1 {
             let why = format!(
                 "there is no {} between key and value in `{shown}`; use --skip-lines for a title, \

@@ -6,6 +6,7 @@
 
 mod columns;
 mod deb822;
+mod header;
 mod input;
 mod json;
 mod layout;
@@ -174,6 +175,15 @@ impl Records {
             Parser::Tsv(_) => "literal TSV".to_owned(),
         };
         [&[format][..], &self.layers[..]].concat().join(", ")
+    }
+
+    /// What may be wrong with the [form](Self::form).
+    #[must_use]
+    pub fn doubts(&self) -> &[String] {
+        match &self.parser {
+            Parser::Table(table) => table.doubts(),
+            _ => &[],
+        }
     }
 
     /// What the records so far have lost or kept that the user may not expect.

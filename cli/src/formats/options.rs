@@ -1,7 +1,7 @@
 //! What the user says about a file. Owns: the names of formats, and the flags that override detection.
 
 use super::{Charset, ReadError};
-use clap::builder::BoolishValueParser;
+use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use std::path::{Path, PathBuf};
 
 /// The format of a file.
@@ -100,19 +100,19 @@ pub struct ReadOptions {
     pub separator: Option<u8>,
 
     /// Whether the first row names the columns
-    #[arg(long, value_name = "yes|no", value_parser = BoolishValueParser::new())]
+    #[arg(long, value_name = "yes|no", value_parser = yes_or_no(), ignore_case = true)]
     pub header: Option<bool>,
 
     /// Whether double quotes enclose cells
-    #[arg(long, value_name = "yes|no", value_parser = BoolishValueParser::new())]
+    #[arg(long, value_name = "yes|no", value_parser = yes_or_no(), ignore_case = true)]
     pub quoting: Option<bool>,
 
     /// Whether backslashes in cells begin the escapes of `range`
-    #[arg(long, value_name = "yes|no", value_parser = BoolishValueParser::new())]
+    #[arg(long, value_name = "yes|no", value_parser = yes_or_no(), ignore_case = true)]
     pub escapes: Option<bool>,
 
     /// Whether to remove spaces around cells that are not quoted
-    #[arg(long, value_name = "yes|no", value_parser = BoolishValueParser::new())]
+    #[arg(long, value_name = "yes|no", value_parser = yes_or_no(), ignore_case = true)]
     pub trim: Option<bool>,
 }
 
@@ -148,6 +148,14 @@ impl ReadOptions {
         };
         Err(ReadError::Form(why.to_owned()))
     }
+}
+
+/// The help lists only the first word of each kind.
+fn yes_or_no() -> impl TypedValueParser<Value = bool> {
+    let value = |name, aliases: [&'static str; 5]| PossibleValue::new(name).aliases(aliases);
+    let yes = value("yes", ["y", "true", "t", "on", "1"]);
+    let no = value("no", ["n", "false", "f", "off", "0"]);
+    PossibleValuesParser::new([yes.clone(), no]).map(move |word| yes.matches(&word, true))
 }
 
 fn separator(text: &str) -> Result<u8, String> {

@@ -44,6 +44,10 @@ impl Row {
         self.cells.iter().rposition(|cell| !cell.is_blank()).map_or(0, |last| last + 1)
     }
 
+    pub fn is_comment(&self) -> bool {
+        self.cells.first().is_some_and(|cell| cell.text.starts_with(b"#"))
+    }
+
     pub fn filled(&self) -> impl Iterator<Item = &Cell> {
         self.cells.iter().filter(|cell| !cell.is_blank())
     }

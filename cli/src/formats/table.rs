@@ -48,6 +48,10 @@ impl Table {
         parts.join(", ")
     }
 
+    pub fn doubts(&self) -> &[String] {
+        &self.layout.doubts
+    }
+
     pub fn next_record(&mut self, notes: &mut Notes) -> Parsed {
         let Some(row) = self.rows.next_row()? else { return Ok(None) };
         self.add_notes(&row, notes);
@@ -61,6 +65,11 @@ impl Table {
             return Err(
                 "the header is repeated; remove it, or use --header yes if this is a record"
                     .to_owned(),
+            );
+        }
+        if row.is_comment() && row.cells.len() == 1 && columns.width() > 1 {
+            return Err(
+                "this looks like a comment; only those above a header are skipped".to_owned()
             );
         }
         if row.cells.len() == 1 && !self.options.row_as_json {
@@ -96,6 +105,12 @@ impl Table {
             && row.width() == 1
         {
             notes.add(row.line, "a key with an empty value; if it is a title, use --skip-lines");
+        }
+        if row.cells[0].text.starts_with(b"# ") && !columns.is_exported() {
+            notes.add(
+                row.line,
+                "a row that begins with `# ` is imported; remove it if it is a comment",
+            );
         }
         let has = |is_odd: fn(&Cell) -> bool| {
             row.cells.iter().enumerate().any(|(at, cell)| columns.is_used(at) && is_odd(cell))

@@ -76,13 +76,12 @@ struct ImportedJson {
 /// # Errors
 /// The file contains an invalid record or cannot be read, or a write failed. The state file contains the progress.
 pub async fn run(arguments: ImportArguments, options: &Options) -> Result<(), Failure> {
-    let file = user_file::expand(&arguments.file);
-    if file.extension().is_some_and(|it| it == "partial") && arguments.read.format.is_none() {
+    let is_partial = arguments.file.extension().is_some_and(|it| it == "partial");
+    if is_partial && arguments.read.format.is_none() {
         let why =
             "a file that ends with .partial is not complete; --format imports it all the same";
         return Err(Failure::usage(why));
     }
-    let arguments = ImportArguments { file, ..arguments };
     let metadata = arguments.file.metadata().ok().filter(std::fs::Metadata::is_file);
     let bar = progress_bar(metadata.map(|metadata| metadata.len()));
     let result = match Source::open(&arguments.file, &arguments.read, &bar).await {

@@ -2,7 +2,7 @@
 
 use super::source::Source;
 use crate::exit::Failure;
-use crate::formats::{Record, excerpt};
+use crate::formats::{Record, printable};
 use crate::output::milliseconds;
 use serde::Serialize;
 
@@ -20,7 +20,7 @@ pub struct Preview {
     first: Vec<ShownRecord>,
 }
 
-/// Key and value are escaped and shortened.
+/// Key and value are whole, with the escapes of `range`.
 #[derive(Debug, Serialize)]
 struct ShownRecord {
     key: String,
@@ -49,8 +49,8 @@ impl Preview {
         self.bytes += record.value.len() as u64;
         if self.first.len() < SHOWN_MAX {
             self.first.push(ShownRecord {
-                key: excerpt(&record.key),
-                value: excerpt(&record.value),
+                key: printable(&record.key),
+                value: printable(&record.value),
                 value_bytes: record.value.len(),
                 ttl_ms: record.ttl.map(milliseconds),
             });

@@ -101,7 +101,7 @@ impl StateFile {
     /// # Errors
     /// It cannot be written.
     pub fn at(path: &Path, imported: &Path) -> Result<Self, Failure> {
-        let state = Self { path: user_file::expand(path), file: shown(imported), cluster: None };
+        let state = Self { path: path.to_owned(), file: shown(imported), cluster: None };
         let probe = std::fs::File::create(state.temporary());
         let probe = probe.and_then(|_| std::fs::remove_file(state.temporary()));
         probe.map_err(|error| Failure::usage(state.failure("cannot write", &error).message))?;

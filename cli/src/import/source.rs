@@ -55,6 +55,9 @@ impl Source {
         blocking(move || {
             let records = formats::read(bar.wrap_read(user_file::open(&path)?), &options)?;
             bar.suspend(|| eprintln!("rangedb-cli: reading {}", records.form()));
+            for doubt in records.doubts() {
+                bar.suspend(|| eprintln!("rangedb-cli: {doubt}"));
+            }
             Ok(Self { records, bar })
         })
         .await

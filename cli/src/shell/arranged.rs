@@ -5,6 +5,7 @@
 //!
 //! `Put k hello  world --TTL 5s` becomes `put --ttl 5s -- k "hello  world"`.
 
+use super::outline::WORD_BYTES_MAX;
 use super::words::{Quoting, Word};
 use clap::{Arg, Command};
 use std::ffi::OsString;
@@ -41,10 +42,7 @@ impl<'a> Arranged<'a> {
         };
         let mut has_options = true;
         while let Some(word) = words.first() {
-            let is_value = matches!(
-                (&arranged.path[..], arranged.positionals.len()),
-                (["put"], 1) | (["query"], 0)
-            );
+            let is_value = arranged.place_of_rest() == Some(arranged.positionals.len());
             let taken = if has_options && word.is("--") {
                 has_options = false;
                 1
@@ -66,6 +64,19 @@ impl<'a> Arranged<'a> {
         let separator = (!self.positionals.is_empty()).then(|| OsString::from("--"));
         let positionals = self.positionals.iter().map(Word::argument);
         self.head.iter().cloned().chain(separator).chain(positionals).collect()
+    }
+
+    /// The value of `PUT`, or the text of a query.
+    pub fn rest_of_line(&self) -> Option<&Word> {
+        self.positionals.get(self.place_of_rest()?)
+    }
+
+    fn place_of_rest(&self) -> Option<usize> {
+        match self.path[..] {
+            ["put"] => Some(1),
+            ["query"] => Some(0),
+            _ => None,
+        }
     }
 
     /// The first value of the option with this name.
@@ -131,20 +142,23 @@ impl<'a> Arranged<'a> {
 
     /// Takes the rest of the line, up to an end that consists only of options of the command.
     fn take_value(&mut self, line: &str, words: &[Word], has_options: bool) -> usize {
-        let are_options = |from: &usize| {
-            let mut rest = &words[*from..];
-            while let Some((_, length)) = self.option_length(rest) {
-                rest = &rest[length..];
-            }
-            has_options && rest.is_empty()
-        };
+        // From the end, so that each word is looked at once.
+        let mut only_options = vec![has_options; words.len() + 1];
+        for from in (0..words.len()).rev() {
+            let option = self.option_length(&words[from..]);
+            only_options[from] = option.is_some_and(|(_, length)| only_options[from + length]);
+        }
+        let are_options = |from: &usize| only_options[*from];
         let value = &words[..(1..words.len()).find(are_options).unwrap_or(words.len())];
         let is_doubtful = |it: &&Word| has_options && it.is_option() && it.bytes.starts_with(b"--");
         self.doubtful = value.iter().find(is_doubtful).cloned();
         let span = value[0].span.start..value[value.len() - 1].span.end;
         let bytes = match value {
             [only] if only.quoting == Quoting::Quoted => only.bytes.clone(),
-            _ => line.as_bytes()[span.clone()].to_vec(),
+            // Enough for the refusal of a value that is too long.
+            _ => {
+                line.as_bytes()[span.start..span.end.min(span.start + WORD_BYTES_MAX + 1)].to_vec()
+            }
         };
         self.positionals.push(Word { bytes, quoting: Quoting::Quoted, span });
         value.len()

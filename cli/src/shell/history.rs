@@ -8,13 +8,15 @@ use crate::user_file;
 use rangedb_auth::API_KEY_PREFIX;
 use rangedb_types::text::is_control;
 use std::fs::{DirBuilder, File, Permissions};
-use std::io::{self, Read as _, Write as _};
+use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 /// The lines that are loaded. A file with twice as many is cut to them.
 pub const LINES_MAX: usize = 1000;
 const LINE_BYTES_MAX: usize = 4096;
+/// Only the end of a larger file is read.
+const READ_BYTES_MAX: u64 = (LINES_MAX * (LINE_BYTES_MAX + 1)) as u64;
 const FILE_NAME: &str = "shell_history";
 /// In lower case.
 const SECRET_MARKS: [&str; 7] =
@@ -67,11 +69,15 @@ fn open(path: &Path) -> io::Result<File> {
 
 fn load(path: &Path) -> io::Result<Vec<String>> {
     let mut bytes = Vec::new();
-    open(path)?.read_to_end(&mut bytes)?;
+    let mut file = open(path)?;
+    let start = file.metadata()?.len().saturating_sub(READ_BYTES_MAX);
+    file.seek(SeekFrom::Start(start))?;
+    file.take(READ_BYTES_MAX).read_to_end(&mut bytes)?;
     let text = String::from_utf8_lossy(&bytes);
-    let all: Vec<&str> = text.lines().filter(|line| is_kept(line)).collect();
+    let whole = text.lines().skip(usize::from(start > 0));
+    let all: Vec<&str> = whole.filter(|line| is_kept(line)).collect();
     let last = &all[all.len().saturating_sub(LINES_MAX)..];
-    if all.len() > 2 * LINES_MAX {
+    if all.len() > 2 * LINES_MAX || start > 0 {
         files::write(path, (last.join("\n") + "\n").as_bytes(), Access::Owner)
             .map_err(io::Error::other)?;
     }

@@ -161,25 +161,28 @@ impl Interpreter {
             Action::Builtin(builtin) => self.run_builtin(builtin, options).await,
             Action::Batch(writes) => self.batch(writes, options).await,
             Action::Step(step) => {
-                let is_write = step.is_write();
+                let written = step.written_bytes();
                 step.run(self.transactions.current()?).await?.print(options)?;
-                Ok(if is_write { AT_COMMIT } else { Outcome::Done })
+                let Some(bytes) = written else { return Ok(Outcome::Done) };
+                self.transactions.count_write(bytes)?;
+                Ok(AT_COMMIT)
             }
             Action::Print(text) => print(&text),
             Action::Command(_) => unreachable!("commands watch the token themselves"),
         }
     }
 
-    async fn batch(&self, writes: Vec<Write>, options: &Options) -> Result<Outcome, Failure> {
+    async fn batch(&mut self, writes: Vec<Write>, options: &Options) -> Result<Outcome, Failure> {
         if !self.transactions.has_current() {
             batch::apply(writes, options).await?;
             return Ok(Outcome::Done);
         }
-        let transaction = self.transactions.current()?;
-        for (taken, Write { key, value, ttl }) in writes.into_iter().enumerate() {
-            // Only a pessimistic transaction can fail here.
-            let Err(error) = transaction.write(key, value, ttl).await else { continue };
-            let mut failure = Failure::from(error);
+        for (taken, write) in writes.into_iter().enumerate() {
+            let (bytes, Write { key, value, ttl }) = (write.bytes(), write);
+            let written = self.transactions.current()?.write(key, value, ttl).await;
+            let counted =
+                written.map_err(Failure::from).and_then(|()| self.transactions.count_write(bytes));
+            let Err(mut failure) = counted else { continue };
             if taken > 0 {
                 failure.message += "; the transaction has the earlier writes of the batch, and ROLLBACK discards them";
             }
@@ -253,7 +256,7 @@ fn needs_connection(action: &Action) -> bool {
 fn is_get(action: &Action) -> bool {
     match action {
         Action::Command(command) => matches!(**command, Command::Get(_)),
-        Action::Step(step) => !step.is_write(),
+        Action::Step(step) => step.written_bytes().is_none(),
         _ => false,
     }
 }

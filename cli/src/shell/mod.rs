@@ -1,16 +1,19 @@
 //! `shell`: commands from a terminal or a script, over one connection (docs/shell.md).
 //!
-//! A line passes [`words`], [`arranged`] and [`grammar`], which make a statement of it, and the [`interpreter`], which
+//! A line passes [`words`], [`outline`], [`arranged`] and [`grammar`], which make a statement of it, and the [`interpreter`], which
 //! runs it. [`terminal`] and [`script`] supply the lines and report the outcomes. Must not know: what the commands of
 //! the CLI do.
 
 mod arranged;
+mod batch_line;
 mod completion;
 mod grammar;
 mod help;
 mod history;
 mod interpreter;
 mod interrupt;
+mod notes;
+mod outline;
 mod script;
 mod script_lines;
 mod stats;

@@ -67,6 +67,7 @@ impl Script {
             };
             // Also with --keep-going: the line may have been meant to begin a transaction.
             let Some(statement) = self.parse(&line).map_err(at_line)? else { continue };
+            drop(line);
             let is_watch = matches!(&statement.action, Action::Command(it) if matches!(**it, Command::Watch(_)));
             let selects_transaction = matches!(
                 statement.action,
@@ -111,16 +112,15 @@ impl Script {
 
     async fn run_statement(
         &mut self,
-        mut statement: Statement,
+        statement: Statement,
         number: u64,
     ) -> Result<Outcome, Failure> {
-        let note = statement.note.take();
+        let say = |message: &String| eprintln!("rangedb-cli: line {number}: {message}");
+        // First, because a watch may never end.
+        statement.notes.iter().for_each(say);
         let (outcome, duration) = self.interpreter.run(statement, &self.interrupt.token).await;
         let missing = (outcome == Ok(Outcome::Missing)).then(|| "not found".to_owned());
-        let note = note.filter(|_| outcome.is_ok());
-        for message in [note, missing, duration.map(duration_text)].into_iter().flatten() {
-            eprintln!("rangedb-cli: line {number}: {message}");
-        }
+        [missing, duration.map(duration_text)].iter().flatten().for_each(say);
         outcome
     }
 }

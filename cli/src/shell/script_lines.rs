@@ -70,19 +70,20 @@ fn read_lines(
                 )));
             }
         }
-        let line = String::from_utf8(line).map_err(|_| {
+        let mut line = String::from_utf8(line).map_err(|_| {
             Failure::usage(
                 r#"the text is not UTF-8; save it as UTF-8, and write other bytes like "\xff""#,
             )
         })?;
         // Scripts that were joined have a mark at the start of each part.
-        let line = line.trim_start_matches(BYTE_ORDER_MARK).trim_end_matches(['\n', '\r']);
+        line.drain(..line.len() - line.trim_start_matches(BYTE_ORDER_MARK).len());
+        line.truncate(line.trim_end_matches(['\n', '\r']).len());
         if line.contains('\r') {
             return Err(Failure::usage(
                 r#"the line contains a carriage return; end lines with LF or CRLF, and write "\r" in values"#,
             ));
         }
-        if !take(line.to_owned()) {
+        if !take(line) {
             return Ok(());
         }
     }

@@ -10,6 +10,7 @@ use super::interrupt::Interrupt;
 use crate::exit::Failure;
 use crate::options::Options;
 use crate::output::duration_text;
+use crate::signals;
 use rangedb_types::text::printable_lines;
 use rustyline::error::ReadlineError;
 use rustyline::history::MemHistory;
@@ -30,6 +31,8 @@ pub async fn run(options: &Options, has_history: bool) -> Result<(), Failure> {
         }
     }
     greet(&mut interpreter).await?;
+    // After the greeting, which has taken SIGINT for the shell.
+    signals::restore_terminal_at_end()?;
     let mut terminal = Terminal { interpreter, editor, history };
     let ended = terminal.run_lines().await;
     if let Err(failure) = terminal.interpreter.transactions.close().await {
@@ -124,14 +127,16 @@ impl Terminal {
     async fn run_line(&mut self, line: &str, cancel: &CancellationToken) -> Option<Outcome> {
         // A history in memory does not fail.
         let _ = self.editor.add_history_entry(line);
-        let mut statement = match self.interpreter.parse(line) {
+        let statement = match self.interpreter.parse(line) {
             Ok(None) => return Some(Outcome::Done),
             Ok(Some(statement)) if !statement.reads_stdin => statement,
             Ok(Some(_)) => return failed(&Failure::usage("the shell reads stdin; name a file")),
             Err(failure) => return failed(&failure),
         };
         self.history.append(line);
-        let note = statement.note.take();
+        for note in &statement.notes {
+            say(&format!("note: {note}"));
+        }
         let (outcome, duration) = self.interpreter.run(statement, cancel).await;
         if cancel.is_cancelled() {
             // The terminal has echoed ^C.
@@ -141,9 +146,6 @@ impl Terminal {
             Ok(outcome) => outcome,
             Err(failure) => return failed(&failure),
         };
-        if let Some(note) = note {
-            say(&format!("note: {note}"));
-        }
         match outcome {
             Outcome::Silent(text) => say(text),
             Outcome::Missing => say("(not found)"),

@@ -9,6 +9,7 @@ use crate::options::Options;
 use crate::output;
 use crate::txn::{BeginArguments, OpenTransaction, may_repeat_commit};
 use rangedb_client::{Client, Error, Version};
+use rangedb_types::limits::{BATCH_BYTES_MAX, BATCH_WRITES_MAX};
 use rangedb_types::text::excerpt;
 use serde::Serialize;
 use std::time::{Duration, Instant};
@@ -19,6 +20,8 @@ const NAME_CHARS_MAX: usize = 32;
 const OPEN_MAX: usize = 16;
 /// The most that gateways permit, because people type slowly.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(600);
+/// A check of the size reads all writes, so it is made only after each such part of a limit.
+const SIZE_CHECKS: usize = 8;
 
 struct Named {
     name: String,
@@ -27,6 +30,8 @@ struct Named {
     ends: Instant,
     /// A commit may have taken effect.
     is_in_doubt: bool,
+    /// The writes and their bytes since the size was last checked.
+    unchecked: (usize, usize),
 }
 
 #[derive(Default)]
@@ -85,6 +90,32 @@ impl Transactions {
         Ok(&named.transaction)
     }
 
+    /// Counts a write of the current transaction, which the client holds in memory until the commit.
+    ///
+    /// # Errors
+    /// `Usage` soon after the transaction has become too large for a commit.
+    pub fn count_write(&mut self, bytes: usize) -> Result<(), Failure> {
+        let at = self.position(None)?;
+        let Named { transaction, unchecked, .. } = &mut self.open[at];
+        *unchecked = (unchecked.0 + 1, unchecked.1 + bytes);
+        if unchecked.0 < BATCH_WRITES_MAX / SIZE_CHECKS
+            && unchecked.1 < BATCH_BYTES_MAX / SIZE_CHECKS
+        {
+            return Ok(());
+        }
+        let writes = transaction.save().writes;
+        let sizes =
+            writes.iter().map(|(key, value)| key.len() + value.as_deref().map_or(0, <[u8]>::len));
+        if writes.len() > BATCH_WRITES_MAX || sizes.sum::<usize>() > BATCH_BYTES_MAX {
+            return Err(Failure::usage(format!(
+                "a transaction writes at most {BATCH_WRITES_MAX} keys and {} MiB; roll this one back and divide it",
+                BATCH_BYTES_MAX >> 20
+            )));
+        }
+        *unchecked = (0, 0);
+        Ok(())
+    }
+
     fn find(&self, name: &str) -> Option<usize> {
         self.open.iter().position(|named| named.name.eq_ignore_ascii_case(name))
     }
@@ -129,7 +160,14 @@ impl Transactions {
         let timeout = timeout.unwrap_or(DEFAULT_TIMEOUT);
         let transaction = OpenTransaction::begin(&client, arguments, timeout).await?;
         let ends = Instant::now() + timeout;
-        self.open.push(Named { name, client, transaction, ends, is_in_doubt: false });
+        self.open.push(Named {
+            name,
+            client,
+            transaction,
+            ends,
+            is_in_doubt: false,
+            unchecked: (0, 0),
+        });
         self.has_current = true;
         Ok(())
     }

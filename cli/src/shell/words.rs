@@ -7,11 +7,16 @@
 //! A JSON object or array is one word, with its blanks and quotes.
 
 use crate::output::escape;
+use crate::prefix_flag;
 use rangedb_types::text::is_control;
 use serde::de::IgnoredAny;
 use std::ffi::OsString;
 use std::ops::Range;
 use std::os::unix::ffi::OsStringExt as _;
+
+/// The search for JSON documents reads a line at most this many times; `[ [ [ …` would make it quadratic.
+const JSON_PASSES_MAX: usize = 8;
+const JSON_BYTES_MIN: usize = 1 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Quoting {
@@ -48,47 +53,62 @@ impl Word {
     }
 }
 
+impl prefix_flag::Word for Word {
+    fn syntax(&self) -> &[u8] {
+        if self.quoting == Quoting::Plain { &self.bytes } else { &[] }
+    }
+
+    fn with(&self, text: &[u8]) -> Self {
+        Self { bytes: text.to_vec(), ..self.clone() }
+    }
+}
+
 const fn is_blank(character: char) -> bool {
     matches!(character, ' ' | '\t')
 }
 
 pub fn split(line: &str) -> Vec<Word> {
-    let (mut words, mut end) = (Vec::new(), 0);
-    while let Some(blanks) = line[end..].find(|character| !is_blank(character)) {
-        let start = end + blanks;
-        let (bytes, quoting, length) = first_word(&line[start..]);
+    each(line).collect()
+}
+
+pub fn each(line: &str) -> impl Iterator<Item = Word> {
+    let (mut end, mut json_budget) = (0, JSON_BYTES_MIN.max(JSON_PASSES_MAX * line.len()));
+    std::iter::from_fn(move || {
+        let start = end + line[end..].find(|character| !is_blank(character))?;
+        let (bytes, quoting, length) = first_word(&line[start..], &mut json_budget);
         end = start + length;
-        words.push(Word { bytes, quoting, span: start..end });
-    }
-    words
+        Some(Word { bytes, quoting, span: start..end })
+    })
 }
 
 /// Also returns the length of the word in the text.
-fn first_word(text: &str) -> (Vec<u8>, Quoting, usize) {
+fn first_word(text: &str, json_budget: &mut usize) -> (Vec<u8>, Quoting, usize) {
     let ends_word = |length: &usize| text[*length..].chars().next().is_none_or(is_blank);
     let plain = &text[..text.find(is_blank).unwrap_or(text.len())];
-    let option = plain.find('=').filter(|_| plain.starts_with("--")).map_or(0, |at| at + 1);
+    let option = plain.strip_prefix("--").and_then(|_| plain.find('=')).map_or(0, |at| at + 1);
     if !text[option..].starts_with(['"', '\'']) {
-        let length = json_length(text).filter(ends_word).unwrap_or(plain.len());
+        let length = json_length(text, json_budget).filter(ends_word).unwrap_or(plain.len());
         return (text.as_bytes()[..length].to_vec(), Quoting::Plain, length);
     }
     match unquote(&text.as_bytes()[option..]) {
-        (bytes, Some(length)) if ends_word(&(option + length)) => {
+        (mut bytes, Some(length)) if ends_word(&(option + length)) => {
+            bytes.splice(..0, text[..option].bytes());
             let quoting = if option == 0 { Quoting::Quoted } else { Quoting::Plain };
-            ([&text.as_bytes()[..option], &bytes[..]].concat(), quoting, option + length)
+            (bytes, quoting, option + length)
         }
         _ => (plain.as_bytes().to_vec(), Quoting::Unclosed, plain.len()),
     }
 }
 
-/// The length of the JSON object or array at the start of the text.
-fn json_length(text: &str) -> Option<usize> {
-    if !text.starts_with(['{', '[']) {
+/// The length of the JSON object or array at the start of the text. The bytes that are read are taken from `budget`.
+fn json_length(text: &str, budget: &mut usize) -> Option<usize> {
+    if !text.starts_with(['{', '[']) || *budget == 0 {
         return None;
     }
     let mut documents = serde_json::Deserializer::from_str(text).into_iter::<IgnoredAny>();
-    documents.next()?.ok()?;
-    Some(documents.byte_offset())
+    let length = documents.next()?.map(|_| documents.byte_offset());
+    *budget = budget.saturating_sub(length.as_ref().map_or_else(|it| it.column(), |it| *it));
+    length.ok()
 }
 
 /// Reads text that begins with a quote. Also returns its length with both quotes, or `None` if the second is missing.
@@ -123,6 +143,7 @@ pub fn needs_quotes(bytes: &[u8]) -> bool {
     !std::str::from_utf8(bytes).is_ok_and(|text| {
         !text.is_empty()
             && !text.starts_with(['"', '\'', '-', '{', '['])
+            && !text.ends_with(';')
             && !text.contains(|character| is_blank(character) || is_control(character))
     })
 }

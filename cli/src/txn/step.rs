@@ -3,7 +3,7 @@
 //! Owns: their arguments and output. Must not know: where the transaction is kept.
 
 use super::open::OpenTransaction;
-use crate::data::{Encoding, Span, missing_key, write_entry};
+use crate::data::{Encoding, Hint, Span, missing_key, write_entry};
 use crate::exit::Failure;
 use crate::options::{Options, ttl};
 use crate::output::{self, CountJson, EntryJson, Output, OutputFormat};
@@ -28,6 +28,7 @@ pub enum Step {
     },
     /// Read a key in the transaction
     Get {
+        /// With --prefix, the command is `txn range --prefix KEY`
         #[arg(value_name = "KEY", allow_negative_numbers = true)]
         key: OsString,
         #[command(flatten)]
@@ -76,8 +77,8 @@ pub struct TransactionArgs {
 pub enum StepResult {
     Written,
     Value { key: Bytes, value: Bytes },
-    Entries { entries: Vec<Entry>, keys_only: bool },
-    Count(u64),
+    Entries { entries: Vec<Entry>, keys_only: bool, hint: Hint },
+    Count(u64, Hint),
 }
 
 impl Step {
@@ -91,8 +92,13 @@ impl Step {
         }
     }
 
-    pub const fn is_write(&self) -> bool {
-        matches!(self, Self::Put { .. } | Self::Delete { .. })
+    /// The size of the arguments of a write; `None` for a read.
+    pub fn written_bytes(&self) -> Option<usize> {
+        match self {
+            Self::Put { key, value, .. } => Some(key.len() + value.len()),
+            Self::Delete { key, .. } => Some(key.len()),
+            Self::Get { .. } | Self::Range { .. } => None,
+        }
     }
 
     /// # Errors
@@ -114,6 +120,7 @@ impl Step {
                 StepResult::Value { key, value }
             }
             Self::Range { span, limit, reverse, keys_only, count, args } => {
+                let hint = span.hint();
                 let mut query = span.query(args.encoding)?.limit(limit.unwrap_or(0));
                 if reverse {
                     query = query.reverse();
@@ -123,9 +130,9 @@ impl Step {
                 }
                 let entries = transaction.range(query).await?;
                 if count {
-                    StepResult::Count(entries.len() as u64)
+                    StepResult::Count(entries.len() as u64, hint)
                 } else {
-                    StepResult::Entries { entries, keys_only }
+                    StepResult::Entries { entries, keys_only, hint }
                 }
             }
         })
@@ -143,14 +150,17 @@ impl StepResult {
                 output.json(&EntryJson::new(&key, Some(&value), 0))?;
             }
             (Self::Value { value, .. }, OutputFormat::Table) => output.value(&value)?,
-            (Self::Entries { entries, keys_only }, format) => {
+            (Self::Entries { entries, keys_only, hint }, format) => {
                 for entry in &entries {
                     write_entry(&mut output, format, entry, keys_only)?;
                 }
+                output.flush()?;
+                hint.print();
             }
-            (Self::Count(count), format) => {
+            (Self::Count(count, hint), format) => {
                 let json = CountJson { count, version: None };
                 output::print(format, &json, |json| json.count.to_string())?;
+                hint.print();
             }
         }
         output.flush()

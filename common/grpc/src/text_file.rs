@@ -59,14 +59,15 @@ pub fn decode(bytes: &[u8]) -> io::Result<String> {
         };
         text.push(character);
     }
-    Ok(with_plain_line_ends(text.trim_start_matches(BYTE_ORDER_MARK)))
+    text.drain(..text.len() - text.trim_start_matches(BYTE_ORDER_MARK).len());
+    Ok(if text.contains('\r') { with_plain_line_ends(&text) } else { text })
 }
 
 /// PEM as strict parsers want it: without indentation and empty lines, and also if it was joined from files that have
 /// byte order marks or lack their last line end. Text outside the sections may have any encoding.
 #[must_use]
 pub fn decode_pem(bytes: &[u8]) -> String {
-    let known = characters(bytes).into_iter().map(|it| it.unwrap_or(char::REPLACEMENT_CHARACTER));
+    let known = characters(bytes).map(|it| it.unwrap_or(char::REPLACEMENT_CHARACTER));
     let text: String = known.filter(|it| *it != BYTE_ORDER_MARK).collect();
     let text = text.replace("----------BEGIN ", "-----\n-----BEGIN ");
     let lines = text.split(['\r', '\n']).map(str::trim).filter(|line| !line.is_empty());
@@ -79,28 +80,32 @@ fn with_plain_line_ends(text: &str) -> String {
 
 /// `None` stands for bytes that are no character. Without a byte order mark, UTF-16 is recognised by the zero byte of
 /// its first character.
-fn characters(bytes: &[u8]) -> Vec<Option<char>> {
+fn characters(bytes: &[u8]) -> Characters<'_> {
     match bytes {
         [0xff, 0xfe, 0, 0, ..] => utf32(bytes, u32::from_le_bytes),
         [0, 0, 0xfe, 0xff, ..] => utf32(bytes, u32::from_be_bytes),
         [0xff, 0xfe, ..] | [1..=0x7f, 0, ..] => utf16(bytes, u16::from_le_bytes),
         [0xfe, 0xff, ..] | [0, 1..=0x7f, ..] => utf16(bytes, u16::from_be_bytes),
-        _ => bytes
-            .utf8_chunks()
-            .flat_map(|chunk| chunk.valid().chars().map(Some).chain(invalid(chunk.invalid())))
-            .collect(),
+        _ => Box::new(
+            bytes
+                .utf8_chunks()
+                .flat_map(|chunk| chunk.valid().chars().map(Some).chain(invalid(chunk.invalid()))),
+        ),
     }
 }
 
-fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Vec<Option<char>> {
+/// Not a list, which would take four bytes for each character.
+type Characters<'a> = Box<dyn Iterator<Item = Option<char>> + 'a>;
+
+fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Characters<'_> {
     let (units, rest) = bytes.as_chunks::<2>();
     let characters = char::decode_utf16(units.iter().copied().map(unit)).map(Result::ok);
-    characters.chain(invalid(rest)).collect()
+    Box::new(characters.chain(invalid(rest)))
 }
 
-fn utf32(bytes: &[u8], unit: fn([u8; 4]) -> u32) -> Vec<Option<char>> {
+fn utf32(bytes: &[u8], unit: fn([u8; 4]) -> u32) -> Characters<'_> {
     let (units, rest) = bytes.as_chunks::<4>();
-    units.iter().copied().map(unit).map(char::from_u32).chain(invalid(rest)).collect()
+    Box::new(units.iter().copied().map(unit).map(char::from_u32).chain(invalid(rest)))
 }
 
 fn invalid(bytes: &[u8]) -> Option<Option<char>> {

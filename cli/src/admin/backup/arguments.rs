@@ -4,6 +4,7 @@ use crate::confirm::Confirmation;
 use crate::exit::Failure;
 use crate::moment::Moment;
 use crate::options::timeout;
+use crate::user_file;
 use rangedb_proto::v1::BackupLocation;
 use rangedb_service::Bytes;
 use rangedb_service::grpc::text_file;
@@ -156,12 +157,11 @@ impl Waiting {
 impl Destination {
     /// A relative folder starts at the working directory.
     pub fn location(self) -> Result<BackupLocation, Failure> {
-        // `s3:/bucket` is a mistyped URL, which the gateway refuses, and no folder.
-        let is_url = self.url.contains("://") || self.url.starts_with("s3:");
-        let url = match std::path::absolute(&self.url) {
-            Ok(path) if !is_url => path.display().to_string(),
-            _ => self.url,
-        };
+        let url = url_of(&self.url).map_err(|why| {
+            Failure::usage(format!(
+                "the location of backups is a folder or s3://BUCKET/PATH: {why}"
+            ))
+        })?;
         let key = self.key_file.as_deref().map(read_key).transpose()?.unwrap_or_default();
         Ok(BackupLocation { url, encryption_key: key.into(), cluster_id: String::new() })
     }
@@ -176,6 +176,28 @@ impl Source {
     }
 }
 
+/// The location as gateways take it: absolute, and without `..`, `.` and `//`.
+fn url_of(text: &str) -> Result<String, String> {
+    if let Some((bucket, path)) = text.strip_prefix("s3://").and_then(|it| it.split_once('/')) {
+        let mut parts = vec![bucket];
+        for part in path.split('/').filter(|part| !matches!(*part, "" | ".")) {
+            match part {
+                ".." if parts.len() == 1 => return Err("`..` leads out of the bucket".to_owned()),
+                ".." => drop(parts.pop()),
+                _ => parts.push(part),
+            }
+        }
+        return Ok(format!("s3://{}", parts.join("/")));
+    }
+    // `s3:/bucket` is a mistyped URL, which the gateway refuses, and no folder.
+    if text.is_empty() || text.starts_with("s3:") {
+        return Ok(text.to_owned());
+    }
+    let folder = user_file::without_parents(&user_file::meant(Path::new(text))?);
+    let folder = folder.map_err(|error| format!("the folder cannot be found: {error}"))?;
+    folder.into_os_string().into_string().map_err(|_| "the folder is not UTF-8".to_owned())
+}
+
 fn read_key(path: &Path) -> Result<Vec<u8>, Failure> {
     let shown = path.display();
     let text = text_file::read(path)
@@ -187,4 +209,19 @@ fn read_key(path: &Path) -> Result<Vec<u8>, Failure> {
         ))
     })?;
     Ok(digits.chunks(2).map(|pair| (pair[0] * 16 + pair[1]) as u8).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_path_in_a_bucket_has_one_name_however_it_is_written() {
+        for url in ["s3://b/x/y", "s3://b//x//y/", "s3://b/./x/z/../y/."] {
+            assert_eq!(url_of(url).unwrap(), "s3://b/x/y");
+        }
+        // The variable with the bucket is not set.
+        assert_eq!(url_of("s3:///x").unwrap(), "s3:///x");
+        assert!(url_of("s3://b/../x").is_err() && url_of("ftp://b/x").is_err());
+    }
 }

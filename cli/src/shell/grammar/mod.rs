@@ -4,16 +4,19 @@
 //! statement, so no part of it runs.
 
 use super::arranged::{Arranged, subcommand};
-use super::words::{self, Quoting, Word};
+use super::outline::{self, Outline, WORD_BYTES_MAX};
+use super::words::{Quoting, Word};
+use super::{batch_line, notes};
 use crate::batch::{self, Write};
 use crate::bench::CountedArguments;
 use crate::command::{self, Command};
 use crate::data::Encoding;
 use crate::exit::Failure;
 use crate::options::{Options, ttl};
+use crate::prefix_flag;
 use crate::txn::{BeginArguments, Step};
 use clap::Subcommand;
-use rangedb_types::text::excerpt;
+use rangedb_types::text::{excerpt, shortened};
 use std::ffi::OsString;
 use std::time::Duration;
 
@@ -23,6 +26,8 @@ const OUTSIDE: [&str; 5] = ["server", "dev", "shell", "completions", "man-pages"
 const STEPS: [&str; 4] = ["put", "get", "delete", "range"];
 /// Commands that write keys, and that a rollback would not undo; and queries, which would not see the transaction.
 const NOT_IN_TRANSACTIONS: [&str; 6] = ["incr", "import", "bench", "benchmark", "txn", "query"];
+/// clap repeats a wrong argument whole.
+const REFUSAL_BYTES_MAX: usize = 2048;
 const LEAVE_HINT: &str = "COMMIT or ROLLBACK ends it, and USE without a name leaves it open";
 
 /// The statements that exist only in the shell.
@@ -89,7 +94,7 @@ pub struct Statement {
     /// Those of the shell, overridden by those on the line.
     pub options: Options,
     /// How the line was understood, if the user may have meant something else.
-    pub note: Option<String>,
+    pub notes: Vec<String>,
     pub reads_stdin: bool,
 }
 
@@ -119,18 +124,43 @@ impl Grammar {
         if line.trim_start().is_empty() || line.trim_start().starts_with('#') {
             return Ok(None);
         }
-        let mut words = words::split(line);
+        let outline = Outline::of(line)?;
+        let mut words = outline.words.clone();
         if begins_query(&words[0]) {
             words.insert(0, Word { bytes: b"query".to_vec(), quoting: Quoting::Plain, span: 0..0 });
         }
         // A line from the manual can be pasted as it is.
-        let words = &words[usize::from(words.len() > 1 && words[0].is("rangedb-cli"))..];
+        words.drain(..usize::from(words.len() > 1 && words[0].is("rangedb-cli")));
         if !words[0].is_option() && subcommand(&self.root, &words[0]).is_none() {
             return Err(unknown(&words[0]));
         }
-        let mut arranged = Arranged::new(&self.root, line, words);
+        let words = prefix_flag::respelled(&self.root, words);
+        let arranged = Arranged::new(&self.root, line, &words);
+        let semicolon = notes::on_semicolon(&self.root, line, &words, &arranged);
+        match (Line { text: line, outline, arranged }.statement(base, in_transaction), semicolon) {
+            (Ok(mut statement), semicolon) => {
+                statement.notes.extend(semicolon);
+                Ok(Some(statement))
+            }
+            (Err(failure), Some(note)) => Err(Failure::usage(format!("{failure}\nnote: {note}"))),
+            (Err(failure), None) => Err(failure),
+        }
+    }
+}
+
+/// A line that names a command.
+struct Line<'a> {
+    text: &'a str,
+    outline: Outline,
+    arranged: Arranged<'a>,
+}
+
+impl Line<'_> {
+    fn statement(mut self, base: &Options, in_transaction: bool) -> Result<Statement, Failure> {
+        self.check_size()?;
+        let arranged = &mut self.arranged;
         if !arranged.is_closed {
-            return Err(Failure::usage("a quote must be closed, at the end of a word"));
+            return Err(Failure::usage(batch_line::UNCLOSED));
         }
         let name = arranged.path.first().copied().unwrap_or_default();
         if in_transaction && NOT_IN_TRANSACTIONS.contains(&name) {
@@ -144,31 +174,34 @@ impl Grammar {
             // The prefix of all keys.
             arranged.head.push(OsString::new());
         }
-        let (action, options) = match action(&arranged, base, in_transaction) {
+        let arranged = &self.arranged;
+        let (action, options) = match action(&self, base, in_transaction) {
             Ok(parsed) => parsed?,
             Err(help) if help.exit_code() == 0 && arranged.positionals.is_empty() => {
                 (Action::Print(help.render().to_string()), base.clone())
             }
             Err(error) => return Err(refusal(&error)),
         };
-        let reads_stdin = reads_stdin(&arranged);
-        let note = note(&arranged, &action);
-        Ok(Some(Statement { action, options, note, reads_stdin }))
+        let notes = notes::on_words(arranged, &action).into_iter().collect();
+        Ok(Statement { action, options, notes, reads_stdin: reads_stdin(arranged) })
     }
-}
 
-fn note(arranged: &Arranged<'_>, action: &Action) -> Option<String> {
-    if let Action::Batch(writes) = action
-        && writes.len() > 1
-        && !arranged.positionals.iter().any(is_operation)
-    {
-        let (count, second) = (writes.len(), excerpt(&writes[1].key));
-        return Some(format!("the batch has {count} keys; the second is `{second}`"));
+    fn is_batch(&self) -> bool {
+        matches!(self.arranged.path[..], ["batch", "put" | "delete"])
+            && !self.arranged.positionals.is_empty()
     }
-    let word = excerpt(&arranged.doubtful.as_ref()?.bytes);
-    let (whole, help) =
-        if arranged.path == ["query"] { ("query", "QUERY") } else { ("value", "PUT") };
-    Some(format!("`{word}` was taken as a part of the {whole}; `HELP {help}` lists the options"))
+
+    /// Only a batch, a value and a query may have words that the outline leaves out.
+    fn check_size(&self) -> Result<(), Failure> {
+        match self.arranged.rest_of_line() {
+            Some(rest) if rest.bytes.len() > WORD_BYTES_MAX => Err(outline::too_long()),
+            None if self.is_batch() && !self.outline.may_be_batch() => Err(batch::too_many()),
+            None if !self.is_batch() && self.outline.omitted > 0 => {
+                Err(Failure::usage("the line has too many words for its command"))
+            }
+            _ => Ok(()),
+        }
+    }
 }
 
 /// True for the first word of a query, which needs no command before it.
@@ -209,13 +242,14 @@ fn refusal(error: &clap::Error) -> Failure {
     let text = error.render().to_string().replace("Usage: rangedb-cli ", "Usage: ");
     let parts = text.trim_start_matches("error: ").lines();
     let parts = parts.filter(|line| !line.is_empty() && !line.starts_with("For more information"));
-    Failure::usage(parts.collect::<Vec<_>>().join("\n"))
+    Failure::usage(shortened(&parts.collect::<Vec<_>>().join("\n"), REFUSAL_BYTES_MAX))
 }
 
 /// The outer error is that of clap, which may also be a request for help.
 type Parsed = Result<Result<(Action, Options), Failure>, clap::Error>;
 
-fn action(arranged: &Arranged<'_>, base: &Options, in_transaction: bool) -> Parsed {
+fn action(line: &Line<'_>, base: &Options, in_transaction: bool) -> Parsed {
+    let arranged = &line.arranged;
     let name = arranged.path.first().copied().unwrap_or_default();
     let arguments = arranged.arguments();
     if Builtin::has_subcommand(name) {
@@ -224,12 +258,12 @@ fn action(arranged: &Arranged<'_>, base: &Options, in_transaction: bool) -> Pars
         let (builtin, options) = parse_as(&arguments, &base)?;
         return Ok(Ok((Action::Builtin(builtin), options)));
     }
-    if matches!(arranged.path[..], ["batch", "put" | "delete"]) && !arranged.positionals.is_empty()
-    {
+    if line.is_batch() {
         let mut head = arranged.head.clone();
         head.retain(|word| word != arranged.path[1]);
         let (BatchOptions::Batch { ttl, encoding }, options) = parse_as(&head, base)?;
-        let writes = writes(arranged.path[1] == "put", &arranged.positionals, ttl, encoding);
+        let words = line.outline.all_positionals(line.text, &arranged.positionals);
+        let writes = batch_line::writes(arranged.path[1] == "put", words, ttl, encoding);
         return Ok(writes.map(|writes| (Action::Batch(writes), options)));
     }
     let (command, options) = command::parse_line(&arguments, base)?;
@@ -252,42 +286,6 @@ fn parse_as<C: Subcommand>(
     let root = command::root().no_binary_name(true).disable_help_subcommand(true);
     let matches = C::augment_subcommands(root).try_get_matches_from(arguments)?;
     Ok((C::from_arg_matches(&matches)?, command::options_of(&matches, base)?))
-}
-
-/// The writes of `PUT k1 v1 DELETE k2`, whose first word is taken already. As in the CLI, a batch with only one such
-/// word may have several keys after it.
-fn writes(
-    is_put: bool,
-    words: &[Word],
-    ttl: Option<Duration>,
-    encoding: Encoding,
-) -> Result<Vec<Write>, Failure> {
-    let mut groups = vec![(is_put, Vec::new())];
-    for word in words {
-        if is_operation(word) {
-            groups.push((word.is("put"), Vec::new()));
-        } else if let Some((_, group)) = groups.last_mut() {
-            group.push(encoding.bytes(word.argument())?);
-        }
-    }
-    let mut writes = Vec::new();
-    for (at, (is_put, group)) in groups.iter().enumerate() {
-        let (size, form) = if *is_put { (2, "PUT KEY VALUE") } else { (1, "DELETE KEY") };
-        if group.len() != size && (groups.len() > 1 || !group.len().is_multiple_of(size)) {
-            return Err(Failure::usage(format!(
-                "operation {} of the batch is not `{form}`; quote keys and values that contain blanks, or that are \
-                 the words PUT, DELETE or DEL",
-                at + 1
-            )));
-        }
-        writes.extend(group.chunks(size).map(|write| Write {
-            key: write[0].clone(),
-            value: write.get(1).cloned(),
-            ttl: ttl.filter(|_| *is_put),
-        }));
-    }
-    batch::check_duplicates(&writes, "write")?;
-    Ok(writes)
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 use super::*;
 use crate::exit::Exit;
 use crate::output::{OutputFormat, escape};
+use crate::shell::words;
 
 fn arguments(grammar: &Grammar, line: &str) -> String {
     let arguments = Arranged::new(&grammar.root, line, &words::split(line)).arguments();
@@ -37,9 +38,9 @@ fn the_value_of_put_is_the_rest_of_the_line_before_its_options() {
             "{line}"
         );
     }
-    let note = parsed(&grammar, "put k v --tll 5s", false).unwrap().note.unwrap();
+    let note = parsed(&grammar, "put k v --tll 5s", false).unwrap().notes.remove(0);
     assert!(note.contains("`--tll`"), "{note}");
-    assert_eq!(parsed(&grammar, "put k a - b --ttl 5s", false).unwrap().note, None);
+    assert!(parsed(&grammar, "put k a - b --ttl 5s", false).unwrap().notes.is_empty());
 }
 
 #[test]
@@ -60,7 +61,7 @@ fn a_query_is_the_rest_of_the_line_before_its_options() {
         );
         assert!(parsed(&grammar, line, true).unwrap_err().message.contains("transaction"));
     }
-    let note = parsed(&grammar, "SELECT a FROM 'b' --noindex", false).unwrap().note.unwrap();
+    let note = parsed(&grammar, "SELECT a FROM 'b' --noindex", false).unwrap().notes.remove(0);
     assert!(note.contains("`--noindex`") && note.contains("HELP QUERY"), "{note}");
     assert!(parsed(&grammar, "query --file -", false).unwrap().reads_stdin);
 }
@@ -110,7 +111,7 @@ fn a_batch_has_the_form_of_the_shell_or_of_the_cli() {
         };
         assert_eq!(writes.iter().map(text).collect::<Vec<_>>().join(" "), expected);
     }
-    let note = parsed(&grammar, "BATCH PUT k hello big world", false).unwrap().note.unwrap();
+    let note = parsed(&grammar, "BATCH PUT k hello big world", false).unwrap().notes.remove(0);
     assert!(note.contains("`big`"), "{note}");
 }
 
@@ -151,4 +152,22 @@ fn reads_and_writes_are_steps_inside_a_transaction() {
     {
         assert!(matches!(parsed(&grammar, line, true).unwrap().action, Action::Step(_)), "{line}");
     }
+}
+
+#[test]
+fn a_line_with_more_words_than_are_kept_has_the_same_meaning() {
+    let grammar = Grammar::new();
+    let pairs =
+        |keys: std::ops::Range<u32>| keys.map(|key| format!(" k{key} v")).collect::<String>();
+    let line = format!("BATCH PUT{} --ttl 5s{}", pairs(0..6_000), pairs(6_000..7_000));
+    let Action::Batch(writes) = parsed(&grammar, &line, false).unwrap().action else {
+        panic!("it is no batch");
+    };
+    assert!(writes.iter().map(|it| escape(&it.key)).eq((0..7_000).map(|key| format!("k{key}"))));
+    assert!(writes.iter().all(|write| write.ttl == Some(Duration::from_secs(5))));
+
+    let value = format!("a{0} --ttl 1s{0} z", " [".repeat(20_000));
+    let line = format!("PUT k {value} --ttl 5s");
+    let arranged = Arranged::new(&grammar.root, &line, &Outline::of(&line).unwrap().words);
+    assert!(arranged.arguments() == ["put", "--ttl", "5s", "--", "k", &value]);
 }

@@ -1,0 +1,193 @@
+//! Finds a header whose names are not known, because the columns are selected by their numbers.
+//!
+//! Owns: how names are told from data, by comparing a row with those below it. Must not know: dialects. Invariants: a
+//! row that looks like a record becomes the header only with `--header yes`; a row that is skipped is a comment, or
+//! lacks names that the table needs; every other doubt is an error or a note.
+
+use super::columns::list;
+use super::rows::{Cell, Row};
+use super::{ReadError, ReadOptions};
+
+/// Cells that stand for a missing value, in lower case.
+const MISSING: [&str; 8] = ["-", "?", "na", "n/a", "nan", "none", "null", "unknown"];
+/// So many digits are rare in a name, and usual in generated ids.
+const ID_DIGITS_MIN: usize = 5;
+
+/// What a cell or a row looks like.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Look {
+    Names,
+    Data,
+    Unknown,
+}
+
+/// The first rows of a table.
+pub struct Head<'a> {
+    rows: &'a [Row],
+    options: &'a ReadOptions,
+    /// The number of columns that most rows fill.
+    width: usize,
+}
+
+impl<'a> Head<'a> {
+    pub fn new(rows: &'a [Row], options: &'a ReadOptions) -> Self {
+        let widths: Vec<_> = rows.iter().filter(|it| !it.is_comment()).map(Row::width).collect();
+        let count = |width: &usize| (widths.iter().filter(|it| *it == width).count(), *width);
+        Self { rows, options, width: widths.iter().copied().max_by_key(count).unwrap_or(0) }
+    }
+
+    /// The number of comments, titles and rows of group names at the start.
+    pub fn preamble(&self) -> usize {
+        let last = self.rows.len().saturating_sub(1);
+        (0..last).take_while(|at| self.is_preamble(*at)).count()
+    }
+
+    fn is_preamble(&self, at: usize) -> bool {
+        let (row, next) = (&self.rows[at], &self.rows[at + 1]);
+        let is_above_names = self.look(at + 1) == Look::Names;
+        if row.is_comment() {
+            // `# id,name` and `#,name` are headers.
+            let is_remark = row.cells[0].text.windows(2).any(|pair| pair == b": ");
+            let has_other_width = row.width() != self.width && row.cells.len() != next.cells.len();
+            let is_prose = row.cells[0].text.starts_with(b"# ");
+            return row.width() < self.width
+                || has_other_width
+                || is_remark
+                || (is_prose && (next.is_comment() || is_above_names));
+        }
+        if row.filled().count() > 1 && self.look(at) == Look::Data {
+            return false;
+        }
+        let is_set_off = row.next_line < next.line;
+        if row.width() < self.width {
+            // A header that lacks only one name is a mistake, which the first record shows.
+            let has_gaps = row.filled().count() < row.cells.len();
+            return row.width() == 1 || is_set_off || has_gaps || is_above_names;
+        }
+        is_above_names && (is_set_off || (has_groups(row) && !has_groups(next)))
+    }
+
+    /// Checks the row that is about to become the header. Returns the doubt that is too small for an error.
+    pub fn check(&self, at: usize) -> Result<Option<String>, ReadError> {
+        let (row, names) = (&self.rows[at], self.shown(at));
+        if self.options.header.is_some() {
+            return Ok(None);
+        }
+        let look = self.look(at);
+        if look == Look::Data {
+            let why = format!(
+                "--row-as-json needs a header, but {names} looks like a record; add a first line with the names of \
+                 the columns, or use --header yes if these are the names"
+            );
+            return Err(ReadError::bad(row.line, why));
+        }
+        if let Some(next) = self.rows.get(at + 1).filter(|_| self.options.skip_lines.is_none()) {
+            let may_be_names = || self.look(at + 1) == Look::Unknown && !has_groups(next);
+            let is_key_a_name = self.look_of_key(at + 1) == Look::Names && !has_groups(next);
+            if is_key_a_name || (has_groups(row) && may_be_names()) {
+                let why = format!(
+                    "both {names} and the next row, {}, may be the header; use --skip-lines {} for the second, \
+                     or --header yes if the second is a record",
+                    self.shown(at + 1),
+                    next.line - 1
+                );
+                return Err(ReadError::bad(row.line, why));
+            }
+        }
+        let is_sure = look == Look::Names && !self.looks(at).any(|it| it == Look::Data);
+        let note = format!("{names} is taken as the header, and is not imported");
+        Ok((!is_sure).then(|| format!("{note}; --header yes confirms that")))
+    }
+
+    /// True if a row that is imported as a record has only text where the others have numbers or ids.
+    pub fn looks_like_names(&self, at: usize) -> bool {
+        self.look(at) == Look::Names && !self.looks(at).any(|it| it == Look::Data)
+    }
+
+    pub fn shown(&self, at: usize) -> String {
+        list(self.rows[at].cells.iter().map(|cell| &cell.text[..]))
+    }
+
+    /// The key decides, because names like `2026` are usual in other columns.
+    fn look(&self, at: usize) -> Look {
+        let count = |look| self.looks(at).filter(|it| *it == look).count();
+        match (self.look_of_key(at), count(Look::Names), count(Look::Data)) {
+            (Look::Unknown, 0, 0) => Look::Unknown,
+            (Look::Unknown, names, data) if names > data => Look::Names,
+            (Look::Unknown, ..) => Look::Data,
+            (look, ..) => look,
+        }
+    }
+
+    fn look_of_key(&self, at: usize) -> Look {
+        let number = self.options.key_column.as_ref().and_then(|it| it.parse::<usize>().ok());
+        let column = number.unwrap_or(1).saturating_sub(1);
+        self.looks(at).nth(column).unwrap_or(Look::Unknown)
+    }
+
+    fn looks(&self, at: usize) -> impl Iterator<Item = Look> {
+        let (row, below) = match self.rows.get(at..) {
+            Some([row, below @ ..]) => (&row.cells[..], below),
+            _ => (&[][..], &[][..]),
+        };
+        // Files that were joined repeat their header.
+        let repeats = |it: &Row| it.cells.iter().map(text_of).eq(row.iter().map(text_of));
+        let below: Vec<_> = below.iter().filter(|it| !it.is_comment() && !repeats(it)).collect();
+        row.iter().enumerate().map(move |(column, cell)| {
+            let others: Vec<_> =
+                below.iter().filter_map(|row| text_of(row.cells.get(column)?)).collect();
+            text_of(cell).map_or(Look::Unknown, |text| look_of_cell(text, &others))
+        })
+    }
+}
+
+/// True if cells are blank or repeated, as spreadsheets save merged ones. The first may be blank above an index.
+fn has_groups(row: &Row) -> bool {
+    let cells = &row.cells[..row.width()];
+    cells.windows(2).any(|pair| pair[1].is_blank() || pair[0].text == pair[1].text)
+}
+
+/// `None` for a missing value.
+fn text_of(cell: &Cell) -> Option<&[u8]> {
+    let text = cell.text.trim_ascii();
+    let is_missing = MISSING.iter().any(|it| text.eq_ignore_ascii_case(it.as_bytes()));
+    (!text.is_empty() && !is_missing).then_some(text)
+}
+
+fn look_of_cell(text: &[u8], below: &[&[u8]]) -> Look {
+    let most = |is: fn(&[u8]) -> bool| 2 * below.iter().filter(|it| is(it)).count() > below.len();
+    let is_id = |text: &[u8]| text.iter().filter(|it| it.is_ascii_digit()).count() >= ID_DIGITS_MIN;
+    let is_alike = |other: &&[u8]| shape(other) == shape(text) || (is_id(other) && is_id(text));
+    if is_number(text) || (is_coded(text) && below.iter().any(is_alike)) {
+        Look::Data
+    } else if most(is_number) || (most(is_coded) && !is_coded(text)) {
+        Look::Names
+    } else if below.contains(&text) {
+        Look::Data
+    } else {
+        Look::Unknown
+    }
+}
+
+/// Also true for dates, times and amounts.
+fn is_number(text: &[u8]) -> bool {
+    text.iter().any(u8::is_ascii_digit)
+        && text.iter().all(|byte| byte.is_ascii_digit() || b"+-.,:/%$ ".contains(byte))
+}
+
+/// True for ids and addresses.
+fn is_coded(text: &[u8]) -> bool {
+    text.iter().any(|byte| byte.is_ascii_digit() || *byte == b'@')
+}
+
+/// `user/17` becomes `a/9`.
+fn shape(text: &[u8]) -> Vec<u8> {
+    let class = |byte: &u8| match byte {
+        b'0'..=b'9' => b'9',
+        _ if byte.is_ascii_alphabetic() || !byte.is_ascii() => b'a',
+        _ => *byte,
+    };
+    let mut shape: Vec<u8> = text.iter().map(class).collect();
+    shape.dedup();
+    shape
+}

@@ -1,0 +1,64 @@
+//! The signals that end a command.
+//!
+//! Owns: the mode of the terminal after them. Invariant: a signal that is ignored, as under `nohup`, or that has another
+//! handler, stays so.
+
+use nix::fcntl::OFlag;
+use nix::sys::termios::{SetArg, Termios, tcgetattr, tcsetattr};
+use nix::unistd::{getpgrp, tcgetpgrp};
+use std::fs::File;
+use std::io::{self, Write as _};
+use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::OpenOptionsExt as _;
+use tokio::signal::unix::{SignalKind, signal};
+
+const ENDING: [SignalKind; 4] =
+    [SignalKind::hangup(), SignalKind::interrupt(), SignalKind::quit(), SignalKind::terminate()];
+/// Turns bracketed paste off, which the line editor turns on, and ends the line of the prompt.
+const RESET: &[u8] = b"\x1b[?2004l\n";
+
+/// The signals that would end this process at once. Without `/proc`, none is known to.
+pub fn fatal() -> impl Iterator<Item = SignalKind> {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let mask = |name: &str| {
+        let digits = status.lines().find_map(|line| line.strip_prefix(name));
+        digits.and_then(|it| u64::from_str_radix(it.trim(), 16).ok()).unwrap_or(u64::MAX)
+    };
+    let taken = mask("SigIgn:") | mask("SigCgt:");
+    ENDING.into_iter().filter(move |kind| taken & (1 << (kind.as_raw_value() - 1)) == 0)
+}
+
+/// From now on, a fatal signal first gives the terminal of stdin its present mode again. Call it before a library
+/// changes that mode.
+///
+/// # Errors
+/// Stdin is no terminal.
+pub fn restore_terminal_at_end() -> io::Result<()> {
+    let mode = tcgetattr(io::stdin().as_raw_fd())?;
+    for kind in fatal() {
+        let (mut signals, mode) = (signal(kind)?, mode.clone());
+        // The task has no owner: a handler cannot be removed, so the signal would be lost after the task had ended.
+        tokio::spawn(async move {
+            if signals.recv().await.is_some() {
+                // The terminal may be gone.
+                let _ = restore(&mode);
+                // The parent sees the signal as the cause. This fails only for an unknown signal.
+                let _ = signal_hook::low_level::emulate_default_handler(kind.as_raw_value());
+            }
+        });
+    }
+    Ok(())
+}
+
+fn restore(mode: &Termios) -> io::Result<()> {
+    let terminal = io::stdin().as_raw_fd();
+    // After Ctrl-Z the terminal belongs to another program, and a change would stop this one.
+    let is_in_background = tcgetpgrp(terminal).is_ok_and(|foreground| foreground != getpgrp());
+    if is_in_background || tcgetattr(terminal)?.local_flags == mode.local_flags {
+        return Ok(());
+    }
+    tcsetattr(terminal, SetArg::TCSANOW, mode)?;
+    // A terminal that takes no output must not keep the process alive.
+    let flags = (OFlag::O_NONBLOCK | OFlag::O_NOCTTY).bits();
+    File::options().write(true).custom_flags(flags).open("/dev/tty")?.write_all(RESET)
+}

@@ -1,0 +1,151 @@
+//! The command line as scripts use it: paths in every spelling, semicolons, and input that is far too large.
+
+use crate::import_export::Shell;
+use anyhow::{Context as _, Result, ensure};
+use rangedb_tests::{InProcessCluster, child};
+use std::time::Duration;
+
+const LIMIT: Duration = Duration::from_secs(120);
+/// Runs its arguments, prints their largest resident memory in MiB, and exits as they did.
+const MEASURE: &str = "import resource, subprocess, sys
+code = subprocess.call(sys.argv[1:], stdout=subprocess.DEVNULL)
+print(resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss >> 10)
+sys.exit(code)";
+/// Ends in `here`, where `link` leads to `../far/deep`.
+const FOLDERS: &str =
+    "mkdir -p home here/a far/deep; export HOME=$PWD/home; cd here; ln -sfn ../far/deep link";
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_goes_where_the_shell_would_write() -> Result<()> {
+    let cluster = InProcessCluster::start(1, 1, 1).await?;
+    let shell = Shell::new(&cluster.endpoints())?;
+    shell.succeeds("cli put k v").await?;
+    let mut wrong = Vec::new();
+    for (written, meant) in [
+        ("../backups", "backups"),
+        ("'./a/..//b %41#7?/.'", "here/b %41#7?"),
+        ("link/../c/", "far/c"),
+        ("'~/d'", "home/d"),
+        ("file://localhost$PWD/new/../e", "here/e"),
+    ] {
+        let script = format!(
+            "{FOLDERS}; cli admin backup create {written} --wait; cli admin backup list {written}
+             ls '../{meant}'/*/"
+        );
+        let output = shell.run(&script).await?;
+        wrong.extend((output.code != Some(0)).then(|| format!("{written}: {output:?}")));
+    }
+    ensure!(wrong.is_empty(), "{wrong:#?}");
+    let restored = shell
+        .succeeds(
+            "cd here; cli admin backup verify ../backups >&2
+             cli admin backup restore ../backups --prefix k --into copy >&2; cli get copy",
+        )
+        .await?;
+    ensure!(restored.stdout == "v\n", "{restored:?}");
+    cluster.finish(&[]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn all_commands_take_a_path_in_the_same_forms() -> Result<()> {
+    let cluster = InProcessCluster::start(1, 1, 1).await?;
+    let shell = Shell::new(&cluster.endpoints())?;
+    shell.succeeds("cli put k v").await?;
+    let mut wrong = Vec::new();
+    for script in [
+        "cli export file://$PWD/a%41.csv; test -s a%41.csv; cli import file://./a%41.csv",
+        "cli export 'link/..//b #?.csv'; cli import '../far/b #?.csv'",
+        "ln -s a/new.csv dangling.csv; cli export dangling.csv; test -s a/new.csv",
+        "echo w >../home/value; echo 'PUT l --value-file ~/value' | cli shell",
+        "cli cert create-ca --certs-dir='~/certs'; test -s ../home/certs/ca.crt",
+        "cli cert create-client ann --certs-dir ../home/certs// --out file://$PWD/ann/.; test -s ann/client.crt",
+        "cli man-pages man/.; test -s man/rangedb-cli.1",
+        "ln -s a/bundle.tgz latest.tgz; cli admin debug bundle latest.tgz; tar tzf a/bundle.tgz",
+        "cli admin debug bundle >(cat >piped.tgz); wait $!; tar tzf piped.tgz",
+        "cli admin debug bundle new/ 2>said || grep folder said; test ! -e new.new",
+    ] {
+        let output = shell.run(&format!("{FOLDERS}; {script}")).await?;
+        wrong.extend((output.code != Some(0)).then(|| format!("{script}: {}", output.stderr)));
+    }
+    ensure!(wrong.is_empty(), "{wrong:#?}");
+    shell.refuses("cli export s3://bucket/a.csv", "a file or folder is needed").await?;
+    cluster.finish(&[]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_semicolon_stays_a_part_of_the_data_and_is_named() -> Result<()> {
+    let cluster = InProcessCluster::start(1, 1, 1).await?;
+    let shell = Shell::new(&cluster.endpoints())?;
+    let lines = [
+        ("PUT session 1", None),
+        ("DELETE session;", Some(r#": "session;""#)),
+        ("GET session;", Some(r#": "session;""#)),
+        ("PUT a b c;", Some(r#": "b c;""#)),
+        ("PUT b 1; PUT c 2", Some("`1; PUT c 2`")),
+        ("PUT c color: red; margin: 0", None),
+        (r#"PUT "d;" "1;""#, None),
+        ("INCR e;", Some("`e;`")),
+        ("RANGE --prefix=x;", Some("`--prefix=x;`")),
+        ("BEGIN", None),
+        ("BATCH PUT f 1; DELETE g", Some("`1;`")),
+        ("DELETE --base64 Zw==", None),
+        ("PUT h {\"a\": 1};", Some("`{\"a\": 1};`")),
+        ("COMMIT", None),
+        (r#"SELECT count(*) FROM "x";"#, None),
+        ("SELECT count(*) FROM $1 --param x;", Some("`x;`")),
+    ];
+    shell.write("script", lines.map(|(line, _)| line).join("\n"))?;
+    let output = shell.succeeds("cli shell script >/dev/null; cli range").await?;
+    let stored = "a\tb c;\nb\t1; PUT c 2\nc\tcolor: red; margin: 0\nd;\t1;\ne;\t1\nf\t1;\nh\t{\"a\": 1};\nsession\t1\n";
+    ensure!(output.stdout == stored, "{output:?}");
+    for (number, (line, named)) in (1..).zip(lines) {
+        let start = format!("rangedb-cli: line {number}: a semicolon");
+        let note = output.stderr.lines().find(|it| it.starts_with(&start));
+        let fits = note.zip(named).is_some_and(|(note, named)| note.contains(named));
+        ensure!(fits || (note, named) == (None, None), "{line}: {}", output.stderr);
+    }
+    for line in [r#"GET "a b";"#, "RANGE --limit 5;", "DELETE a ;", "PUT k v --ttl 5s;", "BEGIN a;"]
+    {
+        shell.write("script", line)?;
+        shell.refuses("cli shell script", "a semicolon does not end a command").await?;
+    }
+    cluster.finish(&[]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn huge_input_is_refused_before_it_takes_much_memory() -> Result<()> {
+    let cluster = InProcessCluster::start(1, 1, 1).await?;
+    let shell = Shell::new(&cluster.endpoints())?;
+    let (program, input) = (child::program("rangedb-cli")?, shell.path("input"));
+    let (program, endpoints) = (program.display().to_string(), cluster.endpoints().join(","));
+    let line =
+        |start: &str, word: &str, count| format!("{start}{}\n", word.repeat(count)).into_bytes();
+    let value = "v".repeat(4 << 20);
+    let transaction: String = (0..19).map(|key| format!("PUT k{key} {value}\n")).collect();
+    let mut wrong = Vec::new();
+    for (command, text, cause, mebibytes_max) in [
+        ("shell", line("BATCH PUT", " a/k v", 1_000_000), "twice", 100),
+        ("shell", line("GET", " k", 1_000_000), "too many words", 100),
+        ("shell", line("PUT k", " value", 2_000_000), "8 MiB", 150),
+        ("shell", line("SELECT a FROM $1", " --param x", 1_000_000), "too many options", 100),
+        ("shell", line("GET k --at ", "x", 38 << 20), "too long", 200),
+        ("shell", line("BEGIN\n", &transaction, 1), "a transaction writes at most", 250),
+        ("batch apply", line("", "{\"op\":\"delete\",\"key\":\"k\"}\n", 500_000), "line 2: ", 100),
+    ] {
+        shell.write("input", text)?;
+        let start = ["-c", MEASURE, &program, "--endpoints", &endpoints].into_iter();
+        let words: Vec<_> = start.chain(command.split(' ')).chain(input.to_str()).collect();
+        let output = child::run_installed("python3", &words, LIMIT).await?.context("no python3")?;
+        let mebibytes: u32 = output.stdout.trim().parse()?;
+        println!("{cause}: {mebibytes} MiB");
+        let is_refused = output.code == Some(2) && output.stderr.contains(cause);
+        if !is_refused || mebibytes > mebibytes_max {
+            wrong.push(format!(
+                "{cause}: {mebibytes} MiB, {:?}, {:.200}",
+                output.code, output.stderr
+            ));
+        }
+    }
+    ensure!(wrong.is_empty(), "{wrong:#?}");
+    cluster.finish(&[]).await
+}

@@ -1,0 +1,90 @@
+//! How `import` finds the header of a table whose columns are selected by their numbers. `--dry-run` needs no cluster.
+
+use crate::import_export::Shell;
+use anyhow::{Result, ensure};
+use rangedb_tests::child::Output;
+use serde_json::Value;
+
+const AS_JSON: &str = "--row-as-json --key-column 1";
+const PAIRS: &str = "--key-column 1 --value-column 2";
+const TABLE: &str = "id,name,age\n1,Ada,36\n2,Grace,85\n";
+
+async fn dry_run(text: &str, flags: &str) -> Result<Output> {
+    let shell = Shell::new(&["127.0.0.1:1".to_owned()])?;
+    shell.write("a.csv", text)?;
+    shell.run(&format!("cli import a.csv --dry-run {flags}")).await
+}
+
+#[tokio::test]
+async fn what_is_above_the_header_is_skipped_as_with_the_name_of_a_column() -> Result<()> {
+    let mut wrong = Vec::new();
+    for (numbers, names) in [
+        (AS_JSON, "--row-as-json --key-column id"),
+        (&format!("{PAIRS} --header yes"), "--key-column id --value-column name"),
+    ] {
+        let expected = dry_run(TABLE, names).await?.stdout;
+        ensure!(expected.lines().count() == 2, "{expected}");
+        for above in [
+            "",
+            "# Exported: 2026-01-31\n# Source: shop\n",
+            "# Exported: Jan 31, 2026, noon\n",
+            "# a; b\n# c; d\n# e; f\n# g; h\n",
+            "Our customers\n",
+            "Report 2026,,\n,,\n",
+            "Details,,Values\n",
+            "Person,Person,Health\n",
+            "Exported,today\n\n",
+        ] {
+            let output = dry_run(&format!("{above}{TABLE}"), numbers).await?;
+            if output.stdout != expected || output.code != Some(0) {
+                wrong.push(format!("{above:?} {numbers}: {output:?}"));
+            }
+        }
+    }
+    ensure!(wrong.is_empty(), "{wrong:#?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_doubtful_header_is_named_and_no_record_is_lost_silently() -> Result<()> {
+    let (confirmed, mut wrong) = (format!("{AS_JSON} --header yes"), Vec::new());
+    // Without records, the file is refused.
+    for (text, flags, records, words) in [
+        ("1,Ada\n2,Grace\n", AS_JSON, 0, "`1`, `Ada` looks like a record"),
+        ("user/1,Ada\nuser/2,Grace\n", AS_JSON, 0, "looks like a record"),
+        ("# Source: shop\nada,36\ngrace,85\n", AS_JSON, 0, "line 2: --row-as-json needs a header"),
+        ("ada,London\ngrace,Paris\n", AS_JSON, 1, "`ada`, `London` is taken as the header"),
+        ("Nummer,Kunde\nid,name\n1,Ada\n2,Grace\n", AS_JSON, 0, "--skip-lines 1"),
+        ("id,weight\nu1,7\nu2,key\n", &confirmed, 2, "a header,"),
+        ("2025,2026\n1,2\n", &confirmed, 1, "a header,"),
+        ("# id,name\n1,Ada\n", AS_JSON, 1, "a header,"),
+        (",name\n0,Ada\n1,Grace\n", AS_JSON, 2, "a header,"),
+        (
+            "id,weight\nnumber,kg\n1,7\n2,9\n",
+            "--row-as-json --key-column id",
+            3,
+            "`number`, `kg` is imported",
+        ),
+        ("id,name\n1,Ada\n2,Grace\n", PAIRS, 3, "`id`, `name` is imported as a record"),
+        ("# a: b\n# c: d\n1,Ada\n2,Grace\n", PAIRS, 0, "--skip-lines 2"),
+    ] {
+        let output = dry_run(text, flags).await?;
+        let code = if records == 0 { 2 } else { 0 };
+        let is_right = output.code == Some(code) && output.stdout.lines().count() == records;
+        if !is_right || !output.stderr.contains(words) {
+            wrong.push(format!("{text:?} {flags}: {output:?}"));
+        }
+    }
+    ensure!(wrong.is_empty(), "{wrong:#?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_dry_run_shows_whole_keys_and_values() -> Result<()> {
+    let (key, value) = ("k".repeat(100), "v".repeat(10_000));
+    let text = format!("key,value\n{key},{value}\n");
+    ensure!(dry_run(&text, "").await?.stdout == format!("{key}\t{value}\n"));
+    let json: Value = serde_json::from_str(&dry_run(&text, "--output json").await?.stdout)?;
+    ensure!(json["first"][0]["key"] == key && json["first"][0]["value"] == value, "{json}");
+    Ok(())
+}
