@@ -1,5 +1,5 @@
-//! The question before a command destroys much data. Owns: when it is asked, and its answers. Invariant: a script is
-//! never asked, also if it runs on a terminal.
+//! The question before a command destroys much data. Owns: when it is asked, and its answers. Invariant:
+//! [`Confirmation`] never asks a script, also if it runs on a terminal.
 
 use crate::exit::Failure;
 use crate::options::Options;
@@ -31,11 +31,15 @@ impl Confirmation {
     /// True if a user has typed the command on a terminal, without `--yes`.
     #[must_use]
     pub fn is_needed(self, options: &Options) -> bool {
-        let has_terminal = io::stdin().is_terminal() && io::stderr().is_terminal();
         let is_typed =
             options.is_interactive() || (options.session.is_none() && !is_part_of_script());
-        !self.yes && has_terminal && is_typed
+        !self.yes && has_terminal() && is_typed
     }
+}
+
+#[must_use]
+pub fn has_terminal() -> bool {
+    io::stdin().is_terminal() && io::stderr().is_terminal()
 }
 
 /// The commands of a script inherit its terminal and stay in its process group. An interactive shell makes each command
@@ -44,7 +48,7 @@ fn is_part_of_script() -> bool {
     tcgetpgrp(io::stdin().as_raw_fd()).is_ok_and(|foreground| foreground != getpid())
 }
 
-/// Asks on the terminal. The caller has checked [`Confirmation::is_needed`].
+/// Asks on the terminal. The caller has checked [`Confirmation::is_needed`] or [`has_terminal`].
 ///
 /// # Errors
 /// `NotMet` unless the answer is yes; also after Ctrl-C in the shell.

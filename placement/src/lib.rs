@@ -12,6 +12,8 @@ mod disk;
 mod engine;
 mod inspection;
 mod leader;
+mod lost_members;
+pub mod lost_servers;
 mod metrics;
 pub mod old_format;
 mod operator;

@@ -5,7 +5,7 @@ use crate::disk::Disk;
 use crate::server::Services;
 use crate::settings::{Deployment, InvalidSettings, Settings};
 use crate::tso::TimestampService;
-use crate::{auth, inspection, leader, old_format, readiness};
+use crate::{auth, inspection, leader, lost_members, old_format, readiness};
 use futures::future::BoxFuture;
 use rangedb_placement_client::LocalOracle;
 use rangedb_service::calls::{self, CallLimits, CallMemory};
@@ -189,6 +189,7 @@ async fn start_member(
         advertise: advertise.clone(),
         listen: grpc_address.to_string(),
         is_dev: settings.deployment == Deployment::Dev,
+        joins: host.cluster_id.is_some(),
         security: security.clone(),
         data_dir,
         tuning,
@@ -211,6 +212,7 @@ async fn start_member(
     if let Some(keys) = keys {
         tasks.spawn(|stop| keys.maintain(NAME, stop));
     }
+    let only_member = (deployment == Deployment::SingleServer).then(|| current_leader.clone());
     let services = Services::new(
         id,
         consensus.clone(),
@@ -218,6 +220,8 @@ async fn start_member(
         current_leader,
         tasks.tracker.clone(),
     );
+    tasks
+        .spawn(|stop| lost_members::announce_generation(consensus.clone(), security.clone(), stop));
     if security.is_enabled() {
         tasks.spawn(|stop| auth::maintain(Arc::clone(&consensus), folder, stop));
     }
@@ -232,7 +236,7 @@ async fn start_member(
     let (routes, clients) = (http::router(health.clone()), http::ClientKind::Servers);
     let http =
         http.map(|port| http::serve_clients(port, routes, clients, security, listening.clone()));
-    tasks.spawn(|stop| readiness::watch(consensus.clone(), health.clone(), stop));
+    tasks.spawn(|stop| readiness::watch(consensus.clone(), only_member, health.clone(), stop));
     tracing::info!(%id, grpc = %grpc_address, http = %http_address, "placement member started");
     Ok(Server {
         consensus,
@@ -259,6 +263,7 @@ fn grpc_services(services: &Services, consensus: &Consensus, memory: CallMemory)
     };
     let limited = Routes::new(services.placement_server())
         .add_service(services.admin_server())
+        .add_service(services.servers_server())
         .add_service(services.backups_server());
     // Messages between members are not limited, so that other calls cannot block them.
     continue_traces(calls::limit(limited, limits))
@@ -350,8 +355,8 @@ impl Server {
         self.consensus.failed().await
     }
 
-    /// Stops the member: first its streams, so that nodes and gateways move to the next leader, then consensus, then
-    /// the listeners.
+    /// Stops the member: first its streams, so that nodes and gateways move to the next leader, then its leadership and
+    /// consensus, then the listeners.
     ///
     /// # Errors
     /// `StillOpen` if connections did not end in time and were closed.
@@ -360,6 +365,7 @@ impl Server {
         self.tasks.cancel.cancel();
         join(self.leading, "leader").await;
         drop(self.direct);
+        self.consensus.hand_over(self.consensus.voters()).await;
         let drained = timeout(DRAIN_TIMEOUT, self.tasks.stop()).await.is_ok();
         self.timestamps.shutdown().await;
         self.consensus.shutdown().await;

@@ -2,6 +2,7 @@
 //! Invariant: the last members of a quorum that has lost its majority are not ready.
 
 use crate::consensus::Consensus;
+use crate::leader::CurrentLeaderState;
 use crate::state::State;
 use rangedb_service::{Health, Readiness};
 use std::sync::Arc;
@@ -15,8 +16,14 @@ const WATCH_PERIOD: Duration = Duration::from_secs(1);
 const FAILURE_TOLERANCE: Duration = Duration::from_secs(3);
 const STALLED: &str = "this member makes no progress: its disk may be full or stalled";
 
-/// Updates `health` by the state of the quorum, until cancelled.
-pub(crate) async fn watch(consensus: Arc<Consensus>, health: Health, stop: CancellationToken) {
+/// Updates `health` by the state of the quorum, until cancelled. With `only_member`, the state of a `server`'s member that
+/// is its own quorum, it first becomes ready when no recovery is left to do.
+pub(crate) async fn watch(
+    consensus: Arc<Consensus>,
+    mut only_member: Option<CurrentLeaderState>,
+    health: Health,
+    stop: CancellationToken,
+) {
     let mut readiness = Readiness::new(health.clone(), FAILURE_TOLERANCE);
     let watching = async {
         loop {
@@ -28,9 +35,15 @@ pub(crate) async fn watch(consensus: Arc<Consensus>, health: Health, stop: Cance
                 Err("the quorum is not formed yet".to_owned())
             } else if !consensus.has_working_quorum().await {
                 Err(no_quorum(&consensus))
+            } else if consensus.is_unreached() {
+                Err("no other placement member has reached this one at its address".to_owned())
             } else if consensus.read(State::cluster_id).is_none() {
                 Err("the cluster's metadata has not arrived yet".to_owned())
+            } else if let Some(work) = only_member.as_ref().and_then(|it| recovery(&consensus, it))
+            {
+                Err(work)
             } else {
+                only_member = None;
                 Ok(())
             };
             if let Some(change) = readiness.update(result, Instant::now()) {
@@ -42,6 +55,17 @@ pub(crate) async fn watch(consensus: Arc<Consensus>, health: Health, stop: Cance
     };
     let _stopped: Option<()> = stop.run_until_cancelled(watching).await;
     health.stop();
+}
+
+/// What is left to do after `admin recover server`.
+fn recovery(consensus: &Consensus, leader: &CurrentLeaderState) -> Option<String> {
+    if consensus.read(|state| state.generation().number == 0) {
+        return None;
+    }
+    let Some(leader) = leader.borrow().clone() else {
+        return Some("the recovered placement member does not lead yet".to_owned());
+    };
+    consensus.read(|state| leader.recovery.unfinished_work(state))
 }
 
 /// The reason while there is no leader. The member cannot tell which of the others is missing.

@@ -8,7 +8,7 @@ use crate::consensus::{StartError, StoreError, StoreOptions};
 use crate::engine::Engine;
 use crate::old_format;
 use crate::process::DATA_DIR_KIND;
-use crate::state::{SnapshotError, State};
+use crate::state::{RangeRecovery, Rejection, SnapshotError, State};
 use rangedb_service::data_dir::{DataDir, DataDirError, FORMAT_VERSION, IDENTITY_FILE};
 use rangedb_service::encryption::{EncryptionSettings, SuppliedKeys};
 use rangedb_service::grpc::{self, InvalidAddress};
@@ -32,7 +32,7 @@ pub enum RecoveryError {
         "the quorum is not lost, because members answer at {0}; start the missing ones, or stop all if they cannot work"
     )]
     QuorumAlive(String),
-    #[error("{} is a data folder already; name a new one, or delete it if an attempt was interrupted", .0.display())]
+    #[error("{} is a data folder already; keep it, and name a new one", .0.display())]
     FolderUsed(PathBuf),
     #[error("the new member needs an id that no member has had, such as {0}")]
     IdUsed(PlacementId),
@@ -44,6 +44,8 @@ pub enum RecoveryError {
         "encryption needs feature level 2, and the state is of a cluster at level 1; recover without an encryption key"
     )]
     EncryptionNeedsLevel,
+    #[error(transparent)]
+    Ranges(#[from] Rejection),
     #[error(transparent)]
     Address(#[from] InvalidAddress),
     #[error(transparent)]
@@ -72,6 +74,21 @@ impl SurvivingState {
     /// # Errors
     /// The source is in use or damaged, or enough members run to form a quorum with it.
     pub fn read(path: &Path, encryption: EncryptionSettings) -> Result<Self, RecoveryError> {
+        let source = Self::open(path, encryption)?;
+        let addresses = source.state.members().map(|member| member.address.as_str());
+        let running: Vec<_> = addresses.filter(|address| accepts_connections(address)).collect();
+        let left = running.len() + usize::from(source.last_entry.is_some());
+        if !running.is_empty() && 2 * left > source.state.members().count() {
+            return Err(RecoveryError::QuorumAlive(running.join(", ")));
+        }
+        Ok(source)
+    }
+
+    /// As [`Self::read`], for a caller that knows which members are lost.
+    ///
+    /// # Errors
+    /// The source is in use or damaged.
+    pub fn open(path: &Path, encryption: EncryptionSettings) -> Result<Self, RecoveryError> {
         let no_state = || RecoveryError::NoState(path.to_owned());
         let mut engine = Engine::default();
         let (state, last_entry) = if path.join(IDENTITY_FILE).exists() {
@@ -89,12 +106,6 @@ impl SurvivingState {
                 .map_err(|source| RecoveryError::Read { path: path.to_owned(), source })?;
             (State::from_snapshot(&bytes, SupportedLevels::THIS_RELEASE)?, None)
         };
-        let addresses = state.members().map(|member| member.address.as_str());
-        let running: Vec<_> = addresses.filter(|address| accepts_connections(address)).collect();
-        let left = running.len() + usize::from(last_entry.is_some());
-        if !running.is_empty() && 2 * left > state.members().count() {
-            return Err(RecoveryError::QuorumAlive(running.join(", ")));
-        }
         let cluster_id = state.cluster_id().ok_or_else(no_state)?;
         Ok(Self { cluster_id, state, last_entry, engine, encryption })
     }
@@ -102,10 +113,12 @@ impl SurvivingState {
     /// An id above those of all known members.
     #[must_use]
     pub fn unused_id(&self) -> PlacementId {
-        PlacementId(self.state.members().map(|member| member.id.get()).max().unwrap_or(0) + 1)
+        self.state.unused_member_id()
     }
 
-    /// Creates the data folder of the only member of the next generation, which others reach at `address`.
+    /// Creates the data folder of the only member of the next generation, which others reach at `address`, and returns
+    /// the generation. With `ranges` it is the member of a `server`: it goes on to recover them, and then offers the seats of
+    /// the old members to other servers.
     ///
     /// # Errors
     /// The folder or the id was used before, or the folder cannot be written.
@@ -114,7 +127,8 @@ impl SurvivingState {
         folder: &Path,
         id: PlacementId,
         address: &str,
-    ) -> Result<(), RecoveryError> {
+        ranges: Option<&RangeRecovery>,
+    ) -> Result<u64, RecoveryError> {
         grpc::endpoint(address)?;
         if id < self.unused_id() {
             return Err(RecoveryError::IdUsed(self.unused_id()));
@@ -132,14 +146,20 @@ impl SurvivingState {
             return Err(RecoveryError::EncryptionNeedsLevel);
         }
         let keys = master_keys(&self.encryption, folder)?;
-        let state =
+        let mut state =
             self.state.next_generation(SystemClock::new().now_ms()).map_err(SnapshotError::from)?;
+        if let Some(ranges) = ranges {
+            state.begin_range_recovery(ranges)?;
+            // The seats of an earlier recovery may still be vacant.
+            state.want_members(self.state.members().count().max(self.state.seats().wanted));
+        }
         let (storage, supported) =
             (self.engine.format(&self.encryption), SupportedLevels::THIS_RELEASE);
         let data_dir =
             DataDir::open_for(folder, DATA_DIR_KIND, &storage, supported)?.unlock(keys)?;
         write_member(&data_dir, id, address, &state)?;
-        Ok(data_dir.set_cluster_id(self.cluster_id)?)
+        data_dir.set_cluster_id(self.cluster_id)?;
+        Ok(state.generation().number)
     }
 }
 
@@ -150,7 +170,9 @@ fn master_keys(
     Ok(SuppliedKeys::read(settings, folder)?)
 }
 
-fn accepts_connections(address: &str) -> bool {
+/// True also for a process that is frozen.
+#[must_use]
+pub fn accepts_connections(address: &str) -> bool {
     let mut sockets = address.to_socket_addrs().into_iter().flatten();
     sockets.any(|socket| TcpStream::connect_timeout(&socket, CONNECT_TIMEOUT).is_ok())
 }

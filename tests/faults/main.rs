@@ -34,6 +34,7 @@ mod replica_reads;
 mod server;
 mod skipped_release;
 mod slow_disk;
+mod stale_names;
 mod stalls;
 mod unreachable;
 mod upgrade;

@@ -31,7 +31,8 @@ impl Oracle {
     async fn open(cluster: &ProcessCluster, member: usize) -> Result<Self> {
         let mut arguments = cluster.placement[member].arguments.iter();
         arguments.find(|argument| *argument == "--listen");
-        let channel = grpc::endpoint(arguments.next().context("it listens")?)?.connect_lazy();
+        let channel =
+            grpc::PeerChannel::new(grpc::endpoint(arguments.next().context("it listens")?)?);
         let (requests, outgoing) = mpsc::channel(1);
         let mut rpc = placement_client(member_channel(channel, None));
         let batches = rpc.timestamps(ReceiverStream::new(outgoing)).await?.into_inner();

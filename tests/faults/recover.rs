@@ -15,12 +15,13 @@ use rangedb_tests::logs::{MAJORITY_LOST, UNDER_FAULTS};
 use rangedb_tests::{ProcessCluster, Topology, admin, rounds, seed, wait};
 use serde_json::Value;
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
 pub const LIMIT: Duration = Duration::from_secs(90);
-const ACCOUNTS: usize = 80;
+pub const ACCOUNTS: usize = 80;
 const CLIENTS: u64 = 4;
 
 /// Runs `rangedb-cli admin` with these words.
@@ -87,7 +88,13 @@ pub struct Bank {
 
 impl Bank {
     pub fn start(client: &Client) -> Self {
-        let (mut bank, seed) = (Self { tasks: JoinSet::new(), notes: Arc::default() }, seed());
+        Self::start_again(client, 0)
+    }
+
+    /// For the accounts of earlier banks, whose transfers must have other names also if the seed is given.
+    pub fn start_again(client: &Client, earlier_banks: u64) -> Self {
+        let mut bank = Self { tasks: JoinSet::new(), notes: Arc::default() };
+        let seed = seed() ^ (earlier_banks * CLIENTS);
         for number in 0..CLIENTS {
             let (client, notes) = (client.clone(), Arc::clone(&bank.notes));
             let mut random = StdRng::seed_from_u64(seed ^ number);
@@ -205,7 +212,7 @@ async fn lose_two_nodes(
     wait::let_run(Duration::from_secs(5)).await;
     bank.wait_for_transfers(20 * rounds(1)).await?;
     let early = bank.notes.lock().last().context("a transfer")?.1;
-    wait_for_recovery_points(cluster, early).await?;
+    wait_for_recovery_points(&cluster.nodes[0].data_dir, 3, early).await?;
 
     lead_on(client, &account(0), ids[1]).await?;
     lead_on(client, &account(ACCOUNTS / 2), ids[2]).await?;
@@ -227,10 +234,15 @@ async fn lose_two_nodes(
 }
 
 /// Waits until the first node has stored, for all three ranges, a closed timestamp above this version.
-async fn wait_for_recovery_points(cluster: &ProcessCluster, version: Version) -> Result<()> {
+/// Waits until the node with this folder has stored that so many ranges are complete up to a version.
+pub async fn wait_for_recovery_points(
+    folder: &Path,
+    ranges: usize,
+    version: Version,
+) -> Result<()> {
     wait::until("the recovery points are stored", LIMIT, async || {
         let content = |name| {
-            let file = std::fs::read(cluster.nodes[0].data_dir.join(name)).ok()?;
+            let file = std::fs::read(folder.join(name)).ok()?;
             Some(file[1..file.len() - 4].to_vec())
         };
         let stored = content("RECOVERY_POINTS").context("no points are stored")?;
@@ -243,7 +255,7 @@ async fn wait_for_recovery_points(cluster: &ProcessCluster, version: Version) ->
                 .filter(|_| floors.id == floors_id)
         };
         let newer = points.iter().filter(|it| floor(it.floor).unwrap_or(&it.version) > &version.0);
-        ensure!(newer.count() == 3, "{points:?}");
+        ensure!(newer.count() == ranges, "{points:?}");
         Ok(())
     })
     .await

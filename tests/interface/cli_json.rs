@@ -97,6 +97,7 @@ const AGAINST_FULL_ANSWERS: &[(&str, &str)] = &[
     ("admin nodes remove", "1"),
     ("admin nodes undrain", "1"),
     ("admin placement add", "2 127.0.0.1:1"),
+    ("admin placement grow", "3"),
     ("admin placement list", ""),
     ("admin placement remove", "2"),
     ("admin ranges list", ""),
@@ -119,6 +120,7 @@ const AGAINST_FULL_ANSWERS: &[(&str, &str)] = &[
     ("admin replication resync", "a"),
     ("admin replication status", ""),
     ("admin rewind", "a --to 1000000000000000000 --no-wait"),
+    ("admin servers remove", "127.0.0.1:1"),
     ("admin upgrade finalise", ""),
     ("admin upgrade status", ""),
     ("auth api-key create", "--role reader"),
@@ -212,8 +214,32 @@ impl Cli {
         self.run("admin replication allow", "copy --prefix copy/").await?;
         self.address = own;
         self.run("admin replication create", &format!("copy --from {source} --wait")).await?;
+        self.run("admin replication verify", "copy").await?;
         self.run("admin replication switch", "copy --abort").await?;
         self.run("admin replication switch", "copy").await.map(drop)
+    }
+
+    /// Loses one of two servers.
+    async fn recover_server(&mut self) -> Result<()> {
+        let peers = [ports::free_address()?, ports::free_address()?];
+        let mut servers = Vec::new();
+        for (name, role) in ["--cluster-init --peers", "--join"].into_iter().enumerate() {
+            let (list, peer) = (peers.join(","), &peers[name]);
+            let (grpc, http) = (ports::free_address()?, ports::free_address()?);
+            let line = format!(
+                "server {role} {list} --peer-address {peer} --client-address {grpc} --http-listen {http} --data-dir @/server-{name}"
+            );
+            let log = self.folder.path().join(format!("server-{name}.log"));
+            servers.push((Child::spawn("rangedb-cli", &self.words(&line), &log)?, http));
+        }
+        let client = HttpClient::default();
+        for (_, http) in &servers {
+            wait::until("it is ready", READY_LIMIT, async || client.check_ready(http).await)
+                .await?;
+        }
+        servers.iter_mut().try_for_each(|(server, _)| server.kill())?;
+        let arguments = format!("--data-dir @/server-0 --lost {} --yes", peers[1]);
+        self.run("admin recover server", &arguments).await.map(drop)
     }
 
     async fn start_dev(&self, name: &str, grpc: &str) -> Result<Child> {
@@ -256,6 +282,7 @@ async fn no_json_field_or_cluster_setting_disappears() -> Result<()> {
     let settings = names.map(str::to_owned).collect();
     dev.terminate(STOP_LIMIT).await?;
     cli.run("admin recover plan", "--placement-from @/data/placement").await?;
+    cli.recover_server().await?;
     cli.run("migrate", "@/data").await?;
 
     // Bytes that are not UTF-8 are printed in fields of their own.

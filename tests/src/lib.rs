@@ -18,6 +18,7 @@ pub mod http;
 pub mod in_process;
 pub mod isolation;
 pub mod logs;
+pub mod names;
 pub mod network;
 pub mod ports;
 pub mod processes;

@@ -28,7 +28,7 @@ pub enum Command {
         #[command(flatten)]
         execution: ExecutionArgs,
     },
-    /// Remove a node that is drained, or down and without replicas
+    /// Remove a node that is drained, or down and without replicas; for a server see `admin servers remove`
     Remove {
         #[arg(value_name = "ID")]
         node_id: u64,

@@ -1,11 +1,13 @@
 //! `admin placement`. Owns: listing and changing the members of the placement group.
 
-use super::{Admin, read, written};
+use super::plans::{ExecutionArgs, print_servers};
+use super::{Admin, read, wait, written};
 use crate::exit::Failure;
 use crate::output;
 use crate::progress;
 use rangedb_proto::v1::{
-    AddPlacementRequest, ListPlacementRequest, PlacementMember, RemovePlacementRequest,
+    AddPlacementRequest, GrowPlacementRequest, ListPlacementRequest, ListPlacementResponse,
+    PlacementMember, RemovePlacementRequest,
 };
 use serde::Serialize;
 
@@ -21,7 +23,15 @@ pub enum Command {
         #[arg(value_name = "HOST:PORT")]
         address: String,
     },
-    /// Remove a member
+    /// Give servers that have joined a seat, until there are this many members
+    Grow {
+        /// 3 members survive the loss of one, 5 that of two
+        #[arg(value_name = "MEMBERS", default_value_t = 3)]
+        members: u32,
+        #[command(flatten)]
+        execution: ExecutionArgs,
+    },
+    /// Remove a member without a successor; `admin servers remove` hands the seat of a server over
     Remove {
         #[arg(value_name = "ID", value_parser = clap::value_parser!(u64).range(1..))]
         id: u64,
@@ -72,6 +82,7 @@ pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
                 progress::during("adding the member", admin.client.add_placement(request)).await,
             )?
         }
+        Command::Grow { members, execution } => return grow(members, execution, admin).await,
         Command::Remove { id } => {
             let request = admin.request(RemovePlacementRequest { id });
             written(
@@ -82,6 +93,17 @@ pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
     };
     let members: Vec<_> = response.members.iter().map(MemberJson::new).collect();
     output::print(admin.output, &members, |members| text(members))
+}
+
+async fn grow(members: u32, execution: ExecutionArgs, mut admin: Admin) -> Result<(), Failure> {
+    let request = admin.request(GrowPlacementRequest { members, dry_run: execution.dry_run });
+    let plan = written(admin.client.grow_placement(request).await)?;
+    if execution.wait {
+        let waiting_for =
+            |it: ListPlacementResponse| (it.vacant_seats > 0).then_some(it.seats_waiting_for);
+        wait::for_seats(&mut admin, "the growth of placement", waiting_for).await?;
+    }
+    print_servers(admin.output, &format!("placement with {members} members"), &plan, execution)
 }
 
 pub fn text(members: &[MemberJson]) -> String {

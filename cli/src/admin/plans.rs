@@ -2,7 +2,7 @@
 
 use crate::exit::Failure;
 use crate::output::{self, OutputFormat};
-use rangedb_proto::v1::{NodePlan, RangePlan};
+use rangedb_proto::v1::{NodePlan, RangePlan, ServerPlan};
 use serde::Serialize;
 
 /// Flags of commands that run a plan.
@@ -65,6 +65,13 @@ struct NodePlanJson {
     steps: Vec<String>,
 }
 
+#[derive(Debug, Serialize)]
+struct ServerPlanJson {
+    /// planned | started | done
+    state: &'static str,
+    steps: Vec<String>,
+}
+
 fn text(head: &str, state: &str, steps: &[String]) -> String {
     let mut lines = vec![format!("{head}: {state}")];
     if steps.is_empty() {
@@ -106,6 +113,17 @@ pub fn print_node(
     let (node_id, steps) = (plan.node_id, plan.steps.clone());
     let json = NodePlanJson { node_id, state, replicas_left, steps };
     output::print(format, &json, |json| text(&format!("node {node_id}"), json.state, &json.steps))
+}
+
+/// Prints the plan for the removal of a server, or for the seats of placement.
+pub fn print_servers(
+    format: OutputFormat,
+    head: &str,
+    plan: &ServerPlan,
+    execution: ExecutionArgs,
+) -> Result<(), Failure> {
+    let json = ServerPlanJson { state: execution.state(plan.is_done), steps: plan.steps.clone() };
+    output::print(format, &json, |json| text(head, json.state, &json.steps))
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! `admin recover`. Owns: its arguments, waiting, and the output. Invariant: reaching the deadline ends the wait, but
 //! not the recovery.
 
-use super::{Admin, read, recover_placement, written};
+use super::{Admin, read, recover_placement, recover_server, written};
 use crate::clock;
 use crate::confirm::{self, Confirmation};
 use crate::exit::{Exit, Failure};
@@ -24,6 +24,8 @@ const LIMIT: Duration = Duration::from_secs(300);
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
+    /// Go on with one stopped `server` after most servers are lost for good. Acknowledged writes may be lost
+    Server(recover_server::Arguments),
     /// Show what survives. With --lost: also exclude these nodes, and pause scheduling and garbage collection
     #[command(group(clap::ArgGroup::new("source").required(true).args(["lost", "placement_from"])))]
     Plan {
@@ -96,9 +98,10 @@ impl Command {
 
 pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
     let (action, lost_node_ids, create_empty) = match command {
+        Command::Server(_) => unreachable!("it runs without a gateway"),
         Command::Plan { lost, .. } => (Action::Plan, lost, false),
         Command::Apply { create_empty, confirmation, .. } => {
-            check_apply(confirmation, &mut admin).await?;
+            check_apply(confirmation, create_empty, &mut admin).await?;
             (Action::Apply, Vec::new(), create_empty)
         }
         Command::Cancel => (Action::Cancel, Vec::new(), false),
@@ -139,7 +142,11 @@ pub async fn run(command: Command, mut admin: Admin) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn check_apply(confirmation: Confirmation, admin: &mut Admin) -> Result<(), Failure> {
+async fn check_apply(
+    confirmation: Confirmation,
+    create_empty: bool,
+    admin: &mut Admin,
+) -> Result<(), Failure> {
     let status = fetch(admin).await?;
     // Its report would offer a rewind to the moment of that recovery.
     if status.phase() == Phase::Done {
@@ -147,13 +154,16 @@ async fn check_apply(confirmation: Confirmation, admin: &mut Admin) -> Result<()
             "nothing was applied: the last recovery has ended (`admin recover status`); after another loss, begin with `admin recover plan --lost NODES`",
         ));
     }
-    if status.phase() != Phase::Planned || !confirmation.is_needed(&admin.options) {
+    let gives_up =
+        status.phase() == Phase::Planned || (status.phase() == Phase::Applying && create_empty);
+    if !gives_up || !confirmation.is_needed(&admin.options) {
         return Ok(());
     }
     let lost = &status.lost_node_ids;
+    let what = if create_empty { "keys and writes" } else { "writes" };
     confirm::ask(
         &admin.options,
-        &format!("Give up the nodes {lost:?} for good, with all writes that only they have?"),
+        &format!("Give up the nodes {lost:?} for good, with all {what} that only they have?"),
     )
     .await
 }
@@ -172,6 +182,9 @@ struct RecoveryJson {
     /// Only if a rewind to it is possible.
     rewind_version: Option<String>,
     hold_id: u64,
+    /// The job that rewinds, or has rewound, all keys.
+    rewind_job_id: Option<u64>,
+    is_rewound: bool,
 }
 
 #[derive(Debug, Serialize)]
@@ -208,6 +221,8 @@ fn print(admin: &Admin, status: &RecoveryStatus) -> Result<(), Failure> {
         ranges: ranges.collect(),
         rewind_version: rewind.map(|it| it.to_string()),
         hold_id: status.hold_id,
+        rewind_job_id: known(status.rewind_job_id),
+        is_rewound: status.is_rewound,
     };
     output::print(admin.output, &json, |_| text(status))
 }
@@ -248,18 +263,46 @@ fn text(status: &RecoveryStatus) -> String {
     if has_empty {
         lines.push("keys without a survivor can only be restored from a backup, with --to a moment before the loss".to_owned());
     }
-    if status.ranges.iter().any(|range| range.node_id != 0) {
+    let has_survivors = status.ranges.iter().any(|range| range.node_id != 0);
+    if status.rewind_job_id != 0 {
+        lines.push(rewind_progress(status));
+    } else if has_survivors && !status.is_all_linked {
         lines.push(rewind_advice(status));
+    }
+    if !status.ranges.is_empty() {
+        lines.extend(status.link_names.iter().map(|name| link_advice(name)));
     }
     if status.phase() == Phase::Planned {
         let flag = if has_empty { " --create-empty" } else { "" };
         lines.push(format!(
             "scheduling and garbage collection are paused until one of:\n  rangedb-cli admin recover apply{flag}\n  rangedb-cli admin recover cancel"
         ));
-    } else {
+    } else if status.rewind_job_id == 0 || status.is_rewound {
         lines.push("all ranges serve again".to_owned());
     }
     lines.join("\n")
+}
+
+/// A second rewind is never advised: it would undo the writes since the first.
+fn rewind_progress(status: &RecoveryStatus) -> String {
+    let RecoveryStatus { rewind_job_id: job_id, hold_id, rewind_error, .. } = status;
+    if status.is_rewound {
+        format!(
+            "the rewind (job {job_id}) has ended; the writes that it undid can be read at their versions for 24 hours, or until:\n  rangedb-cli admin holds release {hold_id}"
+        )
+    } else if rewind_error.is_empty() {
+        format!("all keys are closed until job {job_id} has rewound them")
+    } else {
+        format!(
+            "the rewind has failed: {rewind_error}\nto open the keys as they are, although transactions may be applied in part:\n  rangedb-cli admin backup cancel {job_id}"
+        )
+    }
+}
+
+fn link_advice(name: &str) -> String {
+    format!(
+        "the keys of the link `{name}` cannot be rewound; if its source is intact, this replaces them by a new copy:\n  rangedb-cli admin replication resync {name}"
+    )
 }
 
 fn rewind_advice(status: &RecoveryStatus) -> String {
@@ -276,8 +319,12 @@ fn rewind_advice(status: &RecoveryStatus) -> String {
     } else if status.phase() == Phase::Planned {
         format!("afterwards all keys can be rewound to {}", moment(version))
     } else {
+        let (scope, prefix) = match status.link_names[..] {
+            [] => ("", "''"),
+            _ => (", for each prefix outside the links", "PREFIX"),
+        };
         format!(
-            "to make them whole, stop the applications and undo everything after {}:\n  rangedb-cli admin rewind '' --to {version} --wait",
+            "to make them whole, stop the applications and undo everything after {}{scope}:\n  rangedb-cli admin rewind {prefix} --to {version} --wait",
             moment(version)
         )
     };
@@ -287,4 +334,36 @@ fn rewind_advice(status: &RecoveryStatus) -> String {
     format!(
         "{risk}\n{advice}\nold versions are kept for 24 hours, or until:\n  rangedb-cli admin holds release {hold_id}"
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn done() -> RecoveryStatus {
+        let range = RecoveredRange { range_id: 1, node_id: 1, ..RecoveredRange::default() };
+        let (phase, ranges, lost_node_ids) = (Phase::Done.into(), vec![range], vec![2, 3]);
+        RecoveryStatus { phase, ranges, lost_node_ids, rewind_version: 7, ..Default::default() }
+    }
+
+    #[test]
+    fn no_rewind_is_advised_that_a_standby_refuses() {
+        assert!(text(&done()).contains("admin rewind '' --to 7"));
+        for is_all_linked in [true, false] {
+            let link_names = vec!["east".to_owned()];
+            let text = text(&RecoveryStatus { link_names, is_all_linked, ..done() });
+            assert!(text.contains("admin replication resync east"), "{text}");
+            assert!(!text.contains("rewind ''"), "{text}");
+            assert_eq!(text.contains("admin rewind PREFIX --to 7"), !is_all_linked, "{text}");
+        }
+    }
+
+    #[test]
+    fn no_second_rewind_is_advised_that_would_undo_the_writes_since_the_first() {
+        for is_rewound in [true, false] {
+            let text = text(&RecoveryStatus { rewind_job_id: 9, is_rewound, ..done() });
+            assert!(!text.contains("admin rewind"), "{text}");
+            assert_eq!(text.contains("holds release"), is_rewound, "{text}");
+        }
+    }
 }

@@ -65,7 +65,7 @@ pub fn apply(
     let mut source = read((from, keys))?;
     source.engine = engine.unwrap_or(source.engine);
     let id = id.map_or_else(|| source.unused_id(), PlacementId);
-    source.create_member(folder, id, address).map_err(failure)?;
+    source.create_member(folder, id, address, None).map_err(failure)?;
     let mut next = format!(
         "rangedb-placement --id {id} --data-dir {} --listen {address} --advertise {address}",
         folder.display()

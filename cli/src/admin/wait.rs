@@ -4,10 +4,11 @@
 use super::{Admin, read};
 use crate::exit::{Exit, Failure};
 use crate::progress::Progress;
+use rangedb_proto::v1::admin_client::AdminClient;
 use rangedb_proto::v1::range_job_status::State;
 use rangedb_proto::v1::{
-    DrainNodeRequest, GetRangeRequest, GetRangeResponse, ListNodesRequest, RangeStatus,
-    RemoveNodeRequest,
+    DrainNodeRequest, GetRangeRequest, GetRangeResponse, GetUpgradeRequest, ListNodesRequest,
+    ListPlacementRequest, ListPlacementResponse, RangeStatus, RemoveNodeRequest,
 };
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -141,6 +142,65 @@ async fn drained(
         return Ok(admin.client.remove_node(rehearsal).await.is_ok());
     }
     Ok(node.state == "down" && left == 0)
+}
+
+/// Waits until `waiting_for` finds nothing that a change of placement's seats waits for.
+///
+/// # Errors
+/// `Unavailable` after the deadline.
+pub async fn for_seats(
+    admin: &mut Admin,
+    what: &str,
+    waiting_for: impl Fn(ListPlacementResponse) -> Option<String>,
+) -> Result<(), Failure> {
+    let (deadline, mut progress) = (admin.wait_until(NODE_LIMIT), Progress::spinner(what));
+    loop {
+        let listed = read(admin.client.list_placement(poll_request(ListPlacementRequest {})).await);
+        match listed.map(&waiting_for) {
+            Ok(None) => return Ok(()),
+            Ok(Some(awaited)) => progress.report(format!("{what} waits for {awaited}")),
+            Err(failure) if failure.exit == Exit::Unavailable => progress.report(failure.message),
+            Err(failure) => return Err(failure),
+        }
+        if Instant::now() >= deadline {
+            return Err(still_running(what));
+        }
+        sleep(PAUSE).await;
+    }
+}
+
+/// Checks that a removal has ended by removing its nodes.
+///
+/// # Errors
+/// `NotMet` if it was cancelled.
+pub async fn check_removed(admin: &mut Admin, node_ids: &[u64], what: &str) -> Result<(), Failure> {
+    let nodes = read(admin.client.list_nodes(admin.request(ListNodesRequest {})).await)?.nodes;
+    if nodes.iter().any(|node| node_ids.contains(&node.node_id)) {
+        return Err(Failure::not_met(format!("{what} was cancelled")));
+    }
+    Ok(())
+}
+
+/// Lets later calls fail over to the other gateways of the cluster, because the given ones may end with their server.
+///
+/// # Errors
+/// The gateways cannot be listed.
+pub async fn add_other_gateways(admin: &mut Admin) -> Result<(), Failure> {
+    let listed = read(admin.client.get_upgrade(admin.request(GetUpgradeRequest {})).await)?;
+    let mut options = admin.options.clone();
+    options.endpoints = options.gateways();
+    for gateway in listed.processes.into_iter().filter(|process| process.kind == "gateway") {
+        let is_valid = crate::connect::endpoint(&gateway.address).is_ok();
+        if is_valid && !options.endpoints.contains(&gateway.address) {
+            options.endpoints.push(gateway.address);
+        }
+    }
+    let database =
+        crate::connect::lazy_as(&options, &crate::connect::credentials(&admin.options)?)?;
+    admin.client = AdminClient::new(database.channel())
+        .max_decoding_message_size(crate::connect::RESPONSE_BYTES_MAX);
+    admin.database = database;
+    Ok(())
 }
 
 #[cfg(test)]

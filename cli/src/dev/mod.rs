@@ -154,12 +154,9 @@ fn compose(settings: &Settings, ports: &Addresses) -> Result<Composition, Failur
         placement: Some((placement, None)),
         nodes: nodes.map(|node| (node, None)).collect(),
         gateway: (gateway, None),
-        addresses: ports
-            .nodes
-            .iter()
-            .chain([&ports.placement])
-            .map(|it| loopback(it.grpc))
-            .collect(),
+        direct: rangedb_service::server::DirectCalls::at(
+            ports.nodes.iter().chain([&ports.placement]).map(|it| loopback(it.grpc)),
+        ),
         memory: MemoryShares::of(settings.memory_limit, ports.nodes.len())?,
         cluster_id: None,
         conditions: Vec::new(),

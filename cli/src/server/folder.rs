@@ -11,6 +11,8 @@ use std::path::{Path, PathBuf};
 
 pub const PLACEMENT_DIR: &str = "placement";
 pub const NODE_DIR: &str = "storage-node";
+/// The folder of the last member that this server had before its present one.
+const FORMER_PLACEMENT_DIR: &str = "placement-removed";
 const MEMBERSHIP_FILE: &str = "server.json";
 /// The file that marks a data folder, for each program.
 const MARKS: [(&str, &str); 3] = [
@@ -29,11 +31,39 @@ impl ServerFolder {
     /// # Errors
     /// As for [`lock`].
     pub fn open(path: PathBuf) -> Result<Self, Failure> {
-        Ok(Self { _lock: lock(&path, MARKS[0].0)?, path })
+        let folder = Self { _lock: lock(&path, MARKS[0].0)?, path };
+        super::recovered::complete(&folder)?;
+        Ok(folder)
     }
 
     pub fn has_member_data(&self) -> bool {
         self.path.join(PLACEMENT_DIR).join(IDENTITY_FILE).exists()
+    }
+
+    /// The member whose data the folder has, whether it still has a seat or not.
+    pub fn member_id(&self) -> Option<u64> {
+        let identity = std::fs::read(self.path.join(PLACEMENT_DIR).join(IDENTITY_FILE)).ok()?;
+        serde_json::from_slice::<serde_json::Value>(&identity).ok()?.get("node_id")?.as_u64()
+    }
+
+    /// Makes room for a new member.
+    ///
+    /// # Errors
+    /// The folder cannot be renamed.
+    pub fn set_member_data_aside(&self) -> Result<(), Failure> {
+        let (from, to) = (self.path.join(PLACEMENT_DIR), self.path.join(FORMER_PLACEMENT_DIR));
+        if !self.has_member_data() {
+            return Ok(());
+        }
+        let cleared = if to.exists() { std::fs::remove_dir_all(&to) } else { Ok(()) };
+        cleared.and_then(|()| std::fs::rename(&from, &to)).map_err(|error| {
+            Failure::other(format!("cannot rename {} to {}: {error}", from.display(), to.display()))
+        })
+    }
+
+    /// The newest generation of placement that the storage node has seen.
+    pub fn placement_generation(&self) -> u64 {
+        rangedb_storage_node::background::recovery::generation::load(&self.path.join(NODE_DIR))
     }
 
     /// `None` until the server belongs to a cluster.

@@ -11,7 +11,9 @@ mod listeners;
 mod memory_shares;
 mod parts;
 mod process;
+mod recovered;
 mod role;
+mod seat;
 mod settings;
 
 pub use encryption::share_encryption;
@@ -19,6 +21,7 @@ pub use engine::SharedEngine;
 pub use folder::lock as lock_folder;
 pub use memory_shares::MemoryShares;
 pub use parts::{Composition, Parts};
+pub use recovered::StoppedServer;
 
 use crate::exit::Failure;
 use crate::options::Options;
@@ -39,7 +42,8 @@ Three servers, any one of which may fail. Start them in any order, and later wit
   rangedb-cli server --join A,B,C --peer-address B --client-address HOST:PORT
   rangedb-cli server --join A,B,C --peer-address C --client-address HOST:PORT
 
-A, B and C are HOST:PORT. Further servers --join with an address of their own, as storage nodes and gateways.
+A, B and C are HOST:PORT. Further servers --join with an address of their own, as storage nodes and gateways;
+`admin servers remove` hands the seat of a server in placement to one of them.
 Addresses that other machines can reach need --certs-dir or --insecure. SIGTERM or Ctrl-C stops the server.
 
 Every flag is also a setting of the --config file and a variable RANGEDB_<NAME>. The settings of the parts are under
@@ -123,6 +127,10 @@ pub struct GatewayArguments {
     #[arg(long, value_name = "ORIGIN,…", value_delimiter = ',')]
     cors_origins: Vec<String>,
 
+    /// Let browsers use these host names without TLS [default: only localhost and IP addresses]
+    #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
+    http_hosts: Vec<String>,
+
     #[command(flatten)]
     #[serde(flatten)]
     etcd: rangedb_gateway::EtcdArgs,
@@ -163,6 +171,7 @@ impl From<RunError<Self>> for Failure {
         match error {
             RunError::Start(failure) => failure,
             RunError::Logging(error) => Self::usage(error.to_string()),
+            RunError::Removed(reason) => Self::new(crate::exit::Exit::Removed, reason),
             RunError::Runtime(_) | RunError::Failed(_) => Self::other(error.to_string()),
         }
     }

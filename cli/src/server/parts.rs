@@ -25,11 +25,12 @@ pub type Part<S> = (S, Option<Ports>);
 
 /// What to start.
 pub struct Composition {
+    /// `server` runs its member by itself, because that may come and go.
     pub placement: Option<Part<rangedb_placement::Settings>>,
     pub nodes: Vec<Part<rangedb_storage_node::Settings>>,
     pub gateway: Part<rangedb_gateway::Settings>,
-    /// The advertised addresses of the member and the nodes.
-    pub addresses: Vec<String>,
+    /// At the advertised addresses of the member and the nodes.
+    pub direct: DirectCalls,
     pub memory: MemoryShares,
     pub cluster_id: Option<ClusterId>,
     /// What must be ready besides the parts.
@@ -39,7 +40,7 @@ pub struct Composition {
 /// The running parts.
 #[derive(Default)]
 pub struct Parts {
-    pub placement: Option<rangedb_placement::Server>,
+    placement: Option<rangedb_placement::Server>,
     nodes: Vec<rangedb_storage_node::Server>,
     gateway: Option<rangedb_gateway::Server>,
     /// The readiness that the gateway reports with its own: the conditions, and the parts without an HTTP port.
@@ -61,10 +62,9 @@ impl Parts {
     }
 
     async fn start_in_order(&mut self, composition: Composition) -> Result<(), Failure> {
-        let Composition { placement, nodes, gateway, addresses, memory, cluster_id, conditions } =
+        let Composition { placement, nodes, gateway, direct, memory, cluster_id, conditions } =
             composition;
         nodes.iter().try_for_each(|(settings, _)| check_engine(settings))?;
-        let direct = DirectCalls::at(addresses);
         let host = |ports| {
             let (usage, direct) = (Some(memory.usage.clone()), direct.clone());
             Host { ports, usage, direct, cluster_id, others: Vec::new() }
@@ -135,16 +135,20 @@ impl Parts {
         self.nodes.iter().any(Running::needs_restart)
     }
 
+    pub fn is_removed(&self) -> bool {
+        self.nodes.iter().any(Running::is_removed)
+    }
+
     /// Stops the gateway, then the storage nodes, then placement.
     pub async fn stop(self) {
-        join_all(self.gateway.map(|gateway| stop("gateway", gateway))).await;
-        join_all(self.nodes.into_iter().map(|node| stop("storage node", node))).await;
-        join_all(self.placement.map(|member| stop("placement", member))).await;
+        join_all(self.gateway.map(|gateway| stop_part("gateway", gateway))).await;
+        join_all(self.nodes.into_iter().map(|node| stop_part("storage node", node))).await;
+        join_all(self.placement.map(|member| stop_part("placement", member))).await;
     }
 }
 
 /// Refuses the folder of another engine before any part starts. Placement cannot tell `memory` from `btree`.
-fn check_engine(node: &rangedb_storage_node::Settings) -> Result<(), Failure> {
+pub fn check_engine(node: &rangedb_storage_node::Settings) -> Result<(), Failure> {
     let storage = StorageFormat { engine: node.engine.clone(), ..StorageFormat::default() };
     match storage.check_folder(&node.data_dir, "storage-node") {
         Err(error @ DataDirError::OtherEngine { .. }) => Err(Failure::other(error.to_string())),
@@ -165,12 +169,12 @@ fn failure(name: String, part: &impl Running) -> LocalBoxFuture<'_, String> {
     async move { format!("{name} stopped: {}", part.failure().await) }.boxed_local()
 }
 
-async fn stop(name: &str, part: impl Running) {
+pub async fn stop_part(name: &str, part: impl Running) {
     if let Err(error) = part.stop().await {
         tracing::warn!(part = name, %error, "unclean shutdown");
     }
 }
 
-fn failed_to_start(part: &str, error: &dyn std::error::Error) -> Failure {
+pub fn failed_to_start(part: &str, error: &dyn std::error::Error) -> Failure {
     Failure::other(format!("{part}: {}", rangedb_service::error_chain(error)))
 }

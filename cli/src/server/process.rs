@@ -4,16 +4,17 @@
 //! decided. Invariant: a member's place is stored only after it belongs to its quorum.
 
 use super::discovery::find_role;
-use super::folder::{NODE_DIR, PLACEMENT_DIR, ServerFolder};
+use super::folder::{NODE_DIR, ServerFolder};
 use super::listeners::{InternalPorts, Listeners};
 use super::memory_shares::MemoryShares;
-use super::parts::{CHECK_INTERVAL, Composition, Parts};
+use super::parts::{CHECK_INTERVAL, Composition, Parts, check_engine};
 use super::role::{Applicant, Members, Membership, Role};
+use super::seat::Seat;
 use super::settings::Settings;
 use crate::exit::Failure;
 use rangedb_placement::Deployment;
 use rangedb_service::grpc::{Port, ProcessKind, serve_port};
-use rangedb_service::server::{Ports, Running, Tasks};
+use rangedb_service::server::{DirectCalls, Ports, Running, Tasks};
 use rangedb_service::{Health, error_chain, http};
 use std::cell::Cell;
 use std::convert::Infallible;
@@ -32,7 +33,8 @@ const CONNECTIONS_TIMEOUT: Duration = Duration::from_millis(200);
 
 pub struct ServerProcess {
     parts: Parts,
-    folder: ServerFolder,
+    /// Locked by the one call of `failure`.
+    seat: tokio::sync::Mutex<Seat>,
     role: Role,
     /// Not ready while a candidate's cluster is being founded.
     founding: Health,
@@ -59,28 +61,50 @@ impl ServerProcess {
             Role::Settled(_) => founding.set_ready(true),
             Role::Candidate { .. } => founding.set_not_ready("the first range is being replicated"),
         }
+        let direct = DirectCalls::at([settings.peer_address().to_owned()]);
+        let health = Health::new();
+        health.set_ready(true);
         let composition = Composition {
-            conditions: vec![founding.clone()],
-            ..compose(&settings, &role, (&internal, gateway), memory)?
+            direct: direct.clone(),
+            conditions: vec![health.clone(), founding.clone()],
+            ..compose(&settings, &role, (&internal, gateway), memory.clone())?
         };
-        let parts = Parts::start(composition).await?;
-        Ok(Self {
-            parts,
-            folder,
-            role,
-            founding,
-            has_outdated_members: Cell::new(false),
-            peer_port,
-        })
+        composition.nodes.iter().try_for_each(|(node, _)| check_engine(node))?;
+        let mut seat =
+            Seat { member: None, folder, settings, ports: internal, memory, direct, health };
+        start_own_member(&mut seat, &role).await?;
+        let parts = match Parts::start(composition).await {
+            Ok(parts) => parts,
+            Err(failure) => {
+                seat.stop_member().await;
+                return Err(failure);
+            }
+        };
+        let (seat, has_outdated_members) = (seat.into(), Cell::new(false));
+        Ok(Self { parts, seat, role, founding, has_outdated_members, peer_port })
     }
 
-    /// Follows a candidate into its quorum. Resolves only if the process must end.
-    async fn follow_founding(&self) -> String {
-        let (Role::Candidate { member_id, members: expected, .. }, Some(member)) =
-            (&self.role, &self.parts.placement)
-        else {
-            return std::future::pending().await;
+    /// Follows a candidate into its quorum, and then placement's decisions about its seat. Resolves only if the process
+    /// must end.
+    async fn follow_seat(&self) -> String {
+        let mut seat = self.seat.lock().await;
+        let settled = tokio::select! {
+            settled = self.follow_founding(&seat) => settled,
+            reason = seat.member_failure(), if !matches!(self.role, Role::Settled(_)) => Err(reason),
         };
+        match settled {
+            Ok(membership) => seat.keep(membership).await,
+            Err(reason) => reason,
+        }
+    }
+
+    /// Returns the stored place of the server, or why the process must end.
+    async fn follow_founding(&self, seat: &Seat) -> Result<Membership, String> {
+        let (member_id, expected) = match &self.role {
+            Role::Settled(membership) => return Ok(membership.clone()),
+            Role::Candidate { member_id, members, .. } => (member_id, members),
+        };
+        let member = &seat.member.as_ref().expect("a candidate has started its member").server;
         let (cluster_id, members) = loop {
             let members = member.members();
             match member.cluster_id() {
@@ -94,12 +118,10 @@ impl ServerProcess {
             members.iter().any(|(id, at)| expected.get(id).is_some_and(|it| it != at));
         let wanted = if members.len() >= FIRST_VOTERS { FIRST_VOTERS } else { 1 };
         let membership = Membership { cluster_id, member_id: Some(*member_id), members };
-        if let Err(failure) = tokio::task::block_in_place(|| self.folder.store(&membership)) {
-            return failure.message;
-        }
+        tokio::task::block_in_place(|| seat.folder.store(&membership)).map_err(|it| it.message)?;
         if is_outdated {
             self.has_outdated_members.set(true);
-            return "--peers of the founder has changed since this server started".to_owned();
+            return Err("--peers of the founder has changed since this server started".to_owned());
         }
         let replicated = async {
             while member.first_range_voters() < wanted {
@@ -112,7 +134,7 @@ impl ServerProcess {
             );
         }
         self.founding.set_ready(true);
-        std::future::pending().await
+        Ok(membership)
     }
 }
 
@@ -120,7 +142,7 @@ impl Running for ServerProcess {
     async fn failure(&self) -> String {
         tokio::select! {
             reason = self.parts.serve() => reason,
-            reason = self.follow_founding() => reason,
+            reason = self.follow_seat() => reason,
         }
     }
 
@@ -128,8 +150,14 @@ impl Running for ServerProcess {
         self.has_outdated_members.get() || self.parts.needs_restart()
     }
 
+    fn is_removed(&self) -> bool {
+        self.parts.is_removed()
+    }
+
     async fn stop(self) -> Result<(), impl std::error::Error> {
         self.parts.stop().await;
+        let mut seat = self.seat.into_inner();
+        seat.stop_member().await;
         // What is still open belongs to no part any more.
         let _late = timeout(CONNECTIONS_TIMEOUT, self.peer_port.stop()).await;
         Ok::<_, Infallible>(())
@@ -149,6 +177,7 @@ async fn settle_role(
         address: settings.peer_address(),
         founds: settings.cluster_init,
         others: &others,
+        starting: &[],
         wanted_id: settings.member_id,
         folder: &shown,
         stored: stored.as_ref(),
@@ -160,7 +189,7 @@ async fn settle_role(
     // It ends by itself once it has answered its open requests.
     drop(http::serve_clients(http_port, routes, http::ClientKind::Servers, security, stop.clone()));
     let _stops = stop.drop_guard();
-    let role = find_role(&own, &ports.security, &health).await?;
+    let role = find_role(&own, folder.placement_generation(), &ports.security, &health).await?;
     match &role {
         Role::Settled(membership) => {
             // Only the first time is it needed, so a full disk does not prevent a restart.
@@ -171,7 +200,7 @@ async fn settle_role(
             tracing::info!(%cluster_id, ?member_id, folder = shown, "this server belongs to a cluster");
             if own.founds && others.len() >= members.len() {
                 tracing::warn!(
-                    "the cluster exists already, so --peers adds no placement members; see --member-id"
+                    "the cluster exists already, so --peers adds no placement members; `rangedb-cli admin placement grow` does"
                 );
             }
         }
@@ -195,24 +224,12 @@ fn compose(
     (internal, gateway_ports): (&InternalPorts, Ports),
     memory: MemoryShares,
 ) -> Result<Composition, Failure> {
-    let (member_id, members, cluster_id) = match role {
-        Role::Settled(it) => (it.member_id, &it.members, Some(it.cluster_id)),
-        Role::Candidate { member_id, members, cluster_id } => {
-            (Some(*member_id), members, *cluster_id)
-        }
-    };
+    let (_, members, cluster_id) = place_of(role);
     let (address, certs_dir) = (settings.peer_address().to_owned(), &settings.certs_dir);
-    let placement = match member_id {
-        Some(id) => {
-            let member = member_settings(settings, id, members, matches!(role, Role::Settled(_)));
-            Some((member, Some(internal.of(ProcessKind::Placement)?)))
-        }
-        None => None,
-    };
     let node = rangedb_storage_node::Settings {
         data_dir: settings.data_dir().join(NODE_DIR),
         listen: address.clone(),
-        advertise: Some(address.clone()),
+        advertise: Some(address),
         placement: members.values().cloned().collect(),
         locality: settings.locality.clone().unwrap_or(settings.storage_node.locality.clone()),
         tier: settings.tier.unwrap_or(settings.storage_node.tier),
@@ -230,34 +247,35 @@ fn compose(
         ..settings.gateway.clone()
     };
     Ok(Composition {
-        placement,
+        placement: None,
         nodes: vec![(node, Some(internal.of(ProcessKind::StorageNode)?))],
         gateway: (gateway, Some(gateway_ports)),
-        addresses: vec![address],
+        direct: DirectCalls::default(),
         memory,
         cluster_id,
         conditions: Vec::new(),
     })
 }
 
-fn member_settings(
-    settings: &Settings,
-    id: u64,
-    members: &Members,
-    is_in_quorum: bool,
-) -> rangedb_placement::Settings {
-    // A member of a quorum has the others in its log. A list would override it, also after members have changed.
-    let peers = members.iter().filter(|(other, _)| !is_in_quorum || **other == id);
-    rangedb_placement::Settings {
-        id,
-        data_dir: settings.data_dir().join(PLACEMENT_DIR),
-        listen: settings.peer_address().to_owned(),
-        advertise: Some(settings.peer_address().to_owned()),
-        peers: peers.map(|(id, address)| format!("{id}={address}")).collect(),
-        certs_dir: settings.certs_dir.clone(),
-        deployment: if members.len() == 1 { Deployment::SingleServer } else { Deployment::Cluster },
-        ..settings.placement.clone()
+/// The own member, all members, and the cluster.
+const fn place_of(role: &Role) -> (Option<u64>, &Members, Option<rangedb_types::ClusterId>) {
+    match role {
+        Role::Settled(it) => (it.member_id, &it.members, Some(it.cluster_id)),
+        Role::Candidate { member_id, members, cluster_id } => {
+            (Some(*member_id), members, *cluster_id)
+        }
     }
+}
+
+/// Starts the member that the role has, if any.
+async fn start_own_member(seat: &mut Seat, role: &Role) -> Result<(), Failure> {
+    let (Some(id), members, cluster_id) = place_of(role) else { return Ok(()) };
+    let peers = if matches!(role, Role::Settled(_)) { &Members::new() } else { members };
+    let deployment =
+        if members.len() == 1 { Deployment::SingleServer } else { Deployment::Cluster };
+    let health = seat.start_member(id, peers, deployment, cluster_id).await?.health();
+    seat.health.follow(Some(health));
+    Ok(())
 }
 
 /// The client address with a host name that others can use, and that the certificate is likely to have.

@@ -1,7 +1,7 @@
 //! Decides what a `server` is in its cluster, from its flags, its data folder and the answers of the others. Pure.
 //!
 //! The founder is placement member 1, and numbers the other addresses of `--peers`. A server that joins asks for that
-//! list: it is the member with its address, and otherwise only a storage node and a gateway.
+//! list: it is the member with its address, and otherwise a storage node and a gateway until placement offers it a seat.
 //!
 //! Invariants: without a founder no cluster is formed, because only the member with the lowest id forms a quorum; a
 //! folder that belongs to a cluster never founds or joins another one; an empty folder never takes a member's place.
@@ -55,14 +55,21 @@ pub struct MemberReply {
     pub member_id: u64,
     pub is_leader: bool,
     pub members: Members,
+    /// Grows with every recovery of placement.
+    pub generation: u64,
+    /// Those addresses in the flags at which its cluster has or had a storage node.
+    pub recognised: Vec<String>,
 }
 
 /// The flags and the data folder of this server.
+#[derive(Clone, Copy)]
 pub struct Applicant<'a> {
     pub address: &'a str,
     pub founds: bool,
     /// The other addresses in its flags.
     pub others: &'a [String],
+    /// The addresses at which a server answers that is starting, and may be looking for the same cluster.
+    pub starting: &'a [String],
     /// `--member-id`.
     pub wanted_id: Option<u64>,
     pub folder: &'a str,
@@ -125,10 +132,21 @@ impl Applicant<'_> {
         }
         // A single address may have been reassigned to another cluster.
         let belongs = |address: &&String| {
-            members.values().any(|it| it == *address)
-                || formed.clone().any(|it| it.0.address == **address)
+            let confirms = |reply: &MemberReply| {
+                reply.address == **address || reply.recognised.contains(address)
+            };
+            members.values().any(|it| it == *address) || formed.clone().any(|it| confirms(it.0))
         };
-        if 2 * self.others.iter().filter(belongs).count() <= self.others.len() {
+        // Servers that join together name each other, and after a recovery they may be started one by one. A member
+        // that was reached by an outdated name is listed under another one.
+        let is_named = members.values().any(|address| self.others.contains(address));
+        let abstains = |address: &&String| {
+            is_named
+                && !belongs(address)
+                && (best.generation > 0 || self.starting.contains(address))
+        };
+        let counted = self.others.iter().filter(|address| !abstains(address));
+        if 2 * self.others.iter().filter(belongs).count() <= counted.count() {
             return Err(NoRole::Wait(format!(
                 "most addresses in --join to confirm cluster {cluster_id}, whose placement members are {}",
                 list(&members)
@@ -219,7 +237,7 @@ impl Applicant<'_> {
     fn lost_folder(&self, member_id: u64, cluster_id: ClusterId) -> NoRole {
         let Self { address, folder, .. } = self;
         NoRole::Refuse(format!(
-            "{address} is placement member {member_id} of cluster {cluster_id}, but the data folder {folder} does not have its data; correct --data-dir, or if the data is lost, run `rangedb-cli admin placement remove {member_id}`, start this server with --join and --member-id NEW_ID, and run `rangedb-cli admin placement add NEW_ID {address}`"
+            "{address} is placement member {member_id} of cluster {cluster_id}, but the data folder {folder} does not have its data; correct --data-dir, or if the data is lost, run `rangedb-cli admin servers remove {address} --lost`, and start this server again with --join"
         ))
     }
 }
@@ -242,12 +260,14 @@ mod tests {
     fn reply(member_id: u64, cluster_id: Option<ClusterId>) -> MemberReply {
         let (members, is_leader) = (members("a,b,c"), cluster_id.is_some() && member_id == 2);
         let address = members[&member_id].clone();
-        MemberReply { address, cluster_id, member_id, is_leader, members }
+        let (generation, recognised) = (0, Vec::new());
+        MemberReply { address, cluster_id, member_id, is_leader, members, generation, recognised }
     }
 
     fn empty<'a>(address: &'a str, founds: bool, others: &'a [String]) -> Applicant<'a> {
         let (wanted_id, stored, has_member_data) = (None, None, false);
-        Applicant { address, founds, others, wanted_id, folder: "d", stored, has_member_data }
+        let (starting, folder) = (&[][..], "d");
+        Applicant { address, founds, others, starting, wanted_id, folder, stored, has_member_data }
     }
 
     fn addresses(list: &str) -> Vec<String> {
@@ -283,7 +303,7 @@ mod tests {
     fn an_empty_folder_neither_founds_a_second_cluster_nor_replaces_a_member() {
         let (others, replies) = (addresses("b,c"), [reply(2, Some(OURS))]);
         for founds in [true, false] {
-            assert_refused(empty("a", founds, &others).role(&replies), "placement remove 1");
+            assert_refused(empty("a", founds, &others).role(&replies), "servers remove a --lost");
         }
         assert_refused(empty("d", true, &others).role(&replies), "by --join");
     }
@@ -301,6 +321,19 @@ mod tests {
         assert_refused(empty("d", false, &others).role(&mixed), "one cluster");
         let unconfirmed = empty("d", false, &addresses("a,x,y")).role(&replies);
         assert!(matches!(unconfirmed, Err(NoRole::Wait(_))));
+    }
+
+    #[test]
+    fn addresses_of_removed_servers_and_of_those_that_join_too_do_not_keep_a_server_waiting() {
+        let (others, joined) = (addresses("a,x,y"), Ok(Role::Settled(membership(None))));
+        let own = empty("d", false, &others);
+        let replaced = MemberReply { recognised: addresses("a,x"), ..reply(1, Some(OURS)) };
+        assert_eq!(own.role(&[replaced]), joined);
+        assert_eq!(own.role(&[MemberReply { generation: 5, ..reply(1, Some(OURS)) }]), joined);
+        let together = Applicant { starting: &others[1..], ..own };
+        assert_eq!(together.role(&[reply(1, Some(OURS))]), joined);
+        let misled = MemberReply { members: members("k,l,m"), ..reply(1, Some(ClusterId(8))) };
+        assert!(matches!(together.role(&[misled]), Err(NoRole::Wait(_))));
     }
 
     #[test]

@@ -4,6 +4,9 @@ use rangedb_types::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
+/// The end of a lease that keeps every gateway from claiming its job.
+const NEVER: Timestamp = Timestamp(u64::MAX);
+
 /// A job as placement stores it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Job {
@@ -28,7 +31,7 @@ pub enum JobState {
     Cancelled,
 }
 
-/// What a job does. It never changes.
+/// What a job does. It never changes once a gateway can claim the job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Task {
@@ -145,6 +148,11 @@ impl Task {
         }
     }
 
+    #[must_use]
+    pub const fn is_rewind_of_all_keys(&self) -> bool {
+        matches!(self, Self::Rewind { prefix, .. } if prefix.is_empty())
+    }
+
     /// The prefix of the keys that the task writes.
     #[must_use]
     pub fn target(&self) -> Option<&[u8]> {
@@ -158,6 +166,28 @@ impl Task {
 }
 
 impl Job {
+    /// A rewind of all keys whose version a recovery has yet to find. It closes the keys at once, and leaves them closed if
+    /// it fails, because they may hold parts of transactions. Feature level 3.
+    #[must_use]
+    pub fn awaiting_recovery(id: u64, request: u64, started: Timestamp) -> Self {
+        let message = "waiting for the recovery of ranges; see `admin recover status`".to_owned();
+        Self {
+            id,
+            request,
+            task: Task::Rewind { prefix: Vec::new(), to: Timestamp::ZERO },
+            bytes_per_second: 0,
+            started,
+            state: JobState::Running,
+            lease: Lease { expires: NEVER, ..Lease::default() },
+            progress: Progress { message, closed: true, has_written: true, ..Progress::default() },
+        }
+    }
+
+    #[must_use]
+    pub fn awaits_recovery(&self) -> bool {
+        self.is_running() && self.lease.expires == NEVER
+    }
+
     #[must_use]
     pub fn is_running(&self) -> bool {
         self.state == JobState::Running
@@ -174,7 +204,7 @@ impl Job {
     #[must_use]
     pub fn after_recovery(mut self) -> Option<Self> {
         match self.task {
-            _ if !self.is_running() => return None,
+            _ if !self.is_running() || self.awaits_recovery() => return None,
             Task::Verify { .. } => return None,
             Task::Schedule(_) => {
                 (self.progress.backing_up, self.progress.log) = (Timestamp::ZERO, None);

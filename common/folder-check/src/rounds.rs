@@ -10,7 +10,7 @@ use crate::seen::{RANK_FIRST, Rival};
 use futures::future::join_all;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::incarnations_client::IncarnationsClient;
-use rangedb_service::grpc::{self, ProcessKind, ProcessKinds};
+use rangedb_service::grpc::{self, PeerChannel, ProcessKind, ProcessKinds};
 use rangedb_service::server::CALLEE_METADATA;
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error as _;
@@ -19,7 +19,6 @@ use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::metadata::MetadataValue;
-use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
 /// Time between two values of the counter. A copy that lacks less than this may pass for its original.
@@ -114,7 +113,7 @@ impl FolderCheck {
 
 struct Rounds {
     check: Arc<FolderCheck>,
-    channels: BTreeMap<Callee, Channel>,
+    channels: BTreeMap<Callee, PeerChannel>,
     /// Peers that have let a call of the start time out. Later rounds of the start do not wait as long for them.
     slow: BTreeSet<Callee>,
 }
@@ -208,7 +207,7 @@ impl Rounds {
             let limit = if self.slow.contains(address) { SHORT_TIMEOUT } else { limit };
             let (check, address) = (Arc::clone(&self.check), address.clone());
             calls.push(async move {
-                let answer = timeout(limit, call(&check, channel, address.1, claims)).await;
+                let answer = timeout(limit, call(&check, channel, &address, claims)).await;
                 (address, answer.unwrap_or(Answer::TimedOut))
             });
         }
@@ -231,13 +230,13 @@ impl Rounds {
     }
 
     /// `None` if the text is no address.
-    fn channel(&mut self, address: &Callee) -> Option<Channel> {
+    fn channel(&mut self, address: &Callee) -> Option<PeerChannel> {
         if !self.channels.contains_key(address) {
             let options = &self.check.options;
             let servers = ProcessKinds::of(ProcessKind::Placement).and(options.kind);
             let endpoint =
                 grpc::endpoint(&address.0).ok()?.with_security(&options.security, servers);
-            self.channels.insert(address.clone(), endpoint.connect_lazy());
+            self.channels.insert(address.clone(), PeerChannel::new(endpoint));
         }
         self.channels.get(address).cloned()
     }
@@ -246,14 +245,15 @@ impl Rounds {
 /// Presents this process to one peer, and tells the peer if its own folder is outdated.
 async fn call(
     check: &Arc<FolderCheck>,
-    channel: Channel,
-    kind: &'static str,
+    channel: PeerChannel,
+    &(ref address, kind): &Callee,
     claims: bool,
 ) -> Answer {
-    let mut client = IncarnationsClient::with_interceptor(channel, move |mut call: Request<()>| {
-        call.metadata_mut().insert(CALLEE_METADATA, MetadataValue::from_static(kind));
-        Ok(call)
-    });
+    let mut client =
+        IncarnationsClient::with_interceptor(channel.clone(), move |mut call: Request<()>| {
+            call.metadata_mut().insert(CALLEE_METADATA, MetadataValue::from_static(kind));
+            Ok(call)
+        });
     let request = |callee: Option<SeenIncarnation>| wire::ExchangeRequest {
         caller: Some(check.process().into()),
         claims,
@@ -266,6 +266,9 @@ async fn call(
     let Some(peer) = FolderProcess::decode(response.callee) else {
         return Answer::Failed("the response names no valid process".to_owned());
     };
+    if peer.address != *address || peer.kind() != kind || peer.cluster_id.is_empty() {
+        channel.reconnect();
+    }
     if peer.folder == check.folder {
         return answer_of_own_folder(check, peer);
     }

@@ -217,7 +217,7 @@ async fn the_certificate_of_a_node_does_not_stop_a_member_that_serves() {
             callee: Some(newer),
         });
         let peer = Some(PeerIdentity::Process(certified.into()));
-        request.extensions_mut().insert(ConnectionInfo { address: None, peer });
+        request.extensions_mut().insert(ConnectionInfo { peer, ..Default::default() });
         let service = crate::Service(Arc::clone(&member.check));
         service.exchange(request).await.map(drop).map_err(|status| status.code())
     };

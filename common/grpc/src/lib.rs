@@ -20,6 +20,7 @@ mod connection;
 pub mod connections;
 mod connector;
 mod corked;
+mod peer;
 mod security;
 #[cfg(feature = "server")]
 mod server;
@@ -33,6 +34,7 @@ mod turn;
 pub use accept::{ACCEPT_RETRY_INTERVAL, is_connection_error};
 #[cfg(feature = "server")]
 pub use connection::Connection;
+pub use peer::PeerChannel;
 pub use security::{
     CertificateError, ConnectionInfo, PeerIdentity, Port, ProcessKind, ProcessKinds,
     SUPPORTED_KEYS, Security, Stream, unsupported_key_kind,
@@ -53,6 +55,8 @@ pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// … and the connection is closed if no response arrives within this time.
 pub const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
+/// A connection that may lead to the wrong process is kept this long, which limits the rate of handshakes.
+const CONNECTION_AGE_MIN: Duration = Duration::from_secs(1);
 /// TCP keepalive, for connections without an HTTP/2 session.
 const TCP_KEEPALIVE: Duration = Duration::from_secs(30);
 /// The size of the preface with which a client begins (RFC 9113, section 3.4).
@@ -107,7 +111,8 @@ impl Endpoint {
         self.endpoint.connect_with_connector(connector).await
     }
 
-    /// Connects at the first use, and reconnects automatically.
+    /// Connects at the first use, and again after the connection has failed. A channel that is kept for another process
+    /// of the cluster must be a [`PeerChannel`].
     #[must_use]
     pub fn connect_lazy(&self) -> Channel {
         let connector = connector(self.security.clone(), self.servers, self.is_https);

@@ -5,10 +5,11 @@
 
 use crate::accept::{AcceptedConnection, Acceptor};
 use crate::corked::Corked;
+use crate::peer::early_status;
 use crate::turn::Turn;
 use crate::{
-    CONNECTION_WINDOW_BYTES, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, Port, PortService,
-    STREAM_WINDOW_BYTES, Security,
+    CONNECTION_AGE_MIN, CONNECTION_WINDOW_BYTES, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT, Port,
+    PortService, STREAM_WINDOW_BYTES, Security,
 };
 use futures::future::{BoxFuture, FutureExt as _};
 use hyper::Request;
@@ -22,8 +23,10 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use tonic::Code;
 use tonic::service::{AxumBody as Body, Routes};
 
 /// An HTTP/1 connection is closed if the head of its next request has not arrived within this time.
@@ -61,7 +64,7 @@ pub fn serve_port(
         while !stop.is_cancelled() {
             let end = stop.child_token();
             let _ends_connections = end.drop_guard_ref();
-            let serve = |io| serve_connection(io, port, Arc::clone(&service), end.clone());
+            let serve = |io| serve_connection(io, port, Arc::clone(&service), end.child_token());
             tokio::select! {
                 () = acceptor.run(|io| drop(connections.spawn(serve(io)))) => {}
                 // After the removal of a certificate authority, all clients must connect again.
@@ -106,7 +109,8 @@ fn builder(port: Port) -> Builder<TokioExecutor> {
     if port == Port::Http { builder } else { builder.http2_only() }
 }
 
-/// After `end`, the client is asked to leave, and its open calls are completed.
+/// After `end`, the client is asked to leave, and its open calls are completed. An internal port also asks that of a
+/// client that calls an unknown service: its name for a gateway may have led here, and it must resolve the name again.
 async fn serve_connection(
     (io, info): AcceptedConnection,
     port: Port,
@@ -115,9 +119,18 @@ async fn serve_connection(
 ) {
     let turn = Arc::new(Turn::default());
     let io = Corked::new(if port == Port::Internal { io } else { io.with_turn(Arc::clone(&turn)) });
+    let accepted_at = Instant::now();
     let service = service_fn(|mut request: Request<Incoming>| {
         request.extensions_mut().insert(info.clone());
-        turn.track(Arc::clone(&service).serve(request.map(Body::new))).map(Ok::<_, Infallible>)
+        let may_end = port == Port::Internal && accepted_at.elapsed() >= CONNECTION_AGE_MIN;
+        let end = may_end.then(|| end.clone());
+        turn.track(Arc::clone(&service).serve(request.map(Body::new))).map(move |response| {
+            if let Some(end) = end.filter(|_| early_status(&response) == Some(Code::Unimplemented))
+            {
+                end.cancel();
+            }
+            Ok::<_, Infallible>(response)
+        })
     });
     let builder = builder(port);
     let mut connection = pin!(builder.serve_connection(TokioIo::new(io), service));

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use rangedb_proto::destination::{Destination, refusing_cluster};
 use rangedb_proto::internal::v1::placement_admin_client::PlacementAdminClient;
 use rangedb_proto::internal::v1::placement_client::PlacementClient as WireClient;
-use rangedb_service::grpc::{MESSAGE_BYTES_MAX, ProcessKind, Security, endpoint};
+use rangedb_service::grpc::{MESSAGE_BYTES_MAX, PeerChannel, ProcessKind, Security, endpoint};
 use rangedb_service::server::DirectCalls;
 use rangedb_service::traces::Propagation;
 use rangedb_types::{Backoff, ClusterId};
@@ -19,11 +19,10 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::service::interceptor::InterceptedService;
-use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
 /// A connection to a placement member. Every call names the destination cluster.
-pub type MemberChannel = InterceptedService<Channel, Propagation<Destination>>;
+pub type MemberChannel = InterceptedService<PeerChannel, Propagation<Destination>>;
 /// The API for storage nodes and gateways.
 pub type PlacementRpc = WireClient<MemberChannel>;
 /// The administration API, which gateways forward.
@@ -89,7 +88,7 @@ struct State {
     discovered: Vec<String>,
     /// Addresses from before the last restart, for the case that no configured address responds.
     fallback_members: Vec<String>,
-    channels: HashMap<String, Channel>,
+    channels: HashMap<String, PeerChannel>,
 }
 
 /// The addresses of all members, with notifications of changes.
@@ -205,15 +204,16 @@ impl PlacementClient {
         if reported.is_empty() { self.addresses() } else { reported }
     }
 
-    /// A connection to one member, whether it leads or not; `None` if the address is not that of a known member.
+    /// A connection to one member, whether it leads or not; `None` if the address is not that of a known member. It is a
+    /// new one, because a kept one may lead to another member, which would answer in its place.
     #[must_use]
     pub fn known_member_channel(
         &self,
         address: &str,
-    ) -> Option<InterceptedService<Channel, Destination>> {
+    ) -> Option<InterceptedService<PeerChannel, Destination>> {
         let address = self.addresses().into_iter().find(|known| known == address)?;
         let destination = Destination::placement(self.cluster_id());
-        Some(InterceptedService::new(self.channel(&address).ok()?, destination))
+        Some(InterceptedService::new(self.new_channel(&address).ok()?, destination))
     }
 
     /// If all configured addresses belong to other clusters, and this client never reached its own: those addresses
@@ -460,7 +460,7 @@ impl PlacementClient {
         }
     }
 
-    pub(crate) fn set_leader(&self, address: &str, channel: Channel) -> Leader {
+    pub(crate) fn set_leader(&self, address: &str, channel: PeerChannel) -> Leader {
         let mut state = self.state.lock();
         if let Some(lasted) = state.outage_log.record_success(Instant::now()) {
             tracing::info!(address, ?lasted, "found the leader of placement");
@@ -473,22 +473,25 @@ impl PlacementClient {
     }
 
     /// Returns a connection to one member, which is opened at the first use.
-    pub(crate) fn channel(&self, address: &str) -> Result<Channel, String> {
+    pub(crate) fn channel(&self, address: &str) -> Result<PeerChannel, String> {
         let mut state = self.state.lock();
         if let Some(channel) = state.channels.get(address) {
             return Ok(channel.clone());
         }
-        let endpoint = endpoint(address).map_err(|error| error.to_string())?;
-        let endpoint = endpoint.with_security(&self.security, ProcessKind::Placement);
-        let channel = endpoint.connect_lazy();
+        let channel = self.new_channel(address)?;
         state.channels.insert(address.to_owned(), channel.clone());
         Ok(channel)
+    }
+
+    fn new_channel(&self, address: &str) -> Result<PeerChannel, String> {
+        let endpoint = endpoint(address).map_err(|error| error.to_string())?;
+        Ok(PeerChannel::new(endpoint.with_security(&self.security, ProcessKind::Placement)))
     }
 }
 
 /// Adds the destination to a connection: placement of this cluster, or of any cluster if `cluster_id` is `None`.
 #[must_use]
-pub fn member_channel(channel: Channel, cluster_id: Option<ClusterId>) -> MemberChannel {
+pub fn member_channel(channel: PeerChannel, cluster_id: Option<ClusterId>) -> MemberChannel {
     InterceptedService::new(channel, Propagation(Destination::placement(cluster_id)))
 }
 

@@ -7,11 +7,11 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use rangedb_proto::destination::refusing_cluster;
 use rangedb_proto::internal::v1::{HelloRequest, HelloResponse};
+use rangedb_service::grpc::PeerChannel;
 use rangedb_types::ClusterId;
 use std::time::Duration;
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::Status;
-use tonic::transport::Channel;
 
 const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a leader that failed last waits for another member to claim leadership.
@@ -23,7 +23,7 @@ const OTHERS_TIMEOUT: Duration = Duration::from_secs(10);
 
 struct Answer {
     address: String,
-    result: Result<(Channel, HelloResponse), String>,
+    result: Result<(PeerChannel, HelloResponse), String>,
 }
 
 impl PlacementClient {
@@ -42,7 +42,7 @@ impl PlacementClient {
         let failed = self.failed_address();
         let mut requests: FuturesUnordered<_> =
             asked.iter().cloned().map(|address| self.check_member(address, own)).collect();
-        let mut fallback: Option<(String, Channel)> = None;
+        let mut fallback: Option<(String, PeerChannel)> = None;
         let mut limit = Instant::now() + 2 * HELLO_TIMEOUT;
         let (mut reasons, mut is_silent) = (Vec::new(), true);
         while let Ok(Some(answer)) = timeout_at(limit, requests.next()).await {
@@ -121,6 +121,8 @@ impl PlacementClient {
             }
             Err(why) => {
                 self.log_selection_error(&why, !is_early);
+                let channels = addresses.iter().filter_map(|address| self.channel(address).ok());
+                channels.for_each(|channel| channel.reconnect());
                 Err(why.to_string())
             }
         }
@@ -156,13 +158,18 @@ impl PlacementClient {
         &self,
         address: String,
         own: Option<ClusterId>,
-    ) -> (String, Result<(Channel, HelloResponse), Status>) {
+    ) -> (String, Result<(PeerChannel, HelloResponse), Status>) {
         let answer = match self.channel(&address) {
             Ok(channel) => {
                 let mut client = placement_client(member_channel(channel.clone(), own));
                 let request = HelloRequest { generation: self.placement_generation() };
                 match timeout(HELLO_TIMEOUT, client.hello(request)).await {
-                    Ok(Ok(response)) => Ok((channel, response.into_inner())),
+                    Ok(Ok(response)) => {
+                        if !self.is_expected(&address, own, response.get_ref()) {
+                            channel.reconnect();
+                        }
+                        Ok((channel, response.into_inner()))
+                    }
                     Ok(Err(status)) => Err(status),
                     Err(_) => Err(Status::deadline_exceeded("no answer")),
                 }
@@ -170,6 +177,16 @@ impl PlacementClient {
             Err(why) => Err(Status::invalid_argument(why)),
         };
         (address, answer)
+    }
+
+    /// False if the address may have led to another process than it should. The leader is right at any address, which
+    /// may be that of a load balancer.
+    fn is_expected(&self, address: &str, own: Option<ClusterId>, hello: &HelloResponse) -> bool {
+        let member = hello.members.iter().find(|member| member.id == hello.member_id);
+        let is_own_cluster = cluster_of(hello).is_some_and(|it| own.is_none_or(|own| own == it));
+        let is_current = is_own_cluster && hello.generation >= self.placement_generation();
+        is_current
+            && member.is_some_and(|it| it.address == address || it.address == hello.leader_address)
     }
 }
 

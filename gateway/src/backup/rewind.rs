@@ -27,7 +27,9 @@ pub(super) async fn rewind(run: &Run, prefix: &[u8], to: Timestamp) -> Result<St
     // A store keeps the record that numbers its revisions, because they never go back.
     let stores = etcd_stores::rewound(&run.jobs, prefix).await?;
     let kept: Vec<_> = stores.iter().map(|store| Span::of_key(&store.metadata())).collect();
-    let spans: Vec<_> = spans.into_iter().flat_map(|span| span.without(&kept)).collect();
+    let spans = spans.into_iter().flat_map(|span| span.without(&kept));
+    let linked = linked_spans(run).await?;
+    let spans: Vec<_> = spans.flat_map(|span| span.without(&linked)).collect();
     if !run.progress().has_written {
         run.begin_phase("checking that the version is kept", 0);
         for span in &spans {
@@ -70,6 +72,15 @@ pub(super) async fn rewind(run: &Run, prefix: &[u8], to: Timestamp) -> Result<St
     }
     let message = "the keys keep changing; stop the applications that write them, and rewind again";
     Err(JobError::Refused(message.to_owned()))
+}
+
+/// The keys that only links write, in key order. Placement refuses a rewind that overlaps them, except its own after a
+/// recovery.
+async fn linked_spans(run: &Run) -> Result<Vec<Span>, JobError> {
+    let links = run.jobs.all_after(0).await?.links.into_iter().filter(|it| !it.is_promoted());
+    let mut spans: Vec<_> = links.map(|link| Span::of_prefix(&link.prefix)).collect();
+    spans.sort_by(|one, other| one.start.cmp(&other.start));
+    Ok(spans)
 }
 
 /// The writes that give a span the keys of the version `to`.

@@ -22,7 +22,7 @@ use parking_lot::RwLock;
 use rangedb_placement_client::{PlacementClient, PlacementRpc};
 use rangedb_proto::destination::Destination;
 use rangedb_proto::internal::v1::{NodeAddresses, WatchNodesRequest};
-use rangedb_service::grpc::{self, InvalidAddress, ProcessKind, Security};
+use rangedb_service::grpc::{self, InvalidAddress, PeerChannel, ProcessKind, Security};
 use rangedb_service::server::DirectCalls;
 use rangedb_types::{ClusterId, NodeId};
 use std::collections::HashMap;
@@ -33,11 +33,10 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::service::interceptor::InterceptedService;
-use tonic::transport::Channel;
 use tonic::{Response, Status, Streaming};
 
 /// A connection to one storage node, which adds the node's id to every call.
-pub type NodeChannel = InterceptedService<Channel, Destination>;
+pub type NodeChannel = InterceptedService<PeerChannel, Destination>;
 
 /// Applies the node list that placement sends.
 struct AddressWatch {
@@ -211,7 +210,7 @@ impl Nodes {
         let endpoint =
             grpc::endpoint(address)?.with_security(&self.security, ProcessKind::StorageNode);
         let cancel = self.cancel.child_token();
-        let channel = InterceptedService::new(endpoint.connect_lazy(), destination);
+        let channel = InterceptedService::new(PeerChannel::new(endpoint.clone()), destination);
         let to = LinkTarget {
             address: address.to_owned(),
             endpoint,

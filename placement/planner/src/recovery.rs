@@ -164,7 +164,7 @@ pub fn assess<'a>(
 }
 
 /// True if most voters count; in a joint configuration, most of both sets.
-fn is_majority(range: &RangeDescriptor, counts: impl Fn(&Replica) -> bool) -> bool {
+pub fn is_majority(range: &RangeDescriptor, counts: impl Fn(&Replica) -> bool) -> bool {
     [ReplicaRole::IncomingVoter, ReplicaRole::DemotingVoter].into_iter().all(|role| {
         let voters = || range.with_role(ReplicaRole::Voter).chain(range.with_role(role));
         2 * voters().filter(|it| counts(it)).count() > voters().count()

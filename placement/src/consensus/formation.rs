@@ -10,6 +10,7 @@ use openraft::error::{InitializeError, RaftError};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_types::{ClusterId, PlacementId, Random as _, SupportedLevels, SystemRandom};
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
@@ -71,9 +72,21 @@ enum Decision {
     /// All members answered and none belongs to a cluster: form the quorum with them.
     Form(BTreeMap<PlacementId, Member>),
     Refuse(Failure),
+    /// Like `Wait`, because a host name has led to the wrong process. The text says what to do if it stays so.
+    Misdirected(String),
 }
 
 impl OwnState<'_> {
+    /// The decision about an answer of the wrong process. Behind a DNS cache a name may be wrong only for a while.
+    fn misdirected(&self, text: String) -> Decision {
+        let is_name = |address: &String| address.parse::<SocketAddr>().is_err();
+        if self.peers.values().any(is_name) {
+            Decision::Misdirected(text)
+        } else {
+            Decision::Refuse(Failure(text))
+        }
+    }
+
     /// The cluster of a peer that belongs to another one than this member, which is in its quorum: the peer's address
     /// was reused.
     fn other_cluster(&self, answer: &PeerAnswer) -> Option<ClusterId> {
@@ -101,7 +114,7 @@ fn decide_among_members(
     for (expected, answer) in answers {
         if answer.id != *expected {
             let address = own.peers.get(expected).map_or("", String::as_str);
-            return refuse(format!(
+            return own.misdirected(format!(
                 "--peers says that placement member {expected} is at {address}, but member {} answers there; correct --peers",
                 answer.id
             ));
@@ -111,12 +124,12 @@ fn decide_among_members(
         answers.values().filter_map(|peer| peer.cluster_id).collect();
     match own.cluster_id {
         Some(own_cluster) if !clusters.is_empty() && !clusters.contains(&own_cluster) => {
-            return refuse(format!(
+            return own.misdirected(format!(
                 "this data folder belongs to cluster {own_cluster}, but the members in --peers belong to another one; correct --peers or --data-dir"
             ));
         }
         None if clusters.len() > 1 => {
-            return refuse(
+            return own.misdirected(
                 "the members in --peers belong to different clusters; correct --peers".to_owned(),
             );
         }
@@ -126,7 +139,7 @@ fn decide_among_members(
     let known = answers.values().filter(ours).find_map(|peer| peer.known_store_id);
     if let Some(known) = known.filter(|known| *known != own.store_id) {
         return refuse(format!(
-            "placement member {id} is known to its cluster with another data folder (store {known}), so this one was wiped or replaced; bring the old folder back, or run `rangedb-cli admin placement remove {id}` and add the member under a new id",
+            "placement member {id} is known to its cluster with another data folder (store {known}), so this one was wiped or replaced; bring the old folder back, or run `rangedb-cli admin placement remove {id}` and add the member under a new id (for a server: `admin servers remove ADDRESS --lost`, then start it with --join)",
             id = own.id
         ));
     }
@@ -191,7 +204,7 @@ fn form(own: &OwnState<'_>, answers: &BTreeMap<PlacementId, PeerAnswer>) -> Deci
 }
 
 /// Runs until this member belongs to the quorum, or must not join it.
-pub(super) async fn run(core: &Core, cancel: &CancellationToken) {
+pub(super) async fn run(core: &Core, joins: bool, cancel: &CancellationToken) {
     // Once openraft answers, its metrics contain the stored membership.
     let Some(Ok(_)) = cancel.run_until_cancelled(core.vote_and_membership()).await else { return };
     let mut probes: u32 = 0;
@@ -210,13 +223,28 @@ pub(super) async fn run(core: &Core, cancel: &CancellationToken) {
             formed: core.is_formed(),
             levels: own.joinable_levels(),
         };
-        match decide(&state, &answers) {
+        let decision = match decide(&state, &answers) {
+            Decision::Form(_) if joins => {
+                Decision::Wait("the cluster to add this member".to_owned())
+            }
+            decision => decision,
+        };
+        match decision {
             Decision::Done => return warn_of_other_clusters(&state, &answers),
             Decision::Refuse(failure) => return core.fail(failure),
             Decision::Form(members) => match initialize(core, members).await {
                 Ok(()) => return,
                 Err(failure) => return core.fail(failure),
             },
+            Decision::Misdirected(reason) => {
+                if reason != logged || probes.is_multiple_of(PROBES_PER_LOG) {
+                    tracing::warn!(
+                        reason,
+                        "the name of a placement member leads to another process; resolving it again"
+                    );
+                    logged = reason;
+                }
+            }
             Decision::Wait(what) => {
                 if what != logged || probes.is_multiple_of(PROBES_PER_LOG) {
                     tracing::info!("waiting for {what}");
@@ -278,7 +306,7 @@ mod tests {
     use rangedb_types::FeatureLevel;
 
     fn peers() -> BTreeMap<PlacementId, String> {
-        (1..=3).map(|id| (PlacementId(id), format!("host{id}:1"))).collect()
+        (1..=3).map(|id| (PlacementId(id), format!("127.0.0.{id}:1"))).collect()
     }
 
     fn fresh(id: u64) -> PeerAnswer {
@@ -391,6 +419,26 @@ mod tests {
         let text =
             refusal(decision(1, None, false, &[fresh(2), PeerAnswer { levels, ..fresh(3) }]));
         assert!(text.contains("member 3 supports feature level 1"), "{text}");
+    }
+
+    #[test]
+    fn a_member_waits_while_a_name_leads_to_another_process() {
+        let peers = (1..=3).map(|id| (PlacementId(id), format!("host{id}:1"))).collect();
+        let own = OwnState {
+            id: PlacementId(1),
+            store_id: StoreId(1),
+            cluster_id: Some(ClusterId(7)),
+            peers: &peers,
+            formed: true,
+            levels: SupportedLevels::THIS_RELEASE,
+        };
+        for answers in [
+            [in_cluster(3, 7, Some(1)), in_cluster(1, 7, Some(1))],
+            [in_cluster(2, 8, Some(5)), in_cluster(3, 8, Some(5))],
+        ] {
+            let answers = (2..).map(PlacementId).zip(answers).collect();
+            assert!(matches!(decide(&own, &answers), Decision::Misdirected(_)), "{answers:?}");
+        }
     }
 
     #[test]

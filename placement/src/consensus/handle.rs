@@ -45,6 +45,8 @@ pub struct Options {
     pub listen: String,
     /// True in a [`crate::Deployment::Dev`].
     pub is_dev: bool,
+    /// The cluster exists, so this member never forms a quorum, even if `peers` has no other member.
+    pub joins: bool,
     /// For connections to the other members.
     pub security: Security,
     pub data_dir: Arc<DataDir>,
@@ -81,6 +83,7 @@ impl Consensus {
             advertise,
             listen,
             is_dev,
+            joins,
             security,
             data_dir,
             tuning,
@@ -120,10 +123,15 @@ impl Consensus {
         let raft = Raft::new(id, config, network.clone(), log, machine).await;
         let raft = raft.map_err(|error| StartError::Raft(error.to_string()))?;
         let core = Arc::new(Core::new(own, raft, shared, network, tuning, store, newest_vote));
-        Ok(Self::spawn(core, wall, cancel.child_token()))
+        Ok(Self::spawn(core, wall, joins, cancel.child_token()))
     }
 
-    fn spawn(core: Arc<Core>, wall: Arc<dyn WallClock>, cancel: CancellationToken) -> Arc<Self> {
+    fn spawn(
+        core: Arc<Core>,
+        wall: Arc<dyn WallClock>,
+        joins: bool,
+        cancel: CancellationToken,
+    ) -> Arc<Self> {
         let tasks = TaskTracker::new();
         let (confirmer, confirming) = Confirmer::new(Arc::clone(&core), cancel.clone());
         tasks.spawn(confirming);
@@ -138,7 +146,7 @@ impl Consensus {
         }
         {
             let (core, cancel) = (Arc::clone(&core), cancel.clone());
-            tasks.spawn(async move { formation::run(&core, &cancel).await });
+            tasks.spawn(async move { formation::run(&core, joins, &cancel).await });
         }
         {
             let (core, cancel) = (Arc::clone(&core), cancel.clone());
@@ -311,8 +319,8 @@ impl Consensus {
         }
     }
 
-    /// Stops the member: its tasks, the calls to openraft, openraft, and then its database. openraft 0.9 cannot transfer
-    /// leadership, so the other members elect a new leader after the lease has expired.
+    /// Stops the member: its tasks, the calls to openraft, openraft, and then its database. Unless it has handed over,
+    /// the other members elect a new leader after the lease has expired.
     pub async fn shutdown(&self) {
         let first = !std::mem::replace(&mut *self.stopped.lock(), true);
         self.cancel.cancel();

@@ -42,7 +42,7 @@ impl Reading {
 async fn read(core: &Core, id: PlacementId) -> Option<Reading> {
     let address = core.address_of(id)?;
     let sent = Instant::now();
-    let answer = core.network.probe(&address, TIMEOUT).await?;
+    let answer = core.network.probe_member(id, &address, TIMEOUT).await?;
     let took = sent.elapsed();
     // If this process was paused, a late answer does not count as a timeout.
     let is_valid = took <= TIMEOUT && core.is_member(id, &answer);

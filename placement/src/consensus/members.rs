@@ -11,10 +11,13 @@ use openraft::{ChangeMembers, ServerState};
 use rangedb_service::grpc;
 use rangedb_types::{FeatureLevel, PlacementId, SupportedLevels};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// A learner that lacks more log entries than this has not caught up.
+const LAG_ENTRIES_MAX: u64 = 64;
 
 /// The role of a member, as shown to administrators.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -117,22 +120,137 @@ impl Consensus {
         address: String,
         deadline: Instant,
     ) -> Result<(), MembershipError> {
+        self.add_learner(id, address, deadline).await?;
+        let mut metrics = self.core.raft.metrics();
+        let caught_up = async {
+            while !self.caught_up_members().contains(&id) && self.core.leadership().is_leader {
+                metrics.changed().await.map_err(|_| ProposeError::Stopped)?;
+            }
+            Ok(())
+        };
+        let caught_up = tokio::time::timeout_at(deadline, caught_up).await;
+        caught_up.unwrap_or(Err(ProposeError::OutcomeUnknown))?;
+        self.promote_learners(BTreeSet::from([id]), deadline).await
+    }
+
+    /// Begins to send the log to a new member, unless it is a member already.
+    pub(crate) async fn add_learner(
+        &self,
+        id: PlacementId,
+        address: String,
+        deadline: Instant,
+    ) -> Result<(), MembershipError> {
         let _one_at_a_time = self.lock_membership(deadline).await?;
-        let voters: BTreeSet<PlacementId> = self.voters();
+        let voters = self.voters();
         let store_id = self.check_new_member(id, &address).await?;
         if voters.contains(&id) {
             return Ok(());
         }
-        if voters.len() >= MEMBERS_MAX {
+        // One more than the limit, while a seat is handed over.
+        let is_handover = self.read(State::seats).offers.iter().any(|it| it.member_id == id);
+        if voters.len() >= MEMBERS_MAX && !is_handover {
             return Err(refused(format!("a quorum has at most {MEMBERS_MAX} members")));
         }
+        // A sole member may have moved, and the new one finds it by the membership.
+        let own = &self.core.own;
+        if let [(_, stored)] = &self.stored_addresses()[..]
+            && let Some(address) = own.peers.get(&own.id).filter(|it| *it != stored)
+        {
+            let moved = Member { address: address.clone(), store_id: own.store_id };
+            self.change(ChangeMembers::SetNodes(BTreeMap::from([(own.id, moved)])), deadline)
+                .await?;
+        }
         let learner = Member { address, store_id };
-        self.await_change(deadline, self.core.raft.add_learner(id, learner, true)).await?;
-        let change = ChangeMembers::AddVoterIds(BTreeSet::from([id]));
-        self.await_change(deadline, self.core.raft.change_membership(change, false)).await
+        self.change(ChangeMembers::AddNodes(BTreeMap::from([(id, learner)])), deadline).await
     }
 
-    /// Removes a member. If the leader removes itself, the others elect a new one.
+    /// Gives learners a vote, in one change.
+    pub(crate) async fn promote_learners(
+        &self,
+        ids: BTreeSet<PlacementId>,
+        deadline: Instant,
+    ) -> Result<(), MembershipError> {
+        let _one_at_a_time = self.lock_membership(deadline).await?;
+        if ids.is_subset(&self.voters()) {
+            return Ok(());
+        }
+        self.check_majority(&self.voters() | &ids).await?;
+        self.change(ChangeMembers::AddVoterIds(ids), deadline).await
+    }
+
+    /// Completes a change of the voters whose leader has failed between its two entries.
+    pub(crate) async fn leave_joint_membership(
+        &self,
+        deadline: Instant,
+    ) -> Result<(), MembershipError> {
+        let Ok(_one_at_a_time) = self.membership_change.try_lock() else { return Ok(()) };
+        let stored = Arc::clone(&self.core.raft.server_metrics().borrow().membership_config);
+        let [_, goal] = &stored.membership().get_joint_config()[..] else { return Ok(()) };
+        if self.core.raft.metrics().borrow().last_applied < *stored.log_id() {
+            return Ok(());
+        }
+        self.change(ChangeMembers::ReplaceAllVoters(goal.clone()), deadline).await
+    }
+
+    /// The members that have nearly the whole log, with the present membership. Empty unless this member leads.
+    pub(crate) fn caught_up_members(&self) -> BTreeSet<PlacementId> {
+        let metrics = self.core.raft.metrics();
+        let metrics = metrics.borrow();
+        let recent = metrics.last_log_index.unwrap_or_default().saturating_sub(LAG_ENTRIES_MAX);
+        let needed = metrics.membership_config.log_id().map_or(recent, |it| it.index.max(recent));
+        let members = metrics.replication.iter().flatten();
+        let members = members.filter(|(_, matched)| matched.is_some_and(|it| it.index >= needed));
+        members.map(|(id, _)| *id).collect()
+    }
+
+    /// Those of the members that answer now, with the data folder that the quorum knows.
+    pub(crate) async fn responding_members(
+        &self,
+        ids: impl IntoIterator<Item = PlacementId>,
+    ) -> BTreeSet<PlacementId> {
+        let (own, others): (BTreeSet<_>, _) = ids.into_iter().partition(|id| *id == self.id());
+        let others = others.into_iter().filter_map(|id| Some((id, self.core.address_of(id)?)));
+        let answers = self.core.network.probe_all(Vec::from_iter(others), PROBE_TIMEOUT).await;
+        let responding = answers.into_iter().filter_map(|(id, answer)| {
+            answer.filter(|answer| self.core.is_member(id, answer)).map(|_| id)
+        });
+        responding.chain(own).collect()
+    }
+
+    /// Refuses voters of which no majority runs: the change could be neither completed nor undone.
+    async fn check_majority(&self, voters: BTreeSet<PlacementId>) -> Result<(), MembershipError> {
+        let responding = self.responding_members(voters.clone()).await;
+        if 2 * responding.len() > voters.len() {
+            return Ok(());
+        }
+        let silent = voters
+            .difference(&responding)
+            .map(|id| format!("member {id} at {}", self.core.address_of(*id).unwrap_or_default()));
+        Err(refused(format!(
+            "placement would have no running majority afterwards; first start or remove what does not respond: {}",
+            silent.collect::<Vec<_>>().join(", ")
+        )))
+    }
+
+    async fn change(
+        &self,
+        change: ChangeMembers<PlacementId, Member>,
+        deadline: Instant,
+    ) -> Result<(), MembershipError> {
+        // The task outlives a cancelled caller, which would leave openraft in a joint membership.
+        let (raft, call) = (self.core.raft.clone(), self.core.begin_call());
+        let call = call.map_err(|_| ProposeError::Stopped)?;
+        let changing = tokio::spawn(async move {
+            let _call = call;
+            tokio::time::timeout_at(deadline, raft.change_membership(change, false)).await
+        });
+        match changing.await.map_err(|_| ProposeError::Stopped)? {
+            Ok(result) => self.outcome(result),
+            Err(_) => Err(ProposeError::OutcomeUnknown.into()),
+        }
+    }
+
+    /// Removes a member, unless the others lack a running majority. If the leader removes itself, they elect a new one.
     ///
     /// # Errors
     /// `Refused` with the reason, or the error of the proposal.
@@ -150,16 +268,14 @@ impl Consensus {
             if voters.len() == 1 {
                 return Err(refused(format!("placement member {id} is the last voter")));
             }
-            let change = ChangeMembers::RemoveVoters(BTreeSet::from([id]));
-            return self
-                .await_change(deadline, self.core.raft.change_membership(change, false))
-                .await;
+            let removed = BTreeSet::from([id]);
+            self.check_majority(&voters - &removed).await?;
+            return self.change(ChangeMembers::RemoveVoters(removed), deadline).await;
         }
-        let change = ChangeMembers::RemoveNodes(BTreeSet::from([id]));
-        self.await_change(deadline, self.core.raft.change_membership(change, false)).await
+        self.change(ChangeMembers::RemoveNodes(BTreeSet::from([id])), deadline).await
     }
 
-    fn voters(&self) -> BTreeSet<PlacementId> {
+    pub(crate) fn voters(&self) -> BTreeSet<PlacementId> {
         let metrics = self.core.raft.server_metrics();
         let metrics = metrics.borrow();
         metrics.membership_config.membership().voter_ids().collect()
@@ -208,7 +324,7 @@ impl Consensus {
         }
         if !answer.cluster_id.is_empty() && answer.cluster_id != self.core.own.cluster_text() {
             return Err(refused(format!(
-                "the member at {address} belongs to another cluster; give it an empty data folder"
+                "the member at {address} belongs to another cluster; correct the address, or start the new member with another data folder and keep the present one"
             )));
         }
         let supported: SupportedLevels = answer.levels.unwrap_or_default().into();
@@ -226,19 +342,13 @@ impl Consensus {
         Ok(store_id)
     }
 
-    async fn await_change(
-        &self,
-        deadline: Instant,
-        change: impl Future<Output = MembershipWriteResult>,
-    ) -> Result<(), MembershipError> {
-        let _call = self.core.begin_call().map_err(|_| ProposeError::Stopped)?;
-        match tokio::time::timeout_at(deadline, change).await {
-            Err(_) => Err(ProposeError::OutcomeUnknown.into()),
-            Ok(Ok(_)) => Ok(()),
-            Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_)))) => {
+    fn outcome(&self, result: MembershipWriteResult) -> Result<(), MembershipError> {
+        match result {
+            Ok(_) => Ok(()),
+            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))) => {
                 Err(ProposeError::NotLeader { address: self.core.leader_address() }.into())
             }
-            Ok(Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(error)))) => {
+            Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(error))) => {
                 Err(refused(match error {
                     ChangeMembershipError::InProgress(_) => {
                         "another change of the members is under way".to_owned()
@@ -246,7 +356,7 @@ impl Consensus {
                     other => other.to_string(),
                 }))
             }
-            Ok(Err(RaftError::Fatal(_))) => Err(ProposeError::Stopped.into()),
+            Err(RaftError::Fatal(_)) => Err(ProposeError::Stopped.into()),
         }
     }
 }

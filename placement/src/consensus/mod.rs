@@ -15,6 +15,7 @@ mod folder_check;
 mod formation;
 mod founding;
 mod handle;
+mod handover;
 mod identity;
 mod leadership;
 mod lease;

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use rangedb_folder_check::FolderCheck;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::consensus_client::ConsensusClient;
-use rangedb_service::grpc::{self, ProcessKind, Security};
+use rangedb_service::grpc::{self, PeerChannel, ProcessKind, Security};
 use rangedb_types::PlacementId;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -25,7 +25,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
-use tonic::transport::Channel;
+use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
 /// Maximum number of connections that are kept. Members are few; the limit matters only if addresses change all the
@@ -33,13 +33,17 @@ use tonic::{Code, Status};
 const CONNECTIONS_MAX: usize = 32;
 /// Pause of replication to a member that cannot be reached.
 const UNREACHABLE_PAUSE: Duration = Duration::from_millis(200);
+/// In a probe: the member that it is for. Older releases name none.
+const MEMBER_METADATA: &str = "rangedb-member";
 
 /// The connections to the other members.
 #[derive(Clone)]
 pub(super) struct Network {
     own: Arc<Identity>,
     security: Security,
-    connections: Arc<Mutex<HashMap<String, Channel>>>,
+    connections: Arc<Mutex<HashMap<String, PeerChannel>>>,
+    /// True once a call of another member has arrived that was meant for this one.
+    is_reached: Arc<AtomicBool>,
     pub(super) contacts: Arc<Contacts>,
     pub(super) watchdog: Arc<Watchdog>,
     pub(super) folder_check: Arc<FolderCheck>,
@@ -55,6 +59,7 @@ impl Network {
             own,
             security,
             connections: Arc::default(),
+            is_reached: Arc::default(),
             contacts: Arc::default(),
             watchdog: Arc::default(),
             folder_check,
@@ -69,19 +74,44 @@ impl Network {
     pub(super) fn client(
         &self,
         address: &str,
-    ) -> Result<ConsensusClient<Channel>, grpc::InvalidAddress> {
+    ) -> Result<ConsensusClient<PeerChannel>, grpc::InvalidAddress> {
+        self.channel(address).map(client)
+    }
+
+    fn channel(&self, address: &str) -> Result<PeerChannel, grpc::InvalidAddress> {
         let mut connections = self.connections.lock();
         if let Some(channel) = connections.get(address) {
-            return Ok(client(channel.clone()));
+            return Ok(channel.clone());
         }
-        let endpoint =
-            grpc::endpoint(address)?.with_security(&self.security, ProcessKind::Placement);
-        let channel = endpoint.connect_lazy();
+        let channel = self.new_channel(address)?;
         if connections.len() >= CONNECTIONS_MAX {
             connections.clear();
         }
         connections.insert(address.to_owned(), channel.clone());
-        Ok(client(channel))
+        Ok(channel)
+    }
+
+    fn new_channel(&self, address: &str) -> Result<PeerChannel, grpc::InvalidAddress> {
+        let endpoint = grpc::endpoint(address)?;
+        Ok(PeerChannel::new(endpoint.with_security(&self.security, ProcessKind::Placement)))
+    }
+
+    /// True if another member has reached this one since its start. Its own calls prove nothing about its address.
+    pub(super) fn is_reached(&self) -> bool {
+        self.is_reached.load(Ordering::Relaxed)
+    }
+
+    /// Records a call that has passed the check of its envelope.
+    pub(super) fn record_call(&self) {
+        self.is_reached.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn record_probe(&self, metadata: &MetadataMap, probe: &wire::ProbeRequest) {
+        let own = &self.own;
+        let is_for_this = metadata.get(MEMBER_METADATA).is_none_or(|id| *id == own.id.to_string());
+        if is_for_this && probe.from_id != own.id.get() && probe.cluster_id == own.cluster_text() {
+            self.record_call();
+        }
     }
 
     /// The envelope of a message to a member.
@@ -107,14 +137,39 @@ impl Network {
         address: &str,
         timeout: Duration,
     ) -> Option<wire::ProbeResponse> {
-        let mut client = self.client(address).ok()?;
+        self.send_probe(self.new_channel(address).ok()?, MetadataMap::new(), timeout).await
+    }
+
+    /// Like [`Self::probe`], over the connection that is kept for a member. The answer may be that of another process.
+    pub(super) async fn probe_member(
+        &self,
+        id: PlacementId,
+        address: &str,
+        timeout: Duration,
+    ) -> Option<wire::ProbeResponse> {
+        let (channel, mut metadata) = (self.channel(address).ok()?, MetadataMap::new());
+        metadata.insert(MEMBER_METADATA, id.get().into());
+        let answer = self.send_probe(channel.clone(), metadata, timeout).await?;
+        if answer.id != id.get() || answer.cluster_id != self.own.cluster_text() {
+            channel.reconnect();
+        }
+        Some(answer)
+    }
+
+    async fn send_probe(
+        &self,
+        channel: PeerChannel,
+        metadata: MetadataMap,
+        timeout: Duration,
+    ) -> Option<wire::ProbeResponse> {
         let request = wire::ProbeRequest {
             cluster_id: self.own.cluster_text(),
             from_id: self.own.id.get(),
             from_store_id: self.own.store_id.to_string(),
         };
-        let answer = tokio::time::timeout(timeout, client.probe(request)).await.ok()?.ok()?;
-        Some(answer.into_inner())
+        let request = tonic::Request::from_parts(metadata, Default::default(), request);
+        let answer = tokio::time::timeout(timeout, client(channel).probe(request)).await;
+        Some(answer.ok()?.ok()?.into_inner())
     }
 
     /// Probes several members at once. The answer is `None` for members that do not answer.
@@ -123,14 +178,14 @@ impl Network {
         members: impl IntoIterator<Item = (PlacementId, String)>,
         timeout: Duration,
     ) -> Vec<(PlacementId, Option<wire::ProbeResponse>)> {
-        let probes = members
-            .into_iter()
-            .map(|(id, address)| async move { (id, self.probe(&address, timeout).await) });
+        let probes = members.into_iter().map(|(id, address)| async move {
+            (id, self.probe_member(id, &address, timeout).await)
+        });
         futures::future::join_all(probes).await
     }
 }
 
-fn client(channel: Channel) -> ConsensusClient<Channel> {
+fn client(channel: PeerChannel) -> ConsensusClient<PeerChannel> {
     ConsensusClient::new(channel)
         .max_decoding_message_size(grpc::MESSAGE_BYTES_MAX)
         .max_encoding_message_size(grpc::MESSAGE_BYTES_MAX)

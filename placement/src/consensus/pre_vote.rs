@@ -13,6 +13,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
+/// A member that no other one has reached waits this many election timeouts longer. As the leader it might be out of
+/// reach for nodes and gateways, too; but it may be the only one that can win.
+const UNREACHED_TIMEOUTS: u32 = 3;
+
 /// True if this member may campaign. `configs` are the voter sets that must each agree (two in a joint configuration);
 /// `answers` holds the other voters that answered, and whether each has a live leader.
 fn may_campaign(
@@ -45,6 +49,8 @@ pub(super) async fn run(core: &Core, cancel: &CancellationToken) {
     let spread = tuning.election_timeout_max.saturating_sub(tuning.election_timeout_min);
     let mut jitter = SystemRandom.jitter(spread);
     let mut not_before = Instant::now();
+    // Since when this member could have campaigned.
+    let mut quorum_since = None;
     loop {
         tokio::select! {
             () = cancel.cancelled() => return,
@@ -69,7 +75,13 @@ pub(super) async fn run(core: &Core, cancel: &CancellationToken) {
         let answers = ask_voters(core, &others).await;
         // A leader may have sent a message while the other voters were asked.
         let still_no_leader = core.no_leader_since() + election_delay <= Instant::now();
-        let pause = if still_no_leader && may_campaign(core.own.id, &configs, &answers) {
+        let unreached_delay = tuning.election_timeout_max * UNREACHED_TIMEOUTS;
+        let defers = !others.is_empty()
+            && !core.network.is_reached()
+            && quorum_since.is_none_or(|since: Instant| since.elapsed() < unreached_delay);
+        let could_win = still_no_leader && may_campaign(core.own.id, &configs, &answers);
+        quorum_since = could_win.then(|| quorum_since.unwrap_or_else(Instant::now));
+        let pause = if could_win && !defers {
             tracing::info!(reachable = answers.len() + 1, "no leader; starting an election");
             CAMPAIGNS.inc();
             if core.raft.trigger().elect().await.is_err() {

@@ -10,6 +10,16 @@ impl Consensus {
         self.core.network.watchdog.is_stalled_for_long()
     }
 
+    /// True if the quorum has other voters, and no member has reached this one since its start. It can lead
+    /// nevertheless, because votes and acknowledgements are responses to its own calls.
+    #[must_use]
+    pub fn is_unreached(&self) -> bool {
+        let metrics = self.core.raft.server_metrics();
+        let metrics = metrics.borrow();
+        let mut voters = metrics.membership_config.membership().voter_ids();
+        !self.core.network.is_reached() && voters.any(|id| id != self.core.own.id)
+    }
+
     /// True if placement has a leader whose messages a majority answers. A follower asks the leader, because it also
     /// receives messages from a leader that has lost its majority.
     pub async fn has_working_quorum(&self) -> bool {
@@ -22,7 +32,8 @@ impl Consensus {
         if is_leader {
             return true;
         }
-        let answer = core.network.probe(&address, core.tuning.election_timeout_max).await;
+        let answer =
+            core.network.probe_member(leader_id, &address, core.tuning.election_timeout_max).await;
         answer.is_some_and(|answer| {
             let leads = answer.leader_alive && answer.leader_id == leader_id.get();
             leads && core.is_member(leader_id, &answer)

@@ -74,6 +74,7 @@ impl Service {
                 return Err(Status::failed_precondition(error.to_string()));
             }
         }
+        self.core.network.record_call();
         Ok(())
     }
 
@@ -180,6 +181,7 @@ impl ConsensusService for Service {
         &self,
         request: Request<wire::ProbeRequest>,
     ) -> Result<Response<wire::ProbeResponse>, Status> {
+        self.core.network.record_probe(request.metadata(), request.get_ref());
         let from = PlacementId(request.into_inner().from_id);
         let metrics = self.core.raft.metrics().borrow().clone();
         let known = self.core.store_of(from);
@@ -231,6 +233,23 @@ impl ConsensusService for Service {
             self.core.record_granted_vote();
         }
         self.respond(&result)
+    }
+
+    async fn campaign(
+        &self,
+        request: Request<wire::ConsensusRequest>,
+    ) -> Result<Response<wire::ConsensusResponse>, Status> {
+        let leaders_vote: super::types::Vote = self.open(request).await?;
+        let stopped = |_| Status::unavailable("this member is stopping");
+        let _call = self.core.begin_call().map_err(stopped)?;
+        // A late call must not depose a later leader.
+        let follows = self.core.vote_and_membership().await.map_err(stopped)?.0 == leaders_vote;
+        if !follows || self.core.network.watchdog.is_stalled() {
+            return Err(Status::aborted("this member does not campaign"));
+        }
+        super::metrics::CAMPAIGNS.inc();
+        self.core.raft.trigger().elect().await.map_err(stopped)?;
+        self.respond(&())
     }
 
     async fn install_snapshot(

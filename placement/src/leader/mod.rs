@@ -14,6 +14,7 @@ mod power_failure;
 mod recovery;
 mod recovery_progress;
 mod replication;
+mod seats;
 mod sessions;
 mod state;
 mod upgrade;
@@ -23,6 +24,7 @@ pub(crate) use backups::backup_warnings;
 pub use gateways::Gateway;
 pub(crate) use power_failure::power_failures;
 pub(crate) use replication::replication_warnings;
+pub(crate) use seats::{JOIN_ADVICE, Roster, ServerReport};
 pub use sessions::Session;
 pub use state::LeaderState;
 pub(crate) use state::index_to_wire;
@@ -91,6 +93,7 @@ pub(crate) async fn run(
             _ = leadership.wait_for(|now| !now.is_leader || now.term != term) => {}
             () = control_loop::run(&leader) => {}
             () = recovery::run(&leader) => {}
+            () = seats::run(&leader) => {}
         }
         backups::reset_metrics();
         power_failure::reset_metrics();

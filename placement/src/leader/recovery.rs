@@ -33,6 +33,8 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a recovered placement waits for further nodes after the first one has answered.
 const NODES_TIMEOUT: Duration = Duration::from_secs(20);
+/// The time in which running gateways learn from a recovered placement that all keys are closed.
+const CLOSING_TIME: Duration = Duration::from_secs(3);
 /// Maximum number of replicas that are replaced in one round.
 const REPLACEMENTS_MAX: usize = 256;
 /// How far the version of a new range is above all known ones: lost nodes may have had newer descriptors.
@@ -104,7 +106,8 @@ impl RecoveryDriver<'_> {
                 survivors(&surveys, &lost).inspect_err(|_| self.electing_since = None)?;
             let found = assess(&survivors, &self.range_map(), &lost);
             let awaited = self.awaited_nodes(&recovery, &nodes, &survivors, &found);
-            check_answers(&surveys, &awaited, &lost).inspect_err(|_| self.electing_since = None)?;
+            let answered = self.check_answers(&surveys, &awaited, &lost);
+            answered.inspect_err(|_| self.electing_since = None)?;
             self.wait_for_replicas(&found)?;
             if recovery.phase == RecoveryPhase::Planned {
                 return Ok(found.unavailable.iter().map(to_record).collect());
@@ -144,6 +147,26 @@ impl RecoveryDriver<'_> {
         nodes.iter().chain(named).copied().collect()
     }
 
+    /// Succeeds if every awaited node that is not lost has answered.
+    fn check_answers(
+        &self,
+        surveys: &Surveys,
+        awaited: &BTreeSet<NodeId>,
+        lost: &BTreeSet<NodeId>,
+    ) -> Result<(), Blocker> {
+        if let Some(silent) = awaited.difference(lost).find(|id| !surveys.contains_key(id)) {
+            let place = |state: &State| Some(format!(" at {}", state.node(*silent)?.address));
+            let place = self.leader.consensus.read(place).unwrap_or_default();
+            return Err(format!(
+                "node {silent}, which does not answer{place}: start it, or name it in `admin recover plan --lost`"
+            ));
+        }
+        if surveys.is_empty() {
+            return Err("a storage node: none is left, start a new one".to_owned());
+        }
+        Ok(())
+    }
+
     /// Begins a recovery if keys are unavailable because their replicas are rejoining (docs/durability.md). `Ok` if no
     /// key is.
     async fn recover_rejoining(&mut self) -> Result<(), Blocker> {
@@ -157,7 +180,7 @@ impl RecoveryDriver<'_> {
         let Some(failure) = power_failure::record(self.leader, &found, absent) else {
             return Ok(());
         };
-        check_answers(&surveys, &found.affected_nodes, &lost)?;
+        self.check_answers(&surveys, &found.affected_nodes, &lost)?;
         self.electing_since = electing_since;
         self.wait_for_replicas(&found)?;
         if !found.has_sound_sources() {
@@ -216,6 +239,10 @@ impl RecoveryDriver<'_> {
             && self.first_survey_at.get_or_insert_with(Instant::now).elapsed() < NODES_TIMEOUT
         {
             return;
+        }
+        // With a timestamp they could write to a range that has kept its majority, and the rewind would undo that.
+        if surveys.len() > 1 && self.leader.consensus.read(|it| it.awaited_rewind().is_some()) {
+            sleep(CLOSING_TIME).await;
         }
         let ranges =
             surveys.values().flat_map(|it| &it.replicas).filter_map(|it| it.range.as_ref());
@@ -364,23 +391,6 @@ fn survivors(surveys: &Surveys, lost: &BTreeSet<NodeId>) -> Result<Vec<Survivor>
         }
     }
     Ok(survivors)
-}
-
-/// Succeeds if every awaited node that is not lost has answered.
-fn check_answers(
-    surveys: &Surveys,
-    awaited: &BTreeSet<NodeId>,
-    lost: &BTreeSet<NodeId>,
-) -> Result<(), Blocker> {
-    if let Some(silent) = awaited.difference(lost).find(|id| !surveys.contains_key(id)) {
-        return Err(format!(
-            "node {silent}, which does not answer: start it, or name it in `admin recover plan --lost`"
-        ));
-    }
-    if surveys.is_empty() {
-        return Err("a storage node: none is left, start a new one".to_owned());
-    }
-    Ok(())
 }
 
 fn survivor(node_id: NodeId, replica: &wire::ReplicaSurvey) -> Result<Survivor, Malformed> {

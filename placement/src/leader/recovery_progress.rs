@@ -1,6 +1,6 @@
 //! What placement's leader knows about a running recovery, besides its stored record.
 
-use crate::state::{RecoveredSpan, Recovery};
+use crate::state::{RecoveredSpan, Recovery, RecoveryPhase, State};
 use parking_lot::Mutex;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_types::{NodeId, Timestamp};
@@ -31,6 +31,25 @@ pub struct RecoveryProgress {
 impl RecoveryProgress {
     pub fn add_survey(&self, node_id: NodeId, survey: wire::NodeSurvey) {
         self.surveys.lock().insert(node_id, survey);
+    }
+
+    /// What is left to do before applications can use a recovered cluster.
+    #[must_use]
+    pub fn unfinished_work(&self, state: &State) -> Option<String> {
+        let recovery = state.recovery().filter(|it| !it.lost.is_empty())?;
+        if recovery.phase != RecoveryPhase::Done {
+            return Some(match &self.result_for(&recovery).waiting_for[..] {
+                "" => "the recovery waits for a decision; see `admin recover status`".to_owned(),
+                what => format!("the recovery waits for {what}"),
+            });
+        }
+        let job = state.rewind_after(&recovery).filter(|job| job.is_active())?;
+        Some(match job.is_running() {
+            true => "all keys are being rewound after the recovery".to_owned(),
+            false => {
+                "the rewind after the recovery has failed; see `admin recover status`".to_owned()
+            }
+        })
     }
 
     /// The result of the last round, unless the record has changed since.

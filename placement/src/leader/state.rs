@@ -2,6 +2,7 @@
 
 use super::gateways::{Gateway, Gateways};
 use super::recovery_progress::RecoveryProgress;
+use super::seats::SeatProgress;
 use super::sessions::{CommandSender, Session, Sessions};
 use super::write_guards::PublishedGuards;
 use crate::consensus::Consensus;
@@ -47,6 +48,7 @@ pub struct LeaderState {
     pub(super) explanation: Mutex<Explanation>,
     pub(super) range_jobs: Mutex<RangeJobs>,
     pub(crate) recovery: RecoveryProgress,
+    pub(crate) seats: SeatProgress,
     /// Reported descriptors that are newer than the range map and not yet proposed.
     unstored_ranges: Mutex<BTreeMap<RangeId, RangeDescriptor>>,
     /// Starts the next round of the control loop at once.
@@ -90,6 +92,7 @@ impl LeaderState {
             explanation: Mutex::default(),
             range_jobs: Mutex::default(),
             recovery: RecoveryProgress::default(),
+            seats: SeatProgress::default(),
             unstored_ranges: Mutex::default(),
             wake: Notify::new(),
             config: watch::channel(config).0,

@@ -8,7 +8,7 @@ use super::namespace::{self, Namespace, setting_name};
 use super::status::membership_status;
 use super::{
     CALL_TIMEOUT, MEMBERSHIP_TIMEOUT, ResponseStream, Services, auth, convert, etcd_stores,
-    keyspaces, meta_watch, node_requests, range_requests, unexpected,
+    keyspaces, meta_watch, node_requests, range_requests, seats, unexpected,
 };
 use crate::leader::LeaderState;
 use crate::metrics::OpenStream;
@@ -65,7 +65,7 @@ fn member_id(id: u64) -> Result<PlacementId, Status> {
 
 impl Services {
     fn members_response(&self) -> Response<wire::ListPlacementResponse> {
-        Response::new(wire::ListPlacementResponse { members: self.members() })
+        Response::new(wire::ListPlacementResponse { members: self.members(), ..Default::default() })
     }
 
     /// Stores the jobs, unless the request is a dry run.
@@ -128,7 +128,8 @@ impl PlacementAdmin for Services {
         _request: Request<wire::ClusterStatusRequest>,
     ) -> Result<Response<wire::ClusterStatusResponse>, Status> {
         let leader = self.confirmed_leader_state().await?;
-        let (operators, pending) = convert::operators(&leader);
+        let (operators, mut pending) = convert::operators(&leader);
+        pending.extend(seats::pending(&seats::list(self, &leader)));
         let (cluster_id, misplaced) = (self.consensus.cluster_id(), leader.misplaced());
         Ok(Response::new(wire::ClusterStatusResponse {
             cluster_id: cluster_id.map(|id| id.to_string()).unwrap_or_default(),
@@ -291,10 +292,11 @@ impl PlacementAdmin for Services {
         &self,
         request: Request<wire::SetConfigRequest>,
     ) -> Result<Response<wire::ConfigEntry>, Status> {
-        self.leader_state()?;
+        let leader = self.leader_state()?;
         let wire::SetConfigRequest { name, value, expected_version } = request.into_inner();
         let name = setting_name(&name).to_owned();
         let value = super::setting_value::stored_form(&name, &value);
+        super::setting_value::check_safe(&leader, &name, &value)?;
         let command = Command::SetConfig { name, value, expected_version };
         match self.propose(command).await? {
             CommandResponse::Config(view) => {
@@ -501,8 +503,22 @@ impl PlacementAdmin for Services {
         &self,
         _request: Request<wire::ListPlacementRequest>,
     ) -> Result<Response<wire::ListPlacementResponse>, Status> {
-        self.confirmed_leader_state().await?;
-        Ok(self.members_response())
+        let leader = self.confirmed_leader_state().await?;
+        Ok(Response::new(seats::list(self, &leader)))
+    }
+
+    async fn grow_placement(
+        &self,
+        request: Request<wire::GrowPlacementRequest>,
+    ) -> Result<Response<wire::ServerPlan>, Status> {
+        self.grow_quorum(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn remove_server(
+        &self,
+        request: Request<wire::RemoveServerRequest>,
+    ) -> Result<Response<wire::ServerPlan>, Status> {
+        self.remove_server_at(request.into_inner()).await.map(Response::new)
     }
 
     async fn add_placement(

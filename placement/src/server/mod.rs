@@ -26,6 +26,7 @@ mod range_requests;
 mod range_watch;
 mod recovery;
 mod replication;
+mod seats;
 mod setting_value;
 mod split_at_keys;
 mod status;
@@ -39,6 +40,7 @@ use rangedb_proto::destination::Destination;
 use rangedb_proto::internal::v1::placement_admin_server::PlacementAdminServer;
 use rangedb_proto::internal::v1::placement_backups_server::PlacementBackupsServer;
 use rangedb_proto::internal::v1::placement_server::PlacementServer;
+use rangedb_proto::internal::v1::servers_server::ServersServer;
 use rangedb_service::grpc::MESSAGE_BYTES_MAX;
 use rangedb_types::PlacementId;
 use status::{leadership_status, not_leader, propose_status, rejection_status};
@@ -109,6 +111,11 @@ impl Services {
     pub(crate) fn backups_server(&self) -> CheckedService<PlacementBackupsServer<Self>> {
         let server =
             PlacementBackupsServer::new(self.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
+        InterceptedService::new(server, ClusterCheck(Arc::clone(&self.consensus)))
+    }
+
+    pub(crate) fn servers_server(&self) -> CheckedService<ServersServer<Self>> {
+        let server = ServersServer::new(self.clone());
         InterceptedService::new(server, ClusterCheck(Arc::clone(&self.consensus)))
     }
 

@@ -1,11 +1,12 @@
 //! Requests of administrators to drain nodes, to cancel a drain, and to remove nodes.
 
+use crate::consensus::QuorumMember;
 use crate::leader::LeaderState;
 use crate::state::{NodeRecord, NodeState, State};
 use crate::view::{View, policy};
 use rangedb_planner::{DrainRefusal, Liveness, can_drain};
 use rangedb_proto::v1 as wire;
-use rangedb_types::{NodeId, Span};
+use rangedb_types::{FeatureLevel, NodeId, PlacementId, Span};
 use tonic::Status;
 
 /// A request that passed all checks.
@@ -37,8 +38,34 @@ fn count(number: u64, thing: &str) -> String {
     if number == 1 { format!("1 {thing}") } else { format!("{number} {thing}s") }
 }
 
+/// The placement member that runs in one process with the node, and ends with it. Of several nodes at an address, the
+/// newest one has replaced the others.
+fn member_beside(
+    state: &State,
+    members: &[QuorumMember],
+    node: &NodeRecord,
+) -> Option<PlacementId> {
+    let mut newer =
+        state.nodes().filter(|it| it.node_id > node.node_id && it.state != NodeState::Removed);
+    let is_replaced = newer.any(|it| it.address == node.address);
+    members.iter().find(|it| it.address == node.address && !is_replaced).map(|member| member.id)
+}
+
+/// How a server with a member is removed, as the end of a sentence.
+fn server_removal_advice(state: &State, node: &NodeRecord, member_id: PlacementId) -> String {
+    if state.levels().active < FeatureLevel::THIRD {
+        return format!(
+            "add another member first and run `rangedb-cli admin placement remove {member_id}`, or use `admin servers remove` after `admin upgrade finalise`"
+        );
+    }
+    format!(
+        "`rangedb-cli admin servers remove {}` hands its seat to another server and removes both (with --lost if it does not run)",
+        node.address
+    )
+}
+
 pub(super) fn drain(leader: &LeaderState, node_id: NodeId) -> Result<CheckedState, Status> {
-    let cluster = leader.cluster_view();
+    let (cluster, members) = (leader.cluster_view(), leader.consensus.members());
     leader.with_state(|state, view, _| {
         let node = known(state, node_id)?;
         if node.state != NodeState::Active {
@@ -56,7 +83,13 @@ pub(super) fn drain(leader: &LeaderState, node_id: NodeId) -> Result<CheckedStat
             format!("place no replicas and leaderships on node {node_id} any more"),
             format!("transfer leadership of {} to other nodes", count(leads as u64, "range")),
             format!("move {} to other nodes", count(plan.replicas_left, "replica")),
-            "set its state to `drained`; then it can be removed".to_owned(),
+            match member_beside(state, &members, node) {
+                Some(id) => format!(
+                    "set its state to `drained`; its server stays placement member {id}: {}",
+                    server_removal_advice(state, node, id)
+                ),
+                None => "set its state to `drained`; then it can be removed".to_owned(),
+            },
         ];
         Ok(CheckedState { state: Some(NodeState::Draining), plan })
     })
@@ -75,8 +108,15 @@ pub(super) fn undrain(leader: &LeaderState, node_id: NodeId) -> Result<CheckedSt
 }
 
 pub(super) fn remove(leader: &LeaderState, node_id: NodeId) -> Result<CheckedState, Status> {
+    let members = leader.consensus.members();
     leader.with_state(|state, view, now| {
         let node = known(state, node_id)?;
+        if let Some(id) = member_beside(state, &members, node) {
+            return Err(Status::failed_precondition(format!(
+                "node {node_id} is one process with placement member {id}, which would end with it; {}",
+                server_removal_advice(state, node, id)
+            )));
+        }
         let steps = vec![
             format!("remove node {node_id}; it cannot join again with its present data"),
             "end its stream".to_owned(),

@@ -2,11 +2,15 @@
 
 use super::Services;
 use crate::leader::LeaderState;
-use crate::state::{Command, RecoveredSpan, RecoveryChange, RecoveryPhase, State, rewind_version};
+use crate::state::{
+    Command, RecoveredSpan, Recovery, RecoveryChange, RecoveryPhase, State, rewind_version,
+};
+use rangedb_backup_jobs::JobState;
 use rangedb_planner::Liveness;
 use rangedb_proto::v1 as wire;
 use rangedb_proto::v1::recover_request::Action;
 use rangedb_proto::v1::recovery_status::Phase;
+use rangedb_service::advice::KEEP_FOLDER;
 use rangedb_types::NodeId;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -73,7 +77,7 @@ pub(super) fn check_not_lost(leader: &LeaderState, node_id: NodeId) -> Result<()
         .is_some_and(|it| it.lost.contains(&node_id))
     {
         return Err(Status::failed_precondition(format!(
-            "node {node_id} was declared lost; run `rangedb-cli admin recover cancel` if the recovery is not applied yet, or start the node with an empty data folder"
+            "node {node_id} was declared lost; run `rangedb-cli admin recover cancel` if the recovery is not applied yet, and start it again; otherwise start its replacement with a new folder, and {KEEP_FOLDER}"
         )));
     }
     Ok(())
@@ -87,7 +91,11 @@ pub(super) fn status(leader: &LeaderState) -> wire::RecoveryStatus {
     let (phase, waiting_for, oldest) = match recovery.phase {
         RecoveryPhase::Planned => (Phase::Planned, result.waiting_for, result.oldest_version),
         RecoveryPhase::Applying => (Phase::Applying, result.waiting_for, result.oldest_version),
-        RecoveryPhase::Done => (Phase::Done, String::new(), recovery.oldest_version),
+        RecoveryPhase::Done => {
+            // Once the hold has ended, no rewind reaches back that far.
+            let kept = leader.consensus.read(|it| it.oldest_kept_version(it.timestamps_until()));
+            (Phase::Done, String::new(), recovery.oldest_version.max(kept))
+        }
     };
     spans.extend(result.planned);
     spans.sort_by(|one, other| one.start.0.cmp(&other.start.0));
@@ -100,6 +108,22 @@ pub(super) fn status(leader: &LeaderState) -> wire::RecoveryStatus {
         ranges: spans.into_iter().map(to_wire).collect(),
         oldest_version: oldest.0,
         hold_id: recovery.hold_id,
+        ..leader.consensus.read(|state| rewind_status(state, &recovery))
+    }
+}
+
+/// The fields that say whether a rewind is still to be advised.
+fn rewind_status(state: &State, recovery: &Recovery) -> wire::RecoveryStatus {
+    let job = state.rewind_after(recovery);
+    let failed = job.filter(|job| job.state == JobState::Failed);
+    let link_names: Vec<_> = state.unpromoted_links().into_iter().map(|link| link.name).collect();
+    wire::RecoveryStatus {
+        rewind_job_id: job.map_or(0, |job| job.id),
+        is_rewound: job.is_some_and(|job| job.state == JobState::Succeeded),
+        rewind_error: failed.map(|job| job.progress.error.clone()).unwrap_or_default(),
+        is_all_linked: !link_names.is_empty() && !state.has_keys_to_rewind(),
+        link_names,
+        ..wire::RecoveryStatus::default()
     }
 }
 

@@ -98,6 +98,7 @@ pub(super) fn rejection_status(rejection: &Rejection) -> Status {
         | Rejection::SettingNeedsLevel { .. }
         | Rejection::StoreMismatch { .. }
         | Rejection::NodeRemoved { .. }
+        | Rejection::SeatsChanged
         | Rejection::Recovery { .. }
         | Rejection::NodeHoldsReplicas { .. }
         | Rejection::RangeJobInProgress { .. }

@@ -10,6 +10,7 @@ use super::keyspace::Keyspace;
 use super::range_job::{RangeJob, StoredKey};
 use super::records::{Locality, NodeRecord, NodeState, StoreId};
 use super::recovery::RecoveryChange;
+use super::seats::Seats;
 use rangedb_types::{
     ClusterId, FeatureLevel, NodeId, PlacementId, RangeDescriptor, RangeId, SupportedLevels, Tier,
     Timestamp, UnsupportedLevel,
@@ -113,6 +114,8 @@ pub enum Command {
     SetPlacementMember { id: PlacementId, store_id: StoreId, address: String },
     /// Removes a member of the placement quorum from the metadata.
     RemovePlacementMember { id: PlacementId },
+    /// Replaces the record of seats if it is `expected`, and drains the nodes of new removals. Feature level 3.
+    SetSeats { expected: Box<Seats>, seats: Box<Seats> },
     /// Sets the state that an administrator requested for a node.
     SetNodeState { node_id: NodeId, state: NodeState },
     /// A step of the recovery of ranges.
@@ -207,13 +210,15 @@ pub enum Rejection {
     #[error("node {node_id} is not known to this cluster; it was removed or belongs to another")]
     UnknownNode { node_id: NodeId },
     #[error(
-        "node {node_id} is known with another data folder (store {known}); a node that lost its data must start with an empty folder and get a new id"
+        "node {node_id} is known with another data folder (store {known}); correct --data-dir, or start a new node with a new folder; keep this one, which may hold the last copy of some data"
     )]
     StoreMismatch { node_id: NodeId, known: StoreId },
     #[error(
-        "node {node_id} was removed from the cluster; start it with an empty data folder to add it again"
+        "node {node_id} was removed from the cluster; to use its machine again, move the folder of the node away and keep it (of a `server`, only the folder `storage-node`: its `placement` may have a vote that the cluster needs)"
     )]
     NodeRemoved { node_id: NodeId },
+    #[error("the seats of placement have changed meanwhile; try again")]
+    SeatsChanged,
     #[error("{why}")]
     Recovery { why: String },
     #[error(

@@ -77,7 +77,13 @@ impl State {
                     MemberRecord { id: *id, store_id: *store_id, address: address.clone() };
                 (DONE, vec![put(format!("{MEMBERS}{id}"), &member)])
             }
-            Command::RemovePlacementMember { id } => (DONE, vec![(format!("{MEMBERS}{id}"), None)]),
+            Command::RemovePlacementMember { id } => {
+                let removed = (format!("{MEMBERS}{id}"), None);
+                (DONE, std::iter::once(removed).chain(self.retire_member_id(*id)).collect())
+            }
+            Command::SetSeats { expected, seats } => {
+                self.set_seats(expected, seats).map_or_else(rejected, |changes| (DONE, changes))
+            }
             Command::SetNodeState { node_id, state } => self.set_node_state(*node_id, *state),
             Command::Recover(change) => {
                 self.decide_recovery(change).map_or_else(rejected, |changes| (DONE, changes))

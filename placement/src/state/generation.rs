@@ -66,6 +66,7 @@ impl State {
             ),
         ]);
         changes.extend(self.interrupt_backup_jobs());
+        changes.extend(self.seats_of_next_generation());
         let changed = changes.iter().filter_map(|(key, value)| {
             Some(MetaEntry { key: key.clone(), value: value.clone()?, revision })
         });

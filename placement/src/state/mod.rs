@@ -21,6 +21,8 @@ mod ranges;
 mod records;
 mod recovery;
 mod replication;
+mod seats;
+mod server_recovery;
 pub mod settings;
 mod snapshot;
 mod write_guard;
@@ -45,6 +47,8 @@ pub use recovery::{
     PowerFailure, RecoveredSpan, Recovery, RecoveryChange, RecoveryPhase, rewind_version,
 };
 pub use replication::LINKS;
+pub use seats::{SeatOffer, Seats, ServerRemoval};
+pub use server_recovery::RangeRecovery;
 pub use settings::SettingView;
 pub use snapshot::SnapshotError;
 pub use write_guard::{GuardKind, GuardedPrefix};
@@ -160,11 +164,7 @@ impl State {
         if level > self.written_level {
             changes.push((WRITTEN_LEVEL.to_owned(), Some(level.to_string())));
         }
-        let events = self.meta.commit(changes);
-        for event in &events {
-            self.update_index(&event.key, event.value.as_deref())
-                .expect("the state machine can read what it wrote");
-        }
+        let events = self.commit(changes);
         // These two responses hold a revision that is known only after the commit.
         match &mut response {
             Response::Done { revision } => *revision = self.revision(),
@@ -174,6 +174,15 @@ impl State {
             _ => {}
         }
         (response, events)
+    }
+
+    fn commit(&mut self, changes: Vec<meta::Change>) -> Vec<MetaEvent> {
+        let events = self.meta.commit(changes);
+        for event in &events {
+            self.update_index(&event.key, event.value.as_deref())
+                .expect("the state machine can read what it wrote");
+        }
+        events
     }
 
     /// True if the command would change anything now. The leader checks this before it proposes, so that the log of an
@@ -470,6 +479,9 @@ impl State {
                     Some(json) => self.indexes.insert(name, read(key, json)?),
                     None => self.indexes.remove(&name),
                 };
+            }
+            (seats::SEATS, Some(json)) => {
+                read::<Seats>(key, json)?;
             }
             (_, Some(json)) if key.starts_with(ETCD_STORES) => {
                 read::<EtcdStore>(key, json)?;

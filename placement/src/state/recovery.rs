@@ -163,7 +163,9 @@ impl State {
             (RecoveryChange::Cancel, Some(known)) if known.is_irreversible => Err(refused(
                 "the recovery was applied in part; finish it with `admin recover apply`",
             )),
-            (RecoveryChange::Cancel, Some(known)) => Ok(self.return_to_previous(known)),
+            (RecoveryChange::Cancel, Some(known)) => {
+                Ok([self.return_to_previous(known), self.cancel_awaited_rewind()].concat())
+            }
             // With all replicas present no transaction is applied in part, so there is nothing to rewind.
             (RecoveryChange::AddSpans(_), Some(known)) if known.lost.is_empty() => Ok(Vec::new()),
             (RecoveryChange::Finish { lost, .. }, Some(known))
@@ -178,23 +180,18 @@ impl State {
                 Ok(Vec::new())
             }
             (&RecoveryChange::Finish { oldest_version, .. }, Some(known)) => {
-                let version =
-                    rewind_version(&self.recovered_spans()).map(|it| it.max(ALL_VERSIONS));
-                let hold = self.recovery_hold(known.hold_id, version);
-                Ok(vec![
-                    hold,
-                    put(
-                        RECOVERY,
-                        &Recovery {
-                            phase: RecoveryPhase::Done,
-                            oldest_version,
-                            previous: None,
-                            ..known
-                        },
-                    ),
-                ])
+                Ok(self.finish_recovery(known, oldest_version))
             }
         }
+    }
+
+    fn finish_recovery(&self, known: Recovery, oldest_version: Timestamp) -> Vec<Change> {
+        let version = rewind_version(&self.recovered_spans());
+        let mut changes = self.begin_awaited_rewind(version, oldest_version);
+        changes.push(self.recovery_hold(known.hold_id, version.map(|it| it.max(ALL_VERSIONS))));
+        let phase = RecoveryPhase::Done;
+        changes.push(put(RECOVERY, &Recovery { phase, oldest_version, previous: None, ..known }));
+        changes
     }
 
     fn plan_recovery(

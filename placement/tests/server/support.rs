@@ -350,6 +350,6 @@ pub async fn refused<T: std::fmt::Debug>(
 
 /// A client for the admin service of one member, whether it leads or not.
 pub async fn member_admin(address: &str) -> rangedb_placement_client::AdminRpc {
-    let channel = rangedb_service::grpc::endpoint(address).unwrap().connect().await.unwrap();
-    admin_client(member_channel(channel, None))
+    let endpoint = rangedb_service::grpc::endpoint(address).unwrap();
+    admin_client(member_channel(rangedb_service::grpc::PeerChannel::new(endpoint), None))
 }

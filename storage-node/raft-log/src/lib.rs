@@ -55,9 +55,7 @@ pub struct LogState {
 /// An error of the log store.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
-    #[error(
-        "the raft log of replica {replica_id} is damaged: {detail}; {REPLACE_NODE}"
-    )]
+    #[error("the raft log of replica {replica_id} is damaged: {detail}; {REPLACE_NODE}")]
     Damaged { replica_id: ReplicaId, detail: String },
     #[error(
         "the raft log in {path} cannot be opened: {detail}; see that the disk works; if the log is damaged, {REPLACE_NODE}"

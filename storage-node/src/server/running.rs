@@ -67,6 +67,8 @@ pub(super) struct RunningNode {
     grpc: Option<JoinHandle<()>>,
     grpc_stop: CancellationToken,
     direct: DirectOffer,
+    /// Cancelled when placement has refused the node as a removed one.
+    removed: CancellationToken,
 }
 
 /// What services and background tasks are built from.
@@ -144,12 +146,14 @@ pub(super) async fn start_parts(
     let progress = LocalReplicaProgress {
         store: parts.store.clone(),
         timestamps: Arc::clone(&parts.timestamps),
+        placement: Arc::clone(&context.placement),
     };
     let (health, stop) = (context.health.clone(), context.stop.clone());
     parts
         .background
         .spawn(|_| readiness::watch(progress, is_registered, stalled, health, reporter, stop));
-    Ok(RunningNode { parts, heartbeat, heartbeat_stop, grpc, grpc_stop, direct })
+    let removed = context.removed.clone();
+    Ok(RunningNode { parts, heartbeat, heartbeat_stop, grpc, grpc_stop, direct, removed })
 }
 
 impl SharedParts {
@@ -486,6 +490,10 @@ impl RunningNode {
                 return failure_message(&reason, store.has_panicked(), opened.data_dir.path());
             }
             ended = ended(&mut self.heartbeat) => match ended {
+                Ok(Err(error @ PlacementLinkError::Removed(_))) => {
+                    self.removed.cancel();
+                    error.to_string()
+                }
                 Ok(Err(error)) => error.to_string(),
                 Ok(Ok(())) => "the connection to placement stopped by itself".to_owned(),
                 Err(error) => format!("the connection to placement stopped: {error}"),

@@ -1,6 +1,10 @@
 //! Clusters of `rangedb-cli server`: they form in any order, survive the loss of one, grow, and refuse mistakes.
 
+mod diagnosis;
 mod process;
+mod recovery;
+mod seats;
+mod stale_names;
 
 use anyhow::{Context as _, Result, ensure};
 use process::{Server, endpoints, peer_list, start_all};
@@ -163,14 +167,14 @@ async fn a_server_that_lost_its_folder_founds_no_second_cluster_and_is_replaced(
     client.put("key", "kept").await?;
     servers[0].child()?.kill()?;
     std::fs::remove_dir_all(servers[0].data_dir())?;
-    servers[0].expect_refusal("admin placement remove 1").await?;
+    servers[0].expect_refusal("admin servers remove").await?;
 
     // While the others are down it cannot know, so it waits for them.
     servers[1..].iter_mut().try_for_each(|server| server.child()?.kill())?;
     servers[0].start()?;
     servers[0].wait_for_log("waiting for placement member").await?;
     start_all(&mut servers[1..]).await?;
-    servers[0].expect_failure("admin placement remove 1").await?;
+    servers[0].expect_failure("admin servers remove").await?;
     std::fs::remove_dir_all(servers[0].data_dir())?;
 
     let placement = format!("--endpoints {} admin placement", servers[1].client);

@@ -1,6 +1,7 @@
 //! `admin servers`: commands that treat the placement member, the storage node and the gateway of a process as one.
 
 mod list;
+mod remove;
 
 use crate::exit::Failure;
 use crate::options::Options;
@@ -9,10 +10,13 @@ use crate::options::Options;
 pub enum Command {
     /// List the servers, one line each, with their state, placement member and storage node
     List,
+    /// Move the replicas and the seat in placement of a server to others, and remove it. Can be repeated
+    Remove(remove::Arguments),
 }
 
 pub async fn run(command: Command, options: &Options) -> Result<(), Failure> {
     match command {
         Command::List => list::run(options).await,
+        Command::Remove(arguments) => remove::run(arguments, super::Admin::new(options)?).await,
     }
 }

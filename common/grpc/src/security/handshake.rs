@@ -108,7 +108,11 @@ impl Security {
                 (Some(peer), Some(Box::pin(end) as super::stream::EndSignal))
             }
         };
-        Some(Stream::encrypted(io.into(), ConnectionInfo { address, peer }, end))
+        Some(Stream::encrypted(
+            io.into(),
+            ConnectionInfo { address, peer, is_encrypted: true },
+            end,
+        ))
     }
 
     /// Completes the handshake with a server, which must be a process of one of these kinds.
@@ -144,7 +148,7 @@ impl Security {
                 () = security.keep_reading() => {}
             }
         };
-        let info = ConnectionInfo { address, peer: None };
+        let info = ConnectionInfo { address, peer: None, is_encrypted: true };
         Ok(Stream::encrypted(io.into(), info, Some(Box::pin(end))))
     }
 }

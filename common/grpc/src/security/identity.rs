@@ -112,6 +112,7 @@ pub struct ConnectionInfo {
     pub address: Option<SocketAddr>,
     /// `None` without a certificate.
     pub peer: Option<PeerIdentity>,
+    pub is_encrypted: bool,
 }
 
 /// The names in one certificate.

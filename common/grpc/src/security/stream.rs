@@ -26,7 +26,7 @@ pub struct Stream {
 
 impl Stream {
     pub(crate) fn plain(io: TcpStream) -> Self {
-        let info = ConnectionInfo { address: io.peer_addr().ok(), peer: None };
+        let info = ConnectionInfo { address: io.peer_addr().ok(), peer: None, is_encrypted: false };
         Self { io: Either::Left(io), info, end: None }
     }
 

@@ -16,7 +16,8 @@ const OTHERS: u32 = 0o077;
 
 /// Creates a folder and its missing parents.
 pub(super) fn create(path: &Path) -> io::Result<()> {
-    DirBuilder::new().recursive(true).mode(DIR_MODE).create(path)
+    // Unlike `mkdir -p`, this fails for a new folder whose path ends with `/.`, which the components leave out.
+    DirBuilder::new().recursive(true).mode(DIR_MODE).create(path.components().as_path())
 }
 
 /// Removes all permissions of the group and of other users, also from existing folders. If the folder belongs to

@@ -3,8 +3,8 @@
 use super::{CHECK_INTERVAL, CHECK_INTERVAL_LOW, Reserve};
 use prometheus::IntGauge;
 use rangedb_types::{DiskSpace, DiskState};
-use std::sync::LazyLock;
-use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
+use std::sync::{Arc, LazyLock, Mutex, Weak};
 use std::time::Duration;
 
 static STATE: LazyLock<IntGauge> = LazyLock::new(|| {
@@ -16,6 +16,18 @@ static RESERVE: LazyLock<IntGauge> = LazyLock::new(|| {
         "Size of the reserve file, which is deleted when the disk is full",
     )
 });
+/// What the two gauges summarise. A `server` has a guard for its member and one for its node, with other thresholds.
+static MEASURED: Mutex<Vec<Weak<SharedDiskState>>> = Mutex::new(Vec::new());
+
+/// Sets the gauges to the worst state and to the sum of the reserves.
+fn update_gauges() {
+    let mut measured = MEASURED.lock().expect("no holder panics");
+    measured.retain(|it| it.strong_count() > 0);
+    let disks = || measured.iter().filter_map(Weak::upgrade);
+    STATE.set(disks().map(|it| it.state().number()).max().unwrap_or_default().into());
+    let reserved: u64 = disks().map(|it| it.reserve_bytes.load(Ordering::Relaxed)).sum();
+    RESERVE.set(i64::try_from(reserved).unwrap_or(i64::MAX));
+}
 
 fn gauge(name: &str, help: &str) -> IntGauge {
     prometheus::register_int_gauge!(name, help).expect("the name is used once")
@@ -26,6 +38,7 @@ fn gauge(name: &str, help: &str) -> IntGauge {
 pub struct SharedDiskState {
     state: AtomicU8,
     exhausted: AtomicBool,
+    reserve_bytes: AtomicU64,
 }
 
 impl SharedDiskState {
@@ -48,19 +61,21 @@ impl SharedDiskState {
 
 /// Updates the disk state and the reserve file of one process.
 pub struct DiskGuard {
-    gauge: std::sync::Arc<SharedDiskState>,
+    gauge: Arc<SharedDiskState>,
     reserve: Reserve,
 }
 
 impl DiskGuard {
     #[must_use]
     pub fn new(reserve: Reserve) -> Self {
-        Self { gauge: std::sync::Arc::default(), reserve }
+        let gauge = Arc::default();
+        MEASURED.lock().expect("no holder panics").push(Arc::downgrade(&gauge));
+        Self { gauge, reserve }
     }
 
     #[must_use]
-    pub fn shared_state(&self) -> std::sync::Arc<SharedDiskState> {
-        std::sync::Arc::clone(&self.gauge)
+    pub fn shared_state(&self) -> Arc<SharedDiskState> {
+        Arc::clone(&self.gauge)
     }
 
     /// Computes the new state from the free space, and lets the reserve grow towards `reserve_bytes`
@@ -69,7 +84,7 @@ impl DiskGuard {
         let before = self.gauge.state();
         let now = before.next(space);
         self.gauge.set(now, space.is_exhausted());
-        STATE.set(i64::from(now.number()));
+        update_gauges();
         let (free_bytes, size_bytes) = (space.free_bytes, space.size_bytes);
         if now > before {
             tracing::warn!(state = now.label(), free_bytes, size_bytes, "the disk is filling up");
@@ -92,7 +107,8 @@ impl DiskGuard {
         } else if let Err(error) = self.reserve.grow_to(target) {
             tracing::debug!(%error, "could not enlarge the reserve file");
         }
-        RESERVE.set(i64::try_from(self.reserve.held_bytes()).unwrap_or(i64::MAX));
+        self.gauge.reserve_bytes.store(self.reserve.held_bytes(), Ordering::Relaxed);
+        update_gauges();
     }
 
     /// The time until the next check.
@@ -119,6 +135,17 @@ mod tests {
     use super::*;
 
     const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn a_guard_with_free_space_does_not_hide_a_full_one_in_the_same_process() {
+        let folder = tempfile::tempdir().unwrap();
+        let guard = |name| DiskGuard::new(Reserve::released(folder.path().join(name)));
+        let (node, member) = (guard("node"), guard("member"));
+        let full = node.update(DiskSpace { size_bytes: 400 * MIB, free_bytes: 0 }, 0);
+        let free = member.update(DiskSpace { size_bytes: 400 * MIB, free_bytes: 400 * MIB }, 0);
+        assert!(free < full);
+        assert_eq!(STATE.get(), i64::from(full.number()));
+    }
 
     #[test]
     fn the_reserve_is_created_while_space_is_free_and_released_when_it_is_exhausted() {

@@ -38,6 +38,7 @@ use rangedb_proto::v1::{
     ListIndexesResponse,
 };
 use rangedb_proto::v1::{GetRecoveryRequest, RecoverRequest, RecoveryStatus};
+use rangedb_proto::v1::{GrowPlacementRequest, RemoveServerRequest, ServerPlan};
 use rangedb_proto::v1::{SplitAtKeysRequest, SplitAtKeysResponse};
 use rangedb_types::RangeId;
 use std::fmt::Debug;
@@ -447,6 +448,20 @@ impl Admin for AdminService {
         request: Request<RemovePlacementRequest>,
     ) -> Result<Response<ListPlacementResponse>, Status> {
         pass_on!(self.change(request) => remove_placement)
+    }
+
+    async fn grow_placement(
+        &self,
+        request: Request<GrowPlacementRequest>,
+    ) -> Result<Response<ServerPlan>, Status> {
+        pass_on!(self.change(request) => grow_placement)
+    }
+
+    async fn remove_server(
+        &self,
+        request: Request<RemoveServerRequest>,
+    ) -> Result<Response<ServerPlan>, Status> {
+        pass_on!(self.change(request) => remove_server)
     }
 
     async fn get_upgrade(

@@ -8,7 +8,7 @@ use crate::metrics::Metrics;
 use crate::nodes::{Node, Nodes, RequestOutcome};
 use rangedb_proto::destination::Destination;
 use rangedb_proto::internal::v1::DataRequest;
-use rangedb_service::grpc::Security;
+use rangedb_service::grpc::{self, PeerChannel, Security};
 use rangedb_types::NodeId;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -17,7 +17,6 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::service::interceptor::InterceptedService;
-use tonic::transport::Channel;
 
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -39,11 +38,9 @@ impl Link {
 }
 
 impl Nodes {
-    /// Storage nodes with one link each. `channel` is never used.
-    pub fn manual<'a>(
-        listed: impl IntoIterator<Item = (NodeId, &'a Arc<Link>)>,
-        channel: &Channel,
-    ) -> Arc<Self> {
+    /// Storage nodes with one link each. Their channel, for calls that transactions do not make, never connects.
+    pub fn manual<'a>(listed: impl IntoIterator<Item = (NodeId, &'a Arc<Link>)>) -> Arc<Self> {
+        let channel = PeerChannel::new(grpc::endpoint("unused.invalid:1").expect("an address"));
         let cancel = CancellationToken::new();
         let nodes = Self::new(
             STALL_TIMEOUT,

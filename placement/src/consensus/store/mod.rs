@@ -16,8 +16,8 @@ use super::types::{LogId, StorageError};
 use crate::engine::Engine;
 use crate::state::{StoreId, UnsupportedCommand};
 use openraft::{AnyError, StorageIOError};
-use rangedb_service::advice::REPLACE_MEMBER;
 use rangedb_service::DataDir;
+use rangedb_service::advice::REPLACE_MEMBER;
 use rangedb_service::encryption::Keyring;
 use rangedb_types::PlacementId;
 use serde::de::DeserializeOwned;
@@ -47,9 +47,7 @@ pub enum StoreError {
         "the database in {path} cannot be opened: {source}; if another process has it, stop that one; if it is damaged, {REPLACE_MEMBER}"
     )]
     Open { path: String, source: DatabaseError },
-    #[error(
-        "the database in {path} is damaged: {source}; {REPLACE_MEMBER}"
-    )]
+    #[error("the database in {path} is damaged: {source}; {REPLACE_MEMBER}")]
     Damaged { path: String, source: Box<StoreError> },
     #[error("the row `{row}` of this member's database cannot be read: {why}")]
     Corrupt { row: String, why: String },

@@ -123,6 +123,7 @@ impl Quorum {
             advertise: address.clone(),
             listen: address.clone(),
             is_dev: false,
+            joins: false,
             security: grpc::Security::default(),
             data_dir,
             tuning: tuning(),

@@ -249,6 +249,12 @@ async fn members_are_added_and_removed() {
     .await;
     let unknown = quorum.consensus(leader).remove_member(PlacementId(9), soon()).await;
     assert!(unknown.unwrap_err().to_string().contains("no member 9"));
+    let (stopped, running) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    quorum.stop(stopped).await;
+    for id in [running, leader].map(PlacementId) {
+        let refused = quorum.consensus(leader).remove_member(id, soon()).await;
+        assert!(refused.unwrap_err().to_string().contains("no running majority"));
+    }
     quorum.allocate().await;
     quorum.shutdown().await;
 }

@@ -56,3 +56,23 @@ async fn calls_that_are_cancelled_or_meet_the_shutdown_log_no_trouble() {
     assert!(member.core.raft.with_raft_state(|_| ()).await.is_err());
     assert!(!warnings.0.lock().is_empty());
 }
+
+/// The old leader runs on, so no lease ends and only the handover can replace it.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_hands_over_while_the_followers_grant_it_a_lease() {
+    for members in [3, 4, 5] {
+        let quorum = Quorum::formed(1..=members).await;
+        let (old, deadline) = (quorum.leader().await, soon());
+        let leader = quorum.consensus(old);
+        // A member also grants itself a lease, after its election.
+        while leader.core.raft.metrics().borrow().vote.leader_id.node_id.get() == old {
+            assert!(tokio::time::Instant::now() < deadline, "another member is elected");
+            if leader.core.raft.metrics().borrow().current_leader.is_some() {
+                leader.hand_over(leader.voters()).await;
+            }
+            super::harness::pause().await;
+        }
+        quorum.allocate().await;
+        quorum.shutdown().await;
+    }
+}

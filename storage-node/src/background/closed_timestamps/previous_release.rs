@@ -11,13 +11,12 @@ use rangedb_multiraft::transport::{AddressBook, NodeIdentity};
 use rangedb_proto::internal::v1::node_client::NodeClient;
 use rangedb_proto::internal::v1::{ClosedTimestamps, RaftHello};
 use rangedb_replica::QuiescePoint;
-use rangedb_service::grpc;
+use rangedb_service::grpc::{self, PeerChannel};
 use rangedb_types::{NodeId, RangeId, ReplicaRole, Timestamp};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
-use tonic::transport::Channel;
 
 /// Timeout of one message. The next one replaces it.
 const TIMEOUT: Duration = Duration::from_millis(500);
@@ -46,7 +45,7 @@ pub fn receive(store: &Store, message: &ClosedTimestamps) -> Vec<u64> {
 pub(super) struct PreviousRelease {
     identity: NodeIdentity,
     addresses: Arc<AddressBook>,
-    channels: HashMap<NodeId, (String, Channel)>,
+    channels: HashMap<NodeId, (String, PeerChannel)>,
     messages: BTreeMap<NodeId, ClosedTimestamps>,
 }
 
@@ -121,14 +120,14 @@ impl PreviousRelease {
         join_all(calls).await;
     }
 
-    fn channel(&mut self, node: NodeId) -> Option<Channel> {
+    fn channel(&mut self, node: NodeId) -> Option<PeerChannel> {
         let address = self.addresses.get(node)?;
         if let Some((known, channel)) = self.channels.get(&node)
             && *known == address
         {
             return Some(channel.clone());
         }
-        let channel = self.addresses.endpoint(&address).ok()?.connect_lazy();
+        let channel = PeerChannel::new(self.addresses.endpoint(&address).ok()?);
         self.channels.insert(node, (address, channel.clone()));
         Some(channel)
     }

@@ -12,6 +12,7 @@ use rangedb_multiraft::store::consistency_checks::ComputedChecksum;
 use rangedb_multiraft::transport::{AddressBook, NodeIdentity};
 use rangedb_proto::internal::v1::ReplicaChecksumRequest;
 use rangedb_proto::internal::v1::node_client::NodeClient;
+use rangedb_service::grpc::PeerChannel;
 use rangedb_types::{NodeId, Replica, ReplicaRole};
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -19,7 +20,6 @@ use std::time::Duration;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{broadcast, mpsc};
 use tokio::time::timeout;
-use tonic::transport::Channel;
 
 /// Maximum number of comparisons at a time.
 const RUNNING_MAX: usize = 8;
@@ -34,7 +34,7 @@ pub(super) struct Comparer {
     identity: NodeIdentity,
     addresses: Arc<AddressBook>,
     /// By address; only while comparisons are running.
-    channels: Mutex<HashMap<String, Channel>>,
+    channels: Mutex<HashMap<String, PeerChannel>>,
 }
 
 impl Comparer {
@@ -91,9 +91,15 @@ impl Comparer {
         ((answer.replica_id, answer.applied_index) == expected).then_some(answer.checksum)
     }
 
-    fn channel(&self, node_id: NodeId) -> Option<Channel> {
+    fn channel(&self, node_id: NodeId) -> Option<PeerChannel> {
         let address = self.addresses.get(node_id)?;
         let endpoint = self.addresses.endpoint(&address).ok()?;
-        Some(self.channels.lock().entry(address).or_insert_with(|| endpoint.connect_lazy()).clone())
+        Some(
+            self.channels
+                .lock()
+                .entry(address)
+                .or_insert_with(|| PeerChannel::new(endpoint))
+                .clone(),
+        )
     }
 }

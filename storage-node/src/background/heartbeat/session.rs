@@ -26,6 +26,8 @@ use tonic::{Code, Request, Status, Streaming};
 const OPEN_LIMIT: Duration = Duration::from_secs(3);
 /// Maximum number of reports that wait to be sent.
 const REPORTS_QUEUED_MAX: usize = 16;
+/// Placement of every release refuses a removed node with these words, and with a code that other refusals have too.
+const REMOVED: &str = "was removed from the cluster";
 const NEEDS_SECOND_LEVEL: &str = "the cluster is at feature level 1, and another engine than rocksdb, encryption and interval sync need level 2; run `rangedb-cli admin upgrade finalise` first, or start with the default settings and an empty data folder";
 
 /// What a node reports about itself when it registers.
@@ -46,6 +48,8 @@ pub struct NodeInfo {
 pub enum PlacementLinkError {
     #[error("placement refused this node: {0}")]
     Refused(String),
+    #[error("placement refused this node: {0}")]
+    Removed(String),
     #[error(transparent)]
     DataDir(#[from] DataDirError),
     #[error(transparent)]
@@ -58,14 +62,17 @@ impl PlacementLinkError {
     /// True if every further attempt would fail in the same way: the process must end.
     #[must_use]
     pub const fn is_final(&self) -> bool {
-        matches!(self, Self::Refused(_) | Self::DataDir(_) | Self::SkippedRelease(_))
+        !matches!(self, Self::Unreachable(_))
     }
 
     pub(super) fn of_status(status: &Status) -> Self {
-        if is_permanent_refusal(status) {
-            Self::Refused(status.message().to_owned())
+        let message = status.message();
+        if !is_permanent_refusal(status) {
+            Self::Unreachable(format!("placement: {message}"))
+        } else if message.contains(REMOVED) {
+            Self::Removed(message.to_owned())
         } else {
-            Self::Unreachable(format!("placement: {}", status.message()))
+            Self::Refused(message.to_owned())
         }
     }
 }
@@ -137,7 +144,8 @@ impl PlacementLink {
     fn no_leader_error(&self, error: &PlacementError) -> PlacementLinkError {
         match (self.client.foreign_clusters(), self.client.cluster_id()) {
             (Some(owners), Some(own)) => PlacementLinkError::Refused(format!(
-                "it belongs to cluster {own}, and the addresses in --placement belong to others ({owners}); correct --placement, or give the node an empty data folder"
+                "it belongs to cluster {own}, and the addresses in --placement belong to others ({owners}); correct --placement, or give the node another data folder and {}",
+                rangedb_service::advice::KEEP_FOLDER
             )),
             _ => PlacementLinkError::Unreachable(error.to_string()),
         }

@@ -23,8 +23,13 @@ pub async fn store(folder: &Path, generation: u64) -> io::Result<()> {
         return Ok(());
     }
     let folder = folder.to_owned();
-    let write = move || {
-        if load(&folder) >= generation { Ok(()) } else { replace_json(&folder, FILE, &generation) }
-    };
-    tokio::task::spawn_blocking(write).await?
+    tokio::task::spawn_blocking(move || raise(&folder, generation)).await?
+}
+
+/// As [`store`], but blocks on the disk.
+///
+/// # Errors
+/// The file cannot be written.
+pub fn raise(folder: &Path, generation: u64) -> io::Result<()> {
+    if load(folder) >= generation { Ok(()) } else { replace_json(folder, FILE, &generation) }
 }

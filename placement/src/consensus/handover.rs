@@ -1,0 +1,75 @@
+//! Hands the leadership to another member, which openraft 0.9 cannot do by itself.
+//!
+//! A follower refuses its vote while its leader's lease lasts, but neither the leader nor a candidate does, and of two
+//! candidates in one term the one with the higher id gets the vote of the other. So the leader asks followers to
+//! campaign, in the order of their ids, until they are a majority with it. The last one wins at once.
+//!
+//! These are ordinary elections, so safety does not depend on this module. If it fails, `pre_vote` follows.
+
+use super::core::Core;
+use super::handle::Consensus;
+use super::types::Vote;
+use rangedb_types::PlacementId;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// The limit for followers to receive the whole log, for each call, and for each election.
+const STEP_TIMEOUT: Duration = Duration::from_millis(300);
+
+impl Consensus {
+    /// If this member leads, has one of the `successors` elected. Returns when another member leads, or in bounded time.
+    pub(crate) async fn hand_over(&self, successors: BTreeSet<PlacementId>) {
+        let (core, voters) = (Arc::clone(&self.core), self.voters());
+        let Ok(call) = core.begin_call() else { return };
+        let successors =
+            successors.into_iter().filter(|id| *id != core.own.id && voters.contains(id));
+        let successors: Vec<_> = successors.collect();
+        // The caller may be cancelled when this member stops leading, which the first candidate already causes.
+        let handing = tokio::spawn(async move {
+            let _call = call;
+            hand_over(&core, &successors, voters.len() / 2).await;
+        });
+        // The task has no result.
+        let _ = handing.await;
+    }
+}
+
+/// `needed` is the number of followers that are a majority with the leader.
+async fn hand_over(core: &Core, successors: &[PlacementId], needed: usize) {
+    if successors.is_empty() || !core.leadership().is_leader || !core.has_live_leader() {
+        return;
+    }
+    let mut metrics = core.raft.metrics();
+    let complete = |metrics: &openraft::RaftMetrics<_, _>| -> Vec<PlacementId> {
+        let matched =
+            |id: &PlacementId| Some(metrics.replication.as_ref()?.get(id)?.as_ref()?.index);
+        successors.iter().copied().filter(|id| matched(id) == metrics.last_log_index).collect()
+    };
+    let enough = metrics.wait_for(|metrics| complete(metrics).len() >= needed);
+    if !timeout(STEP_TIMEOUT, enough).await.is_ok_and(|found| found.is_ok()) {
+        return;
+    }
+    let (vote, candidates) = {
+        let metrics = metrics.borrow();
+        (metrics.vote, complete(&metrics))
+    };
+    let mut campaigning = 0;
+    for id in candidates {
+        campaigning += usize::from(ask_to_campaign(core, id, &vote).await.is_some());
+        let elected = metrics.wait_for(|it| it.current_leader.is_some_and(|id| id != core.own.id));
+        if campaigning >= needed && timeout(STEP_TIMEOUT, elected).await.is_ok() {
+            tracing::info!("handed the leadership over");
+            return;
+        }
+    }
+}
+
+/// `None` if the member does not answer, or runs a release without this call.
+async fn ask_to_campaign(core: &Core, id: PlacementId, vote: &Vote) -> Option<()> {
+    let mut client = core.network.client(&core.address_of(id)?).ok()?;
+    let payload = serde_json::to_vec(vote).ok()?.into();
+    let request = core.network.request(core.network.envelope(id, core.store_of(id)?, payload));
+    timeout(STEP_TIMEOUT, client.campaign(request)).await.ok()?.ok().map(drop)
+}

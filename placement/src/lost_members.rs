@@ -1,0 +1,67 @@
+//! Tells the members of lost servers that a recovery has replaced them. See docs/recovery.md.
+//!
+//! Lost servers that return as a majority, or were only cut off, have a leader of their own and would never ask the
+//! recovered placement. Invariant: only a member of this cluster and of an older generation is told, and thereby stopped.
+
+use crate::consensus::Consensus;
+use crate::state::{NodeState, State};
+use futures::future::join_all;
+use rangedb_proto::internal::v1::HelloRequest;
+use rangedb_proto::internal::v1::placement_client::PlacementClient;
+use rangedb_service::grpc::{self, ProcessKind, Security};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+const ROUND_PAUSE: Duration = Duration::from_secs(2);
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Runs until cancelled.
+pub(crate) async fn announce_generation(
+    consensus: Arc<Consensus>,
+    security: Security,
+    stop: CancellationToken,
+) {
+    let announcing = async {
+        loop {
+            let (cluster_id, generation, addresses) =
+                consensus.read(|it| (it.cluster_id(), it.generation().number, lost_addresses(it)));
+            let cluster_id = cluster_id.map(|id| id.to_string()).unwrap_or_default();
+            let calls = addresses.iter().map(|address| {
+                timeout(CALL_TIMEOUT, announce(address, &cluster_id, generation, &security))
+            });
+            join_all(calls).await;
+            sleep(ROUND_PAUSE).await;
+        }
+    };
+    let _stopped: Option<()> = stop.run_until_cancelled(announcing).await;
+}
+
+/// The addresses of the nodes that the last recovery has given up, unless a replacement has taken them.
+fn lost_addresses(state: &State) -> Vec<String> {
+    let recovery = state.recovery().filter(|_| state.generation().number > 0).unwrap_or_default();
+    let is_taken = |address: &String| {
+        let mut present = state.nodes().filter(|node| node.state != NodeState::Removed);
+        present.any(|node| node.address == *address && !recovery.lost.contains(&node.node_id))
+    };
+    let lost = recovery.lost.iter().filter_map(|id| state.node(*id));
+    lost.map(|node| node.address.clone()).filter(|address| !is_taken(address)).collect()
+}
+
+/// `None` if no member answers, which is the usual case.
+async fn announce(
+    address: &str,
+    cluster_id: &str,
+    generation: u64,
+    security: &Security,
+) -> Option<()> {
+    let endpoint = grpc::endpoint(address).ok()?.with_security(security, ProcessKind::Placement);
+    let mut client = PlacementClient::new(endpoint.connect_lazy());
+    let found = client.hello(HelloRequest::default()).await.ok()?.into_inner();
+    if found.cluster_id == cluster_id && found.generation < generation {
+        tracing::info!(address, "stopping a placement member that a recovery has replaced");
+        client.hello(HelloRequest { generation }).await.ok()?;
+    }
+    Some(())
+}
