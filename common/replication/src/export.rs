@@ -64,6 +64,16 @@ impl Export {
         self.records_sent_version() && received > self.sent_version
     }
 
+    /// What a target has received that asks for the changes above `after`; zero if that is not certain. Targets of older
+    /// releases do not say it. One that begins without a copy asks for a version that was never sent, at or below the one
+    /// at which this cluster was `opened` for writes as its former standby.
+    #[must_use]
+    pub fn implied_received(&self, after: Timestamp, opened: Option<Timestamp>) -> Timestamp {
+        let may_be_start =
+            self.target_cluster_id.is_empty() || opened.is_some_and(|opened| after <= opened);
+        if may_be_start { Timestamp::ZERO } else { after }
+    }
+
     /// Makes the target's position void, because this cluster may have lost writes that it has sent.
     pub(crate) fn interrupt(&mut self, history_id: u64) {
         self.history_id = history_id;

@@ -314,6 +314,17 @@ fn an_export_knows_from_the_third_level_on_which_versions_its_target_cannot_have
 }
 
 #[test]
+fn the_position_of_an_older_target_counts_as_received_unless_it_may_be_a_start_without_a_copy() {
+    let mut cluster = Cluster::default();
+    cluster.apply(allow("l", "a/")).unwrap();
+    assert_eq!(cluster.export().implied_received(at(7), None), Timestamp::ZERO);
+    cluster.apply(cluster.hold("west", Timestamp::ZERO)).unwrap();
+    let opened = [None, Some(at(6)), Some(at(7)), Some(Timestamp::MAX)];
+    let received = opened.map(|opened| cluster.export().implied_received(at(7), opened));
+    assert_eq!(received, [at(7), at(7), Timestamp::ZERO, Timestamp::ZERO]);
+}
+
+#[test]
 fn an_outdated_folder_interrupts_once_what_began_before_it() {
     let mut cluster = Cluster::following();
     cluster.apply(allow("l", "a/")).unwrap();

@@ -41,7 +41,9 @@ pub(super) struct ChangeReader {
 }
 
 impl ChangeReader {
-    pub(super) fn new(call: ExportCall, after: Timestamp, two_way: bool) -> Self {
+    pub(super) fn new(mut call: ExportCall, after: Timestamp, two_way: bool) -> Self {
+        let opened = call.reverse_links().map(Link::sends_after).max();
+        call.received = call.received.max(call.export.implied_received(after, opened));
         let dispatcher = Arc::clone(&call.cluster.0.dispatcher);
         let span = Span::of_prefix(&call.export.prefix);
         let history = HistoryReader::new(dispatcher, span, after, HISTORY_PAGE_BYTES, true);
