@@ -49,7 +49,7 @@ class BadInput(RegionsTest):
         north.replication("allow", "other", "--prefix", "other/")
         for flags in ([], ["--overwrite"]):
             error = west.refusal(*create("other", *north.from_flags("other", "other/"), *flags))
-            self.assertIn("follows another cluster", error)
+            self.assertRegex(error, "follows another cluster.*last copy")
         # The export belongs to the first target.
         self.assertIn("uses the export", north.refusal(*command))
         self.assert_follows("other")

@@ -154,7 +154,9 @@ impl Catalog {
     pub async fn delete(&mut self, version: Timestamp) -> Result<()> {
         if let Some(child) = self.backups.values().flatten().find(|it| it.parent == version.0) {
             let child = child.version;
-            let message = format!("the backup {child} builds on {version}; delete it first");
+            let message = format!(
+                "the backup {child} builds on {version}; keep both, or delete it first if it is no longer needed"
+            );
             return Err(Error::Refused(message));
         }
         if self.backups.remove(&version).is_none() {

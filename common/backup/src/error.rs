@@ -7,7 +7,7 @@ pub enum Error {
     #[error("{file} is missing")]
     Missing { file: String },
     #[error(
-        "{file} is missing: the backup was interrupted or is still being written; if no job writes it, remove it with `admin backup delete`"
+        "{file} is missing: the backup was interrupted or is still being written; if no job writes it and the file was not lost in a copy, remove it with `admin backup delete`"
     )]
     Incomplete { file: String },
     #[error("{file} is damaged: {why}")]

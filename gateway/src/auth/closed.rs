@@ -127,7 +127,7 @@ impl ClosedPrefixes {
         };
         if is_native_write && let Some((_, store)) = stores.iter().find(|(it, _)| overlaps(it)) {
             return Err(Failure::SystemKey(format!(
-                "keys that begin with `{}` belong to an etcd store, and only its etcd port writes them; leave them out, or remove the store with `admin etcd remove`",
+                "keys that begin with `{}` belong to an etcd store, and only its etcd port writes them; leave them out (`admin etcd remove` deletes the store with all its keys)",
                 store.prefix.escape_ascii()
             )));
         }

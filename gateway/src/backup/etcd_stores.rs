@@ -129,7 +129,7 @@ pub(super) async fn check_rewind(jobs: &Jobs, keys: &Keys, to: Timestamp) -> Res
         return Ok(());
     }
     Err(JobError::Refused(format!(
-        "the etcd store `{}` did not exist at that moment, and its prefix had other keys; choose a later moment or another prefix, or remove the store first",
+        "the etcd store `{}` did not exist at that moment, and its prefix had other keys; choose a later moment or another prefix, or, if its keys are no longer needed, remove the store first",
         keys.prefix().escape_ascii()
     )))
 }

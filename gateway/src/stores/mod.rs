@@ -249,7 +249,7 @@ fn check_contents(contents: Contents, request: &CreateEtcdStoreRequest) -> Resul
             "has an unfinished import; end it with `admin etcd import --finish`, or delete its keys"
         }
         (Contents::OtherKeys, false) => {
-            "has keys, and an etcd store begins empty; delete them, or choose another prefix"
+            "has keys, and an etcd store begins empty; choose another prefix, or delete them if they are no longer needed"
         }
         (Contents::Nothing | Contents::OtherKeys, true) => "has no import to finish",
     };

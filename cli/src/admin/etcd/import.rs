@@ -128,7 +128,7 @@ async fn check_prefix(admin: &mut Admin, prefix: &[u8]) -> Result<(), Failure> {
         FeatureLevel::from_wire(read(admin.client.get_upgrade(request).await)?.active_level);
     let why = if let Some(store) = stores.iter().find(|store| overlaps(&store.prefix)) {
         format!(
-            "the etcd store `{}` exists, and an import overwrites nothing; to replace it, remove it with `admin etcd remove` first",
+            "the etcd store `{}` exists, and an import overwrites nothing; choose another prefix, or, if its keys are no longer needed, delete them with `admin etcd remove`",
             escape(&store.prefix)
         )
     } else if let Some(keyspace) = limiting.find(|keyspace| overlaps(&keyspace.prefix)) {

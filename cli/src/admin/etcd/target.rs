@@ -76,14 +76,14 @@ impl Target {
             Some(record) if record.etcd_cluster == etcd_cluster => record.revision,
             Some(_) => {
                 return Err(refused(
-                    "has an unfinished import from another etcd; delete its keys, or choose another prefix",
+                    "has an unfinished import from another etcd; choose another prefix, or delete its keys if they are no longer needed",
                 ));
             }
             None => {
                 let first = RangeQuery::prefix(keys.prefix().clone()).keys_only().limit(1);
                 if database.range(first).await?.try_next().await?.is_some() {
                     return Err(refused(
-                        "has keys, and an import begins empty; delete them, or choose another prefix",
+                        "has keys, and an import begins empty; choose another prefix, or delete them if they are no longer needed",
                     ));
                 }
                 0

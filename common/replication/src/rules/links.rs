@@ -148,7 +148,7 @@ impl Link {
         let name = &self.name;
         if self.source.cluster_id != new.source.cluster_id {
             return refuse(format!(
-                "the link `{name}` follows cluster {}, but these endpoints belong to cluster {}; correct them, or remove the link first",
+                "the link `{name}` follows cluster {}, but these endpoints belong to cluster {}; correct them. If that source is lost, this cluster may have the last copy, which `promote` keeps",
                 self.source.cluster_id, new.source.cluster_id
             ));
         }
@@ -175,7 +175,7 @@ impl Link {
             return Ok(());
         }
         refuse(format!(
-            "the link `{}` has the prefix `{}`, but the source now exports `{}`; remove the link, and create it again",
+            "the link `{}` has the prefix `{}`, but the source now exports `{}`; correct the export, or remove the link, which keeps its keys",
             self.name,
             excerpt(&self.prefix),
             excerpt(exported)

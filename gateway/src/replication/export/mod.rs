@@ -57,7 +57,7 @@ fn check_reader(reader: &ExportReader, cluster_id: &str) -> Result<(), LinkError
     }
     if !reader.source_cluster_id.is_empty() && reader.source_cluster_id != cluster_id {
         return Err(LinkError::refused(format!(
-            "this is cluster {cluster_id}, but the link follows another cluster, {}; correct its endpoints, or remove it and create it again",
+            "this is cluster {cluster_id}, but the link follows another cluster, {}; correct its endpoints. If that cluster is lost, the standby may have the last copy, which `promote` keeps",
             excerpt(reader.source_cluster_id.as_bytes())
         )));
     }
