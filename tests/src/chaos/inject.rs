@@ -79,18 +79,17 @@ fn print(schedule: &Schedule, length: Duration) {
 /// # Errors
 /// One does not within [`RECOVERY_LIMIT`].
 pub async fn wait_until_recovered(cluster: &ProcessCluster) -> Result<()> {
-    let end = Instant::now() + RECOVERY_LIMIT;
-    for (number, gateway) in cluster.gateways.iter().enumerate() {
+    // At the same time, so that the limit is that of one transaction whatever the number of gateways.
+    let waits = cluster.gateways.iter().enumerate().map(|(number, gateway)| async move {
         let what = format!("{} serves every range again", gateway.name());
-        let left = end.saturating_duration_since(Instant::now());
-        wait::until(&what, left, async || {
+        wait::until(&what, RECOVERY_LIMIT, async || {
             let locked = lock_one_key_each(cluster, number).await;
             // The last attempt may be cancelled, which hides its error.
             locked.inspect_err(|error| eprintln!("waiting: {what}: {error:#}"))
         })
-        .await?;
-    }
-    Ok(())
+        .await
+    });
+    futures::future::try_join_all(waits).await.map(drop)
 }
 
 async fn lock_one_key_each(cluster: &ProcessCluster, gateway: usize) -> Result<()> {
@@ -98,8 +97,9 @@ async fn lock_one_key_each(cluster: &ProcessCluster, gateway: usize) -> Result<(
     let client = client.with_timeout(ATTEMPT_TIMEOUT);
     let ranges = timeout(ATTEMPT_TIMEOUT, admin::ranges(&client)).await;
     let ranges = ranges.context("the ranges are not listed")??;
-    // No workload uses these keys.
-    let keys = ranges.iter().map(|range| [&range.start[..], &[0]].concat());
+    // Neither a workload nor another gateway uses these keys.
+    let suffix = [0, u8::try_from(gateway)?];
+    let keys = ranges.iter().map(|range| [&range.start[..], &suffix].concat());
     // A store of the etcd API refuses native writes.
     let keys: Vec<Vec<u8>> = keys.filter(|key| !key.starts_with(STORE.as_bytes())).collect();
     let options =
