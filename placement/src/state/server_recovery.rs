@@ -151,7 +151,7 @@ mod tests {
     use super::*;
     use crate::state::{RecoveredSpan, StoredKey};
     use rangedb_backup_jobs::Change as JobChange;
-    use rangedb_replication::{Change as LinkChange, Credentials, NewLink, Source};
+    use rangedb_replication::{Change as LinkChange, Credentials, NewLink, Source, Start};
     use rangedb_types::RangeId;
 
     const NOW: Timestamp = Timestamp(100);
@@ -236,7 +236,8 @@ mod tests {
             let source = Source { cluster_id: "east".to_owned(), endpoints: Vec::new() };
             let (name, prefix, credentials) =
                 ("l".to_owned(), prefix.into(), Credentials::default());
-            let link = NewLink { name, prefix, source, credentials, start: None, two_way: false };
+            let start = Some(Start::Empty);
+            let link = NewLink { name, prefix, source, credentials, start, two_way: false };
             let (mut state, change) = (State::default(), LinkChange::Create(link).into());
             state.apply(&Command::ChangeReplication { change, now: NOW });
             let mut state = lose(&state, 2, true);

@@ -59,7 +59,7 @@ async fn a_node_keeps_its_id_and_a_wiped_one_is_refused() {
 
     let wiped = FakeNode::register(&client, known(registration(9))).await.err().unwrap();
     assert_eq!(wiped.code(), Code::FailedPrecondition);
-    assert!(wiped.message().contains("lost its data"), "{wiped}");
+    assert!(wiped.message().contains("another data folder"), "{wiped}");
     let foreign = wire::RegisterNode { cluster_id: "ab".repeat(16), ..known(registration(1)) };
     let foreign = FakeNode::register(&client, foreign).await.err().unwrap();
     assert_eq!(foreign.code(), Code::FailedPrecondition);
