@@ -113,44 +113,63 @@ def test_forks_that_grpc_does_not_survive_are_named(run):
     run(program, GRPC_ENABLE_FORK_SUPPORT="0")
 
 
+GEVENT = "from gevent import monkey; monkey.patch_all()"
+INIT_GEVENT = "from grpc.experimental.gevent import init_gevent; init_gevent()"
 CONTENDED_LOCK = """
-        with db.lock(P, ttl=5):
-            refused(lambda: db.lock(P, timeout=0.3), "lock")
-        db.batch({f"{P}large/{number}": b"x" * 700_000 for number in range(WRITES)})
-        assert len(list(db.range(prefix=P + "large/"))) == WRITES
+        held = db.lock(P, ttl=600)
+        refused(lambda: db.lock(P, timeout=0.3), "lock")
+        threading.Timer(0.3, held.release).start()
+        db.lock(P).release()
 """
 
 
-@pytest.mark.parametrize("before", ["pass", "from grpc.experimental.gevent import init_gevent; init_gevent()"])
-def test_watches_and_locks_work_under_gevent(run, before):
+def test_watches_and_locks_work_after_init_gevent(run):
     program = f"""
-        {before}
-        db, WRITES = Client(), 8
+        db = Client()
         with db.watch(P) as changes:
             threading.Timer(0.05, db.put, (P, "later")).start()
             assert next(changes).value == b"later"
         {CONTENDED_LOCK}
-        import gevent
-        assert gevent.get_hub().threadpool.apply(db.get, (P,)) == b"later"
     """
-    run(program, first="from gevent import monkey; monkey.patch_all()")
+    run(program, first=f"{GEVENT}; {INIT_GEVENT}")
 
 
-def test_a_preloaded_client_works_in_a_worker_that_uses_gevent(run):
-    run("""
-        db = Client()
-        def work():
-            from gevent import monkey
-            monkey.patch_all()
-            use(db)
-        in_child(work)
-    """)
-
-
-def test_a_watch_is_refused_under_eventlet(run):
+@pytest.mark.parametrize(
+    ("first", "remedy"), [(GEVENT, "init_gevent"), ("import eventlet; eventlet.monkey_patch()", "gevent or threads")]
+)
+def test_streams_that_would_stop_all_green_threads_are_refused(run, first, remedy):
     program = f"""
-        db, WRITES = Client(), 1
-        refused(lambda: db.watch(P), "eventlet")
+        db = Client()
+        for call in (lambda: db.watch(P), lambda: list(db.range()), lambda: db.query('SELECT _key FROM "a"')):
+            refused(call, "{remedy}")
         {CONTENDED_LOCK}
     """
-    run(program, first="import eventlet; eventlet.monkey_patch()")
+    run(program, first=first)
+
+
+def test_a_worker_with_gevent_uses_a_preloaded_client_and_exits(run):
+    program = f"""
+        db = Client()
+        db.get(P)
+        if (child := os.fork()) == 0:
+            signal.alarm(50)
+            {INIT_GEVENT}
+            use(db)
+            sys.exit()
+        assert os.waitpid(child, 0)[1] == 0
+    """
+    run(program, first=GEVENT)
+
+
+def test_a_fork_of_a_client_under_init_gevent_is_named(run):
+    program = """
+        import io, logging
+        logging.basicConfig(stream=(log := io.StringIO()))
+        db = Client()
+        db.get(P)
+        def work():
+            db.get(P)
+            assert "only after the fork" in log.getvalue()
+        in_child(work)
+    """
+    run(program, first=f"{GEVENT}; {INIT_GEVENT}")

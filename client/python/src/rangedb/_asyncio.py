@@ -118,6 +118,9 @@ class AsyncioRuntime:
         self._background: set[asyncio.Task[None]] = set()
         self._completing: set[asyncio.Task[None]] = set()
 
+    def stream_obstacle(self) -> str | None:
+        return None
+
     def check_usable(self) -> None:
         loop = asyncio.get_running_loop()
         self._loop = self._loop or loop

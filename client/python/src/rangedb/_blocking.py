@@ -13,7 +13,7 @@ from typing import Any, cast
 
 import grpc
 
-from rangedb._process import Usage, adapt_to_gevent
+from rangedb._process import Usage, stream_obstacle
 from rangedb._runtime import ChannelOptions, Result, Work
 
 
@@ -37,7 +37,18 @@ def block_on(work: Work[Result]) -> Result:
 class BlockingStream:
     def __init__(self, call: Any, usage: Usage) -> None:
         self._call, self._usage = call, usage
-        usage.calls.add(id(self))
+        running = object()
+
+        def end() -> None:
+            # A child keeps the record of what was in progress at the fork.
+            if not usage.is_inherited:
+                usage.calls.discard(running)
+
+        self._end = end
+        usage.calls.add(running)
+        # A short range has ended before the application has taken its entries.
+        if not call.add_callback(end):
+            end()
 
     def __del__(self) -> None:
         self._end()
@@ -61,11 +72,6 @@ class BlockingStream:
             self._call.cancel()
         self._end()
 
-    def _end(self) -> None:
-        # A child keeps the record of what was in progress at the fork.
-        if not self._usage.is_inherited:
-            self._usage.calls.discard(id(self))
-
 
 class BlockingEvent:
     def __init__(self) -> None:
@@ -88,7 +94,10 @@ class BlockingRuntime:
         self.usage = Usage(is_asyncio=False)
 
     def check_usable(self) -> None:
-        adapt_to_gevent()
+        pass
+
+    def stream_obstacle(self) -> str | None:
+        return stream_obstacle()
 
     def channel(self, address: str, credentials: grpc.ChannelCredentials | None, options: ChannelOptions) -> Any:
         if credentials is None:

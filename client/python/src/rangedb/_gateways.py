@@ -18,7 +18,7 @@ import grpc
 
 from rangedb import _process
 from rangedb._credentials import Credentials
-from rangedb._runtime import Runtime
+from rangedb._runtime import Runtime, Stream
 from rangedb.errors import Failure, InvalidArgument, Overloaded, RangeDBError, Unavailable, classify
 from rangedb.v1.key_value_pb2_grpc import KeyValueStub
 from rangedb.v1.queries_pb2_grpc import QueriesStub
@@ -176,6 +176,12 @@ class Gateways:
         if not self._reached and isinstance(failure.error, Unavailable) and self._credentials.advice:
             raise Unavailable(f"{failure.error}; {self._credentials.advice}") from cause
         raise failure.error from cause
+
+    def stream(self, method: Any, request: object, **options: Any) -> Stream:
+        """Begins a call that has several responses."""
+        if obstacle := self.runtime.stream_obstacle():
+            raise RangeDBError(obstacle)
+        return self.runtime.stream(method(request, **options))
 
     def leave(self, gateway: Gateway) -> None:
         """Switches to another gateway after a stream of this one has ended."""

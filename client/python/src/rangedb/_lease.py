@@ -123,7 +123,10 @@ class Lease:
                 left = deadline - time.monotonic()
                 if left <= 0:
                     raise failure
-                if isinstance(failure, LockTimeout):
+                if self._runtime.stream_obstacle():
+                    # No watch can report the release.
+                    wait = min(wait, random.uniform(*_ERROR_PAUSE))
+                elif isinstance(failure, LockTimeout):
                     removals.start()
                 await removals.seen.wait(min(wait, left))
         finally:

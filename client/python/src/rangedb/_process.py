@@ -5,6 +5,7 @@ gRPC hangs or crashes where it cannot work, so the clients check first and raise
 
 from __future__ import annotations
 
+import logging
 import os
 import re
 import sys
@@ -27,6 +28,7 @@ class Usage:
         self.process = os.getpid()
         self.is_asyncio = is_asyncio
         self.is_open = True
+        self.yields_to_gevent = False
         # One item for each unary call in progress and each open stream. Adding and removing one is atomic.
         self.calls: set[object] = set()
 
@@ -46,10 +48,10 @@ class Usage:
 _channels: weakref.WeakKeyDictionary[Any, Usage] = weakref.WeakKeyDictionary()
 # Inherited channels are never destroyed, because their sockets also belong to the parent.
 _inherited: list[Any] = []
-_gevent_process: int | None = None
 
 
 def register(channel: Any, usage: Usage) -> None:
+    usage.yields_to_gevent = not usage.is_asyncio and _yields_to_gevent()
     _channels[channel] = usage
 
 
@@ -75,34 +77,37 @@ def check_after_fork(is_asyncio: bool) -> None:
             f"a call, a watch or an AsyncClient was active when the process forked, which grpcio {grpc.__version__} "
             f"does not survive; install grpcio 1.81 or later, {_SPAWN}"
         )
+    # No error, because a child that ends with `os._exit` may work.
+    if any(usage.is_open and usage.yields_to_gevent for usage in usages):
+        logging.getLogger("rangedb").warning(
+            "a client was connected under `init_gevent` when the process forked, so gRPC may hang in this process; "
+            "call `init_gevent` only after the fork"
+        )
 
 
 def channel_options() -> tuple[tuple[str, int], ...]:
     # Channels with equal options share their connections, and a child must not share those of its parent.
-    own = ("rangedb.process", os.getpid())
-    # With green threads of eventlet, only the calling thread can read a stream.
-    return (own, ("SingleThreadedUnaryStream", 1)) if _has_eventlet() else (own,)
+    return (("rangedb.process", os.getpid()),)
 
 
-def adapt_to_gevent() -> None:
-    """Lets gRPC yield to other greenlets while it waits, if gevent has patched the threads."""
-    global _gevent_process
-    monkey = sys.modules.get("gevent.monkey")
-    if monkey is not None and _gevent_process != os.getpid() and monkey.is_module_patched("threading"):
-        from grpc.experimental.gevent import init_gevent
-
-        _gevent_process = os.getpid()
-        init_gevent()
-
-
-def check_endless_calls() -> None:
-    if _has_eventlet():
-        raise RangeDBError("gRPC does not support eventlet, so a watch would stop the process; use gevent or threads")
+def stream_obstacle() -> str | None:
+    """Why a blocking stream cannot be read: gRPC waits for it in a thread, which would stop all green threads."""
+    patcher, monkey = sys.modules.get("eventlet.patcher"), sys.modules.get("gevent.monkey")
+    if patcher is not None and patcher.is_monkey_patched("thread"):
+        return "gRPC does not support watches, ranges and queries under eventlet; use gevent or threads"
+    # The client does not call `init_gevent` itself, because that changes forks and all other users of gRPC.
+    if monkey is not None and monkey.is_module_patched("threading") and not _yields_to_gevent():
+        return (
+            "under gevent, watches, ranges and queries need `grpc.experimental.gevent.init_gevent()`; "
+            "call it after `monkey.patch_all()` and before the first call of a client"
+        )
+    return None
 
 
-def _has_eventlet() -> bool:
-    patcher = sys.modules.get("eventlet.patcher")
-    return patcher is not None and bool(patcher.is_monkey_patched("thread"))
+def _yields_to_gevent() -> bool:
+    # gRPC has no public way to ask. Without its flag, the import of `init_gevent` is the best sign.
+    is_imported = "grpc.experimental.gevent" in sys.modules
+    return bool(getattr(sys.modules.get("grpc._cython.cygrpc"), "g_gevent_activated", is_imported))
 
 
 def _all_channels() -> list[tuple[Any, Usage]]:

@@ -59,7 +59,7 @@ def query_request(
 
 async def run_query(gateways: Gateways, timeout: float, request: QueryRequest) -> QueryResult:
     async def attempt(gateway: Gateway, seconds: float, _repeated: bool) -> QueryResult:
-        stream = gateways.runtime.stream(gateway.queries.Query(request, timeout=seconds))
+        stream = gateways.stream(gateway.queries.Query, request, timeout=seconds)
         result, is_complete = QueryResult(), False
         try:
             while (part := await stream.read()) is not None:

@@ -77,7 +77,7 @@ class AsyncEntries(AsyncIterator[Entry]):
         return None if self._finished else await self._gateways.call(self._open, self._timeout)
 
     async def _open(self, gateway: Gateway, seconds: float, _repeated: bool) -> Optional[RangeResponse]:
-        stream = self._gateways.runtime.stream(gateway.key_value.Range(self._request, timeout=seconds))
+        stream = self._gateways.stream(gateway.key_value.Range, self._request, timeout=seconds)
         first: Optional[RangeResponse] = await stream.read()
         self._stream = stream
         return first
@@ -116,7 +116,7 @@ async def count_range(gateways: Gateways, timeout: float, span: Span) -> int:
     request = RangeRequest(start=span.start, end=span.end, count_only=True)
 
     async def attempt(gateway: Gateway, seconds: float, _repeated: bool) -> int:
-        stream = gateways.runtime.stream(gateway.key_value.Range(request, timeout=seconds))
+        stream = gateways.stream(gateway.key_value.Range, request, timeout=seconds)
         count = 0
         while (response := await stream.read()) is not None:
             count += response.count

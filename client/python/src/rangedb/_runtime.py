@@ -56,6 +56,9 @@ class Resumable(Protocol):
 class Runtime(Protocol):
     usage: Usage
 
+    def stream_obstacle(self) -> str | None:
+        """Why this process cannot read streams, if it cannot."""
+
     def check_usable(self) -> None:
         """Raises if the caller cannot use the channels of this runtime."""
 

@@ -18,7 +18,6 @@ import grpc
 from rangedb._blocking import block_on
 from rangedb._data import Entry, Span, to_count, to_seconds
 from rangedb._gateways import Gateway, Gateways
-from rangedb._process import check_endless_calls
 from rangedb._runtime import Stream
 from rangedb.errors import Overloaded, RangeDBError, classify
 from rangedb.v1 import key_value_pb2 as wire
@@ -202,7 +201,6 @@ class AsyncWatch(AsyncIterator[Change]):
 
     async def _open(self) -> None:
         """Opens a stream that begins after the last complete version."""
-        check_endless_calls()
         self._incomplete.clear()
         self._accept(await self._gateways.call(self._first_response, self._timeout))
 
@@ -210,7 +208,7 @@ class AsyncWatch(AsyncIterator[Change]):
         runtime = self._gateways.runtime
         metadata = (_REQUIRE_PLACEMENT, *self._cluster_id)
         # Without a timeout of gRPC, which would end the watch. The first response comes at once.
-        stream = runtime.stream(gateway.key_value.Watch(self._request, metadata=metadata))
+        stream = self._gateways.stream(gateway.key_value.Watch, self._request, metadata=metadata)
         timer = runtime.timer(seconds, stream.cancel)
         try:
             first: Optional[wire.WatchResponse] = await stream.read()
