@@ -2,7 +2,7 @@
 //! content.
 
 use crate::exit::Failure;
-use crate::user_file::{is_descriptor, is_standard_stream, shown, written_file};
+use crate::user_file::{check_file_name, is_descriptor, is_standard_stream, shown};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::Path;
@@ -25,7 +25,8 @@ impl Access {
     }
 }
 
-/// Writes a file, or replaces it. Creates its folder if necessary. A pipe or device is written to, and a link is followed.
+/// Writes a file, or replaces it. Creates its folder if necessary. A pipe or device is written to. A link to a file is
+/// replaced itself, because that file may be an older backup or the key of another server.
 ///
 /// # Errors
 /// The file cannot be written. An existing one is then unchanged.
@@ -36,11 +37,11 @@ pub fn write(path: &Path, content: &[u8], access: Access) -> Result<(), Failure>
 
 fn replace(path: &Path, content: &[u8], access: Access) -> io::Result<()> {
     let is_stream = path.metadata().is_ok_and(|it| !it.is_file() && !it.is_dir());
-    if is_stream || (is_descriptor(path) && !is_standard_stream(path)) {
+    if is_stream || (is_descriptor(path) && !is_standard_stream(path) && path.is_symlink()) {
         return std::fs::OpenOptions::new().append(true).open(path)?.write_all(content);
     }
-    let path = &written_file(path)?;
-    if let Some(folder) = path.parent() {
+    check_file_name(path)?;
+    if let Some(folder) = path.parent().filter(|folder| !folder.as_os_str().is_empty()) {
         std::fs::DirBuilder::new().recursive(true).mode(0o755).create(folder)?;
     }
     let mut name = path.file_name().unwrap_or_default().to_owned();

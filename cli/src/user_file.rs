@@ -102,14 +102,21 @@ pub fn written_file(path: &Path) -> io::Result<PathBuf> {
     path.try_exists()?;
     let mut path = std::path::absolute(path)?;
     for _ in 0..LINKS_MAX {
-        if path.is_dir() || path.as_os_str().as_bytes().ends_with(b"/") {
-            return Err(io::Error::other("this names a folder; add the name of a file"));
-        }
+        check_file_name(&path)?;
         let Ok(target) = path.read_link() else { return Ok(path) };
         path.pop();
         path.push(target);
     }
     Err(io::Error::other("there are too many symbolic links"))
+}
+
+/// # Errors
+/// The path is that of a folder.
+pub fn check_file_name(path: &Path) -> io::Result<()> {
+    if path.is_dir() || path.as_os_str().as_bytes().ends_with(b"/") {
+        return Err(io::Error::other("this names a folder; add the name of a file"));
+    }
+    Ok(())
 }
 
 /// A path for a message.

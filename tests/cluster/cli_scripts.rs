@@ -60,7 +60,7 @@ async fn all_commands_take_a_path_in_the_same_forms() -> Result<()> {
         "cli cert create-ca --certs-dir='~/certs'; test -s ../home/certs/ca.crt",
         "cli cert create-client ann --certs-dir ../home/certs// --out file://$PWD/ann/.; test -s ann/client.crt",
         "cli man-pages man/.; test -s man/rangedb-cli.1",
-        "ln -s a/bundle.tgz latest.tgz; cli admin debug bundle latest.tgz; tar tzf a/bundle.tgz",
+        "echo kept >a/old; ln -s a/old last.tgz; cli admin debug bundle last.tgz; tar tzf last.tgz; grep -x kept a/old",
         "cli admin debug bundle >(cat >piped.tgz); wait $!; tar tzf piped.tgz",
         "cli admin debug bundle new/ 2>said || grep folder said; test ! -e new.new",
     ] {
@@ -89,7 +89,7 @@ async fn a_semicolon_stays_a_part_of_the_data_and_is_named() -> Result<()> {
         ("BEGIN", None),
         ("BATCH PUT f 1; DELETE g", Some("`1;`")),
         ("DELETE --base64 Zw==", None),
-        ("PUT h {\"a\": 1};", Some("`{\"a\": 1};`")),
+        ("PUT h {\"a\": 1};", Some(r#": "{\"a\": 1};""#)),
         ("COMMIT", None),
         (r#"SELECT count(*) FROM "x";"#, None),
         ("SELECT count(*) FROM $1 --param x;", Some("`x;`")),
@@ -113,25 +113,37 @@ async fn a_semicolon_stays_a_part_of_the_data_and_is_named() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_huge_batch_line_is_refused_before_it_takes_much_memory() -> Result<()> {
+    check_refusals([("shell", line("BATCH PUT", " a/k v", 1_000_000), "twice", 100)]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn huge_input_is_refused_before_it_takes_much_memory() -> Result<()> {
-    let cluster = InProcessCluster::start(1, 1, 1).await?;
-    let shell = Shell::new(&cluster.endpoints())?;
-    let (program, input) = (child::program("rangedb-cli")?, shell.path("input"));
-    let (program, endpoints) = (program.display().to_string(), cluster.endpoints().join(","));
-    let line =
-        |start: &str, word: &str, count| format!("{start}{}\n", word.repeat(count)).into_bytes();
     let value = "v".repeat(4 << 20);
     let transaction: String = (0..19).map(|key| format!("PUT k{key} {value}\n")).collect();
-    let mut wrong = Vec::new();
-    for (command, text, cause, mebibytes_max) in [
-        ("shell", line("BATCH PUT", " a/k v", 1_000_000), "twice", 100),
+    check_refusals([
         ("shell", line("GET", " k", 1_000_000), "too many words", 100),
         ("shell", line("PUT k", " value", 2_000_000), "8 MiB", 150),
         ("shell", line("SELECT a FROM $1", " --param x", 1_000_000), "too many options", 100),
         ("shell", line("GET k --at ", "x", 38 << 20), "too long", 200),
         ("shell", line("BEGIN\n", &transaction, 1), "a transaction writes at most", 250),
         ("batch apply", line("", "{\"op\":\"delete\",\"key\":\"k\"}\n", 500_000), "line 2: ", 100),
-    ] {
+    ])
+    .await
+}
+
+fn line(start: &str, word: &str, count: usize) -> String {
+    format!("{start}{}\n", word.repeat(count))
+}
+
+/// A case is a command, its file, a part of its refusal, and the most MiB that it may take.
+async fn check_refusals<const N: usize>(cases: [(&str, String, &str, u32); N]) -> Result<()> {
+    let cluster = InProcessCluster::start(1, 1, 1).await?;
+    let shell = Shell::new(&cluster.endpoints())?;
+    let (program, input) = (child::program("rangedb-cli")?, shell.path("input"));
+    let (program, endpoints) = (program.display().to_string(), cluster.endpoints().join(","));
+    let mut wrong = Vec::new();
+    for (command, text, cause, mebibytes_max) in cases {
         shell.write("input", text)?;
         let start = ["-c", MEASURE, &program, "--endpoints", &endpoints].into_iter();
         let words: Vec<_> = start.chain(command.split(' ')).chain(input.to_str()).collect();
