@@ -96,7 +96,8 @@ class Recoveries(RegionsTest):
         wait_until("the recovery is planned", lambda: east.cli("admin", "recover", "plan", "--lost", ids, check=False))
         east.cli("admin", "recover", "apply", "--timeout", "100s")
 
-        self.assertRegex(west.wait_for_state("out", "needs_resync")["error"], "recovered.*better copy")
+        error = west.wait_for_state("out", "needs_resync")["error"]
+        self.assertRegex(error, "the source was recovered.*better copy, which `promote` keeps")
         self.assertIn("promote out", west.status()["warnings"][0])
         self.assertEqual(east.link("in")["state"], "needs_resync")
         wait_until("the damaged keys are closed", lambda: "resync" in east.call("GET", "/keys/in/key").text)

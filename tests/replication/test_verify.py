@@ -65,7 +65,7 @@ class Verify(RegionsTest):
         wanted.append(("z\x1b", "only_in_source"))
         found = [(it["key"].removeprefix("named/"), it["kind"]) for it in report["differences"]]
         self.assertEqual((code, found, report["equal"], report["complete"]), (1, wanted, False, True))
-        _, text, _ = west.run("admin", "replication", "verify", "named", "--output", "text")
+        _, text, _ = west.run("admin", "replication", "verify", "named", "--output", "table")
         self.assertRegex(text, r"only in the source +named/00256")
         self.assertNotIn("\x1b", text)
 

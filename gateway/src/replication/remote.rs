@@ -153,7 +153,7 @@ fn gap_text(lost: Option<LostHistory>) -> String {
         Some(LostHistory::Replaced) => "was recovered, runs on an outdated data folder, or has a new export",
         Some(LostHistory::PutBack) => "has gone back in time, as when its data folders are put back",
         // A source of an older release gives no cause.
-        None => return "the source no longer has the changes that the link needs: its hold has ended, or it was recovered".to_owned(),
+        None => return "the source no longer has the changes that the link needs: its hold has ended, or it was recovered, in which case this cluster may have the better copy".to_owned(),
     };
     format!(
         "the source {cause}, so this cluster may have the better copy, which `promote` keeps and `resync` discards"

@@ -82,6 +82,8 @@ impl ChangeReader {
             Err(failure) => {
                 let has_lasted = self.failing_since.get_or_insert(began).elapsed() >= OUTAGE_MAX;
                 if has_lasted || matches!(failure, Failure::VersionTooOld { .. }) {
+                    // A recovered range refuses the version too, but only the export tells that writes were lost.
+                    self.call.check_again().await?;
                     return Err(failure.into());
                 }
                 self.next_read = Instant::now() + ROUND_INTERVAL;
