@@ -85,7 +85,7 @@ impl Survey {
     pub fn servers(&self) -> Vec<SurveyedServer<'_>> {
         let is_silent_gateway =
             |it: &&SurveyedProcess| it.kind == ServerKind::Gateway && it.report.is_err();
-        let (silent_gateways, mut others): (Vec<_>, Vec<_>) =
+        let (mut silent_gateways, mut others): (Vec<_>, Vec<_>) =
             self.processes.iter().partition(is_silent_gateway);
         // Nodes come first, because two at one address are two servers: a lost one and its replacement.
         others.sort_by_key(|it| (it.kind != ServerKind::Node, it.kind, it.id));
@@ -95,6 +95,9 @@ impl Survey {
             add_part(&mut servers, at, process);
         }
         let are_all_combined = mark_combined(&mut servers);
+        // Servers on one host usually have their two ports in the same order.
+        servers.sort_by_key(SurveyedServer::address);
+        silent_gateways.sort_by(|a, b| a.address.cmp(&b.address));
         for gateway in silent_gateways {
             let at = position_of_silent_gateway(&servers, gateway);
             if at.is_some() || gateway.is_discovered || !are_all_combined {

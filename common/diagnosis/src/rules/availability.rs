@@ -38,10 +38,12 @@ impl Diagnoses<'_> {
         let problem = format!(
             "as seen from {observers}, placement has no leader, and only {running} of its {all} members respond; writes there fail"
         );
-        let addresses: Vec<_> = missing.iter().map(|it| &*it.address).collect();
+        let mut addresses: Vec<_> = missing.iter().map(|it| &*it.address).collect();
         let (noun, recovery) = if missing.iter().all(|member| self.is_absent(member)) {
             let silent = self.servers.iter().filter(|it| it.is_combined && !it.responds());
-            let lost = silent.map(SurveyedServer::address).collect::<Vec<_>>().join(",");
+            // Also those without a seat: the command gives them up, and they may have the last copy of a range.
+            addresses = silent.map(SurveyedServer::address).collect();
+            let lost = addresses.join(",");
             let command = format!("admin recover server --data-dir FOLDER --lost {lost}");
             (
                 "servers",

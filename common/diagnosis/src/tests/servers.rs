@@ -145,6 +145,30 @@ fn a_server_that_is_cut_off_is_one_finding() {
 }
 
 #[test]
+fn a_recovery_is_advised_only_after_a_start_of_every_server_that_it_gives_up() {
+    let mut survey = four_servers();
+    for host in ["a", "b", "d"] {
+        kill(&mut survey, host);
+    }
+    survey.cluster = Err("no leader".into());
+    let remedy = &diagnose(&survey)[0].remedy;
+    assert!(remedy.starts_with("start the servers at a:7001, b:7001, d:7001 with"), "{remedy}");
+    assert!(remedy.contains("--lost a:7001,b:7001,d:7001`"), "{remedy}");
+}
+
+#[test]
+fn silent_servers_on_one_host_get_their_gateways_in_the_order_of_their_ports() {
+    let mut survey = four_servers();
+    kill(&mut survey, "a");
+    kill(&mut survey, "b");
+    parts(&mut survey, "b")
+        .for_each(|it| it.address = it.address.replace('b', "a").replace('1', "2"));
+    let servers = survey.servers();
+    let gateways = [0, 1].map(|at| servers[at].gateway().unwrap().address.as_str());
+    assert_eq!(gateways, ["a:8081", "a:8082"]);
+}
+
+#[test]
 fn no_removal_is_advised_for_a_server_that_a_majority_needs() {
     let mut survey = four_servers();
     survey.facts().ranges[0].replicas = vec![replica(4, "voter")];
