@@ -226,7 +226,7 @@ async fn damaged_files_are_named_and_nothing_is_served_from_them() -> Result<()>
         eprintln!("{kind}: {line}");
         ensure!(line.len() < 600, "too long for a line: {line}");
         ensure!(line.contains(&server.data_dir.display().to_string()), "which folder? {line}");
-        ensure!(line.contains("backup") || line.contains("empty"), "what is to be done? {line}");
+        ensure!(line.contains("keep this folder"), "what is to be done? {line}");
     }
     for server in cluster.servers() {
         server.start()?;

@@ -169,7 +169,10 @@ impl DamageCluster {
         let node = &mut self.cluster.nodes[at];
         let line = rangedb_tests::child::expect_refusal(node.kind.program(), &node.arguments).await;
         let line = line.with_context(|| format!("{} at {offset}", file.display()))?;
-        ensure!(line.contains("damaged") && line.contains("remove"), "what is to be done? {line}");
+        ensure!(
+            line.contains("damaged") && line.contains("keep this folder"),
+            "what is to be done? {line}"
+        );
         self.workload.wait_until_resumed(Instant::now(), LIMIT).await?;
         fs::remove_dir_all(folder)?;
         fs::rename(saved, folder)?;

@@ -44,7 +44,7 @@ pub enum StoreError {
     #[error("the database of this member failed: {0}")]
     Database(#[from] DatabaseError),
     #[error(
-        "the database in {path} cannot be opened: {source}; if another process has it, stop that one; if it is damaged, {REPLACE_MEMBER}"
+        "the database in {path} cannot be opened: {source}; if it is damaged, not in use, {REPLACE_MEMBER}"
     )]
     Open { path: String, source: DatabaseError },
     #[error("the database in {path} is damaged: {source}; {REPLACE_MEMBER}")]
