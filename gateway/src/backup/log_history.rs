@@ -33,9 +33,9 @@ pub(super) async fn has_lost_changes(
         EntryKind::DeleteRange => Span { start: last.key.to_vec(), end: last.value.to_vec() },
         _ => Span::of_key(&last.key),
     };
-    let (dispatcher, spans) = (Arc::clone(&jobs.dispatcher), &[span.clone()]);
+    let (dispatcher, spans) = (Arc::clone(&jobs.dispatcher), std::slice::from_ref(&span));
     let mut history =
-        HistoryReader::new(dispatcher, span, version.prev(), HISTORY_PAGE_BYTES, false);
+        HistoryReader::new(dispatcher, span.clone(), version.prev(), HISTORY_PAGE_BYTES, false);
     let filter = HistoryFilter { spans, previous_values: false, policy: ReadPolicy::Leader };
     while history.reached() < version {
         if !Box::pin(history.advance(version, filter)).await?.is_empty() {
