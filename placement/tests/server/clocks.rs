@@ -1,6 +1,6 @@
 //! Timestamps of members whose clocks are wrong.
 
-use crate::support::{Quorum, eventually, soon};
+use crate::support::{FakeNode, Quorum, eventually, registration, soon};
 use rangedb_placement_client::TimestampClient;
 use rangedb_types::{SkewedClock, SystemClock, Timestamp, WallClock as _};
 use std::sync::Arc;
@@ -10,8 +10,6 @@ use tokio_util::sync::CancellationToken;
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// How far timestamps may be from the time of day: every election puts them a few seconds ahead.
 const NEAR_MS: u64 = 120_000;
-/// The member with the wrong clock wins an election about every second time.
-const ELECTIONS_MAX: usize = 20;
 
 /// How far a timestamp is from the right time.
 fn off_by_ms(timestamp: Timestamp) -> u64 {
@@ -27,12 +25,14 @@ async fn a_leader_whose_clock_is_a_day_ahead_uses_the_others_time() {
     quorum.stop_member(1).await;
     quorum.start_member_with(1, Arc::new(SkewedClock::new(DAY))).await;
     quorum.ready().await;
-    for _ in 0..ELECTIONS_MAX {
-        let leader = quorum.leader().await;
-        if leader == 1 {
-            break;
-        }
+    let leader = quorum.leader().await;
+    if leader != 1 {
+        // The third member misses an entry, so that only member 1 can win.
+        let third = if leader == 2 { 3 } else { 2 };
+        quorum.stop_member(third).await;
+        FakeNode::register(&quorum.client(), registration(1)).await.unwrap();
         quorum.stop_member(leader).await;
+        quorum.start_member(third).await;
         quorum.leader().await;
         quorum.start_member(leader).await;
         quorum.ready().await;
