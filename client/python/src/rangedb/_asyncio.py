@@ -118,7 +118,7 @@ class AsyncioRuntime:
         self._background: set[asyncio.Task[None]] = set()
         self._completing: set[asyncio.Task[None]] = set()
 
-    def stream_obstacle(self) -> str | None:
+    def stream_refusal(self) -> str | None:
         return None
 
     def check_usable(self) -> None:

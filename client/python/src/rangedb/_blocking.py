@@ -13,7 +13,7 @@ from typing import Any, cast
 
 import grpc
 
-from rangedb._process import Usage, stream_obstacle
+from rangedb._process import Usage, stream_refusal
 from rangedb._runtime import ChannelOptions, Result, Work
 
 
@@ -96,8 +96,8 @@ class BlockingRuntime:
     def check_usable(self) -> None:
         pass
 
-    def stream_obstacle(self) -> str | None:
-        return stream_obstacle()
+    def stream_refusal(self) -> str | None:
+        return stream_refusal()
 
     def channel(self, address: str, credentials: grpc.ChannelCredentials | None, options: ChannelOptions) -> Any:
         if credentials is None:

@@ -179,8 +179,8 @@ class Gateways:
 
     def stream(self, method: Any, request: object, **options: Any) -> Stream:
         """Begins a call that has several responses."""
-        if obstacle := self.runtime.stream_obstacle():
-            raise RangeDBError(obstacle)
+        if refusal := self.runtime.stream_refusal():
+            raise RangeDBError(refusal)
         return self.runtime.stream(method(request, **options))
 
     def leave(self, gateway: Gateway) -> None:

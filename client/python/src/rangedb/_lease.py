@@ -123,7 +123,7 @@ class Lease:
                 left = deadline - time.monotonic()
                 if left <= 0:
                     raise failure
-                if self._runtime.stream_obstacle():
+                if self._runtime.stream_refusal():
                     # No watch can report the release.
                     wait = min(wait, random.uniform(*_ERROR_PAUSE))
                 elif isinstance(failure, LockTimeout):

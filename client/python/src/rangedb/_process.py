@@ -90,7 +90,7 @@ def channel_options() -> tuple[tuple[str, int], ...]:
     return (("rangedb.process", os.getpid()),)
 
 
-def stream_obstacle() -> str | None:
+def stream_refusal() -> str | None:
     """Why a blocking stream cannot be read: gRPC waits for it in a thread, which would stop all green threads."""
     patcher, monkey = sys.modules.get("eventlet.patcher"), sys.modules.get("gevent.monkey")
     if patcher is not None and patcher.is_monkey_patched("thread"):

@@ -56,7 +56,7 @@ class Resumable(Protocol):
 class Runtime(Protocol):
     usage: Usage
 
-    def stream_obstacle(self) -> str | None:
+    def stream_refusal(self) -> str | None:
         """Why this process cannot read streams, if it cannot."""
 
     def check_usable(self) -> None:

@@ -38,13 +38,13 @@ pub(super) fn verify(folder: &Path, keyring: &Keyring) -> Result<(), KeyError> {
     } else {
         newer_engine_file(folder, keyring).or_else(|| misfit_of_recent_log(folder, keyring))
     };
-    let Some((witness, fit)) = misfit else { return Ok(()) };
-    let (witness, count) = (witness.display(), keyring.data_keys().count);
+    let Some((file, fit)) = misfit else { return Ok(()) };
+    let (file, count) = (file.display(), keyring.data_keys().count);
     let why = match fit {
         KeyFit::Lacks(id) => {
-            format!("its newest data key is number {count}, and {witness} has used number {id}")
+            format!("its newest data key is number {count}, and {file} has used number {id}")
         }
-        _ => format!("its data keys do not open {witness}"),
+        _ => format!("its data keys do not open {file}"),
     };
     Err(KeyError::OtherDataKeys { path: folder.join(KEYS_FILE), why })
 }
