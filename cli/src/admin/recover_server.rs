@@ -83,6 +83,11 @@ pub async fn run(arguments: &Arguments, options: &Options) -> Result<(), Failure
     check_survivors(&source, &loss, options).await?;
     let json = LossJson::new(&source, &loss, address, lost);
     if !loss.is_new {
+        if !loss.surviving_members.is_empty() {
+            return Err(refusal(
+                "the cluster has been recovered without these servers already; start this server with its usual command line",
+            ));
+        }
         let text = "nothing was changed: these servers were given up before; start this server with its usual command line";
         return output::print(options.output, &json, |_| text.to_owned());
     }

@@ -174,7 +174,16 @@ pub async fn for_seats(
 /// # Errors
 /// `NotMet` if it was cancelled.
 pub async fn check_removed(admin: &mut Admin, node_ids: &[u64], what: &str) -> Result<(), Failure> {
-    let nodes = read(admin.client.list_nodes(admin.request(ListNodesRequest {})).await)?.nodes;
+    let deadline = admin.wait_until(NODE_LIMIT);
+    let nodes = loop {
+        match read(admin.client.list_nodes(poll_request(ListNodesRequest {})).await) {
+            // The gateway may be that of the server that is ending.
+            Err(failure) if failure.exit == Exit::Unavailable && Instant::now() < deadline => {
+                sleep(PAUSE).await;
+            }
+            listed => break listed?.nodes,
+        }
+    };
     if nodes.iter().any(|node| node_ids.contains(&node.node_id)) {
         return Err(Failure::not_met(format!("{what} was cancelled")));
     }

@@ -97,8 +97,7 @@ async fn all_founders_are_replaced_under_load_and_the_successors_restart() -> Re
     let flags = format!("--join {}", peer_list(&founders));
     let mut new = (0..3).map(|_| Server::new(folder.path(), &flags)).collect::<Result<Vec<_>>>()?;
     let all = [endpoints(&founders), endpoints(&new)].concat();
-    let client = Client::connect(&all).await?;
-    client.put("key", "kept").await?;
+    Client::connect(&all).await?.put("key", "kept").await?;
     let workload = Workload::start(&all, Profile::new(seed())).await?;
     let first = format!("servers remove {}", founders[0].peer);
     expect_refusal(&founders[0], &first, "server --join").await?;
@@ -108,7 +107,8 @@ async fn all_founders_are_replaced_under_load_and_the_successors_restart() -> Re
         let remove = format!("servers remove {}", founder.peer);
         let plan = administer(founder, &format!("{remove} --dry-run"), 0).await?;
         ensure!(plan.contains("planned") && plan.contains(&new[index].peer), "{plan}");
-        ensure!(admin::nodes(&client).await?.iter().all(|node| node.state != "draining"));
+        let successor = Client::connect([&new[index].client]).await?;
+        ensure!(admin::nodes(&successor).await?.iter().all(|node| node.state != "draining"));
         if index == 1 {
             // As after an interruption.
             administer(&new[index], &remove, 0).await?;
@@ -119,6 +119,7 @@ async fn all_founders_are_replaced_under_load_and_the_successors_restart() -> Re
         founder.expect_failure(REMOVED).await?;
         ensure!(administer(&new[index], &remove, 0).await?.contains("nothing to do"));
     }
+    let client = Client::connect(endpoints(&new)).await?;
     ensure!(member_ids(&client).await? == [4, 5, 6]);
     expect_seats(&client, &Vec::from_iter(&new)).await?;
     let finished = workload.stop().await?;
