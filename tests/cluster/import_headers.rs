@@ -52,9 +52,11 @@ async fn a_doubtful_header_is_named_and_no_record_is_lost_silently() -> Result<(
     for (text, flags, records, words) in [
         ("1,Ada\n2,Grace\n", AS_JSON, 0, "`1`, `Ada` looks like a record"),
         ("user/1,Ada\nuser/2,Grace\n", AS_JSON, 0, "looks like a record"),
-        ("# Source: shop\nada,36\ngrace,85\n", AS_JSON, 0, "line 2: --row-as-json needs a header"),
+        ("# Source: shop\n1,36\n2,85\n", AS_JSON, 0, "line 2: --row-as-json needs a header"),
+        ("ada,36\ngrace,85\n", AS_JSON, 1, "`ada`, `36` is taken as the header"),
         ("ada,London\ngrace,Paris\n", AS_JSON, 1, "`ada`, `London` is taken as the header"),
-        ("Nummer,Kunde\nid,name\n1,Ada\n2,Grace\n", AS_JSON, 0, "--skip-lines 1"),
+        ("Nummer,Kunde\nid,name\n1,Ada\n2,Grace\n", AS_JSON, 3, "--skip-lines 1"),
+        ("Nummer,Alter\nid,age\n1,36\n2,85\n", AS_JSON, 0, "--skip-lines 1"),
         ("id,weight\nu1,7\nu2,key\n", &confirmed, 2, "a header,"),
         ("2025,2026\n1,2\n", &confirmed, 1, "a header,"),
         ("# id,name\n1,Ada\n", AS_JSON, 1, "a header,"),
@@ -72,6 +74,30 @@ async fn a_doubtful_header_is_named_and_no_record_is_lost_silently() -> Result<(
         let code = if records == 0 { 2 } else { 0 };
         let is_right = output.code == Some(code) && output.stdout.lines().count() == records;
         if !is_right || !output.stderr.contains(words) {
+            wrong.push(format!("{text:?} {flags}: {output:?}"));
+        }
+    }
+    ensure!(wrong.is_empty(), "{wrong:#?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn unusual_names_and_first_records_are_neither_refused_nor_skipped() -> Result<()> {
+    let (confirmed, mut wrong) = (format!("{PAIRS} --header yes"), Vec::new());
+    for (text, flags, keys) in [
+        ("country,2025,2026\nPeru,1,2\nChad,3,4\n", AS_JSON, "Peru Chad"),
+        ("col1,col2\nk1,v1\nk2,v2\n", AS_JSON, "k1 k2"),
+        ("0,1\n7,Ada\n8,Grace\n", AS_JSON, "7 8"),
+        ("host,role\nproxy,edge\nweb1,app\nweb2,db\n", AS_JSON, "proxy web1 web2"),
+        ("name,,city\nada,x,London\ngrace,y,Paris\n", AS_JSON, "ada grace"),
+        ("Exported,today\n\nkey,city\nada,London\n", AS_JSON, "ada"),
+        ("id,name\n\nroot,Ada\n1,Grace\n2,Linus\n", &confirmed, "root 1 2"),
+        ("# colour,name\n#fff,white\n#000,black\n", &confirmed, "#fff #000"),
+        ("# Fields: id,name\n1,Ada\n2,Grace\n", &confirmed, "1 2"),
+        ("#a,1\n#b,2\nc,x;y\n", "", "#a #b c"),
+    ] {
+        let output = dry_run(text, flags).await?;
+        if !output.stdout.lines().filter_map(|line| line.split('\t').next()).eq(keys.split(' ')) {
             wrong.push(format!("{text:?} {flags}: {output:?}"));
         }
     }

@@ -75,11 +75,17 @@ pub fn is_header(row: &Row, options: &ReadOptions) -> bool {
     let has_field = |name: &str| has(name) || has(&format!("{name}_base64"));
     let selected = selected_names(options);
     match selected.is_empty() {
-        // A cell `key` in one of the records would be taken for the header.
-        true if options.row_as_json && options.key_column.is_some() => false,
         true => has_field("key") && (options.row_as_json || has_field("value")),
         false => selected.into_iter().all(has) && (options.row_as_json || row.width() > 1),
     }
+}
+
+/// True if `--row-as-json` takes its keys from a numbered column that this row does not name `key`. The word in another
+/// column may be data.
+pub fn has_other_key_column(row: &Row, options: &ReadOptions) -> bool {
+    let number = options.key_column.as_ref().and_then(|it| it.parse::<usize>().ok());
+    let cell = number.and_then(|number| row.cells.get(number.checked_sub(1)?));
+    options.row_as_json && cell.is_some_and(|cell| !is_same_name(&name_of(cell), "key"))
 }
 
 fn name_of(cell: &Cell) -> String {

@@ -1,8 +1,8 @@
 //! Finds a header whose names are not known, because the columns are selected by their numbers.
 //!
 //! Owns: how names are told from data, by comparing a row with those below it. Must not know: dialects. Invariants: a
-//! row that looks like a record becomes the header only with `--header yes`; a row that is skipped is a comment, or
-//! lacks names that the table needs; every other doubt is an error or a note.
+//! row that is skipped is a comment, or lacks names that the table needs; a table is refused only if its first row can
+//! hardly be its only header, because `country,2025,2026` is one; every other doubt is a note.
 
 use super::columns::list;
 use super::rows::{Cell, Row};
@@ -44,27 +44,26 @@ impl<'a> Head<'a> {
 
     fn is_preamble(&self, at: usize) -> bool {
         let (row, next) = (&self.rows[at], &self.rows[at + 1]);
-        let is_above_names = self.look(at + 1) == Look::Names;
         if row.is_comment() {
-            // `# id,name` and `#,name` are headers.
-            let is_remark = row.cells[0].text.windows(2).any(|pair| pair == b": ");
-            let has_other_width = row.width() != self.width && row.cells.len() != next.cells.len();
-            let is_prose = row.cells[0].text.starts_with(b"# ");
-            return row.width() < self.width
-                || has_other_width
-                || is_remark
-                || (is_prose && (next.is_comment() || is_above_names));
+            return row.width() < self.width || next.is_prose() || self.is_wide_comment(at);
         }
-        if row.filled().count() > 1 && self.look(at) == Look::Data {
-            return false;
-        }
-        let is_set_off = row.next_line < next.line;
+        let is_record = row.filled().count() > 1 && self.look(at) == Look::Data;
         if row.width() < self.width {
             // A header that lacks only one name is a mistake, which the first record shows.
             let has_gaps = row.filled().count() < row.cells.len();
-            return row.width() == 1 || is_set_off || has_gaps || is_above_names;
+            let is_title = row.width() == 1 || has_gaps || self.look(at + 1) == Look::Names;
+            return row.next_line < next.line || (is_title && !is_record);
         }
-        is_above_names && (is_set_off || (has_groups(row) && !has_groups(next)))
+        !is_record && has_groups(row) && !has_groups(next) && self.looks_like_names(at + 1)
+    }
+
+    /// Tells `# Exported: May 1, noon` from headers like `# id,name` and `#,name`.
+    fn is_wide_comment(&self, at: usize) -> bool {
+        let (row, next) = (&self.rows[at], &self.rows[at + 1]);
+        let is_remark = row.cells[0].text.windows(2).any(|pair| pair == b": ");
+        let has_other_width = row.width() != self.width && row.cells.len() != next.cells.len();
+        ((is_remark || has_other_width) && self.look(at + 1) != Look::Data)
+            || (row.is_prose() && self.looks_like_names(at + 1))
     }
 
     /// Checks the row that is about to become the header. Returns the doubt that is too small for an error.
@@ -73,35 +72,53 @@ impl<'a> Head<'a> {
         if self.options.header.is_some() {
             return Ok(None);
         }
-        let look = self.look(at);
-        if look == Look::Data {
-            let why = format!(
-                "--row-as-json needs a header, but {names} looks like a record; add a first line with the names of \
-                 the columns, or use --header yes if these are the names"
-            );
+        let advice = "add a first line with the names of the columns, or use --header yes if these are the names";
+        if self.is_surely_record(at) {
+            let why =
+                format!("--row-as-json needs a header, but {names} looks like a record; {advice}");
             return Err(ReadError::bad(row.line, why));
         }
-        if let Some(next) = self.rows.get(at + 1).filter(|_| self.options.skip_lines.is_none()) {
-            let may_be_names = || self.look(at + 1) == Look::Unknown && !has_groups(next);
-            let is_key_a_name = self.look_of_key(at + 1) == Look::Names && !has_groups(next);
-            if is_key_a_name || (has_groups(row) && may_be_names()) {
-                let why = format!(
-                    "both {names} and the next row, {}, may be the header; use --skip-lines {} for the second, \
-                     or --header yes if the second is a record",
-                    self.shown(at + 1),
-                    next.line - 1
-                );
-                return Err(ReadError::bad(row.line, why));
+        let next = self.rows.get(at + 1).filter(|_| self.options.skip_lines.is_none());
+        if let Some(next) = next.filter(|next| !has_groups(next)) {
+            let is_named = self.looks_like_names(at + 1);
+            let doubt = format!(
+                "both {names} and the next row, {}, may be the header; use --skip-lines {} for the second, \
+                 or --header yes if the second is a record",
+                self.shown(at + 1),
+                next.line - 1
+            );
+            // One word above numbers may be a key like `root`.
+            let is_sure =
+                self.look_of_key(at + 1) == Look::Names && self.count(at + 1, Look::Names) > 1;
+            if is_named && is_sure {
+                return Err(ReadError::bad(row.line, doubt));
+            }
+            if is_named || (has_groups(row) && self.look(at + 1) == Look::Unknown) {
+                return Ok(Some(doubt));
             }
         }
-        let is_sure = look == Look::Names && !self.looks(at).any(|it| it == Look::Data);
-        let note = format!("{names} is taken as the header, and is not imported");
-        Ok((!is_sure).then(|| format!("{note}; --header yes confirms that")))
+        let note = format!(
+            "{names} is taken as the header, and is not imported; if it is a record, {advice}"
+        );
+        Ok((!self.looks_like_names(at) || row.is_prose()).then_some(note))
     }
 
-    /// True if a row that is imported as a record has only text where the others have numbers or ids.
+    /// True if the key is of the same series as one below it, and no cell looks like a name.
+    fn is_surely_record(&self, at: usize) -> bool {
+        let mut keys = self.rows[at..].iter().map(|row| text_of(row.cells.get(self.key_column())?));
+        let Some(key) = keys.next().flatten() else { return false };
+        // pandas numbers the columns that have no names.
+        let mut cells = self.rows[at].cells.iter().enumerate();
+        let is_numbered = cells.all(|(number, cell)| cell.text == number.to_string().as_bytes());
+        !is_numbered
+            && self.look_of_key(at) == Look::Data
+            && self.count(at, Look::Names) == 0
+            && keys.flatten().any(|other| is_same_series(key, other))
+    }
+
+    /// True if a row has only text where those below it have numbers or ids.
     pub fn looks_like_names(&self, at: usize) -> bool {
-        self.look(at) == Look::Names && !self.looks(at).any(|it| it == Look::Data)
+        self.look(at) == Look::Names && self.count(at, Look::Data) == 0
     }
 
     pub fn shown(&self, at: usize) -> String {
@@ -110,8 +127,7 @@ impl<'a> Head<'a> {
 
     /// The key decides, because names like `2026` are usual in other columns.
     fn look(&self, at: usize) -> Look {
-        let count = |look| self.looks(at).filter(|it| *it == look).count();
-        match (self.look_of_key(at), count(Look::Names), count(Look::Data)) {
+        match (self.look_of_key(at), self.count(at, Look::Names), self.count(at, Look::Data)) {
             (Look::Unknown, 0, 0) => Look::Unknown,
             (Look::Unknown, names, data) if names > data => Look::Names,
             (Look::Unknown, ..) => Look::Data,
@@ -120,9 +136,16 @@ impl<'a> Head<'a> {
     }
 
     fn look_of_key(&self, at: usize) -> Look {
+        self.looks(at).nth(self.key_column()).unwrap_or(Look::Unknown)
+    }
+
+    fn key_column(&self) -> usize {
         let number = self.options.key_column.as_ref().and_then(|it| it.parse::<usize>().ok());
-        let column = number.unwrap_or(1).saturating_sub(1);
-        self.looks(at).nth(column).unwrap_or(Look::Unknown)
+        number.unwrap_or(1).saturating_sub(1)
+    }
+
+    fn count(&self, at: usize, look: Look) -> usize {
+        self.looks(at).filter(|it| *it == look).count()
     }
 
     fn looks(&self, at: usize) -> impl Iterator<Item = Look> {
@@ -156,7 +179,6 @@ fn text_of(cell: &Cell) -> Option<&[u8]> {
 
 fn look_of_cell(text: &[u8], below: &[&[u8]]) -> Look {
     let most = |is: fn(&[u8]) -> bool| 2 * below.iter().filter(|it| is(it)).count() > below.len();
-    let is_id = |text: &[u8]| text.iter().filter(|it| it.is_ascii_digit()).count() >= ID_DIGITS_MIN;
     let is_alike = |other: &&[u8]| shape(other) == shape(text) || (is_id(other) && is_id(text));
     if is_number(text) || (is_coded(text) && below.iter().any(is_alike)) {
         Look::Data
@@ -167,6 +189,20 @@ fn look_of_cell(text: &[u8], below: &[&[u8]]) -> Look {
     } else {
         Look::Unknown
     }
+}
+
+/// True for `user/1` and `user/2`, but not for `column1` and `user2`.
+fn is_same_series(one: &[u8], other: &[u8]) -> bool {
+    let both = |is: fn(&[u8]) -> bool| is(one) && is(other);
+    let is_stem = |byte: &&u8| !byte.is_ascii_digit();
+    both(is_number)
+        || both(is_id)
+        || both(|text| text.contains(&b'@'))
+        || (both(is_coded) && one.iter().filter(is_stem).eq(other.iter().filter(is_stem)))
+}
+
+fn is_id(text: &[u8]) -> bool {
+    text.iter().filter(|it| it.is_ascii_digit()).count() >= ID_DIGITS_MIN
 }
 
 /// Also true for dates, times and amounts.

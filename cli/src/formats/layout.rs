@@ -159,7 +159,11 @@ impl Sample<'_> {
         let is_title = |row: &Row| row.filled().count() == 1 || row.is_comment();
         let is_set_off = above.last().is_none_or(|row| row.next_line < header.line);
         let is_certain = options.header.is_some() || !columns::selected_names(options).is_empty();
-        if is_certain || is_set_off || above.iter().all(is_title) {
+        let is_below_title = is_set_off || above.iter().all(is_title);
+        if !is_below_title && columns::has_other_key_column(&header, options) {
+            return Ok(None);
+        }
+        if is_certain || is_below_title {
             return Ok(Some((dialect, header)));
         }
         let why = format!(
@@ -172,8 +176,8 @@ impl Sample<'_> {
 
     /// Chooses the separator that splits the most rows, and of those the one that leaves no quotes inside cells.
     fn choose_separator(&self, separators: &[u8]) -> Result<u8, ReadError> {
-        let has_records = self.rows(self.dialect(b'\t')).any(|row| !row.is_comment());
-        let is_counted = move |row: &Row| row.cells.len() > 1 && !(has_records && row.is_comment());
+        let has_records = self.rows(self.dialect(b'\t')).any(|row| !row.is_prose());
+        let is_counted = move |row: &Row| row.cells.len() > 1 && !(has_records && row.is_prose());
         let score = |separator| {
             let dialect = Dialect { quoting: true, ..self.dialect(separator) };
             let split = |dialect| self.rows(dialect).take(COUNTED_ROWS_MAX).filter(is_counted);
@@ -367,7 +371,7 @@ impl Sample<'_> {
             1 => is_set_off || (is_prose && second.width() > 1),
             _ => is_set_off && is_prose,
         };
-        if is_title || first.cells[0].text.starts_with(b"# ") {
+        if is_title || first.is_prose() {
             let why = format!(
                 "`{shown}` may be a title or a key; use --skip-lines {} or --header no",
                 second.line - 1

@@ -48,6 +48,11 @@ impl Row {
         self.cells.first().is_some_and(|cell| cell.text.starts_with(b"#"))
     }
 
+    /// True for a comment like `# Source`, but not for a key like `#fff`.
+    pub fn is_prose(&self) -> bool {
+        self.cells.first().is_some_and(|cell| cell.text.starts_with(b"# "))
+    }
+
     pub fn filled(&self) -> impl Iterator<Item = &Cell> {
         self.cells.iter().filter(|cell| !cell.is_blank())
     }

@@ -106,7 +106,7 @@ impl Table {
         {
             notes.add(row.line, "a key with an empty value; if it is a title, use --skip-lines");
         }
-        if row.cells[0].text.starts_with(b"# ") && !columns.is_exported() {
+        if row.is_prose() && !columns.is_exported() {
             notes.add(
                 row.line,
                 "a row that begins with `# ` is imported; remove it if it is a comment",
