@@ -41,6 +41,8 @@ pub struct Jobs {
 pub(super) struct Listed {
     pub revision: u64,
     pub jobs: Vec<Job>,
+    /// Empty from a placement of an earlier release.
+    pub encrypted_job_ids: Vec<u64>,
     pub stores: Vec<EtcdStore>,
     pub links: Vec<Link>,
 }
@@ -95,7 +97,13 @@ impl Jobs {
             listed.jobs.iter().map(|json| decode(json)).collect::<Result<Vec<Job>, _>>()?;
         let links = listed.links.iter().map(|json| decode(json)).collect::<Result<_, _>>()?;
         jobs.sort_by_key(|job| job.id);
-        Ok(Listed { revision: listed.revision, jobs, stores: listed.etcd_stores, links })
+        Ok(Listed {
+            revision: listed.revision,
+            jobs,
+            encrypted_job_ids: listed.encrypted_job_ids,
+            stores: listed.etcd_stores,
+            links,
+        })
     }
 
     /// Returns the job after the change and, for a claim, its encryption key.

@@ -1,27 +1,45 @@
 //! Follows settings, key spaces, roles, users and API keys for the change log.
 //!
+//! Every gateway follows them while a schedule has a log, because the job passes from one to the next during an outage of
+//! the store.
+//!
 //! Owns: the versions of their changes, which placement does not store. Invariant: the log never passes a version up to
 //! which a change may still be unknown.
 
+use super::error::JobError;
+use super::jobs::Jobs;
 use super::run::{Activity, Run};
+use crate::errors::Failure;
 use bytes::Bytes;
 use rangedb_backup::MetadataChange;
+use rangedb_backup_jobs::LogPosition;
 use rangedb_types::Timestamp;
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
 /// Limits of the changes that wait for the log. Further ones are combined with the last.
 const CHANGES_MAX: usize = 256;
 const CHANGES_BYTES_MAX: usize = 4 << 20;
-/// How often placement is asked while its feature level is too low.
-const LEVEL_INTERVAL: Duration = Duration::from_secs(1);
+/// How often placement is asked while it fails, or its feature level is too low.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The changes of the metadata that the change log does not have yet.
+/// The changes of the metadata that the change log may not have yet. Clones share them.
+#[derive(Clone, Default)]
 pub(super) struct MetadataLog(watch::Sender<Followed>);
 
 #[derive(Default)]
 struct Followed {
+    /// Counts the beginnings, so that an answer from before the last one is ignored.
+    epoch: u64,
+    with_secrets: bool,
+    /// The revision of the last answer.
+    revision: u64,
+    /// Why the last call has failed.
+    error: Option<Arc<JobError>>,
+    /// The position of the log in placement. Of the changes up to it, only the last one is kept.
+    stored: Timestamp,
     /// All changes above this version are recorded. `None` while the feature level is too low.
     after: Option<Timestamp>,
     /// All changes up to this version are known.
@@ -47,28 +65,64 @@ impl Followed {
 }
 
 impl MetadataLog {
-    /// The first snapshot counts as a change since the stored position of the log.
-    pub(super) fn new(run: &Run) -> Self {
-        let until = run.progress().log.map(|log| log.until).unwrap_or_default();
-        Self(watch::Sender::new(Followed { until, ..Followed::default() }))
+    /// Makes sure that a log can be continued from `stored`, which is zero for a new one. If the known changes do not fit,
+    /// the next snapshot counts as a change since then.
+    pub(super) fn prepare(&self, stored: Timestamp, with_secrets: bool) {
+        self.0.send_modify(|it| {
+            if it.epoch == 0 || it.with_secrets != with_secrets || stored < it.stored {
+                let epoch = it.epoch + 1;
+                *it =
+                    Followed { epoch, with_secrets, stored, until: stored, ..Followed::default() };
+            }
+        });
     }
 
-    pub(super) async fn follow(&self, run: &Run) -> Infallible {
-        let mut revision = 0;
+    /// Frees the changes that no later holder of the job needs. `stored` is the position of the log in placement.
+    pub(super) fn release(&self, stored: Timestamp) {
+        self.0.send_modify(|followed| {
+            followed.stored = followed.stored.max(stored);
+            let logged = followed.changes.iter().take_while(|it| it.until <= stored.0).count();
+            followed.changes.drain(..logged.saturating_sub(1));
+        });
+    }
+
+    /// Fails if changes above this version may have been freed, because another gateway has continued the log.
+    pub(super) fn check_kept_after(&self, version: Timestamp) -> Result<(), Failure> {
+        if self.0.borrow().stored > version {
+            let why = "the job has passed to another gateway".to_owned();
+            return Err(Failure::PlacementUnavailable { why });
+        }
+        Ok(())
+    }
+
+    pub(super) async fn follow(self, jobs: Jobs) -> Infallible {
         loop {
-            let answer = match run.jobs.follow_metadata(revision, run.is_encrypted()).await {
-                Ok(answer) => answer,
-                Err(error) => {
-                    run.pause_after(Activity::Metadata, &error).await;
-                    continue;
+            let Followed { epoch, revision, with_secrets, .. } = *self.0.borrow();
+            let answer = jobs.follow_metadata(revision, with_secrets).await;
+            let is_served = answer.as_ref().is_ok_and(|it| it.revision > 0);
+            self.0.send_modify(|followed| match answer {
+                _ if followed.epoch != epoch => {}
+                Ok(answer) => {
+                    (followed.revision, followed.error) = (answer.revision, None);
+                    followed.record(Timestamp(answer.version), answer.snapshot, answer.has_waited);
                 }
-            };
-            run.set_error(Activity::Metadata, None);
-            revision = answer.revision;
-            let (version, is_new) = (Timestamp(answer.version), answer.has_waited);
-            self.0.send_modify(|followed| followed.record(version, answer.snapshot, is_new));
-            if revision == 0 {
-                tokio::time::sleep(LEVEL_INTERVAL).await;
+                Err(error) => followed.error = Some(Arc::new(error)),
+            });
+            if !is_served {
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            }
+        }
+    }
+
+    /// Shows the errors of [`Self::follow`] as those of the job.
+    pub(super) async fn report_errors(&self, run: &Run) -> Infallible {
+        loop {
+            let error = self.0.borrow().error.clone();
+            if let Some(error) = error {
+                run.pause_after(Activity::Metadata, &error).await;
+            } else {
+                run.set_error(Activity::Metadata, None);
+                tokio::time::sleep(RETRY_INTERVAL).await;
             }
         }
     }
@@ -86,10 +140,17 @@ impl MetadataLog {
         self.0.borrow().after
     }
 
-    /// The changes that may have been made above `stored` up to `until`. Drops the older ones.
-    pub(super) fn changes(&self, stored: Timestamp, until: Timestamp) -> Vec<MetadataChange> {
-        self.0.send_modify(|followed| followed.changes.retain(|it| it.until > stored.0));
-        self.0.borrow().changes.iter().filter(|it| it.after < until.0).cloned().collect()
+    /// The changes that may have been made above `after` up to `until`.
+    pub(super) fn changes(&self, after: Timestamp, until: Timestamp) -> Vec<MetadataChange> {
+        let overlaps = |it: &&MetadataChange| it.until > after.0 && it.after < until.0;
+        self.0.borrow().changes.iter().filter(overlaps).cloned().collect()
+    }
+
+    /// The last change that this gateway has seen by the position of a log. The gateway that wrote the log may have seen
+    /// it a moment after that position, so the next file repeats it.
+    pub(super) fn last_change_within(&self, log: LogPosition) -> Option<MetadataChange> {
+        let is_within = |it: &&MetadataChange| it.until > log.start.0 && it.until <= log.until.0;
+        self.0.borrow().changes.iter().rfind(is_within).cloned()
     }
 }
 
@@ -113,6 +174,37 @@ mod tests {
         assert_eq!(changes(35, 49), []);
         assert_eq!(changes(49, 50), [(49, 50)]);
         assert_eq!(log.recorded_after(), Some(Timestamp(10)));
+    }
+
+    /// With changes at the versions 20, 30 and 40, and a log that has reached 35.
+    fn followed_with_secrets() -> MetadataLog {
+        let log = MetadataLog::default();
+        log.prepare(Timestamp(10), true);
+        for version in [20, 30, 40] {
+            log.0.send_modify(|it| it.record(Timestamp(version), "secret".into(), true));
+        }
+        log.release(Timestamp(35));
+        log
+    }
+
+    #[test]
+    fn a_successor_repeats_the_last_change_that_the_log_should_have() {
+        let (log, until) = (followed_with_secrets(), Timestamp(35));
+        log.prepare(until, true);
+        let position = LogPosition { start: Timestamp(10), files_until: until, until };
+        assert_eq!(log.last_change_within(position).map(|it| it.until), Some(30));
+        assert_eq!(log.changes(Timestamp::ZERO, Timestamp::MAX).len(), 2);
+        assert!(log.check_kept_after(until).is_ok() && log.check_kept_after(until.prev()).is_err());
+    }
+
+    #[test]
+    fn changes_are_not_used_for_an_earlier_position_or_a_log_without_secrets() {
+        for (stored, with_secrets) in [(Timestamp(25), true), (Timestamp(35), false)] {
+            let log = followed_with_secrets();
+            log.prepare(stored, with_secrets);
+            assert_eq!(log.changes(Timestamp::ZERO, Timestamp::MAX), []);
+            assert_eq!(log.0.borrow().until, stored);
+        }
     }
 
     #[test]

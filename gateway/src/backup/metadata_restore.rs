@@ -16,15 +16,44 @@ use rangedb_types::Span;
 /// Key spaces that are set at the same time. Each waits for the storage nodes.
 const CONCURRENT_KEYSPACES_MAX: usize = 16;
 
-/// Of these changes, the last one that may have been made between the backup and the moment.
-pub(super) fn last_change(
-    task: &Restore,
-    changes: impl Iterator<Item = MetadataChange>,
-) -> Option<MetadataChange> {
-    changes.filter(|it| it.until > task.backup.0 && it.after < task.to.0).max_by_key(|it| it.until)
+/// The changes of the metadata between a backup and the moment.
+#[derive(Default)]
+pub(super) struct LoggedMetadata {
+    /// The last one that is known to be before the moment.
+    certain: Option<MetadataChange>,
+    /// The last one that may be before or after it.
+    possible: Option<MetadataChange>,
 }
 
-/// Why the metadata may differ from that of the moment. `logged` is the result of [`last_change`].
+impl LoggedMetadata {
+    pub(super) fn add(&mut self, task: &Restore, changes: Vec<MetadataChange>) {
+        for change in
+            changes.into_iter().filter(|it| it.until > task.backup.0 && it.after < task.to.0)
+        {
+            let last =
+                if change.until <= task.to.0 { &mut self.certain } else { &mut self.possible };
+            if last.as_ref().is_none_or(|last| last.until <= change.until) {
+                *last = Some(change);
+            }
+        }
+    }
+
+    /// The last change that may have been made before the moment. A gateway that starts logs a snapshot without knowing
+    /// the one before; if they are equal, it is also that of the moment.
+    pub(super) async fn last_change(
+        self,
+        task: &Restore,
+        archive: &Archive,
+    ) -> Result<Option<MetadataChange>, JobError> {
+        let Some(mut change) = self.possible else { return Ok(self.certain) };
+        if change.snapshot == snapshot(task, archive, self.certain.as_ref()).await? {
+            change.until = task.to.0;
+        }
+        Ok(Some(change))
+    }
+}
+
+/// Why the metadata may differ from that of the moment. `logged` is the result of [`LoggedMetadata::last_change`].
 fn difference(
     task: &Restore,
     catalog: &Catalog,
@@ -45,7 +74,7 @@ fn difference(
     })
 }
 
-/// The portable metadata of the moment. `logged` is the result of [`last_change`].
+/// The portable metadata of the moment. `logged` is the result of [`LoggedMetadata::last_change`].
 pub(super) async fn snapshot(
     task: &Restore,
     archive: &Archive,

@@ -186,9 +186,9 @@ impl Restorer<'_> {
         let files = stream::iter(files.clone());
         let mut files = files.map(read).buffered(CONCURRENT_FILES_MAX).boxed();
         let (mut changes, mut bytes) = (ChangeSet::default(), 0);
-        let mut logged = None;
+        let mut logged = metadata_restore::LoggedMetadata::default();
         while let Some((file, LogChanges { entries, metadata })) = files.try_next().await? {
-            logged = metadata_restore::last_change(self.task, logged.into_iter().chain(metadata));
+            logged.add(self.task, metadata);
             for entry in entries {
                 // All entries count: one that is kept holds the memory of its whole file.
                 bytes += entry.memory_bytes();
@@ -203,7 +203,7 @@ impl Restorer<'_> {
             }
         }
         self.apply(changes, to).await?;
-        Ok(logged)
+        logged.last_change(self.task, &self.archive).await
     }
 
     async fn apply(&self, changes: ChangeSet, until: Timestamp) -> Result<(), JobError> {

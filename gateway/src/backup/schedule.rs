@@ -35,7 +35,11 @@ const HISTORY_PAGE_BYTES: u64 = 16 << 20;
 const DUE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Never returns.
-pub(super) async fn follow(run: &Run, schedule: &Schedule) -> Result<String, JobError> {
+pub(super) async fn follow(
+    run: &Run,
+    schedule: &Schedule,
+    metadata: &MetadataLog,
+) -> Result<String, JobError> {
     let backups = async {
         loop {
             match back_up_if_due(run, schedule).await {
@@ -44,11 +48,11 @@ pub(super) async fn follow(run: &Run, schedule: &Schedule) -> Result<String, Job
             }
         }
     };
-    let metadata = MetadataLog::new(run);
+    metadata.prepare(logged_until(&run.progress()), run.is_encrypted());
     // Not batch work: under overload the log would fall behind without end.
     let log = Priority::Normal.scope(async {
         loop {
-            let Err(error) = write_log(run, schedule, &metadata).await;
+            let Err(error) = write_log(run, schedule, metadata).await;
             if matches!(error, JobError::Cluster(Failure::VersionTooOld { .. })) {
                 abandon_log(run, &error);
             }
@@ -58,8 +62,13 @@ pub(super) async fn follow(run: &Run, schedule: &Schedule) -> Result<String, Job
     tokio::select! {
         never = backups => never,
         never = log, if schedule.log => never,
-        never = metadata.follow(run), if schedule.log => match never {},
+        never = metadata.report_errors(run), if schedule.log => match never {},
     }
+}
+
+/// Zero without a change log.
+pub(super) fn logged_until(progress: &Progress) -> Timestamp {
+    progress.log.map(|log| log.until).unwrap_or_default()
 }
 
 /// The next attempt begins a new change log.
@@ -159,7 +168,7 @@ async fn write_log(
     let dispatcher = Arc::clone(&run.jobs.dispatcher);
     let mut history =
         HistoryReader::new(dispatcher, Span::all(), position.until, HISTORY_PAGE_BYTES, true);
-    let mut stores = Numberings::default();
+    let (mut stores, mut is_first_file) = (Numberings::default(), true);
     loop {
         let next_round = Instant::now() + LOG_INTERVAL;
         let until = before(run.jobs.now().await?, LOG_DELAY).min(metadata.known_until().await);
@@ -168,7 +177,11 @@ async fn write_log(
             stores.add(&run.jobs, ahead_of_log(&run.jobs, ahead).await?, position.until).await?;
             let mut entries = read_changes(&mut history, until).await?;
             entries.iter_mut().for_each(|change| stores.follow(change));
-            let changes = metadata.changes(position.until, history.reached());
+            let mut changes = metadata.changes(position.until, history.reached());
+            if std::mem::take(&mut is_first_file) {
+                changes.splice(..0, metadata.last_change_within(position));
+            }
+            metadata.check_kept_after(position.until)?;
             position.until = history.reached();
             let stored = check_log(run, &archive, &log, position).await?;
             if !entries.is_empty() || !changes.is_empty() {

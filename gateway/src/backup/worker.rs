@@ -2,6 +2,7 @@
 
 use super::error::JobError;
 use super::jobs::{Jobs, Listed};
+use super::metadata_log::MetadataLog;
 use super::run::{Activity, Run};
 use super::{create, restore, rewind, schedule};
 use crate::admission::Priority;
@@ -35,7 +36,7 @@ pub async fn execute_jobs(
     cancel: CancellationToken,
 ) {
     let mut running: HashMap<u64, AbortOnDropHandle<()>> = HashMap::new();
-    let mut revision = 0;
+    let (mut revision, mut followers) = (0, HashMap::new());
     while let Some(listed) = cancel.run_until_cancelled(next_list(&jobs, &auth, revision)).await {
         let mut all = listed.jobs;
         revision = listed.revision;
@@ -44,13 +45,35 @@ pub async fn execute_jobs(
         links.send_replace(listed.links);
         all.retain(Job::is_running);
         running.retain(|id, task| !task.is_finished() && all.iter().any(|job| job.id == *id));
+        // By location, because a schedule that replaces another one continues its log.
+        followers.retain(|url: &String, _| all.iter().any(|job| log_url(job) == Some(url)));
+        for (job, url) in all.iter().filter_map(|job| Some((job, log_url(job)?))) {
+            let stored = schedule::logged_until(&job.progress);
+            let (metadata, _) = followers.entry(url.clone()).or_insert_with(|| {
+                let metadata = MetadataLog::default();
+                metadata.prepare(stored, listed.encrypted_job_ids.contains(&job.id));
+                let task = tasks.spawn(metadata.clone().follow(jobs.clone()));
+                (metadata, AbortOnDropHandle::new(task))
+            });
+            metadata.release(stored);
+        }
         let now = jobs.dispatcher.timestamps.latest_seen();
         for job in all.iter().filter(|job| job.lease.expires <= now) {
             running.entry(job.id).or_insert_with(|| {
-                let work = claim_and_execute(jobs.clone(), job.id, address.clone());
+                let follower = log_url(job).and_then(|url| followers.get(url));
+                let metadata = follower.map(|it| it.0.clone()).unwrap_or_default();
+                let work = claim_and_execute(jobs.clone(), job.id, address.clone(), metadata);
                 AbortOnDropHandle::new(tasks.spawn(Priority::Batch.scope(work)))
             });
         }
+    }
+}
+
+/// Where a job writes a change log.
+const fn log_url(job: &Job) -> Option<&String> {
+    match &job.task {
+        Task::Schedule(schedule) if schedule.log => Some(&schedule.location.url),
+        _ => None,
     }
 }
 
@@ -94,14 +117,14 @@ async fn next_list(jobs: &Jobs, auth: &Auth, revision: u64) -> Listed {
     }
 }
 
-async fn claim_and_execute(jobs: Jobs, id: u64, address: String) {
+async fn claim_and_execute(jobs: Jobs, id: u64, address: String, metadata: MetadataLog) {
     let run = match Run::claim(jobs, id, address).await {
         Ok(run) => run,
         Err(error) => return tracing::debug!(job = id, %error, "did not get a backup job"),
     };
     tracing::info!(job = id, kind = run.job.task.kind(), "executing a backup job");
     let result = tokio::select! {
-        result = execute(&run) => Some(result),
+        result = execute(&run, &metadata) => Some(result),
         () = run.keep_lease() => None,
     };
     let Some(result) = result else {
@@ -131,13 +154,13 @@ async fn claim_and_execute(jobs: Jobs, id: u64, address: String) {
 }
 
 /// Executes a job from its progress on, until it has succeeded or cannot succeed. Returns its result as text.
-async fn execute(run: &Run) -> Result<String, JobError> {
+async fn execute(run: &Run, metadata: &MetadataLog) -> Result<String, JobError> {
     loop {
         let attempt = match &run.job.task {
             Task::Backup { location, parent } => {
                 create::back_up(run, location, run.job.started, *parent).boxed()
             }
-            Task::Schedule(task) => schedule::follow(run, task).boxed(),
+            Task::Schedule(task) => schedule::follow(run, task, metadata).boxed(),
             Task::Verify { location } => verify(run, location).boxed(),
             Task::Restore(task) => restore::restore(run, task).boxed(),
             Task::Rewind { prefix, to } => rewind::rewind(run, prefix, *to).boxed(),

@@ -133,8 +133,7 @@ impl State {
     }
 
     /// The snapshot for a backup. Jobs, links and exports are left out: what has ended must never run again.
-    /// `portable`: only
-    /// what another cluster can import.
+    /// `portable`: only what another cluster can import; equal entries then give equal bytes, which a restore compares.
     #[must_use]
     pub fn export(&self, with_secrets: bool, portable: bool) -> Vec<u8> {
         let job_keys = key_of("");
@@ -145,7 +144,9 @@ impl State {
                 && (!portable || is_in(&PORTABLE))
         };
         let entries = self.meta_list(META_PREFIX, "").filter(|entry| is_exported(&entry.key));
-        let exported = Self::restore(self.revision(), entries);
+        let entries: Vec<_> = entries.collect();
+        let newest = entries.iter().map(|entry| entry.revision).max().unwrap_or_default();
+        let exported = Self::restore(if portable { newest } else { self.revision() }, entries);
         exported.expect("the state machine can read what it wrote").to_snapshot()
     }
 }
