@@ -62,7 +62,11 @@ async fn restart_with_stale_names(secure: bool, mislead: impl Fn(&[Name])) -> Re
     wait::let_run(STALE_TIME).await;
     names.iter().for_each(Name::restore);
     expect_service(&mut cluster).await?;
-    cluster.finish(UNDER_FAULTS).await
+    cluster
+        .finish(
+            &[UNDER_FAULTS, &["belongs to another cluster", "leads to another process"]].concat(),
+        )
+        .await
 }
 
 #[tokio::test(flavor = "multi_thread")]

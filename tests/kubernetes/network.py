@@ -77,7 +77,7 @@ class Bridge:
 class Services:
     """Resolves the names of services and of their pods, and forwards connections to ready endpoints.
 
-    Only the test's own queries pass the cache, so that it finds a service that it has just installed.
+    Only the test's own queries bypass the cache, so that it finds a service that it has just installed.
     """
 
     def __init__(self, api, stopped):

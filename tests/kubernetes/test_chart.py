@@ -240,6 +240,8 @@ def test_scaling_and_repairs_by_hand_lose_no_write(bed):
         wait_until_ready(bed, "hand-storage-0")
 
         last = node_in(bed, "hand", "hand-storage-3")
+        # The new node can take replicas only when its name leads to it.
+        bed.wait("the drain begins", lambda: bed.cli("hand", "admin", "nodes", "drain", last, check=False))
         bed.cli("hand", "admin", "nodes", "drain", last, "--wait")
         upgrade(bed, "hand", "storage.replicas=3,storage.drainedTo=3")
         bed.cli("hand", "admin", "nodes", "remove", last)

@@ -29,7 +29,7 @@ impl Prometheus {
         let kinds = [(8280, &cluster.placement), (8180, &cluster.nodes), (8080, &cluster.gateways)];
         let targets =
             kinds.map(|(port, kind)| (port, kind.iter().map(|it| it.http.clone()).collect()));
-        Self::start_in(cluster.folder(), authority.as_deref(), &targets)
+        Self::start_in(cluster.folder(), authority, &targets)
     }
 
     /// Starts it for the HTTP addresses of `rangedb-cli server`s without TLS.
