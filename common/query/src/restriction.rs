@@ -23,7 +23,11 @@ impl Restriction {
         let is_source = |operand: &Operand| *operand == Operand::Source(source);
         match filter {
             Filter::And(filters) => {
-                filters.iter().filter_map(|it| Self::of(it, source)).reduce(Self::intersection)
+                let mut parts: Vec<_> =
+                    filters.iter().filter_map(|it| Self::of(it, source)).collect();
+                // Each intersection copies the spans so far, so a long list comes last.
+                parts.sort_by_key(|part| part.spans.len());
+                parts.into_iter().reduce(Self::intersection)
             }
             Filter::Or(filters) => {
                 let parts = filters.iter().map(|it| Self::of(it, source));
