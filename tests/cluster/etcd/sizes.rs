@@ -66,6 +66,9 @@ async fn requests_whose_parts_exceed_the_memory_together_are_too_large() -> Resu
     let client = cluster.client().await?;
     client.put("large", vec![7; 1 << 20]).await?;
     let mut wrong = Vec::new();
+    if let Err(error) = check_long_answer_of_write(&cluster).await {
+        wrong.push(format!("a conditional write over REST: {error:#}"));
+    }
 
     let condition =
         KeyCondition { key: "large".into(), predicate: Some(Predicate::Present(Present {})) };
@@ -86,15 +89,35 @@ async fn requests_whose_parts_exceed_the_memory_together_are_too_large() -> Resu
         wrong.push(format!("a batch over gRPC: {refused:?}"));
     }
 
-    let writes = list(70_000, |it| format!(r#"{{"op":"delete","key":"{it}"}}"#));
-    let mut body = format!(r#"{{"writes":[{writes}]}}"#).into_bytes();
+    let conditions = list(10, |_| r#"{"key":"large","exists":true}"#.to_owned());
+    let mut body = format!(r#"{{"conditions":[{conditions}],"then":[]}}"#).into_bytes();
     body.resize(24 << 20, b' ');
     let (http, json) =
         (HttpClient::default().with_timeout(LIMIT), [("Content-Type", "application/json")]);
     let refused = http.send(&cluster.gateways[0].http, "POST /batch", &json, &body).await?;
     if refused.status != 413 {
-        wrong.push(format!("a batch over REST: {refused:?}"));
+        wrong.push(format!("a batch over REST: {}", refused.status));
     }
     ensure!(wrong.is_empty(), "{wrong:#?}");
     cluster.finish(&[]).await
+}
+
+/// The values fit into the memory, but not the bound of their text, which is known only after the write.
+async fn check_long_answer_of_write(cluster: &ProcessCluster) -> Result<()> {
+    let quotes = "\"".repeat(1 << 20);
+    cluster.client().await?.put("quotes", quotes.clone()).await?;
+    let gets = list(10, |_| r#"{"op":"get","key":"quotes"}"#.to_owned());
+    let body = format!(
+        r#"{{"conditions":[{{"key":"none","exists":false}}],"then":[{gets},{{"op":"delete","key":"quotes"}}]}}"#
+    );
+    let (http, json) =
+        (HttpClient::default().with_timeout(LIMIT), [("Content-Type", "application/json")]);
+    let answer =
+        http.send(&cluster.gateways[0].http, "POST /batch", &json, body.as_bytes()).await?;
+    ensure!(answer.status == 200, "{}", answer.body.escape_ascii());
+    let answer = answer.json()?;
+    ensure!(answer["succeeded"] == true && answer["version"].is_string());
+    ensure!(answer["current"] == serde_json::json!([null]));
+    ensure!((0..10).all(|it| answer["values"][it]["value"] == quotes));
+    Ok(())
 }

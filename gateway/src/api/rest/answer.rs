@@ -21,24 +21,12 @@ pub async fn document<T: Serialize + Sync>(
     bytes_max: usize,
     memory: &CallMemory,
 ) -> Result<Response, Problem> {
-    Ok(respond(value, bytes_max, reserve(memory, bytes_max).await?))
-}
-
-/// Like [`document`], but never refuses: that would tell the client that nothing was written.
-pub async fn document_of_write<T: Serialize + Sync>(
-    value: &T,
-    bytes_max: usize,
-    memory: &CallMemory,
-) -> Response {
-    respond(value, bytes_max, reserve(memory, bytes_max).await.unwrap_or_default())
-}
-
-fn respond(value: &impl Serialize, bytes_max: usize, reservation: CallReservation) -> Response {
+    let reservation = reserve(memory, bytes_max).await?;
     let mut text = Vec::with_capacity(bytes_max);
     write(&mut text, value);
     let mut response = ([(header::CONTENT_TYPE, "application/json")], text).into_response();
     response.extensions_mut().insert(ResponseReservation::new(reservation));
-    response
+    Ok(response)
 }
 
 /// Reserves memory for a text. A short one is covered by the memory that every call has.

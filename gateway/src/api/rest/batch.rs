@@ -8,16 +8,22 @@ use super::problem::Problem;
 use super::{Rest, answer, body, idempotency};
 use crate::errors::Failure;
 use axum::Json;
+use axum::body::Body;
 use axum::extract::{Request, State};
+use axum::http::header;
 use axum::response::{IntoResponse as _, Response};
 use rangedb_json::{
     Batch, BatchJson, ConditionalJson, ENTRY_BYTES, VersionJson, VersionNumber, string_bytes_max,
 };
 use rangedb_proto::v1::conditional_operation::Operation;
 use rangedb_proto::v1::key_value_server::KeyValue as _;
-use rangedb_proto::v1::{BatchRequest, ConditionalOperation, ConditionalRequest};
+use rangedb_proto::v1::{
+    BatchRequest, ConditionalOperation, ConditionalRequest, ConditionalResponse, GetResponse,
+};
 use rangedb_service::calls::ResponseReservation;
 use serde::Serialize;
+use std::convert::Infallible;
+use std::iter::once;
 use std::sync::Arc;
 use utoipa::ToSchema;
 
@@ -72,7 +78,7 @@ pub async fn apply(State(rest): State<Arc<Rest>>, request: Request) -> Result<Re
     };
     let (then_writes, otherwise_writes) = (writes(&message.then), writes(&message.otherwise));
     let mut response = rest.key_value.conditional(call.request(message)).await?;
-    let _until_written = response.extensions_mut().remove::<ResponseReservation>();
+    let values_memory = response.extensions_mut().remove::<ResponseReservation>();
     let done = response.into_inner();
     let json = ConditionalJson {
         succeeded: done.succeeded,
@@ -84,8 +90,37 @@ pub async fn apply(State(rest): State<Arc<Rest>>, request: Request) -> Result<Re
     let length: usize = values.map(|it| ENTRY_BYTES + string_bytes_max(&it.value)).sum();
     let (json, bytes_max) = (ResultJson::Conditional(json), ENTRY_BYTES + length);
     let has_written = if done.succeeded { then_writes } else { otherwise_writes };
-    if has_written {
-        return Ok(answer::document_of_write(&json, bytes_max, &rest.memory).await);
+    let answered = answer::document(&json, bytes_max, &rest.memory).await;
+    drop(json);
+    match answered {
+        // A refusal would tell the client that nothing was written.
+        Err(_) if has_written => Ok(answer_in_parts(done, values_memory)),
+        answered => answered,
     }
-    answer::document(&json, bytes_max, &rest.memory).await
+}
+
+/// The text of a [`ConditionalJson`], of which only that of one value is in memory at a time.
+fn answer_in_parts(
+    done: ConditionalResponse,
+    values_memory: Option<ResponseReservation>,
+) -> Response {
+    let list = |name: &'static str, values: Vec<GetResponse>| {
+        let entries = values.into_iter().enumerate().map(|(index, value)| {
+            let mut text = if index == 0 { Vec::new() } else { vec![b','] };
+            answer::write(&mut text, &found_json(&value));
+            text
+        });
+        once(format!(r#","{name}":["#).into_bytes()).chain(entries).chain([vec![b']']])
+    };
+    let mut head = format!(r#"{{"succeeded":{},"version":"#, done.succeeded).into_bytes();
+    answer::write(&mut head, &VersionNumber(done.version));
+    let lists = list("current", done.current).chain(list("values", done.values));
+    let parts = once(head).chain(lists).chain([vec![b'}']]).map(move |part| {
+        let _until_sent = &values_memory;
+        Ok::<_, Infallible>(part)
+    });
+    let body = Body::from_stream(futures::stream::iter(parts));
+    let mut response = ([(header::CONTENT_TYPE, "application/json")], body).into_response();
+    response.extensions_mut().insert(ResponseReservation::of_stream());
+    response
 }
