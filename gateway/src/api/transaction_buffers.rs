@@ -100,7 +100,8 @@ impl WriteBuffer {
         self.writes.iter().map(|write| &write.key).min().cloned().unwrap_or_default()
     }
 
-    /// Returns the sorted writes with a digest that distinguishes this Commit from others of the same transaction.
+    /// Returns the sorted writes and reads, with a digest that distinguishes this Commit from others of the same
+    /// transaction.
     ///
     /// # Errors
     /// As [`Self::sorted`].
@@ -113,8 +114,10 @@ impl WriteBuffer {
             self.bytes <= DIGEST_INLINE_BYTES_MAX && self.writes.len() + items <= SORT_INLINE_MAX;
         let digested = |writes: Self| {
             let writes = writes.sorted()?;
+            let reads = reads.map(ReadSet::sorted);
+            // A repeated Commit may reach a gateway of an older release, whose digest covers the spans as they were sent.
             let digest = digest(&writes, reads.as_ref());
-            Ok((writes, reads, digest))
+            Ok((writes, reads.map(ReadSet::with_merged_spans), digest))
         };
         if is_small {
             return digested(self);
@@ -180,6 +183,22 @@ mod tests {
         let mut seen = ReadBuffer::default();
         seen.add(keys(BATCH_BYTES_MAX / 1024, 1024)).unwrap();
         assert!(refused(seen.add(keys(1, 1)), "64 MiB"));
+    }
+
+    #[tokio::test]
+    async fn overlapping_reads_are_checked_once_and_keep_their_digest() {
+        let reads = |spans: &[(&'static str, &'static str)]| ReadSet {
+            keys: Vec::new(),
+            spans: spans.iter().map(|&(start, end)| (start.into(), end.into())).collect(),
+        };
+        let sorted =
+            reads(&[("a", "e"), ("b", "c"), ("d", "f"), ("g", "i"), ("h", ""), ("x", "y")]);
+        let mut sent = sorted.clone();
+        sent.spans.reverse();
+        let (_, checked, found) =
+            WriteBuffer::default().sorted_with_digest(Some(sent)).await.unwrap();
+        assert_eq!(checked, Some(reads(&[("a", "f"), ("g", "")])));
+        assert_eq!(found, digest(&[], Some(&sorted)));
     }
 
     #[test]

@@ -30,6 +30,29 @@ impl ReadSet {
         self.keys.is_empty() && self.spans.is_empty()
     }
 
+    /// Sorted, and without duplicates.
+    #[must_use]
+    pub fn sorted(mut self) -> Self {
+        self.keys.sort_unstable();
+        self.keys.dedup();
+        self.spans.sort_unstable();
+        self.spans.dedup();
+        self
+    }
+
+    /// Joins the sorted spans that overlap, so that the check visits each of their keys once.
+    #[must_use]
+    pub fn with_merged_spans(mut self) -> Self {
+        self.spans.dedup_by(|(start, end), (_, kept_end)| {
+            let overlaps = kept_end.is_empty() || *start < *kept_end;
+            if overlaps && !kept_end.is_empty() && (end.is_empty() || *end > *kept_end) {
+                std::mem::swap(kept_end, end);
+            }
+            overlaps
+        });
+        self
+    }
+
     /// Without the keys that are also written. `writes` are sorted by key.
     pub(super) fn without_written(mut self, writes: &[Write]) -> Self {
         self.keys.retain(|key| writes.binary_search_by(|write| write.key.cmp(key)).is_err());
