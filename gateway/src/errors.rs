@@ -28,6 +28,9 @@ pub enum Failure {
     /// `key` is one of the keys for which the permission is missing.
     #[error("you may not {action} the key `{}`; an administrator can grant it with a role", rangedb_types::text::excerpt(.key))]
     PermissionDenied { action: Action, key: Bytes },
+    /// Names no key, because the caller has named none.
+    #[error("you may not read the keys of this export; an administrator can grant it with a role")]
+    ExportDenied,
     #[error("your rate limit is used up; nothing was done, try again after a pause")]
     QuotaExceeded { retry_after: Duration },
     /// The gateway was started without this feature, or the feature level of the cluster lacks it.

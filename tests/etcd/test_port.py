@@ -260,6 +260,29 @@ class WithUsers(WithSystem):
             self.assertIn("etcdserver: permission denied", self.client(*flags).refusal("get", "/", "--prefix"))
         self.assertRegex(self.system.servers[0].log.read_text(), "audit.*user:ann.*Refused")
 
+    def key_with(self, role, grant):
+        self.system.cli("auth", "role", "create", role, "--grant", grant)
+        return self.system.cli("auth", "api-key", "create", "--role", role)["key"]
+
+    def test_leases_are_shown_only_to_callers_with_a_grant_in_the_store(self):
+        owner = self.system.cli("auth", "api-key", "create", "--role", "app")["key"]
+        neighbour, outsider = self.key_with("near", "read:etcd/k/near/"), self.key_with("far", "write:far/")
+        lease = {"ID": self.post("lease/grant", {"TTL": 600}, Authorization=owner)["ID"]}
+        self.assertIn(lease, self.post("lease/leases", {}, Authorization=neighbour)["leases"])
+        for route, body in (("lease/leases", {}), ("lease/timetolive", lease), ("lease/revoke", lease)):
+            self.post(route, body, status=403, Authorization=outsider)
+
+    def test_refusals_and_compactions_are_audited_under_their_names(self):
+        key, other = self.key_with("audited", "write:etcd/k/audited/"), {"key": encoded("/other")}
+        self.post("kv/deleterange", other, status=403, Authorization=key)
+        self.post("kv/txn", {"success": [{"request_put": other}]}, status=403, Authorization=key)
+        header = self.post("kv/put", {"key": encoded("/audited/a")}, Authorization=key)["header"]
+        self.post("kv/compaction", {"revision": header["revision"]}, Authorization=key)
+        log = self.system.servers[0].log
+        wait_until("the compaction is audited", lambda: "etcd.Compact" in log.read_text(), 30)
+        for line in ("DeleteRange.*Refused", "Txn.*Refused", "Compact.*Allowed"):
+            self.assertRegex(log.read_text(), rf"audit.*etcd\.{line}")
+
     def test_a_caller_without_credentials_learns_only_the_members(self):
         self.assertIn("user name is empty", self.etcdctl.refusal("get", "/app/a"))
         self.assertIn("authentication failed", self.client("--user", "ann:wrong").refusal("get", "/app/a"))

@@ -4,6 +4,7 @@
 
 mod attacks;
 mod audit_files;
+mod audit_lines;
 mod exhausted;
 mod forged;
 mod internal_ports;

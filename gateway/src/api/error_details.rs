@@ -28,7 +28,9 @@ impl Failure {
         match self {
             Self::Invalid { .. } => (Code::InvalidArgument, Never),
             Self::NotFound(_) => (Code::NotFound, Never),
-            Self::SystemKey(_) | Self::PermissionDenied { .. } => (Code::PermissionDenied, Never),
+            Self::SystemKey(_) | Self::PermissionDenied { .. } | Self::ExportDenied => {
+                (Code::PermissionDenied, Never)
+            }
             Self::NotAuthenticated { .. } => (Code::Unauthenticated, Never),
             Self::NotAvailable { .. } => (Code::Unimplemented, Never),
             Self::ChangeRefused { code, .. } => (*code, Never),
@@ -74,6 +76,10 @@ impl Failure {
             Self::PermissionDenied { action, key } => {
                 let (action, key) = (action.name().to_owned(), key.clone());
                 Kind::PermissionDenied(v1::PermissionDenied { action, key })
+            }
+            Self::ExportDenied => {
+                let action = rangedb_auth::Action::Read.name().to_owned();
+                Kind::PermissionDenied(v1::PermissionDenied { action, key: bytes::Bytes::new() })
             }
             Self::QuotaExceeded { retry_after } => {
                 let millis = u32::try_from(retry_after.as_millis()).unwrap_or(u32::MAX);

@@ -6,7 +6,7 @@ use super::validation;
 use crate::auth::Caller;
 use crate::dispatch::{Dispatcher, ReadOptions, ReadPolicy};
 use crate::errors::Failure;
-use crate::transaction::{Isolation, TokenSigner};
+use crate::transaction::{Isolation, Token, TokenSigner};
 use rangedb_proto::v1::RequestContext;
 use rangedb_proto::v1::consistency::{Level, Stale};
 use rangedb_types::{Span, Timestamp};
@@ -129,6 +129,20 @@ async fn stale_version(
     Ok(version.max(dispatcher.history_start.get()).max(Timestamp(1)))
 }
 
+/// The transaction of a token.
+///
+/// # Errors
+/// `Invalid`, which is audited, unless it is the caller's own; `PlacementUnavailable`.
+pub async fn own_token(
+    tokens: &TokenSigner,
+    token: &[u8],
+    caller: &Caller,
+    deadline: Instant,
+) -> Result<Token, Failure> {
+    let token = tokens.read(token, &caller.owner(), deadline).await;
+    token.inspect_err(|failure| caller.record_refusal(failure))
+}
+
 async fn transaction_read_options(
     dispatcher: &Dispatcher,
     tokens: &TokenSigner,
@@ -144,7 +158,7 @@ async fn transaction_read_options(
         let message = "the isolation level of the transaction determines what its reads return";
         return Err(Failure::invalid("context.consistency", message));
     }
-    let token = tokens.read(&context.transaction, &caller.owner(), deadline).await?;
+    let token = own_token(tokens, &context.transaction, caller, deadline).await?;
     if token.is_expired(dispatcher.timestamps.latest_seen()) {
         return Err(Failure::Expired);
     }

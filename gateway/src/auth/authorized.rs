@@ -13,12 +13,12 @@ pub struct Authorized<T> {
     caller: Caller,
 }
 
-/// The caller of a request. Streams check their messages one by one with it.
+/// The caller of a request, which is audited as `call`. Streams check their messages one by one with it.
 ///
 /// # Errors
 /// `Internal` if the request has no recognised caller.
-pub fn caller_of<T>(request: &Request<T>) -> Result<Caller, Failure> {
-    let caller = request.extensions().get::<Caller>().cloned();
+pub fn caller_of<T>(request: &Request<T>, call: &'static str) -> Result<Caller, Failure> {
+    let caller = request.extensions().get::<Caller>().map(|it| it.clone().in_call(call));
     caller.ok_or_else(|| Failure::Internal { message: "the caller was not checked".to_owned() })
 }
 
@@ -26,7 +26,7 @@ impl<T: Protected> Authorized<T> {
     /// # Errors
     /// `PermissionDenied`, `QuotaExceeded`.
     pub fn check(request: Request<T>) -> Result<Self, Failure> {
-        let caller = caller_of(&request)?;
+        let caller = caller_of(&request, T::NAME)?;
         caller.authorize(request.get_ref())?;
         Ok(Self { request, caller })
     }
@@ -74,6 +74,11 @@ impl<T: Protected> OpenCall<T> {
     #[must_use]
     pub const fn new(caller: Caller, request: T) -> Self {
         Self { caller, request }
+    }
+
+    #[must_use]
+    pub const fn caller(&self) -> &Caller {
+        &self.caller
     }
 
     /// Checks the permission of a call that waits, without a charge.

@@ -5,6 +5,8 @@ use crate::errors::Failure;
 use rangedb_auth::{Action, CredentialError, End, Identity, Session};
 use rangedb_proto::v1::not_authenticated::Reason;
 use rangedb_service::grpc::{ConnectionInfo, PeerIdentity};
+use rangedb_types::key::SYSTEM_PREFIX;
+use rangedb_types::limits::LimitError;
 use std::fmt;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::net::IpAddr;
@@ -24,6 +26,10 @@ pub struct Caller {
     generation: u64,
     /// The request came through the etcd port, which alone writes the keys of stores.
     is_of_etcd_port: bool,
+    /// The name of its call in the audit log; empty until a service has taken the request.
+    call: &'static str,
+    /// The end of its credentials is in the audit log. A stream may check them again while it ends.
+    is_end_audited: bool,
 }
 
 impl fmt::Debug for Caller {
@@ -69,7 +75,7 @@ impl Caller {
         let auth = Arc::clone(auth);
         let Some(records) = &auth.records else {
             let session = Arc::clone(&auth.anonymous);
-            return Ok(Self { auth, session, generation: 0, is_of_etcd_port: false });
+            return Ok(Self::new(auth, session, 0));
         };
         let (principals, generation) = records.current()?;
         let session = match (bearer(headers), connection.and_then(|it| it.peer.as_ref())) {
@@ -84,13 +90,23 @@ impl Caller {
             }
         };
         let session = Arc::new(session.map_err(refused)?);
-        Ok(Self { auth, session, generation, is_of_etcd_port: false })
+        Ok(Self::new(auth, session, generation))
+    }
+
+    const fn new(auth: Arc<Auth>, session: Arc<Session>, generation: u64) -> Self {
+        Self { auth, session, generation, is_of_etcd_port: false, call: "", is_end_audited: false }
     }
 
     /// The same caller for a request of the etcd API, which may write the keys of a store.
     #[must_use]
     pub fn of_etcd_port(self) -> Self {
         Self { is_of_etcd_port: true, ..self }
+    }
+
+    /// The same caller, whose refusals are audited under the name of this call or request.
+    #[must_use]
+    pub fn in_call(self, call: &'static str) -> Self {
+        Self { call, ..self }
     }
 
     /// The time since placement last reported what this caller is checked against.
@@ -108,7 +124,13 @@ impl Caller {
         let now = records.now();
         let expires_at = self.session.expires_at();
         if generation != self.generation || (expires_at != 0 && expires_at <= now) {
-            self.session = Arc::new(principals.renew(&self.session, now).map_err(refused)?);
+            let renewed = principals.renew(&self.session, now).map_err(refused);
+            if let Err(failure @ Failure::NotAuthenticated { .. }) = &renewed
+                && !std::mem::replace(&mut self.is_end_audited, true)
+            {
+                self.record_refusal(failure);
+            }
+            self.session = Arc::new(renewed?);
             self.generation = generation;
         }
         Ok(())
@@ -144,7 +166,11 @@ impl Caller {
     /// # Errors
     /// `PermissionDenied`, `QuotaExceeded`.
     pub fn authorize<T: Protected>(&self, request: &T) -> Result<(), Failure> {
-        self.check(request)?;
+        self.authorize_as(self.call, request)
+    }
+
+    fn authorize_as<T: Protected>(&self, call: &str, request: &T) -> Result<(), Failure> {
+        self.check_as(call, request)?;
         if matches!(self.session.identity(), Identity::Anonymous) {
             return Ok(());
         }
@@ -166,24 +192,34 @@ impl Caller {
     /// # Errors
     /// `PermissionDenied`.
     pub fn check<T: Protected>(&self, request: &T) -> Result<(), Failure> {
+        self.check_as(self.call, request)
+    }
+
+    fn check_as<T: Protected>(&self, call: &str, request: &T) -> Result<(), Failure> {
         let is_anonymous = matches!(self.session.identity(), Identity::Anonymous);
         if is_anonymous && self.auth.closed.is_empty() {
             return Ok(());
         }
-        request.check(self).inspect_err(|failure| {
-            if matches!(
-                failure,
-                Failure::PrefixClosed { .. } | Failure::PlacementUnavailable { .. }
-            ) {
-                return;
-            }
-            self.record_refusal(T::NAME.trim_end_matches("Request"), failure);
-        })
+        request.check(self).inspect_err(|failure| self.record_refusal_as(call, failure))
     }
 
-    /// Writes a refusal to the audit log.
-    pub fn record_refusal(&self, call: &str, failure: &Failure) {
-        self.auth.audit.record(self.event(call, Outcome::Refused, &failure.to_string()));
+    /// Writes the failure of a check to the audit log, unless it only asks the caller to try again.
+    pub fn record_refusal(&self, failure: &Failure) {
+        self.record_refusal_as(self.call, failure);
+    }
+
+    fn record_refusal_as(&self, call: &str, failure: &Failure) {
+        if !matches!(failure, Failure::PrefixClosed { .. } | Failure::PlacementUnavailable { .. }) {
+            self.auth.audit.record(self.event(call, Outcome::Refused, &failure.to_string()));
+        }
+    }
+
+    /// Like [`Self::authorize`], for an operation of a Pipeline, which is audited under its own name.
+    ///
+    /// # Errors
+    /// `PermissionDenied`, `QuotaExceeded`.
+    pub fn authorize_operation<T: Protected>(&self, operation: &T) -> Result<(), Failure> {
+        self.authorize_as(T::NAME, operation)
     }
 
     /// Like [`Self::authorize`], but waits while the rate limit is used up. For the parts of a call that has begun.
@@ -212,7 +248,6 @@ impl Caller {
     /// # Errors
     /// `ChangeRefused` if the audit log cannot be written.
     pub async fn record_change(&self, call: &str, target: &str) -> Result<(), Failure> {
-        let call = call.trim_end_matches("Request");
         let recorded = self.auth.audit.record_change(self.event(call, Outcome::Allowed, target));
         recorded.await.map_err(|error| Failure::ChangeRefused {
             code: Code::FailedPrecondition,
@@ -221,8 +256,8 @@ impl Caller {
     }
 
     /// # Errors
-    /// `PermissionDenied` if the action is not allowed for the key; `PrefixClosed`; `SystemKey` for a native write
-    /// to a store of the etcd API.
+    /// `PermissionDenied` if the action is not allowed for the key; `PrefixClosed`; `SystemKey` for a reserved key,
+    /// and for a native write to a store of the etcd API.
     pub fn may(&self, action: Action, key: &[u8]) -> Result<(), Failure> {
         self.may_even_if_closed(action, key)?;
         self.auth.closed.check(self.writes_natively(action), |closed| closed.contains(key))
@@ -235,7 +270,7 @@ impl Caller {
     /// For calls that only end an earlier write, which a restore or rewind may be waiting for.
     pub(super) fn may_even_if_closed(&self, action: Action, key: &[u8]) -> Result<(), Failure> {
         let allowed = self.session.permissions().allows_key(action, key);
-        if allowed { Ok(()) } else { Err(denied(action, key)) }
+        if allowed { check_not_reserved(key) } else { Err(denied(action, key)) }
     }
 
     /// The last copy of a link that is wanted, among those that have ended. `is_wanted` also gets its keys.
@@ -257,9 +292,10 @@ impl Caller {
     /// # Errors
     /// `PermissionDenied` if the action is not allowed for all keys from `start` to `end`; `PrefixClosed`.
     pub fn may_in_span(&self, action: Action, start: &[u8], end: End<'_>) -> Result<(), Failure> {
-        let allowed = self.session.permissions().allows_span(action, start, end);
+        if let Some(key) = self.session.permissions().first_denied(action, start, end) {
+            return Err(denied(action, key));
+        }
         match action {
-            _ if !allowed => Err(denied(action, start)),
             Action::Admin => Ok(()),
             Action::Read | Action::Write => {
                 self.auth.closed.check_span(self.writes_natively(action), start, end)
@@ -272,6 +308,14 @@ impl Caller {
     pub fn may_administer(&self) -> Result<(), Failure> {
         self.may_in_span(Action::Admin, b"", End::Unbounded)
     }
+}
+
+/// The services refuse these keys, too, but do not audit that.
+pub(super) fn check_not_reserved(key: &[u8]) -> Result<(), Failure> {
+    if key.starts_with(SYSTEM_PREFIX) {
+        return Err(Failure::SystemKey(LimitError::SystemKey.to_string()));
+    }
+    Ok(())
 }
 
 fn denied(action: Action, key: &[u8]) -> Failure {

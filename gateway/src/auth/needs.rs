@@ -4,6 +4,7 @@
 //! and refuses calls without a rule. Rules for spans demand the whole span.
 
 use super::Caller;
+use super::caller::check_not_reserved;
 use crate::admission::request_units;
 use crate::errors::Failure;
 use bytes::Bytes;
@@ -43,6 +44,12 @@ fn check_span(caller: &Caller, action: Action, start: &[u8], end: &[u8]) -> Resu
     caller.may_in_span(action, start, End::from_wire(end))
 }
 
+/// A span that a request gives by its bounds must not begin among the reserved keys.
+fn check_bounds(caller: &Caller, action: Action, start: &[u8], end: &[u8]) -> Result<(), Failure> {
+    check_span(caller, action, start, end)?;
+    check_not_reserved(start)
+}
+
 fn check_writes(caller: &Caller, writes: &[TransactionWrite]) -> Result<(), Failure> {
     writes.iter().try_for_each(|write| caller.may(Action::Write, &write.key))
 }
@@ -73,9 +80,9 @@ needs! {
     // The answer to an increment tells the value, and the permission to write includes that to read.
     DeleteRequest, IncrementRequest => |write, caller| caller.may(Action::Write, &write.key),
         |write| units_of_write(write.key.len());
-    RangeRequest, WatchRequest => |read, caller| check_span(caller, Action::Read, &read.start, &read.end),
+    RangeRequest, WatchRequest => |read, caller| check_bounds(caller, Action::Read, &read.start, &read.end),
         |_| 1;
-    DeleteRangeRequest => |delete, caller| check_span(caller, Action::Write, &delete.start, &delete.end),
+    DeleteRangeRequest => |delete, caller| check_bounds(caller, Action::Write, &delete.start, &delete.end),
         |_| units_of_write(0);
     // A lock that Acquire takes without a write needs the same permission, because it stops other writers.
     BatchRequest, AcquireRequest => |batch, caller| check_writes(caller, &batch.writes),
@@ -87,9 +94,18 @@ needs! {
 impl Protected for QueryRequest {
     fn check(&self, caller: &Caller) -> Result<(), Failure> {
         // A query that does not parse, or whose conditions leave no key, reads nothing.
-        let query = rangedb_query::Query::parse(&self.sql, &self.parameters).ok();
-        let Some(span) = query.and_then(|query| query.span()) else { return Ok(()) };
-        check_span(caller, Action::Read, &span.start, &span.end)
+        let Ok(query) = rangedb_query::Query::parse(&self.sql, &self.parameters) else {
+            return Ok(());
+        };
+        let Some(span) = query.span() else { return Ok(()) };
+        let check =
+            |span: &rangedb_types::Span| check_span(caller, Action::Read, &span.start, &span.end);
+        check(&span).map_err(|failure| {
+            // A key that the query asks for tells more than one that lies between them.
+            let parts = query.key_spans();
+            let mut refusals = parts.iter().filter_map(|part| check(part).err());
+            refusals.find(|it| matches!(it, Failure::PermissionDenied { .. })).unwrap_or(failure)
+        })
     }
 }
 
@@ -122,7 +138,7 @@ impl Protected for CommitRequest {
         let Some(reads) = &self.reads else { return Ok(()) };
         // A conflict would tell that somebody wrote to them.
         check_keys(caller, Action::Read, &reads.keys)?;
-        reads.spans.iter().try_for_each(|it| check_span(caller, Action::Read, &it.start, &it.end))
+        reads.spans.iter().try_for_each(|it| check_bounds(caller, Action::Read, &it.start, &it.end))
     }
 
     fn units(&self) -> u32 {

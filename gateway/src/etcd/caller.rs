@@ -13,7 +13,7 @@ use tokio::time::Instant;
 /// The context of a call of a recognised client.
 #[must_use]
 pub fn new_call(caller: Caller, method: Method, deadline: Instant) -> Call {
-    let caller = EtcdCaller(RwLock::new(caller.of_etcd_port()), method);
+    let caller = EtcdCaller(RwLock::new(caller.of_etcd_port().in_call(method.audited_name())));
     Call::new(Some(Arc::new(caller)), deadline)
 }
 
@@ -24,21 +24,18 @@ const fn to_action(access: Access) -> Action {
     }
 }
 
-struct EtcdCaller(RwLock<Caller>, Method);
+struct EtcdCaller(RwLock<Caller>);
 
 impl EtcdCaller {
     fn refuse(&self, failure: Failure) -> Error {
-        if matches!(failure, Failure::PermissionDenied { .. } | Failure::NotAuthenticated { .. }) {
-            self.0.read().record_refusal(self.1.audited_name(), &failure);
-        }
+        self.0.read().record_refusal(&failure);
         to_error(failure)
     }
 }
 
 impl rangedb_etcd::Caller for EtcdCaller {
     fn renew(&self) -> Result<(), Error> {
-        let renewed = self.0.write().renew();
-        renewed.map_err(|failure| self.refuse(failure))
+        self.0.write().renew().map_err(to_error)
     }
 
     fn may(&self, access: Access, span: &KeySpan) -> Result<(), Error> {

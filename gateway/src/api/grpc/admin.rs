@@ -415,7 +415,7 @@ impl Admin for AdminService {
         &self,
         request: Request<WatchMetaRequest>,
     ) -> Result<Response<Self::WatchMetaStream>, Status> {
-        let open = OpenCall::new(caller_of(&request)?, request.get_ref().clone());
+        let open = OpenCall::new(caller_of(&request, "WatchMeta")?, request.get_ref().clone());
         let opened: Response<tonic::Streaming<MetaEvent>> =
             pass_on!(self.read(request) => watch_meta)?;
         let events = stream::unfold(Some((opened.into_inner(), open)), |watch| async move {

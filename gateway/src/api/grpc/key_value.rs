@@ -486,7 +486,7 @@ impl KeyValue for KeyValueService {
         &self,
         request: Request<Streaming<PipelineRequest>>,
     ) -> Result<Response<Self::PipelineStream>, Status> {
-        let caller = caller_of(&request)?;
+        let caller = caller_of(&request, "Pipeline")?;
         let stream = PipelineStream::new(
             request,
             caller,

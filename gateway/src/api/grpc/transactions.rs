@@ -6,6 +6,7 @@
 use super::call_timer::CallTimer;
 use super::deadline;
 use super::request_memory::RequestMemory;
+use crate::api::read_options::own_token;
 use crate::api::transaction_buffers::{ReadBuffer, WriteBuffer};
 use crate::api::validation;
 use crate::api::values::remaining_ttl_ms;
@@ -125,7 +126,7 @@ impl TransactionsService {
     ) -> Result<CommitResponse, Failure> {
         let deadline = deadline::for_call(request.metadata(), self.request_timeout)?;
         let mut memory = RequestMemory::new(&request, &self.dispatcher);
-        let caller = caller_of(&request)?;
+        let caller = caller_of(&request, "Commit")?;
         let is_non_atomic =
             request.metadata().get(NON_ATOMIC_METADATA).is_some_and(|value| value == "true");
         let received = receive_commit(&caller, request.into_inner(), &mut memory, deadline);
@@ -157,7 +158,7 @@ impl TransactionsService {
         received: ReceivedCommit,
         deadline: Instant,
     ) -> Result<CommitResponse, Failure> {
-        let token = self.tokens.read(&received.token, &caller.owner(), deadline).await?;
+        let token = own_token(&self.tokens, &received.token, caller, deadline).await?;
         if !matches!(token.isolation, Isolation::Snapshot) || token.pessimistic.is_some() {
             let message = "a Commit that is not atomic needs an optimistic transaction with snapshot isolation";
             return Err(Failure::invalid("token", message));
@@ -177,7 +178,7 @@ impl TransactionsService {
         memory: RequestMemory,
         deadline: Instant,
     ) -> Result<CommitResponse, Failure> {
-        let token = self.tokens.read(&received.token, &caller.owner(), deadline).await?;
+        let token = own_token(&self.tokens, &received.token, caller, deadline).await?;
         let reads = self.reads_to_check(&token, received.reads)?;
         let is_first = received.is_first;
         let (writes, reads, digest) = received.writes.sorted_with_digest(reads).await?;
@@ -217,7 +218,7 @@ impl TransactionsService {
         reads: Option<ReadBuffer>,
     ) -> Result<Option<ReadSet>, Failure> {
         match (token.isolation, reads) {
-            (Isolation::Serializable, Some(seen)) => Ok(Some(sort_reads(seen.reads))),
+            (Isolation::Serializable, Some(seen)) => Ok(Some(seen.reads)),
             (Isolation::Serializable, None) if token.default_isolation => {
                 self.dispatcher.metrics.commits_without_reads.inc();
                 Ok(None)
@@ -316,13 +317,13 @@ impl TransactionsService {
     ) -> Result<AcquireResponse, Failure> {
         let deadline = deadline::for_call(request.metadata(), self.request_timeout)?;
         let (caller, request) = request.into_parts();
-        let token = self.tokens.read(&request.token, &caller.owner(), deadline).await?;
+        let token = own_token(&self.tokens, &request.token, &caller, deadline).await?;
         let asked: Vec<Bytes> = request.writes.iter().map(|write| write.key.clone()).collect();
         let mut writes = WriteBuffer::default();
         for write in request.writes {
             writes.add(write)?;
         }
-        let writes = writes.sorted()?;
+        let writes = writes.sorted_off_thread().await?;
         if writes.is_empty() {
             return Err(Failure::invalid("writes", "there is no key to acquire"));
         }
@@ -346,7 +347,7 @@ impl TransactionsService {
     ) -> Result<TakeSnapshotResponse, Failure> {
         let deadline = deadline::for_call(request.metadata(), self.request_timeout)?;
         let (caller, request) = request.into_parts();
-        let mut token = self.tokens.read(&request.token, &caller.owner(), deadline).await?;
+        let mut token = own_token(&self.tokens, &request.token, &caller, deadline).await?;
         let now = self.now_unless_expired(&token, deadline).await?;
         if let Some(state) = token.pessimistic.as_mut().filter(|state| state.snapshot.is_zero()) {
             state.snapshot = now;
@@ -361,7 +362,7 @@ impl TransactionsService {
     ) -> Result<RenewResponse, Failure> {
         let deadline = deadline::for_call(request.metadata(), self.request_timeout)?;
         let (caller, request) = request.into_parts();
-        let token = self.tokens.read(&request.token, &caller.owner(), deadline).await?;
+        let token = own_token(&self.tokens, &request.token, &caller, deadline).await?;
         let now = self.estimated_now_unless_expired(&token, deadline).await?;
         renew(&self.dispatcher, &token, now, deadline).await?;
         Ok(RenewResponse {})
@@ -373,7 +374,7 @@ impl TransactionsService {
     ) -> Result<RollbackResponse, Failure> {
         let deadline = deadline::for_call(request.metadata(), self.request_timeout)?;
         let (caller, request) = request.into_parts();
-        let mut token = self.tokens.read(&request.token, &caller.owner(), deadline).await?;
+        let mut token = own_token(&self.tokens, &request.token, &caller, deadline).await?;
         if !request.key.is_empty() {
             validation::key("key", &request.key)?;
         }
@@ -431,14 +432,6 @@ fn stream_failure(status: &Status) -> Failure {
         return Failure::Overloaded;
     }
     Failure::invalid("writes", format!("the stream of writes broke: {}", status.message()))
-}
-
-fn sort_reads(mut reads: ReadSet) -> ReadSet {
-    reads.keys.sort_unstable();
-    reads.keys.dedup();
-    reads.spans.sort_unstable();
-    reads.spans.dedup();
-    reads
 }
 
 #[tonic::async_trait]

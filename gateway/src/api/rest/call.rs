@@ -7,6 +7,7 @@
 use super::decode::{Part, percent_decode};
 use super::problem::Problem;
 use super::query::Query;
+use crate::auth::Caller;
 use crate::errors::Failure;
 use axum::body::Body;
 use axum::extract::Request;
@@ -67,6 +68,13 @@ impl Call {
         let text = self.uri.path().rsplit('/').next().unwrap_or_default();
         let bytes = percent_decode("name", text, Part::Path)?;
         String::from_utf8(bytes).map_err(|_| Failure::invalid("name", "the name is not UTF-8"))
+    }
+
+    /// Audits the refusal of a reserved key by a check that precedes the service `call`.
+    pub fn record_if_reserved(&self, call: &'static str, failure: &Failure) {
+        if let (Failure::SystemKey(_), Some(caller)) = (failure, self.extensions.get::<Caller>()) {
+            caller.clone().in_call(call).record_refusal(failure);
+        }
     }
 
     /// Makes the request for a service.

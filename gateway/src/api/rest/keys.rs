@@ -108,7 +108,7 @@ pub async fn put(State(rest): State<Arc<Rest>>, request: Request) -> Result<Resp
     let (key, condition) = (call.key()?, etag::write_condition(&call)?);
     let ttl_ms = ttl_ms(&call.query)?.unwrap_or_default();
     // The service checks the key, too, but only after the upload.
-    validation::key("key", &key)?;
+    validation::key("key", &key).inspect_err(|it| call.record_if_reserved("Put", it))?;
     body::check_encoding(&call)?;
     if call.headers.contains_key(header::CONTENT_RANGE) {
         let message = "a value is written as a whole; send it without Content-Range";

@@ -81,7 +81,7 @@ pub async fn watch(State(rest): State<Arc<Rest>>, request: Request) -> Result<Re
 /// # Errors
 /// `Invalid` with the parameter or header.
 pub fn watch_request(call: &Call) -> Result<WatchRequest, Failure> {
-    let (start, end) = span(&call.query)?;
+    let (start, end) = span(&call.query).inspect_err(|it| call.record_if_reserved("Watch", it))?;
     Ok(WatchRequest {
         start,
         end,

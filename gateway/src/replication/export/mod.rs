@@ -76,6 +76,14 @@ fn check_history(export: &Export, history_id: u64, received: Timestamp) -> Resul
     Err(LinkError::LostHistory { cause, oldest })
 }
 
+/// A caller that may not read an export must not learn its prefix.
+fn without_key(failure: Failure) -> Failure {
+    match failure {
+        Failure::PermissionDenied { .. } => Failure::ExportDenied,
+        failure => failure,
+    }
+}
+
 impl ExportCall {
     /// # Errors
     /// There is no such export, or this caller or its cluster may not read it.
@@ -91,12 +99,15 @@ impl ExportCall {
         let Span { start, end } = Span::of_prefix(&export.prefix);
         let read = RangeRequest { start: start.into(), end: end.into(), ..RangeRequest::default() };
         let mut permission = OpenCall::new(caller, read);
-        permission.check_again()?;
+        permission.check_again().map_err(without_key)?;
         if !export.admits(&reader.target_cluster_id) {
-            return Err(LinkError::refused(format!(
+            let message = format!(
                 "cluster {} uses the export `{}`; allow another name for this one, or remove the export and allow it again",
                 export.target_cluster_id, export.name
-            )));
+            );
+            let failure = Failure::ChangeRefused { code: tonic::Code::FailedPrecondition, message };
+            permission.caller().record_refusal(&failure);
+            return Err(failure.into());
         }
         let received = Timestamp(reader.received_version);
         check_history(&export, reader.history_id, received)?;
@@ -114,7 +125,7 @@ impl ExportCall {
         check_history(export, self.export.history_id, self.received)?;
         self.export.sent_version = export.sent_version;
         self.stored = stored;
-        Ok(self.permission.check().await?)
+        Ok(self.permission.check().await.map_err(without_key)?)
     }
 
     /// As [`Self::check_again`], and stores that the target gets the changes up to this version. The gateway may outlast
@@ -177,12 +188,29 @@ impl ExportCall {
     /// # Errors
     /// Placement is unavailable, or the version lies in the future.
     pub async fn hold(self, version: Timestamp) -> Result<HoldExportResponse, LinkError> {
+        self.audit_hold(version).await?;
         let (id, target_cluster_id) = (self.export.id, self.target_cluster_id.clone());
         let stored = self.cluster.change(&Change::Hold { id, target_cluster_id, version }).await?;
         let export = stored.records.export(&self.export.name)?;
         let size_bytes = if version.is_zero() { self.size_bytes().await? } else { 0 };
         let (version, history_id) = (export.held_version.0, export.history_id);
         Ok(HoldExportResponse { version, history_id, size_bytes })
+    }
+
+    /// A link moves its hold forward all the time. All else is audited as a change: taking the export, beginning a
+    /// copy (version zero), moving the hold back, and holding again after it has ended.
+    async fn audit_hold(&self, version: Timestamp) -> Result<(), LinkError> {
+        let export = &self.export;
+        let is_renewal = !export.target_cluster_id.is_empty()
+            && !version.is_zero()
+            && version >= export.held_version
+            && export.is_held(self.cluster.0.now().await?);
+        if is_renewal {
+            return Ok(());
+        }
+        let target =
+            format!("{} cluster {} version {}", export.name, self.target_cluster_id, version.0);
+        Ok(self.permission.caller().record_change("HoldExport", &target).await?)
     }
 
     /// The size of the ranges that have keys of the export.

@@ -144,9 +144,6 @@ impl PipelineStream {
             if let Err(failure) = self.caller.renew() {
                 self.backlog = Vec::new().into_iter();
                 if matches!(self.input, InputState::Open) {
-                    if matches!(failure, Failure::NotAuthenticated { .. }) {
-                        self.caller.record_refusal("Pipeline", &failure);
-                    }
                     self.input = InputState::Ended(Some(failure.into()));
                 }
             }
@@ -302,29 +299,29 @@ impl PipelineStream {
         let missing = || Failure::invalid("operation", "the operation is missing or unknown");
         match operation.operation.ok_or_else(missing)? {
             WireOperation::BatchGet(request) => {
-                self.caller.authorize(&request)?;
+                self.caller.authorize_operation(&request)?;
                 validation::batch_get(&request)?;
                 validation::plain_context(request.context.as_ref())?;
                 batch.alone(&ticket).run_batch_get(ticket, request.keys);
             }
             WireOperation::Get(request) => {
-                self.caller.authorize(&request)?;
+                self.caller.authorize_operation(&request)?;
                 validation::key("get.key", &request.key)?;
                 validation::plain_context(request.context.as_ref())?;
                 batch.get(ticket, request.key);
             }
             WireOperation::Put(request) => {
-                self.caller.authorize(&request)?;
+                self.caller.authorize_operation(&request)?;
                 let put = validation::put("put.key", &request)?;
                 batch.write(ticket, Operation::Put(put, identity(&request.context)?));
             }
             WireOperation::Delete(request) => {
-                self.caller.authorize(&request)?;
+                self.caller.authorize_operation(&request)?;
                 let delete = validation::delete("delete.key", &request)?;
                 batch.write(ticket, Operation::Delete(delete, identity(&request.context)?));
             }
             WireOperation::Increment(request) => {
-                self.caller.authorize(&request)?;
+                self.caller.authorize_operation(&request)?;
                 let increment = validation::increment("increment.key", &request)?;
                 batch.write(ticket, Operation::Increment(increment, identity(&request.context)?));
             }
