@@ -1,7 +1,7 @@
 //! The state of this process: its own lineage, what it has seen of its peers, and whether it may act.
 
 use crate::file::{self, IncarnationFile};
-use crate::incarnation::{FolderProcess, Lineage, SeenIncarnation};
+use crate::incarnation::{FolderProcess, Lineage, SeenIncarnation, kind_of};
 use crate::refusal::Refusal;
 use crate::seen::{Observed, RANK_FIRST, SeenFolders};
 use parking_lot::Mutex;
@@ -122,6 +122,13 @@ impl FolderCheck {
             Phase::Starting | Phase::Admitted => None,
         })
         .await
+    }
+
+    /// The addresses of the running peers of this process's kind, including callers that it did not know.
+    pub fn running_peers(&self) -> Vec<String> {
+        let (seen, kind) = (self.seen.lock(), self.options.kind.name());
+        let peers = seen.running(Instant::now()).filter(|it| kind_of(&it.folder) == kind);
+        peers.map(|peer| peer.address.clone()).collect()
     }
 
     /// Waits until `found` returns something. It is asked again after every change of the phase or of a peer.

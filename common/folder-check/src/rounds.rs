@@ -126,7 +126,13 @@ impl Rounds {
     ) {
         let check = Arc::clone(&self.check);
         if check.phase() == Phase::Starting {
-            self.claim(peers).await;
+            // All peers that the folder knows may have been replaced while it was not in use. Their successors call.
+            let peers = || {
+                let mut peers = peers();
+                peers.addresses.extend(check.running_peers());
+                peers
+            };
+            self.claim(&peers).await;
             // The last answer may have been an objection.
             if check.phase() != Phase::Starting {
                 return;

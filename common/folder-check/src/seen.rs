@@ -64,6 +64,13 @@ impl SeenFolders {
         self.0.get(folder)?.newest.as_ref()
     }
 
+    /// The processes that have presented themselves in the last seconds.
+    pub fn running(&self, now: Instant) -> impl Iterator<Item = &SeenIncarnation> {
+        let is_recent = move |at: Instant| now.saturating_duration_since(at) < SILENCE_MIN;
+        let heard = self.0.values().filter(move |folder| folder.heard_at.is_some_and(is_recent));
+        heard.filter_map(|folder| folder.newest.as_ref())
+    }
+
     /// Records the presentation of a process.
     pub fn observe(&mut self, process: &FolderProcess, now: Instant) -> Observed {
         let folder = self.entry(&process.folder);

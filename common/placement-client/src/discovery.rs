@@ -8,7 +8,8 @@ use futures::stream::FuturesUnordered;
 use rangedb_proto::destination::refusing_cluster;
 use rangedb_proto::internal::v1::{HelloRequest, HelloResponse};
 use rangedb_service::grpc::PeerChannel;
-use rangedb_types::ClusterId;
+use rangedb_types::{ClusterId, Random as _, SystemRandom};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::Status;
@@ -20,6 +21,13 @@ const GRACE: Duration = Duration::from_millis(150);
 const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_millis(500);
 /// During this time after the first response, the selection of a cluster has stricter rules.
 const OTHERS_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum number of [`OtherServers`] that one search asks.
+const OTHER_SERVERS_MAX: usize = 8;
+
+/// Returns the addresses of other `server`s, any of which may have a member. The storage node of a `server` shares it
+/// with the clients in its process, for the case that all members which they know have been replaced.
+#[derive(Clone)]
+pub struct OtherServers(pub Arc<dyn Fn() -> Vec<String> + Send + Sync>);
 
 struct Answer {
     address: String,
@@ -81,9 +89,25 @@ impl PlacementClient {
             Some((address, channel)) => Ok(self.set_leader(&address, channel)),
             None if is_silent => {
                 self.use_fallback_members();
+                self.learn_members_from_other_servers(&asked, own).await;
                 Err(no_answer(&reasons))
             }
             None => Err(reasons.join("; ")),
+        }
+    }
+
+    async fn learn_members_from_other_servers(&self, asked: &[String], own: ClusterId) {
+        let Some(OtherServers(list)) = self.direct_calls().shared() else { return };
+        let mut others = list();
+        others.retain(|address| !asked.contains(address));
+        // Each search asks another sample.
+        others.sort_by_cached_key(|_| SystemRandom.next_u64());
+        let sample = others.into_iter().take(OTHER_SERVERS_MAX);
+        let mut requests: FuturesUnordered<_> =
+            sample.map(|address| self.check_member(address, own)).collect();
+        while let Some(answer) = requests.next().await {
+            let members = answer.result.iter().flat_map(|(_, hello)| &hello.members);
+            members.for_each(|member| self.add_member(&member.address));
         }
     }
 

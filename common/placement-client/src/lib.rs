@@ -17,6 +17,7 @@ pub use client::{
     AdminRpc, Leader, MemberChannel, Members, PlacementClient, PlacementRpc, admin_client,
     is_misdirected, member_channel, placement_client,
 };
+pub use discovery::OtherServers;
 pub use error::PlacementError;
 pub use timestamps::{LocalOracle, TimestampClient};
 

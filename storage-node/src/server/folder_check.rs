@@ -10,6 +10,7 @@ use crate::background::heartbeat::{Heartbeat, PlacementLinkError};
 use crate::settings::Settings;
 use rangedb_folder_check::{FolderCheck, FolderCheckOptions, Peers};
 use rangedb_multiraft::transport::{AddressBook, Attachment, RaftSender as _, known_addresses};
+use rangedb_placement_client::OtherServers;
 use rangedb_proto::internal::v1::FolderProcess;
 use rangedb_service::data_dir::DataDirError;
 use rangedb_service::grpc::{ProcessKind, Security};
@@ -47,7 +48,14 @@ pub(super) fn start(
     let (book, streams) = (&connections.addresses, connections.clone());
     background.spawn(|stop| {
         let (peers, stream) = (peers(context, opened, book), move |own| present(&streams, &own));
-        Arc::clone(&context.folder_check).run_with_streams(peers, stream, stop)
+        let check = Arc::clone(&context.folder_check);
+        let running = Arc::clone(&check).run_with_streams(peers, stream, stop);
+        let others = OtherServers(Arc::new(move || check.running_peers()));
+        let offer = context.placement.direct_calls().share(&context.info.address, others);
+        async move {
+            let _offer = offer;
+            running.await;
+        }
     });
     let (folder_check, placement) =
         (Arc::clone(&context.folder_check), Arc::clone(&context.placement));
