@@ -25,8 +25,8 @@ pub(crate) async fn announce_generation(
 ) {
     let announcing = async {
         loop {
-            let (cluster_id, generation, addresses) =
-                consensus.read(|it| (it.cluster_id(), it.generation().number, lost_addresses(it)));
+            let (cluster_id, generation, addresses) = consensus
+                .read(|it| (it.cluster_id(), it.generation().number, addresses_to_call(it)));
             let cluster_id = cluster_id.map(|id| id.to_string()).unwrap_or_default();
             let calls = addresses.iter().map(|address| {
                 timeout(CALL_TIMEOUT, announce(address, &cluster_id, generation, &security))
@@ -38,9 +38,15 @@ pub(crate) async fn announce_generation(
     let _stopped: Option<()> = stop.run_until_cancelled(announcing).await;
 }
 
-/// The addresses of the nodes that the last recovery has given up, unless a replacement has taken them.
-fn lost_addresses(state: &State) -> Vec<String> {
-    let recovery = state.recovery().filter(|_| state.generation().number > 0).unwrap_or_default();
+/// The addresses of the nodes that the last recovery has given up, unless a replacement has taken them. Until it
+/// ends, those of all nodes: another survivor may have been recovered too, and each would wait for the other's node.
+fn addresses_to_call(state: &State) -> Vec<String> {
+    let Some(recovery) = state.recovery().filter(|_| state.generation().number > 0) else {
+        return Vec::new();
+    };
+    if state.unfinished_recovery().is_some() {
+        return state.nodes().map(|node| node.address.clone()).collect();
+    }
     let is_taken = |address: &String| {
         let mut present = state.nodes().filter(|node| node.state != NodeState::Removed);
         present.any(|node| node.address == *address && !recovery.lost.contains(&node.node_id))

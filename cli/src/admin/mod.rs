@@ -24,6 +24,7 @@ mod recover_server;
 mod replication;
 mod servers;
 mod split_keys;
+mod survivors;
 mod upgrade;
 mod wait;
 

@@ -1,6 +1,7 @@
 //! `admin recover server`. Owns: its arguments, its refusals and its output. Must not know: gateways, which cannot work
 //! without placement. Invariant: the cluster's data is not changed before the question is answered.
 
+use super::survivors::{self, recovered_elsewhere};
 use crate::clock;
 use crate::confirm;
 use crate::exit::Failure;
@@ -10,21 +11,17 @@ use crate::server::StoppedServer;
 use rangedb_placement::Engine;
 use rangedb_placement::lost_servers::LostServers;
 use rangedb_placement::recovery::{SurvivingState, accepts_connections};
-use rangedb_proto::internal::v1::HelloRequest;
-use rangedb_proto::internal::v1::placement_client::PlacementClient;
 use rangedb_service::encryption::EncryptionArgs;
-use rangedb_service::grpc::{self, ProcessKind};
+use rangedb_service::grpc::ProcessKind;
 use rangedb_service::security;
 use rangedb_types::text::printable_lines;
 use rangedb_types::{FeatureLevel, PlacementId};
 use serde::Serialize;
 use std::fmt::Display;
 use std::path::PathBuf;
-use std::time::Duration;
-use tokio::time::timeout;
-use tonic::Status;
 
-const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
+/// How many member ids are left out, because the lost members may have handed them out.
+const MEMBER_IDS_SKIPPED: u64 = 100;
 /// The number of spans without a survivor that the text names.
 const SPANS_SHOWN_MAX: usize = 20;
 
@@ -80,7 +77,11 @@ pub async fn run(arguments: &Arguments, options: &Options) -> Result<(), Failure
     check_silent(lost)?;
     let (source, address) = read_state(&server, arguments)?;
     let loss = LostServers::assess(&source.state, &address, lost, !no_rewind).map_err(refusal)?;
-    check_survivors(&source, &loss, options).await?;
+    // The folder may be that of a client. Survivors with TLS then do not answer, and the refusal names the flag.
+    let security =
+        security::open(options.certs_dir(), false, ProcessKind::Gateway, &[]).unwrap_or_default();
+    let callers = survivors::callers_of(&address, &source, &security).await;
+    survivors::check(&source, &loss, &callers, &security).await?;
     let json = LossJson::new(&source, &loss, address, lost);
     if !loss.is_new {
         if !loss.surviving_members.is_empty() {
@@ -104,12 +105,12 @@ pub async fn run(arguments: &Arguments, options: &Options) -> Result<(), Failure
         )
         .await?;
         check_silent(lost)?;
-        check_survivors(&source, &loss, options).await?;
+        survivors::check(&source, &loss, &callers, &security).await?;
     }
     // Two survivors that are recovered at once get different ids, so the one of the older generation can give way.
     let rank = loss.surviving_members.iter().filter(|other| **other < json.address).count();
     let after_own = server.member().map_or(0, |(id, ..)| id + 1);
-    let id = source.unused_id().get().max(after_own) + rank as u64;
+    let id = source.unused_id().get().max(after_own) + MEMBER_IDS_SKIPPED + rank as u64;
     let folder = server.new_member_folder()?;
     let created =
         source.create_member(&folder, PlacementId(id), &json.address, Some(&loss.recovery));
@@ -120,12 +121,6 @@ pub async fn run(arguments: &Arguments, options: &Options) -> Result<(), Failure
 
 fn refusal(why: impl Display) -> Failure {
     Failure::not_met(why.to_string())
-}
-
-fn recovered_elsewhere(evidence: &str) -> Failure {
-    refusal(format!(
-        "another survivor has been recovered: {evidence}; start this server with its usual command line"
-    ))
 }
 
 fn check_silent(lost: &[String]) -> Result<(), Failure> {
@@ -173,41 +168,6 @@ fn read_state(
             Ok((source, address))
         }
     }
-}
-
-/// Refuses if a running survivor has a placement member of a newer generation.
-async fn check_survivors(
-    source: &SurvivingState,
-    loss: &LostServers,
-    options: &Options,
-) -> Result<(), Failure> {
-    let others = loss.survivors.iter().filter(|it| !loss.surviving_members.contains(it));
-    for address in others.chain(&loss.surviving_members).filter(|it| accepts_connections(it)) {
-        match generation_at(address, options).await? {
-            Ok(generation) if generation > source.state.generation().number => {
-                return Err(recovered_elsewhere(address));
-            }
-            Err(status) if loss.surviving_members.contains(address) => {
-                return Err(refusal(format!(
-                    "{address} runs, but does not say whether it has been recovered: {}; give the --certs-dir of this server if it has one, or try again",
-                    status.message()
-                )));
-            }
-            _ => {}
-        }
-    }
-    Ok(())
-}
-
-async fn generation_at(address: &str, options: &Options) -> Result<Result<u64, Status>, Failure> {
-    let security =
-        security::open(options.certs_dir(), false, ProcessKind::Gateway, &[]).map_err(refusal)?;
-    let endpoint = grpc::endpoint(address).map_err(refusal)?;
-    let channel = endpoint.with_security(&security, ProcessKind::Placement).connect_lazy();
-    let mut client = PlacementClient::new(channel);
-    let answer = timeout(HELLO_TIMEOUT, client.hello(HelloRequest::default())).await;
-    let answer = answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")));
-    Ok(answer.map(|hello| hello.into_inner().generation))
 }
 
 impl LossJson {

@@ -105,22 +105,21 @@ impl Seat {
     pub async fn keep(&mut self, mut stored: Membership) -> String {
         let addresses = stored.members.values().cloned().collect();
         let security = self.ports.security.clone();
-        let placement =
-            PlacementClient::with_security(addresses, Some(stored.cluster_id), security);
+        let (cluster_id, direct) = (Some(stored.cluster_id), self.direct.clone());
+        let placement = PlacementClient::within(addresses, cluster_id, security, direct);
         let mut refuses_until = Instant::now();
         let mut pause = Duration::ZERO;
         loop {
             let accepts_seat = refuses_until <= Instant::now();
             let sync = async {
                 sleep(pause).await;
-                self.sync(&placement, accepts_seat).await
+                self.sync(&placement, self.member_id(), accepts_seat).await
             };
             let answer = tokio::select! {
                 answer = sync => answer,
-                // A member that a recovery has replaced stops by itself. Its server goes on.
-                reason = self.member_failure() => match self.sync(&placement, false).await {
-                    Some(answer) if !answer.keeps_member => Some(answer),
-                    _ => return reason,
+                reason = self.member_failure() => match self.outlive_member(&placement).await {
+                    None => return reason,
+                    answer => answer,
                 },
             };
             pause = SYNC_INTERVAL;
@@ -140,6 +139,18 @@ impl Seat {
         }
     }
 
+    /// Stops the failed member. Returns the leader's answer if the member has no seat anyway, as after a recovery that
+    /// has replaced it: its server then goes on.
+    async fn outlive_member(&mut self, placement: &PlacementClient) -> Option<SyncSeatResponse> {
+        let member_id = self.member_id();
+        // First, because it may still answer as the leader of its own generation.
+        self.stop_member().await;
+        placement.invalidate_leader();
+        let answer = self.sync(placement, member_id, false).await.filter(|it| !it.keeps_member)?;
+        tracing::info!(member_id, "this server no longer has a seat in placement");
+        Some(answer)
+    }
+
     fn member_id(&self) -> Option<u64> {
         self.member.as_ref().map(|member| member.id)
     }
@@ -148,12 +159,13 @@ impl Seat {
     async fn sync(
         &self,
         placement: &PlacementClient,
+        member_id: Option<u64>,
         accepts_seat: bool,
     ) -> Option<SyncSeatResponse> {
         placement.raise_placement_generation(self.folder.placement_generation());
         let request = SyncSeatRequest {
             address: self.settings.peer_address().to_owned(),
-            member_id: self.member_id().unwrap_or(0),
+            member_id: member_id.unwrap_or(0),
             accepts_seat,
         };
         let call = |channel| {

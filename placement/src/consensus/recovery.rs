@@ -21,7 +21,7 @@ impl Consensus {
             self.read(|state| (state.cluster_id().is_some(), state.generation().number));
         if has_state && known > own {
             self.core.fail(Failure(
-                "placement was recovered without this member; move its data folder away, and add it again under a new id".to_owned(),
+                "placement was recovered without this member; keep its data folder; start a `server` again while the recovered one runs, and replace a separate member by one with a new folder and id".to_owned(),
             ));
         }
         own

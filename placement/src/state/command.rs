@@ -214,7 +214,7 @@ pub enum Rejection {
     )]
     StoreMismatch { node_id: NodeId, known: StoreId },
     #[error(
-        "node {node_id} was removed from the cluster; to use its machine again, move the folder of the node away and keep it (of a `server`, only the folder `storage-node`: its `placement` may have a vote that the cluster needs)"
+        "node {node_id} was removed from the cluster; to use its machine again, move the folder of the node away and keep it (of a `server`, the whole data folder, unless `admin placement list` still has its address: then only `storage-node`)"
     )]
     NodeRemoved { node_id: NodeId },
     #[error("the seats of placement have changed meanwhile; try again")]

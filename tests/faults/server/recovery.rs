@@ -11,6 +11,7 @@ use rangedb_tests::child::{self, Output};
 use rangedb_tests::pty::Terminal;
 use rangedb_tests::{admin, http, seed, wait};
 use serde_json::Value;
+use std::path::Path;
 use std::time::Duration;
 
 const MANUAL: &str = include_str!("../../../docs/recovery.md");
@@ -38,6 +39,14 @@ async fn refuse(line: &str, reason: &str) -> Result<()> {
 fn recover(survivor: &Server, lost: &[Server]) -> String {
     let folder = survivor.data_dir();
     format!("admin recover server --data-dir {} --lost {} --yes", folder.display(), peer_list(lost))
+}
+
+fn five_founders(folder: &Path) -> Result<Vec<Server>> {
+    let mut servers = (0..5).map(|_| Server::new(folder, "")).collect::<Result<Vec<_>>>()?;
+    let peers = peer_list(&servers);
+    servers.iter_mut().for_each(|server| server.flags = format!("--join {peers}"));
+    servers[0].flags = format!("--cluster-init --peers {peers}");
+    Ok(servers)
 }
 
 async fn status(server: &Server) -> Result<Value> {
@@ -248,10 +257,7 @@ async fn a_recovered_server_waits_for_survivors_outlasts_kills_and_stops_the_los
 async fn only_one_of_two_surviving_members_is_recovered_and_no_rewind_keeps_later_writes()
 -> Result<()> {
     let folder = tempfile::tempdir()?;
-    let mut servers = (0..5).map(|_| Server::new(folder.path(), "")).collect::<Result<Vec<_>>>()?;
-    let peers = peer_list(&servers);
-    servers.iter_mut().for_each(|server| server.flags = format!("--join {peers}"));
-    servers[0].flags = format!("--cluster-init --peers {peers}");
+    let mut servers = five_founders(folder.path())?;
     let (mut bank, early) = start_bank(&mut servers, 5, 2).await?;
     bank.tasks.shutdown().await;
     let client = Client::connect(endpoints(&servers[..2])).await?;
@@ -278,4 +284,22 @@ async fn only_one_of_two_surviving_members_is_recovered_and_no_rewind_keeps_late
         "{refused:?}"
     );
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn of_two_survivors_that_were_recovered_while_both_were_stopped_the_first_gives_way()
+-> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let mut servers = five_founders(folder.path())?;
+    let (mut bank, early) = start_bank(&mut servers, 5, 2).await?;
+    servers.iter_mut().try_for_each(|server| server.child()?.kill())?;
+    bank.tasks.shutdown().await;
+    let (survivors, lost) = servers.split_at_mut(2);
+    for survivor in &*survivors {
+        succeed(&recover(survivor, lost)).await?;
+    }
+    let (_, bank) = eager_bank(&survivors[0])?;
+    start_all(survivors).await?;
+    survivors[0].wait_for_log("no longer has a seat").await?;
+    check_bank(&Client::connect([&survivors[1].client]).await?, bank, &early).await
 }

@@ -234,3 +234,37 @@ async fn a_server_whose_member_is_removed_goes_on_and_can_take_a_seat_again() ->
     leader.wait_for_log("handed the leadership over").await?;
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn servers_that_have_missed_the_replacement_of_all_their_peers_return() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    let mut founders = Server::three(folder.path(), "")?;
+    start_all(&mut founders).await?;
+    let list = peer_list(&founders);
+    Client::connect([&founders[0].client]).await?.put("key", "kept").await?;
+    let mut seatless = join(folder.path(), &list).await?;
+    // Without replicas, so that no range loses its majority with it.
+    let node = node_id(&Client::connect([&seatless.client]).await?, &seatless).await?;
+    administer(&seatless, &format!("nodes drain {node} --wait"), 0).await?;
+    seatless.stop().await?;
+    founders[2].stop().await?;
+    let mut new = Vec::new();
+    for _ in 0..3 {
+        new.push(join(folder.path(), &list).await?);
+    }
+    for founder in &mut founders[..2] {
+        administer(&new[0], &format!("servers remove {} --wait", founder.peer), 0).await?;
+        founder.expect_failure(REMOVED).await?;
+    }
+
+    // To the third founder it looks like a lost majority.
+    let (data_dir, lost) = (founders[2].data_dir(), peer_list(&founders[..2]));
+    let recover = format!("recover server --data-dir {} --lost {lost} --yes", data_dir.display());
+    expect_refusal(&new[0], &recover, "has got new members").await?;
+    for server in [&mut seatless, &mut founders[2]] {
+        start_all(std::slice::from_mut(server)).await?;
+        expect_write(server).await?;
+        expect_value(&Client::connect([&server.client]).await?, "kept").await?;
+    }
+    Ok(())
+}

@@ -194,6 +194,8 @@ impl Roster {
     pub(crate) fn seats_wait_for(&self) -> String {
         if self.servers_missing() > 0 && self.has_all_reports {
             format!("another server; {JOIN_ADVICE}")
+        } else if self.servers_missing() > 0 {
+            "servers to report to placement's new leader".to_owned()
         } else {
             "a new placement member to catch up".to_owned()
         }
