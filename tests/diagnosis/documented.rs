@@ -94,6 +94,7 @@ async fn adapt(line: &str, cluster: &ProcessCluster, client: &Client) -> Result<
         ("d:8281", cluster.placement[3].grpc.clone()),
         ("$began", humantime::format_rfc3339_seconds(SystemTime::now()).to_string()),
         ("debug.tar.gz", cluster.folder().join("debug.tar.gz").display().to_string()),
+        ("bounds.txt", cluster.folder().join("bounds.txt").display().to_string()),
         ("/var/lib/rangedb/node", cluster.nodes[0].data_dir.display().to_string()),
     ];
     Ok(replacements.iter().fold(line.to_owned(), |line, (from, to)| line.replace(from, to)))
@@ -110,6 +111,9 @@ async fn run_documented(line: &str, cluster: &mut ProcessCluster, client: &Clien
             cluster.servers().find(|it| it.grpc == address).context("no process")?.stop().await?;
         }
         "admin placement add 4 d:8281" => cluster.placement[3].start()?,
+        "admin ranges split --from-file bounds.txt" => {
+            std::fs::write(cluster.folder().join("bounds.txt"), "visit/1\nvisit/2\n")?;
+        }
         _ => {}
     }
     let mut may_be_done = false;
