@@ -276,8 +276,8 @@ impl Caller {
     /// The last copy of a link that is wanted, among those that have ended. `is_wanted` also gets its keys.
     pub fn last_copy(
         &self,
-        is_wanted: impl Fn(&rangedb_types::Span, rangedb_replication::CopyTime) -> bool,
-    ) -> Option<rangedb_replication::CopyTime> {
+        is_wanted: impl Fn(&rangedb_types::Span, rangedb_jobs::links::CopyTime) -> bool,
+    ) -> Option<rangedb_jobs::links::CopyTime> {
         self.auth.closed.last_copy(is_wanted)
     }
 

@@ -7,8 +7,8 @@
 use crate::errors::Failure;
 use parking_lot::RwLock;
 use rangedb_auth::End;
+use rangedb_jobs::links::{CopyTime, Link};
 use rangedb_proto::v1::EtcdStore;
-use rangedb_replication::{CopyTime, Link};
 use rangedb_types::Span;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

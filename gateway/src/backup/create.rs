@@ -7,7 +7,7 @@ use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use rangedb_backup::{
     Archive, BackupWriter, Catalog, Manifest, MetadataFile, difference, read_state,
 };
-use rangedb_backup_jobs::Location;
+use rangedb_jobs::backup::Location;
 use rangedb_types::{Span, Timestamp};
 
 /// Ranges share a part until it has this size. An interrupted backup repeats the parts that were not finished.

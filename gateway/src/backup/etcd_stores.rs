@@ -11,8 +11,8 @@ use crate::stores::{metadata, registry};
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use rangedb_backup::{Entry, EntryKind, MetadataChange};
-use rangedb_backup_jobs::Restore;
 use rangedb_etcd::{Envelope, KeySpan, Keys, Metadata, Revisions};
+use rangedb_jobs::backup::Restore;
 use rangedb_proto::v1::EtcdStore;
 use rangedb_types::{Span, Timestamp};
 

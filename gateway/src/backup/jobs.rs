@@ -4,14 +4,14 @@ use super::error::JobError;
 use crate::dispatch::Dispatcher;
 use crate::errors::Failure;
 use rangedb_backup::{Archive, Catalog, MetadataFile};
-use rangedb_backup_jobs::{Change, Job, Location, Task};
+use rangedb_jobs::backup::{Change, Job, Location, Task};
+use rangedb_jobs::links::Link;
 use rangedb_placement_client::{AdminRpc, MemberChannel, PlacementClient, PlacementError};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::placement_backups_client::PlacementBackupsClient;
 use rangedb_proto::v1::{
     EtcdStore, Eviction, Keyspace, ListKeyspacesRequest, ListRangesRequest, SetKeyspaceRequest,
 };
-use rangedb_replication::Link;
 use rangedb_types::{Span, Timestamp};
 use std::sync::Arc;
 use std::time::Duration;

@@ -12,7 +12,7 @@ use super::run::{Activity, Run};
 use crate::errors::Failure;
 use bytes::Bytes;
 use rangedb_backup::MetadataChange;
-use rangedb_backup_jobs::LogPosition;
+use rangedb_jobs::backup::LogPosition;
 use rangedb_types::Timestamp;
 use std::convert::Infallible;
 use std::sync::Arc;

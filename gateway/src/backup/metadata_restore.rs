@@ -9,7 +9,7 @@ use super::scan;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use rangedb_backup::{Archive, Catalog, MetadataChange, MetadataFile, read_metadata};
-use rangedb_backup_jobs::Restore;
+use rangedb_jobs::backup::Restore;
 use rangedb_proto::v1::{Eviction, Keyspace};
 use rangedb_types::Span;
 

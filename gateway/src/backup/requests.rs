@@ -6,7 +6,7 @@ use super::jobs::{Jobs, location_of};
 use super::restore::{check_empty, is_empty};
 use crate::errors::Failure;
 use rangedb_backup::{Archive, Catalog, EncryptionKey, INCREMENTALS_MAX, Store};
-use rangedb_backup_jobs::{Change, Job, Restore, Schedule, StoredEncryptionKey, Task};
+use rangedb_jobs::backup::{Change, Job, Restore, Schedule, StoredEncryptionKey, Task};
 use rangedb_proto::v1::{
     BackupLocation, CreateBackupRequest, DeleteBackupRequest, ListBackupsResponse, RestoreRequest,
     RewindRequest, ScheduleBackupsRequest, StoredBackup,

@@ -16,7 +16,7 @@ use rangedb_backup::{
     Archive, Catalog, ChangeLog, ChangeSet, DataFile, Entry, EntryKind, LogChanges, LogFile,
     Manifest, MetadataChange, Verifier, data_files, read_data,
 };
-use rangedb_backup_jobs::Restore;
+use rangedb_jobs::backup::Restore;
 use rangedb_types::limits::check_key;
 use rangedb_types::{Span, Timestamp};
 

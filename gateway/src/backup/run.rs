@@ -5,7 +5,7 @@ use super::jobs::Jobs;
 use crate::errors::Failure;
 use parking_lot::Mutex;
 use rangedb_backup::{Archive, EncryptionKey, Store};
-use rangedb_backup_jobs::{Change, Job, JobState, Location, Progress};
+use rangedb_jobs::backup::{Change, Job, JobState, Location, Progress};
 use rangedb_types::{Pacer, Random as _, SystemRandom, Timestamp};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};

@@ -16,7 +16,7 @@ use crate::watch::{HistoryFilter, HistoryReader};
 use rangedb_backup::{
     Archive, Catalog, ChangeLog, Checkpoint, Entry, EntryKind, FILE_BYTES, LogChanges, LogFile,
 };
-use rangedb_backup_jobs::{JobState, LogPosition, Progress, Schedule};
+use rangedb_jobs::backup::{JobState, LogPosition, Progress, Schedule};
 use rangedb_proto::internal::v1::NodeChange;
 use rangedb_proto::internal::v1::node_change::Kind;
 use rangedb_types::{Span, Timestamp};

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use futures::future::ready;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use rangedb_backup::{Entry, EntryKind};
-use rangedb_backup_jobs::{JobState, Task};
+use rangedb_jobs::backup::{JobState, Task};
 use rangedb_types::{Span, Timestamp};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};

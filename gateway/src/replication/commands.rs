@@ -10,11 +10,11 @@ use crate::backup::deadline;
 use crate::errors::Failure;
 use crate::transaction::{await_guards, final_version};
 use futures::FutureExt as _;
+use rangedb_jobs::links::{Change, Link, Phase, Position, check_name};
 use rangedb_proto::v1::{
     AllowReplicationRequest, FreezeExportRequest, PromoteLinkRequest, RemoveReplicationRequest,
     RemoveReplicationResponse, ReplicationExport, ReplicationLink, ThawExportRequest,
 };
-use rangedb_replication::{Change, Link, Phase, Position, check_name};
 use rangedb_types::{Span, Timestamp};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};

@@ -7,12 +7,12 @@ use crate::backup::{deadline, keys_at};
 use crate::errors::Failure;
 use crate::transaction::await_guards;
 use futures::TryStreamExt as _;
+use rangedb_jobs::links::{
+    Change, Credentials, Link, LinkState, NewLink, Source, Start, check_name,
+};
 use rangedb_proto::v1::replication_link::State;
 use rangedb_proto::v1::{
     CreateLinkRequest, DescribeExportResponse, Eviction, LinkCredentials, ReplicationLink,
-};
-use rangedb_replication::{
-    Change, Credentials, Link, LinkState, NewLink, Source, Start, check_name,
 };
 use rangedb_service::grpc::text_file::decode_pem;
 use rangedb_types::Timestamp;

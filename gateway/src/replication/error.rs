@@ -2,8 +2,8 @@
 
 use crate::backup::JobError;
 use crate::errors::Failure;
+use rangedb_jobs::links::Rejection;
 use rangedb_placement_client::PlacementError;
-use rangedb_replication::Rejection;
 use rangedb_types::Timestamp;
 use tonic::{Code, Status};
 

@@ -7,7 +7,7 @@ use crate::errors::Failure;
 use crate::transaction::{Chunk, ChunkContent, TwoWay, commit_chunk, position_at, read_position};
 use bytes::Bytes;
 use futures::FutureExt as _;
-use rangedb_replication::{Link, Phase, Position, Start};
+use rangedb_jobs::links::{Link, Phase, Position, Start};
 use rangedb_types::{Random as _, SystemRandom, Timestamp};
 use std::time::Duration;
 

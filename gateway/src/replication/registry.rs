@@ -3,9 +3,9 @@
 use super::error::LinkError;
 use crate::backup::Jobs;
 use crate::errors::Failure;
+use rangedb_jobs::links::{Change, Credentials, Records};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::v1::{Eviction, Keyspace};
-use rangedb_replication::{Change, Credentials, Records};
 use rangedb_types::Span;
 use serde::de::DeserializeOwned;
 use tonic::Code;

@@ -5,6 +5,7 @@
 use super::error::{LinkError, LostHistory};
 use crate::errors::Failure;
 use futures::stream::{FuturesUnordered, StreamExt as _};
+use rangedb_jobs::links::{Credentials, Link, Position, Source};
 use rangedb_proto::error::detail_of;
 use rangedb_proto::v1::error_detail::Kind;
 use rangedb_proto::v1::replication_source_client::ReplicationSourceClient;
@@ -13,7 +14,6 @@ use rangedb_proto::v1::{
     ExportChanges, ExportPage, ExportReader, HoldExportRequest, HoldExportResponse,
     ReadExportChangesRequest, ReadExportPagesRequest,
 };
-use rangedb_replication::{Credentials, Link, Position, Source};
 use rangedb_service::grpc::{self, Endpoint, ProcessKind, Security};
 use rangedb_types::limits::MESSAGE_BYTES_MAX;
 use rangedb_types::text::{printable, shortened};

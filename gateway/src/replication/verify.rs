@@ -12,6 +12,7 @@ use super::remote::{Remote, Session};
 use crate::dispatch::ReadPolicy;
 use crate::watch::{HistoryFilter, HistoryReader};
 use futures::FutureExt as _;
+use rangedb_jobs::links::{Link, LinkState, Phase, check_name};
 use rangedb_proto::internal::v1::node_change;
 use rangedb_proto::v1::checksum_export_response::OfKey;
 use rangedb_proto::v1::key_difference::Kind;
@@ -20,7 +21,6 @@ use rangedb_proto::v1::{
     ChecksumExportRequest, ChecksumExportResponse, DescribeExportResponse, KeyDifference,
     VerifyLinkRequest, VerifyLinkResponse,
 };
-use rangedb_replication::{Link, LinkState, Phase, check_name};
 use rangedb_types::key::next_key;
 use rangedb_types::{Span, Timestamp};
 use std::collections::BTreeMap;

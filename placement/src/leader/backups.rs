@@ -3,7 +3,7 @@
 use crate::metrics::{BACKUP_OVERDUE, BACKUP_RESTORABLE_AGE};
 use crate::state::State;
 use crate::tso::WINDOW_MS;
-use rangedb_backup_jobs::{last_restorable, overdue, warnings};
+use rangedb_jobs::backup::{last_restorable, overdue, warnings};
 use rangedb_types::Timestamp;
 use std::time::Duration;
 

@@ -6,7 +6,7 @@ use crate::state::State;
 
 /// What needs an administrator, as sentences.
 pub(crate) fn replication_warnings(state: &State) -> Vec<String> {
-    rangedb_replication::warnings(&state.links(), &state.exports(), recent_time(state))
+    rangedb_jobs::links::warnings(&state.links(), &state.exports(), recent_time(state))
 }
 
 pub(super) fn update_metrics(state: &State) {

@@ -10,7 +10,7 @@ use crate::state::{
     BACKUP_JOBS, Command, ETCD_STORES, HISTORY_START, Keyspace, LINKS, Response as CommandResponse,
     State, settings,
 };
-use rangedb_backup_jobs::Change;
+use rangedb_jobs::backup::Change;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::placement_backups_server::PlacementBackups;
 use rangedb_proto::v1::ListEtcdStoresResponse;

@@ -5,7 +5,7 @@ use crate::leader::LeaderState;
 use crate::state::{
     Command, RecoveredSpan, Recovery, RecoveryChange, RecoveryPhase, State, rewind_version,
 };
-use rangedb_backup_jobs::JobState;
+use rangedb_jobs::backup::JobState;
 use rangedb_planner::Liveness;
 use rangedb_proto::v1 as wire;
 use rangedb_proto::v1::recover_request::Action;

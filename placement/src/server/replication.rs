@@ -5,8 +5,8 @@
 use super::holds::now;
 use super::{Services, keyspaces};
 use crate::state::{Command, State};
+use rangedb_jobs::links::{Change, Records};
 use rangedb_proto::internal::v1 as wire;
-use rangedb_replication::{Change, Records};
 use rangedb_types::{FeatureLevel, Timestamp};
 use tonic::Status;
 

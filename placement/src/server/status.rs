@@ -75,8 +75,8 @@ const fn auth_code(rejection: &rangedb_auth::Rejection) -> Code {
     }
 }
 
-const fn replication_code(rejection: &rangedb_replication::Rejection) -> Code {
-    use rangedb_replication::Rejection;
+const fn replication_code(rejection: &rangedb_jobs::links::Rejection) -> Code {
+    use rangedb_jobs::links::Rejection;
     match rejection {
         Rejection::UnknownLink(_) | Rejection::UnknownExport(_) => Code::NotFound,
         Rejection::Superseded | Rejection::Refused(_) => Code::FailedPrecondition,

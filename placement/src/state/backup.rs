@@ -10,7 +10,7 @@ use super::{
     BACKUP_JOBS, CONFIG, ETCD_STORES, HOLDS, INDEXES, KEYSPACES, META_PREFIX, NEXT_ID, SECRETS,
     State, is_secret,
 };
-use rangedb_backup_jobs::{
+use rangedb_jobs::backup::{
     Change as JobChange, Job, JobState, Rejection as JobRejection, StoredEncryptionKey, Task,
     decide,
 };

@@ -151,9 +151,9 @@ pub enum Command {
     /// Removes a store of the etcd API, if it exists. Feature level 2.
     RemoveEtcdStore { prefix: StoredKey },
     /// Changes a backup job, with its hold and its encryption key. `now` is a timestamp of the oracle.
-    ChangeBackupJob { change: Box<rangedb_backup_jobs::Change>, now: Timestamp },
+    ChangeBackupJob { change: Box<rangedb_jobs::backup::Change>, now: Timestamp },
     /// Changes a link or an export, with its hold and its credentials. `now` is a timestamp of the oracle. Feature level 2.
-    ChangeReplication { change: Box<rangedb_replication::Change>, now: Timestamp },
+    ChangeReplication { change: Box<rangedb_jobs::links::Change>, now: Timestamp },
     /// Removes range jobs that have ended. Jobs that no longer exist are ignored.
     RemoveRangeJobs(Vec<RangeJob>),
     /// Sets the feature level that all processes must support from now on. It never decreases.
@@ -195,7 +195,7 @@ pub enum Response {
     /// The hold as stored.
     Hold(Hold),
     /// The job as stored.
-    BackupJob(Box<rangedb_backup_jobs::Job>),
+    BackupJob(Box<rangedb_jobs::backup::Job>),
     /// The metadata revision after the command.
     Done {
         revision: u64,
@@ -284,9 +284,9 @@ pub enum Rejection {
     #[error(transparent)]
     Auth(rangedb_auth::Rejection),
     #[error(transparent)]
-    Backup(rangedb_backup_jobs::Rejection),
+    Backup(rangedb_jobs::backup::Rejection),
     #[error(transparent)]
-    Replication(rangedb_replication::Rejection),
+    Replication(rangedb_jobs::links::Rejection),
     #[error(
         "the value of `{key}` has {size_bytes} bytes; at most {} are allowed",
         super::META_VALUE_BYTES_MAX

@@ -5,7 +5,7 @@
 
 use super::meta::{Change, put};
 use super::{SAFE_POINT_FLOOR, State, StoredKey};
-use rangedb_backup_jobs::{Job, Task};
+use rangedb_jobs::backup::{Job, Task};
 use rangedb_types::{FeatureLevel, Timestamp};
 use serde::{Deserialize, Serialize};
 

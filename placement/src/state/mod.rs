@@ -117,7 +117,7 @@ pub struct State {
     first_range: Option<RangeId>,
     range_jobs: BTreeMap<RangeId, RangeJob>,
     holds: BTreeMap<u64, Hold>,
-    backup_jobs: BTreeMap<u64, rangedb_backup_jobs::Job>,
+    backup_jobs: BTreeMap<u64, rangedb_jobs::backup::Job>,
     /// By prefix.
     keyspaces: BTreeMap<Vec<u8>, Keyspace>,
     /// By name.
@@ -487,10 +487,10 @@ impl State {
                 read::<EtcdStore>(key, json)?;
             }
             (_, Some(json)) if key.starts_with(LINKS) => {
-                read::<rangedb_replication::Link>(key, json)?;
+                read::<rangedb_jobs::links::Link>(key, json)?;
             }
             (_, Some(json)) if key.starts_with(replication::EXPORTS) => {
-                read::<rangedb_replication::Export>(key, json)?;
+                read::<rangedb_jobs::links::Export>(key, json)?;
             }
             _ if key.starts_with(CONFIG) => {
                 if let Some(json) = value {

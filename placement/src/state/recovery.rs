@@ -5,8 +5,7 @@
 
 use super::command::Rejection;
 use super::hold::{HOLD_TTL_MAX, Hold};
-use super::meta::Change;
-use super::meta::put;
+use super::meta::{Change, put};
 use super::range_job::StoredKey;
 use super::records::{Locality, NodeRecord, NodeState, StoreId};
 use super::{HOLDS, NEXT_ID, NODES, State};
@@ -293,7 +292,7 @@ impl State {
 mod tests {
     use super::*;
     use crate::state::Command;
-    use rangedb_backup_jobs::{Change as JobChange, JobState, StoredEncryptionKey, Task};
+    use rangedb_jobs::backup::{Change as JobChange, JobState, StoredEncryptionKey, Task};
 
     /// A new generation accepts the ids of nodes that it has no record of.
     fn state_with_nodes() -> State {

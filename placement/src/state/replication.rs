@@ -1,13 +1,13 @@
 //! The links and exports of replication between clusters. Feature level 2.
 //!
-//! Owns: where they are stored. Must not know: which changes are allowed (`rangedb_replication`). Invariant: holds and
+//! Owns: where they are stored. Must not know: which changes are allowed (`rangedb_jobs::links`). Invariant: holds and
 //! credentials change in the same command as their record.
 
 use super::command::Rejection;
 use super::hold::{HOLD_TTL_MAX, Hold};
 use super::meta::{Change, put};
 use super::{Eviction, HOLDS, NEXT_ID, State};
-use rangedb_replication::{
+use rangedb_jobs::links::{
     Change as ReplicationChange, Context, Credentials, Export, Link, LinkState, Records,
 };
 use rangedb_types::{FeatureLevel, Timestamp};
@@ -174,8 +174,8 @@ fn changed_records(old: &Records, new: &Records) -> Vec<Change> {
 mod tests {
     use super::*;
     use crate::state::{Command, Response, StoredKey};
-    use rangedb_backup_jobs::{Change as JobChange, StoredEncryptionKey, Task};
-    use rangedb_replication::{NewLink, Source, Start};
+    use rangedb_jobs::backup::{Change as JobChange, StoredEncryptionKey, Task};
+    use rangedb_jobs::links::{NewLink, Source, Start};
     use std::time::Duration;
 
     const fn at(seconds: u64) -> Timestamp {

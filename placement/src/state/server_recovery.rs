@@ -9,8 +9,8 @@ use super::command::{Command, Rejection, Response};
 use super::meta::{Change, put};
 use super::recovery::{ALL_VERSIONS, Recovery, RecoveryChange};
 use super::{BACKUP_JOBS, NEXT_ID, State};
-use rangedb_backup_jobs::{Job, JobState, StoredEncryptionKey, Task};
-use rangedb_replication::Link;
+use rangedb_jobs::backup::{Job, JobState, StoredEncryptionKey, Task};
+use rangedb_jobs::links::Link;
 use rangedb_types::{FeatureLevel, NodeId, Span, Timestamp};
 use std::collections::BTreeSet;
 
@@ -150,8 +150,8 @@ fn put_job(job: &Job) -> Change {
 mod tests {
     use super::*;
     use crate::state::{RecoveredSpan, StoredKey};
-    use rangedb_backup_jobs::Change as JobChange;
-    use rangedb_replication::{Change as LinkChange, Credentials, NewLink, Source, Start};
+    use rangedb_jobs::backup::Change as JobChange;
+    use rangedb_jobs::links::{Change as LinkChange, Credentials, NewLink, Source, Start};
     use rangedb_types::RangeId;
 
     const NOW: Timestamp = Timestamp(100);

@@ -37,7 +37,7 @@ struct ImportBorder {
 
 const CRATES: [CrateBorder; 16] = [
     CrateBorder {
-        folder: "common/replication",
+        folder: "common/jobs",
         forbidden: &["tokio", "tonic", "rangedb-proto", "rand"],
         why: "every placement member must decide a change of a link alike",
     },

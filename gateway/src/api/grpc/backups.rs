@@ -5,7 +5,7 @@ use crate::auth::{Authorized, Protected};
 use crate::backup::{JobError, Jobs};
 use crate::errors::Failure;
 use rangedb_backup::Error as ArchiveError;
-use rangedb_backup_jobs::{Job, JobState, Task, last_restorable, warnings};
+use rangedb_jobs::backup::{Job, JobState, Task, last_restorable, warnings};
 use rangedb_proto::v1::backup_job::State;
 use rangedb_proto::v1::backups_server::Backups;
 use rangedb_proto::v1::{

@@ -18,11 +18,11 @@ use crate::transaction::await_guards;
 use changes::ChangeReader;
 use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 use rangedb_backup::Entry;
+use rangedb_jobs::links::{Change, Export, Link};
 use rangedb_proto::v1::{
     ChecksumExportRequest, ChecksumExportResponse, DescribeExportResponse, ExportChanges,
     ExportPage, ExportReader, ExportedChange, HoldExportResponse, RangeRequest, ReplicationLink,
 };
-use rangedb_replication::{Change, Export, Link};
 use rangedb_types::text::excerpt;
 use rangedb_types::{ClusterId, Span, Timestamp};
 

@@ -13,7 +13,7 @@ use super::remote::{Remote, Session};
 use crate::admission::Priority;
 use crate::backoff::Backoff;
 use futures::FutureExt as _;
-use rangedb_replication::{Link, LinkState, Position};
+use rangedb_jobs::links::{Link, LinkState, Position};
 use run::Run;
 use std::collections::HashMap;
 use std::convert::Infallible;

@@ -4,7 +4,7 @@ use crate::replication::error::LinkError;
 use crate::replication::position::Cursor;
 use crate::replication::registry::Replication;
 use parking_lot::Mutex;
-use rangedb_replication::{
+use rangedb_jobs::links::{
     Change, Credentials, Direction, Link, LinkProgress, LinkState, Phase, Rejection, Report,
 };
 use rangedb_types::{Random as _, SystemRandom, Timestamp};

@@ -1,6 +1,6 @@
 //! Changes of jobs, and the rules by which placement accepts them.
 
-use crate::job::{Job, JobState, Lease, Progress, Task};
+use crate::backup::job::{Job, JobState, Lease, Progress, Task};
 use rangedb_types::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -167,7 +167,7 @@ fn start(jobs: &[Job], mut job: Job) -> Result<Decision, Rejection> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Location, LogPosition, Schedule, overdue, warnings};
+    use crate::backup::{Location, LogPosition, Schedule, overdue, warnings};
 
     fn at(seconds: u64) -> Timestamp {
         Timestamp::new(seconds * 1_000, 0)

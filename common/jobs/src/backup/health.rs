@@ -1,6 +1,6 @@
 //! Whether backups are as recent as the schedule promises.
 
-use crate::job::{Job, JobState, Task};
+use crate::backup::job::{Job, JobState, Task};
 use rangedb_types::Timestamp;
 use std::time::Duration;
 

@@ -1,6 +1,6 @@
 //! Changes of links and exports, and why placement refuses one.
 
-use crate::link::{LinkProgress, LinkState, Source, Start};
+use crate::links::link::{LinkProgress, LinkState, Source, Start};
 use rangedb_types::text::excerpt;
 use rangedb_types::{FeatureLevel, Timestamp};
 use serde::{Deserialize, Serialize};

@@ -1,8 +1,8 @@
 //! The changes of exports.
 
 use super::{Context, RECORDS_MAX, Records, overlaps, refuse};
-use crate::change::{Rejection, check_name};
-use crate::export::{Export, HOLD_MAX, HOLD_MIN};
+use crate::links::change::{Rejection, check_name};
+use crate::links::export::{Export, HOLD_MAX, HOLD_MIN};
 use rangedb_types::Timestamp;
 use rangedb_types::limits::check_key;
 use rangedb_types::text::excerpt;

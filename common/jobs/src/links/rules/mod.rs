@@ -4,9 +4,9 @@ mod exports;
 mod links;
 mod progress;
 
-use crate::change::{Change, Rejection};
-use crate::export::{Export, later};
-use crate::link::{Link, LinkState};
+use crate::links::change::{Change, Rejection};
+use crate::links::export::{Export, later};
+use crate::links::link::{Link, LinkState};
 use rangedb_types::Timestamp;
 use rangedb_types::text::excerpt;
 use std::time::Duration;

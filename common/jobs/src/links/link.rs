@@ -1,7 +1,7 @@
 //! The record of a link, which the target stores.
 
-use crate::position::Position;
-use rangedb_backup_jobs::Lease;
+use crate::backup::Lease;
+use crate::links::position::Position;
 use rangedb_types::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;

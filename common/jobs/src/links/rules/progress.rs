@@ -1,10 +1,10 @@
 //! The changes of a link by the gateway that executes it.
 
 use super::Context;
-use crate::change::{Rejection, Report};
-use crate::export::later;
-use crate::link::{CopyTime, Direction, Link, LinkProgress, LinkState};
-use rangedb_backup_jobs::{LEASE, Lease};
+use crate::backup::{LEASE, Lease};
+use crate::links::change::{Rejection, Report};
+use crate::links::export::later;
+use crate::links::link::{CopyTime, Direction, Link, LinkProgress, LinkState};
 use rangedb_types::Timestamp;
 
 /// Of the copies that a link remembers. Beyond it, the two oldest count as one.

@@ -1,7 +1,7 @@
 //! What an administrator must know about links and exports. The sentences name no keys, because debug bundles have them.
 
-use crate::export::Export;
-use crate::link::{Link, LinkState};
+use crate::links::export::Export;
+use crate::links::link::{Link, LinkState};
 use rangedb_types::Timestamp;
 use std::time::Duration;
 
@@ -80,7 +80,7 @@ fn export_warning(export: &Export, now: Timestamp) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Change, Context, Credentials, NewLink, Records, Source, Start};
+    use crate::links::{Change, Context, Credentials, NewLink, Records, Source, Start};
 
     fn at(seconds: u64) -> Timestamp {
         Timestamp::new(1_000 * seconds, 0)

@@ -1,7 +1,7 @@
 //! Tests of the rules.
 
-use crate::rules::RECORDS_MAX;
-use crate::*;
+use crate::links::rules::RECORDS_MAX;
+use crate::links::*;
 use rangedb_types::Timestamp;
 use std::time::Duration;
 

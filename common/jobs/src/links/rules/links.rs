@@ -1,9 +1,9 @@
 //! The changes of links that administrators request.
 
 use super::{Context, RECORDS_MAX, Records, refuse};
-use crate::change::{NewLink, Rejection, check_name};
-use crate::link::{CopyTime, Direction, Link, LinkProgress, LinkState, Start};
-use rangedb_backup_jobs::Lease;
+use crate::backup::Lease;
+use crate::links::change::{NewLink, Rejection, check_name};
+use crate::links::link::{CopyTime, Direction, Link, LinkProgress, LinkState, Start};
 use rangedb_types::Timestamp;
 use rangedb_types::text::excerpt;
 
