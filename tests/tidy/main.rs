@@ -1,8 +1,7 @@
 //! House rules that neither the compiler nor the linter checks, applied to every file of the repository.
 //!
-//! Owns: the rules and where they apply. Must not know: what the code does. Invariants: a rule reports file and
-//! line of every finding, names the remedy, and has a test that proves that it detects violations. The rules use
-//! only the standard library, read the repository and write nothing.
+//! Invariants: a rule reports file and line of every finding, names the remedy, and has a test that proves that it
+//! detects violations. The rules use only the standard library, read the repository and write nothing.
 
 mod lexer;
 mod markdown;
@@ -70,7 +69,7 @@ fn modules_do_not_import_each_other_in_cycles() {
     let sources = Repository::open().sources();
     let crates = modules::crates(&sources, &rules::module_cycles::FOLDERS);
     assert!(crates.len() > 5, "the crates were not found");
-    report(rules::module_cycles::check(&crates, rules::module_cycles::ALLOWED));
+    report(rules::module_cycles::check(&crates));
 }
 
 #[test]

@@ -1,9 +1,8 @@
-//! The imports between the top-level modules of each crate. Owns: reading them from `use` declarations and from paths
-//! in code. Must not know: which imports are allowed.
+//! The imports between the rooms of each crate, read from `use` declarations and from paths in code.
 //!
-//! A top-level module is a child of the crate root, with all modules inside it. Names that the root file imports or
-//! re-exports count as imports of the module that defines them. Tests and simulations are left out. Limitation: in an
-//! inline module, `super` is resolved as in the file around it.
+//! A room is a child of the crate root, or a folder at any depth, with all modules inside it. Names that the parent of
+//! two rooms imports or re-exports count as imports of the room that defines them. Tests and simulations are left out.
+//! Limitation: in an inline module, `super` is resolved as in the file around it.
 
 use crate::lexer::is_word;
 use crate::source::Source;
@@ -11,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 const ROOT_FILES: [&str; 2] = ["lib.rs", "main.rs"];
 
-/// A place where one top-level module uses another one.
+/// A place where a room uses another room of the same parent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Import {
     pub from: String,
@@ -42,18 +41,35 @@ fn imports(folder: &str, sources: &[Source]) -> Vec<Import> {
         .iter()
         .filter_map(|source| Some((module_path(source.path.strip_prefix(&src)?), source)))
         .collect();
-    let modules: BTreeSet<&String> = files.iter().filter_map(|(path, _)| path.first()).collect();
-    let root_names = root_names(&files, &modules);
+    let folders: BTreeSet<&[String]> =
+        files.iter().filter_map(|(path, _)| Some(path.split_last()?.1)).collect();
+    folders.iter().flat_map(|parent| imports_below(parent, &files, &folders)).collect()
+}
+
+fn imports_below(
+    parent: &[String],
+    files: &[(Vec<String>, &Source)],
+    folders: &BTreeSet<&[String]>,
+) -> Vec<Import> {
+    let files: Vec<(Vec<String>, &Source)> = files
+        .iter()
+        .filter_map(|(path, source)| Some((path.strip_prefix(parent)?.to_vec(), *source)))
+        .collect();
+    let path_of = |room: &String| [parent, std::slice::from_ref(room)].concat();
+    let is_room = |name: &&String| parent.is_empty() || folders.contains(path_of(name).as_slice());
+    let rooms: BTreeSet<&String> =
+        files.iter().filter_map(|(path, _)| path.first()).filter(is_room).collect();
+    let root_names = root_names(&files, &rooms);
     let mut found = Vec::new();
     for (module, source) in &files {
-        let Some(from) = module.first() else { continue };
-        for (path, offset) in absolute_paths(&source.code, module) {
-            let Some(name) = path.first() else { continue };
+        let Some(from) = module.first().filter(is_room) else { continue };
+        for (path, offset) in absolute_paths(&source.code, &[parent, module].concat()) {
+            let Some(name) = path.strip_prefix(parent).and_then(<[_]>::first) else { continue };
             let to = root_names.get(name).unwrap_or(name);
             let line = source.line_of(offset);
-            if to != from && modules.contains(to) && !source.is_test(line) {
-                let (from, to, path) = (from.clone(), to.clone(), source.path.clone());
-                found.push(Import { from, to, path, line });
+            if to != from && rooms.contains(to) && !source.is_test(line) {
+                let [from, to] = [from, to].map(|room| path_of(room).join("/"));
+                found.push(Import { from, to, path: source.path.clone(), line });
             }
         }
     }
@@ -211,6 +227,18 @@ mod tests {
         let inner = "use super::Sibling;\nuse super::super::three::X;\nuse crate::one::Y;\n";
         let files = [("a/src/lib.rs", LIB), ("a/src/one/inner.rs", inner), ("a/src/three.rs", "")];
         assert_eq!(imports_of(&files), [import("one", "three", 2)]);
+    }
+
+    #[test]
+    fn folders_are_rooms_at_every_depth() {
+        let files = [
+            ("a/src/lib.rs", LIB),
+            ("a/src/one/mod.rs", "pub use right::Y;\n"),
+            ("a/src/one/file.rs", "use super::left::X;\n"),
+            ("a/src/one/left/x.rs", "use crate::one::{Y, file::Z};\n"),
+            ("a/src/one/right/y.rs", ""),
+        ];
+        assert_eq!(imports_of(&files), [import("one/left", "one/right", 1)]);
     }
 
     #[test]

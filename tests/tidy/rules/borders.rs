@@ -1,6 +1,5 @@
-//! Borders between crates and modules. Owns: the forbidden dependencies of crates (by manifest), the forbidden names in
-//! modules, and the modules that only some others may import. Must not know: more than one line of each reason; the
-//! long form is in docs/architecture.md.
+//! Borders between crates and modules. They forbid dependencies of crates, names in modules, and imports of modules.
+//! The reasons are in docs/architecture.md.
 
 use super::{Finding, has_word};
 use crate::modules::Crate;

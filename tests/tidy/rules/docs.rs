@@ -1,5 +1,4 @@
-//! A file begins with a module comment, except for files of unit tests, which belong to their parent module. Owns:
-//! the check that the comment exists. Must not know: whether it is correct.
+//! A file begins with a module comment, except for files of unit tests, which belong to their parent module.
 
 use super::Finding;
 use crate::source::Source;
@@ -9,8 +8,7 @@ pub fn check_module(source: &Source) -> Vec<Finding> {
     if unit_tests || source.first_line.trim_start().starts_with("//!") {
         return Vec::new();
     }
-    let what =
-        "no module comment: begin the file with //! and say what it owns and what it must not know";
+    let what = "no module comment: begin the file with //! and say what it is for";
     vec![Finding::new(&source.path, 1, what)]
 }
 

@@ -1,5 +1,5 @@
-//! Metric names have the form `rangedb_<component>_<thing>_<unit>`, in base units. Owns: the form. Must not know:
-//! what is measured. A gauge that counts things has no unit (`rangedb_gateway_streams`).
+//! Metric names have the form `rangedb_<component>_<thing>_<unit>`, in base units. A gauge that counts things has no
+//! unit (`rangedb_gateway_streams`).
 
 use super::Finding;
 use crate::source::Source;
@@ -48,7 +48,7 @@ const WRONG_UNITS: [&str; 19] = [
 /// Suffixes that the exposition format adds to the parts of histograms.
 const RESERVED_ENDINGS: [&str; 2] = ["_sum", "_bucket"];
 /// The constructor of a metric, whose first argument is the name. Longer names first.
-const CONSTRUCTORS: [(&str, Kind); 15] = [
+const CONSTRUCTORS: [(&str, Kind); 20] = [
     ("register_int_counter", Kind::Counter),
     ("register_counter", Kind::Counter),
     ("register_int_gauge", Kind::Other),
@@ -59,10 +59,15 @@ const CONSTRUCTORS: [(&str, Kind); 15] = [
     ("IntGauge::new", Kind::Other),
     ("Gauge::new", Kind::Other),
     ("HistogramOpts::new", Kind::Other),
-    // The types in the storage node's `metrics!`.
+    // The types in `metrics!`.
     (": IntCounter", Kind::Counter),
     (": IntCounterVec", Kind::Counter),
     (": IntGauge", Kind::Other),
+    (": IntGaugeVec", Kind::Other),
+    (": Counter", Kind::Counter),
+    (": CounterVec", Kind::Counter),
+    (": Gauge", Kind::Other),
+    (": GaugeVec", Kind::Other),
     (": Histogram", Kind::Other),
     (": HistogramVec", Kind::Other),
 ];

@@ -1,5 +1,4 @@
-//! The top-level modules of a crate import each other without cycles. Owns: finding cycles, and the imports that are
-//! allowed in spite of one. Must not know: how imports are read.
+//! The rooms of a crate import each other without cycles. There are no exceptions.
 
 use super::Finding;
 use crate::modules::{Crate, Import};
@@ -7,81 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The folders whose crates are checked.
 pub const FOLDERS: [&str; 6] = ["storage-node", "gateway", "placement", "cli", "client", "common"];
-const RULE: &str = "tests/tidy/rules/module_cycles.rs";
-const REASON_WORDS_MIN: usize = 3;
-
-/// Imports that are ignored in the search for cycles.
-pub struct Allowed {
-    /// The folder of the crate.
-    pub folder: &'static str,
-    pub from: &'static [&'static str],
-    pub to: &'static str,
-    pub reason: &'static str,
-}
-
-pub const ALLOWED: &[Allowed] = &[
-    Allowed {
-        folder: "storage-node",
-        from: &["execution", "background"],
-        to: "keyspaces",
-        reason: "key spaces admit requests and take rules from the heartbeat, and they evict and collect through both",
-    },
-    Allowed {
-        folder: "storage-node/engine",
-        from: &["settings"],
-        to: "rocks",
-        reason: "`open` creates the engine that the settings select",
-    },
-    Allowed {
-        folder: "storage-node/engine",
-        from: &["settings"],
-        to: "btree",
-        reason: "`open` creates the engine that the settings select",
-    },
-    Allowed {
-        folder: "storage-node/engine",
-        from: &["error"],
-        to: "settings",
-        reason: "an error names the kind of engine that is not available",
-    },
-    Allowed {
-        folder: "storage-node/mvcc",
-        from: &["error"],
-        to: "record",
-        reason: "the error about a locked key contains the lock",
-    },
-    Allowed {
-        folder: "storage-node/mvcc",
-        from: &["key"],
-        to: "state",
-        reason: "the replicated data of a range includes the records of its state",
-    },
-];
 
 type Edges<'a> = BTreeMap<(&'a str, &'a str), &'a Import>;
 
-pub fn check(crates: &[Crate], allowed: &[Allowed]) -> Vec<Finding> {
-    let mut findings: Vec<Finding> =
-        crates.iter().flat_map(|one| cycles(one, allowed).into_iter().map(describe)).collect();
-    for entry in allowed {
-        let imports = crates.iter().find(|one| one.folder == entry.folder);
-        let edges = imports.map(|one| edges(&one.imports)).unwrap_or_default();
-        let is_used = |from: &&str| {
-            edges.contains_key(&(*from, entry.to)) && reachable(&edges, entry.to).contains(from)
-        };
-        for from in entry.from.iter().filter(|from| !is_used(from)) {
-            let (folder, to) = (entry.folder, entry.to);
-            let what = format!(
-                "the import of {to} by {from} in {folder} is in no cycle: remove it from ALLOWED"
-            );
-            findings.push(Finding::new(RULE, 1, what));
-        }
-        if entry.reason.split_whitespace().count() < REASON_WORDS_MIN {
-            let what = format!("the entry for {} in {} has no reason", entry.to, entry.folder);
-            findings.push(Finding::new(RULE, 1, what));
-        }
-    }
-    findings
+pub fn check(crates: &[Crate]) -> Vec<Finding> {
+    crates.iter().flat_map(cycles).map(describe).collect()
 }
 
 /// The first import of each pair of modules.
@@ -108,14 +37,8 @@ fn reachable<'a>(edges: &Edges<'a>, from: &str) -> BTreeSet<&'a str> {
 }
 
 /// The imports of each group of modules that reach each other.
-fn cycles<'a>(one: &'a Crate, allowed: &[Allowed]) -> Vec<Vec<&'a Import>> {
-    let mut edges = edges(&one.imports);
-    edges.retain(|(from, to), _| {
-        let matches = |entry: &Allowed| {
-            entry.folder == one.folder && entry.to == *to && entry.from.contains(from)
-        };
-        !allowed.iter().any(matches)
-    });
+fn cycles(one: &Crate) -> Vec<Vec<&Import>> {
+    let edges = edges(&one.imports);
     let modules: BTreeSet<&str> = edges.keys().map(|(from, _)| *from).collect();
     let reached: BTreeMap<&str, BTreeSet<&str>> =
         modules.iter().map(|module| (*module, reachable(&edges, module))).collect();
@@ -138,8 +61,7 @@ fn describe(cycle: Vec<&Import>) -> Finding {
         })
         .collect();
     let what = format!(
-        "these modules import each other in a cycle; move what they share, or add an entry with a reason to ALLOWED \
-         in {RULE}:\n    {}",
+        "these modules import each other in a cycle; move what they share below them:\n    {}",
         lines.join("\n    ")
     );
     Finding::new(&cycle[0].path, cycle[0].line, what)
@@ -163,27 +85,12 @@ mod tests {
     fn each_cycle_is_found_with_its_files_and_lines() {
         let one =
             crate_of(&[("b", "c"), ("c", "d"), ("d", "b"), ("d", "e"), ("f", "g"), ("g", "f")]);
-        let found = check(&[one], &[]);
+        let found = check(&[one]);
         assert_eq!(found.len(), 2, "{found:?}");
         for line in ["b.rs:1: b uses c", "c.rs:2: c uses d", "d.rs:3: d uses b"] {
             assert!(found[0].what.contains(line), "{line}: {}", found[0]);
         }
         assert!(!found[0].what.contains("uses e"), "{}", found[0]);
-        assert!(check(&[crate_of(&[("b", "c"), ("c", "d"), ("b", "d")])], &[]).is_empty());
-    }
-
-    #[test]
-    fn an_allowed_import_breaks_a_cycle_and_an_unused_entry_is_found() {
-        let one = || crate_of(&[("b", "c"), ("c", "b"), ("d", "c")]);
-        let allow = |from: &'static [&'static str], to: &'static str| Allowed {
-            folder: "a",
-            from,
-            to,
-            reason: "they are one type",
-        };
-        assert!(check(&[one()], &[allow(&["c"], "b")]).is_empty());
-        let found = check(&[one()], &[allow(&["c", "d"], "b"), allow(&["d"], "c")]);
-        assert_eq!(found.len(), 2, "{found:?}");
-        assert!(found.iter().all(|finding| finding.what.contains("is in no cycle")), "{found:?}");
+        assert!(check(&[crate_of(&[("b", "c"), ("c", "d"), ("b", "d")])]).is_empty());
     }
 }
