@@ -4,8 +4,8 @@
 use crate::connect;
 use crate::exit::{Exit, Failure};
 use crate::options::Options;
+use rangedb_host::Backoff;
 use rangedb_service::grpc::{Endpoint, ProcessKinds};
-use rangedb_types::Backoff;
 use rangedb_types::text::printable;
 use std::future::poll_fn;
 use std::pin::Pin;

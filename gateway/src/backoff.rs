@@ -1,7 +1,8 @@
 //! The backoff of this crate. Its jitter is constant in the crate's tests, so that their runs are reproducible.
 
+use rangedb_host::SystemRandom;
+use rangedb_types::Random;
 use rangedb_types::backoff::JitteredBackoff;
-use rangedb_types::{Random, SystemRandom};
 use std::time::Duration;
 
 pub type Backoff = JitteredBackoff<Jitter>;

@@ -9,7 +9,8 @@
 use crate::consensus::Consensus;
 use crate::state::{Command, State};
 use rangedb_auth::{ADMIN_ROLE, ApiKey, ApiKeyRecord, Change, Secret};
-use rangedb_types::{Random as _, SystemRandom};
+use rangedb_host::SystemRandom;
+use rangedb_types::Random as _;
 use std::fs::OpenOptions;
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;

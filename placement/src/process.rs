@@ -7,18 +7,17 @@ use crate::settings::{Deployment, InvalidSettings, Settings};
 use crate::tso::TimestampService;
 use crate::{auth, inspection, leader, lost_members, old_format, readiness};
 use futures::future::BoxFuture;
+use rangedb_host::{SystemClock, Tasks};
 use rangedb_placement_client::LocalOracle;
 use rangedb_service::calls::{self, CallLimits, CallMemory};
 use rangedb_service::data_dir::{DataDir, DataDirError, IDENTITY_FILE};
 use rangedb_service::encryption::SuppliedKeys;
 use rangedb_service::grpc::ProcessKind;
 use rangedb_service::inspection::Inspector;
-use rangedb_service::server::{DirectOffer, Host, Ports, PortsError, Running, Tasks};
+use rangedb_service::server::{DirectOffer, Ports, PortsError, Running, SharedProcess};
 use rangedb_service::traces::continue_traces;
 use rangedb_service::{Health, MemoryUsage, http};
-use rangedb_types::{
-    ClusterId, FeatureGate, ReplicaRole, Span, SupportedLevels, SystemClock, WallClock,
-};
+use rangedb_types::{ClusterId, FeatureGate, ReplicaRole, Span, SupportedLevels, WallClock};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
@@ -114,15 +113,19 @@ pub async fn start_at(
     wall: Arc<dyn WallClock>,
     supported: SupportedLevels,
 ) -> Result<Server, StartError> {
-    start_boxed(settings, wall, supported, Host::default()).await
+    start_boxed(settings, wall, supported, SharedProcess::default()).await
 }
 
 /// As [`start`], in a process that also runs other servers.
 ///
 /// # Errors
 /// As `start`.
-pub async fn start_within(settings: Settings, host: Host) -> Result<Server, StartError> {
-    start_boxed(settings, Arc::new(SystemClock::new()), SupportedLevels::THIS_RELEASE, host).await
+pub async fn start_within(
+    settings: Settings,
+    process: SharedProcess,
+) -> Result<Server, StartError> {
+    start_boxed(settings, Arc::new(SystemClock::new()), SupportedLevels::THIS_RELEASE, process)
+        .await
 }
 
 /// An `async fn` is compiled in every crate that awaits it, with all that it calls; a boxed one only here.
@@ -130,9 +133,9 @@ fn start_boxed(
     settings: Settings,
     wall: Arc<dyn WallClock>,
     supported: SupportedLevels,
-    host: Host,
+    process: SharedProcess,
 ) -> BoxFuture<'static, Result<Server, StartError>> {
-    Box::pin(start_member(settings, wall, supported, host))
+    Box::pin(start_member(settings, wall, supported, process))
 }
 
 // tidy: long because it is one list: every part in the order in which it is started.
@@ -140,7 +143,7 @@ async fn start_member(
     settings: Settings,
     wall: Arc<dyn WallClock>,
     supported: SupportedLevels,
-    host: Host,
+    process: SharedProcess,
 ) -> Result<Server, StartError> {
     crate::metrics::show_all();
     let limit = settings.memory_limit()?;
@@ -170,7 +173,7 @@ async fn start_member(
         )
     };
     let Ports { grpc, grpc_address, http, http_address, security } =
-        host.ports.map_or_else(bind, Ok)?;
+        process.ports.map_or_else(bind, Ok)?;
     let advertise = settings.advertised(peers.get(&id), grpc_address)?;
     if peers.is_empty() {
         peers.insert(id, advertise.clone());
@@ -189,7 +192,7 @@ async fn start_member(
         advertise: advertise.clone(),
         listen: grpc_address.to_string(),
         is_dev: settings.deployment == Deployment::Dev,
-        joins: host.cluster_id.is_some(),
+        joins: process.cluster_id.is_some(),
         security: security.clone(),
         data_dir,
         tuning,
@@ -225,10 +228,10 @@ async fn start_member(
     if security.is_enabled() {
         tasks.spawn(|stop| auth::maintain(Arc::clone(&consensus), folder, stop));
     }
-    let memory = CallMemory::new(limit, host.usage.unwrap_or_else(|| MemoryUsage::new(limit)));
+    let memory = CallMemory::new(limit, process.usage.unwrap_or_else(|| MemoryUsage::new(limit)));
     tasks.spawn(|stop| memory.clone().watch(NAME, stop));
     let oracle: Weak<dyn LocalOracle> = Arc::<TimestampService>::downgrade(&timestamps);
-    let direct = host.direct.share(&advertise, oracle);
+    let direct = process.direct.share(&advertise, oracle);
     let routes = grpc_services(&services, &consensus, memory)
         .add_service(inspection::server(inspector, Arc::clone(&consensus)));
     let serving = grpc.serve(ProcessKind::Placement, routes, security.clone(), listening.clone());

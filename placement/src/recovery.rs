@@ -9,12 +9,11 @@ use crate::engine::Engine;
 use crate::old_format;
 use crate::process::DATA_DIR_KIND;
 use crate::state::{RangeRecovery, Rejection, SnapshotError, State};
+use rangedb_host::SystemClock;
 use rangedb_service::data_dir::{DataDir, DataDirError, FORMAT_VERSION, IDENTITY_FILE};
 use rangedb_service::encryption::{EncryptionSettings, SuppliedKeys};
 use rangedb_service::grpc::{self, InvalidAddress};
-use rangedb_types::{
-    ClusterId, FeatureLevel, PlacementId, SupportedLevels, SystemClock, WallClock as _,
-};
+use rangedb_types::{ClusterId, FeatureLevel, PlacementId, SupportedLevels, WallClock as _};
 use std::net::{TcpStream, ToSocketAddrs as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -1,8 +1,5 @@
 //! The storage node: executes reads, writes and transactions on the replicas that `rangedb-multiraft` hosts.
 
-#[macro_use]
-mod metric_macro;
-
 pub mod background;
 pub mod execution;
 pub mod keyspaces;

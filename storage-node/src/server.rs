@@ -27,7 +27,7 @@ use rangedb_placement_client::PlacementClient;
 use rangedb_raft_log::{EngineLog, LogError, RaftLog, RaftLogSettings};
 use rangedb_service::data_dir::DataDirError;
 use rangedb_service::grpc::{ProcessKind, Security};
-use rangedb_service::server::{GrpcPort, Host, Ports, PortsError, Running};
+use rangedb_service::server::{GrpcPort, Ports, PortsError, Running, SharedProcess};
 use rangedb_service::{Health, http};
 use rangedb_types::{FeatureGate, SupportedLevels};
 use running::{RunningNode, start_parts};
@@ -130,17 +130,20 @@ impl Context {
 /// # Errors
 /// One line that says what to change.
 pub async fn start(settings: Settings) -> Result<Server, StartError> {
-    start_within(settings, Host::default()).await
+    start_within(settings, SharedProcess::default()).await
 }
 
 /// As [`start`], in a process with other servers.
 ///
 /// # Errors
 /// As [`start`].
-pub async fn start_within(settings: Settings, host: Host) -> Result<Server, StartError> {
+pub async fn start_within(
+    settings: Settings,
+    process: SharedProcess,
+) -> Result<Server, StartError> {
     let open_log: OpenLog =
         Box::new(|path, settings| Ok(Arc::new(EngineLog::open(path, settings)?)));
-    start_boxed(settings, SupportedLevels::THIS_RELEASE, open_log, host).await
+    start_boxed(settings, SupportedLevels::THIS_RELEASE, open_log, process).await
 }
 
 /// As [`start`], with a Raft log that the caller opens.
@@ -160,7 +163,7 @@ pub async fn start_at(
     supported: SupportedLevels,
     open_log: OpenLog,
 ) -> Result<Server, StartError> {
-    start_boxed(settings, supported, open_log, Host::default()).await
+    start_boxed(settings, supported, open_log, SharedProcess::default()).await
 }
 
 /// An `async fn` is compiled in every crate that awaits it, with all that it calls; a boxed one only here.
@@ -168,23 +171,23 @@ fn start_boxed(
     settings: Settings,
     supported: SupportedLevels,
     open_log: OpenLog,
-    host: Host,
+    process: SharedProcess,
 ) -> BoxFuture<'static, Result<Server, StartError>> {
-    Box::pin(start_node(settings, supported, open_log, host))
+    Box::pin(start_node(settings, supported, open_log, process))
 }
 
 async fn start_node(
     settings: Settings,
     supported: SupportedLevels,
     open_log: OpenLog,
-    host: Host,
+    process: SharedProcess,
 ) -> Result<Server, StartError> {
     settings.check()?;
     let listen = (settings.listen.as_str(), settings.http_listen.as_str());
     let (certs_dir, insecure) = (settings.certs_dir.as_deref(), settings.insecure);
     let bind = || Ports::bind(ProcessKind::StorageNode, listen, certs_dir, insecure);
     let Ports { grpc, grpc_address, http, http_address, security } =
-        host.ports.map_or_else(bind, Ok)?;
+        process.ports.map_or_else(bind, Ok)?;
     let (locality, address) = (settings.locality()?, settings.advertised(grpc_address)?);
     let opened = open(&settings, supported, open_log).await?;
     let folder_check =
@@ -192,8 +195,8 @@ async fn start_node(
     let (region, zone, rack) = (locality.region, locality.zone, locality.rack);
     let (tier, metadata) = (settings.tier, folder_check.metadata());
     let info = NodeInfo { address, region, zone, rack, tier, metadata };
-    let cluster_id = opened.data_dir.cluster_id().or(host.cluster_id);
-    let (members, direct) = (settings.placement.clone(), host.direct);
+    let cluster_id = opened.data_dir.cluster_id().or(process.cluster_id);
+    let (members, direct) = (settings.placement.clone(), process.direct);
     let placement = PlacementClient::within(members, cluster_id, security.clone(), direct);
     placement.set_fallback_members(&opened.addresses.placement);
     placement.raise_placement_generation(generation::load(opened.data_dir.path()));

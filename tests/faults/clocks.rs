@@ -2,9 +2,10 @@
 
 use anyhow::{Context as _, Result, ensure};
 use rangedb_client::TransactionOptions;
+use rangedb_host::{SkewedClock, SystemClock};
 use rangedb_tests::logs::{LogCollector, Threshold};
 use rangedb_tests::{InProcessCluster, wait};
-use rangedb_types::{SkewedClock, SystemClock, WallClock};
+use rangedb_types::WallClock;
 use std::sync::Arc;
 use std::time::Duration;
 

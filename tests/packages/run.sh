@@ -98,7 +98,7 @@ case ${1:-} in
         "$repository/tests/packages/links.py" archive deb unpacked/*
 
         cd "$repository"
-        "${CARGO:-cargo}" package --locked --allow-dirty -p rangedb-types -p rangedb-proto -p rangedb-grpc -p rangedb-client
+        "${CARGO:-cargo}" package --locked --allow-dirty -p rangedb-types -p rangedb-host -p rangedb-proto -p rangedb-grpc -p rangedb-client
         ;;
     install)
         "${CARGO:-cargo}" install --locked --git "file://$repository" --root "$work/cargo" rangedb-cli </dev/null

@@ -6,10 +6,11 @@ use crate::second_level;
 use anyhow::{Context as _, Result, ensure};
 use futures::TryStreamExt as _;
 use rangedb_client::{Client, Credentials, Entry, Options, RangeQuery};
+use rangedb_host::SystemClock;
 use rangedb_proto::v1::auth_client::AuthClient;
 use rangedb_proto::v1::{GetConfigRequest, GetUpgradeRequest, ListKeyspacesRequest, LoginRequest};
 use rangedb_tests::{admin, wait};
-use rangedb_types::{SystemClock, WallClock as _};
+use rangedb_types::WallClock as _;
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint};
 
 /// Checks keys, values, versions and metadata, then writes, and compares the replicas.

@@ -1,9 +1,8 @@
 //! Finds, locks and marks data folders. Must not know: their records.
 
 use crate::MigrateError;
-use rangedb_service::data_dir::{
-    HALF_MIGRATED, IDENTITY_FILE, LOCK_FILE, is_half_migrated, replace_json,
-};
+use rangedb_service::atomic_file::replace_json;
+use rangedb_service::data_dir::{HALF_MIGRATED, IDENTITY_FILE, LOCK_FILE, is_half_migrated};
 use serde_json::{Map, Value, json};
 use std::fs::{File, TryLockError};
 use std::io;

@@ -6,8 +6,9 @@
 use super::{certificate_path, key_path, pem};
 use crate::clock::unix_now;
 use crate::exit::Failure;
+use rangedb_host::SystemRandom;
 use rangedb_service::grpc::{SUPPORTED_KEYS, text_file, unsupported_key_kind};
-use rangedb_types::{Random as _, SystemRandom};
+use rangedb_types::Random as _;
 use rcgen::string::Ia5String;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,

@@ -4,7 +4,8 @@
 
 use super::role::Membership;
 use crate::exit::Failure;
-use rangedb_service::data_dir::{IDENTITY_FILE, replace_json};
+use rangedb_service::atomic_file::replace_json;
+use rangedb_service::data_dir::IDENTITY_FILE;
 use std::fs::{File, TryLockError};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};

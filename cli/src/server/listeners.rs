@@ -3,23 +3,23 @@
 
 use super::settings::Settings;
 use crate::exit::Failure;
+use rangedb_host::net::Listener;
 use rangedb_service::grpc::{ProcessKind, Security};
 use rangedb_service::net::{BindError, bind_for};
 use rangedb_service::security;
 use rangedb_service::server::{GrpcPort, Ports, PortsError, SharedPort};
 use std::net::SocketAddr;
-use tokio::net::TcpListener;
 
 const HTTP_DEFAULT: &str = "127.0.0.1:8080";
 const HTTP_ANY_PORT: &str = "127.0.0.1:0";
 
 /// The open ports.
 pub struct Listeners {
-    pub peer: TcpListener,
+    pub peer: Listener,
     /// The client address and the HTTP address.
     pub gateway: Ports,
     /// The same socket as the gateway's, for health checks until the gateway runs.
-    pub early_http: TcpListener,
+    pub early_http: Listener,
     pub internal: InternalPorts,
 }
 
@@ -59,7 +59,7 @@ impl Listeners {
             None => bind_for(settings.peer_address(), "--peer-address")?,
         };
         let client = bind_for(&settings.client_address, "--client-address")?;
-        let http = bind_http(settings.http_listen.as_deref())?.into_std()?;
+        let http = bind_http(settings.http_listen.as_deref())?;
         let addresses = [peer.local_addr()?, client.local_addr()?, http.local_addr()?];
         let (certs_dir, insecure) = (settings.certs_dir.as_deref(), settings.insecure);
         let mut all = addresses.to_vec();
@@ -69,8 +69,8 @@ impl Listeners {
         }
         let security = security::open(certs_dir, insecure, ProcessKind::Gateway, &all)?;
         let [peer_address, grpc_address, http_address] = addresses;
-        let early_http = TcpListener::from_std(http.try_clone()?)?;
-        let (grpc, http) = (GrpcPort::Own(client), Some(TcpListener::from_std(http)?));
+        let early_http = http.try_clone()?;
+        let (grpc, http) = (GrpcPort::Own(client), Some(http));
         let gateway = Ports { grpc, grpc_address, http, http_address, security: security.clone() };
         let internal =
             InternalPorts { shared: SharedPort::default(), security, peer_address, http_address };
@@ -79,7 +79,7 @@ impl Listeners {
 }
 
 /// Only the default gives way, so that several servers fit on one machine.
-fn bind_http(given: Option<&str>) -> Result<TcpListener, PortsError> {
+fn bind_http(given: Option<&str>) -> Result<Listener, PortsError> {
     match bind_for(given.unwrap_or(HTTP_DEFAULT), "--http-listen") {
         Err(BindError::InUse { .. }) if given.is_none() => {
             let listener = bind_for(HTTP_ANY_PORT, "--http-listen")?;

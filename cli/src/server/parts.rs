@@ -7,7 +7,7 @@ use super::memory_shares::MemoryShares;
 use crate::exit::Failure;
 use futures::future::{FutureExt as _, LocalBoxFuture, join_all, select_all};
 use rangedb_service::data_dir::{DataDirError, StorageFormat};
-use rangedb_service::server::{DirectCalls, Host, Ports, Running};
+use rangedb_service::server::{DirectCalls, Ports, Running, SharedProcess};
 use rangedb_service::{Bytes, Health};
 use rangedb_types::ClusterId;
 use std::fs::File;
@@ -65,14 +65,14 @@ impl Parts {
         let Composition { placement, nodes, gateway, direct, memory, cluster_id, conditions } =
             composition;
         nodes.iter().try_for_each(|(settings, _)| check_engine(settings))?;
-        let host = |ports| {
+        let process = |ports| {
             let (usage, direct) = (Some(memory.usage.clone()), direct.clone());
-            Host { ports, usage, direct, cluster_id, others: Vec::new() }
+            SharedProcess { ports, usage, direct, cluster_id, others: Vec::new() }
         };
         if let Some((mut settings, ports)) = placement {
             settings.memory_limit = settings.memory_limit.or(memory.placement);
             let shares_ports = ports.is_some();
-            let started = rangedb_placement::start_within(settings, host(ports)).await;
+            let started = rangedb_placement::start_within(settings, process(ports)).await;
             let member = started.map_err(|error| failed_to_start("placement", &error))?;
             self.others.extend(shares_ports.then(|| member.health()));
             self.placement = Some(member);
@@ -81,7 +81,7 @@ impl Parts {
             settings.memory_limit = settings.memory_limit.or(memory.node);
             settings.process_memory_limit = Some(Bytes(memory.usage.limit().bytes()));
             let shares_ports = ports.is_some();
-            let started = rangedb_storage_node::start_within(settings, host(ports)).await;
+            let started = rangedb_storage_node::start_within(settings, process(ports)).await;
             let node = started.map_err(|error| failed_to_start(&node_name(index), &error))?;
             self.others.extend(shares_ports.then(|| node.health()));
             self.nodes.push(node);
@@ -89,8 +89,8 @@ impl Parts {
         self.others.extend(conditions);
         let (mut settings, ports) = gateway;
         settings.memory_limit = settings.memory_limit.or(memory.gateway);
-        let host = Host { others: self.others.clone(), ..host(ports) };
-        let started = rangedb_gateway::start_within(settings, host).await;
+        let process = SharedProcess { others: self.others.clone(), ..process(ports) };
+        let started = rangedb_gateway::start_within(settings, process).await;
         self.gateway = Some(started.map_err(|error| failed_to_start("gateway", &error))?);
         Ok(())
     }

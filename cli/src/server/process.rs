@@ -12,15 +12,16 @@ use super::role::{Applicant, Members, Membership, Role};
 use super::seat::Seat;
 use super::settings::Settings;
 use crate::exit::Failure;
+use rangedb_host::Tasks;
+use rangedb_host::net::Listener;
 use rangedb_placement::Deployment;
 use rangedb_service::grpc::{Port, ProcessKind, serve_port};
-use rangedb_service::server::{DirectCalls, Ports, Running, Tasks};
+use rangedb_service::server::{DirectCalls, Ports, Running};
 use rangedb_service::{Health, error_chain, http};
 use std::cell::Cell;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::TcpListener;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -169,7 +170,7 @@ async fn settle_role(
     settings: &Settings,
     folder: &ServerFolder,
     ports: &InternalPorts,
-    http_port: TcpListener,
+    http_port: Listener,
 ) -> Result<Role, Failure> {
     let (stored, others) = (folder.membership()?, settings.others());
     let shown = folder.path.display().to_string();

@@ -6,7 +6,8 @@
 use super::folder::{NODE_DIR, PLACEMENT_DIR, ServerFolder, has_cluster};
 use super::role::Membership;
 use crate::exit::Failure;
-use rangedb_service::data_dir::{DataDir, FORMAT_VERSION, IDENTITY_FILE, replace_json};
+use rangedb_service::atomic_file::replace_json;
+use rangedb_service::data_dir::{DataDir, FORMAT_VERSION, IDENTITY_FILE};
 use rangedb_storage_node::background::recovery::generation;
 use rangedb_types::{ClusterId, NodeId};
 use serde::{Deserialize, Serialize};

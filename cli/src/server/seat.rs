@@ -18,7 +18,7 @@ use rangedb_proto::internal::v1::servers_client::ServersClient;
 use rangedb_proto::internal::v1::{SyncSeatRequest, SyncSeatResponse};
 use rangedb_service::Health;
 use rangedb_service::grpc::ProcessKind;
-use rangedb_service::server::{DirectCalls, Host};
+use rangedb_service::server::{DirectCalls, SharedProcess};
 use rangedb_types::ClusterId;
 use std::time::Duration;
 use tokio::task::block_in_place;
@@ -74,14 +74,14 @@ impl Seat {
             memory_limit: common.placement.memory_limit.or(self.memory.placement),
             ..common.placement.clone()
         };
-        let host = Host {
+        let process = SharedProcess {
             ports: Some(self.ports.of(ProcessKind::Placement)?),
             usage: Some(self.memory.usage.clone()),
             direct: self.direct.clone(),
             cluster_id,
             others: Vec::new(),
         };
-        let started = rangedb_placement::start_within(settings, host).await;
+        let started = rangedb_placement::start_within(settings, process).await;
         let server = started.map_err(|error| failed_to_start("placement", &error))?;
         Ok(&self.member.insert(SeatedMember { id, server }).server)
     }

@@ -5,7 +5,7 @@
 use crate::error::{AttemptError, Error};
 use crate::retry_budget::RetryBudget;
 use crate::write_id::WriteId;
-use rangedb_types::Backoff;
+use rangedb_host::Backoff;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 

@@ -5,7 +5,8 @@ use crate::value::value_of;
 use crate::{Client, Consistency, Error, Value, Version, limits};
 use bytes::Bytes;
 use rangedb_proto::v1::{BatchGetRequest, GetRequest, GetResponse, RequestContext};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Metadata of a read response: the version that was read, if it is not the latest.
 const READ_VERSION_METADATA: &str = "rangedb-read-version";

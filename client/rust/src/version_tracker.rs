@@ -3,7 +3,8 @@
 use crate::Version;
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
+use tokio::time::Instant;
 
 /// Before a write, a version older than this is renewed: to find an earlier attempt, servers scan all newer versions of
 /// the key, and a cache may keep only those of five seconds.
@@ -38,7 +39,7 @@ struct Moment {
 
 impl Moment {
     fn now() -> Self {
-        Self { monotonic: Instant::now(), wall: SystemTime::now() }
+        Self { monotonic: Instant::now(), wall: rangedb_host::wall_time() }
     }
 
     /// The larger of the two elapsed times.
@@ -154,7 +155,7 @@ mod tests {
         let versions = VersionTracker::default();
         versions.update_newest(Version::new(5000, 0));
         assert_eq!(versions.before_write(), Version::new(5000, 0));
-        let wall = SystemTime::now() - USELESS_AFTER * 2;
+        let wall = rangedb_host::wall_time() - USELESS_AFTER * 2;
         *versions.renewed.lock() = Some(Moment { wall, ..Moment::now() });
         assert!(versions.needs_renewal() && versions.before_write().is_zero());
         assert_eq!(versions.newest(), Version::new(5000, 0), "it was seen all the same");

@@ -2,8 +2,9 @@
 
 use crate::Version;
 use bytes::Bytes;
+use rangedb_host::SystemRandom;
 use rangedb_proto::v1;
-use rangedb_types::{Random as _, RequestId, SystemRandom};
+use rangedb_types::{Random as _, RequestId};
 use std::fmt;
 
 /// Identifies a write over all its attempts. [`crate::Client::commit_status`] needs it.

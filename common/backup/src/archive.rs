@@ -1,4 +1,4 @@
-//! The files of one cluster in a store. Owns: reading and writing them as checked records.
+//! The files of one cluster in a store. They are read and written as checked records.
 
 use crate::envelope::{self, CONTENT_BYTES_MAX, EncryptionKey};
 use crate::error::{Error, Result};
@@ -8,6 +8,7 @@ use crate::store::Store;
 use bytes::Bytes;
 use object_store::PutMode;
 use prost::Message;
+use rangedb_host::blocking;
 use rangedb_types::ClusterId;
 
 /// The backups and change logs of one cluster.
@@ -20,9 +21,6 @@ pub struct Archive {
 
 impl Archive {
     /// Opens the archive of a cluster, and creates it if there is none.
-    ///
-    /// # Errors
-    /// The store cannot be written, or the archive has another key.
     pub async fn create(store: Store, cluster: &str, key: Option<EncryptionKey>) -> Result<Self> {
         let archive = Self { store, cluster: cluster.to_owned(), key };
         archive.write(layout::MARKER, (), PutMode::Create).await?;
@@ -31,9 +29,6 @@ impl Archive {
     }
 
     /// Opens an archive that exists.
-    ///
-    /// # Errors
-    /// As [`Self::check`].
     pub async fn open(store: Store, cluster: &str, key: Option<EncryptionKey>) -> Result<Self> {
         let archive = Self { store, cluster: cluster.to_owned(), key };
         archive.check().await?;
@@ -41,9 +36,7 @@ impl Archive {
     }
 
     /// Opens the archive of the cluster `wanted`. If that is empty: of `own`, or else the only one in the store.
-    ///
-    /// # Errors
-    /// `Refused` if there is no such archive or more than one; as [`Self::check`].
+    /// It is `Refused` unless there is exactly one.
     pub async fn find(
         store: Store,
         wanted: &str,
@@ -68,9 +61,7 @@ impl Archive {
     }
 
     /// Checks that the archive is still there. Without this, a folder that is not mounted would be filled anew.
-    ///
-    /// # Errors
-    /// `Unavailable` if it is not; `Unreadable` if it has another key.
+    /// A missing archive is `Unavailable`, one with another key `Unreadable`.
     pub async fn check(&self) -> Result<()> {
         match self.read(layout::MARKER).await {
             Err(Error::Missing { file }) => {
@@ -82,9 +73,6 @@ impl Archive {
     }
 
     /// Probes the store with one write, and returns what its administrator must know.
-    ///
-    /// # Errors
-    /// Those of the store.
     pub async fn warning(&self) -> Result<Option<String>> {
         let is_ignored = self.store.replaces_on_create(&self.path(layout::MARKER)).await?;
         Ok(is_ignored.then(|| {
@@ -95,17 +83,14 @@ impl Archive {
         }))
     }
 
-    #[must_use]
     pub fn url(&self) -> &str {
         self.store.url()
     }
 
-    #[must_use]
     pub fn cluster(&self) -> &str {
         &self.cluster
     }
 
-    #[must_use]
     pub const fn is_encrypted(&self) -> bool {
         self.key.is_some()
     }
@@ -125,7 +110,7 @@ impl Archive {
             let content = Bytes::from(envelope::open(&path, &file, bytes, key.as_ref())?);
             M::decode(content).map_err(|_| Error::Damaged { file, why: "it cannot be decoded" })
         };
-        self.compute(name, decode).await?
+        blocking(decode).await
     }
 
     /// Writes a record, and returns the size of its file.
@@ -144,20 +129,10 @@ impl Archive {
             })
         };
         let too_large = || Error::Refused(format!("{} would be too large", self.shown(name)));
-        let bytes = self.compute(name, encode).await?.ok_or_else(too_large)?;
+        let bytes = blocking(encode).await.ok_or_else(too_large)?;
         let size_bytes = bytes.len() as u64;
         self.store.write(&self.path(name), bytes, mode).await?;
         Ok(size_bytes)
-    }
-
-    /// Runs the work for a file outside of the async threads.
-    async fn compute<T: Send + 'static>(
-        &self,
-        name: &str,
-        work: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<T> {
-        let done = tokio::task::spawn_blocking(work).await;
-        done.map_err(|error| Error::Unavailable { file: self.shown(name), why: error.to_string() })
     }
 
     /// The numbers that name the folders in a folder, in order.

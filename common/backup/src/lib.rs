@@ -1,8 +1,9 @@
 //! Backups as files in a folder or in object storage (`docs/backup-format.md`).
 //!
-//! Owns: the names and contents of the files, and which of them a moment needs. Must not know: clusters, jobs.
-//! Invariants: no content is returned before its checksum was checked; every file states a fact that stays true, so
-//! two writers of the same backup or change log cannot damage it; an error names its file.
+//! Invariants: no content is returned before its checksum was checked; every file states a fact that stays true, so two
+//! writers of the same backup or change log cannot damage it; an error names its file.
+
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests use the real machine"))]
 
 mod archive;
 mod catalog;

@@ -1,4 +1,4 @@
-//! A folder or a path in S3-compatible storage. Owns: the meaning of URLs. Must not know: what the files contain.
+//! A folder or a path in S3-compatible storage.
 
 use crate::envelope::CONTENT_BYTES_MAX;
 use crate::error::{Error, Result};
@@ -50,9 +50,7 @@ fn folder_of(url: &str) -> Result<String> {
 
 impl Store {
     /// Opens `/FOLDER`, `file:///FOLDER` or `s3://BUCKET/PATH`. S3 is configured by the `AWS_` variables of this process.
-    ///
-    /// # Errors
-    /// `Invalid` for any other URL; `Unavailable` for wrong variables, which another process may not have.
+    /// Wrong environment variables give `Unavailable`, because another process may have the right ones.
     pub fn open(url: &str) -> Result<Self> {
         if url.len() > URL_BYTES_MAX {
             return Err(invalid("it is too long"));
@@ -81,7 +79,6 @@ impl Store {
     }
 
     /// The URL in its shortest form.
-    #[must_use]
     pub fn url(&self) -> &str {
         &self.url
     }
@@ -185,8 +182,8 @@ impl Store {
         first: &object_store::Error,
     ) -> Result<()> {
         let path = PathBuf::from(self.shown(name));
-        let created = tokio::task::spawn_blocking(move || folder::create(&path, &bytes));
-        let created = self.timed(name, created).await?.map_err(|error| self.error(name, error))?;
+        let created = rangedb_host::blocking(move || folder::create(&path, &bytes));
+        let created = self.timed(name, created).await?;
         created.map_err(|error| self.error(name, format!("{first}; without a hard link: {error}")))
     }
 

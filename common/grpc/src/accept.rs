@@ -1,20 +1,19 @@
 //! Accepts the connections of a listener, up to a limit.
 //!
-//! Owns: the behaviour when a limit is reached or the process has no free file descriptor, and the handshakes in
-//! progress. Must not know: the services. Invariant: no client delays the connections of others.
+//! Invariant: no client delays the connections of others.
 
+use crate::PREFACE_BYTES;
 use crate::connection::Connection;
 use crate::connections::{ConnectionLimiter, ConnectionSlot, Evictable};
 use crate::security::{ConnectionInfo, Port, Security, Stream};
-use crate::{PREFACE_BYTES, TCP_KEEPALIVE};
-use futures::StreamExt as _;
+use rangedb_host::SystemRandom;
+use rangedb_host::net::{Listener, Socket};
+use rangedb_types::Random as _;
 use std::io;
 use std::time::Duration;
-use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
-use tonic::transport::server::TcpIncoming;
 
 /// Pause after a failed accept. Without it the loop would use a whole processor while file descriptors are exhausted.
 pub const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -36,7 +35,7 @@ pub type AcceptedConnection = (Connection<Stream>, ConnectionInfo);
 
 /// Accepts the connections of one port.
 pub struct Acceptor {
-    incoming: TcpIncoming,
+    listener: Listener,
     connections: ConnectionLimiter,
     port: Port,
     security: Security,
@@ -48,26 +47,23 @@ pub struct Acceptor {
 
 impl Acceptor {
     pub fn new(
-        listener: TcpListener,
+        listener: Listener,
         port: Port,
         security: Security,
         stop: CancellationToken,
     ) -> Self {
-        let incoming = TcpIncoming::from(listener)
-            .with_nodelay(Some(true))
-            .with_keepalive(Some(TCP_KEEPALIVE));
         let percent = percent_of_open_files(port);
         let connections =
             ConnectionLimiter::percent_of_open_files(percent, Evictable::Unestablished);
         let (handshakes, begun) = (JoinSet::new(), Vec::new());
-        Self { incoming, connections, port, security, stop, handshakes, begun }
+        Self { listener, connections, port, security, stop, handshakes, begun }
     }
 
     /// Passes connections to `serve` until cancelled, which loses none.
     pub async fn run(&mut self, mut serve: impl FnMut(AcceptedConnection)) {
         loop {
             let ready = tokio::select! {
-                Some(accepted) = self.incoming.next() => match accepted {
+                accepted = self.listener.accept() => match accepted {
                     Ok(io) => self.admit(io),
                     Err(error) if is_connection_error(&error) => None,
                     Err(error) => {
@@ -86,7 +82,7 @@ impl Acceptor {
     }
 
     /// Returns the connection if it needs no handshake.
-    fn admit(&mut self, io: TcpStream) -> Option<AcceptedConnection> {
+    fn admit(&mut self, io: Socket) -> Option<AcceptedConnection> {
         // A connection without a slot is closed here.
         let slot = self.connections.admit(&self.stop)?;
         if !self.security.is_enabled() {
@@ -108,7 +104,7 @@ fn make_room(begun: &mut Vec<AbortHandle>) {
         begun.retain(|handshake| !handshake.is_finished());
     }
     if begun.len() >= HANDSHAKES_MAX {
-        begun.swap_remove(rand::random_range(0..begun.len())).abort();
+        begun.swap_remove(SystemRandom.below(begun.len() as u64) as usize).abort();
     }
 }
 
@@ -118,7 +114,6 @@ fn connection(io: Stream, slot: ConnectionSlot) -> AcceptedConnection {
 }
 
 /// True if only the connection that is being accepted has failed, because its client closed it.
-#[must_use]
 pub fn is_connection_error(error: &io::Error) -> bool {
     matches!(
         error.kind(),

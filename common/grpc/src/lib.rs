@@ -1,10 +1,10 @@
 //! gRPC transport between the processes of a cluster, and between clients and gateways.
 //!
-//! Owns: connecting, TLS, keepalive, flow-control windows, connection limits and timeouts, and when a connection
-//! writes. Must not know: services and messages.
+//! It covers connecting, TLS, keepalive, flow control, limits and timeouts.
 //!
 //! Accepting connections needs the feature `server`, which clients leave out.
 
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests use the real machine"))]
 #![cfg_attr(
     not(feature = "server"),
     expect(dead_code, reason = "both ends load their certificates alike")
@@ -57,8 +57,6 @@ pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 pub const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A connection that may lead to the wrong process is kept this long, which limits the rate of handshakes.
 const CONNECTION_AGE_MIN: Duration = Duration::from_secs(1);
-/// TCP keepalive, for connections without an HTTP/2 session.
-const TCP_KEEPALIVE: Duration = Duration::from_secs(30);
 /// The size of the preface with which a client begins (RFC 9113, section 3.4).
 const PREFACE_BYTES: usize = 24;
 /// Flow-control window of one stream. Streams carry many requests in each message, and the window must not limit their
@@ -87,7 +85,6 @@ pub struct Endpoint {
 
 impl Endpoint {
     /// Uses TLS if `security` has certificates. Then the server must be a process of one of these kinds.
-    #[must_use]
     pub fn with_security(mut self, security: &Security, servers: impl Into<ProcessKinds>) -> Self {
         if security.is_enabled() {
             let mut parts = self.endpoint.uri().clone().into_parts();
@@ -103,9 +100,6 @@ impl Endpoint {
     }
 
     /// Connects now.
-    ///
-    /// # Errors
-    /// The server did not respond within [`CONNECT_TIMEOUT`].
     pub async fn connect(&self) -> Result<Channel, Error> {
         let connector = connector(self.security.clone(), self.servers, self.is_https);
         self.endpoint.connect_with_connector(connector).await
@@ -113,7 +107,6 @@ impl Endpoint {
 
     /// Connects at the first use, and again after the connection has failed. A channel that is kept for another process
     /// of the cluster must be a [`PeerChannel`].
-    #[must_use]
     pub fn connect_lazy(&self) -> Channel {
         let connector = connector(self.security.clone(), self.servers, self.is_https);
         self.endpoint.connect_with_connector_lazy(connector)
@@ -121,9 +114,6 @@ impl Endpoint {
 }
 
 /// Parses the address of a server: `HOST:PORT`, `http://…` or `https://…`.
-///
-/// # Errors
-/// The text is not an address.
 pub fn endpoint(address: &str) -> Result<Endpoint, InvalidAddress> {
     let refused = || InvalidAddress(address.to_owned());
     let (is_https, uri) = match address.strip_prefix("https://") {

@@ -5,8 +5,8 @@
 //! wrong process may be of any kind or release. So every answer that it could give causes a new connection, also if the
 //! right process has given it.
 //!
-//! Owns: when a connection is replaced. Must not know: services, and who is expected. Invariants: open calls stay on
-//! their connection; a channel replaces at most one connection in [`CONNECTION_AGE_MIN`].
+//! Invariants: open calls stay on their connection; a channel replaces at most one connection in
+//! [`CONNECTION_AGE_MIN`].
 
 use crate::{CONNECTION_AGE_MIN, Endpoint, KEEPALIVE_TIMEOUT};
 use futures::future::BoxFuture;
@@ -42,7 +42,6 @@ struct PeerConnection {
 }
 
 impl PeerChannel {
-    #[must_use]
     pub fn new(endpoint: Endpoint) -> Self {
         Self(Arc::new(Shared { endpoint, current: Mutex::new(None) }))
     }
@@ -171,7 +170,13 @@ mod tests {
             let endpoint = endpoint(&listener.local_addr().unwrap().to_string()).unwrap();
             let ((sender, clients), stop) = (mpsc::unbounded_channel(), CancellationToken::new());
             let service = Arc::new(Scripted(sender));
-            tokio::spawn(serve_port(service, listener, port, Security::default(), stop.clone()));
+            tokio::spawn(serve_port(
+                service,
+                listener.into(),
+                port,
+                Security::default(),
+                stop.clone(),
+            ));
             Self { endpoint, clients, _stops: stop.drop_guard() }
         }
 

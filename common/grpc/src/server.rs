@@ -1,7 +1,5 @@
 //! The server of every gRPC port: connections whose calls go to one function. tonic's own server puts about ten layers
 //! before a service, which each call would pass.
-//!
-//! Owns: the transport settings and the graceful end of connections. Must not know: the services.
 
 use crate::accept::{AcceptedConnection, Acceptor};
 use crate::corked::Corked;
@@ -17,12 +15,12 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
+use rangedb_host::net::Listener;
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::TcpListener;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -44,14 +42,14 @@ const APPLICATION_CONNECTION_WINDOW_BYTES: u32 = 4 << 20;
 const SERVER_FRAME_BYTES_MAX: u32 = 256 << 10;
 
 /// [`serve_port`] for the processes of the cluster, over plain TCP.
-pub async fn serve(routes: Routes, listener: TcpListener, stop: CancellationToken) {
-    serve_port(Arc::new(routes), listener, Port::Internal, Security::default(), stop).await;
+pub async fn serve(routes: Routes, listener: impl Into<Listener>, stop: CancellationToken) {
+    serve_port(Arc::new(routes), listener.into(), Port::Internal, Security::default(), stop).await;
 }
 
 /// Serves until `stop` is cancelled, then waits for open calls. The caller must limit this wait.
 pub fn serve_port(
     service: Arc<dyn PortService>,
-    listener: TcpListener,
+    listener: Listener,
     port: Port,
     security: Security,
     stop: CancellationToken,
@@ -155,7 +153,7 @@ mod tests {
     use crate::endpoint;
     use std::net::SocketAddr;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-    use tokio::net::TcpStream;
+    use tokio::net::{TcpListener, TcpStream};
 
     #[tokio::test]
     async fn silent_connections_do_not_delay_shutdown() {
@@ -221,8 +219,13 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let stop = CancellationToken::new();
         let (routes, plain) = (Arc::new(Routes::default()), Security::default());
-        let server =
-            tokio::spawn(serve_port(routes, listener, Port::Applications, plain, stop.clone()));
+        let server = tokio::spawn(serve_port(
+            routes,
+            listener.into(),
+            Port::Applications,
+            plain,
+            stop.clone(),
+        ));
         for authority in [
             None,
             Some(&b"gateway.example:8081"[..]),
@@ -243,8 +246,13 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let stop = CancellationToken::new();
         let (routes, plain) = (Arc::new(Routes::default()), Security::default());
-        let server =
-            tokio::spawn(serve_port(routes, listener, Port::Applications, plain, stop.clone()));
+        let server = tokio::spawn(serve_port(
+            routes,
+            listener.into(),
+            Port::Applications,
+            plain,
+            stop.clone(),
+        ));
         for cancelled in [APPLICATION_STREAMS_MAX + 1, 5 * SERVER_STREAMS_MAX] {
             assert_eq!(answered(address, None, cancelled).await, HEADERS, "{cancelled}");
         }

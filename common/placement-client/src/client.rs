@@ -4,13 +4,14 @@ use crate::cluster_selection::SelectionError;
 use crate::outage_log::OutageLog;
 use crate::{LEADER_METADATA, PlacementError};
 use parking_lot::Mutex;
+use rangedb_host::Backoff;
 use rangedb_proto::destination::{Destination, refusing_cluster};
 use rangedb_proto::internal::v1::placement_admin_client::PlacementAdminClient;
 use rangedb_proto::internal::v1::placement_client::PlacementClient as WireClient;
 use rangedb_service::grpc::{MESSAGE_BYTES_MAX, PeerChannel, ProcessKind, Security, endpoint};
 use rangedb_service::server::DirectCalls;
 use rangedb_service::traces::Propagation;
-use rangedb_types::{Backoff, ClusterId};
+use rangedb_types::ClusterId;
 use std::collections::HashMap;
 use std::future::Future;
 use std::sync::Arc;
@@ -97,19 +98,16 @@ pub type Members = watch::Receiver<Vec<String>>;
 impl PlacementClient {
     /// A client with these initial addresses (`HOST:PORT`), which discovers the others. The first contact determines
     /// its cluster.
-    #[must_use]
     pub fn new(addresses: Vec<String>) -> Arc<Self> {
         Self::of_cluster(addresses, None)
     }
 
     /// Like [`Self::new`], for a process that already knows its cluster.
-    #[must_use]
     pub fn of_cluster(addresses: Vec<String>, cluster_id: Option<ClusterId>) -> Arc<Self> {
         Self::with_security(addresses, cluster_id, Security::default())
     }
 
     /// Like [`Self::of_cluster`], with TLS if `security` has certificates.
-    #[must_use]
     pub fn with_security(
         addresses: Vec<String>,
         cluster_id: Option<ClusterId>,
@@ -119,7 +117,6 @@ impl PlacementClient {
     }
 
     /// Like [`Self::with_security`], in a process with other servers.
-    #[must_use]
     pub fn within(
         addresses: Vec<String>,
         cluster_id: Option<ClusterId>,
@@ -138,19 +135,16 @@ impl PlacementClient {
     }
 
     /// The servers of this process.
-    #[must_use]
     pub const fn direct_calls(&self) -> &DirectCalls {
         &self.direct
     }
 
     /// The cluster of this client; `None` before the first contact.
-    #[must_use]
     pub fn cluster_id(&self) -> Option<ClusterId> {
         self.state.lock().cluster_id
     }
 
     /// The newest known generation of placement. Each recovery of placement begins a new one.
-    #[must_use]
     pub fn placement_generation(&self) -> u64 {
         self.state.lock().placement_generation
     }
@@ -192,13 +186,11 @@ impl PlacementClient {
     }
 
     /// The addresses of all members, as the leader last reported them. Empty before the first report.
-    #[must_use]
     pub fn members(&self) -> Members {
         self.members.subscribe()
     }
 
     /// The addresses of all members; before the first report of a leader, those that the search for it uses.
-    #[must_use]
     pub fn known_members(&self) -> Vec<String> {
         let reported = self.members.borrow().clone();
         if reported.is_empty() { self.addresses() } else { reported }
@@ -206,7 +198,6 @@ impl PlacementClient {
 
     /// A connection to one member, whether it leads or not; `None` if the address is not that of a known member. It is a
     /// new one, because a kept one may lead to another member, which would answer in its place.
-    #[must_use]
     pub fn known_member_channel(
         &self,
         address: &str,
@@ -218,7 +209,6 @@ impl PlacementClient {
 
     /// If all configured addresses belong to other clusters, and this client never reached its own: those addresses
     /// with their clusters. Then the configuration is wrong, or the data directory belongs to another cluster.
-    #[must_use]
     pub fn foreign_clusters(&self) -> Option<String> {
         let state = self.state.lock();
         let owner = |address: &String| {
@@ -230,9 +220,6 @@ impl PlacementClient {
     }
 
     /// Returns the known leader, or searches for it until the deadline.
-    ///
-    /// # Errors
-    /// `NoLeader` at the deadline, with the reason.
     pub async fn leader(&self, deadline: Instant) -> Result<Leader, PlacementError> {
         if let Some(leader) = self.known_leader() {
             return Ok(leader);
@@ -264,15 +251,11 @@ impl PlacementClient {
     }
 
     /// Returns a connection to the leader.
-    ///
-    /// # Errors
-    /// See [`Self::leader`].
     pub async fn leader_channel(&self, deadline: Instant) -> Result<MemberChannel, PlacementError> {
         Ok(self.leader(deadline).await?.channel)
     }
 
     /// The address of the leader, if it is known.
-    #[must_use]
     pub fn leader_address(&self) -> Option<String> {
         self.state.lock().leader.as_ref().map(|leader| leader.address.clone())
     }
@@ -301,9 +284,7 @@ impl PlacementClient {
 
     /// Calls the leader. Retries on the next leader if the failure has nothing to do with the request. The call must be
     /// idempotent.
-    ///
-    /// # Errors
-    /// `Refused` if the leader rejected the call, `NoLeader` if no attempt succeeded before the deadline.
+    /// `NoLeader` means that no attempt succeeded before the deadline.
     pub async fn call<T, F, A>(&self, attempt: F, deadline: Instant) -> Result<T, PlacementError>
     where
         F: Fn(PlacementRpc) -> A,
@@ -313,9 +294,6 @@ impl PlacementClient {
     }
 
     /// [`Self::call`] for the administration API.
-    ///
-    /// # Errors
-    /// See [`Self::call`].
     pub async fn call_admin<T, F, A>(
         &self,
         attempt: F,
@@ -329,9 +307,6 @@ impl PlacementClient {
     }
 
     /// As [`Self::call`], for any service of the leader.
-    ///
-    /// # Errors
-    /// As [`Self::call`].
     pub async fn call_channel<T, F, A>(
         &self,
         attempt: F,
@@ -490,13 +465,11 @@ impl PlacementClient {
 }
 
 /// Adds the destination to a connection: placement of this cluster, or of any cluster if `cluster_id` is `None`.
-#[must_use]
 pub fn member_channel(channel: PeerChannel, cluster_id: Option<ClusterId>) -> MemberChannel {
     InterceptedService::new(channel, Propagation(Destination::placement(cluster_id)))
 }
 
 /// A client for the API of storage nodes and gateways, with RangeDB's message limits.
-#[must_use]
 pub fn placement_client(channel: MemberChannel) -> PlacementRpc {
     WireClient::new(channel)
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
@@ -504,7 +477,6 @@ pub fn placement_client(channel: MemberChannel) -> PlacementRpc {
 }
 
 /// A client for the administration API, with RangeDB's message limits.
-#[must_use]
 pub fn admin_client(channel: MemberChannel) -> AdminRpc {
     PlacementAdminClient::new(channel)
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
@@ -519,7 +491,6 @@ fn named_leader(status: &Status) -> Option<String> {
 
 /// True if the call reached the wrong process: a member that is not the leader, or a process of another cluster. The
 /// call had no effect and may succeed on another member.
-#[must_use]
 pub fn is_misdirected(refusal: &Status) -> bool {
     refusal.metadata().contains_key(LEADER_METADATA) || refusing_cluster(refusal).is_some()
 }

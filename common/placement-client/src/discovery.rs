@@ -5,10 +5,11 @@ use crate::client::{Leader, PlacementClient, member_channel, placement_client};
 use crate::cluster_selection::{MemberAnswer, select_cluster};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
+use rangedb_host::SystemRandom;
 use rangedb_proto::destination::refusing_cluster;
 use rangedb_proto::internal::v1::{HelloRequest, HelloResponse};
 use rangedb_service::grpc::PeerChannel;
-use rangedb_types::{ClusterId, Random as _, SystemRandom};
+use rangedb_types::{ClusterId, Random as _};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -35,8 +36,6 @@ struct Answer {
 }
 
 impl PlacementClient {
-    /// # Errors
-    /// Why no leader was found, as text.
     pub(crate) async fn search_once(&self) -> Result<Leader, String> {
         let mut asked = self.addresses();
         asked.dedup();

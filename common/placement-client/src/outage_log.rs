@@ -1,6 +1,6 @@
 //! Decides when to log that placement does not respond: immediately, and then at growing intervals. Pure.
 
-use rangedb_types::Backoff;
+use rangedb_host::Backoff;
 use std::time::Duration;
 use tokio::time::Instant;
 

@@ -1,5 +1,6 @@
 //! Tests of the client with members that change, fail, or respond late.
 
+#![allow(clippy::disallowed_methods, reason = "tests use the real machine")]
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod fake;

@@ -6,13 +6,9 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
-/// Replaces a small file of a data folder, so that a crash leaves the old or the new one: writes and syncs
-/// `<name>.next`, renames it, and syncs the folder.
-///
-/// # Errors
-/// The file cannot be written.
+/// [`replace`] for a JSON file of a data folder.
 pub fn replace_json(folder: &Path, name: &str, content: &impl Serialize) -> io::Result<()> {
-    replace_file(folder, name, &json_line(content)?)
+    replace(&folder.join(name), &json_line(content)?)
 }
 
 pub(crate) fn json_line(content: &impl Serialize) -> io::Result<Vec<u8>> {
@@ -21,13 +17,16 @@ pub(crate) fn json_line(content: &impl Serialize) -> io::Result<Vec<u8>> {
     Ok(text)
 }
 
-pub(crate) fn replace_file(folder: &Path, name: &str, content: &[u8]) -> io::Result<()> {
-    let next = folder.join(format!("{name}.next"));
+/// Writes and syncs `<path>.next`, renames it, and syncs the folder, so that a crash leaves the old file or the new one.
+/// The caller must be the only writer of the file.
+pub fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
+    let next = path.with_added_extension("next");
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(true).mode(0o600);
     let mut file = options.open(&next)?;
     file.write_all(content)?;
     file.sync_all()?;
-    std::fs::rename(&next, folder.join(name))?;
-    File::open(folder)?.sync_all()
+    std::fs::rename(&next, path)?;
+    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
+    File::open(folder.unwrap_or(Path::new(".")))?.sync_all()
 }

@@ -1,8 +1,7 @@
 //! What a process reports about itself to administrators (`docs/diagnosis.md`).
 //!
-//! Owns: the content of the report. Must not know: how it is requested, or what the process serves. Invariants: a
-//! report has no keys, values or secrets; making one needs neither the disk nor another process; only one is made at a
-//! time.
+//! Invariants: a report has no keys, values or secrets; making one needs neither the disk nor another process; only one
+//! is made at a time.
 
 pub use rangedb_report::{ERROR_AGE_MAX, ProcessDetails, ProcessReport, RequestCounts};
 
@@ -13,12 +12,13 @@ use crate::redaction::{redact_json, redact_text};
 use crate::request_counts::request_counts;
 use prometheus::TextEncoder;
 use prometheus::proto::{MetricFamily, MetricType};
-use rangedb_types::{Random as _, SystemClock, SystemRandom, WallClock as _};
+use rangedb_host::{SystemClock, SystemRandom, blocking, catch_panic};
+use rangedb_types::{Random as _, WallClock as _};
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::sync::{Arc, LazyLock};
-use std::time::Instant;
 use tokio::sync::Mutex;
+use tokio::time::Instant;
 use tonic::Status;
 
 /// With the recent log, these keep a report below the 4 MiB of a gRPC message.
@@ -42,13 +42,11 @@ pub struct Inspector {
 
 impl Inspector {
     /// Also adds release and settings to the recent log, so that they can be read after the process has ended.
-    #[must_use]
     pub fn new(address: String, settings: &impl Serialize, health: Health) -> Arc<Self> {
         Self::with_keys(address, settings, health, None)
     }
 
     /// As [`Self::new`], for a server whose data folder may be encrypted.
-    #[must_use]
     pub fn with_keys(
         address: String,
         settings: &impl Serialize,
@@ -65,16 +63,15 @@ impl Inspector {
     }
 
     /// A [`ProcessReport`] as JSON.
-    ///
-    /// # Errors
-    /// INTERNAL if the process is ending.
     pub async fn report_json(self: &Arc<Self>, details: bool) -> Result<String, Status> {
         let (inspector, turn) = (Arc::clone(self), Arc::clone(&self.turn).lock_owned().await);
-        let made = tokio::task::spawn_blocking(move || {
+        let made = blocking(move || {
             let _turn = turn;
             json!(inspector.report(details)).to_string()
         });
-        made.await.map_err(|error| Status::internal(format!("no report was made: {error}")))
+        catch_panic(made)
+            .await
+            .map_err(|error| Status::internal(format!("no report was made: {error}")))
     }
 
     fn report(&self, details: bool) -> ProcessReport {

@@ -1,12 +1,13 @@
 //! The runtime that all RangeDB processes share: settings, logs, metrics and health over HTTP, call limits, the lock
 //! and identity of a data folder, and shutdown. The gRPC part is a crate of its own.
 //!
-//! Owns: how a process is configured, observed, started and stopped. Must not know: ranges, Raft, storage engines, or
-//! what the process serves. Invariant: every start-up error is one line that says what to do next.
+//! Invariant: every start-up error is one line that says what to do next.
+
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests use the real machine"))]
 
 pub mod advice;
 mod allocator;
-mod atomic_file;
+pub mod atomic_file;
 pub mod calls;
 pub mod cli_common;
 mod connection_metrics;

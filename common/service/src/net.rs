@@ -1,8 +1,7 @@
-//! Listening sockets. Owns: binding an address, and errors that say how to fix it. Must not know: protocols.
+//! Listening sockets. Their errors say which flag to change.
 
+use rangedb_host::net::{Listener, listen};
 use std::io::ErrorKind;
-use std::net::{SocketAddr, ToSocketAddrs};
-use tokio::net::TcpListener;
 
 /// Why an address cannot be bound.
 #[derive(Debug, thiserror::Error)]
@@ -28,38 +27,21 @@ pub enum BindError {
 }
 
 /// Listens on `HOST:PORT`; port 0 selects a free port. Must be called on a tokio runtime.
-///
-/// # Errors
-/// One line that names the address and the flags to change.
-pub fn bind(address: &str) -> Result<TcpListener, BindError> {
+pub fn bind(address: &str) -> Result<Listener, BindError> {
     bind_for(address, "--listen or --http-listen")
 }
 
 /// Like `bind`, for callers that know which flag set the address.
-///
-/// # Errors
-/// One line that names the address and the flag to change.
-pub fn bind_for(address: &str, flag: &str) -> Result<TcpListener, BindError> {
-    let other =
-        |source| BindError::Other { address: address.to_owned(), flag: flag.to_owned(), source };
-    // A blocking name lookup is acceptable here: it happens once, before the process serves requests.
-    let candidates = resolve(address, flag)?;
-    // The standard library sets SO_REUSEADDR, so a restarted process can bind an address in TIME_WAIT.
-    let listener = std::net::TcpListener::bind(candidates.as_slice())
-        .map_err(|error| explain(address, flag, error))?;
-    listener.set_nonblocking(true).map_err(other)?;
-    TcpListener::from_std(listener).map_err(other)
-}
-
-fn resolve(address: &str, flag: &str) -> Result<Vec<SocketAddr>, BindError> {
-    let refused = || BindError::NotAnAddress { address: address.to_owned(), flag: flag.to_owned() };
-    let candidates: Vec<_> = address.to_socket_addrs().map_err(|_| refused())?.collect();
-    if candidates.is_empty() { Err(refused()) } else { Ok(candidates) }
+pub fn bind_for(address: &str, flag: &str) -> Result<Listener, BindError> {
+    listen(address).map_err(|error| explain(address, flag, error))
 }
 
 fn explain(address: &str, flag: &str, error: std::io::Error) -> BindError {
     let (address, flag) = (address.to_owned(), flag.to_owned());
     match error.kind() {
+        ErrorKind::InvalidInput if error.raw_os_error().is_none() => {
+            BindError::NotAnAddress { address, flag }
+        }
         ErrorKind::AddrInUse => BindError::InUse { address, flag },
         ErrorKind::AddrNotAvailable => BindError::NotLocal { address, flag },
         ErrorKind::PermissionDenied => BindError::NoPermission { address, flag },

@@ -1,4 +1,4 @@
-//! Panics. Owns: their log line, with message and source location. Must not know: what panicked.
+//! Panics. Each is logged with its message and source location.
 
 use std::any::Any;
 use std::backtrace::{Backtrace, BacktraceStatus};
@@ -10,7 +10,7 @@ thread_local! {
     static LAST: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
-/// From now on every panic of the process is logged instead of printed.
+/// From now on every panic of the process is logged instead of printed, and a broken invariant ends the process.
 pub(crate) fn install_hook() {
     std::panic::set_hook(Box::new(|info| {
         let place = info.location().map(ToString::to_string).unwrap_or_default();
@@ -25,15 +25,16 @@ pub(crate) fn install_hook() {
         } else {
             tracing::error!(thread, place, text, "a thread panicked");
         }
+        if text.starts_with(rangedb_types::invariant::BROKEN) {
+            crate::process::fatal(&text);
+        }
         // The process may abort next.
         crate::stderr::flush();
     }));
 }
 
 /// Runs a closure and catches its panic.
-///
-/// # Errors
-/// The message of the panic, with its source location if that is known.
+/// The error is its message, with the source location.
 pub fn catch<T>(run: impl FnOnce() -> T) -> Result<T, String> {
     catch_unwind(AssertUnwindSafe(run))
         .map_err(|payload| LAST.take().unwrap_or_else(|| text_of(payload.as_ref())))

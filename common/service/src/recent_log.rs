@@ -1,8 +1,7 @@
 //! The newest log lines of the process, redacted, for debug bundles (`docs/diagnosis.md`).
 //!
-//! Owns: their copy in memory, and the copy in the data folder, which outlives the process. Must not know: who reads
-//! them. Invariants: nothing below INFO is kept, whatever the log filter is; a thread that logs never waits for the
-//! disk; a failed write loses only the line.
+//! One copy is in memory, and one in the data folder, which outlives the process. Invariants: nothing below INFO is
+//! kept, whatever the log filter is; a thread that logs never waits for the disk; a failed write loses only the line.
 
 use crate::redaction::redact_json;
 use base64::Engine as _;
@@ -17,7 +16,8 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::sync::OnceLock;
 use std::sync::mpsc::{SyncSender, sync_channel};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::Duration;
+use tokio::time::Instant;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::layer::{Context, Layer};
@@ -113,7 +113,7 @@ impl Visit for EventFields {
 pub(crate) fn record(level: Level, mut fields: Value) {
     let Some(recent) = RECENT.get() else { return };
     redact_json("", &mut fields);
-    let time = humantime::format_rfc3339_millis(SystemTime::now());
+    let time = humantime::format_rfc3339_millis(rangedb_host::wall_time());
     let line = format!("{{\"time\":\"{time}\",\"level\":\"{level}\",\"fields\":{fields}}}\n");
     let mut recent = recent.lock();
     if level == Level::ERROR {
@@ -143,7 +143,7 @@ pub(crate) fn persist_in(folder: &Path, keyring: Option<&Keyring>) {
     let (writer, tasks) = sync_channel(QUEUED_LINES_MAX);
     let (folder, keyring) = (folder.to_owned(), keyring.cloned());
     let earlier: Vec<_> = recent.lines.iter().cloned().map(FileTask::Append).collect();
-    let started = std::thread::Builder::new().name("recent-log".to_owned()).spawn(move || {
+    let started = rangedb_host::spawn_thread("recent-log", move || {
         for task in earlier.into_iter().chain(tasks) {
             match task {
                 // The error is not logged, because that would cause another write.
@@ -171,7 +171,6 @@ pub(crate) fn seal(line: String, keyring: Option<&Keyring>) -> String {
 }
 
 /// The lines of an encrypted folder's files. Those that a crash has torn are left out.
-#[must_use]
 pub fn decrypt(stored: &str, keyring: &Keyring) -> String {
     let open = |line: &str| keyring.open(CONTEXT, &STANDARD.decode(line).ok()?).ok();
     stored.lines().filter_map(open).filter_map(|line| String::from_utf8(line).ok()).collect()

@@ -1,16 +1,17 @@
 //! The queue in front of stderr, which may be an unread pipe or a file on a stalled disk.
 //!
-//! Owns: the queue and the thread that empties it. Must not know: what the lines mean. Invariants: a thread that logs
-//! never waits for stderr; a full queue drops its oldest lines, so that the reason of an exit is kept; every lost line
-//! is counted.
+//! Invariants: a thread that logs never waits for stderr; a full queue drops its oldest lines, so that the reason of an
+//! exit is kept; every lost line is counted.
+
+#![expect(clippy::disallowed_methods, reason = "it waits in real time for stderr")]
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
-use prometheus::{IntCounter, register_int_counter};
+use prometheus::IntCounter;
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, ErrorKind, Write};
 use std::os::fd::AsFd as _;
-use std::sync::{Arc, LazyLock, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 /// Maximum size of the lines that wait.
@@ -25,11 +26,10 @@ const RETRY_PAUSE: Duration = Duration::from_millis(10);
 /// `None` if its thread could not be started.
 static QUEUE: OnceLock<Option<Arc<LineQueue>>> = OnceLock::new();
 
-static DROPPED: LazyLock<IntCounter> = LazyLock::new(|| {
-    let help = "Log lines that were lost because stderr was too slow or closed";
-    register_int_counter!("rangedb_process_log_lines_dropped_total", help)
-        .expect("the name is used once")
-});
+rangedb_types::metrics! {
+    static DROPPED: IntCounter("rangedb_process_log_lines_dropped_total"),
+        "Log lines that were lost because stderr was too slow or closed";
+}
 
 /// Queues each `write` as one line. The first use starts a thread that runs as long as the process.
 pub(crate) struct QueuedStderr;
@@ -89,7 +89,7 @@ impl LineQueue {
         let (filled, emptied) = (Condvar::new(), Condvar::new());
         let queue = Arc::new(Self { state: Mutex::default(), filled, emptied, dropped });
         let writer = Arc::clone(&queue);
-        std::thread::Builder::new().name("stderr".to_owned()).spawn(move || writer.run(output))?;
+        rangedb_host::spawn_thread("stderr", move || writer.run(output))?;
         Ok(queue)
     }
 

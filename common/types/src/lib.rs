@@ -1,8 +1,5 @@
 //! Domain types that all RangeDB processes share: identifiers, keys, range descriptors, epochs, timestamps, and the
-//! sources of time and randomness.
-//!
-//! Owns: the meaning and validity of these values. Must not know: tokio, tonic, RocksDB, Raft, files or sockets.
-//! Invariant: all types are plain data.
+//! traits of clocks and randomness. Also the macros that pure crates need too. Nothing here does I/O.
 
 pub mod backoff;
 pub mod clock;
@@ -10,8 +7,10 @@ pub mod disk;
 pub mod epoch;
 pub mod feature_level;
 pub mod ids;
+pub mod invariant;
 pub mod key;
 pub mod limits;
+mod metrics;
 pub mod pacer;
 pub mod random;
 pub mod range;
@@ -20,8 +19,7 @@ pub mod tier;
 pub mod timestamp;
 pub mod transaction_id;
 
-pub use backoff::Backoff;
-pub use clock::{ManualClock, MonotonicClock, MonotonicTime, SkewedClock, SystemClock, WallClock};
+pub use clock::{ManualClock, MonotonicClock, MonotonicTime, WallClock};
 pub use disk::{DiskSpace, DiskState};
 pub use epoch::Epoch;
 pub use feature_level::{
@@ -30,7 +28,7 @@ pub use feature_level::{
 pub use ids::{ClusterId, NodeId, PlacementId, RangeId, ReplicaId, RequestId};
 pub use key::{KeyError, Span};
 pub use pacer::Pacer;
-pub use random::{Random, SeededRandom, SystemRandom};
+pub use random::{Random, SeededRandom};
 pub use range::{RangeDescriptor, Replica, ReplicaRole};
 pub use tier::Tier;
 pub use timestamp::Timestamp;

@@ -30,16 +30,6 @@ pub trait Random: Send {
     }
 }
 
-/// The thread-local generator, which the operating system seeds.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct SystemRandom;
-
-impl Random for SystemRandom {
-    fn next_u64(&mut self) -> u64 {
-        rand::rng().next_u64()
-    }
-}
-
 /// A generator that produces the same numbers for the same seed on every machine.
 #[derive(Clone, Debug)]
 pub struct SeededRandom {
@@ -47,7 +37,6 @@ pub struct SeededRandom {
 }
 
 impl SeededRandom {
-    #[must_use]
     pub fn new(seed: u64) -> Self {
         Self { rng: StdRng::seed_from_u64(seed) }
     }

@@ -6,6 +6,7 @@
 use crate::dispatch::first_attempt;
 use crate::errors::Failure;
 use bytes::Bytes;
+use rangedb_host::SystemRandom;
 use rangedb_proto::internal::v1::{
     NodeDelete, NodeIncrement, NodePut, WriteCondition, WriteIdentity, write_condition,
 };
@@ -17,7 +18,7 @@ use rangedb_types::limits::{
     BATCH_GET_KEYS_MAX, KEY_BYTES_MAX, LimitError, REQUEST_ID_LIFETIME_MS, TTL_MS_MAX, check_key,
     check_value,
 };
-use rangedb_types::{Random, SystemRandom, Timestamp};
+use rangedb_types::{Random, Timestamp};
 
 /// Length of a request id.
 pub const REQUEST_ID_BYTES: usize = 16;

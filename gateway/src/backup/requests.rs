@@ -6,13 +6,14 @@ use super::jobs::{Jobs, location_of};
 use super::restore::{check_empty, is_empty};
 use crate::errors::Failure;
 use rangedb_backup::{Archive, Catalog, EncryptionKey, INCREMENTALS_MAX, Store};
+use rangedb_host::SystemRandom;
 use rangedb_jobs::backup::{Change, Job, Restore, Schedule, StoredEncryptionKey, Task};
 use rangedb_proto::v1::{
     BackupLocation, CreateBackupRequest, DeleteBackupRequest, ListBackupsResponse, RestoreRequest,
     RewindRequest, ScheduleBackupsRequest, StoredBackup,
 };
 use rangedb_types::limits::check_key;
-use rangedb_types::{Random as _, SystemRandom, Timestamp};
+use rangedb_types::{Random as _, Timestamp};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 

@@ -5,8 +5,9 @@ use super::jobs::Jobs;
 use crate::errors::Failure;
 use parking_lot::Mutex;
 use rangedb_backup::{Archive, EncryptionKey, Store};
+use rangedb_host::SystemRandom;
 use rangedb_jobs::backup::{Change, Job, JobState, Location, Progress};
-use rangedb_types::{Pacer, Random as _, SystemRandom, Timestamp};
+use rangedb_types::{Pacer, Random as _, Timestamp};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 

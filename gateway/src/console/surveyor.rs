@@ -8,13 +8,13 @@ use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use parking_lot::Mutex;
 use rangedb_diagnosis::{ClusterFacts, ServerKind, Survey, SurveyedProcess};
+use rangedb_host::Tasks;
 use rangedb_placement_client::{AdminRpc, PlacementClient, PlacementError};
 use rangedb_proto::v1::inspect_process_request::Process;
 use rangedb_proto::v1::{
     ClusterStatusRequest, GetUpgradeRequest, InspectProcessRequest, ListConfigRequest,
     ListHoldsRequest, ListRangesRequest, RangeStatus,
 };
-use rangedb_service::server::Tasks;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio::sync::watch;

@@ -11,11 +11,12 @@ use crate::nodes::RequestOutcome;
 use crate::routing::Route;
 use bytes::Bytes;
 use futures::future::join_all;
+use rangedb_host::SystemRandom;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::node_client::NodeClient;
 use rangedb_proto::internal::v1::{ReplicaChecksumRequest, StartConsistencyCheckRequest};
 use rangedb_proto::v1::{ReplicaChecksum, VerifyRangeResponse};
-use rangedb_types::{Random, RangeDescriptor, RangeId, Replica, SystemRandom};
+use rangedb_types::{Random, RangeDescriptor, RangeId, Replica};
 use std::sync::Arc;
 use tokio::time::{Instant, timeout_at};
 

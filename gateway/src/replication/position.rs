@@ -7,8 +7,9 @@ use crate::errors::Failure;
 use crate::transaction::{Chunk, ChunkContent, TwoWay, commit_chunk, position_at, read_position};
 use bytes::Bytes;
 use futures::FutureExt as _;
+use rangedb_host::SystemRandom;
 use rangedb_jobs::links::{Link, Phase, Position, Start};
-use rangedb_types::{Random as _, SystemRandom, Timestamp};
+use rangedb_types::{Random as _, Timestamp};
 use std::time::Duration;
 
 /// How often an administrator's change of the position is repeated after a chunk has overtaken it.

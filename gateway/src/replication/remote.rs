@@ -5,6 +5,7 @@
 use super::error::{LinkError, LostHistory};
 use crate::errors::Failure;
 use futures::stream::{FuturesUnordered, StreamExt as _};
+use rangedb_host::SystemRandom;
 use rangedb_jobs::links::{Credentials, Link, Position, Source};
 use rangedb_proto::error::detail_of;
 use rangedb_proto::v1::error_detail::Kind;
@@ -17,7 +18,7 @@ use rangedb_proto::v1::{
 use rangedb_service::grpc::{self, Endpoint, ProcessKind, Security};
 use rangedb_types::limits::MESSAGE_BYTES_MAX;
 use rangedb_types::text::{printable, shortened};
-use rangedb_types::{Random as _, SystemRandom, Timestamp};
+use rangedb_types::{Random as _, Timestamp};
 use std::error::Error as _;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};

@@ -9,14 +9,15 @@ use crate::settings::Settings;
 use crate::stores::Stores;
 use bytes::Bytes;
 use rangedb_etcd::{Call, Limits, Store};
+use rangedb_host::Tasks;
+use rangedb_host::net::Listener;
 use rangedb_service::grpc::{self, ProcessKind, Security};
 use rangedb_service::net::bind_for;
-use rangedb_service::server::{PortsError, Tasks};
+use rangedb_service::server::PortsError;
 use rangedb_service::{Health, security};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep};
 
 /// The time limit of an attempt to create the store, and the pauses after one that failed or was refused.
@@ -26,7 +27,7 @@ const REFUSAL_PAUSE: Duration = Duration::from_secs(5);
 
 /// The etcd port before it serves.
 pub struct EtcdListener {
-    listener: TcpListener,
+    listener: Listener,
     pub address: SocketAddr,
     /// What clients are told to connect to.
     pub url: String,

@@ -33,6 +33,7 @@ use etcd_port::EtcdListener;
 use feature_levels::FeatureLevelSync;
 use futures::future::{BoxFuture, join};
 use rangedb_etcd::Store;
+use rangedb_host::Tasks;
 use rangedb_placement_client::{PlacementClient, TimestampClient};
 use rangedb_proto::v1::admin_server::AdminServer;
 use rangedb_proto::v1::auth_server::AuthServer;
@@ -45,7 +46,7 @@ use rangedb_proto::v1::{EtcdGateway, FILE_DESCRIPTOR_SET};
 use rangedb_service::calls::{CallLimits, CallMemory};
 use rangedb_service::grpc::{ProcessKind, Security};
 use rangedb_service::inspection::Inspector;
-use rangedb_service::server::{Host, Ports, PortsError, Running, Tasks};
+use rangedb_service::server::{Ports, PortsError, Running, SharedProcess};
 use rangedb_service::{Health, MemoryUsage, grpc, http};
 use rangedb_types::limits::MESSAGE_BYTES_MAX;
 use rangedb_types::{ClusterLevels, FeatureGate, SupportedLevels};
@@ -127,7 +128,7 @@ pub struct Server {
 /// # Errors
 /// One line that names the setting to change.
 pub async fn start(settings: Settings) -> Result<Server, StartError> {
-    start_within(settings, Host::default()).await
+    start_within(settings, SharedProcess::default()).await
 }
 
 /// Starts a gateway as a release that supports these feature levels.
@@ -138,43 +139,46 @@ pub async fn start_at(
     settings: Settings,
     supported: SupportedLevels,
 ) -> Result<Server, StartError> {
-    start_boxed(settings, supported, Host::default()).await
+    start_boxed(settings, supported, SharedProcess::default()).await
 }
 
 /// Starts a gateway in a process with other servers.
 ///
 /// # Errors
 /// As [`start`].
-pub async fn start_within(settings: Settings, host: Host) -> Result<Server, StartError> {
-    start_boxed(settings, SupportedLevels::THIS_RELEASE, host).await
+pub async fn start_within(
+    settings: Settings,
+    process: SharedProcess,
+) -> Result<Server, StartError> {
+    start_boxed(settings, SupportedLevels::THIS_RELEASE, process).await
 }
 
 /// An `async fn` is compiled in every crate that awaits it, with all that it calls; a boxed one only here.
 fn start_boxed(
     settings: Settings,
     supported: SupportedLevels,
-    host: Host,
+    process: SharedProcess,
 ) -> BoxFuture<'static, Result<Server, StartError>> {
-    Box::pin(start_server(settings, supported, host))
+    Box::pin(start_server(settings, supported, process))
 }
 
 // tidy: long because it is one list: the order in which the parts are started.
 async fn start_server(
     settings: Settings,
     supported: SupportedLevels,
-    host: Host,
+    process: SharedProcess,
 ) -> Result<Server, StartError> {
     settings.check()?;
     settings.warn_about_retired();
     let (limit, cors_origins) = (settings.memory_limit()?, settings.cors_origins()?);
     let hosts = settings.http_hosts()?;
-    let memory = CallMemory::new(limit, host.usage.unwrap_or_else(|| MemoryUsage::new(limit)));
+    let memory = CallMemory::new(limit, process.usage.unwrap_or_else(|| MemoryUsage::new(limit)));
     let listen = (settings.listen.as_str(), settings.http_listen.as_str());
     let bind = || {
         Ports::bind(ProcessKind::Gateway, listen, settings.certs_dir.as_deref(), settings.insecure)
     };
     let Ports { grpc, grpc_address, http, http_address, security } =
-        host.ports.map_or_else(bind, Ok)?;
+        process.ports.map_or_else(bind, Ok)?;
     let etcd = EtcdListener::open(&settings)?;
     let etcd_address = etcd.as_ref().map(|etcd| etcd.address);
 
@@ -182,9 +186,9 @@ async fn start_server(
     let (operations, background) = (TaskTracker::new(), Tasks::default());
     let placement = PlacementClient::within(
         settings.placement.clone(),
-        host.cluster_id,
+        process.cluster_id,
         security.clone(),
-        host.direct,
+        process.direct,
     );
     let timestamps = TimestampClient::start(Arc::clone(&placement), background.cancel.clone());
     let dispatcher = dispatcher(
@@ -301,7 +305,7 @@ async fn start_server(
     ));
     let served_store = etcd.as_ref().map(|etcd| (etcd.prefix.clone(), etcd.url.clone()));
     let creation = Vec::from_iter(etcd.as_ref().map(|etcd| etcd.creation.clone()));
-    let process_health = health.with_others([host.others, creation.clone()].concat());
+    let process_health = health.with_others([process.others, creation.clone()].concat());
     if let Some(etcd) = etcd {
         let backend =
             GatewayBackend::new(dispatcher, Arc::clone(&auth), watches, etcd.prefix.clone());

@@ -11,8 +11,9 @@ use crate::dispatch::{Dispatcher, KeyBound, TransactionStep};
 use crate::errors::Failure;
 use crate::routing::KeyPosition;
 use futures::stream::{FuturesUnordered, StreamExt as _};
+use rangedb_host::SystemRandom;
 use rangedb_proto::internal::v1::transaction_step::{self, Kind};
-use rangedb_types::{Random as _, SystemRandom, Timestamp, TransactionId};
+use rangedb_types::{Random as _, Timestamp, TransactionId};
 use tokio::time::Instant;
 
 /// Limits of a run; a single value may be larger. Other writes of its span wait for it. The bytes are those of a whole

@@ -7,8 +7,9 @@
 use super::core::Core;
 use super::metrics::CAMPAIGNS;
 use openraft::ServerState;
+use rangedb_host::SystemRandom;
 use rangedb_proto::internal::v1::ProbeResponse;
-use rangedb_types::{PlacementId, Random as _, SystemRandom};
+use rangedb_types::{PlacementId, Random as _};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;

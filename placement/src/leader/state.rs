@@ -13,12 +13,13 @@ use crate::settings::Deployment;
 use crate::state::{Index, NodeRecord, NodeState, State};
 use crate::view::{KeyspaceShares, View};
 use parking_lot::Mutex;
+use rangedb_host::SystemClock;
 use rangedb_planner::{ClusterView, Explanation, Operator};
 use rangedb_proto::convert::Malformed;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_types::{
     ClusterLevels, FeatureLevel, MonotonicClock, MonotonicTime, NodeId, RangeDescriptor, RangeId,
-    Span, SystemClock,
+    Span,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

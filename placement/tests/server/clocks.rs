@@ -1,8 +1,9 @@
 //! Timestamps of members whose clocks are wrong.
 
 use crate::support::{FakeNode, Quorum, eventually, registration, soon};
+use rangedb_host::{SkewedClock, SystemClock};
 use rangedb_placement_client::TimestampClient;
-use rangedb_types::{SkewedClock, SystemClock, Timestamp, WallClock as _};
+use rangedb_types::{Timestamp, WallClock as _};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;

@@ -1,10 +1,11 @@
 //! Stores of the etcd API: their feature level, and the versions they keep.
 
 use crate::support::{Quorum, admin, listener, refused, soon};
+use rangedb_host::SystemClock;
 use rangedb_placement_client::PlacementRpc;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::v1;
-use rangedb_types::{FeatureLevel, SupportedLevels, SystemClock, Timestamp};
+use rangedb_types::{FeatureLevel, SupportedLevels, Timestamp};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tonic::Code;

@@ -1,8 +1,9 @@
 //! Secondary indexes: their feature level.
 
 use crate::support::{Quorum, admin, listener, refused};
+use rangedb_host::SystemClock;
 use rangedb_proto::v1;
-use rangedb_types::{FeatureLevel, SupportedLevels, SystemClock};
+use rangedb_types::{FeatureLevel, SupportedLevels};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tonic::Code;

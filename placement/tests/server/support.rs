@@ -1,5 +1,6 @@
 //! A placement quorum in this process, and storage nodes that consist of their stream only.
 
+use rangedb_host::SystemClock;
 use rangedb_placement::{Server, Settings};
 use rangedb_placement_client::{
     PlacementClient, PlacementError, admin_client, member_channel, placement_client,
@@ -7,7 +8,7 @@ use rangedb_placement_client::{
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::node_command::Command;
 use rangedb_proto::internal::v1::node_report::Report;
-use rangedb_types::{RangeDescriptor, ReplicaId, ReplicaRole, SystemClock, WallClock};
+use rangedb_types::{RangeDescriptor, ReplicaId, ReplicaRole, WallClock};
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, TcpListener};
 use std::sync::Arc;

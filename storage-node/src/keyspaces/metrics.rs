@@ -1,6 +1,6 @@
 //! Metrics of key spaces that evict.
 
-metrics! {
+rangedb_types::metrics! {
     pub(super) static HITS: IntCounter("rangedb_node_cache_hits_total"),
         "Keys that were read in key spaces with eviction and had a value";
     pub(super) static MISSES: IntCounter("rangedb_node_cache_misses_total"),

@@ -2,10 +2,11 @@
 
 use super::open::Opened;
 use super::{Context, StartError};
+use rangedb_host::{SystemClock, SystemRandom};
 use rangedb_multiraft::snapshot::{SnapshotOptions, SnapshotWorker};
 use rangedb_multiraft::transport::{AddressBook, NodeIdentity, Outbox, ReachabilityChecker};
 use rangedb_replica::support::SupportTable;
-use rangedb_types::{MonotonicClock as _, Random as _, SystemClock, SystemRandom};
+use rangedb_types::{MonotonicClock as _, Random as _};
 use std::sync::Arc;
 use tokio::runtime::Handle;
 

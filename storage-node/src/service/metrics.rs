@@ -34,7 +34,7 @@ fn buckets(start: f64, factor: f64, count: usize) -> Vec<f64> {
     exponential_buckets(start, factor, count).expect("start, factor and count are positive")
 }
 
-metrics! {
+rangedb_types::metrics! {
     pub static REQUESTS: IntCounterVec("rangedb_node_requests_total", &["kind", "result"]),
         "Data requests by kind and result";
     static SECONDS: HistogramVec("rangedb_node_request_seconds", &["kind"], buckets(0.000_05, 2.5, 14)),

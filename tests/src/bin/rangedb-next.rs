@@ -6,10 +6,11 @@
 //! Owns: the choice of the program and the signal. Must not know: what the programs do.
 
 use anyhow::{Context as _, Result, bail};
+use rangedb_host::SystemClock;
 use rangedb_raft_log::EngineLog;
 use rangedb_service::server;
 use rangedb_tests::flags;
-use rangedb_types::{ClusterLevels, FeatureGate, FeatureLevel, SupportedLevels, SystemClock};
+use rangedb_types::{ClusterLevels, FeatureGate, FeatureLevel, SupportedLevels};
 use std::sync::Arc;
 use tokio::signal::unix::{SignalKind, signal};
 

@@ -6,7 +6,8 @@ use super::held::Lock;
 use crate::{ChangeKind, Changes, Client, Error, RetryAdvice, Version, WatchQuery};
 use bytes::Bytes;
 use futures::StreamExt as _;
-use rangedb_types::{Backoff, Random as _, SystemRandom};
+use rangedb_host::{Backoff, SystemRandom};
+use rangedb_types::Random as _;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 

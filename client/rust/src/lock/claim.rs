@@ -5,7 +5,8 @@
 
 use crate::{Client, Condition, Conditional, Error, Operations, Version, limits};
 use bytes::Bytes;
-use rangedb_types::{Random as _, SystemRandom};
+use rangedb_host::SystemRandom;
+use rangedb_types::Random as _;
 use std::time::Duration;
 use tokio::time::Instant;
 

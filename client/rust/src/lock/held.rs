@@ -5,7 +5,7 @@ use super::error::LockError;
 use super::validity::Validity;
 use crate::{Error, PutOptions, Transaction, TransactionOptions, TransactionScope, Version};
 use bytes::Bytes;
-use rangedb_types::Backoff;
+use rangedb_host::Backoff;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;

@@ -3,7 +3,7 @@
 use super::state::State;
 use crate::client::{Shared, key_value};
 use crate::endpoints::Gateway;
-use rangedb_types::Backoff;
+use rangedb_host::Backoff;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};

@@ -5,7 +5,7 @@ use super::optimistic::Transaction;
 use super::scope::TransactionScope;
 use crate::{Client, Error, Version};
 use bytes::Bytes;
-use rangedb_types::Backoff;
+use rangedb_host::Backoff;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 

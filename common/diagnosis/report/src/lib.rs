@@ -1,7 +1,6 @@
 //! What a process reports about itself to administrators (docs/diagnosis.md).
 //!
-//! Owns: the form of the report, so that its readers need none of the libraries of a server. Must not know: how it is
-//! made, requested or judged.
+//! It is a crate of its own, so that readers of a report need none of the libraries of a server.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;

@@ -25,7 +25,6 @@ const ADMISSION_WAIT_MAX: Duration = Duration::from_secs(1);
 const OVERRIDE_NUMBERS: Range<u64> = 1 << 40..1 << 44;
 
 /// When the sender of a call last accepted an outdated folder, in milliseconds since 1970, plus one for each start since.
-#[must_use]
 pub fn outdated_since_ms(metadata: &MetadataMap) -> Option<u64> {
     let number = metadata.get(INCARNATION_METADATA)?.to_str().ok()?.split(' ').nth(1)?;
     number.parse().ok().filter(|number| OVERRIDE_NUMBERS.contains(number))
@@ -33,7 +32,6 @@ pub fn outdated_since_ms(metadata: &MetadataMap) -> Option<u64> {
 
 impl FolderCheck {
     /// The metadata that names this process in its calls and responses.
-    #[must_use]
     pub fn metadata(&self) -> MetadataMap {
         let mut metadata = MetadataMap::new();
         let address = self.options.address.escape_default();
@@ -45,9 +43,7 @@ impl FolderCheck {
     }
 
     /// Checks the sender of a call or of a response.
-    ///
-    /// # Errors
-    /// FAILED_PRECONDITION if another process has taken over its folder.
+    /// FAILED_PRECONDITION means that another process has taken over its folder.
     pub fn check_sender(&self, metadata: &MetadataMap) -> Result<(), Status> {
         self.sender_refusal(metadata).map_or(Ok(()), Err)
     }
@@ -58,9 +54,7 @@ impl FolderCheck {
     }
 
     /// Checks that this process and the caller may both act. Waits briefly while this process is starting.
-    ///
-    /// # Errors
-    /// UNAVAILABLE if this process is not admitted, or the error of [`Self::check_sender`].
+    /// UNAVAILABLE means that this process is not admitted.
     pub async fn check_call(&self, metadata: &MetadataMap) -> Result<(), Status> {
         let decided = self.wait_for(|phase| (*phase != Phase::Starting).then(|| phase.clone()));
         match tokio::time::timeout(ADMISSION_WAIT_MAX, decided).await {
@@ -73,7 +67,6 @@ impl FolderCheck {
 
     /// Applies [`Self::check_call`] to these services, and ends a call that is not answered yet when its caller is
     /// superseded.
-    #[must_use]
     pub fn guard(self: &Arc<Self>, services: Routes) -> Routes {
         services.into_axum_router().layer(from_fn_with_state(Arc::clone(self), guard)).into()
     }

@@ -5,17 +5,18 @@ use crate::incarnation::{FolderProcess, Lineage, SeenIncarnation, kind_of};
 use crate::refusal::Refusal;
 use crate::seen::{Observed, RANK_FIRST, SeenFolders};
 use parking_lot::Mutex;
+use rangedb_host::{SystemRandom, blocking};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_service::DataDir;
 use rangedb_service::data_dir::DataDirError;
 use rangedb_service::grpc::{ProcessKind, Security};
-use rangedb_types::{Random as _, SystemRandom};
+use rangedb_types::Random as _;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::{Arc, Weak};
-use std::time::Instant;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 /// What a [`FolderCheck`] needs to know about its process.
 pub struct FolderCheckOptions {
@@ -62,16 +63,12 @@ pub struct FolderCheck {
 
 impl FolderCheck {
     /// Reads the lineage of the folder. The process must not act before [`Self::run`] has admitted it.
-    ///
-    /// # Errors
-    /// The file is damaged or cannot be written.
     pub async fn open(
         data_dir: &Arc<DataDir>,
         options: FolderCheckOptions,
     ) -> Result<Arc<Self>, DataDirError> {
-        let (data_dir, path) = (Arc::clone(data_dir), data_dir.path().to_owned());
-        let opened = tokio::task::spawn_blocking(move || Self::open_blocking(&data_dir, options));
-        opened.await.map_err(|panic| DataDirError::Io { path, source: panic.into() })?.map(Arc::new)
+        let data_dir = Arc::clone(data_dir);
+        blocking(move || Self::open_blocking(&data_dir, options)).await.map(Arc::new)
     }
 
     fn open_blocking(
@@ -263,12 +260,12 @@ impl FolderCheck {
 
     async fn write(self: &Arc<Self>, write: fn(&Self, &Path) -> io::Result<()>) -> io::Result<()> {
         let check = Arc::clone(self);
-        tokio::task::spawn_blocking(move || {
+        blocking(move || {
             let _one_at_a_time = check.writing.lock();
             let data_dir = check.data_dir.upgrade();
             let data_dir = data_dir.ok_or_else(|| io::Error::other("the folder is closed"))?;
             write(&check, data_dir.path())
         })
-        .await?
+        .await
     }
 }

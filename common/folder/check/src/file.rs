@@ -1,8 +1,10 @@
 //! The file `INCARNATIONS` of a data folder. All functions block on the disk.
 
 use crate::incarnation::{Lineage, SeenIncarnation};
-use rangedb_service::data_dir::{DataDirError, replace_json};
-use rangedb_types::{SystemClock, WallClock as _};
+use rangedb_host::SystemClock;
+use rangedb_service::atomic_file::replace_json;
+use rangedb_service::data_dir::DataDirError;
+use rangedb_types::WallClock as _;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};

@@ -4,14 +4,15 @@
 //! Every start of a folder is an incarnation, whose counter grows while it runs. Peers remember the newest incarnation
 //! and counter that they have seen. A folder that lacks them has forgotten votes and log entries, so its process ends.
 //!
-//! Owns: the file `INCARNATIONS`, the `Incarnations` service, and the check of callers. Must not know: Raft, ranges, and who
-//! the peers of a process are.
+//! They are stored in the file `INCARNATIONS`, and exchanged by the `Incarnations` service.
 //!
 //! Invariants:
 //! * An incarnation and each value of its counter are durable in their folder before any peer learns of them. So no
 //!   crash makes a folder look outdated.
 //! * Peers remember an incarnation only after all of them that answer have accepted its claim. So a process that is
 //!   refused at its start leaves no trace.
+
+#![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests use the real machine"))]
 
 mod calls;
 mod check;

@@ -4,7 +4,8 @@
 
 use crate::incarnation::{FolderProcess, SeenIncarnation};
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Maximum number of folders. The one that was silent for the longest time is forgotten first.
 const FOLDERS_MAX: usize = 1024;

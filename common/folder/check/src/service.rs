@@ -6,7 +6,7 @@ use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::incarnations_server::{Incarnations, IncarnationsServer};
 use rangedb_service::grpc::{ConnectionInfo, PeerIdentity, ProcessKind, ProcessKinds};
 use std::sync::Arc;
-use std::time::Instant;
+use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 /// Several times the size of the largest valid request.
@@ -17,7 +17,6 @@ pub struct Service(pub(crate) Arc<FolderCheck>);
 
 impl FolderCheck {
     /// The service for peers. The process must serve it before it is admitted: its peers may be starting, too.
-    #[must_use]
     pub fn grpc_service(self: &Arc<Self>) -> IncarnationsServer<Service> {
         IncarnationsServer::new(Service(Arc::clone(self)))
             .max_decoding_message_size(REQUEST_BYTES_MAX)

@@ -168,7 +168,7 @@ async fn a_crash_at_any_step_of_a_start_does_not_lock_the_folder_out() {
         let node = Process::listen(ProcessKind::StorageNode, &folder).await;
         if steps >= 1 {
             assert_eq!(peer.check.observe(&node.check.process()).await, None);
-            peer.check.seen.lock().claim(&node.check.process(), true, std::time::Instant::now());
+            peer.check.seen.lock().claim(&node.check.process(), true, tokio::time::Instant::now());
         }
         if steps >= 2 {
             node.check.begin_incarnation().await.unwrap();

@@ -33,7 +33,6 @@ pub struct FileCipher(Aes256Enc);
 
 impl FileCipher {
     /// The header of a new file, with the newest data key.
-    #[must_use]
     pub fn new_header(keyring: &Keyring) -> [u8; HEADER_BYTES] {
         let salt: Salt = random();
         let mut record = [&MAGIC[..], &keyring.newest_id().to_be_bytes(), &salt].concat();
@@ -45,8 +44,6 @@ impl FileCipher {
         header
     }
 
-    /// # Errors
-    /// The header is short, both its copies are damaged, or it belongs to another folder's data key.
     pub fn from_header(keyring: &Keyring, header: &[u8]) -> Result<Self, DecryptError> {
         let record = intact_record(header).ok_or(DecryptError)?;
         let secret: Secret = keyring.secret(u32::from_be_bytes(field(&record, ID_AT)))?;
@@ -54,7 +51,6 @@ impl FileCipher {
     }
 
     /// The id of the data key of a file; `None` if these bytes are no intact header.
-    #[must_use]
     pub fn data_key_id(header: &[u8]) -> Option<u32> {
         intact_record(header).map(|record| u32::from_be_bytes(field(&record, ID_AT)))
     }

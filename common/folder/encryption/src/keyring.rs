@@ -111,9 +111,6 @@ impl Keys {
 
 impl Keyring {
     /// Makes the first data key of a folder. `store` makes it durable.
-    ///
-    /// # Errors
-    /// Those of `store`.
     pub fn create<E>(
         master_keys: &MasterKeys,
         now_seconds: u64,
@@ -123,9 +120,6 @@ impl Keyring {
     }
 
     /// Unwraps stored data keys with any of the master keys.
-    ///
-    /// # Errors
-    /// None of the master keys fits, or the stored keys are damaged.
     pub fn from_wrapped(
         wrapped: &WrappedKeys,
         master_keys: &MasterKeys,
@@ -146,7 +140,6 @@ impl Keyring {
     }
 
     /// A keyring whose data key is stored nowhere, for tests.
-    #[must_use]
     pub fn random() -> Self {
         let key = DataKey { created_at_seconds: 0, secret: Secret(random()) };
         Self::of(Keys::new(String::new(), vec![key]))
@@ -158,9 +151,7 @@ impl Keyring {
     }
 
     /// Adds a data key, and wraps all with the active master key. `store` makes them durable.
-    ///
-    /// # Errors
-    /// Those of `store`. The keyring is then unchanged.
+    /// If `store` fails, the keyring is unchanged.
     pub fn rotate<E>(
         &self,
         master_keys: &MasterKeys,
@@ -174,7 +165,6 @@ impl Keyring {
         Ok(())
     }
 
-    #[must_use]
     pub fn data_keys(&self) -> DataKeys {
         let keys = self.0.keys.read();
         DataKeys {
@@ -186,15 +176,12 @@ impl Keyring {
 
     /// Encrypts `data`, and returns the trailer that is stored with it. `context` says where the data belongs, such
     /// as the number of a page: it is not stored, and the envelope opens only with the same one.
-    #[must_use]
     pub fn seal_in_place(&self, context: &[u8], data: &mut [u8]) -> [u8; TRAILER_BYTES] {
         self.0.keys.read().sealer.seal(context, data)
     }
 
     /// Reverses [`Self::seal_in_place`].
-    ///
-    /// # Errors
-    /// Data, trailer or context differ. `data` is then garbage.
+    /// After an error `data` is garbage.
     pub fn open_in_place(
         &self,
         context: &[u8],
@@ -216,7 +203,6 @@ impl Keyring {
     }
 
     /// The encrypted data, followed by its trailer.
-    #[must_use]
     pub fn seal(&self, context: &[u8], data: &[u8]) -> Vec<u8> {
         let mut sealed = Vec::with_capacity(data.len() + TRAILER_BYTES);
         sealed.extend_from_slice(data);
@@ -226,9 +212,6 @@ impl Keyring {
     }
 
     /// Reverses [`Self::seal`].
-    ///
-    /// # Errors
-    /// The envelope or the context differ.
     pub fn open(&self, context: &[u8], sealed: &[u8]) -> Result<Vec<u8>, DecryptError> {
         let (data, trailer) = sealed.split_last_chunk().ok_or(DecryptError)?;
         let mut data = data.to_vec();
@@ -237,7 +220,6 @@ impl Keyring {
     }
 
     /// As [`Self::open`], but tells a missing data key from other failures.
-    #[must_use]
     pub fn try_envelope(&self, context: &[u8], sealed: &[u8]) -> KeyFit {
         if self.open(context, sealed).is_ok() {
             return KeyFit::Opens;

@@ -3,8 +3,7 @@
 //! Master keys come from the operator and only wrap the data keys of a folder. Data keys encrypt nothing themselves:
 //! each file of RocksDB and each run of a process derives a key of its own from a data key and a random salt.
 //!
-//! Owns: the formats of wrapped keys, envelopes and file headers. Must not know: files, clocks, or where master keys
-//! come from. Invariants: no key and nonce are used twice; no error or `Debug` form contains a key.
+//! Invariants: no key and nonce are used twice; no error or `Debug` form contains a key.
 
 mod envelope;
 mod file_cipher;

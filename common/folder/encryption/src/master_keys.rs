@@ -29,9 +29,6 @@ pub struct MasterKeys(Vec<Secret>);
 impl MasterKeys {
     /// Reads one key of 64 hexadecimal digits from each line. Blank lines, blanks around a key, and comments from `#`
     /// to the end of a line are ignored.
-    ///
-    /// # Errors
-    /// The first line that is not a key, or the number of keys.
     pub fn parse(text: &str) -> Result<Self, ParseError> {
         let mut keys = Vec::new();
         for (index, line) in text.lines().enumerate() {
@@ -45,13 +42,11 @@ impl MasterKeys {
     }
 
     /// Names the active key, without revealing it.
-    #[must_use]
     pub fn active_fingerprint(&self) -> String {
         fingerprint(self.active())
     }
 
     /// Names all keys, the active one first.
-    #[must_use]
     pub fn fingerprints(&self) -> Vec<String> {
         self.0.iter().map(fingerprint).collect()
     }

@@ -13,9 +13,7 @@ thread_local! {
 }
 
 /// Runs calls of a read transaction, so that a damaged page fails only them. Never use it for a write transaction.
-///
-/// # Errors
-/// `Damaged`. A cursor that `read` has moved must be dropped then.
+/// After `Damaged`, a cursor that `read` has moved must be dropped.
 pub fn isolate_damage<T>(read: impl FnOnce() -> T) -> Result<T, PageFileError> {
     let was_isolated = IS_ISOLATED.replace(true);
     let result = catch_unwind(AssertUnwindSafe(read));

@@ -1,6 +1,5 @@
 //! A redb database in a file whose pages are checked when they are read: see `docs/storage-format.md`.
 //!
-//! Owns: the layout of the file, its lock, its creation, and waiting for disk space. Must not know: the tables.
 //! Invariants: redb never sees a page that has failed its check; a file under its final name is a complete database.
 
 mod error;
@@ -33,9 +32,7 @@ pub struct Opened {
 
 /// Opens the database in the file `path`, which is created if it does not exist. A file is always opened with the same
 /// kind of seal.
-///
-/// # Errors
-/// The file is damaged, in use, or cannot be read or written. A full disk is an error here; later syncs wait.
+/// A full disk is an error here; later syncs wait for space.
 pub fn open(
     path: &Path,
     seal: Arc<dyn PageSeal>,

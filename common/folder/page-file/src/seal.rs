@@ -16,12 +16,10 @@ pub trait PageSeal: Send + Sync {
     fn seal(&self, number: u64, page: &mut [u8], trailer: &mut [u8]);
 
     /// Reverses [`Self::seal`]. False if the page is damaged.
-    #[must_use]
     fn unseal(&self, number: u64, page: &mut [u8], trailer: &[u8]) -> bool;
 }
 
 /// The seal of a folder that has these keys, or is not encrypted.
-#[must_use]
 pub fn seal_for(keyring: Option<&Keyring>) -> Arc<dyn PageSeal> {
     match keyring {
         Some(keyring) => Arc::new(keyring.clone()),

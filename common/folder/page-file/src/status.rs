@@ -26,19 +26,16 @@ impl FileStatus {
     }
 
     /// How often a write was repeated because the disk is full.
-    #[must_use]
     pub fn full_disk_retries(&self) -> u64 {
         self.full_disk_retries.load(Ordering::Relaxed)
     }
 
     /// The failure after which the database must be opened again.
-    #[must_use]
     pub fn failure(&self) -> Option<&PageFileError> {
         self.first_failure.get()
     }
 
     /// The cause of an error of the database.
-    #[must_use]
     pub fn explain(&self, error: redb::Error) -> PageFileError {
         match (self.failure(), error) {
             (Some(failure), _) => failure.clone(),

@@ -29,7 +29,6 @@ unsafe extern "C" {
 }
 
 /// The environment of a database that is not encrypted.
-#[must_use]
 pub fn plain_env() -> Env {
     // SAFETY: the result is a new environment, which has no other owner.
     unsafe { Env::from_raw(rangedb_plain_env()) }

@@ -1,8 +1,7 @@
 //! Makes RocksDB encrypt its files (`docs/encryption.md`), and start a log on a full disk (`docs/disk-states.md`).
 //!
-//! Owns: the connection of [`FileCipher`] to RocksDB, and files that a power failure has torn. Must not know: what a
-//! database holds. Invariant: every file names its key in its own header, so there is no registry of files, and
-//! renaming, linking and ingesting need nothing.
+//! Invariant: every file names its key in its own header, so there is no registry of files, and renaming, linking and
+//! ingesting need nothing.
 
 mod ffi;
 mod torn_files;
@@ -22,7 +21,6 @@ pub struct EncryptedEnv {
 }
 
 impl EncryptedEnv {
-    #[must_use]
     pub fn new(keyring: &Keyring) -> Self {
         Self { env: ffi::encrypted_env(keyring.clone()), keyring: keyring.clone() }
     }
@@ -37,9 +35,6 @@ impl EncryptedEnv {
     }
 
     /// The content of a whole file.
-    ///
-    /// # Errors
-    /// `InvalidData` if its header is damaged.
     pub fn decrypt(&self, mut file: Vec<u8>) -> io::Result<Vec<u8>> {
         let cipher = FileCipher::from_header(&self.keyring, &file)
             .map_err(|error| io::Error::new(ErrorKind::InvalidData, error))?;
@@ -49,7 +44,6 @@ impl EncryptedEnv {
     }
 
     /// A whole file with this content, under a new salt.
-    #[must_use]
     pub fn encrypt(&self, content: &[u8]) -> Vec<u8> {
         let mut file = [&FileCipher::new_header(&self.keyring)[..], content].concat();
         let cipher = FileCipher::from_header(&self.keyring, &file).expect("the header is new");

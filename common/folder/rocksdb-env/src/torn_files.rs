@@ -18,9 +18,6 @@ const HEADER: u64 = HEADER_BYTES as u64;
 
 /// Empties the files that have only a part of their header, and cuts zeros off the ends of logs and manifests. Only
 /// the process that has locked the folder may call it.
-///
-/// # Errors
-/// The folder cannot be read or written.
 pub fn trim_torn_files(folder: &Path) -> io::Result<()> {
     for (name, path) in files(folder)? {
         let has_records = name.ends_with(".log") || name.starts_with("MANIFEST-");
@@ -46,9 +43,6 @@ pub fn trim_torn_files(folder: &Path) -> io::Result<()> {
 
 /// Empties the logs of which later pages have reached the disk, but not the header. They were never synced, unless
 /// the zeros are damage: the caller must be able to detect the loss of synced writes.
-///
-/// # Errors
-/// The folder cannot be read or written.
 pub fn empty_logs_without_header(folder: &Path) -> io::Result<()> {
     for (name, path) in files(folder)? {
         if name.ends_with(".log")

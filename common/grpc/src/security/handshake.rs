@@ -1,16 +1,18 @@
 //! TLS handshakes on both ends of a connection.
 //!
-//! Owns: their time limit, and the end of connections whose certificate is no longer accepted. Must not know: the data.
+//! A connection ends when its certificate is no longer accepted.
 
 use super::files;
 use super::identity::{ConnectionInfo, ProcessKinds};
 use super::loaded::Loaded;
 use super::stream::Stream;
 use super::{Security, Shared};
+use rangedb_host::SystemRandom;
+use rangedb_host::net::Socket;
+use rangedb_types::Random as _;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_rustls::TlsConnector;
@@ -46,7 +48,7 @@ impl Security {
     /// Completes the handshake of a connection to an HTTP port. `None` if it fails, takes too long, or the slot is
     /// needed. Without certificates there is none.
     #[cfg(feature = "server")]
-    pub async fn accept_http(&self, io: TcpStream, slot: &ConnectionSlot) -> Option<Stream> {
+    pub async fn accept_http(&self, io: Socket, slot: &ConnectionSlot) -> Option<Stream> {
         self.refresh();
         self.accept(io, slot, Port::Http).await
     }
@@ -55,7 +57,7 @@ impl Security {
     #[cfg(feature = "server")]
     pub(crate) async fn accept(
         &self,
-        io: TcpStream,
+        io: Socket,
         slot: &ConnectionSlot,
         port: Port,
     ) -> Option<Stream> {
@@ -118,7 +120,7 @@ impl Security {
     /// Completes the handshake with a server, which must be a process of one of these kinds.
     pub(crate) async fn connect(
         &self,
-        io: TcpStream,
+        io: Socket,
         host: &str,
         servers: ProcessKinds,
     ) -> io::Result<Stream> {
@@ -168,7 +170,7 @@ async fn wait_for_distrust(
 ) {
     // The sender exists as long as `shared`.
     while removals.changed().await.is_ok() {
-        sleep(RETIREMENT_DELAY.mul_f64(1.0 + rand::random::<f64>())).await;
+        sleep(RETIREMENT_DELAY + SystemRandom.jitter(RETIREMENT_DELAY)).await;
         if !is_trusted(&shared.loaded()) {
             return;
         }

@@ -16,9 +16,8 @@
 //! streams between processes, which then begin again. The time is random for each connection, so that these streams do
 //! not all fail at once.
 //!
-//! Owns: which certificates are shown and accepted, and when files are read. Must not know: services. Invariants: a
-//! session is never resumed, so every connection proves its identity with the present authorities; without a folder
-//! all connections are plain TCP.
+//! Invariants: a session is never resumed, so every connection proves its identity with the present authorities;
+//! without a folder all connections are plain TCP.
 
 mod files;
 mod handshake;
@@ -39,12 +38,13 @@ pub use stream::Stream;
 use files::Files;
 use loaded::{Loaded, Role};
 use parking_lot::{Mutex, RwLock};
+use rangedb_host::blocking;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 use tokio::sync::watch;
-use tokio::task::spawn_blocking;
+use tokio::time::Instant;
 use tokio::time::sleep;
 
 /// How often the files are read again.
@@ -94,17 +94,11 @@ enum FilesState {
 
 impl Security {
     /// The certificates of a process.
-    ///
-    /// # Errors
-    /// A file is missing or cannot be used.
     pub fn of_process(folder: &Path) -> Result<Self, CertificateError> {
         Self::load(folder, Role::Process)
     }
 
     /// The certificates of a client.
-    ///
-    /// # Errors
-    /// A file is missing or cannot be used.
     pub fn of_client(folder: &Path) -> Result<Self, CertificateError> {
         Self::load(folder, Role::Client)
     }
@@ -119,9 +113,6 @@ impl Security {
 
     /// The certificates of a client, from the contents of `ca.crt`, `client.crt` and `client.key`. The last two may be
     /// empty.
-    ///
-    /// # Errors
-    /// One of them cannot be used.
     pub fn of_client_texts(
         ca: &str,
         certificate: &str,
@@ -148,20 +139,17 @@ impl Security {
     }
 
     /// False for plain TCP.
-    #[must_use]
     pub const fn is_enabled(&self) -> bool {
         self.0.is_some()
     }
 
     /// The kinds of process in the certificate of this process.
-    #[must_use]
     pub fn kinds(&self) -> ProcessKinds {
         let loaded = self.0.as_ref().map(|shared| shared.loaded());
         loaded.and_then(|it| Some(it.names.as_ref()?.processes)).unwrap_or_default()
     }
 
     /// When the first of the own certificates expires, as Unix time in seconds. `None` without certificates.
-    #[must_use]
     pub fn expires_at(&self) -> Option<i64> {
         self.0.as_ref()?.loaded().expires_at
     }
@@ -172,10 +160,9 @@ impl Security {
         let shared = Arc::clone(shared);
         tokio::spawn(async move {
             let again = Arc::clone(&shared);
-            // An error is a panic, which was logged.
-            if let Ok(true) = spawn_blocking(move || shared.reload()).await {
+            if blocking(move || shared.reload()).await {
                 sleep(CONFIRMATION_DELAY).await;
-                let _read = spawn_blocking(move || again.reload()).await;
+                blocking(move || again.reload()).await;
             }
         });
     }
@@ -189,7 +176,6 @@ impl Security {
     }
 
     /// Counts the removals of certificate authorities from now on. `None` without certificates.
-    #[must_use]
     pub fn removals(&self) -> Option<watch::Receiver<u64>> {
         self.0.as_ref().map(|shared| shared.removals.subscribe())
     }
@@ -281,7 +267,7 @@ impl Shared {
         let Some(expires_at) = loaded.expires_at.filter(|_| self.role == Role::Process) else {
             return;
         };
-        let since_1970 = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
+        let since_1970 = rangedb_host::wall_time().duration_since(SystemTime::UNIX_EPOCH);
         let now = since_1970.map_or(0, |now| now.as_secs().cast_signed());
         let warned_before = EXPIRY_WARNED_BEFORE.as_secs().cast_signed();
         let was_warned = checks.expiry_warned_at.is_some_and(|warned| warned.elapsed() < DAY);

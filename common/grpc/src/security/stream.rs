@@ -1,15 +1,13 @@
 //! A connection, plain or encrypted, with what is known about the other end.
-//!
-//! Owns: reading and writing. Must not know: how the connection was made.
 
 use super::identity::ConnectionInfo;
 use futures::future::{FutureExt as _, MaybeDone, maybe_done};
+use rangedb_host::net::Socket;
 use std::fmt;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
 use tokio_util::either::Either;
 
@@ -18,20 +16,20 @@ pub(crate) type EndSignal = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// A connection over TCP, with or without TLS.
 pub struct Stream {
-    io: Either<TcpStream, Box<TlsStream<TcpStream>>>,
+    io: Either<Socket, Box<TlsStream<Socket>>>,
     info: ConnectionInfo,
     /// `None` if the connection may last for ever.
     end: Option<MaybeDone<EndSignal>>,
 }
 
 impl Stream {
-    pub(crate) fn plain(io: TcpStream) -> Self {
+    pub(crate) fn plain(io: Socket) -> Self {
         let info = ConnectionInfo { address: io.peer_addr().ok(), peer: None, is_encrypted: false };
         Self { io: Either::Left(io), info, end: None }
     }
 
     pub(crate) fn encrypted(
-        io: TlsStream<TcpStream>,
+        io: TlsStream<Socket>,
         info: ConnectionInfo,
         end: Option<EndSignal>,
     ) -> Self {
@@ -39,7 +37,6 @@ impl Stream {
     }
 
     /// The other end of the connection.
-    #[must_use]
     pub const fn info(&self) -> &ConnectionInfo {
         &self.info
     }

@@ -5,8 +5,9 @@
 use super::TimestampClient;
 use super::queue::{Batch, LocalOracle, Queue, Waiter};
 use crate::client::{Leader, PlacementClient, placement_client};
+use rangedb_host::Backoff;
 use rangedb_proto::internal::v1::TimestampBatch;
-use rangedb_types::{Backoff, Timestamp};
+use rangedb_types::Timestamp;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::oneshot;

@@ -10,8 +10,9 @@ use crate::error::PlacementError;
 use fetcher::Fetcher;
 use parking_lot::Mutex;
 use queue::{Batch, Queue, Waiter};
+use rangedb_host::SystemClock;
 use rangedb_service::traces::TraceSpan;
-use rangedb_types::{MonotonicClock, MonotonicTime, SystemClock, Timestamp};
+use rangedb_types::{MonotonicClock, MonotonicTime, Timestamp};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -40,7 +41,6 @@ pub struct TimestampClient {
 
 impl TimestampClient {
     /// Starts the background task. It stops when `cancel` is cancelled, and all waiting requests fail.
-    #[must_use]
     pub fn start(client: Arc<PlacementClient>, cancel: CancellationToken) -> Arc<Self> {
         let local = client.direct_calls().shared::<Weak<dyn LocalOracle>>();
         Self::start_with(client, local, cancel)
@@ -48,7 +48,6 @@ impl TimestampClient {
 
     /// As [`Self::start`], in a process that may have a placement member. While that holds the oracle's lease, requests
     /// call it directly.
-    #[must_use]
     pub fn start_with(
         placement: Arc<PlacementClient>,
         local: Option<Weak<dyn LocalOracle>>,
@@ -60,7 +59,6 @@ impl TimestampClient {
     }
 
     /// A client without a background task. Tests take its requests with [`Self::take_requests`] and respond to them.
-    #[must_use]
     pub fn manual() -> Arc<Self> {
         Self::with_clock(Arc::new(SystemClock::new()))
     }
@@ -83,9 +81,6 @@ impl TimestampClient {
 
     /// Returns a timestamp that the oracle allocated after this call began. Concurrent calls get ascending timestamps in
     /// the order in which they are first polled.
-    ///
-    /// # Errors
-    /// `NoLeader` at the deadline, `Overloaded` if too many requests are waiting, `Stopped` after shutdown.
     pub fn get(
         &self,
         deadline: Instant,
@@ -95,9 +90,6 @@ impl TimestampClient {
 
     /// As [`Self::get`]. With `is_aligned` the timestamp is a multiple of [`rangedb_types::timestamp::ALIGNMENT`], of
     /// which the oracle has 64 in a millisecond.
-    ///
-    /// # Errors
-    /// As [`Self::get`].
     pub async fn request(
         &self,
         is_aligned: bool,
@@ -144,7 +136,6 @@ impl TimestampClient {
     }
 
     /// The greatest timestamp that this process has received; 0 before the first one.
-    #[must_use]
     pub fn latest_seen(&self) -> Timestamp {
         Timestamp(self.latest_seen.load(Ordering::Acquire))
     }
@@ -158,7 +149,6 @@ impl TimestampClient {
 
     /// Estimates the current time of the oracle from the last fetch and the local clock. As long as both clocks run at
     /// the same rate, the estimate is never behind the oracle. `None` before the first fetch.
-    #[must_use]
     pub fn estimate(&self) -> Option<Timestamp> {
         let (fetched, age) = self.newest()?;
         let elapsed = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);

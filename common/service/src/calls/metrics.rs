@@ -1,37 +1,19 @@
 //! Metrics of the memory that calls use.
 
 use super::CallMemory;
-use prometheus::{IntCounterVec, IntGaugeVec, register_int_counter_vec, register_int_gauge_vec};
-use std::sync::LazyLock;
 
-const ONCE: &str = "every metric has a unique name";
-
-static LIMIT: LazyLock<IntGaugeVec> = LazyLock::new(|| {
-    let help = "The memory limit of the process";
-    register_int_gauge_vec!("rangedb_process_memory_limit_bytes", help, &["server"]).expect(ONCE)
-});
-
-static RESERVED: LazyLock<IntGaugeVec> = LazyLock::new(|| {
-    let help = "Memory reserved by small and large calls";
-    register_int_gauge_vec!("rangedb_grpc_call_memory_bytes", help, &["server", "calls"])
-        .expect(ONCE)
-});
-
-static RESERVED_MAX: LazyLock<IntGaugeVec> = LazyLock::new(|| {
-    let help = "Maximum memory for small and large calls";
-    register_int_gauge_vec!("rangedb_grpc_call_memory_limit_bytes", help, &["server", "calls"])
-        .expect(ONCE)
-});
-
-pub(super) static REFUSED: LazyLock<IntCounterVec> = LazyLock::new(|| {
-    let help = "Calls rejected because of insufficient memory";
-    register_int_counter_vec!("rangedb_grpc_calls_refused_total", help, &["server"]).expect(ONCE)
-});
-
-pub(super) static TRANSFERS_ENDED: LazyLock<IntCounterVec> = LazyLock::new(|| {
-    let help = "Calls cancelled because their clients stopped sending or receiving";
-    register_int_counter_vec!("rangedb_grpc_calls_stalled_total", help, &["server"]).expect(ONCE)
-});
+rangedb_types::metrics! {
+    static LIMIT: IntGaugeVec("rangedb_process_memory_limit_bytes", &["server"]),
+        "The memory limit of the process";
+    static RESERVED: IntGaugeVec("rangedb_grpc_call_memory_bytes", &["server", "calls"]),
+        "Memory reserved by small and large calls";
+    static RESERVED_MAX: IntGaugeVec("rangedb_grpc_call_memory_limit_bytes", &["server", "calls"]),
+        "Maximum memory for small and large calls";
+    pub(super) static REFUSED: IntCounterVec("rangedb_grpc_calls_refused_total", &["server"]),
+        "Calls rejected because of insufficient memory";
+    pub(super) static TRANSFERS_ENDED: IntCounterVec("rangedb_grpc_calls_stalled_total", &["server"]),
+        "Calls cancelled because their clients stopped sending or receiving";
+}
 
 pub(super) fn update(server: &'static str, memory: &CallMemory) {
     let number = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);

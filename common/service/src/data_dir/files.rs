@@ -1,7 +1,7 @@
-//! The small files of a data folder that may contain keys of users. Owns: encrypting each as a whole, bound to its
-//! name, if the folder is encrypted. Must not know: their content.
+//! The small files of a data folder that may contain keys of users. In an encrypted folder each is encrypted as a
+//! whole, bound to its name.
 
-use crate::atomic_file::{json_line, replace_file};
+use crate::atomic_file::{json_line, replace};
 use rangedb_encryption::Keyring;
 use serde::Serialize;
 use std::io::{self, ErrorKind};
@@ -15,13 +15,10 @@ pub struct FolderFiles {
 }
 
 impl FolderFiles {
-    #[must_use]
     pub fn new(folder: &Path, keyring: Option<&Keyring>) -> Self {
         Self { folder: folder.to_owned(), keyring: keyring.cloned() }
     }
 
-    /// # Errors
-    /// The file cannot be read; `InvalidData` if it is encrypted and damaged.
     pub fn read(&self, name: &str) -> io::Result<Vec<u8>> {
         let stored = std::fs::read(self.folder.join(name))?;
         let Some(keyring) = &self.keyring else { return Ok(stored) };
@@ -31,7 +28,6 @@ impl FolderFiles {
     }
 
     /// The stored form of a file's content.
-    #[must_use]
     pub fn seal(&self, name: &str, content: Vec<u8>) -> Vec<u8> {
         match &self.keyring {
             Some(keyring) => keyring.seal(name.as_bytes(), &content),
@@ -39,15 +35,11 @@ impl FolderFiles {
         }
     }
 
-    /// As [`super::replace_json`].
-    ///
-    /// # Errors
-    /// The file cannot be written.
+    /// As [`crate::atomic_file::replace_json`].
     pub fn replace_json(&self, name: &str, content: &impl Serialize) -> io::Result<()> {
-        replace_file(&self.folder, name, &self.seal(name, json_line(content)?))
+        replace(&self.folder.join(name), &self.seal(name, json_line(content)?))
     }
 
-    #[must_use]
     pub fn folder(&self) -> &Path {
         &self.folder
     }

@@ -1,9 +1,10 @@
-//! The identity file. Owns: its JSON format. Must not know: the lock.
+//! The identity file.
 
 use super::{DataDirError, IDENTITY_FILE, LOCK_FILE};
 use crate::atomic_file::replace_json;
 use crate::text::one_line;
-use rangedb_types::{ClusterId, ClusterLevels, Random, SupportedLevels, SystemRandom};
+use rangedb_host::SystemRandom;
+use rangedb_types::{ClusterId, ClusterLevels, Random, SupportedLevels};
 use serde::{Deserialize, Serialize};
 use std::io::ErrorKind;
 use std::path::Path;
@@ -80,7 +81,6 @@ pub(super) fn has_content(path: &Path, except: &[&str]) -> Result<bool, DataDirE
 }
 
 /// True if the conversion of a data folder has begun and not ended. Blocks on the disk.
-#[must_use]
 pub fn is_half_migrated(path: &Path) -> bool {
     let bytes = std::fs::read(path.join(IDENTITY_FILE)).unwrap_or_default();
     serde_json::from_slice(&bytes).is_ok_and(|header: Header| header.kind.ends_with(HALF_MIGRATED))

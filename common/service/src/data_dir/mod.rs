@@ -1,7 +1,6 @@
 //! The data folder of a process.
 //!
-//! Owns: the lock (`LOCK`), the identity file (`RANGEDB`), and the checks before anything else in the folder is opened.
-//! Must not know: what else is stored there.
+//! Its lock (`LOCK`) and identity file (`RANGEDB`) are checked before anything else is opened.
 //!
 //! Invariants:
 //! * Only one process at a time uses a folder.
@@ -15,7 +14,6 @@ mod identity;
 mod permissions;
 mod storage;
 
-pub use crate::atomic_file::replace_json;
 pub use error::DataDirError;
 pub use files::FolderFiles;
 pub use identity::{HALF_MIGRATED, is_half_migrated};
@@ -49,10 +47,6 @@ pub struct DataDir {
 impl DataDir {
     /// Opens the folder, and creates it if necessary. `kind` is "placement" or "storage-node"; `format_version` is the
     /// newest format that this program supports.
-    ///
-    /// # Errors
-    /// The folder cannot be created or written, is in use, contains other files, or belongs to another kind of process
-    /// or a newer format.
     pub fn open(
         path: impl AsRef<Path>,
         kind: &str,
@@ -62,9 +56,6 @@ impl DataDir {
     }
 
     /// Like [`Self::open`], for a program that supports these feature levels.
-    ///
-    /// # Errors
-    /// As for [`Self::open`], and `Level` if the folder needs an unsupported feature level.
     pub fn open_at(
         path: impl AsRef<Path>,
         kind: &str,
@@ -78,9 +69,6 @@ impl DataDir {
     }
 
     /// Opens the folder of a server that stores its data in this way. A new folder records it.
-    ///
-    /// # Errors
-    /// As for [`Self::open_at`] and [`StorageFormat::check_folder`].
     pub fn open_for(
         path: impl AsRef<Path>,
         kind: &str,
@@ -121,9 +109,6 @@ impl DataDir {
 
     /// Unwraps the data keys of an encrypted folder, or makes those of a new one. An encrypted folder cannot be used
     /// without this step. Blocks on the disk.
-    ///
-    /// # Errors
-    /// The master keys are missing or do not fit, or they are given for a folder that is not encrypted.
     pub fn unlock(mut self, supplied: Option<SuppliedKeys>) -> Result<Self, DataDirError> {
         let is_encrypted = self.identity.lock().encrypted;
         if is_encrypted != supplied.is_some() {
@@ -145,40 +130,32 @@ impl DataDir {
     ///
     /// # Panics
     /// The folder is encrypted, and was not [unlocked](Self::unlock).
-    #[must_use]
     pub fn keys(&self) -> Option<&Arc<FolderKeys>> {
         assert_eq!(self.keys.is_some(), self.identity.lock().encrypted, "the folder is unlocked");
         self.keys.as_ref()
     }
 
     /// What encrypts the folder's data; as [`Self::keys`].
-    #[must_use]
     pub fn keyring(&self) -> Option<&Keyring> {
         self.keys().map(|keys| keys.keyring())
     }
 
     /// The small files that may contain keys of users.
-    #[must_use]
     pub fn files(&self) -> FolderFiles {
         FolderFiles::new(&self.path, self.keyring())
     }
 
     /// The path of the folder.
-    #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
     /// The path of a file or folder in it.
-    #[must_use]
     pub fn join(&self, name: &str) -> PathBuf {
         self.path.join(name)
     }
 
     /// Creates a folder in it, if necessary, that only the owner can access. Blocks on the disk.
-    ///
-    /// # Errors
-    /// The folder cannot be created.
     pub fn private_dir(&self, name: &str) -> Result<PathBuf, DataDirError> {
         let path = self.path.join(name);
         permissions::create(&path).map_err(|error| DataDirError::from_io(&path, error))?;
@@ -187,40 +164,32 @@ impl DataDir {
     }
 
     /// The random 128-bit id of this store. It was chosen when the folder was created and never changes.
-    #[must_use]
     pub fn store_id(&self) -> u128 {
         self.identity.lock().store_id
     }
 
     /// The engine and the encryption that the folder has recorded.
-    #[must_use]
     pub fn storage(&self) -> StorageFormat {
         StorageFormat::of(&self.identity.lock())
     }
 
     /// True if the folder may only join a cluster whose feature level 2 is active.
-    #[must_use]
     pub fn needs_second_level(&self) -> bool {
         self.format_version() >= FORMAT_VERSION
     }
 
     /// The format version of the folder.
-    #[must_use]
     pub fn format_version(&self) -> u32 {
         self.identity.lock().format_version
     }
 
     /// The feature levels of the cluster that are stored in this folder. The gate follows later changes.
-    #[must_use]
     pub const fn levels(&self) -> &FeatureGate {
         &self.levels
     }
 
     /// Stores the cluster's feature levels durably, and only then raises [`Self::levels`]. Levels never decrease.
     /// Blocks on the disk.
-    ///
-    /// # Errors
-    /// This program does not support the levels, or the folder cannot be written.
     pub fn persist_levels(&self, levels: ClusterLevels) -> Result<(), DataDirError> {
         let refused = |source| DataDirError::Level { path: self.path.clone(), source };
         self.levels.supported().check(levels.target).map_err(refused)?;
@@ -236,15 +205,11 @@ impl DataDir {
     }
 
     /// The cluster that the folder belongs to, if it has joined one.
-    #[must_use]
     pub fn cluster_id(&self) -> Option<ClusterId> {
         self.identity.lock().cluster_id
     }
 
     /// Binds the folder durably to a cluster. Idempotent.
-    ///
-    /// # Errors
-    /// The folder belongs to another cluster, or cannot be written.
     pub fn set_cluster_id(&self, id: ClusterId) -> Result<(), DataDirError> {
         self.change(|identity| match identity.cluster_id {
             Some(known) if known != id => Err(DataDirError::OtherCluster {
@@ -260,15 +225,11 @@ impl DataDir {
     }
 
     /// The node that the folder belongs to, once placement has assigned an id.
-    #[must_use]
     pub fn node_id(&self) -> Option<NodeId> {
         self.identity.lock().node_id.map(NodeId)
     }
 
     /// Binds the folder durably to a node. Idempotent.
-    ///
-    /// # Errors
-    /// The folder belongs to another node, or cannot be written.
     pub fn set_node_id(&self, id: NodeId) -> Result<(), DataDirError> {
         self.change(|identity| match identity.node_id {
             Some(known) if known != id.get() => Err(DataDirError::OtherNode {

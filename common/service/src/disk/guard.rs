@@ -1,21 +1,18 @@
 //! Monitors the disk of a process and maintains the reserve file.
 
 use super::{CHECK_INTERVAL, CHECK_INTERVAL_LOW, Reserve};
-use prometheus::IntGauge;
 use rangedb_types::{DiskSpace, DiskState};
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
-use std::sync::{Arc, LazyLock, Mutex, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-static STATE: LazyLock<IntGauge> = LazyLock::new(|| {
-    gauge("rangedb_process_disk_state", "0 normal, 1 low, 2 tight, 3 full, 4 critical")
-});
-static RESERVE: LazyLock<IntGauge> = LazyLock::new(|| {
-    gauge(
-        "rangedb_process_disk_reserve_bytes",
-        "Size of the reserve file, which is deleted when the disk is full",
-    )
-});
+rangedb_types::metrics! {
+    static STATE: IntGauge("rangedb_process_disk_state"),
+        "0 normal, 1 low, 2 tight, 3 full, 4 critical";
+    static RESERVE: IntGauge("rangedb_process_disk_reserve_bytes"),
+        "Size of the reserve file, which is deleted when the disk is full";
+}
+
 /// What the two gauges summarise. A `server` has a guard for its member and one for its node, with other thresholds.
 static MEASURED: Mutex<Vec<Weak<SharedDiskState>>> = Mutex::new(Vec::new());
 
@@ -29,10 +26,6 @@ fn update_gauges() {
     RESERVE.set(i64::try_from(reserved).unwrap_or(i64::MAX));
 }
 
-fn gauge(name: &str, help: &str) -> IntGauge {
-    prometheus::register_int_gauge!(name, help).expect("the name is used once")
-}
-
 /// The disk state that the [`DiskGuard`] shares with the rest of the process.
 #[derive(Debug, Default)]
 pub struct SharedDiskState {
@@ -42,13 +35,11 @@ pub struct SharedDiskState {
 }
 
 impl SharedDiskState {
-    #[must_use]
     pub fn state(&self) -> DiskState {
         DiskState::from_number(self.state.load(Ordering::Relaxed)).unwrap_or_default()
     }
 
     /// True if the remaining space is needed to complete operations in progress.
-    #[must_use]
     pub fn is_exhausted(&self) -> bool {
         self.exhausted.load(Ordering::Relaxed)
     }
@@ -66,14 +57,12 @@ pub struct DiskGuard {
 }
 
 impl DiskGuard {
-    #[must_use]
     pub fn new(reserve: Reserve) -> Self {
         let gauge = Arc::default();
         MEASURED.lock().expect("no holder panics").push(Arc::downgrade(&gauge));
         Self { gauge, reserve }
     }
 
-    #[must_use]
     pub fn shared_state(&self) -> Arc<SharedDiskState> {
         Arc::clone(&self.gauge)
     }
@@ -112,7 +101,6 @@ impl DiskGuard {
     }
 
     /// The time until the next check.
-    #[must_use]
     pub fn interval(&self) -> Duration {
         if self.gauge.state() >= DiskState::Low { CHECK_INTERVAL_LOW } else { CHECK_INTERVAL }
     }

@@ -9,12 +9,12 @@ use super::supplied_keys::store;
 use super::{EncryptionSettings, KEYS_FILE, KeyError, SuppliedKeys, key_check};
 use parking_lot::Mutex;
 use rangedb_encryption::{Keyring, WrappedKeys};
+use rangedb_host::{SystemClock, blocking, catch_panic};
 use rangedb_report::EncryptionStatus;
-use rangedb_types::{FeatureGate, FeatureLevel, SystemClock, WallClock as _};
+use rangedb_types::{FeatureGate, FeatureLevel, WallClock as _};
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
-use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
 /// The keys of one folder.
@@ -82,13 +82,11 @@ impl FolderKeys {
         }
     }
 
-    #[must_use]
     pub const fn keyring(&self) -> &Keyring {
         &self.keyring
     }
 
     /// Needs neither the disk nor the key command.
-    #[must_use]
     pub fn status(&self) -> EncryptionStatus {
         let (keys, state) = (self.keyring.data_keys(), self.state.lock());
         EncryptionStatus {
@@ -109,7 +107,8 @@ impl FolderKeys {
             let mut reloads = false;
             loop {
                 let keys = Arc::clone(&self);
-                let refreshed = spawn_blocking(move || keys.refresh(reloads, now_seconds())).await;
+                let refreshed =
+                    catch_panic(blocking(move || keys.refresh(reloads, now_seconds()))).await;
                 metrics.rotations.inc_by(refreshed.unwrap_or_default().into());
                 let status = self.status();
                 metrics.failing.set(status.last_error.is_some().into());

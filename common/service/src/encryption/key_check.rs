@@ -6,7 +6,7 @@
 //! not taken for a wrong `KEYS`.
 
 use super::{KEYS_FILE, KeyError};
-use crate::atomic_file::replace_file;
+use crate::atomic_file::replace;
 use crate::recent_log;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -24,7 +24,7 @@ const COPIES: usize = 2;
 pub(super) fn store(folder: &Path, keyring: &Keyring) -> io::Result<()> {
     let line = || STANDARD.encode(keyring.seal(CONTEXT, &[])) + "\n";
     let lines: String = std::iter::repeat_with(line).take(COPIES).collect();
-    replace_file(folder, KEY_CHECK_FILE, lines.as_bytes())
+    replace(&folder.join(KEY_CHECK_FILE), lines.as_bytes())
 }
 
 /// Changes nothing. Blocks on the disk.

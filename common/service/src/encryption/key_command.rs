@@ -3,6 +3,8 @@
 //! Invariants: its time and output are limited; a command that exceeds either is killed with all its children; what it
 //! has printed counts only if it has succeeded.
 
+#![expect(clippy::disallowed_methods, reason = "it waits in real time for another program")]
+
 use super::settings::printable;
 use crate::settings::Period;
 use nix::sys::signal::{Signal, killpg};
@@ -69,7 +71,7 @@ fn finish(child: &mut Child, timeout: Period) -> Result<(ExitStatus, Vec<u8>), S
 fn read_in_thread(mut pipe: impl Read + Send + 'static, drains: bool) -> Receiver<Vec<u8>> {
     let (sender, receiver) = channel();
     // If the thread does not start or the read fails, the receiver gets nothing, which is a failure of the command.
-    let _ = std::thread::Builder::new().name("key-command".to_owned()).spawn(move || {
+    let _ = rangedb_host::spawn_thread("key-command", move || {
         let mut content = Vec::new();
         if pipe.by_ref().take(OUTPUT_BYTES_MAX as u64 + 1).read_to_end(&mut content).is_ok() {
             let _ = sender.send(content);

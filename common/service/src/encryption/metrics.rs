@@ -1,31 +1,17 @@
 //! The metrics of encryption at rest. Only a process with an encrypted folder has them.
 
-use prometheus::{IntCounter, IntCounterVec, IntGauge, IntGaugeVec};
-use std::sync::LazyLock;
+use prometheus::{IntCounter, IntGauge};
 
 /// Servers may share a process.
 const LABELS: [&str; 1] = ["folder"];
 
-static FAILING: LazyLock<IntGaugeVec> = LazyLock::new(|| {
-    gauge(
-        "rangedb_encryption_key_refresh_failing",
-        "1 while the master keys cannot be read, lack the one in use, or cannot be rotated",
-    )
-});
-static DATA_KEY_AGE: LazyLock<IntGaugeVec> = LazyLock::new(|| {
-    gauge("rangedb_encryption_data_key_age_seconds", "Age of the data key that encrypts new data")
-});
-static ROTATIONS: LazyLock<IntCounterVec> = LazyLock::new(|| {
-    prometheus::register_int_counter_vec!(
-        "rangedb_encryption_rotations_total",
-        "New data keys, because of a new master key or of their age",
-        &LABELS
-    )
-    .expect("the name is used once")
-});
-
-fn gauge(name: &str, help: &str) -> IntGaugeVec {
-    prometheus::register_int_gauge_vec!(name, help, &LABELS).expect("the name is used once")
+rangedb_types::metrics! {
+    static FAILING: IntGaugeVec("rangedb_encryption_key_refresh_failing", &LABELS),
+        "1 while the master keys cannot be read, lack the one in use, or cannot be rotated";
+    static DATA_KEY_AGE: IntGaugeVec("rangedb_encryption_data_key_age_seconds", &LABELS),
+        "Age of the data key that encrypts new data";
+    static ROTATIONS: IntCounterVec("rangedb_encryption_rotations_total", &LABELS),
+        "New data keys, because of a new master key or of their age";
 }
 
 pub(super) struct Metrics {

@@ -1,11 +1,11 @@
 //! Limits the connections of the HTTP server.
 //!
-//! Owns: their number. Must not know: the routes. Invariant: a new connection is always accepted, if necessary in place
-//! of the oldest one, so that health and metrics stay available.
+//! Invariant: a new connection is always accepted, if necessary in place of the oldest one, so that health and metrics
+//! stay available.
 
 use crate::grpc::connections::{ConnectionLimiter, ConnectionSlot, Evictable};
 use crate::grpc::{ACCEPT_RETRY_INTERVAL, is_connection_error};
-use tokio::net::{TcpListener, TcpStream};
+use rangedb_host::net::{Listener, Socket};
 use tokio_util::sync::CancellationToken;
 
 /// Enough for load balancers, monitoring and administrators.
@@ -24,12 +24,12 @@ pub enum ClientKind {
 
 /// A listener that closes its oldest connection when the limit is reached.
 pub struct BoundedListener {
-    listener: TcpListener,
+    listener: Listener,
     connections: ConnectionLimiter,
 }
 
 impl BoundedListener {
-    pub fn new(listener: TcpListener, clients: ClientKind) -> Self {
+    pub fn new(listener: Listener, clients: ClientKind) -> Self {
         let connections = match clients {
             ClientKind::Servers => ConnectionLimiter::new(CONNECTIONS_MAX, Evictable::All),
             ClientKind::Applications => {
@@ -40,15 +40,13 @@ impl BoundedListener {
     }
 
     /// Waits for the next connection. Cancelling it loses no connection.
-    pub async fn accept(&self) -> (TcpStream, ConnectionSlot) {
+    pub async fn accept(&self) -> (Socket, ConnectionSlot) {
         // Never cancelled: the server itself closes its connections when it stops.
         let stop = CancellationToken::new();
         loop {
             match self.listener.accept().await {
-                Ok((io, _)) => {
+                Ok(io) => {
                     if let Some(slot) = self.connections.admit(&stop) {
-                        // Without it, small responses may be delayed. They still arrive.
-                        let _ = io.set_nodelay(true);
                         return (io, slot);
                     }
                 }

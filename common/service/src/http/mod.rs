@@ -1,7 +1,6 @@
 //! The HTTP server that every process runs beside its gRPC server.
 //!
-//! Owns: `/metrics`, `/health/live`, `/health/ready`, `/log`, and how an HTTP listener is served and stopped. Must not
-//! know: what makes the process ready.
+//! It serves `/metrics`, `/health/live`, `/health/ready` and `/log`.
 
 mod health;
 mod hosts;
@@ -25,13 +24,12 @@ use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use prometheus::{Encoder as _, IntGauge, TextEncoder, register_int_gauge};
-use std::sync::LazyLock;
+use prometheus::{Encoder as _, TextEncoder};
 
-static READY: LazyLock<IntGauge> = LazyLock::new(|| {
-    register_int_gauge!("rangedb_process_ready", "1 while /health/ready answers 200")
-        .expect("the name is used once")
-});
+rangedb_types::metrics! {
+    static READY: IntGauge("rangedb_process_ready"),
+        "1 while /health/ready answers 200";
+}
 
 /// The routes that all processes have. Merge them with the process's own.
 pub fn router(health: impl Into<Health>) -> Router {

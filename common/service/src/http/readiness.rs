@@ -1,8 +1,8 @@
-//! Readiness from repeated probes. Owns: how long probes must fail before a process counts as not ready. Must not know:
-//! what is probed.
+//! Readiness from repeated probes. They must fail for a while before a process counts as not ready.
 
 use super::Health;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Updates a [`Health`] from the results of probes. Short failures, such as an election, are ignored; otherwise load
 /// balancers would remove the process and add it again.
@@ -22,7 +22,6 @@ pub enum ReadinessChange {
 }
 
 impl Readiness {
-    #[must_use]
     pub const fn new(health: Health, tolerance: Duration) -> Self {
         Self { health, tolerance, failing_since: None }
     }

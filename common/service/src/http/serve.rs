@@ -1,7 +1,4 @@
 //! Runs an HTTP server until it is cancelled.
-//!
-//! Owns: the limits of a connection, what requests contain about it, and the graceful shutdown. Must not know: the
-//! routes.
 
 use super::lingering::Lingering;
 use super::listener::{BoundedListener, ClientKind};
@@ -15,10 +12,10 @@ use axum::http::Request;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use hyper_util::service::TowerToHyperService;
+use rangedb_host::net::{Listener, Socket};
 use std::pin::pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
-use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -38,13 +35,13 @@ const STREAMS_MAX: u32 = 256;
 
 /// Serves plain HTTP until `cancel`, then waits at most `DRAIN_TIMEOUT` for open requests. The caller owns the task and
 /// awaits it at shutdown. Must be called on a tokio runtime.
-pub fn serve(listener: TcpListener, router: Router, cancel: CancellationToken) -> JoinHandle<()> {
+pub fn serve(listener: Listener, router: Router, cancel: CancellationToken) -> JoinHandle<()> {
     serve_clients(listener, router, ClientKind::Servers, Security::default(), cancel)
 }
 
 /// Like [`serve`], for the given kind of clients, and over HTTPS if `security` has certificates.
 pub fn serve_clients(
-    listener: TcpListener,
+    listener: Listener,
     router: Router,
     clients: ClientKind,
     security: Security,
@@ -79,7 +76,7 @@ async fn run(
 /// Completes the handshake. It does not delay other connections, because each has its own task.
 async fn accept(
     security: &Security,
-    io: TcpStream,
+    io: Socket,
     slot: ConnectionSlot,
 ) -> Option<(Connection<Stream>, Peer)> {
     let io = security.accept_http(io, &slot).await?;

@@ -4,7 +4,8 @@ use super::MemoryLimit;
 use crate::process_metrics;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Maximum age of a cached value. Within this time two processors can write a few tens of mebibytes.
 const READING_AGE_MAX: Duration = Duration::from_millis(10);
@@ -25,19 +26,16 @@ struct State {
 }
 
 impl MemoryUsage {
-    #[must_use]
     pub fn new(limit: MemoryLimit) -> Self {
         let (read_at, resident) = (AtomicU64::new(0), AtomicU64::new(0));
         Self { state: Arc::new(State { limit, started: Instant::now(), read_at, resident }) }
     }
 
-    #[must_use]
     pub fn limit(&self) -> MemoryLimit {
         self.state.limit
     }
 
     /// Resident bytes; 0 if the operating system does not report them.
-    #[must_use]
     pub fn resident_bytes(&self) -> u64 {
         let state = &self.state;
         let now = u64::try_from(state.started.elapsed().as_millis()).unwrap_or(u64::MAX - 1) + 1;
@@ -57,7 +55,6 @@ impl MemoryUsage {
     }
 
     /// True if the usage exceeds this percentage of the limit.
-    #[must_use]
     pub fn is_above_percent(&self, percentage: u64) -> bool {
         self.resident_bytes() > self.state.limit.percent(percentage)
     }

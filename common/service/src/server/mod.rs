@@ -1,25 +1,21 @@
-//! The skeleton of every server: its ports, its tasks, and the life of its process.
-//!
-//! Owns: how a server is started and stopped, alone in its process or beside others. Must not know: what it serves.
+//! The skeleton of every server: its ports and the life of its process.
 
 mod direct;
 mod ports;
 mod run;
 mod shared_port;
-mod tasks;
 
 pub use direct::{DirectCalls, DirectMethod, DirectOffer, Messages};
 pub use ports::{GrpcPort, Ports, PortsError};
 pub use run::{ProcessSettings, RunError, Running, main, run};
 pub use shared_port::{CALLEE_METADATA, SharedPort};
-pub use tasks::Tasks;
 
 use crate::{Health, MemoryUsage};
 use rangedb_types::ClusterId;
 
 /// What a process with several servers gives to one of them. The default is that of a server that runs alone.
 #[derive(Default)]
-pub struct Host {
+pub struct SharedProcess {
     /// Ports that the process has opened; they replace those of the server's settings.
     pub ports: Option<Ports>,
     /// The memory of the whole process.

@@ -1,14 +1,14 @@
-//! Owns: the two ports of a server, and whether they use TLS. Must not know: the services.
+//! The two ports of a server, and whether they use TLS.
 
 use super::SharedPort;
 use crate::grpc::{self, Port, ProcessKind, Security};
 use crate::net::{BindError, bind_for};
 use crate::security::{self, SecurityError, restrict_callers};
 use futures::future::{BoxFuture, FutureExt as _};
+use rangedb_host::net::Listener;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
-use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
@@ -28,16 +28,13 @@ pub struct Ports {
     pub grpc: GrpcPort,
     pub grpc_address: SocketAddr,
     /// `None` if another server of the process serves `http_address`.
-    pub http: Option<TcpListener>,
+    pub http: Option<Listener>,
     pub http_address: SocketAddr,
     pub security: Security,
 }
 
 impl Ports {
     /// Opens the addresses of `--listen` and `--http-listen`, and loads the certificates.
-    ///
-    /// # Errors
-    /// `PortsError`.
     pub fn bind(
         kind: ProcessKind,
         (listen, http_listen): (&str, &str),
@@ -54,7 +51,7 @@ impl Ports {
 
 /// Where a server receives its calls.
 pub enum GrpcPort {
-    Own(TcpListener),
+    Own(Listener),
     Shared(SharedPort),
 }
 
@@ -63,15 +60,13 @@ impl GrpcPort {
     ///
     /// # Panics
     /// If the port is shared, which only ports for other servers are.
-    #[must_use]
-    pub fn into_listener(self) -> TcpListener {
+    pub fn into_listener(self) -> Listener {
         let Self::Own(listener) = self else { panic!("applications never use a shared port") };
         listener
     }
 
     /// Serves the processes of the cluster that may call these services, until `stop` is cancelled. With a port of its
     /// own, the future then waits for open calls without a limit.
-    #[must_use]
     pub fn serve(
         self,
         kind: ProcessKind,

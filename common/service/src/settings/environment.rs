@@ -1,9 +1,7 @@
 //! Settings from environment variables.
 //!
-//! Owns: which variables are settings, which belong to other programs, and which are probably mistakes. Must not know:
-//! what a setting means. Invariant: an unknown variable never stops a server, because platforms set variables, too.
-//! Kubernetes, for example, describes each service in the environment of every container, with the service's name as
-//! prefix.
+//! Invariant: an unknown variable never stops a server, because platforms set variables, too. Kubernetes, for example,
+//! describes each service in the environment of every container, with the service's name as prefix.
 
 use super::ENVIRONMENT_PREFIX;
 use figment::value::{Dict, Value};
@@ -128,24 +126,9 @@ fn nearest(name: &str, known: &Dict) -> String {
     let mut all = Vec::new();
     names(known, ENVIRONMENT_PREFIX, &mut all);
     // A name that starts with the unknown one is preferred.
-    let far = |other: &String| if other.starts_with(name) { 1 } else { distance(name, other) };
+    let far =
+        |other: &String| if other.starts_with(name) { 1 } else { strsim::levenshtein(name, other) };
     all.into_iter().min_by_key(far).unwrap_or_default()
-}
-
-/// The Levenshtein distance: the number of letters to insert, delete or replace.
-fn distance(one: &str, other: &str) -> usize {
-    let other: Vec<char> = other.chars().collect();
-    let mut row: Vec<usize> = (0..=other.len()).collect();
-    for (line, letter) in one.chars().enumerate() {
-        let mut diagonal = row[0];
-        row[0] = line + 1;
-        for (column, other) in other.iter().enumerate() {
-            let replaced = diagonal + usize::from(letter != *other);
-            diagonal = row[column + 1];
-            row[column + 1] = replaced.min(diagonal + 1).min(row[column] + 1);
-        }
-    }
-    row[other.len()]
 }
 
 #[cfg(test)]
@@ -220,12 +203,5 @@ mod tests {
             ("RANGEDB_LOG_FILTER", "RANGEDB_LOG__FILTER"),
         ];
         assert_eq!(nearest, wanted);
-    }
-
-    #[test]
-    fn distances() {
-        for (one, other, wanted) in [("", "abc", 3), ("kitten", "sitting", 3), ("a", "a", 0)] {
-            assert_eq!((distance(one, other), distance(other, one)), (wanted, wanted));
-        }
     }
 }

@@ -12,12 +12,12 @@ use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::trace::{
     BatchConfigBuilder, BatchSpanProcessor, SpanData, SpanExporter, SpanProcessor as _,
 };
-use prometheus::{IntCounterVec, register_int_counter_vec};
-use rangedb_types::SystemRandom;
+use rangedb_host::SystemRandom;
 use std::collections::BTreeMap;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{LazyLock, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// Spans that wait for the export; more are dropped.
 const QUEUED_SPANS_MAX: usize = 4096;
@@ -29,14 +29,12 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 static TRACER: OnceLock<Tracer> = OnceLock::new();
 
-static SPANS: LazyLock<IntCounterVec> = LazyLock::new(|| {
-    let help = "Spans of traces, by whether the collector accepted them";
-    register_int_counter_vec!("rangedb_process_trace_spans_total", help, &["result"])
-        .expect("the name is used once")
-});
+rangedb_types::metrics! {
+    static SPANS: IntCounterVec("rangedb_process_trace_spans_total", &["result"]),
+        "Spans of traces, by whether the collector accepted them";
+}
 
 /// Decides whether a call of an application is traced. Without a collector none is.
-#[must_use]
 pub fn sample(caller: CallerTrace) -> bool {
     Tracer::get().is_some_and(|Tracer { sampler, started, .. }| {
         sampler.is_chosen(caller, &mut SystemRandom) && sampler.admit(started.elapsed().as_secs())

@@ -7,10 +7,11 @@ use opentelemetry::trace::{
 };
 use opentelemetry::{InstrumentationScope, KeyValue};
 use opentelemetry_sdk::trace::{SpanData, SpanEvents, SpanLinks};
-use rangedb_types::{Random as _, SystemRandom};
+use rangedb_host::SystemRandom;
+use rangedb_types::Random as _;
 use std::borrow::Cow;
 use std::num::NonZeroU64;
-use std::time::{Instant, SystemTime};
+use tokio::time::Instant;
 
 /// A span, which ends when it is dropped. For work that is not sampled it is empty, and its methods do nothing.
 #[must_use = "the span ends when it is dropped"]
@@ -55,7 +56,7 @@ impl TraceSpan {
             span_id: NonZeroU64::new(SystemRandom.next_u64()).unwrap_or(NonZeroU64::MIN),
         };
         let span_id = |of: TraceContext| SpanId::from_bytes(of.span_id.get().to_be_bytes());
-        let now = SystemTime::now();
+        let now = rangedb_host::wall_time();
         let data = SpanData {
             span_context: SpanContext::new(
                 TraceId::from_bytes(context.trace_id),
@@ -81,13 +82,11 @@ impl TraceSpan {
     }
 
     /// The context for its children; `None` if it is empty.
-    #[must_use]
     pub fn context(&self) -> Option<TraceContext> {
         self.0.as_ref().map(|recording| recording.context)
     }
 
     /// The context as a field of a message.
-    #[must_use]
     pub fn encoded_context(&self) -> Bytes {
         self.context().map(TraceContext::encode).unwrap_or_default()
     }

@@ -11,12 +11,13 @@ use rangedb_auth::{
     ADMIN_ROLE, Action, ApiKey, ApiKeyRecord, BUILT_IN_ROLES, Change, Grant, Identity, Principals,
     Secret, TOKEN_LIFETIME, UserRecord,
 };
+use rangedb_host::SystemRandom;
 use rangedb_placement_client::PlacementClient;
 use rangedb_proto::internal::v1::ChangeAuthRequest;
 use rangedb_proto::v1;
 use rangedb_proto::v1::not_authenticated::Reason;
 use rangedb_service::grpc::ConnectionInfo;
-use rangedb_types::{Random as _, SystemRandom};
+use rangedb_types::Random as _;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;

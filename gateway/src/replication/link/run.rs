@@ -4,10 +4,11 @@ use crate::replication::error::LinkError;
 use crate::replication::position::Cursor;
 use crate::replication::registry::Replication;
 use parking_lot::Mutex;
+use rangedb_host::SystemRandom;
 use rangedb_jobs::links::{
     Change, Credentials, Direction, Link, LinkProgress, LinkState, Phase, Rejection, Report,
 };
-use rangedb_types::{Random as _, SystemRandom, Timestamp};
+use rangedb_types::{Random as _, Timestamp};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 

@@ -2,9 +2,10 @@
 
 use crate::consensus::{Consensus, Options, ProposeError, StartError, Tuning};
 use crate::state::{Command, Response, State};
+use rangedb_host::SystemClock;
 use rangedb_service::data_dir::DataDirError;
 use rangedb_service::{DataDir, grpc};
-use rangedb_types::{FeatureLevel, PlacementId, SupportedLevels, SystemClock};
+use rangedb_types::{FeatureLevel, PlacementId, SupportedLevels};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -3,7 +3,8 @@
 use super::{TimestampError, TimestampService};
 use crate::consensus::tests::harness::{Quorum, soon, until};
 use crate::state::State;
-use rangedb_types::{PlacementId, SystemClock, Timestamp};
+use rangedb_host::SystemClock;
+use rangedb_types::{PlacementId, Timestamp};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;

@@ -6,8 +6,9 @@
 //! grows up to a limit.
 
 use parking_lot::Mutex;
+use rangedb_host::Backoff;
 use rangedb_proto::internal::v1 as wire;
-use rangedb_types::{Backoff, RangeId, ReplicaId};
+use rangedb_types::{RangeId, ReplicaId};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 

@@ -7,7 +7,7 @@
 
 use super::AddressBook;
 use rangedb_placement_client::Members;
-use rangedb_service::data_dir::replace_json;
+use rangedb_service::atomic_file::replace_json;
 use rangedb_types::NodeId;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};

@@ -1,6 +1,6 @@
 //! Metrics of garbage collection.
 
-metrics! {
+rangedb_types::metrics! {
     pub(super) static VERSIONS: IntCounter("rangedb_node_gc_versions_removed_total"),
         "Records of old versions that were removed.";
     pub(super) static PASSES: IntCounter("rangedb_node_gc_passes_total"),

@@ -1,7 +1,7 @@
 //! The newest generation of placement that this node has registered with, on disk. After a restart the node ignores
 //! members from before a recovery of placement, whose timestamps and ids would collide with those of the new ones.
 
-use rangedb_service::data_dir::replace_json;
+use rangedb_service::atomic_file::replace_json;
 use std::io;
 use std::path::Path;
 

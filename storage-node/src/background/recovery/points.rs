@@ -6,10 +6,11 @@
 //! While only the floors of closed timestamps rise, the points stay as they are, and a small second file has the floors.
 
 use prost::Message;
+use rangedb_host::SystemRandom;
 use rangedb_multiraft::store::{PointsSnapshot, Store};
 use rangedb_proto::internal::v1::{StoredFloors, StoredPoint, StoredPoints};
 use rangedb_service::data_dir::FolderFiles;
-use rangedb_types::{FeatureLevel, Random as _, SystemRandom};
+use rangedb_types::{FeatureLevel, Random as _};
 use std::fs::File;
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;

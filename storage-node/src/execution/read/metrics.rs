@@ -5,7 +5,7 @@ fn buckets() -> Vec<f64> {
         .expect("start, factor and count are positive")
 }
 
-metrics! {
+rangedb_types::metrics! {
     pub static POOL_QUEUED: IntGauge("rangedb_node_read_pool_queued"),
         "Reads that wait for a thread";
     pub static POOL_WAIT: Histogram("rangedb_node_read_pool_wait_seconds", buckets()),

@@ -5,7 +5,7 @@ fn buckets() -> Vec<f64> {
         .expect("start, factor and count are positive")
 }
 
-metrics! {
+rangedb_types::metrics! {
     /// Writes by path: `plain` (nothing was read) or `checked` (they waited or read first).
     pub static PATHS: IntCounterVec("rangedb_node_write_paths_total", &["path"]) for ["plain", "checked"],
         "Writes by whether they waited or read the engine before the proposal";

@@ -1,0 +1,88 @@
+//! Work that must not run on the threads of the async runtime.
+
+use crate::host::{current, enter};
+use crate::tasks::owner_token;
+use futures::FutureExt as _;
+use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::thread::JoinHandle;
+use tokio::sync::oneshot;
+
+/// Starts work that uses the disk or computes for long. It begins at once, and continues if the future is dropped.
+///
+/// A panic of the work continues in the caller, as after a direct call. A caller that must survive it uses
+/// [`catch_panic`].
+pub fn blocking<T, Work>(work: Work) -> impl Future<Output = T> + Send + 'static
+where
+    T: Send + 'static,
+    Work: FnOnce() -> T + Send + 'static,
+{
+    let (sender, result) = oneshot::channel();
+    start(Box::new(move || drop(sender.send(catch_unwind(AssertUnwindSafe(work))))));
+    async move {
+        match result.await {
+            Ok(Ok(value)) => value,
+            Ok(Err(panic)) => resume_unwind(panic),
+            // The runtime is shutting down, and drops the caller next.
+            Err(_) => std::future::pending().await,
+        }
+    }
+}
+
+fn start(work: Box<dyn FnOnce() + Send>) {
+    let owner = owner_token();
+    let work = on_this_host(move || {
+        work();
+        drop(owner);
+    });
+    match current() {
+        None => drop(tokio::task::spawn_blocking(work)),
+        Some(host) => host.run_blocking(Box::new(work)),
+    }
+}
+
+/// Starts a named thread on the host of the calling one.
+pub fn spawn_thread<T: Send + 'static>(
+    name: impl Into<String>,
+    run: impl FnOnce() -> T + Send + 'static,
+) -> io::Result<JoinHandle<T>> {
+    std::thread::Builder::new().name(name.into()).spawn(on_this_host(run))
+}
+
+fn on_this_host<T>(run: impl FnOnce() -> T) -> impl FnOnce() -> T {
+    let host = current();
+    move || {
+        if let Some(host) = host {
+            enter(host);
+        }
+        run()
+    }
+}
+
+/// A panic that was caught. The panic hook has logged its message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the work has panicked; the log has the cause")]
+pub struct Panicked;
+
+/// Stops a panic at the border of a request or of the work on one range.
+pub fn catch_panic<F: Future>(work: F) -> impl Future<Output = Result<F::Output, Panicked>> {
+    AssertUnwindSafe(work).catch_unwind().map(|result| result.map_err(|_| Panicked))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_panic_of_the_work_continues_in_the_caller() {
+        assert_eq!(catch_panic(blocking(|| 7)).await, Ok(7));
+        assert_eq!(catch_panic(blocking(|| panic!("planted"))).await, Err::<(), _>(Panicked));
+    }
+
+    #[tokio::test]
+    async fn the_work_runs_although_nobody_waits() {
+        let (sender, ran) = oneshot::channel();
+        drop(blocking(move || sender.send(7)));
+        assert_eq!(ran.await, Ok(7));
+    }
+}

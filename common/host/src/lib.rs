@@ -1,0 +1,21 @@
+//! What a server gets from its machine: clocks, randomness, sockets, blocking work and stores. `clippy.toml` forbids the
+//! direct calls in other crates.
+//!
+//! Like a tokio runtime, a [`Host`] belongs to the threads that run a server, and is not passed from call to call. The
+//! programs enter none: each function here then reads one thread-local value and calls the operating system.
+
+#![expect(clippy::disallowed_methods, reason = "this crate makes the calls for all others")]
+
+mod blocking;
+mod clock;
+mod host;
+pub mod net;
+mod random;
+mod socket;
+mod tasks;
+
+pub use blocking::{Panicked, blocking, catch_panic, spawn_thread};
+pub use clock::{SkewedClock, SystemClock, wall_time};
+pub use host::{Host, enter, supplied_store};
+pub use random::{Backoff, SystemRandom};
+pub use tasks::{Periodic, Tasks};
