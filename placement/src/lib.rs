@@ -6,27 +6,15 @@
 //! `rangedb-planner` into commands, and `server` holds the gRPC services. Must not know: how nodes execute commands, or
 //! the contents of ranges.
 
-mod auth;
+mod api;
 pub mod consensus;
-mod disk;
-mod engine;
-mod inspection;
 mod leader;
-mod lost_members;
-pub mod lost_servers;
 mod metrics;
-pub mod old_format;
-mod operator;
-mod process;
-mod range_jobs;
-mod readiness;
-pub mod recovery;
-mod server;
+pub mod oracle;
+pub mod process;
 pub mod settings;
 pub mod state;
-pub mod tso;
-mod view;
 
-pub use engine::Engine;
+pub use consensus::engine::Engine;
 pub use process::{Server, ShutdownError, StartError, start, start_at, start_with, start_within};
 pub use settings::{Deployment, Settings};

@@ -1,7 +1,7 @@
 //! The settings of a placement member.
 
 use crate::consensus::Tuning;
-use crate::engine::{Engine, NO_ROCKSDB};
+use crate::consensus::engine::{Engine, NO_ROCKSDB};
 use rangedb_service::data_dir::StorageFormat;
 use rangedb_service::encryption::EncryptionSettings;
 use rangedb_service::logging::LogSettings;

@@ -10,6 +10,7 @@
 mod confirm;
 mod contacts;
 mod core;
+pub mod engine;
 mod error;
 mod folder_check;
 mod formation;

@@ -1,8 +1,8 @@
 //! Reports how recent the backups are. Placement does it, because the gateway that should make them may be gone.
 
 use crate::metrics::{BACKUP_OVERDUE, BACKUP_RESTORABLE_AGE};
+use crate::oracle::WINDOW_MS;
 use crate::state::State;
-use crate::tso::WINDOW_MS;
 use rangedb_jobs::backup::{last_restorable, overdue, warnings};
 use rangedb_types::Timestamp;
 use std::time::Duration;

@@ -5,11 +5,11 @@
 use super::plan_scope::{FullPlan, Outcome, PlanInputs, PlanScope, Scope};
 use super::state::LeaderState;
 use crate::consensus::{LeadershipError, ProposeError};
+use crate::leader::operator::planner_seed;
+use crate::leader::range_jobs::FinishedJob;
+use crate::leader::view::RangeChanges;
 use crate::metrics;
-use crate::operator::planner_seed;
-use crate::range_jobs::FinishedJob;
 use crate::state::{Command, NodeState, RANGES_PER_REPORT_MAX, RangeJob, Response, State};
-use crate::view::RangeChanges;
 use parking_lot::Mutex;
 use rangedb_planner::{
     ClusterView, Explanation, Liveness, Operator, Policy, RangeView, plan, plan_changed,

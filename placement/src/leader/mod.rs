@@ -9,8 +9,10 @@
 mod backups;
 mod control_loop;
 mod gateways;
+pub mod operator;
 mod plan_scope;
 mod power_failure;
+pub mod range_jobs;
 mod recovery;
 mod recovery_progress;
 mod replication;
@@ -18,6 +20,7 @@ mod seats;
 mod sessions;
 mod state;
 mod upgrade;
+pub mod view;
 mod write_guards;
 
 pub(crate) use backups::backup_warnings;

@@ -4,9 +4,9 @@
 //! for, and nodes and settings are as they were then. So the other ranges need nothing but, at most, balancing.
 
 use super::LeaderState;
+use crate::leader::view::{RangeChanges, dev_policy, policy};
 use crate::settings::Deployment;
 use crate::state::Keyspace;
-use crate::view::{RangeChanges, dev_policy, policy};
 use rangedb_planner::{NodeConditions, Policy};
 use rangedb_types::{MonotonicTime, RangeId};
 use std::collections::BTreeSet;

@@ -2,7 +2,7 @@
 //!
 //! Invariant: at most one stream per node; a new one ends the old one.
 
-use crate::view::SessionId;
+use crate::leader::view::SessionId;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_types::NodeId;
 use std::collections::BTreeMap;

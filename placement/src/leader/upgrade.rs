@@ -8,8 +8,8 @@
 use super::LeaderState;
 use super::gateways::Gateway;
 use crate::consensus::{MemberLevels, Release};
+use crate::leader::view::View;
 use crate::state::{NodeRecord, NodeState};
-use crate::view::View;
 use rangedb_types::{ClusterLevels, FeatureLevel, SupportedLevels};
 use std::fmt;
 use std::time::Duration;

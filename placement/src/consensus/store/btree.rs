@@ -1,7 +1,7 @@
 //! The tables of a member in one B+tree file of redb. Must not know: the meaning of rows.
 
 use super::{Change, Database, DatabaseError, Row, Table};
-use crate::engine::Engine;
+use crate::consensus::engine::Engine;
 use rangedb_page_file::{Opened, seal_for};
 use rangedb_service::encryption::Keyring;
 use redb::{ReadOnlyTable, ReadableDatabase as _, ReadableTable as _, TableDefinition};

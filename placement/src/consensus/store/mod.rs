@@ -13,7 +13,7 @@ mod btree;
 mod rocks;
 
 use super::types::{LogId, StorageError};
-use crate::engine::Engine;
+use crate::consensus::engine::Engine;
 use crate::state::{StoreId, UnsupportedCommand};
 use openraft::{AnyError, StorageIOError};
 use rangedb_service::DataDir;
@@ -67,7 +67,7 @@ pub enum StoreError {
     Hole { last: u64, next: u64 },
     #[error("the database is closed")]
     Closed,
-    #[error("{}", crate::engine::NO_ROCKSDB)]
+    #[error("{}", crate::consensus::engine::NO_ROCKSDB)]
     NoRocksDb,
 }
 

@@ -1,5 +1,6 @@
 //! The store alone: openraft's own test suite, and the guards that concern data on disk.
 
+use crate::consensus::engine::Engine;
 use crate::consensus::log_store::LogStore;
 use crate::consensus::newest_vote::NewestVote;
 use crate::consensus::state_machine::{self, StateMachine};
@@ -7,7 +8,6 @@ use crate::consensus::store::{self, Batch, Store, StoreError, StoreOptions};
 use crate::consensus::types::{
     Entry, LogId, Member, SnapshotMeta, StorageError, StoredMembership, TypeConfig, Vote,
 };
-use crate::engine::Engine;
 use crate::state::{Command, LoggedCommand, Response, State, StoreId};
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
 use openraft::testing::{StoreBuilder, Suite, blank_ent, log_id};

@@ -1,9 +1,9 @@
 //! Converts the state of the cluster to the answers for administrators.
 
 use crate::leader::LeaderState;
-use crate::range_jobs::RangeJobs;
+use crate::leader::range_jobs::RangeJobs;
+use crate::leader::view::View;
 use crate::state::{MetaEntry, NodeRecord, NodeState, RangeJob, SettingView, State};
-use crate::view::View;
 use rangedb_planner::{Liveness, Operator};
 use rangedb_proto::v1 as wire;
 use rangedb_types::{MonotonicTime, NodeId, RangeDescriptor, RangeId, ReplicaRole, Span};

@@ -7,9 +7,9 @@
 use super::range_requests::check_key;
 use super::{Services, unexpected};
 use crate::leader::LeaderState;
+use crate::leader::view::View;
 use crate::metrics;
 use crate::state::{Command, Goal, IDS_PER_CALL_MAX, Response, State};
-use crate::view::View;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_proto::internal::v1::split_range::{At, Part};
 use rangedb_proto::v1::{

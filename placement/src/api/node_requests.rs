@@ -2,8 +2,8 @@
 
 use crate::consensus::QuorumMember;
 use crate::leader::LeaderState;
+use crate::leader::view::{View, policy};
 use crate::state::{NodeRecord, NodeState, State};
-use crate::view::{View, policy};
 use rangedb_planner::{DrainRefusal, Liveness, can_drain};
 use rangedb_proto::v1 as wire;
 use rangedb_types::{FeatureLevel, NodeId, PlacementId, Span};

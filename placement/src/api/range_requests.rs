@@ -2,9 +2,9 @@
 
 use super::convert;
 use crate::leader::LeaderState;
-use crate::range_jobs::scatter;
+use crate::leader::range_jobs::scatter;
+use crate::leader::view::View;
 use crate::state::{Goal, RANGE_JOBS_PER_CALL_MAX, RangeJob, SplitMethod, State, StoredKey};
-use crate::view::View;
 use rangedb_planner::{
     ClusterView, MoveRefusal, RangeView, TransferRefusal, can_move, can_transfer,
 };

@@ -4,9 +4,9 @@
 //! below feature level 2, where a member may not know it.
 
 use super::Services;
+use crate::leader::view::View;
 use crate::leader::{LeaderState, index_to_wire};
 use crate::state::{Command, Index, IndexDefinition, Rejection, State, StoredKey};
-use crate::view::View;
 use rangedb_planner::Liveness;
 use rangedb_proto::v1 as wire;
 use rangedb_query::{FieldPath, QueryError};

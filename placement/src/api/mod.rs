@@ -14,6 +14,7 @@ mod convert;
 mod etcd_stores;
 mod holds;
 mod indexes;
+pub mod inspection;
 mod keyspaces;
 mod levels;
 mod lookup;
@@ -34,8 +35,8 @@ mod timestamps;
 
 use crate::consensus::Consensus;
 use crate::leader::{CurrentLeaderState, LeaderState};
+use crate::oracle::TimestampService;
 use crate::state::{Command, Response};
-use crate::tso::TimestampService;
 use rangedb_proto::destination::Destination;
 use rangedb_proto::internal::v1::placement_admin_server::PlacementAdminServer;
 use rangedb_proto::internal::v1::placement_backups_server::PlacementBackupsServer;

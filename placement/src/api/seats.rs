@@ -2,9 +2,9 @@
 
 use super::{CALL_TIMEOUT, Services};
 use crate::consensus::MEMBERS_MAX;
+use crate::leader::view::policy;
 use crate::leader::{JOIN_ADVICE, LeaderState, Roster, ServerReport};
 use crate::state::{Command, NodeState, Seats, ServerRemoval, State};
-use crate::view::policy;
 use rangedb_planner::can_drain;
 use rangedb_planner::recovery::is_majority;
 use rangedb_proto::internal::v1 as internal;

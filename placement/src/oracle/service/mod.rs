@@ -7,7 +7,7 @@
 mod clock_monitor;
 
 use self::clock_monitor::ClockMonitor;
-use super::oracle::{BATCH_MAX, Oracle, WindowExtension};
+use super::window::{BATCH_MAX, Oracle, WindowExtension};
 use crate::consensus::{Consensus, LeadershipError, Term};
 use crate::metrics::TIMESTAMPS;
 use crate::state::{Command, Response};

@@ -3,11 +3,10 @@
 //!
 //! Invariants: the source keeps its content; the new folder belongs to the cluster only once it is complete.
 
+use crate::consensus::engine::Engine;
 use crate::consensus::recovery::{read_member, write_member};
 use crate::consensus::{StartError, StoreError, StoreOptions};
-use crate::engine::Engine;
-use crate::old_format;
-use crate::process::DATA_DIR_KIND;
+use crate::process::{DATA_DIR_KIND, old_format};
 use crate::state::{RangeRecovery, Rejection, SnapshotError, State};
 use rangedb_host::SystemClock;
 use rangedb_service::data_dir::{DataDir, DataDirError, FORMAT_VERSION, IDENTITY_FILE};

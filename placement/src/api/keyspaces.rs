@@ -4,8 +4,8 @@
 //! limits are divided (`view`).
 
 use crate::leader::LeaderState;
+use crate::leader::view::{KeyspaceShares, KeyspaceUse, SessionId, View};
 use crate::state::{Eviction, Keyspace, StoredKey};
-use crate::view::{KeyspaceShares, KeyspaceUse, SessionId, View};
 use rangedb_proto::internal::v1 as internal;
 use rangedb_proto::v1 as wire;
 use rangedb_types::Tier;

@@ -9,8 +9,8 @@
 //! after any of them.
 
 use super::convert::role_name;
+use crate::leader::view::View;
 use crate::state::{CONFIG, MetaEntry, RANGES, State, is_secret};
-use crate::view::View;
 use rangedb_types::{MonotonicTime, NodeId, RangeDescriptor, RangeId};
 use serde::Serialize;
 use std::iter::Peekable;

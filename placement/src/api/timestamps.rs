@@ -5,7 +5,7 @@ use super::status::timestamp_status;
 use super::{CALL_TIMEOUT, ResponseStream, Services, not_leader};
 use crate::leader::LeaderState;
 use crate::metrics::{OpenStream, TIMESTAMP_REQUESTS, TIMESTAMP_SECONDS, TIMESTAMPS};
-use crate::tso::BATCH_MAX;
+use crate::oracle::BATCH_MAX;
 use futures::{StreamExt as _, stream};
 use rangedb_proto::internal::v1 as wire;
 use rangedb_service::traces::{TraceContext, TraceSpan};

@@ -116,7 +116,7 @@ fn window_after(timestamp: Timestamp) -> Timestamp {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tso::MemberClock;
+    use crate::oracle::MemberClock;
     use proptest::prelude::*;
     use rangedb_types::MonotonicTime;
     use std::time::Duration;

@@ -6,9 +6,9 @@
 //! crashes, elections and clock jumps. The time in timestamps always advances while placement works.
 
 mod clock;
-mod oracle;
 mod service;
+mod window;
 
 pub use clock::{CLOCK_DIFFERENCE_MAX, CheckedTime, ClockReading, MemberClock};
-pub use oracle::{BATCH_MAX, Oracle, WINDOW_MS, WindowExtension};
 pub use service::{TimestampError, TimestampService};
+pub use window::{BATCH_MAX, Oracle, WINDOW_MS, WindowExtension};

@@ -1,11 +1,19 @@
 //! Starts and stops one placement member: all its parts, in order.
 
+pub mod auth;
+pub mod disk;
+pub mod lost_members;
+pub mod lost_servers;
+pub mod old_format;
+pub mod readiness;
+pub mod recovery;
+
+use crate::api::{Services, inspection};
 use crate::consensus::{self, Consensus, Options};
-use crate::disk::Disk;
-use crate::server::Services;
+use crate::leader;
+use crate::oracle::TimestampService;
 use crate::settings::{Deployment, InvalidSettings, Settings};
-use crate::tso::TimestampService;
-use crate::{auth, inspection, leader, lost_members, old_format, readiness};
+use disk::Disk;
 use futures::future::BoxFuture;
 use rangedb_host::{SystemClock, Tasks};
 use rangedb_placement_client::LocalOracle;

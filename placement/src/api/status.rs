@@ -1,8 +1,8 @@
 //! Converts errors to gRPC statuses.
 
 use crate::consensus::{Consensus, LeadershipError, MembershipError, ProposeError};
+use crate::oracle::TimestampError;
 use crate::state::Rejection;
-use crate::tso::TimestampError;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 

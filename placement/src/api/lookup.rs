@@ -1,9 +1,9 @@
 //! Looks up routes: the ranges that overlap a span, and their leaders.
 
 use crate::leader::LeaderState;
+use crate::leader::view::View;
 use crate::metrics::LOOKUPS;
 use crate::state::{State, have_gap};
-use crate::view::View;
 use rangedb_proto::internal::v1 as wire;
 use rangedb_types::{MonotonicTime, RangeDescriptor, Span};
 use std::time::Duration;
