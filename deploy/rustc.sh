@@ -6,7 +6,7 @@ set -euo pipefail
 [[ ${CARGO_PKG_NAME:-} != rangedb-* || " $* " != *"/debug/deps "* ]] || set -- "$@" -C lto=off
 # These are optimised for the clusters that tests start. Their own tests need no speed.
 case ${CARGO_PKG_NAME:-} in
-    rangedb-client | rangedb-gateway | rangedb-grpc | rangedb-proto | rangedb-service | rangedb-storage-node)
+    rangedb-client | rangedb-gateway | rangedb-gateway-core | rangedb-grpc | rangedb-proto | rangedb-service | rangedb-storage-node)
         [[ " $* " != *" --test "*"/debug/deps "* ]] || set -- "$@" -C opt-level=0
         ;;
 esac

@@ -203,7 +203,7 @@ case $part in
     model)
         deploy/setup.sh model
         tests/models/run.sh long
-        RANGEDB_TEST_ROUNDS=${RANGEDB_TEST_ROUNDS:-1} deploy/cargo.sh test --locked --profile long -p rangedb-gateway --lib transaction::model
+        RANGEDB_TEST_ROUNDS=${RANGEDB_TEST_ROUNDS:-1} deploy/cargo.sh test --locked --profile long -p rangedb-gateway-core --lib transaction::model
         ;;
     sim)
         export RANGEDB_SIM_SEEDS=${RANGEDB_SIM_SEEDS:-1000}

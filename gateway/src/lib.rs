@@ -20,33 +20,17 @@
 //! * `routing` finds the range and its leader, `nodes` sends requests to storage nodes;
 //! * `admission` determines how many requests a storage node or a user may have.
 
-mod admission;
 mod api;
 mod auth;
-mod backoff;
-mod backup;
-mod console;
-mod dispatch;
-mod errors;
-mod etcd;
-mod inspection;
-mod metrics;
-mod nodes;
-mod operations;
-mod placement_watch;
-mod replication;
-mod routing;
-mod server;
+mod process;
+pub mod query;
 mod settings;
-mod stores;
-mod transaction;
-mod watch;
 
 pub use api::grpc::SEEN_VERSION_METADATA;
 #[doc(hidden)]
 pub use api::rest::parse_rest_input;
 pub use api::rest::starting_routes;
-pub use server::{Server, ShutdownError, StartError, start, start_at, start_within};
-pub use settings::{EtcdArgs, InvalidSetting, Settings};
+pub use process::{Server, ShutdownError, StartError, start, start_at, start_within};
 #[doc(hidden)]
-pub use transaction::sign_token_again;
+pub use rangedb_gateway_core::transaction::sign_token_again;
+pub use settings::{EtcdArgs, InvalidSetting, Settings};

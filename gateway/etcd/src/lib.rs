@@ -6,8 +6,10 @@
 //!
 //! The calls are methods of [`Store`].
 
+pub mod api;
 mod backend;
 mod call;
+pub mod cluster;
 mod concurrency;
 mod counts;
 mod error;
@@ -21,6 +23,7 @@ pub mod port;
 mod records;
 mod revision;
 mod store;
+pub mod stores;
 mod watch;
 pub mod wire;
 mod work;

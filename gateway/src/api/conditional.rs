@@ -5,9 +5,9 @@
 use super::transaction_buffers::WriteBuffer;
 use super::validation;
 use super::values::get_responses;
-use crate::errors::Failure;
-use crate::transaction::{Branch, Conditional, ConditionalResult, Predicate};
 use bytes::Bytes;
+use rangedb_gateway_core::errors::Failure;
+use rangedb_gateway_core::transaction::{Branch, Conditional, ConditionalResult, Predicate};
 use rangedb_placement_client::TimestampClient;
 use rangedb_proto::v1::conditional_operation::Operation;
 use rangedb_proto::v1::key_condition::Predicate as WirePredicate;

@@ -4,12 +4,12 @@
 //! Owns: that order, which calls need no identity, and how many calls a caller may have open. Must not know:
 //! permissions, and what is called.
 
-use crate::admission::{CallPlace, CallPlaces, Origin, Priority};
 use crate::auth::{AuditEvent, Auth, Caller, Outcome};
-use crate::errors::Failure;
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;
 use axum::response::Response;
+use rangedb_gateway_core::admission::{CallPlace, CallPlaces, Origin, Priority};
+use rangedb_gateway_core::errors::Failure;
 use rangedb_service::calls::{ADMINISTRATION, CallAccount, CallLimits, Protocol};
 use rangedb_service::grpc::ConnectionInfo;
 use rangedb_service::traces;

@@ -5,10 +5,10 @@
 //! know: routes, links, retries. Invariant: only `server` imports this module.
 
 pub mod conditional;
+pub mod console;
 mod entrance;
-mod error_details;
-pub mod etcd;
 pub mod grpc;
+pub mod inspection;
 pub mod read_options;
 pub mod rest;
 pub mod transaction_buffers;

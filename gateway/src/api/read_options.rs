@@ -4,9 +4,9 @@
 
 use super::validation;
 use crate::auth::Caller;
-use crate::dispatch::{Dispatcher, ReadOptions, ReadPolicy};
-use crate::errors::Failure;
-use crate::transaction::{Isolation, Token, TokenSigner};
+use rangedb_gateway_core::dispatch::{Dispatcher, ReadOptions, ReadPolicy};
+use rangedb_gateway_core::errors::Failure;
+use rangedb_gateway_core::transaction::{Isolation, Token, TokenSigner};
 use rangedb_proto::v1::RequestContext;
 use rangedb_proto::v1::consistency::{Level, Stale};
 use rangedb_types::{Span, Timestamp};

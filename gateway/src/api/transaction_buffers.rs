@@ -3,9 +3,9 @@
 //! Owns: the limits of a transaction, and the order of its writes. Must not know: how it is committed.
 
 use super::validation;
-use crate::errors::Failure;
-use crate::transaction::{Keyed as _, ReadSet, Write, WriteOp, digest};
 use bytes::Bytes;
+use rangedb_gateway_core::errors::Failure;
+use rangedb_gateway_core::transaction::{Keyed as _, ReadSet, Write, WriteOp, digest};
 use rangedb_proto::v1;
 use rangedb_proto::v1::transaction_write::WriteOp as WireWriteOp;
 use rangedb_types::limits::{BATCH_BYTES_MAX, BATCH_WRITES_MAX};

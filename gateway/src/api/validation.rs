@@ -3,9 +3,9 @@
 //! Owns: the limits of the public interface. Must not know: routes, nodes. Invariant: an operation made of checked
 //! values exceeds no limit and touches no system key.
 
-use crate::dispatch::first_attempt;
-use crate::errors::Failure;
 use bytes::Bytes;
+use rangedb_gateway_core::dispatch::first_attempt;
+use rangedb_gateway_core::errors::Failure;
 use rangedb_host::SystemRandom;
 use rangedb_proto::internal::v1::{
     NodeDelete, NodeIncrement, NodePut, WriteCondition, WriteIdentity, write_condition,

@@ -2,7 +2,7 @@
 //!
 //! Owns: nothing but the translation. Must not know: where the values come from, or how they are sent.
 
-use crate::operations::ttl_ms;
+use rangedb_gateway_core::reads::ttl_ms;
 use rangedb_placement_client::TimestampClient;
 use rangedb_proto::internal::v1::{NodeEntry, NodeScanResult, NodeValue};
 use rangedb_proto::v1::{GetResponse, KeyValueEntry, RangeResponse};

@@ -6,8 +6,8 @@
 //! they cannot push out the changes.
 
 use super::audit_file::AuditFile;
-use crate::metrics::Metrics;
 use parking_lot::Mutex;
+use rangedb_gateway_core::metrics::Metrics;
 use serde::Serialize;
 use std::io;
 use std::path::Path;

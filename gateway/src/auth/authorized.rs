@@ -1,7 +1,7 @@
 //! A request whose caller may do what it asks for.
 
 use super::{Caller, Protected};
-use crate::errors::Failure;
+use rangedb_gateway_core::errors::Failure;
 use std::ops::Deref;
 use std::time::Duration;
 use tonic::Request;

@@ -1,8 +1,8 @@
 //! The caller of a request.
 
 use super::{AuditEvent, Auth, Outcome, Protected};
-use crate::errors::Failure;
 use rangedb_auth::{Action, CredentialError, End, Identity, Session};
+use rangedb_gateway_core::errors::Failure;
 use rangedb_proto::v1::not_authenticated::Reason;
 use rangedb_service::grpc::{ConnectionInfo, PeerIdentity};
 use rangedb_types::key::SYSTEM_PREFIX;

@@ -9,9 +9,9 @@ mod audit;
 mod audit_file;
 mod authorized;
 mod caller;
-mod closed;
 mod needs;
 mod passwords;
+pub mod rate_limit;
 mod records;
 
 pub use audit::{AuditEvent, AuditLog, Outcome};
@@ -20,13 +20,13 @@ pub use caller::Caller;
 pub use needs::Protected;
 pub use records::{AuthRecords, RecordWatch};
 
-use crate::admission::RateLimiter;
-use crate::errors::Failure;
-use closed::ClosedPrefixes;
 use passwords::Passwords;
 use rangedb_auth::{Secret, Session, hash_password, verify_password};
+use rangedb_gateway_core::cluster::closed::ClosedPrefixes;
+use rangedb_gateway_core::errors::Failure;
 use rangedb_host::SystemRandom;
 use rangedb_types::Random as _;
+use rate_limit::RateLimiter;
 use std::net::IpAddr;
 use std::sync::Arc;
 use tokio::time::Instant;

@@ -5,10 +5,10 @@
 
 use super::Caller;
 use super::caller::check_not_reserved;
-use crate::admission::request_units;
-use crate::errors::Failure;
 use bytes::Bytes;
 use rangedb_auth::{Action, End, Identity};
+use rangedb_gateway_core::admission::request_units;
+use rangedb_gateway_core::errors::Failure;
 use rangedb_proto::v1::conditional_operation::Operation;
 use rangedb_proto::v1::*;
 

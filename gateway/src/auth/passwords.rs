@@ -4,8 +4,8 @@
 //! whether the user exists; passwords are hashed one at a time and with pauses, so that a flood of logins takes at most a
 //! quarter of one processor, also if their callers have gone.
 
-use crate::errors::Failure;
 use parking_lot::Mutex;
+use rangedb_gateway_core::errors::Failure;
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;

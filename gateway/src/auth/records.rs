@@ -3,10 +3,10 @@
 //! Owns: how old they may be. Must not know: who calls. Invariant: without a confirmation by placement within the maximum
 //! age, nobody is recognised: a gateway that is cut off would otherwise accept revoked credentials for ever.
 
-use crate::errors::Failure;
-use crate::placement_watch::Watch;
 use parking_lot::RwLock;
 use rangedb_auth::{Directory, Principals};
+use rangedb_gateway_core::cluster::feed::Watch;
+use rangedb_gateway_core::errors::Failure;
 use rangedb_host::SystemClock;
 use rangedb_placement_client::{PlacementClient, PlacementRpc, TimestampClient};
 use rangedb_proto::internal::v1::{AuthRecords as WireRecords, WatchAuthRequest};

@@ -34,7 +34,7 @@ struct ImportBorder {
     why: &'static str,
 }
 
-const CRATES: [CrateBorder; 16] = [
+const CRATES: [CrateBorder; 17] = [
     CrateBorder {
         folder: "common/jobs",
         forbidden: &["tokio", "tonic", "rangedb-proto", "rand"],
@@ -130,9 +130,23 @@ const CRATES: [CrateBorder; 16] = [
         why: "servers only communicate over the network",
     },
     CrateBorder {
+        folder: "gateway/core",
+        forbidden: &[
+            "rangedb-auth",
+            "rangedb-backup",
+            "rangedb-diagnosis",
+            "rangedb-etcd",
+            "rangedb-gateway-jobs",
+            "rangedb-jobs",
+            "rangedb-json",
+            "rangedb-query",
+        ],
+        why: "features stand on the data path, which knows none of them",
+    },
+    CrateBorder {
         folder: "gateway/etcd",
-        forbidden: &["rangedb-gateway", "rangedb-placement-client", "rangedb-client"],
-        why: "etcd's calls reach a cluster only through the trait Backend",
+        forbidden: &["rangedb-gateway", "rangedb-gateway-jobs", "rangedb-client"],
+        why: "etcd's calls reach a cluster only through the gateway's core",
     },
     CrateBorder {
         folder: "client/rust",
@@ -181,15 +195,15 @@ const MODULES: [ModuleBorder; 6] = [
             "storage-node/replica/src",
             "placement/planner/src",
             "placement/src/state",
-            "placement/src/tso",
+            "placement/src/oracle",
         ],
-        except: &["placement/src/tso/service"],
+        except: &["placement/src/oracle/service"],
         forbidden: &IMPURE,
         why: "this code is pure: pass the results of I/O, clocks and randomness as arguments",
     },
     ModuleBorder {
-        places: &["placement/src/state", "placement/src/tso"],
-        except: &["placement/src/tso/service"],
+        places: &["placement/src/state", "placement/src/oracle"],
+        except: &["placement/src/oracle/service"],
         forbidden: &["rangedb_proto"],
         why: "placement's state has types of its own; the server converts wire messages",
     },
@@ -218,7 +232,7 @@ const MODULES: [ModuleBorder; 6] = [
 const IMPORTS: [ImportBorder; 1] = [ImportBorder {
     folder: "gateway",
     module: "api",
-    importers: &["server"],
+    importers: &["process"],
     why: "the core of the gateway does not depend on its gRPC interface",
 }];
 
@@ -314,14 +328,14 @@ mod tests {
             for path in [
                 "placement/src/state/mod.rs",
                 "placement/src/state.rs",
-                "placement/src/tso/window.rs",
+                "placement/src/oracle/window.rs",
                 "placement/planner/src/lib.rs",
                 "storage-node/mvcc/src/read.rs",
                 "storage-node/replica/src/core.rs",
             ] {
                 assert_eq!(in_source(path, code), 1, "{path}: {code}");
             }
-            assert_eq!(in_source("placement/src/tso/service.rs", code), 0, "{code}");
+            assert_eq!(in_source("placement/src/oracle/service.rs", code), 0, "{code}");
             assert_eq!(in_source("placement/src/server.rs", code), 0, "{code}");
             assert_eq!(in_source("placement/src/statement.rs", code), 0, "{code}");
         }
@@ -379,7 +393,7 @@ mod tests {
             line: 1,
         };
         let imports =
-            vec![import("server", "api"), import("dispatch", "api"), import("api", "dispatch")];
+            vec![import("process", "api"), import("dispatch", "api"), import("api", "dispatch")];
         let found = check_imports(&Crate { folder: "gateway".to_owned(), imports });
         assert_eq!(found.len(), 1, "{found:?}");
         assert!(found[0].what.starts_with("dispatch must not import api"), "{}", found[0]);

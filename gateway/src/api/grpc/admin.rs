@@ -6,40 +6,34 @@
 
 use super::deadline;
 use crate::auth::{Authorized, OpenCall, Protected, caller_of};
-use crate::dispatch::Dispatcher;
-use crate::errors::Failure;
-use crate::operations::{reclaim, verify_range};
-use crate::stores::Stores;
 use futures::stream::{self, BoxStream, StreamExt as _};
+use rangedb_etcd::stores::Stores;
+use rangedb_gateway_core::dispatch::Dispatcher;
+use rangedb_gateway_core::errors::Failure;
+use rangedb_gateway_core::maintenance::{reclaim, verify_range};
 use rangedb_placement_client::{
     AdminRpc, PlacementClient, PlacementError, admin_client, is_misdirected,
 };
 use rangedb_proto::v1::admin_server::Admin;
 use rangedb_proto::v1::{
     AddPlacementRequest, ClusterStatusRequest, ClusterStatusResponse, ConfigEntry,
-    DrainNodeRequest, FinaliseUpgradeRequest, GetConfigRequest, GetMetaRequest, GetRangeRequest,
-    GetRangeResponse, GetUpgradeRequest, HoldVersionRequest, KeyspaceStatus, ListConfigRequest,
-    ListConfigResponse, ListHoldsRequest, ListHoldsResponse, ListKeyspacesRequest,
-    ListKeyspacesResponse, ListMetaRequest, ListMetaResponse, ListNodesRequest, ListNodesResponse,
-    ListPlacementRequest, ListPlacementResponse, ListRangesRequest, ListRangesResponse,
-    MergeRangeRequest, MetaEntry, MetaEvent, MoveReplicaRequest, NodePlan, RangePlan,
-    ReclaimRequest, ReclaimResponse, ReleaseVersionRequest, ReleaseVersionResponse,
-    RemoveKeyspaceRequest, RemoveKeyspaceResponse, RemoveNodeRequest, RemovePlacementRequest,
-    ScatterPlan, ScatterRangesRequest, SetConfigRequest, SetKeyspaceRequest,
-    SetKeyspaceTierRequest, SplitRangeRequest, TransferLeaderRequest, UndrainNodeRequest,
-    UpgradeStatus, VerifyRangeRequest, VerifyRangeResponse, VersionHold, WatchMetaRequest,
+    CreateEtcdStoreRequest, CreateIndexRequest, DrainNodeRequest, DropIndexRequest,
+    DropIndexResponse, EtcdStore, FinaliseUpgradeRequest, GetConfigRequest, GetMetaRequest,
+    GetRangeRequest, GetRangeResponse, GetRecoveryRequest, GetUpgradeRequest, GrowPlacementRequest,
+    HoldVersionRequest, IndexStatus, KeyspaceStatus, ListConfigRequest, ListConfigResponse,
+    ListEtcdStoresRequest, ListEtcdStoresResponse, ListHoldsRequest, ListHoldsResponse,
+    ListIndexesRequest, ListIndexesResponse, ListKeyspacesRequest, ListKeyspacesResponse,
+    ListMetaRequest, ListMetaResponse, ListNodesRequest, ListNodesResponse, ListPlacementRequest,
+    ListPlacementResponse, ListRangesRequest, ListRangesResponse, MergeRangeRequest, MetaEntry,
+    MetaEvent, MoveReplicaRequest, NodePlan, RangePlan, ReclaimRequest, ReclaimResponse,
+    RecoverRequest, RecoveryStatus, ReleaseVersionRequest, ReleaseVersionResponse,
+    RemoveEtcdStoreRequest, RemoveEtcdStoreResponse, RemoveKeyspaceRequest, RemoveKeyspaceResponse,
+    RemoveNodeRequest, RemovePlacementRequest, RemoveServerRequest, ScatterPlan,
+    ScatterRangesRequest, ServerPlan, SetConfigRequest, SetKeyspaceRequest, SetKeyspaceTierRequest,
+    SplitAtKeysRequest, SplitAtKeysResponse, SplitRangeRequest, TransferLeaderRequest,
+    UndrainNodeRequest, UpgradeStatus, VerifyRangeRequest, VerifyRangeResponse, VersionHold,
+    WatchMetaRequest,
 };
-use rangedb_proto::v1::{
-    CreateEtcdStoreRequest, EtcdStore, ListEtcdStoresRequest, ListEtcdStoresResponse,
-    RemoveEtcdStoreRequest, RemoveEtcdStoreResponse,
-};
-use rangedb_proto::v1::{
-    CreateIndexRequest, DropIndexRequest, DropIndexResponse, IndexStatus, ListIndexesRequest,
-    ListIndexesResponse,
-};
-use rangedb_proto::v1::{GetRecoveryRequest, RecoverRequest, RecoveryStatus};
-use rangedb_proto::v1::{GrowPlacementRequest, RemoveServerRequest, ServerPlan};
-use rangedb_proto::v1::{SplitAtKeysRequest, SplitAtKeysResponse};
 use rangedb_types::RangeId;
 use std::fmt::Debug;
 use std::future::Future;

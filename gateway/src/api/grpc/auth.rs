@@ -6,11 +6,11 @@
 
 use super::deadline;
 use crate::auth::{AuditEvent, Auth, AuthRecords, Authorized, Caller, Outcome, Protected};
-use crate::errors::Failure;
 use rangedb_auth::{
     ADMIN_ROLE, Action, ApiKey, ApiKeyRecord, BUILT_IN_ROLES, Change, Grant, Identity, Principals,
     Secret, TOKEN_LIFETIME, UserRecord,
 };
+use rangedb_gateway_core::errors::Failure;
 use rangedb_host::SystemRandom;
 use rangedb_placement_client::PlacementClient;
 use rangedb_proto::internal::v1::ChangeAuthRequest;

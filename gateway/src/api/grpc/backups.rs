@@ -2,9 +2,9 @@
 //! checked or executed.
 
 use crate::auth::{Authorized, Protected};
-use crate::backup::{JobError, Jobs};
-use crate::errors::Failure;
 use rangedb_backup::Error as ArchiveError;
+use rangedb_gateway_core::errors::Failure;
+use rangedb_gateway_jobs::backup::{JobError, Jobs};
 use rangedb_jobs::backup::{Job, JobState, Task, last_restorable, warnings};
 use rangedb_proto::v1::backup_job::State;
 use rangedb_proto::v1::backups_server::Backups;

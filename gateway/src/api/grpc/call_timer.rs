@@ -2,8 +2,8 @@
 //!
 //! Owns: that each call is recorded exactly once, however it ends. Must not know: what a call does.
 
-use crate::errors::Failure;
-use crate::metrics::{Method, Metrics};
+use rangedb_gateway_core::errors::Failure;
+use rangedb_gateway_core::metrics::{Method, Metrics};
 use std::sync::Arc;
 use tokio::time::Instant;
 use tonic::{Code, Response, Status};

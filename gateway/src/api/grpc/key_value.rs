@@ -16,13 +16,19 @@ use crate::api::transaction_buffers::WriteBuffer;
 use crate::api::values::{get_response, get_responses, range_response};
 use crate::api::{conditional, validation};
 use crate::auth::{Authorized, Caller, OpenCall, Protected, authorized, caller_of};
-use crate::dispatch::{Dispatcher, Execution, Operation, OperationAnswer, ReadOptions};
-use crate::errors::Failure;
-use crate::metrics::Method;
-use crate::operations::{PageDeadline, RangeQuery, RangeReader, batch_get, read_at_kept_version};
-use crate::transaction::{Batches, TokenSigner, decide_outcome, delete_range, write_all};
-use crate::watch::{Hub, WatchOptions, Watcher};
 use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _, try_unfold};
+use rangedb_gateway_core::dispatch::{
+    Dispatcher, Execution, Operation, OperationAnswer, ReadOptions,
+};
+use rangedb_gateway_core::errors::Failure;
+use rangedb_gateway_core::metrics::Method;
+use rangedb_gateway_core::reads::{
+    PageDeadline, RangeQuery, RangeReader, batch_get, read_at_kept_version,
+};
+use rangedb_gateway_core::transaction::{
+    Batches, TokenSigner, decide_outcome, delete_range, write_all,
+};
+use rangedb_gateway_core::watch::{Hub, WatchOptions, Watcher};
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::internal::v1::{NodeCommitStatus, WriteIdentity};
 use rangedb_proto::v1::key_value_server::KeyValue;

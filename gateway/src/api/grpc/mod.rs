@@ -16,7 +16,6 @@ mod replication;
 mod request_memory;
 mod responses;
 mod router;
-mod status;
 mod transactions;
 mod watch;
 

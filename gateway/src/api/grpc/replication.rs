@@ -3,9 +3,9 @@
 
 use super::backups::audited;
 use crate::auth::Authorized;
-use crate::errors::Failure;
-use crate::replication::{ExportCall, LinkError, LostHistory, Replication};
 use futures::stream::{self, BoxStream, StreamExt as _};
+use rangedb_gateway_core::errors::Failure;
+use rangedb_gateway_jobs::links::{ExportCall, LinkError, LostHistory, Replication};
 use rangedb_proto::v1::replication_server::Replication as ReplicationCalls;
 use rangedb_proto::v1::replication_source_server::ReplicationSource;
 use rangedb_proto::v1::{

@@ -2,8 +2,8 @@
 //!
 //! Owns: the estimate of what list elements take in addition to their bytes. Must not know: what the elements mean.
 
-use crate::dispatch::Dispatcher;
-use crate::errors::Failure;
+use rangedb_gateway_core::dispatch::Dispatcher;
+use rangedb_gateway_core::errors::Failure;
 use rangedb_service::calls::{
     CallMemory, CallReservation, RESERVATION_TIMEOUT, RequestReservation,
 };

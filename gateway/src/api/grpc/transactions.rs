@@ -11,15 +11,15 @@ use crate::api::transaction_buffers::{ReadBuffer, WriteBuffer};
 use crate::api::validation;
 use crate::api::values::remaining_ttl_ms;
 use crate::auth::{Authorized, Caller, authorized, caller_of};
-use crate::dispatch::Dispatcher;
-use crate::errors::Failure;
-use crate::metrics::Method;
-use crate::transaction::{
+use bytes::Bytes;
+use futures::{Stream, StreamExt as _, stream};
+use rangedb_gateway_core::dispatch::Dispatcher;
+use rangedb_gateway_core::errors::Failure;
+use rangedb_gateway_core::metrics::Method;
+use rangedb_gateway_core::transaction::{
     CommitInput, Isolation, PessimisticState, ReadSet, Token, TokenSigner, Write, acquire, commit,
     commit_pessimistic, renew, resolve_failed_commit, roll_back, roll_back_pessimistic, write_runs,
 };
-use bytes::Bytes;
-use futures::{Stream, StreamExt as _, stream};
 use rangedb_proto::internal::v1::NodeValue;
 use rangedb_proto::v1::transactions_server::Transactions;
 use rangedb_proto::v1::{

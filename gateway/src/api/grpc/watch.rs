@@ -4,10 +4,10 @@
 
 use super::call_timer::CallTimer;
 use crate::auth::OpenCall;
-use crate::errors::Failure;
-use crate::watch::Watcher;
 use futures::stream::{self, BoxStream, StreamExt as _};
 use prost::Message as _;
+use rangedb_gateway_core::errors::Failure;
+use rangedb_gateway_core::watch::Watcher;
 use rangedb_proto::v1::{WatchRequest, WatchResponse};
 use rangedb_service::calls::{
     CALL_BYTES, CallMemory, CallReservation, RESERVATION_TIMEOUT, ResponseReservation,

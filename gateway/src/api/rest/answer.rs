@@ -3,9 +3,9 @@
 //! Owns: the memory of the text. Must not know: what it says. Invariant: memory is reserved before a text is made.
 
 use super::problem::Problem;
-use crate::errors::Failure;
 use axum::http::header;
 use axum::response::{IntoResponse as _, Response};
+use rangedb_gateway_core::errors::Failure;
 use rangedb_service::calls::{
     CALL_BYTES, CallMemory, CallReservation, RESERVATION_TIMEOUT, ResponseReservation,
 };

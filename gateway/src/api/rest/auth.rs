@@ -6,7 +6,6 @@ use super::call::Call;
 use super::parameters::{Id, Name};
 use super::problem::Problem;
 use super::{Rest, body};
-use crate::errors::Failure;
 use axum::Json;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
@@ -15,6 +14,7 @@ use rangedb_auth::{
     DESCRIPTION_BYTES_MAX, GRANTS_MAX, Grant, InvalidGrant, PASSWORD_BYTES_MAX, PASSWORD_BYTES_MIN,
     ROLES_OF_ONE_MAX,
 };
+use rangedb_gateway_core::errors::Failure;
 use rangedb_proto::v1;
 use rangedb_proto::v1::auth_server::Auth as _;
 use rangedb_types::text::excerpt;

@@ -6,12 +6,12 @@ use super::call::Call;
 use super::json::{found_json, wire_condition, wire_operation, wire_write};
 use super::problem::Problem;
 use super::{Rest, answer, body, idempotency};
-use crate::errors::Failure;
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::header;
 use axum::response::{IntoResponse as _, Response};
+use rangedb_gateway_core::errors::Failure;
 use rangedb_json::{
     Batch, BatchJson, ConditionalJson, ENTRY_BYTES, VersionJson, VersionNumber, string_bytes_max,
 };

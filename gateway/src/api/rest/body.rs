@@ -6,12 +6,12 @@
 
 use super::call::Call;
 use super::problem::Problem;
-use crate::errors::Failure;
 use axum::Error;
 use axum::body::{Body, HttpBody as _};
 use axum::http::{StatusCode, header};
 use bytes::Bytes;
 use futures::StreamExt as _;
+use rangedb_gateway_core::errors::Failure;
 use rangedb_service::calls::{CALL_BYTES, CallMemory, RESERVATION_TIMEOUT};
 use rangedb_types::limits::MESSAGE_BYTES_MAX;
 use serde::de::DeserializeOwned;

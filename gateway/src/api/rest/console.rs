@@ -5,14 +5,14 @@
 use super::call::Call;
 use super::problem::Problem;
 use super::{Rest, answer};
+use crate::api::console::{backups_json, overview_json, range_map_json, replication_json};
 use crate::auth::Authorized;
-use crate::console::{backups_json, overview_json, range_map_json, replication_json};
-use crate::errors::Failure;
 use axum::Router;
 use axum::extract::{Request, State};
 use axum::response::Response;
 use axum::routing::get;
 use rangedb_diagnosis::Survey;
+use rangedb_gateway_core::errors::Failure;
 use rangedb_proto::v1::backups_server::Backups as _;
 use rangedb_proto::v1::replication_server::Replication as _;
 use rangedb_proto::v1::{

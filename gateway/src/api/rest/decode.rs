@@ -3,11 +3,11 @@
 //! Owns: percent-encoding and base64url. Must not know: where a key is used. Invariant: any key has a text that is
 //! decoded to exactly its bytes.
 
-use crate::errors::Failure;
 use base64::Engine as _;
 use base64::alphabet::URL_SAFE;
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use bytes::Bytes;
+use rangedb_gateway_core::errors::Failure;
 
 /// Accepts texts with and without padding. Encodes without.
 pub const BASE64_URL: GeneralPurpose = GeneralPurpose::new(

@@ -4,9 +4,9 @@
 //! that cannot be expressed is refused, never ignored.
 
 use super::call::Call;
-use crate::errors::Failure;
 use axum::http::{HeaderName, HeaderValue, header};
 use bytes::Bytes;
+use rangedb_gateway_core::errors::Failure;
 use rangedb_proto::v1::Condition;
 use rangedb_proto::v1::condition::{Absent, Predicate};
 use rangedb_types::Timestamp;

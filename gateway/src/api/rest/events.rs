@@ -190,9 +190,9 @@ fn text_bytes_max(response: &WatchResponse) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::errors::Failure;
     use axum::body::to_bytes;
     use futures::Stream;
+    use rangedb_gateway_core::errors::Failure;
     use rangedb_proto::v1::{ChangeKind, PreviousValue};
     use rangedb_service::{MemoryLimit, MemoryUsage};
     use tokio::time::Instant;

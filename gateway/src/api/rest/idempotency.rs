@@ -9,9 +9,9 @@
 //! so is a key without that header.
 
 use super::call::Call;
-use crate::errors::Failure;
 use axum::http::HeaderName;
 use bytes::Bytes;
+use rangedb_gateway_core::errors::Failure;
 use rangedb_proto::v1::RequestContext;
 use rangedb_types::{RequestId, Timestamp};
 use std::time::Duration;

@@ -1,14 +1,13 @@
 //! `/increment/{key}`: adds to the number in a key.
 
-use super::Rest;
-use super::body;
 use super::call::Call;
 use super::keys::ttl_ms;
 use super::parameters::{By, Encoding, FirstTtl, IdempotencyKey, Key, SeenVersion};
 use super::problem::Problem;
-use crate::errors::Failure;
+use super::{Rest, body};
 use axum::Json;
 use axum::extract::{Request, State};
+use rangedb_gateway_core::errors::Failure;
 use rangedb_json::IncrementJson;
 use rangedb_proto::v1::IncrementRequest;
 use rangedb_proto::v1::key_value_server::KeyValue as _;

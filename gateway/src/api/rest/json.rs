@@ -2,7 +2,7 @@
 //!
 //! Owns: nothing but the conversion. Must not know: how a request is served.
 
-use crate::errors::Failure;
+use rangedb_gateway_core::errors::Failure;
 use rangedb_json::{
     ChangeJson, ChangeKind, Condition, EntryJson, InvalidMember, Operation, Predicate, Write,
     WriteOp, milliseconds,

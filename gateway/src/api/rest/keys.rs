@@ -2,23 +2,21 @@
 //!
 //! Owns: the headers of a value. Must not know: how keys are stored.
 
-use super::Rest;
-use super::body;
 use super::call::Call;
-use super::etag;
 use super::parameters::{
     At, Encoding, IdempotencyKey, IfAbsent, IfMatch, IfMatchAny, IfNoneMatch, Key, MaxAgeMs,
     NewTtl, SeenVersion, Ttl,
 };
 use super::problem::Problem;
 use super::query::Query;
+use super::{Rest, body, etag};
 use crate::api::validation;
-use crate::errors::Failure;
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
+use rangedb_gateway_core::errors::Failure;
 use rangedb_json::VersionJson;
 use rangedb_proto::error::detail_of;
 use rangedb_proto::v1::consistency::{Level, Stale};

@@ -12,12 +12,12 @@ use super::parameters::{
 use super::problem::Problem;
 use super::query::Query;
 use super::{Rest, accept};
-use crate::errors::Failure;
 use axum::Json;
 use axum::extract::{Request, State};
 use axum::http::HeaderMap;
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
+use rangedb_gateway_core::errors::Failure;
 use rangedb_json::VersionJson;
 use rangedb_proto::v1::key_value_server::KeyValue as _;
 use rangedb_proto::v1::{DeleteRangeRequest, RangeRequest, RequestContext};

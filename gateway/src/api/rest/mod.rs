@@ -40,7 +40,7 @@ use super::grpc::{
     SEEN_VERSION_METADATA, TransactionsService,
 };
 use super::{Entrance, Interface};
-use crate::console::Surveyor;
+use crate::api::console::Surveyor;
 use axum::Router;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
@@ -133,7 +133,8 @@ pub fn router(rest: Rest, calls: HttpCalls, is_loopback: bool) -> Router {
 /// The routes of a process whose gateway has not started yet: every request is refused, and may be repeated.
 pub fn starting_routes(settings: &crate::Settings) -> Router {
     let why = "this server is starting, and has not found its cluster yet".to_owned();
-    let problem = Problem::from(crate::errors::Failure::PlacementUnavailable { why });
+    let problem =
+        Problem::from(rangedb_gateway_core::errors::Failure::PlacementUnavailable { why });
     let router = Router::new()
         .fallback(problem)
         .layer(from_fn(events::keep_reconnecting))

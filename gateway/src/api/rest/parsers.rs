@@ -11,9 +11,9 @@ use super::problem::Problem;
 use super::query::Query;
 use super::transactions::{BeginJson, CommitJson, RollbackJson};
 use super::{etag, idempotency, list, watch};
-use crate::errors::Failure;
 use axum::body::Body;
 use axum::http::{HeaderValue, Request};
+use rangedb_gateway_core::errors::Failure;
 use rangedb_json::QueryJson;
 
 /// Parses the input as the body of each route, as a query, a key in a path, a cursor, and as the value of each header,

@@ -4,10 +4,10 @@
 //! Invariant: a write that may have been applied is 504 with the advice `outcome_unknown`, never anything else.
 //! A document has less than 4 KiB, whatever the request contained.
 
-use crate::errors::Failure;
 use axum::Json;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use rangedb_gateway_core::errors::Failure;
 use rangedb_json::VersionNumber;
 use rangedb_proto::error::{detail_of, retry_advice};
 use rangedb_proto::v1::error_detail::Kind;

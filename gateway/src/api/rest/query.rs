@@ -4,8 +4,8 @@
 //! that is given twice, is refused, so that a misspelt limit or bound never has another meaning.
 
 use super::decode::{self, Part};
-use crate::errors::Failure;
 use bytes::Bytes;
+use rangedb_gateway_core::errors::Failure;
 use std::str::FromStr;
 
 /// Parameters of every route.

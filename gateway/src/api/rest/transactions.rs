@@ -7,11 +7,11 @@ use super::call::Call;
 use super::json::wire_write;
 use super::problem::Problem;
 use super::{Rest, body};
-use crate::errors::Failure;
 use axum::Json;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
+use rangedb_gateway_core::errors::Failure;
 use rangedb_json::schema::Member::{May, Set};
 use rangedb_json::schema::{BASE64_PATTERN, Choice, KEY, restrict};
 use rangedb_json::{

@@ -6,11 +6,11 @@
 use super::results::Admitted;
 use super::ticket::OperationTicket;
 use super::waiters::{FirstAttempt, StreamContext};
-use crate::dispatch::{Operation, ReadOptions};
-use crate::errors::Failure;
-use crate::nodes::{RequestWaiter, SMALL_ANSWER_BYTES_MAX, Submission};
-use crate::routing::Route;
 use bytes::Bytes;
+use rangedb_gateway_core::dispatch::{Operation, ReadOptions};
+use rangedb_gateway_core::errors::Failure;
+use rangedb_gateway_core::nodes::{RequestWaiter, SMALL_ANSWER_BYTES_MAX, Submission};
+use rangedb_gateway_core::routing::Route;
 use rangedb_types::NodeId;
 use std::sync::Arc;
 use tokio::time::Instant;

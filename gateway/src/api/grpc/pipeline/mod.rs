@@ -15,14 +15,14 @@ mod results;
 mod ticket;
 mod waiters;
 
-use crate::admission::Origin;
 use crate::api::validation;
 use crate::auth::Caller;
-use crate::dispatch::{Dispatcher, Operation};
-use crate::errors::Failure;
 use batch::RequestBatch;
 use futures::Stream;
 use futures::future::{BoxFuture, FutureExt as _};
+use rangedb_gateway_core::admission::Origin;
+use rangedb_gateway_core::dispatch::{Dispatcher, Operation};
+use rangedb_gateway_core::errors::Failure;
 use rangedb_proto::v1::pipeline_operation::Operation as WireOperation;
 use rangedb_proto::v1::{PipelineOperation, PipelineRequest, PipelineResponse, RequestContext};
 use rangedb_service::calls::{

@@ -6,10 +6,10 @@
 //! that the stream holds.
 
 use super::ticket::OperationTicket;
-use crate::dispatch::detached;
 use bytes::Bytes;
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
+use rangedb_gateway_core::dispatch::detached;
 use rangedb_proto::v1::PipelineResult;
 use rangedb_proto::v1::pipeline_result::Result as WireResult;
 use rangedb_service::calls::{CALL_BYTES, CallMemory, CallReservation};

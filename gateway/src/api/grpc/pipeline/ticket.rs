@@ -3,9 +3,9 @@
 //! Owns: the cost of an operation. Must not know: how it is executed.
 
 use super::super::deadline::OPERATION_TIMEOUT_MAX;
-use crate::metrics::Method;
-use crate::operations::KEY_ANSWER_BYTES;
 use bytes::Bytes;
+use rangedb_gateway_core::metrics::Method;
+use rangedb_gateway_core::reads::KEY_ANSWER_BYTES;
 use rangedb_proto::v1::PipelineOperation;
 use rangedb_proto::v1::pipeline_operation::Operation as WireOperation;
 use rangedb_types::limits::BATCH_GET_KEYS_MAX;

@@ -6,17 +6,17 @@
 
 use super::results::ResultBuffer;
 use super::ticket::OperationTicket;
-use crate::admission::Priority;
 use crate::api::values::{get_response, get_responses};
-use crate::dispatch::{
+use bytes::Bytes;
+use rangedb_gateway_core::admission::Priority;
+use rangedb_gateway_core::dispatch::{
     AttemptResult, Dispatcher, Execution, Operation, ReadOptions, detached, interpret,
 };
-use crate::errors::Failure;
-use crate::metrics::Method;
-use crate::nodes::{CallerId, RequestOutcome, StreamWaiter, Wakes};
-use crate::operations::batch_get;
-use crate::routing::Route;
-use bytes::Bytes;
+use rangedb_gateway_core::errors::Failure;
+use rangedb_gateway_core::metrics::Method;
+use rangedb_gateway_core::nodes::{CallerId, RequestOutcome, StreamWaiter, Wakes};
+use rangedb_gateway_core::reads::batch_get;
+use rangedb_gateway_core::routing::Route;
 use rangedb_proto::internal::v1::NodeValue;
 use rangedb_proto::internal::v1::data_response::Result as Answer;
 use rangedb_proto::v1::pipeline_result::Result as WireResult;

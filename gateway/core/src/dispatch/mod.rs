@@ -1,0 +1,364 @@
+//! Executes operations on one range: finds the route, sends the request, and retries until the deadline.
+//!
+//! Owns: attempts, and the memory reserved for their answers. Must not know: the public interface. Invariants: no
+//! attempt exceeds its own time limit; a write is retried only with the same request id, and is marked as a retry
+//! once an earlier attempt may have been applied.
+//!
+//! A first attempt is `submission`, `Nodes::submit` and `interpret`, for a call as for a Pipeline. All that has to
+//! wait for something else than the node's answer is in `resume`, whose state is allocated only when it is needed.
+
+mod attempt_failures;
+mod close_ranges;
+mod execution;
+mod failover;
+mod intent_resolver;
+mod interpret;
+mod operation;
+mod replica_reads;
+mod request;
+
+pub use crate::cluster::history_start::HistoryStart;
+pub use attempt_failures::AttemptFailures;
+pub use execution::{Execution, Retry, RetryReason};
+pub use intent_resolver::{IntentResolver, NewIntentResolver};
+pub use interpret::{AttemptResult, interpret};
+pub use operation::{
+    KeyBound, Operation, QueryPage, ReadOptions, ReadPolicy, TransactionStep, detached,
+    first_attempt,
+};
+
+use crate::admission::Origin;
+use crate::errors::Failure;
+use crate::metrics::Metrics;
+use crate::nodes::{Nodes, RequestOutcome, oneshot_waiter};
+use crate::routing::{KeyPosition, Route, Routes};
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use rangedb_placement_client::{PlacementError, TimestampClient};
+use rangedb_proto::internal::v1::ReplicaRead;
+use rangedb_proto::internal::v1::data_response::Result as Answer;
+use rangedb_service::calls::{CALL_BYTES, CallAccount, CallMemory, CallReservation};
+use rangedb_service::traces::{self, TraceSpan};
+use rangedb_types::{NodeId, RangeId, Timestamp};
+use request::{attempt_span, out_of_range};
+use std::borrow::Cow;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+/// If memory is short, the value of a single key may use this much of the memory that every call has.
+const OWN_ANSWER_BYTES: u64 = CALL_BYTES / 2;
+
+/// The rows of a page of a query take at most so many times its bytes, and never more than was reserved for it.
+const QUERY_PAGE_GROWTH: usize = 20;
+
+/// Executes operations. One instance serves the whole gateway.
+pub struct Dispatcher {
+    pub routes: Arc<Routes>,
+    pub nodes: Arc<Nodes>,
+    pub timestamps: Arc<TimestampClient>,
+    pub metrics: Arc<Metrics>,
+    /// Memory for requests and answers of calls.
+    pub memory: CallMemory,
+    pub history_start: HistoryStart,
+    /// Time limit of one attempt.
+    pub attempt_timeout: Duration,
+    pub new_intent_resolver: NewIntentResolver,
+    /// Owns the work that continues after a call has been answered, such as resolving intents.
+    pub tasks: TaskTracker,
+    /// Cancels the tasks that may be interrupted.
+    pub cancel: CancellationToken,
+}
+
+/// The answer to an operation, with the route and the memory that belong to it.
+#[derive(Debug)]
+pub struct OperationAnswer {
+    pub answer: Answer,
+    pub route: Arc<Route>,
+    /// The memory reserved for the answer; to be held as long as the answer.
+    pub reservation: CallReservation,
+}
+
+impl OperationAnswer {
+    fn new(answer: Answer, route: Arc<Route>, mut execution: Execution) -> Self {
+        let bytes: usize = match &answer {
+            Answer::Get(page) => page.values.iter().map(|value| value.value.len()).sum(),
+            Answer::Scan(page) => page.entries.iter().map(|it| it.key.len() + it.value.len()).sum(),
+            Answer::Query(page) => page.partial.len() * QUERY_PAGE_GROWTH,
+            _ => 0,
+        };
+        execution.reservation.shrink_to(bytes as u64);
+        Self { answer, route, reservation: execution.reservation }
+    }
+}
+
+const fn no_route(range_id: RangeId) -> AttemptResult {
+    AttemptResult::Retry(Retry::new(RetryReason::NoRoute, range_id))
+}
+
+fn timestamp_failure(error: PlacementError) -> Failure {
+    match error {
+        PlacementError::Overloaded => Failure::Overloaded,
+        error => Failure::PlacementUnavailable { why: error.to_string() },
+    }
+}
+
+impl Dispatcher {
+    /// Runs work in the background, until it is done or the gateway stops.
+    pub fn spawn_background(&self, work: impl Future<Output = ()> + Send + 'static) {
+        let (end, work) = (self.cancel.clone(), traces::follow(work));
+        self.tasks.spawn(async move { end.run_until_cancelled(work).await });
+    }
+
+    /// Runs work to completion, even if the caller is cancelled.
+    ///
+    /// # Errors
+    /// Those of the work; `Internal` if it panicked.
+    pub async fn run_to_completion<T, F>(&self, work: F) -> Result<T, Failure>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T, Failure>> + Send + 'static,
+    {
+        let work = CallAccount::current().scope(Origin::current().scope(traces::follow(work)));
+        let done = self.tasks.spawn(work).await;
+        done.map_err(|error| Failure::Internal { message: error.to_string() })?
+    }
+
+    /// Fetches a new timestamp from the oracle.
+    ///
+    /// # Errors
+    /// `PlacementUnavailable` at the deadline; `Overloaded` if too many requests are waiting.
+    pub async fn timestamp(&self, deadline: Instant) -> Result<Timestamp, Failure> {
+        self.timestamps.get(deadline).await.map_err(timestamp_failure)
+    }
+
+    /// A new timestamp that is aligned.
+    ///
+    /// # Errors
+    /// As [`Self::timestamp`].
+    pub async fn aligned_timestamp(&self, deadline: Instant) -> Result<Timestamp, Failure> {
+        self.timestamps.request(true, deadline).await.map_err(timestamp_failure)
+    }
+
+    /// Executes an operation with all necessary attempts.
+    ///
+    /// # Errors
+    /// The final failure; see [`Failure`].
+    pub async fn execute(
+        &self,
+        operation: &Operation,
+        mut execution: Execution,
+    ) -> Result<OperationAnswer, Failure> {
+        let first = match self.first_route(operation, &mut execution) {
+            Some(route) => match self.attempt_on(&route, operation, &execution).await {
+                AttemptResult::Done(answer) => {
+                    return Ok(OperationAnswer::new(answer, route, execution));
+                }
+                failed => Some(failed),
+            },
+            None => None,
+        };
+        self.resume(operation, execution, first).await
+    }
+
+    /// The route of the first attempt, if it goes to the leader and has to wait neither for memory nor for placement.
+    fn first_route(&self, operation: &Operation, execution: &mut Execution) -> Option<Arc<Route>> {
+        let needs_leader = operation.read_options().is_none_or(|at| at.policy.needs_leader());
+        if !needs_leader || !self.try_reserve_first_answer(operation, execution) {
+            return None;
+        }
+        match operation.single_key() {
+            Some(key) => self.routes.cached_at(key),
+            None => self.routes.cached(&operation.position()),
+        }
+    }
+
+    /// Continues an operation after an attempt that has brought no answer; `None`: it has had no attempt yet.
+    ///
+    /// # Errors
+    /// As [`Self::execute`].
+    #[inline(never)]
+    pub fn resume<'a>(
+        &'a self,
+        operation: &'a Operation,
+        execution: Execution,
+        failed: Option<AttemptResult>,
+    ) -> BoxFuture<'a, Result<OperationAnswer, Failure>> {
+        Box::pin(self.attempt_until_answered(operation, execution, failed))
+    }
+
+    async fn attempt_until_answered(
+        &self,
+        operation: &Operation,
+        mut execution: Execution,
+        mut failed: Option<AttemptResult>,
+    ) -> Result<OperationAnswer, Failure> {
+        if failed.is_none() {
+            if !self.try_reserve_first_answer(operation, &mut execution) {
+                self.reserve_answer(&mut execution, operation.answer_bytes()).await?;
+            }
+            if let Some((answer, route)) = self.read_from_replica(operation, &mut execution).await {
+                return Ok(OperationAnswer::new(answer, route, execution));
+            }
+        }
+        // Copied only after a conflict with an intent, because a read may then have to bypass a transaction.
+        let mut operation = Cow::Borrowed(operation);
+        let mut resolver = None;
+        loop {
+            let (result, route) = match failed.take() {
+                Some(result) => (result, None),
+                None => self.attempt(&operation, &execution).await,
+            };
+            match result {
+                AttemptResult::Done(answer) => {
+                    let route = route.expect("an answer implies a route");
+                    return Ok(OperationAnswer::new(answer, route, execution));
+                }
+                AttemptResult::Failed(failure) => {
+                    return Err(execution.failure_after_refusal(&operation, failure));
+                }
+                AttemptResult::AnswerTooLarge(bytes) => {
+                    self.reserve_answer(&mut execution, bytes).await?;
+                }
+                AttemptResult::Retry(retry) => {
+                    self.prepare_retry(&operation, &mut execution, retry).await?;
+                }
+                AttemptResult::KeyLocked(intent) => {
+                    execution.record_intent(&intent);
+                    self.metrics.retries.with_label_values(&["locked"]).inc();
+                    let began = Instant::now();
+                    let resolver = resolver
+                        .get_or_insert_with(|| (self.new_intent_resolver)(execution.deadline));
+                    let resolved = resolver.resolve(self, operation.to_mut(), &intent).await;
+                    execution.after_conflict(&operation, began, resolved, Instant::now())?;
+                }
+            }
+        }
+    }
+
+    /// Sets the limit of the first answer, unless the caller has. False if the memory is not available now.
+    fn try_reserve_first_answer(&self, operation: &Operation, execution: &mut Execution) -> bool {
+        let bytes = operation.answer_bytes();
+        if bytes == 0 || execution.answer_bytes_max > 0 {
+            return true;
+        }
+        if operation.single_key().is_none() {
+            return self.try_reserve_answer(execution, bytes);
+        }
+        // Waiting reads must not use up the memory with which other calls start: so a read of one key may begin with
+        // less, and is repeated if its value is larger.
+        let is_spare = self.memory.try_grow_spare(&mut execution.reservation, bytes);
+        execution.answer_bytes_max = if is_spare { bytes } else { OWN_ANSWER_BYTES };
+        true
+    }
+
+    /// Raises the limit of the answer. False if the memory is not available now.
+    fn try_reserve_answer(&self, execution: &mut Execution, bytes: u64) -> bool {
+        let is_reserved = self.memory.try_grow(&mut execution.reservation, bytes).is_ok();
+        if is_reserved {
+            execution.answer_bytes_max = execution.reservation.bytes();
+        }
+        is_reserved
+    }
+
+    /// Raises the limit of the answer. Fails with `Overloaded` if there is not enough memory before the deadline, and
+    /// with `TooLarge` if there never is.
+    async fn reserve_answer(&self, execution: &mut Execution, bytes: u64) -> Result<(), Failure> {
+        self.memory.grow(&mut execution.reservation, bytes, execution.deadline).await?;
+        execution.answer_bytes_max = execution.reservation.bytes();
+        Ok(())
+    }
+
+    /// Pauses and refreshes the route, according to the retry rules.
+    pub async fn prepare_retry(
+        &self,
+        operation: &Operation,
+        execution: &mut Execution,
+        retry: Retry,
+    ) -> Result<(), Failure> {
+        let next = execution.next_attempt(operation, &retry, Instant::now())?;
+        let (range_id, reason, pause) = (retry.range_id, retry.reason.into(), next.pause);
+        self.metrics.retries.with_label_values(&[reason]).inc();
+        tracing::debug!(%range_id, reason, ?pause, "retrying an operation");
+        if !next.pause.is_zero() {
+            tokio::time::sleep(next.pause).await;
+        }
+        if next.refresh {
+            self.routes.refresh(&operation.position(), execution.deadline).await;
+        }
+        Ok(())
+    }
+
+    /// Makes one attempt: sends at most one request to one node.
+    pub async fn attempt(
+        &self,
+        operation: &Operation,
+        execution: &Execution,
+    ) -> (AttemptResult, Option<Arc<Route>>) {
+        match self.routes.find(&operation.position(), execution.deadline).await {
+            Ok(route) => (self.attempt_on(&route, operation, execution).await, Some(route)),
+            Err(error) => {
+                tracing::debug!(%error, "no route for an operation");
+                (no_route(RangeId(0)), None)
+            }
+        }
+    }
+
+    async fn attempt_on(
+        &self,
+        route: &Arc<Route>,
+        operation: &Operation,
+        execution: &Execution,
+    ) -> AttemptResult {
+        if let Some(failure) = out_of_range(operation, route) {
+            // The range may have been split after an earlier attempt was applied.
+            let unknown = execution.maybe_applied().then(|| execution.final_failure(operation));
+            return AttemptResult::Failed(unknown.unwrap_or(failure));
+        }
+        let Some(node) = route.target() else { return no_route(route.descriptor.range_id) };
+        let mut span = attempt_span(route, node);
+        // The link completes every waiter. If it was dropped because the process is ending, the request may have been
+        // sent.
+        let outcome = self.send(operation, (route.as_ref(), node), execution, &span, None).await;
+        let outcome = outcome.unwrap_or(RequestOutcome::Lost);
+        let result = interpret(&self.routes, route, node, operation, outcome);
+        if let AttemptResult::Retry(retry) = &result {
+            span.set_error(<&str>::from(retry.reason));
+        }
+        result
+    }
+
+    /// Queues the request of an attempt whose task waits for the outcome.
+    fn send(
+        &self,
+        operation: &Operation,
+        (route, node): (&Route, NodeId),
+        execution: &Execution,
+        span: &TraceSpan,
+        replica: Option<ReplicaRead>,
+    ) -> oneshot::Receiver<RequestOutcome> {
+        let now = Instant::now();
+        let mut submission = self.submission(operation, route, execution, now);
+        (submission.request.trace, submission.request.replica) = (span.encoded_context(), replica);
+        let (waiter, outcome) = oneshot_waiter();
+        self.nodes.submit(node, [(submission, waiter)], now);
+        outcome
+    }
+
+    /// The end of the range at this position, according to the cached route.
+    ///
+    /// # Errors
+    /// `PlacementUnavailable`.
+    pub async fn range_end(
+        &self,
+        position: &KeyPosition,
+        deadline: Instant,
+    ) -> Result<Bytes, Failure> {
+        let found = self.routes.find(position, deadline).await;
+        let route = found.map_err(|it| Failure::PlacementUnavailable { why: it.to_string() })?;
+        Ok(Bytes::copy_from_slice(&route.descriptor.span.end))
+    }
+}

@@ -1,0 +1,156 @@
+//! Why an operation failed.
+//!
+//! Owns: the failures, and what each says about the state of the data. Must not know: how they are reported to
+//! clients (`api/error_details`).
+
+pub mod details;
+pub mod status;
+
+use bytes::Bytes;
+use rangedb_auth::Action;
+use rangedb_proto::internal::v1::{Intent, WriteIdentity};
+use rangedb_proto::v1::increment_refused;
+use rangedb_proto::v1::not_authenticated::Reason;
+use rangedb_service::calls::CallMemoryExhausted;
+use rangedb_types::{RangeId, Timestamp, TransactionId};
+use std::time::Duration;
+
+/// The final failure of an operation.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Failure {
+    #[error("{message}")]
+    Invalid { field: &'static str, message: String },
+    /// The object named by the caller does not exist.
+    #[error("{0}")]
+    NotFound(String),
+    #[error("{0}")]
+    SystemKey(String),
+    /// The call has no valid credentials.
+    #[error("{message}")]
+    NotAuthenticated { reason: Reason, message: String },
+    /// `key` is one of the keys for which the permission is missing.
+    #[error("you may not {action} the key `{}`; an administrator can grant it with a role", rangedb_types::text::excerpt(.key))]
+    PermissionDenied { action: Action, key: Bytes },
+    /// Names no key, because the caller has named none.
+    #[error("you may not read the keys of this export; an administrator can grant it with a role")]
+    ExportDenied,
+    #[error("your rate limit is used up; nothing was done, try again after a pause")]
+    QuotaExceeded { retry_after: Duration },
+    /// The gateway was started without this feature, or the feature level of the cluster lacks it.
+    #[error("{message}")]
+    NotAvailable { feature: &'static str, message: String },
+    /// An administrative change was refused by its own rules.
+    #[error("{message}")]
+    ChangeRefused { code: tonic::Code, message: String },
+    /// `current` is the key's value and version, if it exists. The value is empty if it is too large for an error.
+    #[error("the condition does not hold")]
+    ConditionFailed { current: Option<(Bytes, Timestamp)> },
+    /// The value of the key is no number, or the sum does not fit. Nothing was written.
+    #[error("{message}")]
+    IncrementRefused { reason: increment_refused::Reason, message: String },
+    #[error("range {range_id} could not be reached before the deadline: {why}")]
+    RangeUnavailable { range_id: RangeId, why: String },
+    #[error("placement could not be reached before the deadline: {why}")]
+    PlacementUnavailable { why: String },
+    #[error("too many requests are waiting; nothing was written, try again after a pause")]
+    Overloaded,
+    /// Nothing was written.
+    #[error("{message}")]
+    StorageFull { message: String },
+    #[error(
+        "the outcome of the write is unknown; ask CommitStatus or retry with the same request id"
+    )]
+    OutcomeUnknown { request_id: Bytes, seen: Timestamp },
+    #[error("the outcome of the transaction is unknown; ask CommitStatus with its id and this key")]
+    TransactionOutcomeUnknown { id: Timestamp, primary: Bytes },
+    #[error("the write was fenced: it did not happen and never will ({message})")]
+    Fenced { message: String },
+    /// Another transaction wrote the key after this transaction's snapshot.
+    #[error(
+        "the key was written at {version}, after the transaction began; run the transaction again"
+    )]
+    WriteConflict { key: Bytes, version: Timestamp },
+    /// The transaction is the youngest of a wait-for cycle: each waits for the next, the last for the first.
+    #[error("deadlock: {}; run the transaction again", .cycle.iter().map(ToString::to_string).collect::<Vec<_>>().join(" waits for "))]
+    Deadlock { cycle: Vec<Timestamp> },
+    #[error("the transaction was rolled back; run it again")]
+    Aborted,
+    #[error("the transaction exceeded its timeout; begin a new one")]
+    Expired,
+    /// The transaction began before the oldest version that is kept. This step did nothing, and the effects of an
+    /// earlier one can no longer be found.
+    #[error("the transaction is older than the versions that are kept; begin a new one")]
+    TransactionTooOld,
+    /// A step of a transaction found that the transaction is committed.
+    #[error("the transaction was committed at {version}")]
+    AlreadyCommitted { version: Timestamp },
+    /// A step of a transaction must be repeated with a later commit timestamp.
+    #[error("the transaction cannot commit below {min_commit_ts}")]
+    CommitTooEarly { min_commit_ts: Timestamp },
+    /// An operation on one range must be divided: its keys lie in several ranges, or are too many for one request.
+    #[error("the ranges of the keys kept changing; try again")]
+    SeveralRanges,
+    /// The other transaction is still running at the deadline of this call.
+    #[error("another transaction, {id}, holds the key; nothing was written, try again")]
+    KeyLocked { key: Bytes, id: Timestamp },
+    #[error("corrupt data was found: {message}")]
+    Corrupt { message: String },
+    #[error("{message}")]
+    TooLarge { message: String },
+    #[error(
+        "this version is older than those that are kept, the oldest of which is {oldest} (gc_retention, a reclaim, a replaced cluster, the copy of a link; for watches also a recovery); read the keys at a newer one"
+    )]
+    VersionTooOld { oldest: Timestamp },
+    /// The client of a watch reads more slowly than keys change.
+    #[error(
+        "the watch ended because its client reads more slowly than keys change; begin another one after the version of the last response"
+    )]
+    WatchTooSlow,
+    /// Nothing was written.
+    #[error("{message}")]
+    KeyspaceFull { message: String },
+    /// Replication between clusters restricts writes of the keys. Nothing was written.
+    #[error("{message}")]
+    ReadOnly { message: String },
+    /// A restore, a rewind or the copy of a link is replacing the keys.
+    #[error("{message}")]
+    PrefixClosed { message: String },
+    #[error("internal error: {message}")]
+    Internal { message: String },
+}
+
+impl Failure {
+    pub fn invalid(field: &'static str, message: impl Into<String>) -> Self {
+        Self::Invalid { field, message: message.into() }
+    }
+
+    /// A storage node violated the protocol.
+    #[must_use]
+    pub fn unexpected_answer() -> Self {
+        let message = "a storage node sent an unexpected answer".to_owned();
+        Self::Internal { message }
+    }
+
+    /// The write with this identity may have been applied.
+    #[must_use]
+    pub fn outcome_unknown(write: WriteIdentity) -> Self {
+        Self::OutcomeUnknown { request_id: write.request_id, seen: Timestamp(write.seen_version) }
+    }
+
+    /// An intent of another transaction, which is still pending, blocks the operation.
+    #[must_use]
+    pub fn key_locked(intent: &Intent) -> Self {
+        let id = TransactionId::from(intent.id.unwrap_or_default());
+        Self::KeyLocked { key: intent.key.clone(), id: id.start_ts }
+    }
+}
+
+impl From<CallMemoryExhausted> for Failure {
+    fn from(exhausted: CallMemoryExhausted) -> Self {
+        if exhausted.is_final() {
+            let message = format!("{exhausted}, by the gateway's memory_limit");
+            return Self::TooLarge { message };
+        }
+        Self::Overloaded
+    }
+}

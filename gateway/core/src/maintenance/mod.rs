@@ -1,0 +1,4 @@
+//! DESCRIBE THIS ROOM.
+
+pub mod reclaim;
+pub mod verify_range;

@@ -1,0 +1,277 @@
+//! Finds the range of a key, and the node that leads it.
+//!
+//! Owns: the route cache, and lookups at placement. Must not know: links, or the results of operations. Invariants:
+//! at most one lookup is in flight for the same gap in the cache, however many callers wait; a failed lookup removes
+//! no route, so cached routes stay usable while placement is unavailable.
+
+mod cache;
+mod position;
+mod route;
+#[cfg(test)]
+mod tests;
+
+pub use position::{KeyPosition, reaches};
+pub use route::Route;
+
+use crate::metrics::Metrics;
+use bytes::Bytes;
+use cache::RouteCache;
+use futures::FutureExt;
+use futures::future::{BoxFuture, Shared};
+use parking_lot::{Mutex, RwLock};
+use rangedb_placement_client::{PlacementClient, PlacementError, PlacementRpc};
+use rangedb_proto::internal::v1::LookupRangesRequest;
+use rangedb_service::traces::{self, TraceSpan};
+use rangedb_types::{NodeId, RangeDescriptor, RangeId, Span};
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+/// Ranges per lookup.
+const LOOKUP_ROUTES_MAX: u32 = 256;
+/// Lookups per search: enough to cross a large gap before a bound, but finite.
+const LOOKUPS_MAX: usize = 4096;
+/// Time limit of a lookup. Callers wait only until their own deadline.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time limit for refreshing a cached route, which may still work.
+const REFRESH_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Identifies a lookup in flight: the end of the cached range before its start, and whether it refreshes cached routes.
+type LookupKey = (Vec<u8>, bool);
+type Lookup = Shared<BoxFuture<'static, Result<Bytes, PlacementError>>>;
+
+/// The gateway's knowledge of all ranges.
+pub struct Routes {
+    cache: RwLock<RouteCache>,
+    lookups: Mutex<HashMap<LookupKey, Lookup>>,
+    placement: Arc<PlacementClient>,
+    metrics: Arc<Metrics>,
+}
+
+impl Routes {
+    #[must_use]
+    pub fn new(
+        placement: Arc<PlacementClient>,
+        routes_max: usize,
+        metrics: Arc<Metrics>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            cache: RwLock::new(RouteCache::new(routes_max)),
+            lookups: Mutex::new(HashMap::new()),
+            placement,
+            metrics,
+        })
+    }
+
+    /// The cluster of the ranges; `None` until placement has answered.
+    #[must_use]
+    pub fn cluster_id(&self) -> Option<rangedb_types::ClusterId> {
+        self.placement.cluster_id()
+    }
+
+    /// The cached route for a position.
+    #[must_use]
+    pub fn cached(&self, position: &KeyPosition) -> Option<Arc<Route>> {
+        self.count(self.cache.read().find(position))
+    }
+
+    /// The cached route of a key.
+    #[must_use]
+    pub fn cached_at(&self, key: &[u8]) -> Option<Arc<Route>> {
+        self.count(self.cache.read().at(key).inspect(|route| route.mark_used()))
+    }
+
+    /// The cached route of a range.
+    #[must_use]
+    pub fn cached_range(&self, range: RangeId) -> Option<Arc<Route>> {
+        self.cache.read().by_id(range).cloned()
+    }
+
+    /// The cached routes that overlap a span, in key order. There may be gaps between them.
+    #[must_use]
+    pub fn cached_in(&self, span: &Span) -> Vec<Arc<Route>> {
+        let mut routes: Vec<_> = self.cache.read().overlapping(span).cloned().collect();
+        routes.reverse();
+        routes
+    }
+
+    fn count(&self, found: Option<&Arc<Route>>) -> Option<Arc<Route>> {
+        let Metrics { route_hits, route_misses, .. } = &*self.metrics;
+        found.map_or(route_misses, |_| route_hits).inc();
+        found.cloned()
+    }
+
+    /// The route for a position, from the cache or from placement.
+    ///
+    /// # Errors
+    /// Placement's failure, or none found by the deadline.
+    pub async fn find(
+        self: &Arc<Self>,
+        position: &KeyPosition,
+        deadline: Instant,
+    ) -> Result<Arc<Route>, PlacementError> {
+        if let Some(route) = self.cached(position) {
+            return Ok(route);
+        }
+        for _ in 0..LOOKUPS_MAX {
+            let from = match position {
+                KeyPosition::At(key) => key.clone(),
+                KeyPosition::Below(_) => Bytes::from(self.cache.read().gap_start(position)),
+            };
+            let end = self.lookup(from.clone(), false, deadline).await?;
+            if let Some(route) = self.cache.read().find(position).cloned() {
+                return Ok(route);
+            }
+            // A search below a bound may have to cross a gap of many ranges. In any other case the range is not in
+            // placement's map yet.
+            let walks_on = matches!(position, KeyPosition::Below(_)) && end > from;
+            if !walks_on {
+                break;
+            }
+        }
+        Err(PlacementError::NoLeader { reason: "placement's map has no range for the key".into() })
+    }
+
+    /// The route of a range, from the cache or by scanning placement's map. `None` if there is no such range.
+    ///
+    /// # Errors
+    /// Placement's failure.
+    pub async fn find_range(
+        self: &Arc<Self>,
+        range: RangeId,
+        deadline: Instant,
+    ) -> Result<Option<Arc<Route>>, PlacementError> {
+        let (mut from, cached) = (Bytes::new(), || self.cached_range(range));
+        for _ in 0..LOOKUPS_MAX {
+            if let Some(route) = cached() {
+                return Ok(Some(route));
+            }
+            let end = self.lookup(from.clone(), true, deadline).await?;
+            if end <= from {
+                break; // The last range is unbounded.
+            }
+            from = end;
+        }
+        Ok(cached())
+    }
+
+    /// Looks up a route again that proved wrong. Keeps it if the lookup fails.
+    pub async fn refresh(self: &Arc<Self>, position: &KeyPosition, deadline: Instant) {
+        let from = match position {
+            KeyPosition::At(key) => key.clone(),
+            KeyPosition::Below(_) => match self.cache.read().find(position) {
+                Some(route) => Bytes::copy_from_slice(&route.descriptor.span.start),
+                None => return,
+            },
+        };
+        let deadline = deadline.min(Instant::now() + REFRESH_TIMEOUT);
+        if let Err(error) = self.lookup(from, true, deadline).await {
+            tracing::debug!(%error, "could not refresh a route");
+        }
+    }
+
+    /// Looks up the ranges from a key on, together with other callers that need the same gap. Returns the end of the
+    /// last range found.
+    async fn lookup(
+        self: &Arc<Self>,
+        from: Bytes,
+        again: bool,
+        deadline: Instant,
+    ) -> Result<Bytes, PlacementError> {
+        let span = TraceSpan::client("route_lookup");
+        let lookup = traces::enter(span.context(), || self.share_lookup(from, again));
+        tokio::time::timeout_at(deadline, lookup).await.unwrap_or_else(|_| {
+            Err(PlacementError::NoLeader { reason: "no answer to a range lookup in time".into() })
+        })
+    }
+
+    fn share_lookup(self: &Arc<Self>, from: Bytes, again: bool) -> Lookup {
+        // All callers that miss in the same gap share one lookup. If its answer does not contain their key, they look
+        // up again.
+        let known_end = self.cache.read().gap_start(&KeyPosition::At(from.clone()));
+        let lookup_key = (known_end, again);
+        let mut lookups = self.lookups.lock();
+        if let Some(lookup) = lookups.get(&lookup_key).filter(|lookup| lookup.peek().is_none()) {
+            return lookup.clone();
+        }
+        let routes = Arc::clone(self);
+        let key = lookup_key.clone();
+        let lookup = async move {
+            let result = routes.fetch(from).await;
+            routes.lookups.lock().remove(&key);
+            result
+        };
+        // A task drives the lookup to its end. If only its callers polled it and all of them were cancelled, it would
+        // keep the lock of the search for placement's leader.
+        let task = tokio::spawn(traces::follow(lookup));
+        let lookup = async move { task.await.unwrap_or(Err(PlacementError::Stopped)) };
+        let lookup = lookup.boxed().shared();
+        lookups.insert(lookup_key, lookup.clone());
+        lookup
+    }
+
+    /// Reads the ranges from a key on without changing the cache, whose routes may have been updated by replicas
+    /// since.
+    ///
+    /// # Errors
+    /// Placement's failure, or none by the deadline.
+    pub async fn lookup_uncached(
+        &self,
+        start: Bytes,
+        limit: u32,
+        deadline: Instant,
+    ) -> Result<Vec<Route>, PlacementError> {
+        let request = LookupRangesRequest { start, end: Bytes::new(), limit };
+        let lookup = |mut rpc: PlacementRpc| {
+            let request = request.clone();
+            async move { rpc.lookup_ranges(request).await }
+        };
+        Ok(Route::all_of(&self.placement.call(lookup, deadline).await?.routes))
+    }
+
+    async fn fetch(&self, from: Bytes) -> Result<Bytes, PlacementError> {
+        let deadline = Instant::now() + LOOKUP_TIMEOUT;
+        let answer = self.lookup_uncached(from.clone(), LOOKUP_ROUTES_MAX, deadline).await;
+        let result = if answer.is_ok() { "ok" } else { "failed" };
+        self.metrics.route_fetches.with_label_values(&[result]).inc();
+        let routes = answer?;
+        let end = routes.last().map(|last| Bytes::copy_from_slice(&last.descriptor.span.end));
+        self.insert_all(&mut self.cache.write(), routes);
+        Ok(end.unwrap_or(from))
+    }
+
+    fn insert_all(&self, cache: &mut RouteCache, routes: impl IntoIterator<Item = Route>) {
+        for route in routes {
+            let leader = route.leader();
+            cache.insert(route.descriptor, leader);
+        }
+        self.metrics.routes_cached.set(i64::try_from(cache.len()).unwrap_or(i64::MAX));
+    }
+
+    /// Receives placement's map, and follows its changes until cancelled.
+    pub async fn watch(self: Arc<Self>, cancel: CancellationToken) {
+        let placement = Arc::clone(&self.placement);
+        let changes = range_watch::RangeWatch { routes: self, revision: 0 };
+        crate::cluster::feed::watch(changes, &placement, &cancel).await;
+    }
+
+    /// Inserts the routes that placement has sent. A full cache takes only those of keys that it has.
+    fn apply_changes(&self, mut routes: Vec<Route>) {
+        let mut cache = self.cache.write();
+        // All changes are compared before any is inserted: after a split into three, the first new range would
+        // replace the old route, and the others would not count as cached.
+        let updates = routes.iter().filter(|route| cache.is_outdated_by(&route.descriptor)).count();
+        if cache.is_full() {
+            routes.retain(|route| cache.overlapping(&route.descriptor.span).next().is_some());
+        }
+        self.insert_all(&mut cache, routes);
+        self.metrics.route_updates.inc_by(updates as u64);
+    }
+
+    /// Inserts a descriptor returned by a replica, unless a newer one is cached.
+    pub fn insert(&self, descriptor: RangeDescriptor, leader: Option<NodeId>) {
+        self.insert_all(&mut self.cache.write(), [Route::new(descriptor, leader)]);
+    }
+}

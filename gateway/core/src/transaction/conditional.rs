@@ -1,0 +1,235 @@
+//! Conditional operations: evaluates conditions on several keys, and executes one of two lists of operations,
+//! atomically.
+//!
+//! Owns: evaluating the conditions, and retrying after conflicts. Must not know: gRPC. It is an optimistic
+//! transaction: all keys are read at one version, and the commit also checks that the keys it only read have not
+//! changed since. So everything takes effect at the commit timestamp.
+
+use super::{Write, WriteOp, commit_at_snapshot};
+use crate::backoff::Backoff;
+use crate::dispatch::{AttemptFailures, Dispatcher, ReadOptions};
+use crate::errors::Failure;
+use crate::reads::batch_get;
+use bytes::Bytes;
+use rangedb_proto::internal::v1::NodeValue;
+use rangedb_service::calls::{CALL_BYTES, CallReservation, RESERVATION_TIMEOUT};
+use rangedb_types::Timestamp;
+use rangedb_types::limits::MESSAGE_BYTES_MAX;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Pauses before a retry.
+const RETRY_PAUSE_FIRST: Duration = Duration::from_millis(2);
+const RETRY_PAUSE_MAX: Duration = Duration::from_millis(100);
+/// The values in an answer: enough for each key that can be read to be both a condition and a get.
+const ANSWER_BYTES_MAX: usize = 2 * MESSAGE_BYTES_MAX;
+
+/// What must hold for a key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Predicate {
+    VersionIs(Timestamp),
+    ValueIs(Bytes),
+    Absent,
+    Present,
+}
+
+impl Predicate {
+    fn holds(&self, found: &NodeValue) -> bool {
+        match self {
+            Self::VersionIs(version) => found.found && found.version == version.0,
+            Self::ValueIs(value) => found.found && found.value == *value,
+            Self::Absent => !found.found,
+            Self::Present => found.found,
+        }
+    }
+}
+
+/// One of the two lists of operations.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Branch {
+    /// In the order of the results.
+    pub gets: Vec<Bytes>,
+    /// Sorted by key, without duplicates.
+    pub writes: Vec<Write>,
+}
+
+/// A conditional call.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Conditional {
+    pub conditions: Vec<(Bytes, Predicate)>,
+    pub then: Branch,
+    pub otherwise: Branch,
+}
+
+/// The result of a conditional call.
+#[derive(Debug)]
+pub struct ConditionalResult {
+    pub succeeded: bool,
+    /// The commit timestamp; without writes, the version that was read.
+    pub version: Timestamp,
+    /// The values of the conditions' keys, in their order.
+    pub current: Vec<NodeValue>,
+    pub values: Vec<NodeValue>,
+    /// The memory reserved for the values.
+    pub reservation: CallReservation,
+}
+
+impl Conditional {
+    /// Evaluates the conditions, and executes the list that follows from them.
+    ///
+    /// # Errors
+    /// `TransactionOutcomeUnknown` if the writes may have been committed; after any other failure they were not.
+    pub async fn run(
+        self,
+        dispatcher: &Arc<Dispatcher>,
+        deadline: Instant,
+    ) -> Result<ConditionalResult, Failure> {
+        let mut backoff = Backoff::new(RETRY_PAUSE_FIRST, RETRY_PAUSE_MAX);
+        let mut failures = AttemptFailures::until(deadline);
+        let mut yields = 0;
+        loop {
+            let began = Instant::now();
+            match self.try_once(dispatcher, yields, deadline).await {
+                // Another transaction committed first.
+                Err(
+                    failure @ (Failure::WriteConflict { .. }
+                    | Failure::KeyLocked { .. }
+                    | Failure::Aborted),
+                ) => {
+                    yields += usize::from(!matches!(failure, Failure::WriteConflict { .. }));
+                    let failure = failures.add(began, failure);
+                    let pause = backoff.pause();
+                    if Instant::now() + pause >= deadline {
+                        return Err(failure);
+                    }
+                    tokio::time::sleep(pause).await;
+                }
+                done => return done.map_err(|failure| failures.add(began, failure)),
+            }
+        }
+    }
+
+    async fn try_once(
+        &self,
+        dispatcher: &Arc<Dispatcher>,
+        yields: usize,
+        deadline: Instant,
+    ) -> Result<ConditionalResult, Failure> {
+        let id = dispatcher.timestamp(deadline).await?;
+        let (found, mut reservation) = self.read(dispatcher, id, deadline).await?;
+        let succeeded = self.conditions.iter().all(|(key, predicate)| predicate.holds(&found[key]));
+        let branch = if succeeded { &self.then } else { &self.otherwise };
+        let answered = self.conditions.iter().map(|(key, _)| key).chain(&branch.gets);
+        let bytes = answered.map(|key| found[key].value.len()).sum();
+        reserve_answer(dispatcher, &mut reservation, bytes, deadline).await?;
+        let version = if branch.writes.is_empty() {
+            id
+        } else {
+            commit_at_snapshot(dispatcher, id, self.with_checks(branch), yields, deadline).await?
+        };
+        let of = |key: &Bytes| found[key].clone();
+        Ok(ConditionalResult {
+            succeeded,
+            version,
+            current: self.conditions.iter().map(|(key, _)| of(key)).collect(),
+            values: branch.gets.iter().map(of).collect(),
+            reservation,
+        })
+    }
+
+    /// Reads all keys of the call at one version.
+    async fn read(
+        &self,
+        dispatcher: &Dispatcher,
+        version: Timestamp,
+        deadline: Instant,
+    ) -> Result<(BTreeMap<Bytes, NodeValue>, CallReservation), Failure> {
+        let conditions = self.conditions.iter().map(|(key, _)| key);
+        let gets = self.then.gets.iter().chain(&self.otherwise.gets);
+        let mut keys: Vec<Bytes> = conditions.chain(gets).cloned().collect();
+        keys.sort_unstable();
+        keys.dedup();
+        let at = ReadOptions { version, ..ReadOptions::default() };
+        let (values, reservation) = batch_get(dispatcher, &keys, at, deadline, false, 0).await?;
+        Ok((keys.into_iter().zip(values).collect(), reservation))
+    }
+
+    /// The writes of a branch, and checks of the keys that it only reads, sorted by key.
+    fn with_checks(&self, branch: &Branch) -> Vec<Write> {
+        let mut all: BTreeMap<Bytes, Write> = BTreeMap::new();
+        let read = self.conditions.iter().map(|(key, _)| key).chain(&branch.gets);
+        let checks =
+            read.map(|key| Write { key: key.clone(), write_op: WriteOp::Check, ttl_ms: 0 });
+        let writes = checks.chain(branch.writes.iter().cloned());
+        all.extend(writes.map(|write| (write.key.clone(), write)));
+        all.into_values().collect()
+    }
+}
+
+/// A key is read once, but its value is in the answer as often as the call names it.
+async fn reserve_answer(
+    dispatcher: &Dispatcher,
+    reservation: &mut CallReservation,
+    bytes: usize,
+    deadline: Instant,
+) -> Result<(), Failure> {
+    if bytes > ANSWER_BYTES_MAX {
+        let most = ANSWER_BYTES_MAX >> 20;
+        let message =
+            format!("the values in the answer exceed {most} MiB in total; name each key once");
+        return Err(Failure::TooLarge { message });
+    }
+    let (bytes, held) = (bytes as u64, reservation.bytes());
+    if bytes > held.max(CALL_BYTES) {
+        let deadline = deadline.min(Instant::now() + RESERVATION_TIMEOUT);
+        reservation.merge(dispatcher.memory.wait_for(bytes, held, deadline).await?);
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn found(value: &'static [u8], version: u64) -> NodeValue {
+        NodeValue { found: true, value: Bytes::from_static(value), version, expiry_version: 0 }
+    }
+
+    #[test]
+    fn predicates_are_evaluated() {
+        let absent = NodeValue::default();
+        assert!(Predicate::Absent.holds(&absent) && !Predicate::Absent.holds(&found(b"", 1)));
+        assert!(Predicate::Present.holds(&found(b"", 1)) && !Predicate::Present.holds(&absent));
+        assert!(Predicate::ValueIs(Bytes::new()).holds(&found(b"", 1)));
+        assert!(
+            !Predicate::ValueIs(Bytes::new()).holds(&absent),
+            "a missing value is not an empty one"
+        );
+        assert!(Predicate::VersionIs(Timestamp(1)).holds(&found(b"x", 1)));
+        assert!(!Predicate::VersionIs(Timestamp(2)).holds(&found(b"x", 1)));
+    }
+
+    #[test]
+    fn keys_that_are_only_read_are_checked() {
+        let write =
+            |key: &'static str, write_op| Write { key: Bytes::from(key), write_op, ttl_ms: 0 };
+        let conditional = Conditional {
+            conditions: vec![("b".into(), Predicate::Absent), ("d".into(), Predicate::Present)],
+            then: Branch {
+                gets: vec!["a".into()],
+                writes: vec![write("b", WriteOp::Put("1".into())), write("c", WriteOp::Delete)],
+            },
+            otherwise: Branch { gets: vec!["z".into()], ..Branch::default() },
+        };
+        let all = conditional.with_checks(&conditional.then);
+        let expected = [
+            write("a", WriteOp::Check),
+            write("b", WriteOp::Put("1".into())),
+            write("c", WriteOp::Delete),
+            write("d", WriteOp::Check),
+        ];
+        assert_eq!(all, expected);
+    }
+}

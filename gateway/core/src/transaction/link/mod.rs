@@ -1,0 +1,152 @@
+//! The transactions of links, which apply the changes of another cluster (`docs/replication.md`).
+//!
+//! Owns: the position key, and how a chunk is committed with it. Must not know: the other cluster, what a position says.
+//! Invariants: every write of a link is in a transaction that also replaces the position that it has read, so a repeated
+//! or late chunk changes nothing; a two-way chunk commits above all of its origins.
+
+mod chunk;
+mod guards;
+
+pub use chunk::{Chunk, ChunkContent, LinkWrite, TwoWay};
+pub use guards::{await_guards, final_version};
+
+use super::commit::commit_for_link;
+use crate::backoff::Backoff;
+use crate::dispatch::{Dispatcher, ReadOptions};
+use crate::errors::Failure;
+use crate::reads::batch_get;
+use bytes::Bytes;
+use chunk::position_key;
+use rangedb_types::Timestamp;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// Pauses before a chunk is tried again after a conflict.
+const PAUSE_FIRST: Duration = Duration::from_millis(4);
+const PAUSE_MAX: Duration = Duration::from_millis(500);
+
+/// The result of [`commit_chunk`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CommittedChunk {
+    /// At this version the cluster shows the chunk.
+    pub version: Timestamp,
+    /// The writes that lost against writes of this cluster. Not all are counted if an answer was lost.
+    pub lost: u64,
+}
+
+/// The position of a link; `None` if it has committed nothing.
+///
+/// # Errors
+/// Those of a read.
+pub async fn read_position(
+    dispatcher: &Arc<Dispatcher>,
+    link_id: u64,
+    deadline: Instant,
+) -> Result<Option<Bytes>, Failure> {
+    let now = dispatcher.timestamp(deadline).await?;
+    Ok(position_at(dispatcher, link_id, now, deadline).await?.map(|(position, _)| position))
+}
+
+/// The position at a version, and the version at which it was written.
+///
+/// # Errors
+/// Those of a read.
+pub async fn position_at(
+    dispatcher: &Dispatcher,
+    link_id: u64,
+    version: Timestamp,
+    deadline: Instant,
+) -> Result<Option<(Bytes, Timestamp)>, Failure> {
+    let (keys, at) = ([position_key(link_id)], ReadOptions { version, ..ReadOptions::default() });
+    let (mut values, _memory) =
+        Box::pin(batch_get(dispatcher, &keys, at, deadline, true, 0)).await?;
+    let found = values.pop().filter(|value| value.found);
+    Ok(found.map(|value| (value.value, Timestamp(value.version))))
+}
+
+/// Commits a chunk and its position atomically. Repeats it after conflicts and unknown outcomes, until the deadline.
+///
+/// # Errors
+/// `ConditionFailed` if the position is neither the expected nor the new one; as [`await_oracle`]; those of a commit.
+/// After an error, [`read_position`] tells whether the chunk was committed.
+pub async fn commit_chunk(
+    dispatcher: &Arc<Dispatcher>,
+    mut chunk: Chunk,
+    deadline: Instant,
+) -> Result<CommittedChunk, Failure> {
+    chunk.normalize();
+    // Otherwise a later write of this cluster could have a smaller version: it would win here, and lose there.
+    let origin = if chunk.two_way.is_some() { chunk.greatest_origin() } else { Timestamp::ZERO };
+    let mut id = await_oracle(dispatcher, origin, deadline).await?;
+    let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
+    loop {
+        match try_commit(dispatcher, &chunk, id, deadline).await {
+            Err(
+                failure @ (Failure::WriteConflict { .. }
+                | Failure::KeyLocked { .. }
+                | Failure::Aborted
+                | Failure::TransactionTooOld
+                | Failure::TransactionOutcomeUnknown { .. }),
+            ) => {
+                let pause = backoff.pause();
+                if Instant::now() + pause >= deadline {
+                    return Err(failure);
+                }
+                // Before the pause: a transaction yields only to older ones, and those end meanwhile.
+                id = dispatcher.timestamp(deadline).await?;
+                sleep(pause).await;
+            }
+            done => return done,
+        }
+    }
+}
+
+async fn try_commit(
+    dispatcher: &Arc<Dispatcher>,
+    chunk: &Chunk,
+    id: Timestamp,
+    deadline: Instant,
+) -> Result<CommittedChunk, Failure> {
+    let current = position_at(dispatcher, chunk.link_id, id, deadline).await?;
+    let position = current.as_ref().map(|(position, _)| position);
+    if position != chunk.expected.as_ref() {
+        if position != chunk.position.as_ref() {
+            return Err(Failure::ConditionFailed { current });
+        }
+        return Ok(CommittedChunk { version: current.map_or(id, |(_, at)| at), lost: 0 });
+    }
+    let (version, lost) =
+        commit_for_link(dispatcher, id, chunk.writes_at(id), chunk.deleted_spans(), deadline)
+            .await?;
+    dispatcher.metrics.replication_lost_writes.inc_by(lost);
+    Ok(CommittedChunk { version, lost })
+}
+
+/// Waits until the oracle has passed a version of another cluster. Returns a later timestamp.
+///
+/// # Errors
+/// `ChangeRefused` with `Unavailable` at the deadline; placement is unavailable.
+pub async fn await_oracle(
+    dispatcher: &Dispatcher,
+    version: Timestamp,
+    deadline: Instant,
+) -> Result<Timestamp, Failure> {
+    loop {
+        let now = dispatcher.timestamp(deadline).await?;
+        if now > version {
+            return Ok(now);
+        }
+        let ahead = version.since(now) + Duration::from_millis(1);
+        // The oracle's time may jump, when its clock is corrected.
+        let pause = ahead.min(PAUSE_MAX);
+        if Instant::now() + 2 * pause >= deadline {
+            let message = format!(
+                "the clock of the other cluster is ahead: its changes wait {} s more; synchronise the clocks of both placement services",
+                ahead.as_secs() + 1
+            );
+            return Err(Failure::ChangeRefused { code: tonic::Code::Unavailable, message });
+        }
+        sleep(pause).await;
+    }
+}

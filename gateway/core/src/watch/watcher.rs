@@ -1,0 +1,451 @@
+//! The watch of one client.
+//!
+//! Owns: what the client has got, and what it gets next. Must not know: the transport. A watch first reads what happened
+//! since the version from which its client goes on, and then takes the changes of its feed.
+
+use super::feed::FeedHandle;
+use super::history::{HistoryFilter, HistoryReader};
+use super::hub::Hub;
+use super::progress::WatchProgress;
+use super::subscriber::{Interruption, Subscriber};
+use crate::backoff::Backoff;
+use crate::dispatch::ReadPolicy;
+use crate::errors::Failure;
+use crate::reads::ttl_ms;
+use prost::Message as _;
+use rangedb_proto::internal::v1::NodeChange;
+use rangedb_proto::internal::v1::node_change::Kind;
+use rangedb_proto::v1::{Change, ChangeKind, PreviousValue, WatchResponse};
+use rangedb_service::calls::{CALL_BYTES, CallReservation};
+use rangedb_types::{RangeId, Span, Timestamp};
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
+
+/// A response has at most this size, unless a single change is larger.
+const RESPONSE_BYTES: usize = 1 << 20;
+/// Maximum size of the changes that one range returns at a time while the watch catches up.
+const PAGE_BYTES: u64 = 1 << 20;
+/// Without changes, the client hears at least this often how far it has got, if the feed has moved on.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+const PAUSE_FIRST: Duration = Duration::from_millis(10);
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+
+/// How long a watch that goes on waits for its feed before it tries again.
+const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time that a watch has for reading a page of the past before another one has its turn. A range that does not answer
+/// must not hold up the watches of other ranges.
+const TURN_MAX: Duration = Duration::from_secs(1);
+/// How long a watch waits for memory. Clients that do not read are cancelled meanwhile.
+const MEMORY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// What a client wants to hear.
+#[derive(Clone, Debug)]
+pub struct WatchOptions {
+    pub span: Span,
+    /// Changes above this version; zero: from now on.
+    pub after: Timestamp,
+    /// The id of the cluster that returned `after`, if the client knows it.
+    pub cluster_id: Option<String>,
+    pub previous_values: bool,
+    /// Empty: all.
+    pub kinds: Vec<ChangeKind>,
+    pub keys_only: bool,
+}
+
+/// The watch of one client.
+pub struct Watcher {
+    hub: Arc<Hub>,
+    options: WatchOptions,
+    /// The client gets everything up to here with `responses`.
+    version: Timestamp,
+    responses: VecDeque<WatchResponse>,
+    /// The version of the last response.
+    sent: u64,
+    sent_at: Instant,
+    feed: Arc<FeedHandle>,
+    subscriber: Arc<Subscriber>,
+    catch_up: Option<(HistoryReader, Timestamp)>,
+    /// The memory of `responses`, without the keys and values that other watches share.
+    memory: CallReservation,
+    /// Changes were taken from the feed since the watch has connected to it.
+    is_live: bool,
+    /// The metric of open watches includes this one.
+    is_counted: bool,
+    progress: WatchProgress,
+}
+
+impl Watcher {
+    /// Begins a watch. The first response comes at once.
+    ///
+    /// # Errors
+    /// `Invalid` for a version in the future; `VersionTooOld`; what keeps the span from being read before the deadline.
+    pub async fn start(
+        hub: &Arc<Hub>,
+        options: WatchOptions,
+        deadline: Instant,
+    ) -> Result<Self, Failure> {
+        let now = hub.now(deadline).await?;
+        check_origin(hub, &options, now)?;
+        let version = if options.after.is_zero() { now } else { options.after };
+        if version > now {
+            let message = "the version is in the future; use one that was returned";
+            return Err(Failure::invalid("after_version", message));
+        }
+        let progress = WatchProgress::default();
+        let (feed, (subscriber, reached)) =
+            hub.subscribe(&options.span, options.previous_values, &progress.wake, deadline).await?;
+        let mut watcher = Self {
+            hub: Arc::clone(hub),
+            options,
+            version,
+            responses: VecDeque::new(),
+            sent: 0,
+            sent_at: Instant::now(),
+            feed,
+            subscriber,
+            catch_up: None,
+            memory: CallReservation::default(),
+            is_live: false,
+            is_counted: false,
+            progress,
+        };
+        watcher.catch_up_to(reached);
+        watcher.read_past(deadline).await?;
+        watcher.read_other_ranges(version, deadline).await?;
+        // The client knows from the first response on from where it has to go on.
+        let first = WatchResponse { changes: Vec::new(), version: version.0 };
+        watcher.responses.push_front(first);
+        watcher.hub.memory.metrics.watches.inc();
+        watcher.is_counted = true;
+        Ok(watcher)
+    }
+
+    /// The handle that asks this watch for progress while [`Self::next`] waits.
+    #[must_use]
+    pub fn progress(&self) -> WatchProgress {
+        self.progress.clone()
+    }
+
+    /// Connects to the feed again. What it has passed already is read from the history.
+    async fn subscribe(&mut self, deadline: Instant) -> Result<(), Failure> {
+        let Self { hub, options, progress: WatchProgress { wake, .. }, .. } = self;
+        let (feed, (subscriber, reached)) =
+            hub.subscribe(&options.span, options.previous_values, wake, deadline).await?;
+        (self.feed, self.subscriber, self.is_live) = (feed, subscriber, false);
+        self.catch_up_to(reached);
+        Ok(())
+    }
+
+    fn catch_up_to(&mut self, until: Timestamp) {
+        self.catch_up = (until > self.version).then(|| {
+            let (dispatcher, span) = (Arc::clone(&self.hub.dispatcher), self.options.span.clone());
+            (HistoryReader::new(dispatcher, span, self.version, PAGE_BYTES, false), until)
+        });
+    }
+
+    /// Reads the first page of the past, so that a version that is too old is refused at once.
+    async fn read_past(&mut self, deadline: Instant) -> Result<(), Failure> {
+        let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
+        while self.catch_up.is_some() {
+            let read = timeout_at(deadline, self.read_page()).await;
+            let read = read.unwrap_or_else(|_| {
+                let why = "its changes cannot be read at present".to_owned();
+                Err(Failure::RangeUnavailable { range_id: RangeId(0), why })
+            });
+            match read {
+                Err(failure) if !is_temporary(&failure) => return Err(failure),
+                Err(failure) => {
+                    let pause = backoff.pause();
+                    if Instant::now() + pause >= deadline {
+                        return Err(failure);
+                    }
+                    tokio::time::sleep(pause).await;
+                }
+                Ok(()) => return Ok(()),
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads on until every range has accepted the first version, because the first page comes from one of them. A range
+    /// that takes too long refuses it after the first response.
+    async fn read_other_ranges(
+        &mut self,
+        first: Timestamp,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        let now = Instant::now();
+        let end = now + TURN_MAX.min(deadline.saturating_duration_since(now) / 2);
+        while self.version == first
+            && let Some(until) = self.catch_up.as_ref().map(|(_, until)| *until)
+        {
+            match timeout_at(end, self.read_page()).await {
+                Ok(Ok(())) => {}
+                Ok(Err(failure)) if is_temporary(&failure) => break,
+                Ok(Err(failure)) => return Err(failure),
+                Err(_) => {
+                    // A reader that was cancelled has lost its position.
+                    self.catch_up_to(until);
+                    break;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The next response, and the memory that is reserved for it so far. Waits until there is one.
+    ///
+    /// # Errors
+    /// `WatchTooSlow`; `VersionTooOld` after a very long interruption.
+    pub async fn next(&mut self) -> Result<(WatchResponse, CallReservation), Failure> {
+        let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
+        loop {
+            if let Some(response) = self.responses.pop_front() {
+                self.sent = self.sent.max(response.version);
+                self.sent_at = Instant::now();
+                self.hub.memory.metrics.watch_changes.inc_by(response.changes.len() as u64);
+                // The response takes its part along. So a watch that must wait for more memory holds none.
+                let rest = self.memory.bytes().saturating_sub(response.encoded_len() as u64);
+                let memory =
+                    self.memory.split_surplus(if self.responses.is_empty() { 0 } else { rest });
+                return Ok((response, memory));
+            }
+            let step = if self.catch_up.is_some() {
+                self.read_page().await
+            } else {
+                self.take_changes().await
+            };
+            match step {
+                Ok(()) => backoff.reset(),
+                Err(failure) if is_temporary(&failure) => {
+                    tracing::debug!(%failure, "a watch waits for a range");
+                    tokio::time::sleep(backoff.pause()).await;
+                }
+                Err(failure) => return Err(failure),
+            }
+        }
+    }
+
+    /// Reads a page of the past.
+    async fn read_page(&mut self) -> Result<(), Failure> {
+        let Some((reader, until)) = &mut self.catch_up else { return Ok(()) };
+        // The semaphore is never closed.
+        let hub = Arc::clone(&self.hub);
+        let mut turn = Some(hub.catch_ups.acquire().await);
+        let filter = HistoryFilter {
+            spans: std::slice::from_ref(&self.options.span),
+            previous_values: self.options.previous_values,
+            policy: ReadPolicy::Leader,
+        };
+        let changes = {
+            let mut read = std::pin::pin!(reader.advance(*until, filter));
+            match timeout(TURN_MAX, &mut read).await {
+                Ok(changes) => changes?,
+                Err(_) => {
+                    drop(turn.take());
+                    read.await?
+                }
+            }
+        };
+        let (reached, until) = (reader.reached(), *until);
+        self.deliver(changes, reached);
+        if reached >= until {
+            self.catch_up = None;
+        }
+        // Within the turn, so that no more pages are read while memory is short.
+        self.reserve(self.responses.iter().map(WatchResponse::encoded_len).sum()).await
+    }
+
+    /// Waits for the memory of `responses`.
+    async fn reserve(&mut self, bytes: usize) -> Result<(), Failure> {
+        let memory = &self.hub.dispatcher.memory;
+        // A single version may be larger than the budget.
+        let bytes = (bytes as u64).min(memory.large_bytes_max() / 4);
+        if bytes <= CALL_BYTES {
+            return Ok(());
+        }
+        let deadline = Instant::now() + MEMORY_TIMEOUT;
+        memory.grow(&mut self.memory, bytes, deadline).await.map_err(|_| Failure::WatchTooSlow)
+    }
+
+    /// Takes what the feed has delivered, or waits for more.
+    async fn take_changes(&mut self) -> Result<(), Failure> {
+        let (batches, reached) = match self.subscriber.take() {
+            Ok(taken) => taken,
+            Err(Interruption::Lagging) if self.is_live => {
+                self.hub.memory.metrics.watches_too_slow.inc();
+                return Err(Failure::WatchTooSlow);
+            }
+            // The feed has ended, or more has happened than its queue holds while the watch did something else. The
+            // history has what is missing.
+            Err(_) => return self.subscribe(Instant::now() + SUBSCRIBE_TIMEOUT).await,
+        };
+        self.is_live = true;
+        if reached > self.version {
+            let count: usize = batches.iter().map(|batch| batch.changes.len()).sum();
+            self.reserve(count * size_of::<Change>()).await?;
+            let changes = batches.iter().flat_map(|batch| &batch.changes);
+            // Older ones were read from the history.
+            let changes = changes.filter(|it| it.version > self.version.0).cloned().collect();
+            self.deliver(changes, reached);
+            if !self.responses.is_empty() {
+                return Ok(());
+            }
+            self.memory = CallReservation::default();
+        }
+        drop(batches);
+        let requested = self.progress.requested();
+        let is_requested = self.sent < requested.0 && requested <= self.version;
+        if is_requested || self.sent_at.elapsed() >= PROGRESS_INTERVAL {
+            self.sent_at = Instant::now();
+            if self.version.0 > self.sent {
+                let version = self.version.0;
+                self.responses.push_back(WatchResponse { changes: Vec::new(), version });
+                return Ok(());
+            }
+        }
+        self.wait().await;
+        Ok(())
+    }
+
+    /// Waits for the feed, which is asked to follow if it is behind a requested version.
+    async fn wait(&self) {
+        let requested = self.progress.requested();
+        if requested > self.version {
+            self.feed.want(requested);
+            self.subscriber.wait_for(requested);
+        }
+        let progress_at = self.sent_at + PROGRESS_INTERVAL;
+        tokio::select! {
+            () = self.progress.wake.notified() => {}
+            () = sleep_until(progress_at) => {}
+        }
+    }
+
+    /// Adds the responses for all changes up to `reached`.
+    fn deliver(&mut self, changes: Vec<NodeChange>, reached: Timestamp) {
+        if reached <= self.version {
+            return;
+        }
+        self.version = reached;
+        let options = &self.options;
+        let wanted = changes.into_iter().filter(|change| is_wanted(change, options));
+        let changes = wanted.map(|change| to_public(change, options)).collect();
+        self.responses.extend(responses(changes, reached));
+    }
+}
+
+impl Drop for Watcher {
+    fn drop(&mut self) {
+        if self.is_counted {
+            self.hub.memory.metrics.watches.dec();
+        }
+    }
+}
+
+/// Refuses a version that may be of another cluster: the changes after it do not lead to the keys of this one.
+fn check_origin(hub: &Hub, options: &WatchOptions, now: Timestamp) -> Result<(), Failure> {
+    match options.cluster_id.as_ref().zip(hub.dispatcher.routes.cluster_id()) {
+        Some((named, own)) if *named == own.to_string() || options.after.is_zero() => Ok(()),
+        Some(_) => Err(Failure::VersionTooOld { oldest: now }),
+        None => hub.dispatcher.history_start.check(options.after),
+    }
+}
+
+/// True if the same read may succeed later.
+pub const fn is_temporary(failure: &Failure) -> bool {
+    matches!(
+        failure,
+        Failure::RangeUnavailable { .. }
+            | Failure::PlacementUnavailable { .. }
+            | Failure::SeveralRanges
+            | Failure::KeyLocked { .. }
+            | Failure::Overloaded
+    )
+}
+
+fn is_wanted(change: &NodeChange, options: &WatchOptions) -> bool {
+    options.kinds.is_empty() || options.kinds.contains(&public_kind(change.kind()))
+}
+
+const fn public_kind(kind: Kind) -> ChangeKind {
+    match kind {
+        Kind::Put => ChangeKind::Put,
+        Kind::Delete => ChangeKind::Delete,
+        Kind::Expire => ChangeKind::Expire,
+        Kind::DeleteRange => ChangeKind::DeleteRange,
+    }
+}
+
+fn to_public(change: NodeChange, options: &WatchOptions) -> Change {
+    let kind = public_kind(change.kind()).into();
+    let previous = change.previous.filter(|previous| previous.found && options.previous_values);
+    Change {
+        kind,
+        // An expiry is rounded up by one millisecond.
+        ttl_ms: ttl_ms(change.expiry_version, || Timestamp(change.version)).saturating_sub(1),
+        key: change.key,
+        value: if options.keys_only { bytes::Bytes::new() } else { change.value },
+        version: change.version,
+        end: change.end,
+        previous: previous.map(|it| PreviousValue { value: it.value, version: it.version }),
+    }
+}
+
+/// Divides changes into responses. Each ends with a complete version, unless a single one does not fit.
+fn responses(changes: Vec<Change>, reached: Timestamp) -> Vec<WatchResponse> {
+    let (mut responses, mut current, mut bytes) = (Vec::new(), Vec::<Change>::new(), 0);
+    for change in changes {
+        let size = change.encoded_len();
+        if bytes + size > RESPONSE_BYTES && !current.is_empty() {
+            // The changes of the last version wait for the rest of it, if others precede them.
+            let last = current.last().map_or(0, |last| last.version);
+            let is_divided = last == change.version;
+            let complete = if is_divided {
+                current.partition_point(|change| change.version < last)
+            } else {
+                current.len()
+            };
+            let rest = if complete > 0 { current.split_off(complete) } else { Vec::new() };
+            let version = if complete > 0 { current.last().map_or(0, |it| it.version) } else { 0 };
+            responses
+                .push(WatchResponse { changes: std::mem::replace(&mut current, rest), version });
+            bytes = current.iter().map(Change::encoded_len).sum();
+        }
+        bytes += size;
+        current.push(change);
+    }
+    if !current.is_empty() {
+        responses.push(WatchResponse { changes: current, version: reached.0 });
+    }
+    responses
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn change(version: u64, kib: usize) -> Change {
+        let value = vec![0; kib << 10].into();
+        Change { version, value, key: "k".into(), ..Change::default() }
+    }
+
+    fn shape(changes: Vec<Change>) -> Vec<(usize, u64)> {
+        let responses = responses(changes, Timestamp(99));
+        responses.iter().map(|response| (response.changes.len(), response.version)).collect()
+    }
+
+    #[test]
+    fn a_response_ends_with_a_complete_version() {
+        assert_eq!(shape(vec![]), []);
+        assert_eq!(shape(vec![change(5, 1), change(6, 1)]), [(2, 99)]);
+        assert_eq!(shape(vec![change(5, 900), change(6, 900)]), [(1, 5), (1, 99)]);
+        // The first change of version 6 moves to the response with the second one.
+        assert_eq!(shape(vec![change(5, 500), change(6, 400), change(6, 300)]), [(1, 5), (2, 99)]);
+        // One version that does not fit into a response is continued by the next one.
+        let large = vec![change(6, 900), change(6, 900), change(7, 1)];
+        assert_eq!(shape(large), [(1, 0), (2, 99)]);
+    }
+}

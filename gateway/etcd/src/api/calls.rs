@@ -1,0 +1,426 @@
+//! Passes the encoded requests of a call to the store, and encodes its responses.
+//!
+//! Owns: what each call gets besides its meaning: deadline, rate limit, memory for decoding and encoding, metrics, and
+//! its end when the gateway stops. Must not know: the transport. The store checks permissions, because they depend on
+//! what it reads.
+
+use super::Port;
+use crate::cluster::{new_call, to_error};
+use crate::port::{Chunks, Method, framed};
+use crate::{Access, Call, Error, StreamOptions, wire};
+use axum::http::Extensions;
+use axum::http::request::Parts;
+use bytes::Bytes;
+use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
+use prost::Message;
+use rangedb_gateway::api::grpc::deadline;
+use rangedb_gateway::auth::Caller;
+use rangedb_gateway_core::admission::request_units;
+use rangedb_gateway_core::errors::Failure;
+use rangedb_service::calls::{
+    CALL_BYTES, CallMemoryExhausted, CallReservation, RESERVATION_TIMEOUT, RequestReservation,
+    ResponseReservation,
+};
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tonic::Code;
+use tonic::metadata::MetadataMap;
+
+/// Memory of a decoded operation or comparison of a Txn, whose encoding may have only two bytes.
+const ELEMENT_BYTES: u64 = 200;
+/// The elements of a shorter Txn are not counted.
+const UNCOUNTED_BYTES_MAX: usize = 4 << 10;
+/// So many bytes of a request, and of the memory of a response, count as one step of a computation.
+pub(super) const REQUEST_STEP_BYTES: usize = 16;
+const RESPONSE_STEP_BYTES: u64 = 512;
+
+/// A call without its messages.
+pub struct Exchange {
+    method: Method,
+    pub metadata: MetadataMap,
+    pub extensions: Extensions,
+}
+
+impl Exchange {
+    pub fn new(method: Method, head: Parts) -> Self {
+        Self {
+            method,
+            metadata: MetadataMap::from_headers(head.headers),
+            extensions: head.extensions,
+        }
+    }
+
+    /// The client wants a stream to end while the cluster cannot serve.
+    fn requires_leader(&self) -> bool {
+        let mut given = ["hasleader", "grpc-metadata-hasleader"].into_iter();
+        given.any(|name| self.metadata.get(name).is_some_and(|value| value == "true"))
+    }
+}
+
+/// Responses, each with the prefix of gRPC, and their memory.
+pub enum Answer {
+    /// `writes`: the call may have changed the store.
+    One {
+        frame: Bytes,
+        memory: CallReservation,
+        writes: bool,
+    },
+    Many(Chunks, ResponseReservation),
+}
+
+impl Port {
+    /// A stream is counted when it has begun.
+    pub(super) async fn call(&self, exchange: Exchange, requests: Chunks) -> Result<Answer, Error> {
+        let timer = self.series[exchange.method as usize].start();
+        let answer = self.answer(&exchange, requests).await;
+        timer.record(answer.as_ref().map_or_else(Error::code, |_| Code::Ok));
+        answer
+    }
+
+    async fn answer(&self, exchange: &Exchange, requests: Chunks) -> Result<Answer, Error> {
+        let (method, store) = (exchange.method, &self.parts.store);
+        let writes = method.writes();
+        let deadline =
+            deadline::for_call(&exchange.metadata, self.request_timeout).map_err(to_error)?;
+        let (request, requests) = if method.streams_requests() {
+            (Bytes::new(), Some(requests))
+        } else {
+            (only_request(requests).await?, None)
+        };
+        let Some(caller) = exchange.extensions.get::<Caller>() else {
+            return Box::pin(self.answer_anonymous(exchange, request)).await;
+        };
+        if method != Method::Txn {
+            caller.charge(request_units(1, request.len(), writes)).map_err(to_error)?;
+        }
+        let call = &new_call(caller.clone(), method, deadline);
+        if method.streams_responses() {
+            return self.begin_stream(exchange, (caller, call), request, requests);
+        }
+        match method {
+            Method::Range => {
+                self.encode(writes, store.range(call, decode(request)?).await?, Some(call)).await
+            }
+            Method::Put => {
+                self.encode(writes, store.put(call, decode(request)?).await?, Some(call)).await
+            }
+            Method::DeleteRange => {
+                self.encode(writes, store.delete_range(call, decode(request)?).await?, Some(call))
+                    .await
+            }
+            Method::Txn => {
+                let steps = request.len() / REQUEST_STEP_BYTES;
+                let (txn, writes, _memory) = self.decode_txn(caller, request).await?;
+                self.encode_in_steps(steps, writes, store.txn(call, txn).await?, Some(call)).await
+            }
+            Method::Compact => Box::pin(self.compact(caller, call, decode(request)?)).await,
+            _ => Box::pin(self.answer_rare(method, call, request)).await,
+        }
+    }
+
+    /// The calls whose speed matters less. Their future is boxed, so that it does not enlarge that of the others.
+    async fn answer_rare(
+        &self,
+        method: Method,
+        call: &Call,
+        request: Bytes,
+    ) -> Result<Answer, Error> {
+        let (store, writes) = (&self.parts.store, method.writes());
+        match method {
+            Method::LeaseGrant => {
+                self.encode(writes, store.lease_grant(call, decode(request)?).await?, Some(call))
+                    .await
+            }
+            Method::LeaseRevoke => {
+                self.encode(writes, store.lease_revoke(call, decode(request)?).await?, Some(call))
+                    .await
+            }
+            Method::LeaseTimeToLive => {
+                self.encode(
+                    writes,
+                    store.lease_time_to_live(call, decode(request)?).await?,
+                    Some(call),
+                )
+                .await
+            }
+            Method::LeaseLeases => {
+                self.encode(writes, store.lease_leases(call, decode(request)?).await?, Some(call))
+                    .await
+            }
+            Method::Lock => {
+                self.encode(
+                    writes,
+                    self.until_stop(store.lock(call, decode(request)?)).await?,
+                    Some(call),
+                )
+                .await
+            }
+            Method::Unlock => {
+                self.encode(writes, store.unlock(call, decode(request)?).await?, Some(call)).await
+            }
+            Method::Campaign => {
+                self.encode(
+                    writes,
+                    self.until_stop(store.campaign(call, decode(request)?)).await?,
+                    Some(call),
+                )
+                .await
+            }
+            Method::Proclaim => {
+                self.encode(writes, store.proclaim(call, decode(request)?).await?, Some(call)).await
+            }
+            Method::Leader => {
+                self.encode(writes, store.leader(call, decode(request)?).await?, Some(call)).await
+            }
+            Method::Resign => {
+                self.encode(writes, store.resign(call, decode(request)?).await?, Some(call)).await
+            }
+            Method::Status => self.encode(writes, self.status(call).await?, Some(call)).await,
+            Method::Alarm => self.encode(writes, self.alarm(decode(request)?)?, Some(call)).await,
+            Method::Defragment => {
+                self.encode(writes, wire::DefragmentResponse { header: None }, Some(call)).await
+            }
+            Method::AuthStatus => self.encode(writes, self.auth_status(), Some(call)).await,
+            _ => Err(Error::other(Code::Internal, "the call has reached the wrong handler")),
+        }
+    }
+
+    /// A compaction takes the history away from all users of the store, so it is audited like a change of the cluster.
+    async fn compact(
+        &self,
+        caller: &Caller,
+        call: &Call,
+        request: wire::CompactionRequest,
+    ) -> Result<Answer, Error> {
+        let store = &self.parts.store;
+        call.may_some(Access::Write, &store.keys().all_keys())?;
+        let target =
+            format!("{} revision {}", store.keys().prefix().escape_ascii(), request.revision);
+        caller.record_change(Method::Compact.audited_name(), &target).await.map_err(to_error)?;
+        self.encode(true, store.compact(call, request).await?, Some(call)).await
+    }
+
+    /// The calls for which the entrance recognises no caller.
+    async fn answer_anonymous(&self, exchange: &Exchange, request: Bytes) -> Result<Answer, Error> {
+        let (method, writes) = (exchange.method, false);
+        match method {
+            Method::MemberList => self.encode(writes, self.member_list()?, None).await,
+            Method::Authenticate => {
+                let response = self.authenticate(exchange, decode(request)?).await?;
+                self.encode(writes, response, None).await
+            }
+            _ => Err(Error::other(Code::Internal, "the caller was not checked")),
+        }
+    }
+
+    /// `requests` are those of a stream from the client; otherwise `request` is the only one.
+    fn begin_stream(
+        &self,
+        exchange: &Exchange,
+        (caller, call): (&Caller, &Call),
+        request: Bytes,
+        requests: Option<Chunks>,
+    ) -> Result<Answer, Error> {
+        let (store, memory) = (&self.parts.store, ResponseReservation::of_stream());
+        let options =
+            StreamOptions { requires_leader: exchange.requires_leader(), memory: memory.clone() };
+        let (failed, failure) = mpsc::channel(1);
+        let requests = requests.map(|requests| StreamedRequests {
+            requests,
+            caller: caller.clone(),
+            units: request_units(1, 0, exchange.method.writes()),
+            memory: exchange.extensions.get::<RequestReservation>().cloned(),
+            failed,
+        });
+        let frames = match (exchange.method, requests) {
+            (Method::Watch, Some(requests)) => {
+                encode_all(store.watch(call, requests.decoded(), options))
+            }
+            (_, Some(requests)) => {
+                encode_all(store.lease_keep_alive(call, requests.decoded(), options))
+            }
+            (_, None) => encode_all(store.observe(call, decode(request)?, options)),
+        };
+        Ok(Answer::Many(until_failure(frames, failure, self.stop.clone()), memory))
+    }
+
+    /// Charges the operations that can be executed, and reserves the memory of all. Also returns whether it may write.
+    async fn decode_txn(
+        &self,
+        caller: &Caller,
+        request: Bytes,
+    ) -> Result<(wire::TxnRequest, bool, CallReservation), Error> {
+        let (bytes, mut memory) = (request.len(), CallReservation::default());
+        let (computations, steps) = (&self.parts.store.computations, bytes / REQUEST_STEP_BYTES);
+        if bytes > UNCOUNTED_BYTES_MAX {
+            let count = || self.schema.request(Method::Txn).count_nested(&request);
+            let elements = computations.run(steps, count).await;
+            memory = self.reserve(elements as u64 * ELEMENT_BYTES, 0).await?.unwrap_or_default();
+        }
+        let decode_and_charge = || {
+            let txn: wire::TxnRequest = decode(request)?;
+            let writes = may_write(&txn);
+            caller.charge(request_units(operations(&txn), bytes, writes)).map_err(to_error)?;
+            Ok((txn, writes, memory))
+        };
+        computations.run(steps, decode_and_charge).await
+    }
+
+    async fn until_stop<T>(
+        &self,
+        wait: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
+        self.stop.run_until_cancelled(wait).await.unwrap_or(Err(Error::Stopped))
+    }
+
+    /// `call` has the memory of what the response contains.
+    async fn encode(
+        &self,
+        writes: bool,
+        response: impl Message,
+        call: Option<&Call>,
+    ) -> Result<Answer, Error> {
+        self.encode_in_steps(0, writes, response, call).await
+    }
+
+    /// `steps`: those for the parts of the response that have no reserved memory.
+    async fn encode_in_steps(
+        &self,
+        steps: usize,
+        writes: bool,
+        response: impl Message,
+        call: Option<&Call>,
+    ) -> Result<Answer, Error> {
+        let (computations, held) =
+            (&self.parts.store.computations, call.map_or(0, Call::held_bytes));
+        let steps = steps + (held / RESPONSE_STEP_BYTES) as usize;
+        let length = computations.run(steps, || response.encoded_len()).await;
+        let reserved = self.reserve_copy(writes, length, held).await?;
+        let frame = computations.run(steps, move || framed(&response, length)).await?;
+        let memory = reserved.or_else(|| call.map(Call::take_memory)).unwrap_or_default();
+        Ok(Answer::One { frame, memory, writes })
+    }
+
+    /// The memory for another form of a response. `None`: that of its present form, `held`, must do.
+    pub(super) async fn reserve_copy(
+        &self,
+        writes: bool,
+        bytes: usize,
+        held: u64,
+    ) -> Result<Option<CallReservation>, Error> {
+        match self.reserve(bytes as u64, held).await {
+            // A refusal would tell the client that nothing was written.
+            Err(_) if writes => Ok(None),
+            reserved => reserved,
+        }
+    }
+
+    /// Reserves memory besides `held`. `None` for an amount that every call may use.
+    async fn reserve(&self, bytes: u64, held: u64) -> Result<Option<CallReservation>, Error> {
+        let (memory, mut reserved) = (&self.parts.memory, CallReservation::default());
+        if bytes <= CALL_BYTES {
+            return Ok(None);
+        }
+        let (wanted_bytes, bytes_max) = (held + bytes, memory.large_bytes_max());
+        if wanted_bytes > bytes_max {
+            return Err(CallMemoryExhausted { wanted_bytes, bytes_max }.into());
+        }
+        // The call holds other memory meanwhile, so the wait is short.
+        Box::pin(memory.grow(&mut reserved, bytes, Instant::now() + RESERVATION_TIMEOUT)).await?;
+        Ok(Some(reserved))
+    }
+}
+
+/// The length of the longest list of a Txn, in which a nested one counts with its own operations; at least 1.
+fn operations(txn: &wire::TxnRequest) -> usize {
+    let count = |operation: &wire::RequestOp| match &operation.request {
+        Some(wire::request_op::Request::RequestTxn(nested)) => operations(nested),
+        _ => 1,
+    };
+    let [success, failure] =
+        [&txn.success, &txn.failure].map(|it| it.iter().map(count).sum::<usize>());
+    success.max(failure).max(txn.compare.len()).max(1)
+}
+
+fn may_write(txn: &wire::TxnRequest) -> bool {
+    txn.success.iter().chain(&txn.failure).any(|operation| match &operation.request {
+        Some(wire::request_op::Request::RequestRange(_)) | None => false,
+        Some(wire::request_op::Request::RequestTxn(nested)) => may_write(nested),
+        Some(_) => true,
+    })
+}
+
+async fn only_request(mut requests: Chunks) -> Result<Bytes, Error> {
+    let wrong = || Error::other(Code::InvalidArgument, "this call takes exactly one request");
+    let request = requests.try_next().await?.ok_or_else(wrong)?;
+    requests.try_next().await?.map_or(Ok(request), |_| Err(wrong()))
+}
+
+fn decode<T: Message + Default>(request: Bytes) -> Result<T, Error> {
+    T::decode(request).map_err(|error| Error::other(Code::InvalidArgument, error))
+}
+
+fn encode_all<T: Message + 'static>(responses: BoxStream<'static, Result<T, Error>>) -> Chunks {
+    responses.map(|response| response.and_then(|it| framed(&it, it.encoded_len()))).boxed()
+}
+
+/// The requests of a stream from the client.
+struct StreamedRequests {
+    requests: Chunks,
+    caller: Caller,
+    /// The cost of each request.
+    units: u32,
+    memory: Option<RequestReservation>,
+    /// Gets the error that ends the requests.
+    failed: mpsc::Sender<Error>,
+}
+
+impl StreamedRequests {
+    fn decoded<T: Message + Default + 'static>(self) -> BoxStream<'static, T> {
+        let next = |mut requests: Self| async move {
+            match requests.next().await.and_then(|request| request.map(decode::<T>).transpose()) {
+                Ok(request) => request.map(|request| (request, requests)),
+                Err(error) => {
+                    // The call may have ended.
+                    let _sent = requests.failed.try_send(error);
+                    None
+                }
+            }
+        };
+        stream::unfold(self, next).fuse().boxed()
+    }
+
+    /// Waits while the caller's rate limit is used up.
+    async fn next(&mut self) -> Result<Option<Bytes>, Error> {
+        // The previous request has been processed.
+        drop(self.memory.as_ref().map(RequestReservation::take));
+        let Some(request) = self.requests.try_next().await? else { return Ok(None) };
+        while let Err(Failure::QuotaExceeded { retry_after }) = self.caller.charge(self.units) {
+            tokio::time::sleep(retry_after).await;
+        }
+        Ok(Some(request))
+    }
+}
+
+/// Ends the responses of a stream with the failure of its requests, or when the gateway stops.
+fn until_failure(
+    frames: Chunks,
+    failure: mpsc::Receiver<Error>,
+    stop: CancellationToken,
+) -> Chunks {
+    type State = (Chunks, mpsc::Receiver<Error>, CancellationToken);
+    let next = |(mut frames, mut failure, stop): State| async move {
+        let frame = tokio::select! {
+            biased;
+            () = stop.cancelled() => Err(Error::Stopped),
+            Some(error) = failure.recv() => Err(error),
+            frame = frames.try_next() => frame,
+        };
+        match frame? {
+            Some(frame) => Ok(Some((frame, (frames, failure, stop)))),
+            None => failure.try_recv().map_or(Ok(None), Err::<_, Error>),
+        }
+    };
+    stream::try_unfold((frames, failure, stop), next).boxed()
+}

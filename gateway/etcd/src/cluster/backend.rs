@@ -1,0 +1,264 @@
+//! Timestamps, reads and commits for one store.
+
+use super::errors::to_error;
+use crate::{Backend, Call, ChangeStream, Commit, Error, Follow, KeySpan, Record, Scan};
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use rangedb_gateway::auth::Auth;
+use rangedb_gateway_core::dispatch::{Dispatcher, Execution, Operation, ReadOptions};
+use rangedb_gateway_core::errors::Failure;
+use rangedb_gateway_core::reads::{PageDeadline, RangeQuery, RangeReader, batch_get};
+use rangedb_gateway_core::transaction::{ReadSet, Write, WriteOp, commit_aligned};
+use rangedb_gateway_core::watch::Hub;
+use rangedb_proto::internal::v1::data_response::Result as Answer;
+use rangedb_proto::internal::v1::{NodeEntry, NodeValue};
+use rangedb_service::calls::CallMemory;
+use rangedb_types::Timestamp;
+use rangedb_types::limits::BATCH_BYTES_MAX;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+use tonic::Code;
+
+/// The largest page that a scan asks a node for.
+const PAGE_BYTES: u64 = 1 << 20;
+/// The first page of a scan with a limit has this much room for each key, so that it is usually the only one.
+const EXPECTED_RECORD_BYTES: u64 = 2 << 10;
+/// Memory of a record on its way into an answer, besides its key and value.
+const RECORD_OVERHEAD_BYTES: u64 = 256;
+/// Keys that are read together. Memory for the answers is reserved for each of them, whether it exists or not.
+const PART_KEYS_MAX: usize = 4096;
+/// As in a native transaction.
+const WRITES_MAX: usize = 1_000_000;
+
+/// The gateway, as the calls of a store see it.
+pub struct GatewayBackend {
+    dispatcher: Arc<Dispatcher>,
+    auth: Arc<Auth>,
+    hub: Arc<Hub>,
+    prefix: Bytes,
+}
+
+impl GatewayBackend {
+    #[must_use]
+    pub const fn new(
+        dispatcher: Arc<Dispatcher>,
+        auth: Arc<Auth>,
+        hub: Arc<Hub>,
+        prefix: Bytes,
+    ) -> Self {
+        Self { dispatcher, auth, hub, prefix }
+    }
+
+    async fn get_one(
+        &self,
+        call: &Call,
+        key: &Bytes,
+        version: Timestamp,
+    ) -> Result<Vec<NodeValue>, Failure> {
+        let operation = Operation::Get { keys: vec![key.clone()], at: at(version) };
+        let execution = Execution::new(Instant::now(), call.deadline, false);
+        let answered = self.dispatcher.execute(&operation, execution).await?;
+        call.hold(answered.reservation);
+        match answered.answer {
+            Answer::Get(page) if page.values.len() == 1 => Ok(page.values),
+            _ => Err(Failure::unexpected_answer()),
+        }
+    }
+
+    async fn get_many(
+        &self,
+        call: &Call,
+        keys: &[Bytes],
+        version: Timestamp,
+    ) -> Result<Vec<NodeValue>, Failure> {
+        // Parts show one state only at a given version.
+        let mut part_keys = if version.is_zero() { keys.len() } else { PART_KEYS_MAX };
+        let mut values = Vec::new();
+        while values.len() < keys.len() {
+            let part = &keys[values.len()..keys.len().min(values.len() + part_keys)];
+            match batch_get(&self.dispatcher, part, at(version), call.deadline, false, 0).await {
+                Ok((mut found, reservation)) => {
+                    call.hold(reservation);
+                    values.append(&mut found);
+                }
+                // The values exceed one message.
+                Err(Failure::TooLarge { .. }) if part.len() > 1 && !version.is_zero() => {
+                    part_keys = part.len() / 2;
+                }
+                Err(failure) => return Err(failure),
+            }
+        }
+        Ok(values)
+    }
+
+    fn reader(&self, call: &Call, query: RangeQuery, version: Timestamp) -> RangeReader {
+        let dispatcher = Arc::clone(&self.dispatcher);
+        RangeReader::new(dispatcher, query, at(version), PageDeadline::Until(call.deadline))
+    }
+
+    async fn read_span(&self, call: &Call, scan: Scan) -> Result<Vec<Record>, Error> {
+        let Scan { span, version, limit, reverse, value_bytes_max } = scan;
+        let keys_only = value_bytes_max == Some(0);
+        let query = RangeQuery { limit, reverse, keys_only, ..query(span) };
+        let expected_bytes = limit.unwrap_or(0).saturating_mul(EXPECTED_RECORD_BYTES);
+        let mut reader = self.reader(call, query, version).with_first_page(expected_bytes);
+        let mut records = Vec::new();
+        while let Some((page, reservation)) = reader.next_page().await.map_err(to_error)? {
+            let first = records.len();
+            records.extend(page.entries.into_iter().map(|it| record(it, value_bytes_max)));
+            let size = |it: &Record| (it.key.len() + it.value.len()) as u64;
+            let bytes = records[first..].iter().map(|it| size(it) + RECORD_OVERHEAD_BYTES).sum();
+            call.reserve(&self.dispatcher.memory, bytes).await?;
+            drop(reservation);
+        }
+        Ok(records)
+    }
+
+    async fn commit_once(&self, call: &Call, commit: Commit) -> Result<Timestamp, Error> {
+        let Commit { snapshot, writes, read_keys: mut keys, read_spans, conflicts } = commit;
+        let writes = to_writes(writes)?;
+        keys.sort_unstable();
+        keys.dedup();
+        let spans = read_spans.into_iter().map(|span| (span.start, span.end)).collect();
+        let reads = ReadSet { keys, spans };
+        let is_one_key = writes.len() == 1
+            && reads.spans.is_empty()
+            && reads.keys.iter().all(|key| *key == writes[0].key);
+        let (dispatcher, deadline) = (Arc::clone(&self.dispatcher), call.deadline);
+        let commit = async move {
+            commit_aligned(&dispatcher, snapshot, writes, reads, conflicts, deadline).await
+        };
+        // A commit of several keys may have intents, which would block others if it were dropped with its call.
+        let committed =
+            if is_one_key { commit.await } else { self.dispatcher.run_to_completion(commit).await };
+        let version = committed.map_err(|failure| match failure {
+            // The safe point has passed the snapshot.
+            Failure::VersionTooOld { .. } => Error::Conflict,
+            failure => to_error(failure),
+        })?;
+        self.dispatcher.timestamps.observe(version);
+        Ok(version)
+    }
+}
+
+impl Backend for GatewayBackend {
+    fn store_id(&self) -> Result<u64, Error> {
+        let store = self.auth.closed.store(&self.prefix).map_err(to_error)?;
+        store.map(|store| store.id).ok_or(Error::NoStore)
+    }
+
+    fn timestamp<'a>(&'a self, call: &'a Call) -> BoxFuture<'a, Result<Timestamp, Error>> {
+        Box::pin(async move { self.dispatcher.timestamp(call.deadline).await.map_err(to_error) })
+    }
+
+    fn newest_timestamp(&self) -> Timestamp {
+        self.dispatcher.timestamps.latest_seen()
+    }
+
+    fn get<'a>(
+        &'a self,
+        call: &'a Call,
+        keys: &'a [Bytes],
+        version: Timestamp,
+    ) -> BoxFuture<'a, Result<Vec<Option<Record>>, Error>> {
+        Box::pin(async move {
+            let values = match keys {
+                [key] => self.get_one(call, key, version).await,
+                keys => Box::pin(self.get_many(call, keys, version)).await,
+            };
+            let values = values.map_err(to_error)?;
+            let records = keys.iter().zip(values).map(|(key, it)| {
+                let version = Timestamp(it.version);
+                it.found.then(|| Record { key: key.clone(), value: it.value, version })
+            });
+            Ok(records.collect())
+        })
+    }
+
+    fn scan<'a>(&'a self, call: &'a Call, scan: Scan) -> BoxFuture<'a, Result<Vec<Record>, Error>> {
+        Box::pin(self.read_span(call, scan))
+    }
+
+    fn count<'a>(
+        &'a self,
+        call: &'a Call,
+        span: KeySpan,
+        version: Timestamp,
+    ) -> BoxFuture<'a, Result<u64, Error>> {
+        let query = RangeQuery { keys_only: true, count_only: true, ..query(span) };
+        Box::pin(async move {
+            let page = self.reader(call, query, version).next_page().await.map_err(to_error)?;
+            Ok(page.map_or(0, |(page, _)| page.count))
+        })
+    }
+
+    fn commit<'a>(
+        &'a self,
+        call: &'a Call,
+        commit: Commit,
+    ) -> BoxFuture<'a, Result<Timestamp, Error>> {
+        Box::pin(self.commit_once(call, commit))
+    }
+
+    fn follow(&self, follow: Follow) -> ChangeStream {
+        super::changes::follow(&self.hub, follow)
+    }
+
+    fn placement_silence(&self) -> Duration {
+        self.auth.closed.list_age().unwrap_or(Duration::MAX)
+    }
+
+    fn memory(&self) -> &CallMemory {
+        &self.dispatcher.memory
+    }
+}
+
+fn at(version: Timestamp) -> ReadOptions {
+    ReadOptions { version, ..ReadOptions::default() }
+}
+
+fn query(KeySpan { start, end }: KeySpan) -> RangeQuery {
+    RangeQuery {
+        start,
+        end,
+        limit: None,
+        reverse: false,
+        keys_only: false,
+        count_only: false,
+        page_bytes: PAGE_BYTES,
+    }
+}
+
+/// A record whose value is cut is copied, so that it does not keep its page in memory.
+fn record(entry: NodeEntry, value_bytes_max: Option<usize>) -> Record {
+    let version = Timestamp(entry.version);
+    match value_bytes_max {
+        None | Some(0) => Record { key: entry.key, value: entry.value, version },
+        Some(bytes_max) => {
+            let kept = &entry.value[..entry.value.len().min(bytes_max)];
+            let mut value = Bytes::from([&entry.key[..], kept].concat());
+            Record { key: value.split_to(entry.key.len()), value, version }
+        }
+    }
+}
+
+/// Sorts the writes, and checks the limits of a transaction.
+fn to_writes(writes: Vec<crate::Write>) -> Result<Vec<Write>, Error> {
+    let size = |it: &crate::Write| it.key.len() + it.value.as_ref().map_or(0, Bytes::len);
+    if writes.len() > WRITES_MAX || writes.iter().map(size).sum::<usize>() > BATCH_BYTES_MAX {
+        let mebibytes = BATCH_BYTES_MAX >> 20;
+        let why = format!(
+            "a call may change at most {WRITES_MAX} keys and {mebibytes} MiB; delete the keys in parts"
+        );
+        return Err(Error::other(Code::ResourceExhausted, why));
+    }
+    let convert = |it: crate::Write| Write {
+        key: it.key,
+        write_op: it.value.map_or(WriteOp::Delete, WriteOp::Put),
+        ttl_ms: 0,
+    };
+    let mut writes: Vec<Write> = writes.into_iter().map(convert).collect();
+    writes.sort_unstable_by(|a, b| a.key.cmp(&b.key));
+    Ok(writes)
+}

@@ -1,0 +1,85 @@
+//! The list of stores in placement. Every call can be repeated.
+
+use bytes::Bytes;
+use rangedb_gateway_core::errors::Failure;
+use rangedb_placement_client::{AdminRpc, PlacementClient, PlacementError};
+use rangedb_proto::internal::v1::AddEtcdStoreRequest;
+use rangedb_proto::v1::{EtcdStore, ListEtcdStoresRequest, RemoveEtcdStoreRequest};
+use tokio::time::Instant;
+use tonic::Code;
+
+fn failure(error: PlacementError) -> Failure {
+    match error.refusal() {
+        Some(status) if status.code() == Code::Unimplemented => super::refused(
+            "etcd stores need feature level 2; finish the upgrade of the cluster first".to_owned(),
+        ),
+        Some(status) => {
+            Failure::ChangeRefused { code: status.code(), message: status.message().to_owned() }
+        }
+        None => Failure::PlacementUnavailable { why: error.to_string() },
+    }
+}
+
+/// All stores that were added before this call, ordered by prefix.
+///
+/// # Errors
+/// `PlacementUnavailable`.
+pub async fn list(
+    placement: &PlacementClient,
+    deadline: Instant,
+) -> Result<Vec<EtcdStore>, Failure> {
+    let list =
+        |mut rpc: AdminRpc| async move { rpc.list_etcd_stores(ListEtcdStoresRequest {}).await };
+    match placement.call_admin(list, deadline).await {
+        Ok(listed) => Ok(listed.stores),
+        // A member of an older release has none.
+        Err(error) if error.refusal().is_some_and(|it| it.code() == Code::Unimplemented) => {
+            Ok(Vec::new())
+        }
+        Err(error) => Err(Failure::PlacementUnavailable { why: error.to_string() }),
+    }
+}
+
+/// Adds a store, or changes its retention unless that is 0.
+///
+/// # Errors
+/// `ChangeRefused`, `PlacementUnavailable`.
+pub async fn add(
+    placement: &PlacementClient,
+    prefix: Bytes,
+    retention_ms: u64,
+    deadline: Instant,
+) -> Result<EtcdStore, Failure> {
+    send(placement, &AddEtcdStoreRequest { prefix, retention_ms, new_id: false }, deadline).await
+}
+
+/// Gives a store another id, which ends its watches.
+///
+/// # Errors
+/// As [`add`].
+pub async fn renew_id(
+    placement: &PlacementClient,
+    prefix: Bytes,
+    deadline: Instant,
+) -> Result<EtcdStore, Failure> {
+    send(placement, &AddEtcdStoreRequest { prefix, retention_ms: 0, new_id: true }, deadline).await
+}
+
+async fn send(
+    placement: &PlacementClient,
+    request: &AddEtcdStoreRequest,
+    deadline: Instant,
+) -> Result<EtcdStore, Failure> {
+    let add = |mut rpc: AdminRpc| async move { rpc.add_etcd_store(request.clone()).await };
+    placement.call_admin(add, deadline).await.map_err(failure)
+}
+
+pub(super) async fn remove(
+    placement: &PlacementClient,
+    prefix: Bytes,
+    deadline: Instant,
+) -> Result<(), Failure> {
+    let request = &RemoveEtcdStoreRequest { prefix };
+    let remove = |mut rpc: AdminRpc| async move { rpc.remove_etcd_store(request.clone()).await };
+    placement.call_admin(remove, deadline).await.map(drop).map_err(failure)
+}

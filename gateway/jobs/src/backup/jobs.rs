@@ -1,0 +1,264 @@
+//! The jobs in placement, and what else they need from it.
+
+use super::error::JobError;
+use rangedb_backup::{Archive, Catalog, MetadataFile};
+use rangedb_gateway_core::dispatch::Dispatcher;
+use rangedb_gateway_core::errors::Failure;
+use rangedb_jobs::backup::{Change, Job, Location, Task};
+use rangedb_jobs::links::Link;
+use rangedb_placement_client::{AdminRpc, MemberChannel, PlacementClient, PlacementError};
+use rangedb_proto::internal::v1 as wire;
+use rangedb_proto::internal::v1::placement_backups_client::PlacementBackupsClient;
+use rangedb_proto::v1::{
+    EtcdStore, Eviction, Keyspace, ListKeyspacesRequest, ListRangesRequest, SetKeyspaceRequest,
+};
+use rangedb_types::{Span, Timestamp};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, timeout};
+use tonic::{Code, Response, Status};
+
+/// The time limit of one call to placement, one read or one write.
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The part of the byte limit of a key space that placement divides among the nodes.
+const FULL_PERCENT: u128 = 95;
+
+/// The deadline of a call, a read or a write that begins now.
+#[must_use]
+pub fn deadline() -> Instant {
+    Instant::now() + CALL_TIMEOUT
+}
+
+/// The cluster as jobs see it.
+#[derive(Clone)]
+pub struct Jobs {
+    pub placement: Arc<PlacementClient>,
+    pub dispatcher: Arc<Dispatcher>,
+}
+
+/// What closes keys to applications, at one revision of the metadata.
+pub(super) struct Listed {
+    pub revision: u64,
+    pub jobs: Vec<Job>,
+    /// Empty from a placement of an earlier release.
+    pub encrypted_job_ids: Vec<u64>,
+    pub stores: Vec<EtcdStore>,
+    pub links: Vec<Link>,
+}
+
+/// How jobs name an archive.
+pub(super) fn location_of(archive: &Archive) -> Location {
+    Location { url: archive.url().to_owned(), cluster: archive.cluster().to_owned() }
+}
+
+fn decode<T: serde::de::DeserializeOwned>(json: &str) -> Result<T, Failure> {
+    let unknown = |error| Failure::Internal { message: format!("a job cannot be read: {error}") };
+    serde_json::from_str(json).map_err(unknown)
+}
+
+impl Jobs {
+    pub(crate) async fn call<M: Clone, T, A>(
+        &self,
+        message: M,
+        method: impl Fn(PlacementBackupsClient<MemberChannel>, M) -> A,
+    ) -> Result<T, PlacementError>
+    where
+        A: Future<Output = Result<Response<T>, Status>>,
+    {
+        let attempt = |channel| method(PlacementBackupsClient::new(channel), message.clone());
+        self.placement.call_channel(attempt, deadline()).await
+    }
+
+    /// A new timestamp.
+    ///
+    /// # Errors
+    /// Placement is unavailable.
+    pub async fn now(&self) -> Result<Timestamp, JobError> {
+        Ok(self.dispatcher.timestamp(deadline()).await?)
+    }
+
+    /// All jobs, ordered by id.
+    ///
+    /// # Errors
+    /// Placement is unavailable.
+    pub async fn all(&self) -> Result<Vec<Job>, JobError> {
+        Ok(self.all_after(0).await?.jobs)
+    }
+
+    /// All jobs, stores and links, as soon as one has changed after this revision or a second has passed.
+    pub(super) async fn all_after(&self, after_revision: u64) -> Result<Listed, JobError> {
+        let request = wire::ListJobsRequest { after_revision };
+        let listed =
+            self.call(request, |mut rpc, it| async move { rpc.list_jobs(it).await }).await?;
+        // Before the keys of a restore are opened.
+        self.dispatcher.history_start.raise(Timestamp(listed.history_start));
+        let mut jobs =
+            listed.jobs.iter().map(|json| decode(json)).collect::<Result<Vec<Job>, _>>()?;
+        let links = listed.links.iter().map(|json| decode(json)).collect::<Result<_, _>>()?;
+        jobs.sort_by_key(|job| job.id);
+        Ok(Listed {
+            revision: listed.revision,
+            jobs,
+            encrypted_job_ids: listed.encrypted_job_ids,
+            stores: listed.etcd_stores,
+            links,
+        })
+    }
+
+    /// Returns the job after the change and, for a claim, its encryption key.
+    pub(super) async fn change(&self, change: &Change) -> Result<(Job, bytes::Bytes), JobError> {
+        let change = serde_json::to_string(change).expect("plain records serialise");
+        let request = wire::ChangeJobRequest { change };
+        let changed =
+            self.call(request, |mut rpc, it| async move { rpc.change_job(it).await }).await?;
+        Ok((decode(&changed.job)?, changed.encryption_key))
+    }
+
+    /// The running jobs that use an archive.
+    pub(super) async fn using(&self, archive: &Archive) -> Result<Vec<Job>, JobError> {
+        let (mut jobs, location) = (self.all().await?, location_of(archive));
+        jobs.retain(|job| job.is_running() && job.task.location() == Some(&location));
+        Ok(jobs)
+    }
+
+    /// The id of a running job that may fail if a backup of the archive is deleted.
+    pub(super) async fn reader_of(&self, archive: &Archive) -> Result<Option<u64>, JobError> {
+        let jobs = self.using(archive).await?;
+        Ok(jobs.iter().find(|job| !matches!(job.task, Task::Schedule(_))).map(|job| job.id))
+    }
+
+    /// The catalog of an archive, without the backups that jobs are writing.
+    pub(super) async fn catalog(&self, archive: &Archive) -> Result<Catalog, JobError> {
+        // Both before and after, because a backup may end or begin while the catalog is read.
+        let mut writers = self.using(archive).await?;
+        let mut catalog = Catalog::read(archive).await?;
+        writers.extend(self.using(archive).await?);
+        catalog.ignore_unfinished(|version| {
+            writers.iter().any(|job| job.progress.backing_up == version)
+        });
+        Ok(catalog)
+    }
+
+    pub(super) async fn export_metadata(
+        &self,
+        file: MetadataFile,
+        with_secrets: bool,
+    ) -> Result<Vec<u8>, JobError> {
+        let portable = file == MetadataFile::Portable;
+        let request = wire::ExportMetadataRequest { with_secrets, portable };
+        let chunks = self.call(request, |mut rpc, it| async move { rpc.export_metadata(it).await });
+        let (mut chunks, mut snapshot) = (chunks.await?, Vec::new());
+        loop {
+            match timeout(EXPORT_TIMEOUT, chunks.message()).await {
+                Ok(Ok(Some(chunk))) => snapshot.extend_from_slice(&chunk.snapshot),
+                Ok(Ok(None)) => return Ok(snapshot),
+                _ => {
+                    let why = "the export of the metadata was interrupted".to_owned();
+                    return Err(Failure::PlacementUnavailable { why }.into());
+                }
+            }
+        }
+    }
+
+    /// The portable metadata, as soon as it has changed after a revision or a second has passed.
+    pub(super) async fn follow_metadata(
+        &self,
+        after_revision: u64,
+        with_secrets: bool,
+    ) -> Result<wire::FollowMetadataResponse, JobError> {
+        let request = wire::FollowMetadataRequest { after_revision, with_secrets };
+        // Placement's limits for users, roles, keys and key spaces bound the size.
+        let followed = self.call(request, |rpc, it| async move {
+            rpc.max_decoding_message_size(usize::MAX).follow_metadata(it).await
+        });
+        match followed.await {
+            // A member without this call does not support the feature level either.
+            Err(error) if error.refusal().is_some_and(|it| it.code() == Code::Unimplemented) => {
+                Ok(wire::FollowMetadataResponse {
+                    version: self.now().await?.0,
+                    ..Default::default()
+                })
+            }
+            followed => Ok(followed?),
+        }
+    }
+
+    /// Adds all but the key spaces, which it returns.
+    pub(super) async fn import_metadata(
+        &self,
+        snapshot: bytes::Bytes,
+        with_secrets: bool,
+    ) -> Result<wire::ImportMetadataResponse, JobError> {
+        let request =
+            wire::ImportMetadataRequest { with_secrets, snapshot, return_keyspaces: true };
+        let imported = self.call(request, |rpc, it| async move {
+            rpc.max_decoding_message_size(usize::MAX).import_metadata(it).await
+        });
+        Ok(imported.await?)
+    }
+
+    /// The stores of the etcd API in a portable snapshot. None if placement is too old to read it.
+    pub(super) async fn read_etcd_stores(
+        &self,
+        snapshot: bytes::Bytes,
+    ) -> Result<Vec<EtcdStore>, JobError> {
+        let request = wire::MetadataBytes { snapshot };
+        match self.call(request, |mut rpc, it| async move { rpc.read_etcd_stores(it).await }).await
+        {
+            Err(error) if error.refusal().is_some_and(|it| it.code() == Code::Unimplemented) => {
+                Ok(Vec::new())
+            }
+            read => Ok(read?.stores),
+        }
+    }
+
+    /// Returns when every storage node that is up follows the rules.
+    pub(super) async fn set_keyspace(&self, keyspace: Keyspace) -> Result<(), PlacementError> {
+        let request = &SetKeyspaceRequest { keyspace: Some(keyspace) };
+        let set = |mut rpc: AdminRpc| async move { rpc.set_keyspace(request.clone()).await };
+        self.placement.call_admin(set, deadline()).await.map(|_| ())
+    }
+
+    pub(super) async fn raise_timestamps(&self, above: Timestamp) -> Result<(), JobError> {
+        let request = wire::RaiseTimestampsRequest { above: above.0 };
+        self.call(request, |mut rpc, it| async move { rpc.raise_timestamps(it).await }).await?;
+        Ok(())
+    }
+
+    /// The first key and the estimated size of every range, in key order.
+    pub(crate) async fn range_sizes(&self) -> Result<Vec<(Vec<u8>, u64)>, JobError> {
+        let (mut request, mut sizes) = (ListRangesRequest::default(), Vec::new());
+        loop {
+            let message = &request;
+            let list = |mut rpc: AdminRpc| async move { rpc.list_ranges(message.clone()).await };
+            let page = self.placement.call_admin(list, deadline()).await?;
+            sizes
+                .extend(page.ranges.iter().map(|range| (range.start.to_vec(), range.size_bytes())));
+            if !page.more {
+                return Ok(sizes);
+            }
+            request.start = page.next_start;
+        }
+    }
+
+    /// All key spaces with their sizes, in key order.
+    pub(super) async fn keyspaces(&self) -> Result<Vec<(Keyspace, u64)>, JobError> {
+        let list =
+            |mut rpc: AdminRpc| async move { rpc.list_keyspaces(ListKeyspacesRequest {}).await };
+        let listed = self.placement.call_admin(list, deadline()).await?.keyspaces;
+        Ok(listed.into_iter().filter_map(|it| Some((it.keyspace?, it.live_bytes))).collect())
+    }
+
+    /// The spans of the key spaces that evict, in key order.
+    pub(super) async fn caches(&self) -> Result<Vec<Span>, JobError> {
+        let keyspaces = self.keyspaces().await?.into_iter();
+        let caches = keyspaces.filter(|(keyspace, _)| keyspace.eviction() != Eviction::None);
+        Ok(caches.map(|(cache, _)| Span::of_prefix(&cache.prefix)).collect())
+    }
+}
+
+/// The size at which a key space is full (`docs/caching.md`).
+pub(super) const fn capacity_bytes(keyspace: &Keyspace) -> u64 {
+    (keyspace.bytes_max as u128 * FULL_PERCENT / 100) as u64
+}

@@ -1,0 +1,226 @@
+//! Restores a moment: a full backup, the incremental ones after it, and then the change log.
+//!
+//! Invariants: nothing is written before every needed file was read and found intact; repeating all steps from any
+//! stored progress on leads to the same keys.
+
+use super::error::JobError;
+use super::jobs::Jobs;
+use super::run::Run;
+use super::target::{self, WhenFull};
+use super::{etcd_stores, metadata_restore, scan};
+use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use parking_lot::Mutex;
+use rangedb_backup::{
+    Archive, Catalog, ChangeLog, ChangeSet, DataFile, Entry, EntryKind, LogChanges, LogFile,
+    Manifest, MetadataChange, Verifier, data_files, read_data,
+};
+use rangedb_gateway_core::errors::Failure;
+use rangedb_jobs::backup::Restore;
+use rangedb_types::limits::check_key;
+use rangedb_types::{Span, Timestamp};
+
+/// Files that are read or written at the same time.
+const CONCURRENT_FILES_MAX: usize = 3;
+/// Changes are combined until they use this much memory, so that a key that changes often is written rarely.
+const CHANGES_BYTES_MAX: u64 = 16 << 20;
+
+pub(super) async fn is_empty(jobs: &Jobs, prefix: &[u8]) -> Result<bool, JobError> {
+    let now = jobs.now().await?;
+    Ok(scan::keys(jobs, &Span::of_prefix(prefix), now).try_next().await?.is_none())
+}
+
+/// Refuses a target that has keys.
+pub(super) async fn check_empty(jobs: &Jobs, prefix: &[u8]) -> Result<(), JobError> {
+    if is_empty(jobs, prefix).await? {
+        return Ok(());
+    }
+    let what =
+        if prefix.is_empty() { "the cluster has keys" } else { "the target prefix has keys" };
+    Err(JobError::Refused(format!(
+        "{what}, and a restore overwrites nothing; restore under another prefix with --into, or delete them if they are no longer needed"
+    )))
+}
+
+pub(super) async fn restore(run: &Run, task: &Restore) -> Result<String, JobError> {
+    let archive = run.archive(&task.location).await?;
+    let catalog = Catalog::read(&archive).await?;
+    let chain = catalog.chain(task.backup)?;
+    let log = match catalog.log_after(task.backup) {
+        _ if task.to == task.backup => None,
+        Some(log) => Some((log.files(task.backup, task.to).await?, log)),
+        None => return Err(JobError::Refused("the change log was deleted".to_owned())),
+    };
+    let restorer =
+        Restorer { run, task, archive, chain, log, source: Span::of_prefix(&task.prefix) };
+    if !run.progress().has_written {
+        restorer.check_files().await?;
+        target::close(run).await?;
+        check_empty(&run.jobs, &task.into).await?;
+        run.begin_phase("writing keys", run.progress().done_bytes);
+    }
+    target::begin_writing(run).await?;
+    restorer.write_backups().await?;
+    let logged = restorer.replay_log().await?;
+    let mut lines = vec![format!("restored version {}", task.to)];
+    if is_empty(&run.jobs, &task.into).await? {
+        lines.push(
+            "NO KEYS were restored: the backup has none with this prefix at that moment".into(),
+        );
+    }
+    let into = Span::of_prefix(&task.into);
+    if run.jobs.caches().await?.iter().any(|cache| cache.overlaps(&into)) {
+        lines.push(
+            "the target has key spaces that evict; they may have removed restored keys".into(),
+        );
+    }
+    let snapshot = metadata_restore::snapshot(task, &restorer.archive, logged.as_ref()).await?;
+    lines.extend(etcd_stores::add_restored(&run.jobs, task, snapshot).await?);
+    if task.metadata {
+        let source = (&restorer.archive, &catalog);
+        lines.extend(metadata_restore::restore(run, task, source, logged).await?);
+    }
+    Ok(lines.join("\n"))
+}
+
+struct Restorer<'a> {
+    run: &'a Run,
+    task: &'a Restore,
+    archive: Archive,
+    chain: Vec<Manifest>,
+    /// The change log, with its files from the backup to the moment.
+    log: Option<(Vec<LogFile>, ChangeLog)>,
+    /// The keys of the backup that are restored.
+    source: Span,
+}
+
+impl Restorer<'_> {
+    /// The name in the target of a key of the source.
+    fn target_key(&self, key: &[u8]) -> Bytes {
+        [&self.task.into[..], &key[self.task.prefix.len()..]].concat().into()
+    }
+
+    fn target_span(&self, span: &Span) -> Span {
+        let end = if span.end == self.source.end {
+            Span::of_prefix(&self.task.into).end
+        } else {
+            self.target_key(&span.end).into()
+        };
+        Span { start: self.target_key(&span.start).into(), end }
+    }
+
+    async fn check_files(&self) -> Result<(), JobError> {
+        self.run.begin_phase("checking files", self.chain.iter().map(|it| it.size_bytes).sum());
+        let invalid = Mutex::new(None);
+        let inspect = |entries: &[Entry]| {
+            let is_written =
+                |it: &&Entry| it.kind() != EntryKind::DeleteRange && self.source.contains(&it.key);
+            let mut written = entries.iter().filter(is_written);
+            self.run.add_done(written.clone().map(Entry::size_bytes).sum());
+            if let Some(error) = written.find_map(|it| check_key(&self.target_key(&it.key)).err()) {
+                *invalid.lock() = Some(error);
+            }
+        };
+        let mut verifier = Verifier::new(&self.archive, &inspect);
+        for backup in &self.chain {
+            verifier.check_backup(backup, &self.source).await?;
+        }
+        if let Some((files, log)) = &self.log {
+            verifier.check_log(log, files.clone()).await?;
+        }
+        verifier.finish()?;
+        let refusal =
+            |error| JobError::Refused(format!("--into would make a key invalid: {error}"));
+        invalid.into_inner().map(refusal).map_or(Ok(()), Err)
+    }
+
+    async fn write(&self, mut entries: Vec<Entry>) -> Result<(), JobError> {
+        for entry in &mut entries {
+            entry.key = self.target_key(&entry.key);
+        }
+        let (run, to, all) = (self.run, self.task.to, || scan::stream_of(entries.clone()));
+        match target::write(run, all(), to, WhenFull::Return).await {
+            Err(error) if error.is_keyspace_full() => {
+                target::delete(run, all()).await?;
+                target::write(run, all(), to, WhenFull::Wait).await.map(|_| ())
+            }
+            written => written.map(|_| ()),
+        }
+    }
+
+    /// Files are numbered through all backups. Those of one backup have different keys, so their order does not matter.
+    async fn write_backups(&self) -> Result<(), JobError> {
+        let mut files_before = 0;
+        for backup in &self.chain {
+            let files = data_files(&self.archive, backup, &self.source)
+                .zip(stream::iter(files_before + 1..));
+            let written = files.map(|(file, number)| self.write_file(file, number));
+            let mut written = written.buffered(CONCURRENT_FILES_MAX).boxed();
+            while let Some(number) = written.try_next().await? {
+                self.run.update(|it| it.restored_files = it.restored_files.max(number));
+                files_before = number;
+            }
+        }
+        Ok(())
+    }
+
+    async fn write_file(
+        &self,
+        file: rangedb_backup::Result<DataFile>,
+        number: u64,
+    ) -> Result<u64, JobError> {
+        let file = file?;
+        if number > self.run.progress().restored_files {
+            self.write(read_data(&self.archive, &file, &self.source).await?).await?;
+        }
+        Ok(number)
+    }
+
+    /// Returns the last change of the metadata.
+    async fn replay_log(&self) -> Result<Option<MetadataChange>, JobError> {
+        let Some((files, log)) = &self.log else { return Ok(None) };
+        let (mut reached, to) =
+            (self.run.progress().replayed_until.max(self.task.backup), self.task.to);
+        let read = |file: LogFile| async move { log.read(file).await.map(|read| (file, read)) };
+        // Also the files that were replayed before, because they may have the metadata.
+        let files = stream::iter(files.clone());
+        let mut files = files.map(read).buffered(CONCURRENT_FILES_MAX).boxed();
+        let (mut changes, mut bytes) = (ChangeSet::default(), 0);
+        let mut logged = metadata_restore::LoggedMetadata::default();
+        while let Some((file, LogChanges { entries, metadata })) = files.try_next().await? {
+            logged.add(self.task, metadata);
+            for entry in entries {
+                // All entries count: one that is kept holds the memory of its whole file.
+                bytes += entry.memory_bytes();
+                if entry.version > reached.0 && entry.version <= to.0 {
+                    changes.add(entry, &self.source);
+                }
+            }
+            reached = reached.max(file.until.min(to));
+            if bytes >= CHANGES_BYTES_MAX {
+                self.apply(std::mem::take(&mut changes), reached).await?;
+                bytes = 0;
+            }
+        }
+        self.apply(changes, to).await?;
+        logged.last_change(self.task, &self.archive).await
+    }
+
+    async fn apply(&self, changes: ChangeSet, until: Timestamp) -> Result<(), JobError> {
+        let run = self.run;
+        for span in &changes.deleted_spans() {
+            // Key by key, because a late deletion of a span would not conflict with newer writes.
+            let keys = scan::keys(&run.jobs, &self.target_span(span), run.jobs.now().await?);
+            target::delete(run, keys).await.map_err(|error| match error {
+                // A cache keeps the version of the scan only for seconds. The next attempt deletes the rest.
+                JobError::Cluster(Failure::VersionTooOld { .. }) => {
+                    Failure::TransactionTooOld.into()
+                }
+                error => error,
+            })?;
+        }
+        self.write(changes.keys.into_values().collect()).await?;
+        run.update(|progress| progress.replayed_until = until);
+        Ok(())
+    }
+}

@@ -1,0 +1,194 @@
+//! A job that this gateway has claimed. Owns: its lease, its progress, and its bandwidth.
+
+use super::error::JobError;
+use super::jobs::Jobs;
+use parking_lot::Mutex;
+use rangedb_backup::{Archive, EncryptionKey, Store};
+use rangedb_gateway_core::errors::Failure;
+use rangedb_host::SystemRandom;
+use rangedb_jobs::backup::{Change, Job, JobState, Location, Progress};
+use rangedb_types::{Pacer, Random as _, Timestamp};
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause before a job tries again after an error.
+const ERROR_PAUSE: Duration = Duration::from_secs(2);
+/// After this time without access to the store, another gateway gets to try.
+const STORE_OUTAGE_MAX: Duration = Duration::from_secs(10);
+/// Longer messages and errors are cut.
+const TEXT_BYTES_MAX: usize = 16 << 10;
+
+/// The parts of a job that fail independently of each other.
+#[derive(Clone, Copy)]
+pub(super) enum Activity {
+    Main,
+    ChangeLog,
+    Metadata,
+}
+
+/// The execution of a job under one lease.
+pub(super) struct Run {
+    pub jobs: Jobs,
+    /// The job at the time of the claim.
+    pub job: Job,
+    key: Option<EncryptionKey>,
+    state: Mutex<RunState>,
+}
+
+struct RunState {
+    progress: Progress,
+    /// By activity.
+    errors: [Option<String>; 3],
+    /// By activity: the current errors were logged as a warning.
+    has_warned: [bool; 3],
+    /// By activity: the first and the last of consecutive attempts that could not reach the store.
+    store_outages: [Option<(Instant, Instant)>; 3],
+    /// The error of the last holder, until this one makes progress. A job with an error does not renew its hold.
+    inherited_error: String,
+    /// False after a failure to open the archive, for example in a folder that is not mounted.
+    has_archive: bool,
+    /// The number of the last report. A report contains all updates of the earlier ones.
+    sequence: u64,
+    lease_expires: Timestamp,
+    bandwidth: Pacer<Instant>,
+}
+
+impl Run {
+    pub(super) async fn claim(jobs: Jobs, id: u64, gateway: String) -> Result<Self, JobError> {
+        let holder = SystemRandom.next_u64().max(1);
+        let (job, key) = jobs.change(&Change::Claim { id, holder, gateway }).await?;
+        let state = Mutex::new(RunState {
+            progress: job.progress.clone(),
+            errors: Default::default(),
+            has_warned: [false; 3],
+            store_outages: Default::default(),
+            inherited_error: job.progress.error.clone(),
+            has_archive: true,
+            sequence: job.lease.sequence,
+            lease_expires: job.lease.expires,
+            bandwidth: Pacer::new(job.bytes_per_second, Duration::ZERO, Instant::now()),
+        });
+        Ok(Self { jobs, job, key: EncryptionKey::from_bytes(&key)?, state })
+    }
+
+    pub(super) async fn archive(&self, location: &Location) -> Result<Archive, JobError> {
+        let opened =
+            Archive::open(Store::open(&location.url)?, &location.cluster, self.key.clone()).await;
+        self.state.lock().has_archive = opened.is_ok();
+        Ok(opened?)
+    }
+
+    pub(super) const fn is_encrypted(&self) -> bool {
+        self.key.is_some()
+    }
+
+    pub(super) fn progress(&self) -> Progress {
+        self.state.lock().progress.clone()
+    }
+
+    /// Changes the progress. The next report stores it.
+    pub(super) fn update(&self, change: impl FnOnce(&mut Progress)) {
+        change(&mut self.state.lock().progress);
+    }
+
+    pub(super) fn begin_phase(&self, message: &str, total_bytes: u64) {
+        self.update(|progress| {
+            message.clone_into(&mut progress.message);
+            (progress.done_bytes, progress.total_bytes) = (0, total_bytes);
+        });
+    }
+
+    pub(super) fn add_done(&self, bytes: u64) {
+        self.update(|progress| progress.done_bytes += bytes);
+    }
+
+    /// Counts bytes as done, and waits until the bandwidth limit allows them.
+    pub(super) async fn throttle(&self, bytes: u64) {
+        self.add_done(bytes);
+        if self.job.bytes_per_second > 0 {
+            let wait = self.state.lock().bandwidth.reserve(bytes, Instant::now());
+            sleep(wait).await;
+        }
+    }
+
+    pub(super) fn set_error(&self, activity: Activity, error: Option<&JobError>) {
+        let (mut state, now) = (self.state.lock(), Instant::now());
+        state.errors[activity as usize] = error.map(ToString::to_string);
+        // The metadata is followed whether the job advances or not.
+        if !matches!(activity, Activity::Metadata) {
+            state.inherited_error.clear();
+        }
+        let is_outage =
+            matches!(error, Some(JobError::Archive(it)) if it.is_retryable() || !state.has_archive);
+        let outage = &mut state.store_outages[activity as usize];
+        *outage = is_outage.then(|| (outage.map_or(now, |(first, _)| first), now));
+    }
+
+    /// True if this gateway should leave the job to one that may have better access to the store.
+    pub(super) fn has_lost_store(&self) -> bool {
+        let outages = self.state.lock().store_outages;
+        outages.into_iter().flatten().any(|(first, last)| last - first >= STORE_OUTAGE_MAX)
+    }
+
+    /// Shows an error to administrators, and pauses before the next attempt.
+    pub(super) async fn pause_after(&self, activity: Activity, error: &JobError) {
+        self.log_error(activity, error);
+        self.set_error(activity, Some(error));
+        sleep(ERROR_PAUSE).await;
+    }
+
+    /// Warns once about consecutive errors. A change of leaders fails single attempts, so the first error of the cluster
+    /// is no warning yet.
+    fn log_error(&self, activity: Activity, error: &JobError) {
+        let mut state = self.state.lock();
+        let is_first = state.errors[activity as usize].is_none();
+        let has_warned = &mut state.has_warned[activity as usize];
+        if is_first && error.is_retryable() && !matches!(error, JobError::Archive(_)) {
+            *has_warned = false;
+            tracing::info!(job = self.job.id, %error, "a backup job repeats a step");
+        } else if is_first || !*has_warned {
+            *has_warned = true;
+            tracing::warn!(job = self.job.id, %error, "a backup job is delayed by an error");
+        }
+    }
+
+    /// Stores the progress in placement, and renews the lease.
+    pub(super) async fn report(&self, state: JobState) -> Result<(), JobError> {
+        let (sequence, mut progress) = {
+            let mut own = self.state.lock();
+            own.sequence += 1;
+            let error = own.errors.iter().flatten().next().unwrap_or(&own.inherited_error).clone();
+            (own.sequence, Progress { error, ..own.progress.clone() })
+        };
+        for text in [&mut progress.message, &mut progress.error] {
+            text.truncate(text.floor_char_boundary(TEXT_BYTES_MAX));
+        }
+        let (id, holder) = (self.job.id, self.job.lease.holder);
+        let report = Change::Report { id, holder, sequence, state, progress };
+        let (job, _) = self.jobs.change(&report).await?;
+        let mut own = self.state.lock();
+        own.lease_expires = own.lease_expires.max(job.lease.expires);
+        Ok(())
+    }
+
+    /// Reports regularly. Returns when the job was cancelled, has passed to another gateway, or should.
+    pub(super) async fn keep_lease(&self) {
+        while !self.has_lost_store() {
+            sleep(REPORT_INTERVAL).await;
+            if self.report(JobState::Running).await.is_err_and(|error| !error.is_retryable()) {
+                return;
+            }
+        }
+    }
+
+    /// A new timestamp that lies below every version that a later holder of the lease writes.
+    pub(super) async fn timestamp_in_lease(&self) -> Result<Timestamp, JobError> {
+        let now = self.jobs.now().await?;
+        if now >= self.state.lock().lease_expires {
+            let why = "the lease of the job was not renewed in time".to_owned();
+            return Err(Failure::PlacementUnavailable { why }.into());
+        }
+        Ok(now)
+    }
+}

@@ -1,0 +1,146 @@
+//! Reads the keys of the cluster for jobs.
+
+use super::error::{JobError, Retries};
+use super::etcd_stores::{Numberings, overlapping};
+use super::jobs::Jobs;
+use super::run::Run;
+use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
+use rangedb_backup::{Entry, EntryKind};
+use rangedb_gateway_core::dispatch::{ReadOptions, ReadPolicy};
+use rangedb_gateway_core::errors::Failure;
+use rangedb_gateway_core::reads::{PageDeadline, RangeQuery, RangeReader};
+use rangedb_proto::internal::v1::NodeEntry;
+use rangedb_types::{Span, Timestamp};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Small, because the answers to applications share a stream with these pages.
+const PAGE_BYTES: u64 = 256 << 10;
+const PAGE_TIMEOUT: Duration = Duration::from_secs(10);
+const OVERLOAD_PAUSE: Duration = Duration::from_millis(250);
+
+/// Puts and deletes in key order.
+pub type Entries<'a> = BoxStream<'a, Result<Entry, JobError>>;
+
+fn query(span: &Span) -> RangeQuery {
+    RangeQuery {
+        start: span.start.clone().into(),
+        end: span.end.clone().into(),
+        limit: None,
+        reverse: false,
+        keys_only: false,
+        count_only: false,
+        page_bytes: PAGE_BYTES,
+    }
+}
+
+/// Reads from leaders, without retries of its own.
+pub(super) fn reader(jobs: &Jobs, span: &Span, version: Timestamp) -> RangeReader {
+    let at = ReadOptions { version, ..ReadOptions::default() };
+    let deadline = PageDeadline::PerPage(PAGE_TIMEOUT);
+    RangeReader::new(Arc::clone(&jobs.dispatcher), query(span), at, deadline)
+}
+
+/// Reads from followers that have closed the version, and otherwise from leaders.
+fn pages(
+    jobs: &Jobs,
+    query: RangeQuery,
+    version: Timestamp,
+) -> BoxStream<'static, Result<Vec<Entry>, JobError>> {
+    let at = ReadOptions {
+        version,
+        policy: ReadPolicy::StaleRead,
+        background: true,
+        ..ReadOptions::default()
+    };
+    let deadline = PageDeadline::PerPage(PAGE_TIMEOUT);
+    let reader = RangeReader::new(Arc::clone(&jobs.dispatcher), query, at, deadline);
+    let pages = stream::try_unfold(reader, |mut reader| async move {
+        let mut retries = Retries::new();
+        loop {
+            match reader.next_page().await {
+                Ok(Some((page, _))) => {
+                    return Ok(Some((page.entries.into_iter().map(put).collect(), reader)));
+                }
+                Ok(None) => return Ok(None),
+                // The reader keeps its position. An error would make the job begin all its unfinished parts again.
+                Err(Failure::Overloaded) => tokio::time::sleep(OVERLOAD_PAUSE).await,
+                Err(failure) => retries.pause_after(failure.into()).await?,
+            }
+        }
+    });
+    pages.boxed()
+}
+
+fn put(NodeEntry { key, value, version, expiry_version }: NodeEntry) -> Entry {
+    Entry { kind: EntryKind::Put.into(), key, value, version, expiry_version }
+}
+
+pub(super) fn stream_of(entries: Vec<Entry>) -> Entries<'static> {
+    stream::iter(entries).map(Ok).boxed()
+}
+
+/// The keys and values of a span at a version, within the bandwidth of the job. Records of etcd stores have explicit
+/// revisions.
+pub(super) fn entries<'a>(run: &'a Run, span: &Span, version: Timestamp) -> Entries<'a> {
+    let span = span.clone();
+    let entries = async move {
+        let mut stores = Numberings::default();
+        stores.add(&run.jobs, overlapping(&run.jobs, &span).await?, version).await?;
+        Ok::<_, JobError>(stored_entries(run, &span, version).map_ok(move |mut entry| {
+            stores.fill(&mut entry);
+            entry
+        }))
+    };
+    stream::once(entries).try_flatten().boxed()
+}
+
+fn stored_entries<'a>(run: &'a Run, span: &Span, version: Timestamp) -> Entries<'a> {
+    let pages = pages(&run.jobs, query(span), version).and_then(move |page| async move {
+        let bytes = page.iter().map(Entry::size_bytes).sum();
+        run.throttle(bytes).await;
+        Ok(stream_of(page))
+    });
+    pages.try_flatten().boxed()
+}
+
+/// The keys and values of a span at a version, as they are stored.
+pub fn pages_at(
+    jobs: &Jobs,
+    span: &Span,
+    version: Timestamp,
+) -> BoxStream<'static, Result<Vec<Entry>, JobError>> {
+    pages(jobs, query(span), version)
+}
+
+/// The keys of a span at a version, without their values.
+pub fn keys(jobs: &Jobs, span: &Span, version: Timestamp) -> Entries<'static> {
+    let query = RangeQuery { keys_only: true, ..query(span) };
+    pages(jobs, query, version).map_ok(stream_of).try_flatten().boxed()
+}
+
+/// The size of the keys and values of a span at a version. Counting ends above `bytes_max`.
+pub(super) async fn size_bytes(
+    jobs: &Jobs,
+    span: &Span,
+    version: Timestamp,
+    bytes_max: u64,
+) -> Result<u64, JobError> {
+    let (mut pages, mut bytes) = (pages(jobs, query(span), version), 0);
+    while bytes <= bytes_max
+        && let Some(page) = pages.try_next().await?
+    {
+        bytes += page.iter().map(Entry::size_bytes).sum::<u64>();
+    }
+    Ok(bytes)
+}
+
+/// Checks that every range of a span still keeps a version.
+pub(super) async fn check_kept(
+    jobs: &Jobs,
+    span: &Span,
+    version: Timestamp,
+) -> Result<(), JobError> {
+    let query = RangeQuery { keys_only: true, count_only: true, ..query(span) };
+    pages(jobs, query, version).try_next().await.map(|_| ())
+}

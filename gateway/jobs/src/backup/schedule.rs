@@ -1,0 +1,273 @@
+//! Executes the schedule: regular full backups, the change log, and the removal of what is too old.
+//!
+//! Invariants: no error ends the schedule; a file is written before the checkpoint that covers it, and the checkpoint
+//! before placement learns of it.
+
+use super::create::back_up;
+use super::error::{JobError, Retries};
+use super::etcd_stores::{Numberings, ahead_of_log};
+use super::log_history::has_lost_changes;
+use super::metadata_log::MetadataLog;
+use super::run::{Activity, Run};
+use rangedb_backup::{
+    Archive, Catalog, ChangeLog, Checkpoint, Entry, EntryKind, FILE_BYTES, LogChanges, LogFile,
+};
+use rangedb_gateway_core::admission::Priority;
+use rangedb_gateway_core::dispatch::ReadPolicy;
+use rangedb_gateway_core::errors::Failure;
+use rangedb_gateway_core::watch::{HistoryFilter, HistoryReader};
+use rangedb_jobs::backup::{JobState, LogPosition, Progress, Schedule};
+use rangedb_proto::internal::v1::NodeChange;
+use rangedb_proto::internal::v1::node_change::Kind;
+use rangedb_types::{Span, Timestamp};
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, sleep_until};
+
+/// How often the change log is written.
+const LOG_INTERVAL: Duration = Duration::from_secs(2);
+/// The log stays this far behind: every replica has closed such a version, so idle ranges stay quiescent.
+const LOG_DELAY: Duration = Duration::from_secs(3);
+/// Size of the changes that all ranges together return at a time.
+const HISTORY_PAGE_BYTES: u64 = 16 << 20;
+/// How often the schedule checks whether a backup is due.
+const DUE_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Never returns.
+pub(super) async fn follow(
+    run: &Run,
+    schedule: &Schedule,
+    metadata: &MetadataLog,
+) -> Result<String, JobError> {
+    let backups = async {
+        loop {
+            match back_up_if_due(run, schedule).await {
+                Ok(()) => sleep(DUE_INTERVAL).await,
+                Err(error) => run.pause_after(Activity::Main, &error).await,
+            }
+        }
+    };
+    metadata.prepare(logged_until(&run.progress()), run.is_encrypted());
+    // Not batch work: under overload the log would fall behind without end.
+    let log = Priority::Normal.scope(async {
+        loop {
+            let Err(error) = write_log(run, schedule, metadata).await;
+            if matches!(error, JobError::Cluster(Failure::VersionTooOld { .. })) {
+                abandon_log(run, &error);
+            }
+            run.pause_after(Activity::ChangeLog, &error).await;
+        }
+    });
+    tokio::select! {
+        never = backups => never,
+        never = log, if schedule.log => never,
+        never = metadata.report_errors(run), if schedule.log => match never {},
+    }
+}
+
+/// Zero without a change log.
+pub(super) fn logged_until(progress: &Progress) -> Timestamp {
+    progress.log.map(|log| log.until).unwrap_or_default()
+}
+
+/// The next attempt begins a new change log.
+fn abandon_log(run: &Run, error: &JobError) {
+    // A log without a backup, as the one that begins during a recovery, has no restorable moment to lose.
+    let Progress { log, last_backup, .. } = run.progress();
+    if log.is_some_and(|log| log.start <= last_backup) {
+        tracing::error!(%error, "the change log has a gap; it begins again with a full backup");
+    }
+    run.update(|progress| progress.log = None);
+}
+
+fn before(version: Timestamp, time: Duration) -> Timestamp {
+    let millis = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+    Timestamp::new(version.physical_ms().saturating_sub(millis), 0)
+}
+
+/// A change log begins first, and is of use only from a backup on that is newer than its start.
+fn is_due(schedule: &Schedule, progress: &Progress, now: Timestamp) -> bool {
+    match progress.log {
+        None if schedule.log => false,
+        Some(log) if log.start > progress.last_backup => true,
+        _ => progress.last_backup <= before(now, schedule.full_interval),
+    }
+}
+
+async fn back_up_if_due(run: &Run, schedule: &Schedule) -> Result<(), JobError> {
+    let progress = run.progress();
+    let mut version = progress.backing_up;
+    if version.is_zero() {
+        if !is_due(schedule, &progress, run.jobs.dispatcher.timestamps.latest_seen()) {
+            if !schedule.log {
+                run.set_error(Activity::Main, None);
+            }
+            return Ok(());
+        }
+        version = run.jobs.now().await?;
+        run.update(|progress| progress.backing_up = version);
+    }
+    // This takes the hold.
+    run.report(JobState::Running).await?;
+    match back_up(run, &schedule.location, version, Timestamp::ZERO).await {
+        Ok(message) => run.begin_phase(&message, 0),
+        Err(error) if error.is_retryable() => return Err(error),
+        Err(error) => {
+            // The next attempt begins with a new version. What this one has written stays visible as incomplete.
+            run.update(|progress| progress.backing_up = Timestamp::ZERO);
+            return Err(error);
+        }
+    }
+    run.set_error(Activity::Main, None);
+    if let Err(error) = delete_obsolete(run, schedule, version).await {
+        tracing::warn!(%error, "old backups were not deleted; the next backup tries again");
+    }
+    Ok(())
+}
+
+/// Leaves the work to the next backup if another job reads the archive.
+async fn delete_obsolete(run: &Run, schedule: &Schedule, now: Timestamp) -> Result<(), JobError> {
+    let Some(keep) = schedule.keep else { return Ok(()) };
+    let archive = run.archive(&schedule.location).await?;
+    let mut catalog = Catalog::read(&archive).await?;
+    for version in catalog.obsolete(before(now, keep)) {
+        if run.jobs.reader_of(&archive).await?.is_some() {
+            break;
+        }
+        catalog.delete(version).await?;
+        tracing::info!(%version, "deleted an old backup");
+    }
+    Ok(())
+}
+
+/// Continues the change log, or begins one.
+async fn write_log(
+    run: &Run,
+    schedule: &Schedule,
+    metadata: &MetadataLog,
+) -> Result<Infallible, JobError> {
+    let archive = run.archive(&schedule.location).await?;
+    metadata.known_until().await;
+    let now = run.jobs.now().await?;
+    let mut position =
+        run.progress().log.unwrap_or(LogPosition { start: now, files_until: now, until: now });
+    run.update(|progress| progress.log = Some(position));
+    // Before the first file, so that only the holder of the lease can begin a log.
+    run.report(JobState::Running).await?;
+    let log = ChangeLog::new(&archive, position.start);
+    if has_lost_changes(&run.jobs, &log, position.until).await? {
+        let why = "the cluster has gone back in time, and lacks writes that its change log has";
+        let error = JobError::Refused(why.to_owned());
+        abandon_log(run, &error);
+        return Err(error);
+    }
+    if position.until == position.start {
+        log.set_checkpoint(checkpoint(position, None, metadata)).await?;
+    }
+    let dispatcher = Arc::clone(&run.jobs.dispatcher);
+    let mut history =
+        HistoryReader::new(dispatcher, Span::all(), position.until, HISTORY_PAGE_BYTES, true);
+    let (mut stores, mut is_first_file) = (Numberings::default(), true);
+    loop {
+        let next_round = Instant::now() + LOG_INTERVAL;
+        let until = before(run.jobs.now().await?, LOG_DELAY).min(metadata.known_until().await);
+        while position.until < until {
+            let ahead = metadata.changes(position.until, Timestamp::MAX);
+            stores.add(&run.jobs, ahead_of_log(&run.jobs, ahead).await?, position.until).await?;
+            let mut entries = read_changes(&mut history, until).await?;
+            entries.iter_mut().for_each(|change| stores.follow(change));
+            let mut changes = metadata.changes(position.until, history.reached());
+            if std::mem::take(&mut is_first_file) {
+                changes.splice(..0, metadata.last_change_within(position));
+            }
+            metadata.check_kept_after(position.until)?;
+            position.until = history.reached();
+            let stored = check_log(run, &archive, &log, position).await?;
+            if !entries.is_empty() || !changes.is_empty() {
+                let file = LogFile { after: position.files_until, until: position.until };
+                log.append(file, LogChanges { entries, metadata: changes }).await?;
+                position.files_until = position.until;
+            }
+            log.set_checkpoint(checkpoint(position, stored, metadata)).await?;
+            run.update(|progress| progress.log = Some(position));
+            run.set_error(Activity::ChangeLog, None);
+        }
+        if let Err(error) = history.find_log_cursors().await {
+            tracing::debug!(%error, "a range is scanned again for the change log");
+        }
+        sleep_until(next_round).await;
+    }
+}
+
+/// Checks that the location still has the log, and returns its checkpoint. If only that is lost, the next one replaces it.
+async fn check_log(
+    run: &Run,
+    archive: &Archive,
+    log: &ChangeLog,
+    position: LogPosition,
+) -> Result<Option<Checkpoint>, JobError> {
+    let lost = match log.checkpoint().await {
+        Err(error) if !error.is_retryable() => error,
+        read => return Ok(Some(read?)),
+    };
+    // Fails if the whole location is gone, for example because a folder is not mounted.
+    archive.check().await?;
+    let backup = run.progress().last_backup;
+    let intact = async {
+        if backup >= position.start {
+            Catalog::read(archive).await?.chain(backup)?;
+        }
+        log.files(backup.max(position.start), position.files_until).await
+    };
+    if let Err(error) = intact.await.map_err(JobError::from) {
+        if !error.is_retryable() {
+            abandon_log(run, &error);
+        }
+        return Err(error);
+    }
+    tracing::warn!(error = %lost, "the checkpoint of the change log is lost; it is written again");
+    Ok(None)
+}
+
+fn checkpoint(
+    position: LogPosition,
+    stored: Option<Checkpoint>,
+    metadata: &MetadataLog,
+) -> Checkpoint {
+    let stored = stored.map(|it| it.metadata_after).filter(|after| *after > 0);
+    let own = metadata.recorded_after().map(|after| after.max(position.start).0);
+    let metadata_after = stored.or(own).unwrap_or_default();
+    Checkpoint { files_until: position.files_until.0, until: position.until.0, metadata_after }
+}
+
+/// Reads the changes for one file: whole versions, up to `until` or until the file is full.
+async fn read_changes(
+    history: &mut HistoryReader,
+    until: Timestamp,
+) -> Result<Vec<Entry>, JobError> {
+    let spans = &[Span::all()];
+    let filter = HistoryFilter { spans, previous_values: false, policy: ReadPolicy::StaleRead };
+    let (mut entries, mut bytes, mut retries) = (Vec::new(), 0, Retries::new());
+    while history.reached() < until && bytes < FILE_BYTES {
+        match history.advance(until, filter).await {
+            Ok(changes) => {
+                let changes = changes.into_iter().map(entry);
+                entries.extend(changes.inspect(|entry| bytes += entry.memory_bytes()));
+                retries = Retries::new();
+            }
+            Err(failure) => retries.pause_after(failure.into()).await?,
+        }
+    }
+    Ok(entries)
+}
+
+fn entry(change: NodeChange) -> Entry {
+    let (kind, value) = match change.kind() {
+        Kind::Put => (EntryKind::Put, change.value),
+        Kind::Delete | Kind::Expire => (EntryKind::Delete, change.value),
+        Kind::DeleteRange => (EntryKind::DeleteRange, change.end),
+    };
+    let NodeChange { key, version, expiry_version, .. } = change;
+    Entry { kind: kind.into(), key, value, version, expiry_version }
+}

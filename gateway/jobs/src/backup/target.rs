@@ -1,0 +1,208 @@
+//! Closes and writes the keys that a restore or a rewind replaces.
+//!
+//! Invariant: every batch is a sorted run whose snapshot lies within the lease of the job. A gateway that takes the job
+//! over writes the keys of all unfinished batches again, above that snapshot. So a late batch of its predecessor is either
+//! overwritten or refused as a write conflict.
+
+use super::error::{JobError, Retries};
+use super::jobs::deadline;
+use super::run::{Activity, Run};
+use super::scan::{self, Entries};
+use bytes::Bytes;
+use futures::future::ready;
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
+use rangedb_backup::{Entry, EntryKind};
+use rangedb_gateway_core::dispatch::ReadOptions;
+use rangedb_gateway_core::errors::Failure;
+use rangedb_gateway_core::reads::{batch_get, ttl_ms};
+use rangedb_gateway_core::routing::KeyPosition;
+use rangedb_gateway_core::transaction::{
+    Keyed as _, RUN_BYTES_MAX, RUN_KEYS_MAX, Write, WriteOp, write_runs,
+};
+use rangedb_jobs::backup::{JobState, Task};
+use rangedb_types::{Span, Timestamp};
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// Limits of a small batch. A single value may be larger.
+const SMALL_BATCH_KEYS_MAX: usize = 256;
+const SMALL_BATCH_BYTES_MAX: u64 = 512 << 10;
+const CONCURRENT_BATCHES_MAX: usize = 4;
+/// The time in which gateways learn of a closed prefix, and calls that have passed their check end.
+pub const CLOSING_TIME: Duration = Duration::from_secs(1);
+/// How long a batch waits for space in a key space, and the pause between its attempts. Nodes measure deletes much sooner.
+const FULL_TIME_MAX: Duration = Duration::from_secs(20);
+const FULL_PAUSE: Duration = Duration::from_millis(250);
+
+/// What a write does about a full key space. A put needs space for its whole value, also if it replaces one.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum WhenFull {
+    /// Returns `KeyspaceFull`, so that the caller can delete the values that it replaces.
+    Return,
+    /// These values are deleted. Fails the job unless space becomes free soon.
+    Wait,
+}
+
+/// Closes the target to applications.
+pub(super) async fn close(run: &Run) -> Result<(), JobError> {
+    run.update(|progress| progress.closed = true);
+    run.report(JobState::Running).await?;
+    sleep(CLOSING_TIME).await;
+    Ok(())
+}
+
+/// From here on, a failure of the job leaves the target closed.
+pub(super) async fn begin_writing(run: &Run) -> Result<(), JobError> {
+    run.update(|progress| progress.has_written = true);
+    run.report(JobState::Running).await
+}
+
+/// Writes puts and deletes, and returns their number. Keys get the time to live that they had at `moment`.
+pub(super) async fn write(
+    run: &Run,
+    entries: Entries<'_>,
+    moment: Timestamp,
+    when_full: WhenFull,
+) -> Result<u64, JobError> {
+    // Small batches keep to a bandwidth evenly, and need less free space in a quota beside the values that they replace.
+    let is_large = matches!(run.job.task, Task::Restore(_))
+        && run.job.bytes_per_second == 0
+        && when_full == WhenFull::Return;
+    let (keys_max, bytes_max) = if is_large {
+        (RUN_KEYS_MAX, RUN_BYTES_MAX as u64)
+    } else {
+        (SMALL_BATCH_KEYS_MAX, SMALL_BATCH_BYTES_MAX)
+    };
+    let batcher = Batcher { run, entries: entries.fuse().boxed(), keys_max, bytes_max, next: None };
+    let batches = stream::try_unfold(batcher, Batcher::next_batch).boxed();
+    let written = batches.map_ok(|batch| write_batch(run, batch, moment, when_full));
+    let written = written.try_buffer_unordered(CONCURRENT_BATCHES_MAX);
+    written.try_fold(0, |sum, keys| ready(Ok(sum + keys))).boxed().await
+}
+
+/// Deletes the keys of entries, and returns their number.
+pub(super) async fn delete(run: &Run, entries: Entries<'_>) -> Result<u64, JobError> {
+    let deletes = entries.map_ok(|entry| Entry::delete(entry.key)).boxed();
+    write(run, deletes, Timestamp::ZERO, WhenFull::Return).await
+}
+
+/// Divides entries into batches that each lie in one range, according to cached routes.
+struct Batcher<'a> {
+    run: &'a Run,
+    entries: Entries<'a>,
+    keys_max: usize,
+    bytes_max: u64,
+    /// The entry that did not fit into the last batch.
+    next: Option<Entry>,
+}
+
+impl Batcher<'_> {
+    async fn next_batch(mut self) -> Result<Option<(Vec<Entry>, Self)>, JobError> {
+        if self.next.is_none() {
+            self.next = self.entries.try_next().await?;
+        }
+        let Some(first) = self.next.take() else { return Ok(None) };
+        let position = KeyPosition::At(first.key.clone());
+        let end = self.run.jobs.dispatcher.range_end(&position, deadline()).await?;
+        let (mut bytes, mut batch) = (first.size_bytes(), vec![first]);
+        while let Some(entry) = self.entries.try_next().await? {
+            bytes += entry.size_bytes();
+            let is_outside = !end.is_empty() && entry.key >= end;
+            if is_outside || bytes > self.bytes_max || batch.len() == self.keys_max {
+                self.next = Some(entry);
+                break;
+            }
+            batch.push(entry);
+        }
+        Ok(Some((batch, self)))
+    }
+}
+
+fn to_write(entry: Entry, moment: Timestamp) -> Write {
+    let has_expired = (1..=moment.0).contains(&entry.expiry_version);
+    if entry.kind() != EntryKind::Put || has_expired {
+        return Write { key: entry.key, write_op: WriteOp::Delete, ttl_ms: 0 };
+    }
+    let ttl_ms = ttl_ms(entry.expiry_version, || moment);
+    Write { key: entry.key, write_op: WriteOp::Put(entry.value), ttl_ms }
+}
+
+async fn write_batch(
+    run: &Run,
+    batch: Vec<Entry>,
+    moment: Timestamp,
+    when_full: WhenFull,
+) -> Result<u64, JobError> {
+    let writes: Vec<_> = batch.into_iter().map(|entry| to_write(entry, moment)).collect();
+    let bytes: usize = writes.iter().map(Write::byte_size).sum();
+    run.throttle(bytes as u64).await;
+    let (mut retries, mut full_since, mut may_be_written) = (Retries::new(), None, false);
+    while let Err(error) = commit_and_compare(run, &writes).boxed().await {
+        if when_full == WhenFull::Return || !error.is_keyspace_full() {
+            may_be_written = true;
+            retries.pause_after(error).await?;
+        } else if std::mem::take(&mut may_be_written) {
+            // An earlier attempt may have taken the space.
+            let delete = |it: &Write| to_write(Entry::delete(it.key.clone()), moment);
+            let deletes: Vec<_> = writes.iter().map(delete).collect();
+            commit_and_compare(run, &deletes).boxed().await?;
+        } else if full_since.get_or_insert_with(Instant::now).elapsed() < FULL_TIME_MAX {
+            run.set_error(Activity::Main, Some(&error));
+            sleep(FULL_PAUSE).await;
+        } else {
+            return Err(JobError::Refused(format!(
+                "the keys do not fit into their key space; raise its limit with `admin keyspaces set`, and begin again: {error}"
+            )));
+        }
+    }
+    run.set_error(Activity::Main, None);
+    Ok(writes.len() as u64)
+}
+
+/// Commits a batch and reads it back.
+async fn commit_and_compare(run: &Run, writes: &[Write]) -> Result<(), JobError> {
+    let (dispatcher, snapshot) = (&run.jobs.dispatcher, run.timestamp_in_lease().await?);
+    let version = write_runs(dispatcher, snapshot, writes, deadline()).await?;
+    if writes.len() > SMALL_BATCH_KEYS_MAX && is_whole_span(run, writes, version).await {
+        return Ok(());
+    }
+    let keys: Vec<Bytes> = writes.iter().map(|write| write.key.clone()).collect();
+    let at = ReadOptions { version, ..ReadOptions::default() };
+    let (values, _memory) = match batch_get(dispatcher, &keys, at, deadline(), true, 0).await {
+        // A cache keeps versions only for seconds. The batch is written again.
+        Err(Failure::VersionTooOld { .. }) => return Err(Failure::TransactionTooOld.into()),
+        read => read?,
+    };
+    let stored = values
+        .into_iter()
+        .map(|it| if it.found { WriteOp::Put(it.value) } else { WriteOp::Delete });
+    if !stored.eq(writes.iter().map(|write| write.write_op.clone())) {
+        let message = format!("keys that were written at version {version} read back differently");
+        return Err(Failure::Corrupt { message }.into());
+    }
+    Ok(())
+}
+
+/// True if the span of a batch has exactly its puts, as after a full backup. One scan costs much less than a get for each
+/// key. False at the first difference, and if the scan fails.
+async fn is_whole_span(run: &Run, writes: &[Write], version: Timestamp) -> bool {
+    let [first, .., last] = writes else { return false };
+    let span = Span { start: first.key.to_vec(), end: Span::of_key(&last.key).end };
+    let mut reader = scan::reader(&run.jobs, &span, version);
+    let puts = writes.iter().filter_map(|write| match &write.write_op {
+        WriteOp::Put(value) => Some((&write.key, value)),
+        WriteOp::Delete | WriteOp::Check => None,
+    });
+    let mut puts = puts.collect::<Vec<_>>().into_iter();
+    loop {
+        match reader.next_page().await {
+            Ok(Some((page, _memory))) => {
+                if !page.entries.iter().all(|it| puts.next() == Some((&it.key, &it.value))) {
+                    return false;
+                }
+            }
+            Ok(None) => return puts.next().is_none(),
+            Err(_) => return false,
+        }
+    }
+}

@@ -1,0 +1,4 @@
+//! The jobs that gateways execute under a lease: backups, and links between clusters.
+
+pub mod backup;
+pub mod links;

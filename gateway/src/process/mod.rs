@@ -1,0 +1,539 @@
+//! The gateway server.
+//!
+//! Owns: the order in which its parts start and stop. Must not know: how a call is served.
+
+mod etcd_port;
+mod readiness;
+
+use crate::api::console::Surveyor;
+use crate::api::grpc::{
+    AdminService, AuthService, BackupsService, DiagnosticsService, GrpcRouter, KeyValueService,
+    PipelineLimits, QueryService, ReplicationService, ServiceLimits, TransactionsService,
+};
+use crate::api::inspection::KnownProcesses;
+use crate::api::rest::{self, HttpCalls, Rest};
+use crate::api::{Entrance, console};
+use crate::auth::{AuditLog, Auth, AuthRecords, RecordWatch};
+use crate::settings::{InvalidSetting, Settings};
+use etcd_port::EtcdListener;
+use futures::future::{BoxFuture, join};
+use rangedb_etcd::Store;
+use rangedb_etcd::api::{EtcdParts, Members};
+use rangedb_etcd::cluster::GatewayBackend;
+use rangedb_etcd::stores::Stores;
+use rangedb_gateway_core::cluster::feature_levels::FeatureLevelSync;
+use rangedb_gateway_core::cluster::feed;
+use rangedb_gateway_core::dispatch::{Dispatcher, HistoryStart};
+use rangedb_gateway_core::errors::Failure;
+use rangedb_gateway_core::metrics::Metrics;
+use rangedb_gateway_core::nodes::Nodes;
+use rangedb_gateway_core::routing::Routes;
+use rangedb_gateway_core::transaction::{TokenSigner, intent_resolver, resolve_abandoned};
+use rangedb_gateway_core::watch::Hub;
+use rangedb_gateway_jobs::backup::{Jobs, execute_jobs};
+use rangedb_gateway_jobs::links::{Replication, execute_links};
+use rangedb_host::Tasks;
+use rangedb_placement_client::{PlacementClient, TimestampClient};
+use rangedb_proto::v1::admin_server::AdminServer;
+use rangedb_proto::v1::auth_server::AuthServer;
+use rangedb_proto::v1::backups_server::BackupsServer;
+use rangedb_proto::v1::queries_server::QueriesServer;
+use rangedb_proto::v1::replication_server::ReplicationServer;
+use rangedb_proto::v1::replication_source_server::ReplicationSourceServer;
+use rangedb_proto::v1::transactions_server::TransactionsServer;
+use rangedb_proto::v1::{EtcdGateway, FILE_DESCRIPTOR_SET};
+use rangedb_service::calls::{CallLimits, CallMemory};
+use rangedb_service::grpc::{ProcessKind, Security};
+use rangedb_service::inspection::Inspector;
+use rangedb_service::server::{Ports, PortsError, Running, SharedProcess};
+use rangedb_service::{Health, MemoryUsage, grpc, http};
+use rangedb_types::limits::MESSAGE_BYTES_MAX;
+use rangedb_types::{ClusterLevels, FeatureGate, SupportedLevels};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tonic::service::Routes as TonicRoutes;
+
+/// Time limits at shutdown: for open calls, for background work of finished calls, and for the remaining tasks.
+const CALLS_DRAIN_TIMEOUT: Duration = Duration::from_secs(6);
+const OPERATIONS_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+const TASKS_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The percentage of the memory limit that changes may use while they wait for clients of watches.
+const WATCH_QUEUES_SHARE: u64 = 10;
+
+/// The server's name in metrics.
+const NAME: &str = "gateway";
+/// Calls with client streams of unlimited length.
+const STREAMS: [&str; 3] = [
+    "/rangedb.v1.KeyValue/Pipeline",
+    "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
+    "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
+];
+
+/// Why a gateway did not start.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    #[error(transparent)]
+    Setting(#[from] InvalidSetting),
+    #[error(transparent)]
+    Ports(#[from] PortsError),
+    #[error("cannot write the audit log {path}: {source}; correct --audit-log")]
+    AuditLog { path: String, source: std::io::Error },
+    #[error("the reflection service could not be built")]
+    Reflection(#[source] tonic_reflection::server::Error),
+}
+
+/// What was still running when a time limit of the shutdown expired.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ShutdownError {
+    #[error("open calls were aborted")]
+    CallsCutOff,
+    #[error("background tasks did not end in time")]
+    TasksRunning,
+}
+
+/// A running gateway.
+pub struct Server {
+    grpc_address: SocketAddr,
+    http_address: SocketAddr,
+    etcd_address: Option<SocketAddr>,
+    health: Health,
+    /// Cancelled first: the gateway reports that it is not ready. After `drain_delay`, `stop` is cancelled.
+    leaving: CancellationToken,
+    drain_delay: Duration,
+    /// Stops the gRPC server and ends open streams.
+    stop: CancellationToken,
+    /// What calls depend on; stopped after all calls have ended.
+    background: Tasks,
+    timestamps: Arc<TimestampClient>,
+    /// Background work of calls, such as Pipeline operations that need more than one attempt.
+    operations: TaskTracker,
+    grpc: JoinHandle<()>,
+    http: Option<JoinHandle<()>>,
+    /// The open calls of the HTTP server, and the server of the etcd port.
+    http_calls: TaskTracker,
+    failure: watch::Receiver<Option<String>>,
+}
+
+/// Starts a gateway in the background. Returns as soon as its ports accept connections, which is before the gateway
+/// is ready.
+///
+/// # Errors
+/// One line that names the setting to change.
+pub async fn start(settings: Settings) -> Result<Server, StartError> {
+    start_within(settings, SharedProcess::default()).await
+}
+
+/// Starts a gateway as a release that supports these feature levels.
+///
+/// # Errors
+/// As [`start`].
+pub async fn start_at(
+    settings: Settings,
+    supported: SupportedLevels,
+) -> Result<Server, StartError> {
+    start_boxed(settings, supported, SharedProcess::default()).await
+}
+
+/// Starts a gateway in a process with other servers.
+///
+/// # Errors
+/// As [`start`].
+pub async fn start_within(
+    settings: Settings,
+    process: SharedProcess,
+) -> Result<Server, StartError> {
+    start_boxed(settings, SupportedLevels::THIS_RELEASE, process).await
+}
+
+/// An `async fn` is compiled in every crate that awaits it, with all that it calls; a boxed one only here.
+fn start_boxed(
+    settings: Settings,
+    supported: SupportedLevels,
+    process: SharedProcess,
+) -> BoxFuture<'static, Result<Server, StartError>> {
+    Box::pin(start_server(settings, supported, process))
+}
+
+// tidy: long because it is one list: the order in which the parts are started.
+async fn start_server(
+    settings: Settings,
+    supported: SupportedLevels,
+    process: SharedProcess,
+) -> Result<Server, StartError> {
+    settings.check()?;
+    settings.warn_about_retired();
+    let (limit, cors_origins) = (settings.memory_limit()?, settings.cors_origins()?);
+    let hosts = settings.http_hosts()?;
+    let memory = CallMemory::new(limit, process.usage.unwrap_or_else(|| MemoryUsage::new(limit)));
+    let listen = (settings.listen.as_str(), settings.http_listen.as_str());
+    let bind = || {
+        Ports::bind(ProcessKind::Gateway, listen, settings.certs_dir.as_deref(), settings.insecure)
+    };
+    let Ports { grpc, grpc_address, http, http_address, security } =
+        process.ports.map_or_else(bind, Ok)?;
+    let etcd = EtcdListener::open(&settings)?;
+    let etcd_address = etcd.as_ref().map(|etcd| etcd.address);
+
+    let [leaving, stop] = std::array::from_fn(|_| CancellationToken::new());
+    let (operations, background) = (TaskTracker::new(), Tasks::default());
+    let placement = PlacementClient::within(
+        settings.placement.clone(),
+        process.cluster_id,
+        security.clone(),
+        process.direct,
+    );
+    let timestamps = TimestampClient::start(Arc::clone(&placement), background.cancel.clone());
+    let dispatcher = dispatcher(
+        &settings,
+        &security,
+        &placement,
+        &timestamps,
+        &operations,
+        &background,
+        &memory,
+    );
+
+    let health = Health::new();
+    let address = settings.advertise.clone().unwrap_or_else(|| grpc_address.to_string());
+    let inspector = Inspector::new(address.clone(), &settings, health.clone());
+    let nodes = Arc::clone(&dispatcher.nodes);
+    let processes = KnownProcesses::new(inspector, Arc::clone(&placement), nodes);
+    let diagnostics = DiagnosticsService::server(Arc::clone(&processes));
+    let (reporter, health_service) = tonic_health::server::health_reporter();
+    readiness::report(&reporter, tonic_health::ServingStatus::NotServing).await;
+    background.spawn(|_| Arc::clone(&dispatcher.nodes).watch(Arc::clone(&placement)));
+    background.spawn(|stop| Arc::clone(&dispatcher.routes).watch(stop));
+    background.spawn(|stop| Arc::clone(&dispatcher).fail_over_silent_nodes(stop));
+    background.spawn(|stop| readiness::keep_timestamp_recent(Arc::clone(&dispatcher), stop));
+    background.spawn(|stop| resolve_abandoned(Arc::clone(&dispatcher), stop));
+    background.spawn(|stop| memory.clone().watch(NAME, stop));
+    let (serving, left) = (Arc::clone(&dispatcher), leaving.clone());
+    let auth = open_auth(&settings, &placement, &timestamps, &background)?;
+    background
+        .spawn(|_| readiness::watch(serving, Arc::clone(&auth), health.clone(), reporter, left));
+    let jobs = Jobs { placement: Arc::clone(&placement), dispatcher: Arc::clone(&dispatcher) };
+    let stores = Stores::new(Arc::clone(&placement), Arc::clone(&dispatcher), Arc::clone(&auth));
+
+    let request_timeout = settings.request_timeout.get();
+    let tokens = Arc::new(TokenSigner::new(Arc::clone(&placement)));
+    let transactions =
+        TransactionsService::new(Arc::clone(&dispatcher), Arc::clone(&tokens), request_timeout);
+    let transactions = Arc::new(transactions);
+    let queue_bytes_max = settings.memory_limit()?.percent(WATCH_QUEUES_SHARE);
+    let watches = Hub::start(
+        Arc::clone(&dispatcher),
+        queue_bytes_max,
+        background.tracker.clone(),
+        background.cancel.clone(),
+    );
+    let key_value = Arc::new(KeyValueService::new(
+        Arc::clone(&dispatcher),
+        tokens,
+        service_limits(&settings),
+        operations.clone(),
+        stop.clone(),
+        Arc::clone(&watches),
+    ));
+    let users = AuthService::new(Arc::clone(&auth), Arc::clone(&placement), request_timeout);
+    let users = Arc::new(users);
+    let replication = ReplicationService::new(Replication(jobs.clone()), stop.clone());
+    let rest = Rest {
+        key_value: Arc::clone(&key_value),
+        queries: QueryService::new(Arc::clone(&key_value)),
+        transactions: Arc::clone(&transactions),
+        auth: Arc::clone(&users),
+        backups: BackupsService(jobs.clone()),
+        replication: replication.clone(),
+        surveyor: Surveyor::new(
+            Arc::clone(&placement),
+            processes,
+            address.clone(),
+            background.clone(),
+        ),
+        memory: memory.clone(),
+    };
+    let admin = AdminService::new(
+        Arc::clone(&placement),
+        Arc::clone(&dispatcher),
+        stores.clone(),
+        request_timeout,
+        stop.clone(),
+    );
+    let services = TonicRoutes::default()
+        .add_service(
+            TransactionsServer::from_arc(transactions).max_decoding_message_size(MESSAGE_BYTES_MAX),
+        )
+        .add_service(QueriesServer::new(QueryService::new(Arc::clone(&key_value))))
+        .add_service(AdminServer::new(admin))
+        .add_service(AuthServer::from_arc(Arc::clone(&users)))
+        .add_service(BackupsServer::new(BackupsService(jobs.clone())))
+        .add_service(ReplicationServer::new(replication.clone()))
+        .add_service(ReplicationSourceServer::new(replication))
+        .add_service(health_service.clone())
+        .add_service(diagnostics)
+        .add_service(reflection()?.build_v1().map_err(StartError::Reflection)?)
+        .add_service(reflection()?.build_v1alpha().map_err(StartError::Reflection)?);
+
+    let entrance = Entrance::new(Arc::clone(&auth), call_limits(memory.clone()));
+    let services = Arc::new(GrpcRouter::new(entrance.clone(), key_value, services));
+    let http_calls =
+        HttpCalls { entrance, hosts: hosts.clone(), open: TaskTracker::new(), stop: stop.clone() };
+    let (failed, failure) = watch::channel(None);
+    let levels = FeatureGate::new(supported, ClusterLevels::default());
+    let (listed_links, links) = watch::channel(Vec::new());
+    background.tracker.spawn(execute_links(
+        Replication(jobs.clone()),
+        links,
+        address.clone(),
+        background.tracker.clone(),
+    ));
+    background.tracker.spawn(execute_jobs(
+        jobs,
+        Arc::clone(&auth),
+        address.clone(),
+        listed_links,
+        background.tracker.clone(),
+        stop.clone(),
+    ));
+    let served_store = etcd.as_ref().map(|etcd| (etcd.prefix.clone(), etcd.url.clone()));
+    let creation = Vec::from_iter(etcd.as_ref().map(|etcd| etcd.creation.clone()));
+    let process_health = health.with_others([process.others, creation.clone()].concat());
+    if let Some(etcd) = etcd {
+        let backend =
+            GatewayBackend::new(dispatcher, Arc::clone(&auth), watches, etcd.prefix.clone());
+        let store = Arc::new(Store::new(Arc::new(backend), etcd.prefix.clone(), etcd.limits));
+        etcd.start_tasks(&store, &stores, &background);
+        let own = EtcdGateway { address: address.clone(), url: etcd.url.clone() };
+        let parts = EtcdParts {
+            store,
+            members: Members::new(Arc::clone(&placement), etcd.prefix.clone(), own),
+            auth,
+            logins: users,
+            memory,
+            health: process_health.clone(),
+            grpc_health: TonicRoutes::new(health_service).prepare(),
+        };
+        etcd.serve(parts, (&settings, cors_origins.clone()), &http_calls, security.clone());
+    }
+    let follower = FeatureLevelSync { levels, address, etcd: served_store };
+    background.spawn(|stop| async move { follower.run(&placement, failed, stop).await });
+    let grpc = grpc::serve_port(
+        services,
+        grpc.into_listener(),
+        grpc::Port::Applications,
+        security.clone(),
+        stop.clone(),
+    );
+    let grpc = tokio::spawn(grpc);
+    let open_http_calls = http_calls.open.clone();
+    let rest_routes = rest::router(rest, http_calls, http_address.ip().is_loopback());
+    let rest_routes = rest::allow_origins(rest_routes, cors_origins);
+    let http_routes = http::router_for(process_health, &hosts).merge(rest_routes);
+    let http_routes = http::with_grpc_hint(
+        http_routes.merge(hosts.protect(console::file_routes())),
+        grpc_address.port(),
+    );
+    let console = console::url(http_address, security.is_enabled());
+    let (clients, stopped) = (http::ClientKind::Applications, background.cancel.clone());
+    let http = http.map(|port| http::serve_clients(port, http_routes, clients, security, stopped));
+    tracing::info!(grpc = %grpc_address, http = %http_address, %console, "gateway listens");
+    Ok(Server {
+        grpc_address,
+        http_address,
+        etcd_address,
+        health: health.with_others(creation),
+        leaving,
+        drain_delay: settings.drain_delay_at(grpc_address),
+        stop,
+        background,
+        timestamps,
+        operations,
+        grpc,
+        http,
+        http_calls: open_http_calls,
+        failure,
+    })
+}
+
+/// Access control. Without certificates the gateway requires no identity.
+fn open_auth(
+    settings: &Settings,
+    placement: &Arc<PlacementClient>,
+    timestamps: &Arc<TimestampClient>,
+    background: &Tasks,
+) -> Result<Arc<Auth>, StartError> {
+    let audit = match &settings.audit_log {
+        None => AuditLog::in_process_log(),
+        Some(path) => AuditLog::open(path).map_err(|source| {
+            let path = path.display().to_string();
+            StartError::AuditLog { path, source }
+        })?,
+    };
+    let records = settings.certs_dir.is_some().then(|| {
+        let age_max = settings.auth_staleness_max.get();
+        let records = AuthRecords::new(age_max, Arc::clone(timestamps));
+        let placement = Arc::clone(placement);
+        let watch =
+            RecordWatch { records: Arc::clone(&records), placement: Arc::clone(&placement) };
+        background.spawn(|stop| async move { feed::watch(watch, &placement, &stop).await });
+        records
+    });
+    Ok(Auth::new(records, audit))
+}
+
+fn dispatcher(
+    settings: &Settings,
+    security: &Security,
+    placement: &Arc<PlacementClient>,
+    timestamps: &Arc<TimestampClient>,
+    operations: &TaskTracker,
+    background: &Tasks,
+    memory: &CallMemory,
+) -> Arc<Dispatcher> {
+    let metrics = Metrics::shared();
+    let nodes = Nodes::new(
+        settings.stall_timeout.get(),
+        settings.links_per_node,
+        security.clone(),
+        Arc::clone(&metrics),
+        background.tracker.clone(),
+        background.cancel.clone(),
+    );
+    let routes = Routes::new(Arc::clone(placement), settings.routes_max, Arc::clone(&metrics));
+    Arc::new(Dispatcher {
+        routes,
+        nodes,
+        timestamps: Arc::clone(timestamps),
+        metrics,
+        memory: memory.clone(),
+        history_start: HistoryStart::default(),
+        attempt_timeout: settings.attempt_timeout.get(),
+        new_intent_resolver: intent_resolver,
+        tasks: operations.clone(),
+        cancel: background.cancel.clone(),
+    })
+}
+
+fn call_limits(memory: CallMemory) -> CallLimits {
+    CallLimits {
+        server: NAME,
+        memory,
+        streams: &STREAMS,
+        refusal: |exhausted| Failure::from(*exhausted).into(),
+    }
+}
+
+fn service_limits(settings: &Settings) -> ServiceLimits {
+    let request_timeout = settings.request_timeout.get();
+    ServiceLimits {
+        request_timeout,
+        page_bytes: settings.page_bytes.get(),
+        pipeline: PipelineLimits {
+            operations_max: settings.pipeline_operations_max,
+            bytes_max: settings.pipeline_bytes_max.as_usize(),
+            request_timeout,
+        },
+    }
+}
+
+fn reflection() -> Result<tonic_reflection::server::Builder<'static>, StartError> {
+    Ok(tonic_reflection::server::Builder::configure()
+        .register_encoded_file_descriptor_set(FILE_DESCRIPTOR_SET)
+        .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET))
+}
+
+impl Running for Server {
+    async fn failure(&self) -> String {
+        self.failed().await
+    }
+
+    async fn stop(self) -> Result<(), impl std::error::Error> {
+        self.shutdown().await
+    }
+}
+
+impl Server {
+    /// Address of the gRPC server, with the actual port if port 0 was configured.
+    #[must_use]
+    pub const fn grpc_address(&self) -> SocketAddr {
+        self.grpc_address
+    }
+
+    /// Address of the HTTP server for REST, metrics and health.
+    #[must_use]
+    pub const fn http_address(&self) -> SocketAddr {
+        self.http_address
+    }
+
+    /// Address of the etcd port, if the gateway has one.
+    #[must_use]
+    pub const fn etcd_address(&self) -> Option<SocketAddr> {
+        self.etcd_address
+    }
+
+    /// True while the gateway can serve calls.
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        self.health.is_ready()
+    }
+
+    /// Why the gateway is not ready; `None` while it is.
+    #[must_use]
+    pub fn not_ready_reason(&self) -> Option<String> {
+        self.health.reason()
+    }
+
+    /// Waits until the gateway has to stop because of a failure; returns the reason.
+    pub async fn failed(&self) -> String {
+        let mut failure = self.failure.clone();
+        let reason = failure.wait_for(Option::is_some).await.map(|reason| reason.clone());
+        match reason {
+            Ok(reason) => reason.unwrap_or_default(),
+            // The server stopped without a failure.
+            Err(_) => std::future::pending().await,
+        }
+    }
+
+    /// Shuts the gateway down: reports that it is not ready, still accepts calls for `drain_delay`, then finishes
+    /// open calls and ends all tasks. Takes at most about 10 s after `drain_delay`.
+    ///
+    /// # Errors
+    /// What did not end in time and was aborted.
+    pub async fn shutdown(mut self) -> Result<(), ShutdownError> {
+        self.health.stop();
+        self.leaving.cancel();
+        if !self.drain_delay.is_zero() && self.failure.borrow().is_none() {
+            tracing::info!(delay = ?self.drain_delay, "draining: load balancers redirect new calls");
+            tokio::time::sleep(self.drain_delay).await;
+        }
+        self.stop.cancel();
+        let mut result = Ok(());
+        self.http_calls.close();
+        let calls = join(&mut self.grpc, self.http_calls.wait());
+        if timeout(CALLS_DRAIN_TIMEOUT, calls).await.is_err() {
+            self.grpc.abort();
+            result = Err(ShutdownError::CallsCutOff);
+        }
+        // Background work of finished calls may complete while the storage nodes are still connected.
+        self.operations.close();
+        let _late = timeout(OPERATIONS_DRAIN_TIMEOUT, self.operations.wait()).await;
+        let ended = timeout(TASKS_DRAIN_TIMEOUT, async {
+            self.background.stop().await;
+            self.operations.wait().await;
+            self.timestamps.stopped().await;
+        });
+        if ended.await.is_err() {
+            result = Err(ShutdownError::TasksRunning);
+        }
+        // The HTTP server is stopped last, so that readiness and metrics stay readable until here.
+        self.http.iter().for_each(JoinHandle::abort);
+        result
+    }
+}

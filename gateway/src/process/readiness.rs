@@ -1,0 +1,227 @@
+//! Determines whether the gateway is ready, and keeps its newest timestamp recent.
+//!
+//! Owns: the definition of ready: placement answers, the leader of at least one range can be reached, and callers can be
+//! recognised. Must not know: who reads the readiness. Invariants: readiness does not depend on any single range; a short failure, such as
+//! an election, does not make a ready gateway unready.
+//!
+//! A gateway becomes ready after a successful linearizable read. From then on the probe asks only placement, because
+//! reads would keep idle ranges from becoming quiescent. It reads again only if placement names no leader: a new leader
+//! of placement knows none until the nodes have connected to it.
+
+use crate::auth::Auth;
+use bytes::Bytes;
+use futures::future::{BoxFuture, FutureExt as _, select_ok};
+use rangedb_gateway_core::admission::Priority;
+use rangedb_gateway_core::dispatch::{Dispatcher, Execution, Operation};
+use rangedb_gateway_core::routing::Route;
+use rangedb_proto::v1::admin_server::AdminServer;
+use rangedb_proto::v1::key_value_server::KeyValueServer;
+use rangedb_service::http::ReadinessChange;
+use rangedb_service::{Health, Readiness};
+use rangedb_types::Timestamp;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tonic_health::ServingStatus;
+use tonic_health::server::HealthReporter;
+
+/// Pauses between probes: while the gateway is not ready, and while it is.
+const PROBE_PERIOD: Duration = Duration::from_millis(100);
+const WATCH_PERIOD: Duration = Duration::from_secs(1);
+/// Time limit of one probe.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// A ready gateway becomes unready after probes have failed for this time, which is longer than an election of
+/// placement or of a range.
+const FAILURE_TOLERANCE: Duration = Duration::from_secs(5);
+/// How often a timestamp is fetched to keep the newest one recent, and the time limit of a fetch.
+const TIMESTAMP_PERIOD: Duration = Duration::from_secs(1);
+const TIMESTAMP_TIMEOUT: Duration = Duration::from_millis(900);
+/// Ranges per lookup, and lookups per probe. The next probe continues where the last one ended.
+const RANGES_A_LOOKUP: u32 = 64;
+const LOOKUPS_MAX: usize = 16;
+/// Ranges that are read in parallel to become ready; one answer is enough.
+const READS_MAX: usize = 4;
+
+const NO_LEADER: &str = "no range has a leader that can be reached";
+
+/// Updates `health` until cancelled.
+pub async fn watch(
+    dispatcher: Arc<Dispatcher>,
+    auth: Arc<Auth>,
+    health: Health,
+    reporter: HealthReporter,
+    cancel: CancellationToken,
+) {
+    let mut probe = Probe { dispatcher, auth, from: Bytes::new(), newest: Timestamp::ZERO };
+    let mut readiness = Readiness::new(health.clone(), FAILURE_TOLERANCE);
+    loop {
+        let was_ready = health.is_ready();
+        let probed = tokio::select! {
+            () = cancel.cancelled() => break,
+            probed = probe.run(!was_ready) => probed,
+        };
+        let reason = probed.as_ref().err().cloned();
+        if !was_ready && probed.is_ok() {
+            // First, so that a caller that has seen the gateway ready also finds it serving.
+            report(&reporter, ServingStatus::Serving).await;
+        }
+        match readiness.update(probed, std::time::Instant::now()) {
+            Some(ReadinessChange::Ready) => tracing::info!("ready to serve"),
+            Some(ReadinessChange::NotReady) => {
+                tracing::warn!(reason, "no longer ready to serve");
+                report(&reporter, ServingStatus::NotServing).await;
+            }
+            None => {}
+        }
+        let period = if health.is_ready() { WATCH_PERIOD } else { PROBE_PERIOD };
+        tokio::select! {
+            () = cancel.cancelled() => break,
+            () = tokio::time::sleep(period) => {}
+        }
+    }
+    health.stop();
+    report(&reporter, ServingStatus::NotServing).await;
+}
+
+/// Sets the status of gRPC health. A new reporter says `Serving`, so this is also called before the server starts.
+pub async fn report(reporter: &HealthReporter, status: ServingStatus) {
+    reporter.set_service_status("", status).await;
+    let named = [
+        <KeyValueServer<()> as tonic::server::NamedService>::NAME,
+        <AdminServer<()> as tonic::server::NamedService>::NAME,
+    ];
+    for service in named {
+        reporter.set_service_status(service, status).await;
+    }
+}
+
+/// Checks whether the gateway can serve calls.
+struct Probe {
+    dispatcher: Arc<Dispatcher>,
+    auth: Arc<Auth>,
+    /// Where the search for a reachable range starts: at the last one found, or where the last search stopped.
+    from: Bytes,
+    /// The newest timestamp at the last probe.
+    newest: Timestamp,
+}
+
+impl Probe {
+    /// With `reads`, a range must also answer a read.
+    async fn run(&mut self, reads: bool) -> Result<(), String> {
+        if let Some(records) = &self.auth.records {
+            let (principals, _) = records.current().map_err(|failure| failure.to_string())?;
+            if principals.directory().signing_keys().next().is_none() {
+                return Err("the cluster has no key for logins yet".to_owned());
+            }
+        }
+        let deadline = Instant::now() + PROBE_TIMEOUT;
+        if reads {
+            let timestamp = self.dispatcher.timestamp(deadline).await;
+            self.newest = timestamp.map_err(|failure| failure.to_string())?;
+        } else {
+            self.expect_timestamps()?;
+        }
+        let routes = match self.reachable_routes(deadline).await {
+            Ok(_) if !reads => return Ok(()),
+            Err(reason) if !reads && reason == NO_LEADER => {
+                return self.read_any(deadline).await.map_err(|_| reason);
+            }
+            routes => routes?,
+        };
+        let reads = routes.iter().map(|route| self.read(route, deadline));
+        select_ok(reads).await?;
+        if self.auth.closed.list_age().is_none() {
+            return Err("placement has not reported the running restores yet".to_owned());
+        }
+        Ok(())
+    }
+
+    /// Checks that the newest timestamp has advanced. `keep_timestamp_recent` fetches one every second, and each
+    /// needs a quorum of placement.
+    fn expect_timestamps(&mut self) -> Result<(), String> {
+        let newest = self.dispatcher.timestamps.latest_seen();
+        if newest > std::mem::replace(&mut self.newest, newest) {
+            Ok(())
+        } else {
+            Err("placement returns no timestamps".to_owned())
+        }
+    }
+
+    /// At least one range whose leader can be reached.
+    async fn reachable_routes(&mut self, deadline: Instant) -> Result<Vec<Route>, String> {
+        let begin = self.from.clone();
+        let (mut has_ranges, mut passed_end) = (false, begin.is_empty());
+        for _ in 0..LOOKUPS_MAX {
+            let routes = self.dispatcher.routes.lookup_uncached(
+                self.from.clone(),
+                RANGES_A_LOOKUP,
+                deadline,
+            );
+            let routes = routes.await.map_err(|error| error.to_string())?;
+            has_ranges |= !routes.is_empty();
+            let end = routes.last().map(|last| last.descriptor.span.end.clone());
+            let leads = |node| self.dispatcher.nodes.is_up(node);
+            let served = routes.into_iter().filter(|route| route.leader().is_some_and(leads));
+            let served: Vec<Route> = served.take(READS_MAX).collect();
+            if let Some(first) = served.first() {
+                self.from = first.descriptor.span.start.clone().into();
+                return Ok(served);
+            }
+            // After the last range the search continues with the first one, up to where it started.
+            self.from = end.unwrap_or_default().into();
+            let is_end = self.from.is_empty();
+            if passed_end && (is_end || self.from >= begin) {
+                break;
+            }
+            passed_end |= is_end;
+        }
+        Err(if has_ranges { NO_LEADER } else { "the cluster has no range yet" }.to_owned())
+    }
+
+    /// Reads from one of the first ranges, whichever replica leads it.
+    async fn read_any(&self, deadline: Instant) -> Result<(), String> {
+        let routes =
+            self.dispatcher.routes.lookup_uncached(Bytes::new(), READS_MAX as u32, deadline);
+        let routes = routes.await.map_err(|error| error.to_string())?;
+        if routes.is_empty() {
+            return Err(NO_LEADER.to_owned());
+        }
+        select_ok(routes.iter().map(|route| self.read(route, deadline))).await.map(drop)
+    }
+
+    /// Reads a key that is hardly ever written: the one just after the range's start.
+    fn read(&self, route: &Route, deadline: Instant) -> BoxFuture<'static, Result<(), String>> {
+        let mut key = route.descriptor.span.start.clone();
+        key.push(0);
+        let dispatcher = Arc::clone(&self.dispatcher);
+        async move {
+            let operation = Operation::get(vec![key.into()]);
+            let mut execution = Execution::new(Instant::now(), deadline, false);
+            execution.priority = Priority::System;
+            let answer = dispatcher.execute(&operation, execution).await;
+            answer.map(|_| ()).map_err(|failure| failure.to_string())
+        }
+        .boxed()
+    }
+}
+
+/// Fetches a timestamp every second until cancelled. While placement is unavailable, the newest timestamp stays as it
+/// is.
+pub async fn keep_timestamp_recent(dispatcher: Arc<Dispatcher>, cancel: CancellationToken) {
+    loop {
+        let deadline = Instant::now() + TIMESTAMP_TIMEOUT;
+        match dispatcher.timestamps.get(deadline).await {
+            Ok(timestamp) => {
+                let seconds = timestamp.physical_ms() / 1000;
+                let seconds = i64::try_from(seconds).unwrap_or(i64::MAX);
+                dispatcher.metrics.recent_timestamp.set(seconds);
+            }
+            Err(error) => tracing::debug!(%error, "could not fetch a timestamp"),
+        }
+        tokio::select! {
+            () = cancel.cancelled() => return,
+            () = tokio::time::sleep(TIMESTAMP_PERIOD) => {}
+        }
+    }
+}

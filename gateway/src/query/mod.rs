@@ -1,0 +1,208 @@
+//! Executes a query over any number of ranges.
+//!
+//! Owns: its version, its result, and the memory of both. Must not know: gRPC streams, permissions. Invariants: all
+//! pages are read at one version; no read begins before the caller asks for the next step.
+
+mod parts;
+mod report;
+
+use parts::{PARTS_MAX, Parts};
+use rangedb_gateway_core::dispatch::{Dispatcher, QueryPage};
+use rangedb_gateway_core::errors::Failure;
+use rangedb_gateway_core::reads::PageDeadline;
+use rangedb_gateway_core::reads::kept_version::NewerVersions;
+use rangedb_query::{Cells, Merger, Query, ResultError};
+use rangedb_service::calls::{CALL_BYTES, CallReservation, RESERVATION_TIMEOUT};
+use rangedb_types::Timestamp;
+pub use report::{EXPLAIN_COLUMNS, QueryReport};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// A query that fails so shortly before its deadline has run out of time, whatever its last page reports.
+const LAST_MOMENT: Duration = Duration::from_millis(500);
+
+/// Some rows of the result, with their memory.
+#[derive(Debug, Default)]
+pub struct QueryRows {
+    pub rows: Vec<Cells>,
+    pub reservation: CallReservation,
+    pub is_last: bool,
+}
+
+/// A query in progress.
+pub struct QueryReader {
+    dispatcher: Arc<Dispatcher>,
+    query: Arc<Query>,
+    parts: Parts,
+    deadline: PageDeadline,
+    merger: Merger,
+    /// The memory of the merger.
+    held: CallReservation,
+    is_merged: bool,
+    report: QueryReport,
+    /// Present while the query may begin again at a newer version.
+    newer_versions: Option<NewerVersions>,
+    /// When the read of the last page began.
+    read_began: Instant,
+}
+
+impl From<ResultError> for Failure {
+    fn from(error: ResultError) -> Self {
+        match error {
+            ResultError::Malformed => Self::Internal { message: error.to_string() },
+            _ => Self::TooLarge { message: error.to_string() },
+        }
+    }
+}
+
+impl QueryReader {
+    /// `template` has the text of the query, its version, and the size of the pages of the result.
+    #[must_use]
+    pub fn new(
+        dispatcher: Arc<Dispatcher>,
+        query: Query,
+        template: QueryPage,
+        deadline: PageDeadline,
+    ) -> Self {
+        let query = Arc::new(query);
+        Self {
+            newer_versions: template.at.accepts_newer.then(|| NewerVersions::new(true)),
+            parts: Parts::new(Arc::clone(&dispatcher), &query, template),
+            merger: Merger::new(Arc::clone(&query)),
+            dispatcher,
+            query,
+            deadline,
+            held: CallReservation::default(),
+            is_merged: false,
+            report: QueryReport::default(),
+            read_began: Instant::now(),
+        }
+    }
+
+    /// The version, for a response. From now on the query does not begin again at a newer one.
+    pub const fn fix_version(&mut self) -> Timestamp {
+        self.newer_versions = None;
+        self.parts.template.at.version
+    }
+
+    #[must_use]
+    pub const fn report(&self) -> &QueryReport {
+        &self.report
+    }
+
+    /// Does a bounded amount of work, and returns the rows that are ready, which may be none.
+    ///
+    /// # Errors
+    /// The failure to read a page; `TooLarge` at a limit of the result.
+    pub async fn step(&mut self) -> Result<QueryRows, Failure> {
+        let result = self.try_step().await;
+        match (result, &mut self.newer_versions) {
+            (Err(failure @ Failure::VersionTooOld { .. }), Some(versions)) => {
+                let deadline = self.deadline.deadline();
+                let version = versions.after(&self.dispatcher, failure, deadline).await?;
+                self.parts.restart(&self.query, version);
+                self.merger = Merger::new(Arc::clone(&self.query));
+                (self.held, self.report) = (CallReservation::default(), QueryReport::default());
+                Ok(QueryRows::default())
+            }
+            (result, _) => result.map_err(|failure| self.explain_failure(failure)),
+        }
+    }
+
+    fn explain_failure(&self, failure: Failure) -> Failure {
+        let examined = self.report.rows_examined;
+        let was_late = matches!(
+            self.deadline,
+            PageDeadline::Until(deadline) if self.read_began + LAST_MOMENT >= deadline
+        );
+        if !(was_late && examined > 0 && matches!(failure, Failure::RangeUnavailable { .. })) {
+            return failure;
+        }
+        let message = format!(
+            "the query has examined {examined} rows and did not end before its deadline; raise the timeout, narrow the query, or create an index"
+        );
+        Failure::ChangeRefused { code: tonic::Code::DeadlineExceeded, message }
+    }
+
+    async fn try_step(&mut self) -> Result<QueryRows, Failure> {
+        let is_done =
+            |this: &Self| this.parts.is_finished() || this.merger.rows_wanted() == Some(0);
+        if self.query.is_explain() {
+            self.read_pages().await?;
+            let is_last = self.parts.is_finished();
+            let rows = if is_last { self.report.plan_rows() } else { Vec::new() };
+            return Ok(QueryRows { rows, is_last, ..QueryRows::default() });
+        }
+        if !is_done(self) && !self.parts.has_next_page() {
+            self.read_pages().await?;
+        }
+        if self.query.is_in_key_order() {
+            let (page, reservation) = self.parts.take_next_page().unwrap_or_default();
+            let rows = self.merger.add(&page)?;
+            return Ok(QueryRows { rows, reservation, is_last: is_done(self) });
+        }
+        if !is_done(self) {
+            return Ok(QueryRows::default());
+        }
+        if !std::mem::replace(&mut self.is_merged, true) {
+            self.merger.finish()?;
+            self.reserve_held().await?;
+        }
+        let rows = self.merger.take_rows(self.parts.template.wire.bytes_max as usize)?;
+        let held = self.merger.held_bytes() as u64;
+        Ok(QueryRows { rows, reservation: self.held.split_surplus(held), is_last: held == 0 })
+    }
+
+    /// Reads as many pages as the window has places, or until the next page in key order is there.
+    async fn read_pages(&mut self) -> Result<(), Failure> {
+        for _ in 0..PARTS_MAX {
+            let rows_max = self.merger.rows_wanted().unwrap_or(0);
+            self.parts.start_reads(rows_max, self.deadline.deadline()).await;
+            if !self.receive_page().await? {
+                break;
+            }
+            if !self.try_reserve_held() {
+                // The pages in flight hold memory, too, which the query must not wait for.
+                while self.receive_page().await? {}
+                self.reserve_held().await?;
+            }
+            if self.parts.has_next_page() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits for one page; false if none is being read. Pages that need no order are merged as they arrive.
+    async fn receive_page(&mut self) -> Result<bool, Failure> {
+        let Some((began, page)) = self.parts.next_read().await else { return Ok(false) };
+        self.read_began = began;
+        let page = page?;
+        self.report.add(&page.result, page.begins_range);
+        self.dispatcher.metrics.query_bytes.inc_by(QueryReport::size(&page.result));
+        if let Some((partial, reservation)) = self.parts.complete(page) {
+            self.merger.add(&partial)?;
+            self.held.merge(reservation);
+            self.held.shrink_to(self.merger.held_bytes() as u64);
+        }
+        Ok(true)
+    }
+
+    /// Adjusts the reservation to what the merger holds. False if the memory is not available now.
+    fn try_reserve_held(&mut self) -> bool {
+        let bytes = self.merger.held_bytes() as u64;
+        self.held.shrink_to(bytes);
+        bytes <= CALL_BYTES || self.dispatcher.memory.try_grow(&mut self.held, bytes).is_ok()
+    }
+
+    async fn reserve_held(&mut self) -> Result<(), Failure> {
+        if !self.try_reserve_held() {
+            let (bytes, memory) = (self.merger.held_bytes() as u64, &self.dispatcher.memory);
+            let deadline = self.deadline.deadline().min(Instant::now() + RESERVATION_TIMEOUT);
+            let more = memory.wait_for(bytes, self.held.bytes(), deadline).await?;
+            self.held.merge(more);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,249 @@
+//! Divides the span of a query at the bounds of ranges, and reads a sliding window of the parts, one page of each at
+//! a time. A part whose page has arrived goes on without waiting for the others.
+//!
+//! Owns: the position in each part, and the pages that wait for those before them. Must not know: what a page contains.
+//! Invariants: every key of the span is in exactly one page, also if ranges split or merge, because a part is a span and
+//! goes on at a key; the first part can always be read, so the memory of the later ones never blocks it for good.
+
+use bytes::Bytes;
+use rangedb_gateway_core::admission::Origin;
+use rangedb_gateway_core::dispatch::{Dispatcher, Execution, Operation, QueryPage};
+use rangedb_gateway_core::errors::Failure;
+use rangedb_gateway_core::routing::{KeyPosition, reaches};
+use rangedb_proto::internal::v1::NodeQueryResult;
+use rangedb_proto::internal::v1::data_response::Result as Answer;
+use rangedb_query::Query;
+use rangedb_service::calls::{CallReservation, SMALL_BYTES_MAX};
+use rangedb_service::traces;
+use rangedb_types::Timestamp;
+use rangedb_types::limits::PAGE_BYTES_MAX;
+use std::collections::VecDeque;
+use std::sync::Arc;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+/// The ranges that one query reads at the same time.
+pub const PARTS_MAX: usize = 16;
+/// The ranges that all queries of a gateway read at the same time, unless there are more queries than that.
+const ALL_PARTS_MAX: usize = 128;
+/// Above the size of small calls, so that queries do not take the memory with which other calls start.
+const FIRST_PAGE_BYTES: u64 = 2 * SMALL_BYTES_MAX;
+/// The factor by which full pages grow, and the number of ranges that a query with a limit reads at a time.
+const GROWTH: u64 = 4;
+
+/// The bytes of a page, and their memory.
+type HeldPage = (Bytes, CallReservation);
+
+/// A span that was in one range when it was cut off.
+struct Part {
+    id: u64,
+    /// A page of it is being read.
+    is_reading: bool,
+    /// The keys that are still to be read. `None`: there are none.
+    start: Option<Bytes>,
+    end: Bytes,
+    page_bytes: u64,
+    begins_range: bool,
+    /// The range has chosen a scan, so further pages save the planning.
+    is_scanned: bool,
+    /// Of a query in key order.
+    waiting: VecDeque<HeldPage>,
+}
+
+/// The answer of a range.
+pub struct ReadPage {
+    pub result: NodeQueryResult,
+    /// False if an earlier page came from the same range.
+    pub begins_range: bool,
+    part_id: u64,
+    range_end: Bytes,
+    reservation: CallReservation,
+}
+
+/// The result of a read, and when it began.
+type Read = (Instant, Result<ReadPage, Failure>);
+
+pub struct Parts {
+    dispatcher: Arc<Dispatcher>,
+    /// All pages are copies of it. Its span is what no part covers yet, if `has_rest`.
+    pub template: QueryPage,
+    has_rest: bool,
+    /// In key order.
+    open: VecDeque<Part>,
+    open_max: usize,
+    is_in_key_order: bool,
+    /// Each read has a task, so that it ends by its deadline also while the client takes no rows.
+    reads: JoinSet<Read>,
+    last_id: u64,
+    origin: Origin,
+}
+
+impl Parts {
+    pub fn new(dispatcher: Arc<Dispatcher>, query: &Query, template: QueryPage) -> Self {
+        dispatcher.metrics.queries.inc();
+        let version = template.at.version;
+        let mut parts = Self {
+            dispatcher,
+            template,
+            has_rest: false,
+            open: VecDeque::new(),
+            open_max: 0,
+            is_in_key_order: query.is_in_key_order() && !query.is_explain(),
+            reads: JoinSet::new(),
+            last_id: 0,
+            origin: Origin::current(),
+        };
+        parts.restart(query, version);
+        parts
+    }
+
+    /// Begins at the first key, at this version.
+    pub fn restart(&mut self, query: &Query, version: Timestamp) {
+        let span = query.span();
+        self.has_rest = span.is_some();
+        let span = span.unwrap_or_default();
+        (self.template.wire.start, self.template.wire.end) = (span.start.into(), span.end.into());
+        self.template.at.version = version;
+        self.open.clear();
+        self.reads = JoinSet::new();
+        // A query with a limit often ends in its first range.
+        self.open_max = if query.rows_wanted().is_some() { 1 } else { PARTS_MAX };
+    }
+
+    pub fn is_finished(&self) -> bool {
+        !self.has_rest && self.open.is_empty()
+    }
+
+    pub fn has_next_page(&self) -> bool {
+        self.open.front().is_some_and(|first| !first.waiting.is_empty())
+    }
+
+    /// The next page in key order, if it has been read.
+    pub fn take_next_page(&mut self) -> Option<HeldPage> {
+        let page = self.open.front_mut()?.waiting.pop_front();
+        self.drop_finished();
+        page
+    }
+
+    fn drop_finished(&mut self) {
+        self.open.retain(|part| part.start.is_some() || !part.waiting.is_empty());
+    }
+
+    /// Fills the window with reads.
+    pub async fn start_reads(&mut self, rows_max: u64, deadline: Instant) {
+        let queries = usize::try_from(self.dispatcher.metrics.queries.get()).unwrap_or(0).max(1);
+        let width = self.open_max.min(ALL_PARTS_MAX / queries).max(1);
+        while self.has_rest && self.open.len() < width {
+            self.open_next(deadline).await;
+        }
+        let allowed = if self.is_in_key_order { FIRST_PAGE_BYTES } else { self.page_bytes_max() };
+        for (position, part) in self.open.iter_mut().enumerate().take(width) {
+            let Some(start) = part.start.clone().filter(|_| !part.is_reading) else { continue };
+            let waiting: usize = part.waiting.iter().map(|(page, _)| page.len()).sum();
+            // With a limit, the rows that wait may already be enough.
+            let waiting_max = if rows_max > 0 { 1 } else { SMALL_BYTES_MAX };
+            if position > 0 && (part.page_bytes > allowed || waiting as u64 >= waiting_max) {
+                continue;
+            }
+            let mut page = self.template.clone();
+            (page.wire.start, page.wire.end) = (start, part.end.clone());
+            (page.wire.bytes_max, page.wire.rows_max) = (part.page_bytes, rows_max);
+            page.wire.no_index |= part.is_scanned;
+            part.is_reading = true;
+            let execution = Execution::new(Instant::now(), deadline, true).of(self.origin);
+            let read =
+                read(Arc::clone(&self.dispatcher), page, (part.id, part.begins_range), execution);
+            self.reads.spawn(traces::follow(read));
+        }
+    }
+
+    /// The next read that ends; `None` if none is running. Its page must be passed to [`Self::complete`].
+    pub async fn next_read(&mut self) -> Option<Read> {
+        let ended = self.reads.join_next().await?;
+        Some(ended.unwrap_or_else(|error| {
+            (Instant::now(), Err(Failure::Internal { message: error.to_string() }))
+        }))
+    }
+
+    /// Groups and sorted rows are sent again with each page, so their pages may be larger than those of a result.
+    fn page_bytes_max(&self) -> u64 {
+        let bytes =
+            if self.is_in_key_order { self.template.wire.bytes_max } else { PAGE_BYTES_MAX as u64 };
+        bytes.max(FIRST_PAGE_BYTES)
+    }
+
+    async fn open_next(&mut self, deadline: Instant) {
+        let rest = &mut self.template.wire;
+        let position = KeyPosition::At(rest.start.clone());
+        // Without a route, the read itself reports the failure.
+        let cut = self.dispatcher.range_end(&position, deadline).await.ok();
+        let cut = cut.filter(|end| !reaches(end, &rest.end));
+        self.has_rest = cut.is_some();
+        let end = cut.unwrap_or_else(|| rest.end.clone());
+        self.last_id += 1;
+        self.open.push_back(Part {
+            id: self.last_id,
+            is_reading: false,
+            start: Some(std::mem::replace(&mut rest.start, end.clone())),
+            end,
+            page_bytes: FIRST_PAGE_BYTES,
+            begins_range: true,
+            is_scanned: false,
+            waiting: VecDeque::new(),
+        });
+    }
+
+    /// Advances the part of a page. Returns the page, unless it has to wait for its turn in key order.
+    pub fn complete(&mut self, page: ReadPage) -> Option<HeldPage> {
+        let ReadPage { result, part_id, range_end, reservation, .. } = page;
+        let bytes_max = self.page_bytes_max();
+        let part = self.open.iter_mut().find(|part| part.id == part_id);
+        let part = part.expect("a part stays open while it is read");
+        part.is_reading = false;
+        part.begins_range = result.resume.is_none();
+        part.is_scanned = !part.begins_range && result.index.is_empty();
+        if part.begins_range {
+            self.open_max = (self.open_max * GROWTH as usize).min(PARTS_MAX);
+        }
+        // The range may have been split since the part was cut off.
+        let beyond_range = (!reaches(&range_end, &part.end)).then_some(range_end);
+        part.start = result.resume.map(|key| Bytes::copy_from_slice(&key)).or(beyond_range);
+        if result.bytes_wanted > part.page_bytes {
+            part.page_bytes = result.bytes_wanted;
+        } else if result.bytes_wanted > 0 && result.partial.len() as u64 <= bytes_max {
+            part.page_bytes = (part.page_bytes * GROWTH).min(bytes_max);
+        }
+        // A small page must not keep the whole message of its node in memory while it waits.
+        let page = (rangedb_gateway_core::dispatch::detached(&result.partial), reservation);
+        let mut page = Some(page);
+        if self.is_in_key_order {
+            part.waiting.extend(page.take().filter(|(rows, _)| !rows.is_empty()));
+        }
+        self.drop_finished();
+        page
+    }
+}
+
+async fn read(
+    dispatcher: Arc<Dispatcher>,
+    page: QueryPage,
+    (part_id, begins_range): (u64, bool),
+    execution: Execution,
+) -> Read {
+    let began = Instant::now();
+    let answered = dispatcher.execute(&Operation::Query(Box::new(page)), execution).await;
+    let page = answered.and_then(|answered| {
+        let range_end = Bytes::copy_from_slice(&answered.route.descriptor.span.end);
+        let Answer::Query(result) = answered.answer else {
+            return Err(Failure::unexpected_answer());
+        };
+        Ok(ReadPage { result, begins_range, part_id, range_end, reservation: answered.reservation })
+    });
+    (began, page)
+}
+
+impl Drop for Parts {
+    fn drop(&mut self) {
+        self.dispatcher.metrics.queries.dec();
+    }
+}
