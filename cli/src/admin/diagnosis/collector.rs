@@ -1,28 +1,23 @@
-//! Asks the gateways, and through one of them placement and every other process.
-//!
-//! Owns: the limits of time, size and concurrency. Must not know: what the answers mean. Invariants: a process that
-//! does not respond is part of the result, not an error; what one gateway does not reach is asked through others.
+//! Takes a survey: asks the gateways, and through one of them placement and every other process. What that gateway does
+//! not reach is asked through others.
 
 use crate::connect::{self, RESPONSE_BYTES_MAX, read};
 use crate::exit::{ENDPOINTS_HINT, Exit, Failure};
 use crate::options::Options;
-use bytes::Bytes;
 use futures::future::{join_all, select_ok};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use rangedb_client::{AuthenticatedChannel, Credentials};
-use rangedb_diagnosis::{ClusterFacts, CutOff, ServerKind, Survey, SurveyedProcess};
+use rangedb_diagnosis::{
+    Addressee, ClusterFacts, CutOff, ServerKind, Survey, SurveyedProcess, cluster_facts,
+};
+use rangedb_host::wall_time;
 use rangedb_proto::v1::admin_client::AdminClient;
 use rangedb_proto::v1::diagnostics_client::DiagnosticsClient;
-use rangedb_proto::v1::inspect_process_request::Process;
-use rangedb_proto::v1::{
-    ClusterStatusRequest, GetUpgradeRequest, InspectProcessRequest, ListConfigRequest,
-    ListHoldsRequest, ListPlacementRequest, ListProcessesRequest, ListRangesRequest, RangeStatus,
-};
+use rangedb_proto::v1::{ListPlacementRequest, ListProcessesRequest};
 use rangedb_service::grpc::ProcessKind;
-use rangedb_service::inspection::ProcessReport;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 use tonic::{Request, Response, Status};
 
@@ -46,9 +41,6 @@ pub enum Scope {
     Details,
 }
 
-/// A process to ask: its kind, id and address.
-type Addressee = (ServerKind, u64, String);
-
 pub struct Collector {
     endpoints: Vec<String>,
     credentials: Credentials,
@@ -59,8 +51,6 @@ pub struct Collector {
 }
 
 impl Collector {
-    /// # Errors
-    /// An address or the credentials are invalid.
     pub fn new(options: &Options, scope: Scope) -> Result<Self, Failure> {
         let endpoints = options.gateways();
         endpoints.iter().try_for_each(|address| connect::endpoint(address).map(drop))?;
@@ -74,11 +64,10 @@ impl Collector {
         })
     }
 
-    /// # Errors
-    /// `Refused` if the caller is no administrator.
+    /// Fails with `Refused` if the caller is no administrator.
     pub async fn survey(self) -> Result<Survey, Failure> {
-        let taken = SystemTime::now();
-        let given = self.endpoints.iter().map(|address| (ServerKind::Gateway, 0, address.clone()));
+        let taken = wall_time();
+        let given = self.endpoints.iter().map(|address| Addressee::gateway(address));
         let mut processes = self.inspect_all(given.collect(), None).await?;
         remove_duplicates(&mut processes);
         let mut gateways: Vec<_> = processes.iter().filter(|it| it.report.is_ok()).collect();
@@ -155,7 +144,7 @@ impl Collector {
         let silent = processes.iter_mut();
         let silent = silent.filter(|it| it.kind != ServerKind::Gateway && it.report.is_err());
         let calls = silent.map(|process| async move {
-            let addressee = &(process.kind, process.id, process.address.clone());
+            let addressee = &Addressee::new(process.kind, process.id, &process.address);
             let through = |channel| async move {
                 let asked = self.inspect(addressee.clone(), Some(channel)).await;
                 asked.ok().filter(|it| it.report.is_ok()).ok_or(())
@@ -200,37 +189,20 @@ impl Collector {
 
     async fn cluster(&self, gateway: AuthenticatedChannel) -> Result<ClusterFacts, Failure> {
         let mut rpc = AdminClient::new(gateway).max_decoding_message_size(RESPONSE_BYTES_MAX);
-        // The first call may have to wait for an election.
-        let first = connect::request(ClusterStatusRequest {}, 2 * self.call_timeout);
-        let mut cluster = ClusterFacts {
-            status: read(rpc.cluster_status(first).await)?,
-            upgrade: read(rpc.get_upgrade(self.request(GetUpgradeRequest {})).await)?,
-            settings: read(rpc.list_config(self.request(ListConfigRequest {})).await)?.settings,
-            holds: read(rpc.list_holds(self.request(ListHoldsRequest {})).await)?.holds,
-            ranges: Vec::new(),
-        };
-        let mut request = ListRangesRequest::default();
-        loop {
-            let page = read(rpc.list_ranges(self.request(request.clone())).await)?;
-            let without_keys =
-                |range| RangeStatus { start: Bytes::new(), end: Bytes::new(), ..range };
-            cluster.ranges.extend(page.ranges.into_iter().map(without_keys));
-            if !page.more {
-                return Ok(cluster);
-            }
-            request.start = page.next_start;
+        macro_rules! ask {
+            ($method:ident, $request:expr, $timeout:expr) => {
+                read(rpc.$method(connect::request($request, $timeout)).await)?
+            };
         }
+        // Without the bounds of ranges, which are keys of users.
+        Ok(cluster_facts!(ask, 2 * self.call_timeout, self.call_timeout, 0))
     }
 
     /// Empty if the gateway no longer responds.
     async fn listed_by_gateway(&self, gateway: AuthenticatedChannel) -> Vec<Addressee> {
         let mut rpc = DiagnosticsClient::new(gateway);
         let listed = self.limited(rpc.list_processes(self.request(ListProcessesRequest {}))).await;
-        let listed = listed.unwrap_or_default();
-        let members =
-            listed.placement_addresses.into_iter().map(|at| (ServerKind::Placement, 0, at));
-        let nodes = listed.node_addresses.into_iter().map(|(id, at)| (ServerKind::Node, id, at));
-        members.chain(nodes).collect()
+        Addressee::listed_by_gateway(&listed.unwrap_or_default())
     }
 
     /// `through` is `None` for the gateways of `--endpoints`.
@@ -247,50 +219,43 @@ impl Collector {
 
     async fn inspect(
         &self,
-        (kind, id, address): Addressee,
+        addressee: Addressee,
         through: Option<&AuthenticatedChannel>,
     ) -> Result<SurveyedProcess, Failure> {
-        let process = match kind {
-            ServerKind::Placement => Some(Process::PlacementAddress(address.clone())),
-            ServerKind::Node => Some(Process::NodeId(id)),
-            ServerKind::Gateway => None,
-        };
-        let is_discovered = process.is_none() && through.is_some();
+        let address = &addressee.address;
+        let is_discovered = addressee.kind == ServerKind::Gateway && through.is_some();
         let gateway = match through {
             Some(gateway) if !is_discovered => Ok(gateway.clone()),
             // Such an address would lead to this machine.
             Some(_) if address.starts_with("0.0.0.0:") || address.starts_with("[::]:") => {
                 Err(Failure::other("it was started without --advertise"))
             }
-            _ => self.channel(&address),
+            _ => self.channel(address),
         };
-        let asked = SystemTime::now();
-        let report = match async { self.report(gateway?, process).await }.await {
+        let asked = wall_time();
+        let report = match async { self.report(gateway?, &addressee).await }.await {
             Err(failure) if failure.exit == Exit::Refused && !is_discovered => return Err(failure),
             report => report.map_err(|failure| failure.message),
         };
-        let answered = SystemTime::now();
-        Ok(SurveyedProcess { kind, id, address, is_discovered, asked, answered, report })
+        Ok(SurveyedProcess { is_discovered, ..addressee.with_answer(asked, wall_time(), report) })
     }
 
     async fn report(
         &self,
         gateway: AuthenticatedChannel,
-        process: Option<Process>,
-    ) -> Result<ProcessReport, Failure> {
+        addressee: &Addressee,
+    ) -> Result<String, Failure> {
         let details = self.scope == Scope::Details
             && self.received_bytes.load(Ordering::Relaxed) < DETAILS_BYTES_MAX;
-        let request = self.request(InspectProcessRequest { process, details });
+        let request = self.request(addressee.request(details));
         let json =
             self.limited(DiagnosticsClient::new(gateway).inspect_process(request)).await?.report;
         self.received_bytes.fetch_add(json.len(), Ordering::Relaxed);
-        serde_json::from_str(&json)
-            .map_err(|error| Failure::other(format!("invalid report: {error}")))
+        Ok(json)
     }
 }
 
-/// # Errors
-/// `Unavailable` if no gateway returned a report; then nothing is known about the cluster.
+/// Fails with `Unavailable` if no gateway returned a report; then nothing is known about the cluster.
 pub fn require_gateway(survey: &Survey) -> Result<(), Failure> {
     if survey.has_gateway() {
         return Ok(());
@@ -321,13 +286,6 @@ fn listed_by_placement(cluster: &ClusterFacts, asked: &[SurveyedProcess]) -> Vec
             gateways.remove(index);
         }
     }
-    let status = &cluster.status;
-    let members = status.placement.iter().map(|it| (ServerKind::Placement, it.id, &it.address));
-    let nodes = status.nodes.iter().map(|it| (ServerKind::Node, it.node_id, &it.address));
-    let gateways = gateways.into_iter().map(|it| (ServerKind::Gateway, 0, &it.address));
-    members
-        .chain(nodes)
-        .chain(gateways)
-        .map(|(kind, id, address)| (kind, id, address.clone()))
-        .collect()
+    let gateways = gateways.into_iter().map(|it| Addressee::gateway(&it.address));
+    Addressee::listed_by_placement(cluster).into_iter().chain(gateways).collect()
 }
