@@ -6,9 +6,9 @@
 //! message.
 
 mod address_book;
+mod connection;
 mod inbox;
 pub mod known_addresses;
-mod link;
 mod metrics;
 mod outbox;
 mod queue;
@@ -19,9 +19,9 @@ mod tests;
 mod wire;
 
 pub use address_book::AddressBook;
+pub(crate) use connection::error_text;
 pub use inbox::PresentationReceiver;
 pub(crate) use inbox::RaftInbox;
-pub(crate) use link::error_text;
 pub use outbox::Outbox;
 pub use reachability::ReachabilityChecker;
 pub use settings::TransportSettings;

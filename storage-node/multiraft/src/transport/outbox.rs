@@ -1,6 +1,6 @@
 //! Sends the messages of the Raft threads to other nodes.
 
-use super::link::{OwnState, PeerLink, PeerOutbox};
+use super::connection::{OwnState, PeerLink, PeerOutbox};
 use super::metrics::{Metrics, dropped};
 use super::queue::PeerQueue;
 use super::wire::may_be_sent;

@@ -4,7 +4,7 @@
 //! not know: how placement uses the results. Invariant: every node is pinged by the same number of nodes, however large
 //! the cluster is.
 
-use super::link::error_text;
+use super::connection::error_text;
 use super::wire::hello;
 use super::{AddressBook, NodeIdentity};
 use futures::future::join_all;
