@@ -12,6 +12,7 @@ mod call;
 pub mod cluster;
 mod concurrency;
 mod counts;
+pub mod encoding;
 mod error;
 #[cfg(test)]
 mod fake;
@@ -19,7 +20,6 @@ mod keys;
 mod kv;
 mod lease;
 mod open_call;
-pub mod port;
 mod records;
 mod revision;
 mod store;

@@ -2,7 +2,6 @@
 //!
 //! Owns: the order in which its parts start and stop. Must not know: how a call is served.
 
-mod etcd_port;
 mod readiness;
 
 use crate::api::console::Surveyor;
@@ -15,9 +14,9 @@ use crate::api::rest::{self, HttpCalls, Rest};
 use crate::api::{Entrance, console};
 use crate::auth::{AuditLog, Auth, AuthRecords, RecordWatch};
 use crate::settings::{InvalidSetting, Settings};
-use etcd_port::EtcdListener;
 use futures::future::{BoxFuture, join};
 use rangedb_etcd::Store;
+use rangedb_etcd::api::listener::EtcdListener;
 use rangedb_etcd::api::{EtcdParts, Members};
 use rangedb_etcd::cluster::GatewayBackend;
 use rangedb_etcd::stores::Stores;

@@ -3,7 +3,7 @@
 use super::{ERROR_BYTES_MAX, Subject, stretched};
 use bytes::Bytes;
 use prost::{DecodeError, Message};
-use rangedb_etcd::port::{Method, Schema};
+use rangedb_etcd::encoding::{Method, Schema};
 use rangedb_etcd::wire::{AuthenticateRequest, TxnRequest, WatchRequest};
 use std::sync::LazyLock;
 

@@ -6,7 +6,7 @@
 
 use super::Port;
 use crate::cluster::{new_call, to_error};
-use crate::port::{Chunks, Method, framed};
+use crate::encoding::{Chunks, Method, framed};
 use crate::{Access, Call, Error, StreamOptions, wire};
 use axum::http::Extensions;
 use axum::http::request::Parts;

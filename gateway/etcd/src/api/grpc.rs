@@ -3,7 +3,7 @@
 use super::calls::{Answer, Exchange};
 use super::{Port, chunks_of};
 use crate::Error;
-use crate::port::{Chunks, Method, read_messages, refusal};
+use crate::encoding::{Chunks, Method, read_messages, refusal};
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderValue, header};

@@ -5,7 +5,7 @@
 
 use super::calls::{Answer, Exchange, REQUEST_STEP_BYTES};
 use super::{Port, chunks_of, refuse};
-use crate::port::{Chunks, Method, PREFIX_BYTES, read_body, refusal};
+use crate::encoding::{Chunks, Method, PREFIX_BYTES, read_body, refusal};
 use crate::{Call, Error};
 use axum::body::Body;
 use axum::extract::{Request, State};

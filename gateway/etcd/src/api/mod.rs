@@ -7,12 +7,13 @@
 mod calls;
 mod grpc;
 mod json;
+pub mod listener;
 mod login;
 mod members;
 
 pub use members::Members;
 
-use crate::port::{Chunks, ROUTES, Schema};
+use crate::encoding::{Chunks, ROUTES, Schema};
 use crate::{Error, Store};
 use axum::Router;
 use axum::body::Body;

@@ -2,11 +2,8 @@
 //!
 //! Owns: what the crate `rangedb-etcd` needs of a gateway. Must not know: what the calls mean.
 
-mod backend;
-mod caller;
-mod changes;
 mod errors;
 
-pub use backend::GatewayBackend;
-pub use caller::new_call;
+pub use crate::backend::native::GatewayBackend;
 pub use errors::to_error;
+pub use rangedb_gateway::api::etcd_access::new_call;

@@ -3,7 +3,7 @@
 //! Owns: beginning the watch again after an interruption, and joining its responses to whole versions. Must not know:
 //! what the records mean.
 
-use super::to_error;
+use crate::cluster::to_error;
 use crate::{Change, ChangeBatch, ChangeKind, ChangeStream, Follow, Record};
 use futures::stream::{StreamExt as _, try_unfold};
 use rangedb_gateway_core::backoff::Backoff;

@@ -1,5 +1,8 @@
 //! What this crate needs of a gateway. All keys here are native keys.
 
+pub mod changes;
+pub mod native;
+
 use crate::call::Call;
 use crate::error::Error;
 use crate::keys::KeySpan;

@@ -1,6 +1,6 @@
 //! Timestamps, reads and commits for one store.
 
-use super::errors::to_error;
+use crate::cluster::errors::to_error;
 use crate::{Backend, Call, ChangeStream, Commit, Error, Follow, KeySpan, Record, Scan};
 use bytes::Bytes;
 use futures::future::BoxFuture;

@@ -2,12 +2,12 @@
 //!
 //! Owns: its advertised URL, and the creation of a missing store. Must not know: how a call is served.
 
-use crate::api::rest::HttpCalls;
-use crate::settings::Settings;
+use crate::api::{EtcdParts, EtcdPort};
+use crate::stores::Stores;
+use crate::{Call, Limits, Store};
 use bytes::Bytes;
-use rangedb_etcd::api::{EtcdParts, EtcdPort};
-use rangedb_etcd::stores::Stores;
-use rangedb_etcd::{Call, Limits, Store};
+use rangedb_gateway::api::rest::HttpCalls;
+use rangedb_gateway::settings::Settings;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_host::Tasks;
 use rangedb_host::net::Listener;

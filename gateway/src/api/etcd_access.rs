@@ -1,11 +1,11 @@
 //! The permissions of a client of the etcd port: those of its roles for the native keys.
 
-use super::errors::to_error;
-use crate::port::Method;
-use crate::{Access, Call, Error, KeySpan};
+use crate::auth::Caller;
 use parking_lot::RwLock;
 use rangedb_auth::{Action, End};
-use rangedb_gateway::auth::Caller;
+use rangedb_etcd::cluster::errors::to_error;
+use rangedb_etcd::encoding::Method;
+use rangedb_etcd::{Access, Call, Error, KeySpan};
 use rangedb_gateway_core::errors::Failure;
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -33,7 +33,7 @@ impl EtcdCaller {
     }
 }
 
-impl crate::Caller for EtcdCaller {
+impl rangedb_etcd::Caller for EtcdCaller {
     fn renew(&self) -> Result<(), Error> {
         self.0.write().renew().map_err(to_error)
     }
