@@ -1,8 +1,8 @@
 //! Writes one full or incremental backup.
 
-use super::error::JobError;
 use super::run::{Activity, Run};
-use super::scan;
+use crate::runner::error::JobError;
+use crate::runner::scan;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use rangedb_backup::{
     Archive, BackupWriter, Catalog, Manifest, MetadataFile, difference, read_state,

@@ -4,8 +4,8 @@
 //! jobs read every record with explicit revisions, and that is what backups hold. A store whose records were written
 //! again is compacted at the present before its prefix opens.
 
-use super::error::JobError;
-use super::jobs::{Jobs, deadline};
+use super::registry::{Jobs, deadline};
+use crate::runner::error::JobError;
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use rangedb_backup::{Entry, EntryKind, MetadataChange};
@@ -124,7 +124,10 @@ pub(super) async fn rewound(jobs: &Jobs, prefix: &[u8]) -> Result<Vec<Keys>, Job
 /// Refuses a moment at which the prefix of a store had other keys, which its clients could not read.
 pub(super) async fn check_rewind(jobs: &Jobs, keys: &Keys, to: Timestamp) -> Result<(), JobError> {
     if metadata::read(&jobs.dispatcher, keys, to, deadline()).await?.is_some()
-        || super::scan::keys(jobs, &Span::of_prefix(keys.prefix()), to).try_next().await?.is_none()
+        || crate::runner::scan::keys(jobs, &Span::of_prefix(keys.prefix()), to)
+            .try_next()
+            .await?
+            .is_none()
     {
         return Ok(());
     }

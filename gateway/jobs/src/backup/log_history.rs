@@ -3,8 +3,8 @@
 //! The position of a log is in placement, so it goes back in time with data folders that are put back, and the files do
 //! not. Files beyond the position are also left by a gateway that has failed, but the cluster still has their changes.
 
-use super::error::JobError;
-use super::jobs::Jobs;
+use super::registry::Jobs;
+use crate::runner::error::JobError;
 use rangedb_backup::{ChangeLog, Entry, EntryKind};
 use rangedb_gateway_core::dispatch::ReadPolicy;
 use rangedb_gateway_core::watch::{HistoryFilter, HistoryReader};

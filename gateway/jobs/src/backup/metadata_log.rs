@@ -6,9 +6,9 @@
 //! Owns: the versions of their changes, which placement does not store. Invariant: the log never passes a version up to
 //! which a change may still be unknown.
 
-use super::error::JobError;
-use super::jobs::Jobs;
+use super::registry::Jobs;
 use super::run::{Activity, Run};
+use crate::runner::error::JobError;
 use bytes::Bytes;
 use rangedb_backup::MetadataChange;
 use rangedb_gateway_core::errors::Failure;

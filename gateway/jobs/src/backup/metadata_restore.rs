@@ -2,10 +2,10 @@
 //!
 //! Invariant: a restored rule evicts no keys that it would have kept in the source.
 
-use super::error::JobError;
-use super::jobs::capacity_bytes;
+use super::registry::capacity_bytes;
 use super::run::Run;
-use super::scan;
+use crate::runner::error::JobError;
+use crate::runner::scan;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use rangedb_backup::{Archive, Catalog, MetadataChange, MetadataFile, read_metadata};

@@ -5,23 +5,21 @@
 //! successor has written.
 
 mod create;
-mod error;
 mod etcd_stores;
-mod jobs;
 mod log_history;
 mod metadata_log;
 mod metadata_restore;
+mod registry;
 mod requests;
 mod restore;
 mod rewind;
 mod run;
-mod scan;
 mod schedule;
 mod target;
 mod worker;
 
-pub use error::JobError;
-pub use jobs::{Jobs, deadline};
-pub use scan::{keys as keys_at, pages_at};
+pub use crate::runner::error::JobError;
+pub use crate::runner::scan::{keys as keys_at, pages_at};
+pub use registry::{Jobs, deadline};
 pub use target::CLOSING_TIME;
 pub use worker::execute_jobs;

@@ -1,9 +1,9 @@
 //! The requests of administrators. Owns: what is checked before a job is stored.
 
-use super::error::JobError;
 use super::etcd_stores;
-use super::jobs::{Jobs, location_of};
+use super::registry::{Jobs, location_of};
 use super::restore::{check_empty, is_empty};
+use crate::runner::error::JobError;
 use rangedb_backup::{Archive, Catalog, EncryptionKey, INCREMENTALS_MAX, Store};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_host::SystemRandom;

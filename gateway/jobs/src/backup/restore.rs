@@ -3,11 +3,12 @@
 //! Invariants: nothing is written before every needed file was read and found intact; repeating all steps from any
 //! stored progress on leads to the same keys.
 
-use super::error::JobError;
-use super::jobs::Jobs;
+use super::registry::Jobs;
 use super::run::Run;
 use super::target::{self, WhenFull};
-use super::{etcd_stores, metadata_restore, scan};
+use super::{etcd_stores, metadata_restore};
+use crate::runner::error::JobError;
+use crate::runner::scan;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;

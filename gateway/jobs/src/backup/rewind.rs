@@ -2,12 +2,13 @@
 //!
 //! Invariant: a rewind succeeds only after a comparison of all its keys has found no difference.
 
-use super::error::JobError;
 use super::etcd_stores;
-use super::jobs::capacity_bytes;
+use super::registry::capacity_bytes;
 use super::run::Run;
-use super::scan::{self, Entries};
 use super::target::{self, WhenFull};
+use crate::runner::error::JobError;
+use crate::runner::scan;
+use crate::runner::scan::Entries;
 use futures::future::ready;
 use futures::{StreamExt as _, TryStreamExt as _};
 use rangedb_backup::{Entry, EntryKind, difference};

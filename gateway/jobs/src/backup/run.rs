@@ -1,7 +1,7 @@
 //! A job that this gateway has claimed. Owns: its lease, its progress, and its bandwidth.
 
-use super::error::JobError;
-use super::jobs::Jobs;
+use super::registry::Jobs;
+use crate::runner::error::JobError;
 use parking_lot::Mutex;
 use rangedb_backup::{Archive, EncryptionKey, Store};
 use rangedb_gateway_core::errors::Failure;

@@ -4,10 +4,11 @@
 //! over writes the keys of all unfinished batches again, above that snapshot. So a late batch of its predecessor is either
 //! overwritten or refused as a write conflict.
 
-use super::error::{JobError, Retries};
-use super::jobs::deadline;
+use super::registry::deadline;
 use super::run::{Activity, Run};
-use super::scan::{self, Entries};
+use crate::runner::error::{JobError, Retries};
+use crate::runner::scan;
+use crate::runner::scan::Entries;
 use bytes::Bytes;
 use futures::future::ready;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};

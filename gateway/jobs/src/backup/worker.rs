@@ -1,10 +1,10 @@
 //! Follows the jobs in placement: applies their closed prefixes, and executes those that no gateway holds.
 
-use super::error::JobError;
-use super::jobs::{Jobs, Listed};
 use super::metadata_log::MetadataLog;
+use super::registry::{Jobs, Listed};
 use super::run::{Activity, Run};
 use super::{create, restore, rewind, schedule};
+use crate::runner::error::JobError;
 use futures::FutureExt as _;
 use rangedb_backup::{Entry, Verifier};
 use rangedb_gateway::auth::Auth;

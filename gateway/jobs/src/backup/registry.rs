@@ -1,6 +1,6 @@
 //! The jobs in placement, and what else they need from it.
 
-use super::error::JobError;
+use crate::runner::error::JobError;
 use rangedb_backup::{Archive, Catalog, MetadataFile};
 use rangedb_gateway_core::dispatch::Dispatcher;
 use rangedb_gateway_core::errors::Failure;
@@ -92,7 +92,7 @@ impl Jobs {
         let listed =
             self.call(request, |mut rpc, it| async move { rpc.list_jobs(it).await }).await?;
         // Before the keys of a restore are opened.
-        self.dispatcher.history_start.raise(Timestamp(listed.history_start));
+        self.dispatcher.cluster.history_start.raise(Timestamp(listed.history_start));
         let mut jobs =
             listed.jobs.iter().map(|json| decode(json)).collect::<Result<Vec<Job>, _>>()?;
         let links = listed.links.iter().map(|json| decode(json)).collect::<Result<_, _>>()?;

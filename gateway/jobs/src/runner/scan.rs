@@ -1,9 +1,9 @@
 //! Reads the keys of the cluster for jobs.
 
 use super::error::{JobError, Retries};
-use super::etcd_stores::{Numberings, overlapping};
-use super::jobs::Jobs;
-use super::run::Run;
+use crate::backup::etcd_stores::{Numberings, overlapping};
+use crate::backup::registry::Jobs;
+use crate::backup::run::Run;
 use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 use rangedb_backup::{Entry, EntryKind};
 use rangedb_gateway_core::dispatch::{ReadOptions, ReadPolicy};
