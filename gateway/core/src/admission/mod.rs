@@ -1,17 +1,28 @@
 //! Admission control: which requests are sent to storage nodes now, which wait, and which are refused.
 //!
-//! Owns: priorities, the limits of requests in flight, and the rate limits of users. Must not know: queues and
-//! connections (`nodes` applies the limits to them), and what is requested. Invariants: requests of the system are
-//! never limited; a node that is not overloaded gets every request at once.
+//! Owns: priorities, the limits of requests in flight, and the rate limits of users. Invariants: requests of the system
+//! are never limited; a node that is not overloaded gets every request at once.
 
 mod call_places;
+pub mod deadline;
 mod priority;
 mod window;
 
 pub use call_places::{CallPlace, CallPlaces};
 pub use priority::{Origin, Priority};
-pub use rangedb_gateway::auth::rate_limit::{RateLimiter, request_units};
 pub use window::{Window, WindowClass};
+
+/// A request costs one unit for each operation, and one for this many bytes.
+const UNIT_BYTES: usize = 4 << 10;
+/// Writes cost this many times more.
+const WRITE_FACTOR: usize = 3;
+
+/// The cost of a request, in the units of rate limits.
+pub fn request_units(operations: usize, bytes: usize, is_write: bool) -> u32 {
+    let units = operations.saturating_add(bytes / UNIT_BYTES);
+    let units = if is_write { units.saturating_mul(WRITE_FACTOR) } else { units };
+    u32::try_from(units).unwrap_or(u32::MAX)
+}
 
 #[cfg(test)]
 mod tests;

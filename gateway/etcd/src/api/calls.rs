@@ -13,9 +13,8 @@ use axum::http::request::Parts;
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 use prost::Message;
-use rangedb_gateway::api::grpc::deadline;
 use rangedb_gateway::auth::Caller;
-use rangedb_gateway_core::admission::request_units;
+use rangedb_gateway_core::admission::{deadline, request_units};
 use rangedb_gateway_core::errors::Failure;
 use rangedb_service::calls::{
     CALL_BYTES, CallMemoryExhausted, CallReservation, RESERVATION_TIMEOUT, RequestReservation,

@@ -4,10 +4,10 @@
 //! storage nodes. Invariant: a call that changes something is executed at most once; if its answer is lost, the
 //! caller receives an unknown outcome.
 
-use super::deadline;
 use crate::auth::{Authorized, OpenCall, Protected, caller_of};
 use futures::stream::{self, BoxStream, StreamExt as _};
 use rangedb_etcd::stores::Stores;
+use rangedb_gateway_core::admission::deadline;
 use rangedb_gateway_core::dispatch::Dispatcher;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::maintenance::{reclaim, verify_range};

@@ -4,12 +4,12 @@
 //! how records are stored. Invariant: passwords and API keys are hashed before they leave the gateway, and are never
 //! logged.
 
-use super::deadline;
 use crate::auth::{AuditEvent, Auth, AuthRecords, Authorized, Caller, Outcome, Protected};
 use rangedb_auth::{
     ADMIN_ROLE, Action, ApiKey, ApiKeyRecord, BUILT_IN_ROLES, Change, Grant, Identity, Principals,
     Secret, TOKEN_LIFETIME, UserRecord,
 };
+use rangedb_gateway_core::admission::deadline;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_host::SystemRandom;
 use rangedb_placement_client::PlacementClient;

@@ -1,8 +1,8 @@
 //! The public `Diagnostics` service. Owns: permissions and deadlines. Must not know: how reports are fetched.
 
-use super::deadline;
 use crate::api::inspection::KnownProcesses;
 use crate::auth::Authorized;
+use rangedb_gateway_core::admission::deadline;
 use rangedb_proto::v1::diagnostics_server::{Diagnostics, DiagnosticsServer};
 use rangedb_proto::v1::{
     InspectProcessRequest, InspectProcessResponse, ListProcessesRequest, ListProcessesResponse,

@@ -4,7 +4,6 @@
 //! retries.
 
 use super::call_timer::CallTimer;
-use super::deadline;
 use super::pipeline::{PipelineLimits, PipelineStream};
 use super::request_memory::RequestMemory;
 use super::responses::{
@@ -17,6 +16,7 @@ use crate::api::values::{get_response, get_responses, range_response};
 use crate::api::{conditional, validation};
 use crate::auth::{Authorized, Caller, OpenCall, Protected, authorized, caller_of};
 use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _, try_unfold};
+use rangedb_gateway_core::admission::deadline;
 use rangedb_gateway_core::dispatch::{
     Dispatcher, Execution, Operation, OperationAnswer, ReadOptions,
 };
@@ -124,7 +124,7 @@ impl KeyValueService {
             }
             self.renew_seen_version(deadline).await;
         }
-        self.dispatcher.history_start.check_retry(context)?;
+        self.dispatcher.cluster.history_start.check_retry(context)?;
         validation::write_identity(context, timestamps.latest_seen())
     }
 
@@ -462,7 +462,7 @@ impl KeyValue for KeyValueService {
                     return Err(Failure::invalid("transaction_id", message));
                 }
                 // The transaction may have committed in a cluster from which this one was restored.
-                if self.dispatcher.history_start.check(id.start_ts).is_err() {
+                if self.dispatcher.cluster.history_start.check(id.start_ts).is_err() {
                     let (id, primary) = (id.start_ts, request.key);
                     return Err(Failure::TransactionOutcomeUnknown { id, primary });
                 }
@@ -472,7 +472,7 @@ impl KeyValue for KeyValueService {
             }
             let request_id = validation::request_id("request_id", &request.request_id)?;
             let seen = validation::seen_version("seen_version", request.seen_version)?;
-            if self.dispatcher.history_start.check(seen).is_err() {
+            if self.dispatcher.cluster.history_start.check(seen).is_err() {
                 return Err(Failure::OutcomeUnknown { request_id, seen });
             }
             let status = NodeCommitStatus { key: request.key, request_id, seen_version: seen.0 };

@@ -7,7 +7,6 @@ mod admin;
 mod auth;
 mod backups;
 mod call_timer;
-pub(super) mod deadline;
 mod diagnostics;
 mod key_value;
 mod pipeline;

@@ -4,7 +4,6 @@
 //! steps, routes.
 
 use super::call_timer::CallTimer;
-use super::deadline;
 use super::request_memory::RequestMemory;
 use crate::api::read_options::own_token;
 use crate::api::transaction_buffers::{ReadBuffer, WriteBuffer};
@@ -13,6 +12,7 @@ use crate::api::values::remaining_ttl_ms;
 use crate::auth::{Authorized, Caller, authorized, caller_of};
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _, stream};
+use rangedb_gateway_core::admission::deadline;
 use rangedb_gateway_core::dispatch::Dispatcher;
 use rangedb_gateway_core::errors::Failure;
 use rangedb_gateway_core::metrics::Method;

@@ -2,8 +2,8 @@
 //!
 //! Owns: the cost of an operation. Must not know: how it is executed.
 
-use super::super::deadline::OPERATION_TIMEOUT_MAX;
 use bytes::Bytes;
+use rangedb_gateway_core::admission::deadline::OPERATION_TIMEOUT_MAX;
 use rangedb_gateway_core::metrics::Method;
 use rangedb_gateway_core::reads::KEY_ANSWER_BYTES;
 use rangedb_proto::v1::PipelineOperation;

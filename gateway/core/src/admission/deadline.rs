@@ -2,7 +2,7 @@
 //!
 //! Owns: the maximum timeouts. Must not know: what is called. A longer timeout is reduced to the maximum.
 
-use rangedb_gateway_core::errors::Failure;
+use crate::errors::Failure;
 use rangedb_service::grpc::parse_timeout;
 use std::time::Duration;
 use tokio::time::Instant;
